@@ -1,7 +1,7 @@
 """What the two sides of all transports tell each other first, and posted writes and how they end.
 
 A descriptor is the bytes by which a process tells its peers how to reach its memory: one line of text,
-``kvpoll-transport/2 tcp {json}``, so that it can be read in a log, and one of another transport is recognised. It holds
+``kvpoll-transport/3 tcp {json}``, so that it can be read in a log, and one of another transport is recognised. It holds
 the secret that admits a writer, so it is as confidential as the memory itself.
 """
 
@@ -10,7 +10,7 @@ from __future__ import annotations
 import hmac
 import logging
 import threading
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Annotated, Final, Literal, TypeVar
 
@@ -20,7 +20,7 @@ from kvpoll.runtime.transports.interface import DONE, PENDING, Progress, Tag, Tr
 from kvpoll.runtime.transports.ranges import Plan
 
 LOG: Final = logging.getLogger(__name__)
-VERSION: Final = 2
+VERSION: Final = 3
 """Of all that is said between two transports."""
 _BYTES_MAX: Final = 1 << 20
 
@@ -100,14 +100,16 @@ Secret = Annotated[bytes, msgspec.Meta(min_length=SECRET_BYTES, max_length=SECRE
 class Hello(msgspec.Struct, array_like=True, frozen=True):
     """Who wants to write: node and epoch of the writer, and the secret of the owner's descriptor. memory: how the owner
     reaches the writer's, where it fetches the bytes itself. writer: nobody else's, whatever node and epoch he claims.
+    connection: which of his two this is.
     """
 
     node: Annotated[str, msgspec.Meta(min_length=1, max_length=NODE_BYTES_MAX)]
     epoch: int
     secret: bytes
-    version: Literal[2] = VERSION
+    version: Literal[3] = VERSION
     memory: bytes = b""
     writer: bytes = b""
+    connection: Literal[0, 1] = 0
 
 
 MISHEARD: Final = "the hello was not understood: run the same kvpoll on both sides"
@@ -141,11 +143,13 @@ def heard(message: bytes, kind: type[M]) -> M | None:
 class Write:
     """One posted write. ``plan`` is dropped when it has drained; ``aborted`` is read by the thread that performs it.
 
-    holds: how many threads or parts may still be placing bytes of it.
+    holds: how many threads or parts may still be placing bytes of it. parts: of the plan, where several threads
+    perform it; each takes the next one.
     """
 
     tag: Tag
     plan: Plan | None = None
+    parts: Iterator[Plan] | None = None
     handle: int = 0
     progress: Progress = PENDING
     holds: int = 0
@@ -225,11 +229,10 @@ class PostedWrites:
     # -- called by whoever performs it
 
     def begin(self, write: Write) -> bool:
-        """The one performing thread takes the write up; False when it has ended in the meantime (it was aborted)."""
+        """A thread takes the write up; False when it has ended in the meantime."""
         with self.lock:
-            if write.is_pending:
-                write.holds = 1
-            return write.holds > 0
+            write.holds += write.is_pending
+            return write.is_pending
 
     def hold(self, write: Write) -> None:
         """One part more that may be placing bytes."""
@@ -277,5 +280,5 @@ class PostedWrites:
         before = write.progress
         write.progress = after if write.is_pending else before._replace(drained=before.drained or write.holds == 0)
         if write.progress.drained:
-            write.plan = None
+            write.plan = write.parts = None
         return write.progress != before and not write.forgotten

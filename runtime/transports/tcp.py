@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import ctypes
 import errno
+import math
 import os
 import select
 import socket
@@ -25,12 +26,12 @@ import msgspec
 
 from kvpoll.runtime.transports import tcp_owner as wire
 from kvpoll.runtime.transports.interface import Allows, Caps, Death, Region, Tag, TransportError, Wake
-from kvpoll.runtime.transports.posting import Hello, PostedWrites, encode
+from kvpoll.runtime.transports.posting import Hello, PostedWrites, Write, encode
 from kvpoll.runtime.transports.ranges import Plan, Space, cut
 from kvpoll.runtime.transports.writer_thread import Peer, PostingTransport, Refused, keep_from_children
 from kvpoll.spec.vocabulary import Incarnation
 
-FRAME_BYTES: Final = 4 << 20
+FRAME_BYTES: Final = 16 << 20
 RANGES_MAX: Final = 1024
 _CONNECT_LIMIT_S: Final = 5.0
 _ABORT_LIMIT_S: Final = 1.0
@@ -93,7 +94,7 @@ class TcpPeer(Peer):
             except Exception as error:  # also a TypeError, for what is no host name; nothing has been sent
                 reason = f"{self._owner} cannot be reached: {error}"
                 while self._queue:  # each of them would wait for as long
-                    self._writes.fail(self._queue.popleft(), reason, drained=True)
+                    self._writes.fail(self._queue.popleft(), reason)
                 raise Refused(reason) from None
         self._sent += 1
         self._answers[self._sent] = None
@@ -189,7 +190,6 @@ class TcpPeer(Peer):
         until_s = time.monotonic() + _CONNECT_LIMIT_S
         connection = keep_from_children(socket.socket(socket.AF_INET6 if ":" in address.host else socket.AF_INET))
         try:
-            connection.setblocking(False)
             wire.tune(connection)
             failed = connection.connect_ex((address.host, address.port))
             if failed == errno.EINPROGRESS:
@@ -215,6 +215,34 @@ class TcpPeer(Peer):
                 raise _Lost(self._gone)
             if time.monotonic() >= until_s:
                 raise _Lost(f"no answer within {_CONNECT_LIMIT_S:g} s")
+
+
+class TwoConnections(TcpPeer):
+    """An owner to which long writes go over two connections, since one moves only what one core copies into the kernel.
+    The second is made by the first such write.
+    """
+
+    def __init__(self, owner: wire.Descriptor, hello: Hello, source: Source, writes: PostedWrites) -> None:
+        super().__init__(owner, hello, source, writes)
+        self._second = TcpPeer(owner, msgspec.structs.replace(hello, connection=1), source, writes)
+
+    def submit(self, write: Write) -> None:
+        if write.plan is not None and write.plan.total > FRAME_BYTES:
+            write.parts = iter(list(self.frames(write.plan)))  # two threads cannot share a generator
+            self._second.submit(write)
+        super().submit(write)
+
+    def nudge(self) -> None:
+        super().nudge()
+        self._second.nudge()
+
+    def end(self, reason: str, linger_s: float = math.inf) -> None:
+        super().end(reason, linger_s)
+        self._second.end(reason, linger_s)
+
+    def join(self, limit_s: float) -> bool:
+        until_s = time.monotonic() + limit_s
+        return super().join(limit_s) & self._second.join(until_s - time.monotonic())
 
 
 _CLOSE_LIMIT_S: Final = 2.0
@@ -267,7 +295,8 @@ class TcpTransport(PostingTransport[TcpPeer]):
 
     def _reach(self, body: wire.Descriptor) -> TcpPeer:
         """The connection itself is made by the first write."""
-        return TcpPeer(body, Hello(self.node, self.epoch, body.cookie, writer=self._writer), self._source, self.writes)
+        hello = Hello(self.node, self.epoch, body.cookie, writer=self._writer)
+        return TwoConnections(body, hello, self._source, self.writes)
 
     def abort(self, handle: int) -> None:
         """Ask for the end of a write; the owner's answer drains it."""

@@ -6,9 +6,9 @@ into the pages) holds the connection's gate, and before it the incarnation is lo
 takes it out, then passes the gate of each connection that is placing for it: after that, no byte of the incarnation can
 be placed. The rest of its frames is received into a bin, so that other writes of the connection go on.
 
-A writer has one connection, opens it with a ``Hello`` and gets an ``Answer``. Then it sends one ``Frame`` after the
-other, each checked wholly before a byte is placed. The owner answers each exactly once, when it has placed (or thrown
-away) the last byte of it.
+A writer has up to two connections, opens each with a ``Hello`` and gets an ``Answer``. Then it sends one ``Frame``
+after the other, each checked wholly before a byte is placed. The owner answers each exactly once, when it has placed
+(or thrown away) the last byte of it.
 """
 
 from __future__ import annotations
@@ -97,12 +97,13 @@ def answers(buffer: bytearray) -> Iterator[Answer]:
 
 
 def views_per_call(ranges: int, payload: int) -> int:
-    """How many ranges to hand to one sendmsg or recvmsg: about 1 MiB, which measured best, and within IOV_MAX."""
-    return max(16, min(512, ranges * (1 << 20) // max(1, payload)))
+    """How many ranges to hand to one sendmsg or recvmsg: about 2 MiB, which measured best, and within IOV_MAX."""
+    return max(16, min(1024, ranges * (2 << 20) // max(1, payload)))
 
 
 def tune(connection: socket.socket) -> None:
-    """Options of both ends: no delay of small frames, buffers, and the kernel's own watch over a silent peer."""
+    """Options of both ends: no call waits, no delay of small frames, buffers, the kernel's watch over a silent peer."""
+    connection.setblocking(False)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, int(STALL_S))
@@ -135,7 +136,7 @@ class Receiver:
         self._lock = threading.Lock()
         self.accepted: dict[Incarnation, Allows] = {}
         self.writers: dict[Incarnation, set[str]] = {}
-        self._lanes: dict[str, tuple[Lane, Hello]] = {}
+        self._lanes: dict[Lane, Hello] = {}
         self._newest: dict[str, int] = {}
         self._open: dict[Lane, None] = {}  # in the order in which they came
         self.closing = False
@@ -175,11 +176,14 @@ class Receiver:
             refusal = refusal_of(hello, (self.secret_of(hello.node), self.cookie), self._newest)
             if refusal is not None:
                 return refusal
-            older, said = self._lanes.get(hello.node, (None, hello))
-            if said.epoch == hello.epoch and said.writer != hello.writer:
+            his = {other: said for other, said in self._lanes.items() if said.node == hello.node}
+            if any(said.epoch == hello.epoch and said.writer != hello.writer for said in his.values()):
                 return "another engine of this name and epoch is writing: give each a name, or an epoch, of its own"
-            self._lanes[hello.node] = lane, hello
-        is_quiet = not self.closing and (older is None or older.end(_RETIRE_LIMIT_S))
+            self._lanes[lane] = hello
+        older = [
+            other for other, said in his.items() if said.epoch < hello.epoch or said.connection == hello.connection
+        ]
+        is_quiet = not self.closing and all(other.end(_RETIRE_LIMIT_S) for other in older)
         return None if is_quiet else "the owner is closing, or this writer's last connection"
 
     def secret_of(self, node: str) -> bytes:
@@ -190,8 +194,7 @@ class Receiver:
         """A lane's thread has ended."""
         with self._lock:
             self._open.pop(lane, None)
-            for key in [key for key, value in self._lanes.items() if value[0] is lane]:
-                del self._lanes[key]
+            self._lanes.pop(lane, None)
 
     # --- called by the transport's user ------------------------------------------------------------
 
@@ -315,11 +318,27 @@ class Lane:
         return bytes(buffer)
 
     def _receive(self, into: memoryview, limit_s: float | None) -> int:
-        self._connection.settimeout(limit_s)
-        got = 0 if self._ending else self._connection.recv_into(into)
+        while (got := self._received([into])) is None:
+            self._wait(limit_s)
+        return got
+
+    def _received(self, views: list[memoryview]) -> int | None:
+        """How many bytes have come into these; None when none were there. Tried before any wait: each system call
+        gives the interpreter's lock away, and beside a busy engine that costs milliseconds.
+        """
+        try:
+            got = 0 if self._ending else self._connection.recvmsg_into(views)[0]
+        except BlockingIOError:
+            return None
         if got == 0:
             raise ConnectionError
         return got
+
+    def _wait(self, limit_s: float | None) -> None:
+        poll = select.poll()
+        poll.register(self._connection, select.POLLIN)
+        if not poll.poll(None if limit_s is None else limit_s * 1000):
+            raise TimeoutError
 
     def _answer(self, refusal: str | None, number: int = 0) -> None:
         self._connection.sendall(pack(Answer(refusal, number)))
@@ -344,18 +363,14 @@ class ReceivingLane(Lane):
     def _fill(self, views: list[memoryview], room: Incarnation) -> bool:
         """Receive into these views; False, with ``views`` cut to what is left, once the incarnation is not accepted."""
         most, first = views_per_call(len(views), sum(map(len, views))), 0
-        is_there = select.poll()
-        is_there.register(self._connection, select.POLLIN)
         while first < len(views):
-            if not is_there.poll(STALL_S * 1000):  # waited for here, since a revocation waits for the gate
-                raise TimeoutError
             with self._gate:
                 if not self._may_place(room):
                     del views[:first]
                     return False
-                got = self._connection.recvmsg_into(views[first : first + most])[0]
-            if got == 0:
-                raise ConnectionError
+                got = self._received(views[first : first + most])
+            if got is None:
+                self._wait(STALL_S)  # not behind the gate, which a revocation waits for
             while got and got >= len(views[first]):
                 got -= len(views[first])
                 first += 1

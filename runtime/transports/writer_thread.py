@@ -139,7 +139,7 @@ class Peer:
                 self._queue.append(write)
                 os.eventfd_write(self._bell, 1)
         if reason is not None:
-            self._writes.fail(write, reason, drained=True)
+            self._writes.fail(write, reason)
 
     def nudge(self) -> None:
         """Something that the thread looks at has changed."""
@@ -193,7 +193,7 @@ class Peer:
             os.close(self._bell)
             self._bell = -1
         for write in left:
-            self._writes.fail(write, str(self._gone), drained=True)
+            self._writes.fail(write, str(self._gone))
 
     def _work(self) -> None:
         while self._gone is None or self._current or (self._flying and time.monotonic() < self._until_s):
@@ -221,7 +221,7 @@ class Peer:
                 return False
             write = self._queue.popleft()
             if self._writes.begin(write):  # held by us until its last part is begun
-                self._current, self._parts = write, self._cut(write.plan)
+                self._current, self._parts = write, write.parts or self._cut(write.plan)
             return True
         if write.is_pending and sum(flight.write.is_pending for flight in self._flying) >= self._depth:
             return False

@@ -177,7 +177,8 @@ class Fabric:
     def _advance(self, move: Move) -> None:
         writes, write = move.writer.writes, move.write
         owner = self._lives.get(move.peer.node)
-        writes.begin(write)
+        if not write.holds:
+            writes.begin(write)
         if move.wait:
             move.wait -= 1
         elif move.told:

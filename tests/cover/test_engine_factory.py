@@ -131,7 +131,7 @@ def test_a_descriptor_that_does_not_fit_is_refused_in_one_line() -> None:
         (sealed.replace(b"4096", b'"x"'), "mooncake: the descriptor is damaged"),
         (sealed.replace(b"4096", b"-1"), "mooncake: the descriptor is damaged"),
         (sealed.replace(b"4096", str(1 << 63).encode()), "mooncake: the descriptor is damaged"),
-        (encode("nixl", BODY), "the peer's descriptor begins b'kvpoll-transport/2 nixl"),
+        (encode("nixl", BODY), "the peer's descriptor begins b'kvpoll-transport/3 nixl"),
     ):
         with pytest.raises(TransportError, match=said) as caught:
             decode("mooncake", wrong, Descriptor, "decode0", 2)

@@ -28,20 +28,20 @@ def read(data: bytes, form: type[Body] = Memory) -> Body:
 def test_a_descriptor_is_one_line_of_text_and_is_read_back() -> None:
     data = descriptor.encode("shm", GOOD)
     assert read(data) == GOOD
-    assert data == (b'kvpoll-transport/2 shm {"node":"decode0","epoch":3,"secret":"AAECAwQFBgc=","sizes":[4096]}')
+    assert data == (b'kvpoll-transport/3 shm {"node":"decode0","epoch":3,"secret":"AAECAwQFBgc=","sizes":[4096]}')
 
 
 @pytest.mark.parametrize(
     ("data", "words"),
     [
-        (descriptor.encode("tcp", GOOD), "shm: the peer's descriptor begins b'kvpoll-transport/2 tcp"),
-        (b"garbage", "begins b'garbage', not b'kvpoll-transport/2 shm"),
+        (descriptor.encode("tcp", GOOD), "shm: the peer's descriptor begins b'kvpoll-transport/3 tcp"),
+        (b"garbage", "begins b'garbage', not b'kvpoll-transport/3 shm"),
         (b"", "begins b''"),
-        (b"kvpoll-transport/2 shm {", "damaged"),
-        (b"kvpoll-transport/2 shm []", "damaged"),
-        (b"kvpoll-transport/2 shm {}", "damaged"),
-        (b"kvpoll-transport/2 shm " + b"[" * 100_000, "damaged"),
-        (b"kvpoll-transport/2 shm {}" + b" " * (1 << 21), "begins"),
+        (b"kvpoll-transport/3 shm {", "damaged"),
+        (b"kvpoll-transport/3 shm []", "damaged"),
+        (b"kvpoll-transport/3 shm {}", "damaged"),
+        (b"kvpoll-transport/3 shm " + b"[" * 100_000, "damaged"),
+        (b"kvpoll-transport/3 shm {}" + b" " * (1 << 21), "begins"),
         (descriptor.encode("shm", GOOD).replace(b'"AAECAwQFBgc="', b'"no base 64"'), "damaged"),
     ],
 )

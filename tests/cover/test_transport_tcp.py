@@ -8,6 +8,7 @@ import socket
 import struct
 import threading
 from collections.abc import Iterator
+from typing import Any
 
 import msgspec
 import numpy as np
@@ -19,6 +20,7 @@ from transport_stage import LIMIT_S, eventually
 from kvpoll.runtime.pools.layout import Layout
 from kvpoll.runtime.pools.plan import Published
 from kvpoll.runtime.transports import posting as descriptors
+from kvpoll.runtime.transports import tcp
 from kvpoll.runtime.transports import tcp_owner as wire
 from kvpoll.runtime.transports.interface import DONE, Copies, Progress, Region, Tag, TransportError
 from kvpoll.runtime.transports.shm_memory import allocate, as_array
@@ -362,6 +364,38 @@ def test_two_writers_of_one_name_and_epoch_do_not_end_each_other_s_connections(o
     writers[0].close()
     assert eventually(lambda: write(writers[1]) == DONE), "it has the name for itself"
     writers[1].close()
+
+
+@pytest.mark.parametrize("is_cut", [False, True])
+def test_a_long_write_ends_when_both_of_its_connections_are_through(
+    owner: Owner, monkeypatch: pytest.MonkeyPatch, is_cut: bool
+) -> None:
+    """The second connection is held with one frame of sixteen, while the first carries the others or is cut."""
+    monkeypatch.setattr(tcp, "FRAME_BYTES", NBYTES // 16)
+    has_frame, may_send, frame_of = threading.Event(), threading.Event(), tcp.TcpPeer.frame
+
+    def held(peer: tcp.TcpPeer, *given: Any) -> list[Any]:
+        if peer._hello.connection:
+            has_frame.set()
+        assert (may_send if peer._hello.connection else has_frame).wait(LIMIT_S)
+        if is_cut and not peer._hello.connection:
+            peer._connection.shutdown(socket.SHUT_RDWR)
+        return frame_of(peer, *given)
+
+    monkeypatch.setattr(tcp.TcpPeer, "frame", held)
+    writer, source = transport("prefill0"), allocate(NBYTES)
+    as_array(source)[:] = np.random.default_rng(0).integers(1, 256, NBYTES, np.uint8)
+    writer.register([source])
+    peer = writer.connect(owner.descriptor, "decode0", 1)
+    handle = writer.post(peer, one(0, NBYTES), Tag(ROOM, 1))
+    assert eventually(lambda: writer.poll(handle).reason or owner.changed == NBYTES // 16 * 15)
+    assert eventually(lambda: not peer.holds and peer._current is None)
+    assert writer.poll(handle)[:2] == ("failed" if is_cut else "pending", False)
+    may_send.set()
+    assert eventually(lambda: writer.poll(handle).drained)
+    assert (writer.poll(handle) == DONE) == np.array_equal(as_array(source), as_array(owner.pool)) == (not is_cut)
+    writer.close()
+    assert not peer._second._thread.is_alive()
 
 
 # --- silence --------------------------------------------------------------------------------------
