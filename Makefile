@@ -17,6 +17,7 @@ VENV_PYTHON := $(VENV)/bin/python
 HERE := $(shell pwd | cksum | cut -d' ' -f1)
 DEMO_STAMP := $(VENV)/.kvpoll-demo-$(HERE)
 FULL_STAMP := $(VENV)/.kvpoll-full-$(HERE)
+BUILT_FROM := pyproject.toml setup.py Makefile runtime/transports/_memcpy.c
 
 # -P keeps this folder off sys.path, where the rooms would be found a second time, under other names.
 RUN := $(VENV_PYTHON) -P -m
@@ -163,12 +164,12 @@ define INSTALL
 endef
 
 $(DEMO_STAMP): EXTRAS := sim,reports
-$(DEMO_STAMP): pyproject.toml Makefile $(VENV)/pyvenv.cfg
+$(DEMO_STAMP): $(BUILT_FROM) $(VENV)/pyvenv.cfg
 	$(INSTALL)
 	@touch '$@'
 
 $(FULL_STAMP): EXTRAS := sim,reports,transitions,test,lint
-$(FULL_STAMP): pyproject.toml Makefile $(VENV)/pyvenv.cfg
+$(FULL_STAMP): $(BUILT_FROM) $(VENV)/pyvenv.cfg
 	$(INSTALL_TORCH)
 	$(INSTALL)
 	@touch '$(DEMO_STAMP)' '$@'

@@ -7,7 +7,7 @@ taken from where they really are.
 
 from pathlib import Path
 
-from setuptools import find_packages, setup
+from setuptools import Extension, find_packages, setup
 
 packages = find_packages("src")
 folders = {"": "src"}
@@ -16,4 +16,14 @@ for room in ("spec", "statemachine", "sim", "runtime", "reports"):
         folders[f"kvpoll.{room}"] = room
         packages += [f"kvpoll.{room}", *(f"kvpoll.{room}.{name}" for name in find_packages(room))]
 
-setup(packages=packages, package_dir=folders)
+# Optional: without a compiler shm copies more slowly, and `kvpoll doctor` says so.
+memcpy = Extension(
+    "kvpoll.runtime.transports._memcpy",
+    ["runtime/transports/_memcpy.c"],
+    extra_compile_args=["-O3"],
+    optional=True,
+    py_limited_api=True,
+)
+setup(
+    packages=packages, package_dir=folders, ext_modules=[memcpy], options={"bdist_wheel": {"py_limited_api": "cp311"}}
+)

@@ -67,7 +67,7 @@ class CudaIpcPeer(TcpPeer):
 
     def frame(self, part: Plan, room: Incarnation, number: int) -> list[Any]:
         space: Space = self._source
-        source = part.source - (space.addresses - space.starts)[part.source_region]
+        source = space.offsets_of(part.source, part.source_region)
         ranges = (part.target.tobytes(), part.nbytes.tobytes(), source.tobytes())
         return [memoryview(pack(Frame(number, room, *ranges)))]
 

@@ -57,7 +57,8 @@ class Copies(NamedTuple):
     @property
     def total(self) -> int:
         """Bytes of all ranges together."""
-        return int(self.nbytes.sum())
+        nbytes = self.nbytes
+        return sum(nbytes.tolist()) if len(nbytes) < 100 else int(nbytes.sum())  # numpy takes long to begin
 
 
 class Tag(NamedTuple):

@@ -9,7 +9,6 @@ nobody registered, and sends whatever lies there.
 
 from __future__ import annotations
 
-from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from typing import Literal, NamedTuple
 
@@ -36,9 +35,7 @@ class Space:
         self.ends: Integers = np.cumsum(self.sizes)
         self.starts: Integers = self.ends - self.sizes
         self.addresses: Integers = self.starts if addresses is None else np.array(addresses, np.int64)
-        self._starts: list[int] = self.starts.tolist()
-        self._ends: list[int] = self.ends.tolist()
-        self._shifts: list[int] = (self.addresses - self.starts).tolist()
+        self.table = np.stack((self.starts, self.ends, self.addresses), 1).tobytes()  # as ``_memcpy.c`` reads it
 
     @property
     def total(self) -> int:
@@ -64,23 +61,13 @@ class Space:
             )
         return region
 
-    def moves(self, copies: Copies, target: Space) -> list[tuple[int, int, int]] | None:
-        """(target address, source address, bytes) of each range, or None when a region of the two spaces does not hold
-        it whole: what ``regions_of`` and ``addresses_of`` say of arrays, of a few ranges.
-        """
-        found = []
-        for source, to, nbytes in zip(*(column.tolist() for column in copies), strict=True):
-            here, there = bisect_right(self._starts, source) - 1, bisect_right(target._starts, to) - 1
-            if here < 0 or there < 0 or nbytes <= 0:
-                return None
-            if source + nbytes > self._ends[here] or to + nbytes > target._ends[there]:
-                return None
-            found.append((to + target._shifts[there], source + self._shifts[here], nbytes))
-        return found
-
     def addresses_of(self, offsets: Offsets, regions: Integers) -> Integers:
         """Addresses of offsets that lie in these regions, int64[n]."""
         return offsets + (self.addresses - self.starts)[regions]
+
+    def offsets_of(self, addresses: Integers, regions: Integers) -> Offsets:
+        """The other way round."""
+        return addresses - (self.addresses - self.starts)[regions]
 
 
 class Plan(NamedTuple):

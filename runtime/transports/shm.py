@@ -1,6 +1,6 @@
 """shm: the default on one host. The owner's pool is a shared file that the writer maps and copies into.
 
-At 0.8 of memcpy and better it is the fastest path between two processes on one host that needs no privilege. It is
+Nearly as fast as memcpy, it is the fastest path between two processes on one host that needs no privilege. It is
 one-sided: the owner cannot refuse a byte, so its pages are quiet only by the writer's word (``drained``) or by the
 writer's end, which the owner learns from the operating system (``on_death``). An owner's regions come from
 ``allocate``; a process that only writes may register any host memory.
@@ -11,14 +11,14 @@ silent: its end is the message. The kernel closes a process's sockets after its 
 proves that this life writes no more; a paused writer's socket stays open. ``BYE`` before the end says that the writer
 has unmapped the pool and lives on.
 
-A write is copied in pieces of a few MiB. Between two pieces the thread looks at everything that can end it: an abort,
-the end of the owner's socket, the end of this transport. So a write that was told to stop is quiet one piece later.
+A short write is copied by the thread that posts it; a long one by a thread for that owner, in pieces of some
+milliseconds. Between two pieces it looks at everything that can end the write: an abort, the end of the owner's socket,
+the end of this transport. So a write that was told to stop is quiet one piece later.
 """
 
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import logging
 import math
 import os
@@ -29,7 +29,6 @@ import socket
 import struct
 import threading
 import time
-from collections import deque
 from collections.abc import Iterator, Sequence
 from typing import Final
 
@@ -37,6 +36,7 @@ import msgspec
 import numpy as np
 
 from kvpoll.runtime.transports.interface import Caps, Copies, Death, Region, Tag, TransportError, Wake
+from kvpoll.runtime.transports.memcpy import copy
 from kvpoll.runtime.transports.posting import (
     MISHEARD,
     SECRET_BYTES,
@@ -222,16 +222,11 @@ class Doorkeeper:
 
 # -- the writer
 
-PIECE_BYTES: Final = 8 << 20
-PIECE_RANGES: Final = 4096
-AT_ONCE_BYTES: Final = 64 << 10
-AT_ONCE_RANGES: Final = 256
-"""A write of at most so much is placed by the thread that posts it, in some tens of microseconds."""
-
-MOVE: Final = ctypes.PyDLL(None).memmove
-"""memmove that keeps the interpreter's lock: for a few KiB, to give it away and take it back costs more."""
-MOVE.argtypes = (ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t)
-MOVE.restype = ctypes.c_void_p
+PIECE_BYTES: Final = 64 << 20
+PIECE_RANGES: Final = 1 << 15
+AT_ONCE_BYTES: Final = 2 << 20
+AT_ONCE_RANGES: Final = 2048
+"""A write of at most so much is placed by the thread that posts it, in about the time that waking another one takes."""
 
 _ANSWER_LIMIT_S: Final = 5.0
 
@@ -278,21 +273,19 @@ class _Pool:
 
 
 class ShmPeer(Peer):
-    """One owner as its writer sees it, and the mapping of its pool while there is one."""
+    """One owner as its writer sees it, and the mapping of its pool while there is one. source: what is copied from."""
 
-    def __init__(self, owner: Descriptor, writes: PostedWrites, node: str, epoch: int) -> None:
+    def __init__(self, owner: Descriptor, source: Space, writes: PostedWrites, node: str, epoch: int) -> None:
         name, life = f"kvpoll-shm-to-{owner.node}", f"{owner.node} epoch {owner.epoch}"
         super().__init__(name, life, writes, Space(owner.sizes), pieces, 1)
-        self.descriptor = owner
+        self.descriptor, self._source = owner, source
         self._hello = msgspec.msgpack.encode(Hello(node, epoch, owner.secret))
         self._pool: _Pool | None = None
         self._placing = threading.Lock()
 
-    def place_at_once(self, source: Space, copies: Copies) -> bool:
+    def place_at_once(self, copies: Copies) -> bool:
         """Place a small write that has nobody before it here and now, because to wake the thread takes longer than to
         copy it. False, and nothing is placed, when it is not small, has to wait, or there is a reason not to write it.
-
-        source: of the memory that is copied from.
         """
         if len(copies.nbytes) > AT_ONCE_RANGES or self._queue or self._current:
             return False
@@ -302,12 +295,7 @@ class ShmPeer(Peer):
             pool = self._pool
             if pool is None or not pool.is_whole or self._gone is not None:  # the thread watches the owner's end
                 return False
-            moves = source.moves(copies, pool.space)
-            if moves is None:
-                return False
-            for to, here, nbytes in moves:
-                MOVE(to, here, nbytes)
-        return True
+            return copy(copies, self._source, pool.space, is_long=False)
 
     # --- the thread --------------------------------------------------------------------------------
 
@@ -321,9 +309,9 @@ class ShmPeer(Peer):
             # Its memory is mapped here only and goes with the mapping: whatever was placed, nobody can see it.
             self._take_no_more(f"{self._owner} has ended")
             raise Refused(f"{self._owner} has ended")
-        target = pool.space.addresses_of(part.target, part.target_region)
-        # memmove releases the interpreter's lock; map keeps the loop itself in C.
-        deque(map(ctypes.memmove, target.tolist(), part.source.tolist(), part.nbytes.tolist()), maxlen=0)
+        copies = Copies(self._source.offsets_of(part.source, part.source_region), part.target, part.nbytes)
+        if not copy(copies, self._source, pool.space, is_long=True):
+            raise Refused("a range is in no registered region")
 
     def close(self) -> None:
         """Let go of the owner's memory."""
@@ -420,11 +408,11 @@ class ShmTransport(PostingTransport[ShmPeer]):
 
     def _reach(self, body: Descriptor) -> ShmPeer:
         """The connection itself is made by the first write."""
-        return ShmPeer(body, self.writes, self.node, self.epoch)
+        return ShmPeer(body, self.space, self.writes, self.node, self.epoch)
 
     def post(self, peer: ShmPeer, copies: Copies, tag: Tag) -> int:
         """As ``PostingTransport.post``; a small write may be over when this returns."""
-        if not self._closed and peer.place_at_once(self.space, copies):
+        if not self._closed and peer.place_at_once(copies):
             return self.writes.add_ended(tag, tells=False)
         return super().post(peer, copies, tag)
 

@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Iterator
 from typing import Any
 
 from kvpoll.runtime.transports import shm, tcp
 from kvpoll.runtime.transports.interface import Copies, Death, Tag, Wake
 from kvpoll.runtime.transports.posting import Hello
-from kvpoll.runtime.transports.ranges import Plan, Space, cut
+from kvpoll.runtime.transports.ranges import Plan, cut
 from kvpoll.spec.vocabulary import Incarnation
 
 
 class SlowShmPeer(shm.ShmPeer):
     bytes_per_s = 0.0
 
-    def place_at_once(self, source: Space, copies: Copies) -> bool:
+    def place_at_once(self, copies: Copies) -> bool:
         return False
 
     def begin(self, part: Plan, tag: Tag) -> None:
@@ -29,7 +30,10 @@ class SlowShm(shm.ShmTransport):
         self._bytes_per_s = bytes_per_s
 
     def _reach(self, body: shm.Descriptor) -> SlowShmPeer:
-        peer, piece_bytes = SlowShmPeer(body, self.writes, self.node, self.epoch), max(1, int(self._bytes_per_s / 20))
+        peer, piece_bytes = (
+            SlowShmPeer(body, self.space, self.writes, self.node, self.epoch),
+            max(1, int(self._bytes_per_s / 20)),
+        )
         peer.bytes_per_s = self._bytes_per_s
         peer._cut = lambda plan: cut(plan, shm.PIECE_RANGES, piece_bytes)
         return peer
@@ -39,6 +43,9 @@ class SlowTcpPeer(tcp.TcpPeer):
     """The first frame goes at once."""
 
     bytes_per_s = next_s = 0.0
+
+    def frames(self, plan: Plan) -> Iterator[Plan]:
+        return cut(plan, tcp.RANGES_MAX, 4 << 20)
 
     def frame(self, part: Plan, room: Incarnation, number: int) -> list[Any]:
         time.sleep(max(0.0, self.next_s - time.monotonic()))

@@ -508,7 +508,7 @@ def built(tmp_path_factory: pytest.TempPathFactory, by: str, has_links: bool) ->
     copy.mkdir()
     for name in ("pyproject.toml", "setup.py", "README.md", "LICENSE"):
         shutil.copy(HOUSE / name, copy)
-    leave = shutil.ignore_patterns("__pycache__", "*.egg-info")
+    leave = shutil.ignore_patterns("__pycache__", "*.egg-info", "*.so")
     for folder in (*ROOMS, "src"):
         shutil.copytree(HOUSE / folder, copy / folder, symlinks=True, ignore=leave)
     for room in ROOMS if not has_links else ():

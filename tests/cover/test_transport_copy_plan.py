@@ -5,12 +5,18 @@ The reference is a loop over bytes of ordinary arrays; whatever a plan says is c
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
+from functools import partial
+from itertools import product
+from unittest.mock import patch
+
 import numpy as np
 import pytest
 from copied_memory import WHOLE, Memory, copies_of, copy_by_memmove, disjoint_copies, expected
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvpoll.runtime.transports import memcpy
 from kvpoll.runtime.transports.interface import Copies
 from kvpoll.runtime.transports.ranges import BadRange, Space, cut, merge, plan_of, split
 
@@ -29,12 +35,28 @@ def test_a_plan_merged_and_cut_in_any_way_copies_the_same_bytes(
     assert (target.bytes == expected(source.bytes, copies)).all()
 
 
-@given(disjoint_copies())
-def test_moves_say_of_a_few_ranges_what_a_plan_says(copies: Copies) -> None:
+@pytest.fixture(params=["short", "long", "without a compiler"], scope="module")
+def copy(request: pytest.FixtureRequest) -> Iterator[Callable[..., bool]]:
+    """Each way in which ranges are copied in one call."""
+    if request.param != "without a compiler" and memcpy.compiled is None:
+        pytest.skip("install gcc and python3-dev, then kvpoll again")
+    with patch.object(memcpy, "compiled", None if request.param == "without a compiler" else memcpy.compiled):
+        yield partial(memcpy.copy, is_long=request.param == "long")
+
+
+@given(disjoint_copies(), st.sampled_from([np.int64, np.int32]))
+def test_one_call_copies_the_same_bytes(copy: Callable[..., bool], copies: Copies, dtype: type) -> None:
     source, target = Memory(seed=1), Memory(seed=None)
-    plan = plan_of(copies, source.space, target.space, merged=False)
-    said = source.space.moves(copies, target.space)
-    assert said == list(zip(plan.target.tolist(), plan.source.tolist(), plan.nbytes.tolist(), strict=True))
+    assert copy(Copies(*(column.astype(dtype) for column in copies)), source.space, target.space)
+    assert (target.bytes == expected(source.bytes, copies)).all()
+
+
+def test_a_long_range_arrives_whole_and_alone_however_it_is_aligned(copy: Callable[..., bool]) -> None:
+    source = np.random.default_rng(0).integers(1, 256, 1 << 16, np.uint8)
+    for at, nbytes in product(range(65), (16_383, 16_384, 16_385, 16_447, 49_152, 50_001)):
+        target, copies = np.zeros_like(source), copies_of([(3, at, nbytes)])
+        assert copy(copies, *(Space([each.size], [each.ctypes.data]) for each in (source, target)))
+        assert (target[at : at + nbytes] == source[3 : 3 + nbytes]).all() and np.count_nonzero(target) == nbytes
 
 
 def test_neighbours_become_one_range_unless_a_border_lies_between() -> None:
@@ -73,15 +95,17 @@ def test_an_empty_plan_is_a_plan() -> None:
         ([(0, 0, -5)], "range 0 has -5 bytes"),
     ],
 )
-def test_a_bad_range_is_named(ranges: list[tuple[int, int, int]], complaint: str) -> None:
-    space = Memory(seed=None).space
+def test_a_bad_range_is_named_and_nothing_is_copied(
+    copy: Callable[..., bool], ranges: list[tuple[int, int, int]], complaint: str
+) -> None:
+    source, target = Memory(seed=1), Memory(seed=None)
     with pytest.raises(BadRange) as caught:
-        plan_of(copies_of(ranges), space, space)
+        plan_of(copies_of(ranges), source.space, target.space)
     assert complaint in str(caught.value)
-    assert space.moves(copies_of(ranges), space) is None
+    assert not copy(copies_of(ranges), source.space, target.space) and not target.bytes.any()
 
 
-def test_arrays_of_another_form_are_refused() -> None:
+def test_arrays_of_another_form_are_refused(copy: Callable[..., bool]) -> None:
     space = Memory(seed=None).space
     one, two = np.zeros(1, np.int64), np.zeros(2, np.int64)
     with pytest.raises(BadRange, match="differ in length: 1, 2, 1"):
@@ -90,6 +114,7 @@ def test_arrays_of_another_form_are_refused() -> None:
         plan_of(Copies(one, one, one.astype(np.float64)), space, space)
     with pytest.raises(BadRange, match="the target has registered no memory"):
         plan_of(Copies(one, one, one + 1), space, Space([]))
+    assert not copy(Copies(one, two, one + 1), space, space) and not copy(Copies(one, one, one + 1), space, Space([]))
 
 
 def test_without_addresses_offsets_stand_for_them_and_the_order_posted_is_kept() -> None:

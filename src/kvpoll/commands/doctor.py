@@ -18,7 +18,7 @@ import numpy as np
 from kvpoll.commands.options import lasting
 from kvpoll.commands.screen import HOLDS, VIOLATED, Screen
 from kvpoll.runtime.cluster.child import Child
-from kvpoll.runtime.transports import NAMES, make
+from kvpoll.runtime.transports import NAMES, make, memcpy
 from kvpoll.runtime.transports.interface import Copies, Tag
 from kvpoll.runtime.transports.mooncake import leave_network
 from kvpoll.runtime.transports.shm_memory import allocate, as_array
@@ -28,7 +28,10 @@ from kvpoll.spec.vocabulary import Incarnation
 DEFAULTS: Final = ("shm", "tcp")
 """Transports that need nothing but kvpoll; without them nothing runs."""
 
-TO_KNOW: Final = {"mooncake": "only in a network namespace of its own: unshare -rn"}
+TO_KNOW: Final = {
+    "mooncake": "only in a network namespace of its own: unshare -rn",
+    "shm": "" if memcpy.compiled else "at half its speed: install gcc and python3-dev, then kvpoll again",
+}
 """Of one that works."""
 
 LIMIT_S: Final = 60.0
