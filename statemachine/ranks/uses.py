@@ -6,6 +6,8 @@ other one was. So prefill remembers which of its uses each of decode's turned ou
 
 from __future__ import annotations
 
+from collections import OrderedDict
+
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.machine import Room
 
@@ -18,7 +20,7 @@ class Uses:
 
     def __init__(self, keep_s: float) -> None:
         self._keep_s = keep_s
-        self._last: dict[int, tuple[int, float]] = {}
+        self._last: OrderedDict[int, tuple[int, float]] = OrderedDict()  # a dict looks for its first behind all gone
         self._heard: dict[int, dict[Incarnation, int]] = {}
 
     def __contains__(self, number: int) -> bool:
@@ -33,7 +35,7 @@ class Uses:
         if room is not None and room.local.poll == "Announced":
             attempt = room.incarnation.attempt + (room.local.cause is not None)
         while self._last and next(iter(self._last.values()))[1] < now - self._keep_s:
-            del self._last[next(iter(self._last))]
+            self._last.popitem(last=False)
         self._last[number] = attempt, now
         return attempt
 
@@ -61,4 +63,4 @@ class Uses:
                 attempt = room.incarnation.attempt
             heard = {each: ours for each, ours in heard.items() if ours >= attempt - 1} | {theirs: attempt}
             self._heard[told.room] = heard
-        return told._replace(attempt=heard[theirs])
+        return told if told.attempt == heard[theirs] else told._replace(attempt=heard[theirs])
