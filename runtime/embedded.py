@@ -191,7 +191,7 @@ class Sender(EmbeddedRank, SenderRank):
         self.uses = engine.uses
         self.kv = SourcePages(self.host, self.node, self.kv.size, engine.freed)
         self._unready: dict[Pair, deque[tuple[Any, ...]]] = {}
-        self._announced: dict[int, Counter[str]] = {}
+        self._announced: dict[int, dict[str, int]] = {}
         self._unopened: Counter[str] = Counter()
 
     # -- from decode
@@ -215,7 +215,8 @@ class Sender(EmbeddedRank, SenderRank):
         if self.others(room):
             self._met.meet(peer, number)
         if room.local.poll == "Announced":
-            self._announced.setdefault(number, Counter())[peer] += size
+            sizes = self._announced.setdefault(number, {})
+            sizes[peer] = sizes.get(peer, 0) + size
             self._unopened[peer] += size
             if self.engine.is_draining:
                 self._never_open(room)
@@ -249,7 +250,7 @@ class Sender(EmbeddedRank, SenderRank):
     def wanted(self, pair: Pair) -> int:
         """How many pages decode asks for."""
         known = self.destinations.get(self.key(Incarnation(*pair, self.epoch)), {}).values()
-        return max((len(each.pages) for each in known), default=0)
+        return max([len(each.pages) for each in known] or [0])
 
     # -- from the engine
 

@@ -297,7 +297,8 @@ class Host:
         names = self._known_as.get(envelope.node, (envelope.node,))
         for node in names:
             known = self.directory.get(node)
-            if envelope.epoch >= known.epoch if known is not None else isinstance(message, ASKS):
+            is_news = isinstance(message, ASKS) if known is None else envelope.epoch >= known.epoch
+            if is_news and known != (envelope.endpoint, envelope.epoch):
                 self._moved(node, Address(envelope.endpoint, envelope.epoch))
             self._heartbeats.heard(node, envelope.epoch)
             if node == names[-1] or isinstance(message, OF_NO_ROOM):  # what is said of a room is heard once
@@ -321,7 +322,7 @@ class Host:
         elif isinstance(message, wire.Goodbye):  # it had drained, and nothing more will come of it
             self.moment("peer_left", peer=envelope.node)
             self._over(envelope.node, envelope.epoch)
-        elif isinstance(message, wire.Ping | wire.Pong):
+        elif isinstance(message, OF_NO_ROOM):
             pass
         elif self.rank is not None:
             self._hand(envelope, message)

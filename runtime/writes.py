@@ -29,6 +29,7 @@ Pair = tuple[int, int]
 PEERS_KEPT: Final = 1024
 """Layouts, and judgements of peers' memory, that are remembered."""
 
+_NOTHING_SAID: Final = AuxRow(0, 0, 0, 0, 0, 0)
 _log = logging.getLogger("kvpoll.runtime")
 
 
@@ -148,7 +149,8 @@ class Writes:
         serial, host = self._serial, self.host
         targets = self._targets(own, destination, first, pages)
         row = self._rows.pop() if fills else None
-        self._rows_used[destination.node] += row is not None
+        if fills:
+            self._rows_used[destination.node] += 1
         if host.wants(WritePosted):
             target_row = destination.row if last else None
             theirs, to = destination.incarnation, destination.node
@@ -199,9 +201,9 @@ class Writes:
         peer = self.transport.connect(reach.descriptor, destination.node, reach.epoch)
         if row is None or destination.row is None:
             return peer, known.copies(pages, targets)
-        room, attempt = destination.incarnation.pair
-        told = self.said.get(own.pair) or AuxRow(room, attempt, 0, 0, 0, 0)
-        whole = told._replace(room=room, attempt=attempt, pages=sent, writer=self.host.rank.unique_index)
+        (room, attempt, _), told = destination.incarnation, self.said.get(own.pair, _NOTHING_SAID)
+        tokens = told.first_token, told.prompt_tokens, told.cached_tokens
+        whole = AuxRow(room, attempt, *tokens, sent, self.host.rank.unique_index, told.payload)
         self.pool.put_row(row, pack(whole, self.pool.layout.row_bytes))
         return peer, known.copies(pages, targets, (row, destination.row))
 

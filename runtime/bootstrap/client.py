@@ -11,7 +11,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, Final, Literal, NamedTuple
 
 import msgspec
@@ -207,6 +207,7 @@ class Caller:
             client.close()
 
 
+@lru_cache(4096)
 def checked_address(address: str) -> str:
     """HOST:PORT as it is connected to. Raises BadInput for what is no address."""
     host, colon, port = address.removeprefix("http://").rstrip("/").rpartition(":")

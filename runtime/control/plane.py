@@ -459,7 +459,8 @@ class ControlPlane:
                     plane._look_at_connections()
             if ready or time.monotonic() >= end_s:
                 break
-        self.clear_wake()
+        if self._wake in ready:
+            self.clear_wake()
         return bool(ready)
 
     def clear_wake(self) -> None:

@@ -169,7 +169,7 @@ class Layout:
             page, at = page + each.pages, at + each.kv_bytes
         return tuple(found)
 
-    @property
+    @functools.cached_property
     def page_count(self) -> int:
         """Pages of all groups together."""
         return self.pages + sum(each.pages for each in self.more)

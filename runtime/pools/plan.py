@@ -8,13 +8,14 @@ Two cases need saying. MLA: TP ranks hold the same latent vectors; the first con
 share. Replicated heads (TP beyond the number of KV heads): contacted ranks with the same head divide the tokens of the
 page between them, where SGLang 0.5.23 lets each of them write all of it.
 
-A plan of 100,000 ranges is computed by arrays, without a Python loop over pages or layers. One of a few ranges is
+A plan of 100,000 ranges is computed by arrays, without a Python loop over them. One of a few ranges is
 computed by such a loop, which has ended before numpy has begun.
 """
 
 from __future__ import annotations
 
 import functools
+from collections import Counter
 from collections.abc import Sequence
 from operator import index
 from typing import Any, Final, NamedTuple
@@ -97,9 +98,12 @@ class Copier:
             columns = self._groups[0][2].columns(source_pages, target_pages)
         else:
             columns = self._by_group(source_pages, target_pages)
+        source, target, nbytes = columns
         if rows is not None:
-            columns = self._with_row(columns, *rows)
-        return Copies(*(np.array(columns, np.int64) if isinstance(columns[0], list) else columns))
+            source = _and(source, self.source.row_offset(rows[0]))
+            target = _and(target, self.target.row_offset(rows[1]))
+            nbytes = _and(nbytes, self.source.row_bytes)
+        return Copies(np.asarray(source), np.asarray(target), np.asarray(nbytes))
 
     def _by_group(self, source_pages: Pages, target_pages: Pages) -> Columns:
         """The same of several groups of caches. Each page goes to one of its own group."""
@@ -110,11 +114,9 @@ class Copier:
             parts.append([np.asarray(column, np.int64) for column in group.columns(ours, theirs)])
         return tuple(np.concatenate(column) for column in zip(*parts, strict=True))
 
-    def _with_row(self, columns: Columns, source_row: int, target_row: int) -> Columns:
-        row = (self.source.row_offset(source_row), self.target.row_offset(target_row), self.source.row_bytes)
-        if isinstance(columns[0], list):
-            return tuple([*column, last] for column, last in zip(columns, row, strict=True))
-        return tuple(np.append(column, last) for column, last in zip(columns, row, strict=True))
+
+def _and(column: Any, last: int) -> Any:
+    return [*column, last] if isinstance(column, list) else np.concatenate((column, (last,)))
 
 
 class _GroupCopier:
@@ -124,54 +126,52 @@ class _GroupCopier:
         self.source, self.target = source, target
         part = share(source, target)
         nothing = np.empty(0, dtype=np.int64)
-        self._ours, self._theirs, self._nbytes = (
-            (nothing, nothing, 0) if part is None else _pieces(source, target, part)
-        )
-        self._planes = [nothing if part is None else _planes(layout, part) for layout in (source, target)]
-        self._of_page: list[tuple[int, int]] = []
-        if len(self._planes[0]) * len(self._ours) <= FEW_RANGES:
-            planes = zip(*(each.tolist() for each in self._planes), strict=True)
-            pieces = list(zip(self._ours.tolist(), self._theirs.tolist(), strict=True))
-            self._of_page = [(at + here, to + there) for at, to in planes for here, there in pieces]
+        ours, theirs, self._nbytes = (nothing, nothing, 0) if part is None else _pieces(source, target, part)
+        planes = [nothing if part is None else _planes(layout, part) for layout in (source, target)]
+        self._sides = _Side("prefill", source, planes[0], ours), _Side("decode", target, planes[1], theirs)
 
     def columns(self, source_pages: Pages, target_pages: Pages) -> Columns:
         """Source, target and length of the ranges. Raises BadInput."""
-        return self._few(source_pages, target_pages) or self._many(source_pages, target_pages)
-
-    def _few(self, source_pages: Pages, target_pages: Pages) -> Columns | None:
-        """The ranges by a loop; None when they are many, and when there is something wrong with the pages."""
-        count = len(target_pages)
-        if count != len(source_pages) or not 0 < count * len(self._of_page) <= FEW_RANGES:
-            return None
-        try:
-            ours, theirs = [*map(index, source_pages)], [*map(index, target_pages)]
-        except TypeError:
-            return None
-        if min(*ours, *theirs, 0) < 0 or max(ours) >= self.source.pages or max(theirs) >= self.target.pages:
-            return None
-        if len(set(theirs)) < count:
-            return None
-        here_bytes, there_bytes = self.source.page_stride, self.target.page_stride
-        ranges = [
-            (here * here_bytes + at, there * there_bytes + to, self._nbytes)
-            for here, there in zip(ours, theirs, strict=True)
-            for at, to in self._of_page
-        ]
-        return tuple(map(list, zip(*ranges, strict=True)))
-
-    def _many(self, source_pages: Pages, target_pages: Pages) -> Columns:
-        """All planes x all pages x the pieces of a page."""
-        here, there = _checked(self.source, source_pages, "prefill"), _checked(self.target, target_pages, "decode")
+        ours, theirs = self._sides
+        here, there = ours.checked(source_pages), theirs.checked(target_pages)
         if len(here) != len(there):
             raise BadInput(f"pages: {len(here)} of prefill for {len(there)} of decode; each page needs its destination")
-        pages, counts = np.unique(there, return_counts=True)
-        if len(pages) < len(there):
-            twice = pages[counts > 1][0]
+        if len(set(there)) < len(there):
+            [(twice, _)] = Counter(there).most_common(1)
             raise BadInput(f"pages: decode's page {twice} is named twice; each page holds one page of the prompt")
-        ours, theirs = (planes[:, None, None] for planes in self._planes)
-        at_source = ours + (here * self.source.page_stride)[:, None] + self._ours
-        at_target = theirs + (there * self.target.page_stride)[:, None] + self._theirs
-        return at_source.ravel(), at_target.ravel(), np.full(at_target.size, self._nbytes)
+        count = len(here) * ours.of_page.size
+        if 0 < count <= FEW_RANGES:
+            return ours.few(here), theirs.few(there), [self._nbytes] * count
+        return ours.many(here), theirs.many(there), np.full(count, self._nbytes)
+
+
+class _Side:
+    """Where ranges begin in one of the two pools. of_page: those of page 0, int64 [planes, 1, pieces]."""
+
+    def __init__(self, name: str, layout: Layout, planes: Offsets, pieces: Offsets) -> None:
+        self._name, self._pages, self._stride = name, layout.pages, layout.page_stride
+        self.of_page = planes[:, None, None] + pieces
+        self._few: list[int] = self.of_page.ravel()[:FEW_RANGES].tolist()
+
+    def checked(self, pages: Pages) -> list[int]:
+        """Page numbers, all inside the pool. Raises BadInput."""
+        try:
+            numbers = [*map(index, pages)]
+        except TypeError:
+            raise BadInput(f"pages: {self._name}'s page numbers must be a list of whole numbers") from None
+        for page in numbers:
+            if not 0 <= page < self._pages:
+                raise BadInput(f"pages: {self._name}'s page {page} is outside its pool of {self._pages} pages")
+        return numbers
+
+    def few(self, pages: list[int]) -> list[int]:
+        """By a loop."""
+        stride = self._stride
+        return [page * stride + at for at in self._few for page in pages]
+
+    def many(self, pages: list[int]) -> Offsets:
+        """By arrays."""
+        return (self.of_page + np.array(pages, np.int64)[:, None] * self._stride).ravel()
 
 
 class Published:
@@ -200,18 +200,6 @@ class Published:
         begins, ends = self._stretches
         place = np.searchsorted(begins, target, side="right") - 1
         return bool((place >= 0).all() and (target + nbytes <= ends[place]).all())
-
-
-def _checked(layout: Layout, pages: Pages, side: str) -> Offsets:
-    """Page numbers as int64 [n], all inside the pool."""
-    numbers = np.asarray(pages)
-    if numbers.ndim != 1 or (numbers.size and numbers.dtype.kind not in "iu"):
-        raise BadInput(f"pages: {side}'s page numbers must be a list of whole numbers")
-    numbers = numbers.astype(np.int64)
-    outside = numbers[(numbers < 0) | (numbers >= layout.pages)]
-    if len(outside):
-        raise BadInput(f"pages: {side}'s page {outside[0]} is outside its pool of {layout.pages} pages")
-    return numbers
 
 
 def _planes(layout: Layout, part: Share) -> Offsets:

@@ -45,7 +45,8 @@ class KVPool:
             for group in self._groups for plane, start in zip(group.planes, group.starts, strict=True)
         }  # fmt: skip
         at = layout.row_offset(0) if layout.rows else 0
-        self._rows = self._table(at, layout.rows, layout.row_bytes, layout.row_bytes)  # uint8 [rows, row_bytes]
+        rows = self._table(at, layout.rows, layout.row_bytes, layout.row_bytes).reshape(-1)
+        self._rows = memoryview(rows) if self.kind == "host" else rows  # for 64 bytes numpy takes too long to begin
 
     def _table(self, start: int, count: int, stride: int, nbytes: int) -> Any:
         """Pieces of memory, uint8 [count, nbytes]: a numpy array, or a tensor on CUDA."""
@@ -140,14 +141,17 @@ class KVPool:
 
     def get_row(self, row: int) -> bytes:
         """The bytes of an aux row, copied."""
-        return to_host(self._row(row)).tobytes()
+        return bytes(self._row(row) if self.kind == "host" else to_host(self._row(row)))
 
     def put_row(self, row: int, data: bytes) -> None:
         """Overwrite an aux row; what ``data`` leaves of it becomes zero. Raises BadInput when data is longer."""
         if len(data) > self.layout.row_bytes:
             raise BadInput(f"KV pool: {len(data)} bytes do not fit into an aux row of {self.layout.row_bytes}")
         padded = data.ljust(self.layout.row_bytes, b"\0")
-        self._row(row)[:] = self._like(np.frombuffer(padded, dtype=np.uint8))
+        if self.kind == "host":
+            self._row(row)[:] = padded
+        else:
+            self._row(row)[:] = self._like(np.frombuffer(padded, dtype=np.uint8))
 
     def tensors(self) -> dict[Plane, torch.Tensor]:
         """Every plane as a torch tensor [pages, *layout.page_shape] of the layout's dtype, sharing the memory.
@@ -172,7 +176,7 @@ class KVPool:
 
     def _row(self, row: int) -> Any:
         self.layout.row_offset(row)
-        return self._rows[row]
+        return self._rows[row * self.layout.row_bytes : (row + 1) * self.layout.row_bytes]
 
     def _like(self, data: Bytes) -> Any:
         """The bytes as what a pool of this kind takes."""

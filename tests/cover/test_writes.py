@@ -55,10 +55,10 @@ class Stage:
         self.transport: Any = Still()
         self.writes = Writes(host, KVPool.on_host(LAYOUT), self.transport)
 
-    def send(self, node: str, room: int) -> None:
+    def send(self, node: str, room: int, row: int | None = 0) -> None:
         memory = Reach(b"", LAYOUT.to_bytes(), 1)
         own = Incarnation(room, 0, 1)
-        self.writes.post(own, Destination(node, own, 0, (1,), 0, memory=memory), 0, 0, (1,), True)
+        self.writes.post(own, Destination(node, own, 0, (1,), row, memory=memory), 0, 0, (1,), True)
 
     def settle(self, progress: Progress) -> None:
         """All that is under way ends so."""
@@ -107,3 +107,11 @@ def test_a_peer_is_let_go_when_nothing_is_written_to_it(stage: Stage) -> None:
     stage.settle(Progress("failed", True, "its end"))
     stage.writes.forget("slow")
     assert stage.transport.left == ["slow"] and stage.told[1] == ["failed", "settled"]
+
+
+def test_nothing_is_kept_of_a_peer_whose_row_another_rank_fills() -> None:
+    """Its name stayed for ever, and by default each decode process has a new one."""
+    stage = Stage()
+    stage.send("D", 1, row=None)
+    stage.settle(DONE)
+    assert stage.told == {1: ["completed"]} and not stage.writes._rows_used
