@@ -35,10 +35,11 @@ from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
 
 SHAPES: Final = {
-    "small": (4, Layout((0, 1), pages=1024, page_tokens=1, heads=1, head_dim=128, rows=256)),
-    "1.4 MB": (21, Layout(tuple(range(12)), pages=21, page_tokens=16, heads=1, head_dim=88, rows=1)),
+    "small": (range(4), Layout((0, 1), pages=1024, page_tokens=1, heads=1, head_dim=128, rows=256)),
+    "1.4 MB": (range(0, 42, 2), Layout(tuple(range(12)), pages=42, page_tokens=16, heads=1, head_dim=88, rows=1)),
 }
-"""Pages of a request, and the pools. The second is a prompt of 330 tokens of a small model."""
+"""Pages of a request, and the pools. The second is a prompt of 330 tokens of a small model, no two of
+whose pages lie side by side."""
 
 LIMIT_S: Final = 60.0
 WINDOWS: Final = {32: 3000, 1: 500}
@@ -54,9 +55,14 @@ OURS: Final = (sys.executable, __file__)
 
 
 class Drive:
-    """``requests`` handshakes of one endpoint, from room ``first`` on, ``window`` at once, of so many pages each."""
+    """``requests`` handshakes of one endpoint, from room ``first`` on, ``window`` at once, of so many pages each.
 
-    def __init__(self, admit: Callable[..., Any], pages: int, first: int, requests: int, window: int) -> None:
+    is_busy: this thread computes in Python meanwhile, and never gives the interpreter's lock away by itself.
+    """
+
+    def __init__(
+        self, admit: Callable[..., Any], pages: range, first: int, requests: int, window: int, is_busy: bool
+    ) -> None:
         self.admit, self.pages, self.requests = admit, pages, requests
         self.latency_s: list[float] = []
         self.failure = f"not within {LIMIT_S:g} s"
@@ -65,7 +71,9 @@ class Drive:
         began = time.perf_counter()
         for slot in range(window):
             self._start(slot)
-        self._over.wait(LIMIT_S)
+        while is_busy and not self._over.is_set() and time.perf_counter() < began + LIMIT_S:
+            pass
+        self._over.wait(began + LIMIT_S - time.perf_counter())
         self.wall_s = time.perf_counter() - began
         if len(self.latency_s) < requests:
             sys.exit(f"{len(self.latency_s)} of {requests} handshakes: {self.failure}")
@@ -74,7 +82,7 @@ class Drive:
         room = next(self._rooms, None)
         if room is None:
             return
-        began, pages = time.perf_counter(), range(slot * self.pages, (slot + 1) * self.pages)
+        began, pages = time.perf_counter(), [slot * len(self.pages) + page for page in self.pages]
 
         def moved(end: Any, poll: KVPoll) -> None:
             """What an engine does: give pages when the room is ready, release it when it has succeeded."""
@@ -99,7 +107,7 @@ def serve(side: str, address: str = "", settings: str = "{}") -> None:
     """One process of ours, until its input ends."""
     more = json.loads(settings)
     more |= {"trace": Path(more["trace"]) / side} if "trace" in more else {}
-    pages, layout = SHAPES[more.pop("shape", "small")]
+    (pages, layout), is_busy = SHAPES[more.pop("shape", "small")], more.pop("is_busy", False)
     with ExitStack() as stack:
         if side == "prefill":
             protocol = load()
@@ -119,7 +127,7 @@ def serve(side: str, address: str = "", settings: str = "{}") -> None:
             gc.collect()
             gc.freeze()
             before = threads()
-            drive = Drive(admit, pages, **json.loads(line))
+            drive = Drive(admit, pages, **json.loads(line), is_busy=is_busy)
             spent = {name: [now - then for now, then in zip(each, before.get(name, (0, 0)), strict=True)]
                      for name, each in threads().items()}  # fmt: skip
             print(json.dumps({"wall_s": drive.wall_s, "latency_s": drive.latency_s, "threads": spent}), flush=True)
@@ -175,18 +183,19 @@ class Pair:
             raise BadInput(f"{' '.join(map(str, process.args[-3:]))!r} has ended; its last words are above")  # type: ignore[index]
         return dict(json.loads(line))
 
-    def per_s(self, window: int) -> float:
+    def per_s(self, window: int, requests: int = 0) -> float:
         """Handshakes a second of one round, until both sides are through. What their threads did is in ``spent`` then."""
-        order = {"first": next(self._rooms), "requests": WINDOWS[window], "window": window}
+        requests = requests or WINDOWS[window]
+        order = {"first": next(self._rooms), "requests": requests, "window": window}
         for process in self._processes:
             print(json.dumps(order), file=process.stdin, flush=True)
         answers = [self._hear(process) for process in self._processes]
         self.latency_s[window] += answers[-1]["latency_s"]
         self.spent += [
-            {(side, kind): [each / WINDOWS[window] for each in spent] for side, answer in zip(SIDES, answers, strict=True)
+            {(side, kind): [each / requests for each in spent] for side, answer in zip(SIDES, answers, strict=True)
              for kind, spent in answer.get("threads", {}).items()}
         ]  # fmt: skip
-        return float(WINDOWS[window] / max(answer["wall_s"] for answer in answers))
+        return float(requests / max(answer["wall_s"] for answer in answers))
 
     def note(self, window: int) -> str:
         """Latencies of all rounds, as decode saw them."""
@@ -230,6 +239,11 @@ def costs(rounds: Rounds) -> Iterator[Row]:
         for (side, kind), (used_us, woken) in sorted(spent.items(), key=lambda item: -item[1][0]):
             if used_us >= whole_us / 100:
                 yield Row(f"of it {side}, {kind}", float(f"{used_us:.4g}"), " us", note=f"{woken:.1f} wake-ups")
+        with ExitStack() as stack:
+            pair = Pair(stack, OURS, json.dumps({"shape": "1.4 MB", "transport": transport, "is_busy": True}))
+            pair.per_s(1, 1)
+            busy_ms = rounds.medians({transport: lambda pair=pair: 1e3 / pair.per_s(1, 5)})[transport]
+        yield Row(f"1.4 MB over {transport}, both engines computing in Python without a pause", busy_ms, " ms")
 
 
 def watching(rounds: Rounds) -> Iterator[Row]:

@@ -1,6 +1,6 @@
 """Paged KV moved between two processes: by kvpoll's shm and tcp, by Mooncake and NIXL over tcp, and by one memcpy.
 
-    python tests/bench/transfers.py KIND WORKLOAD      prints GB/s, the median of some repetitions, all bytes verified
+    python tests/bench/transfers.py KIND WORKLOAD [busy]      prints GB/s, the median of some repetitions, all bytes verified
 
 64 layers, scattered pages, source and target permuted independently, pools twice the size of what is moved. Each kind runs
 in processes of its own in a network namespace with nothing but `lo`. The engines are called as their own documentation
@@ -19,11 +19,10 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 from statistics import median
-from types import MappingProxyType
 from typing import Any, Final
 
 import numpy as np
@@ -36,10 +35,6 @@ WORKLOADS: Final = {"4 KiB": (8, 4 << 10), "64 KiB": (128, 64 << 10), "1 MiB": (
 
 WARM_UP, REPETITIONS, BATCH, LIMIT_S = 2, 3, 1024, 120.0
 LONELY: Final = ("unshare", "-rn", "sh", "-c", 'ip link set lo up; exec "$@"', "-")
-PAST_BYTES: Final = 64 << 10
-PAST_CACHES: Final = {"GLIBC_TUNABLES": f"glibc.cpu.x86_non_temporal_threshold={PAST_BYTES:#x}"}
-"""Longer pieces than this are written past the caches, as the one long piece of memcpy is anyway."""
-
 SOURCES: Final = Path(__file__).resolve().parents[2] / "src"
 
 Bytes = NDArray[np.uint8]
@@ -178,6 +173,12 @@ KINDS: Final[dict[str, Callable[..., tuple[Any, Any, Bytes]]]] = {
 # -- one measurement, in a process that ends with it
 
 
+def compute() -> None:
+    """The worst that an engine can do to other threads: it never gives the interpreter's lock away by itself."""
+    while True:
+        pass
+
+
 def own(kind: str, work: Work, pipe: Any) -> None:
     """The owner's process."""
     told, side, pool = KINDS[kind](kind, work, None)
@@ -188,8 +189,8 @@ def own(kind: str, work: Work, pipe: Any) -> None:
     os._exit(0 if side else 1)  # engines leave threads that do not end
 
 
-def measure(kind: str, workload: str) -> float:
-    """GB/s. Raises AssertionError when bytes are not where they belong."""
+def measure(kind: str, workload: str, busy: str = "") -> float:
+    """GB/s. busy: a thread of the writer computes meanwhile. Raises AssertionError when bytes are not where they belong."""
     work = Work(workload)
     if kind == "memcpy":
         source, target = (plain(kind, work.moved_bytes) for _ in range(2))
@@ -201,6 +202,8 @@ def measure(kind: str, workload: str) -> float:
     push, _, pool = KINDS[kind](kind, work, here.recv())
     words = work.words(pool)
     words[:] = np.arange(1, len(words) + 1, dtype=np.uint64)[:, None]
+    if busy:
+        threading.Thread(target=compute, daemon=True).start()
     spent_s = seconds(push)
     here.send("check")
     assert here.poll(LIMIT_S) and here.recv(), "the bytes that arrived are not those that were sent"
@@ -225,7 +228,7 @@ class Absent(Exception):
     """This kind cannot be measured here. One line: why."""
 
 
-def measured(kind: str, workload: str, environment: Mapping[str, str] = MappingProxyType({})) -> float:
+def measured(kind: str, workload: str, *busy: str) -> float:
     """``measure`` in a process, and a network, of its own. Raises Absent."""
     is_peer = kind in ("mooncake", "nixl")
     if is_peer and not ENGINES.exists():
@@ -234,8 +237,8 @@ def measured(kind: str, workload: str, environment: Mapping[str, str] = MappingP
     can_be_alone = shutil.which("unshare") and not subprocess.run([*LONELY, "true"], capture_output=True).returncode
     if kind == "mooncake" and not can_be_alone:
         raise Absent("it listens on every interface, and no network namespace can be made here (unshare -rn)")
-    command = [*(LONELY if can_be_alone else ()), python, __file__, kind, workload]
-    environment = {**os.environ, "PYTHONPATH": str(SOURCES), **environment}
+    command = [*(LONELY if can_be_alone else ()), python, __file__, kind, workload, *busy]
+    environment = {**os.environ, "PYTHONPATH": str(SOURCES)}
     said = subprocess.run(command, capture_output=True, text=True, env=environment)
     if said.returncode:
         raise Absent((said.stderr.strip().splitlines() or ["it ended without a word"])[-1])
@@ -253,11 +256,10 @@ def transfers(rounds: Rounds) -> Iterator[Row]:
             except Absent as error:
                 missing[kind] = str(error)
         measures = {kind: partial(measured, kind, workload) for kind in kinds}
-        if WORKLOADS[workload][1] > PAST_BYTES:
-            measures["shm past the caches"] = partial(measured, "shm", workload, PAST_CACHES)
+        measures |= {f"{kind} from a busy engine": partial(measured, kind, workload, "busy") for kind in ("shm", "tcp")}
         speeds = rounds.medians(measures)
         yield from (Row(f"{kind}, pages of {workload}", speed, " GB/s") for kind, speed in speeds.items())
-        yield Row(f"shm beside memcpy, {workload}", speeds["shm"] / speeds["memcpy"], "x", 0.8)
+        yield Row(f"shm beside memcpy, {workload}", speeds["shm"] / speeds["memcpy"], "x", 0.9)
         for kind in ("mooncake", "nixl"):
             ratio = speeds["tcp"] / speeds[kind] if kind in speeds else None
             yield Row(f"tcp beside {kind}, {workload}", ratio, "x", 1.5, missing.get(kind, ""))
