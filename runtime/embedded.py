@@ -7,7 +7,7 @@ from collections.abc import Callable, Hashable
 from typing import TYPE_CHECKING, Any, Final
 
 from kvpoll.runtime.host import Host
-from kvpoll.runtime.pools.aux_row import AuxRow, RowOwners
+from kvpoll.runtime.pools.aux_row import AuxRow
 from kvpoll.spec.trace import Committed, Computed, Released, Reserved
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.agreement import FAILED, SUCCESS
@@ -385,7 +385,6 @@ class Receiver(EmbeddedRank, ReceiverRank):
     def __init__(self, engine: DecodeEndpoint, watch: LiveWatch | None, *place: Any) -> None:
         super().__init__(engine, *place)
         self.kv = TargetPages(self.host, self.node, self.kv.size, engine.freed)
-        self.row_owners = RowOwners(self.host.pool, self)  # type: ignore[assignment]  # looks into the memory itself
         self.committed: set[Pair] = set()
         self._presumed = None if watch is None else watch.presumed(self)
         self._rowless: deque[tuple[Pair, tuple[int, ...]]] = deque()
@@ -425,6 +424,7 @@ class Receiver(EmbeddedRank, ReceiverRank):
             return  # it fails with the endpoint
         entry = Entry(_request(rid, pair), self.epoch)
         entry.engine = engine
+        self.host.watch_server(engine)
         self.by_pair[pair] = entry
         if self.deliver("RequestOpened", entry.incarnation) and entry.rejected is None:
             self.finder.find(entry)

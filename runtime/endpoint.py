@@ -41,16 +41,15 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from kvpoll.runtime.bootstrap.client import BootstrapClient, checked_address
-from kvpoll.runtime.bootstrap.rows import RankInfo, Topology
+from kvpoll.runtime.bootstrap.rows import Coordinate, RankInfo, Topology
 from kvpoll.runtime.control.plane import ControlPlane
 from kvpoll.runtime.embedded import Receiver, Sender
-from kvpoll.runtime.host import Host, Memory
+from kvpoll.runtime.host import Host, Memory, rank_info
 from kvpoll.runtime.logs import Moments
 from kvpoll.runtime.loop import Loop
 from kvpoll.runtime.metrics import DECLINED, EndpointMetrics, serve
 from kvpoll.runtime.own_host import begin_life, is_loopback, next_epoch, own_secret, own_token
 from kvpoll.runtime.pools.layout import Layout, mismatch
-from kvpoll.runtime.server_watch import ServerWatch
 from kvpoll.runtime.settings import Settings, check
 from kvpoll.runtime.trace_file import TraceFile, began, unwritten
 from kvpoll.runtime.transfer import DecodeTransfer, KVPoll, PrefillTransfer, Transfer, TransferError
@@ -58,7 +57,6 @@ from kvpoll.runtime.transports import listens
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import NodeStarted, Stream, Violated
-from kvpoll.statemachine.decisions import probes_ranks, watches_server
 from kvpoll.statemachine.ranks.engine import EngineShape
 from kvpoll.statemachine.ranks.host import rank_name
 from kvpoll.statemachine.ranks.uses import Uses
@@ -165,8 +163,7 @@ class Endpoint:
             stream.subscribe_all(self._trace)
         options = {**listens(settings.transport, settings.host, settings.advertise), **settings.options}
         self.host = host = Host(
-            self.protocol, self.profile, self._plane, loop, _Lengths(settings.layout.page_tokens),
-            {},
+            self.protocol, self.profile, self._plane, loop, _Lengths(settings.layout.page_tokens), {},
             Memory(settings.layout, settings.transport, options, settings.pool),
             seed=self.epoch, token=self._token(), info=self._info(), fits=self._problem, moment=self.log,
             stream=stream, watch=watch,
@@ -177,9 +174,9 @@ class Endpoint:
         undo.callback(self._end_life)
         self.pool, self.transport = host.pool, host.transport
         self.rank = self._make_rank(watch)
-        host.seat(self.rank)
         self.metrics = EndpointMetrics(self)
         host.emit(NodeStarted(host.now, self.node, self.epoch))
+        host.start(self.rank)
 
     def _info(self) -> RankInfo | None:
         """What this rank registers as, if it does."""
@@ -454,27 +451,17 @@ class PrefillEndpoint(Endpoint):
         return self.settings.bootstrap
 
     def _info(self) -> RankInfo:
-        settings, layout = self.settings, self.settings.layout
-        ip, _, port = self._plane.endpoint.removeprefix("tcp://").rpartition(":")
-        if is_loopback(ip) and not is_loopback(settings.bootstrap.rpartition(":")[0]):
+        settings = self.settings
+        place = Coordinate(settings.dp, settings.cp, settings.tp, settings.pp)
+        info = rank_info(self._plane, settings.layout, settings.sizes, place, self.follows_room, self.dp_attention)
+        if is_loopback(info.rank_ip) and not is_loopback(settings.bootstrap.rpartition(":")[0]):
             told = "%s: others will look for this rank at %s, where only this host finds it; give host, or advertise"
-            _log.warning(told, self.node, ip)
-        dp, pp, tp, cp = settings.sizes
-        return RankInfo(
-            rank_ip=ip, rank_port=int(port), page_size=layout.page_tokens, kv_cache_dtype=layout.dtype,
-            attn_tp_size=tp, attn_tp_rank=settings.tp, attn_cp_size=cp, attn_cp_rank=settings.cp,
-            pp_size=pp, pp_rank=settings.pp, system_dp_size=dp, system_dp_rank=settings.dp,
-            load_balance_method="follow_bootstrap_room" if settings.follows_room else "total_requests",
-            process_epoch=self.epoch, rank_name=self.node, node=self.node,
-        )  # fmt: skip
+            _log.warning(told, self.node, info.rank_ip)
+        return info
 
     def _make_rank(self, watch: LiveWatch | None) -> Sender:
-        settings, host = self.settings, self.host
-        rank = Sender(self, self.node, settings.dp, settings.pp, settings.tp, settings.cp)
-        host.loop.post(rank.register, "Started")
-        if watches_server(self.profile):
-            host.loop.post(ServerWatch, host, self.name, rank.forgotten)
-        return rank
+        settings = self.settings
+        return Sender(self, self.node, settings.dp, settings.pp, settings.tp, settings.cp)
 
     def admit(
         self,
@@ -522,7 +509,6 @@ class DecodeEndpoint(Endpoint):
         return self.settings.name or f"decode@{socket.gethostname()}:{os.getpid()}.{next(_numbers)}"
 
     def _make_rank(self, watch: LiveWatch | None) -> Receiver:
-        self._watched: dict[str, ServerWatch] = {}
         return Receiver(self, watch, self.node, self.settings.tp)
 
     def admit(
@@ -545,18 +531,13 @@ class DecodeEndpoint(Endpoint):
         except BadInput as error:
             transfer.refuse(f"bad_address: {error}")
             return transfer
-        return self._open(transfer, self._begin, bootstrap)
+        return self._open(transfer, self.rank.begin, bootstrap)
 
     def decline(self, room: int, bootstrap: str, attempt: int | None = None) -> None:
         """This engine will not serve a request whose prefill may wait: prefill is told, and counts no failure."""
         transfer = self.admit(room, bootstrap, attempt)
         transfer.abort(DECLINED)
         transfer.release()
-
-    def _begin(self, pair: tuple[int, int], rid: str, bootstrap: str) -> None:
-        if not probes_ranks(self.profile) and bootstrap not in self._watched:
-            self._watched[bootstrap] = ServerWatch(self.host, bootstrap, suspect=lambda: self.rank.suspect(bootstrap))
-        self.rank.begin(pair, rid, bootstrap)
 
     def check(self, bootstrap: str) -> None:
         """Ask a prefill engine's bootstrap server whether the two fit. Raises BadInput: unreachable, not ready, or a

@@ -26,9 +26,11 @@ from kvpoll.runtime.control.messages import Envelope, Message, pack_pages, short
 from kvpoll.runtime.control.plane import ControlPlane
 from kvpoll.runtime.loop import Loop
 from kvpoll.runtime.own_host import has_ended
+from kvpoll.runtime.pools.aux_row import RowOwners
 from kvpoll.runtime.pools.layout import Layout
 from kvpoll.runtime.pools.plan import Published
 from kvpoll.runtime.pools.pool import KVPool
+from kvpoll.runtime.server_watch import ServerWatch
 from kvpoll.runtime.transports import allocate, make
 from kvpoll.runtime.transports.interface import Transport, TransportError
 from kvpoll.runtime.writes import Reach, Writes
@@ -36,7 +38,7 @@ from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import Answered, Delivered, Lost, Marked, Requested, Sent, Stream
 from kvpoll.spec.vocabulary import NOBODY, Incarnation
-from kvpoll.statemachine.decisions import MISMATCH
+from kvpoll.statemachine.decisions import MISMATCH, probes_ranks, watches_server
 from kvpoll.statemachine.machine import Room
 from kvpoll.statemachine.mapping import Sizes
 from kvpoll.statemachine.ranks.host import Destination, Lengths, Plan, Reply, Request, engine_of
@@ -85,13 +87,29 @@ class Memory(NamedTuple):
     pool: KVPool | None = None
 
 
+def rank_info(
+    plane: ControlPlane, layout: Layout, sizes: Sizes, place: Coordinate, follows_room: bool, dp_attention: bool
+) -> RankInfo:
+    """What the prefill rank at this place of its engine registers as."""
+    ip, _, port = plane.endpoint.removeprefix("tcp://").rpartition(":")
+    kind = "attn_dp" if dp_attention else "system_dp"
+    dp: dict[str, Any] = {f"{kind}_size": sizes.dp, f"{kind}_rank": place.dp}
+    return RankInfo(
+        rank_ip=ip, rank_port=int(port), page_size=layout.page_tokens, kv_cache_dtype=layout.dtype,
+        attn_tp_size=sizes.tp, attn_tp_rank=place.tp, attn_cp_size=sizes.cp, attn_cp_rank=place.cp,
+        pp_size=sizes.pp, pp_rank=place.pp, **dp,
+        load_balance_method="follow_bootstrap_room" if follows_room else "total_requests",
+        process_epoch=plane.epoch, rank_name=plane.node, node=plane.node,
+    )  # fmt: skip
+
+
 class Host:
     """The outside of one rank. All methods but ``loop.post`` belong to the loop's thread.
 
-    rank: given by ``seat``, once; until then what arrives is kept waiting. info: what this rank registers as, for a
+    rank: given to ``start``, once; until then what arrives is kept waiting. info: what this rank registers as, for a
     prefill rank. servers: addresses of bootstrap servers, of engines that are not named by them. fits: why a prefill
-    engine cannot serve this rank, or None. moment: told of what an operator wants to know. stream,
-    watch: who hears what happens here, and judges it. Raises BadInput when the transport cannot be had.
+    engine cannot serve this rank, or None. moment: told of what an operator wants to know. on_command: hears whoever
+    stages faults. stream, watch: who hears what happens here, and judges it. Raises BadInput without a transport.
     """
 
     def __init__(
@@ -109,6 +127,7 @@ class Host:
         info: RankInfo | None = None,
         fits: Callable[[Topology], str | None] = lambda topology: None,
         moment: Callable[..., None] = lambda event, **fields: None,
+        on_command: Callable[[Envelope, wire.Command], None] = lambda envelope, command: None,
         stream: Stream | None = None,
         watch: Watch | None = None,
     ) -> None:
@@ -128,7 +147,7 @@ class Host:
         self.info = info
         self.marks: dict[str, int] = {}
         self.directory: dict[str, Address] = {}
-        self.mail: dict[type[Any], Callable[[Envelope, Any], None]] = {}
+        self.on_command = on_command
         self._reasons: dict[tuple[int, int], str] = {}
         self.misfits: dict[str, str] = {}
         self._fits = fits
@@ -137,6 +156,7 @@ class Host:
         self.moment = moment
         timely = profile.with_values({"http_timeout_s": profile.number("http_timeout_s") / loop.speed})
         self._servers = servers
+        self._server_watches: dict[str, ServerWatch] = {}
         self._plans: dict[str, Plan] = {}
         self._alive_since: dict[str, int] = {}
         self._known_as: dict[str, tuple[str, ...]] = {}
@@ -178,6 +198,26 @@ class Host:
                 raise BadInput(f"{name}: {error}") from None
             undo.pop_all()
         return transport, pool
+
+    def start(self, rank: Any) -> None:
+        """Run this rank, of an endpoint or of a staged cluster. It gets what has arrived before it."""
+        self.rank = rank
+        if self.info is None:
+            rank.row_owners = RowOwners(self.pool, rank)  # looks into the memory itself
+            for engine in self._servers:
+                self.watch_server(engine)
+        else:
+            rank.register("Started")
+            if watches_server(self.profile):
+                ServerWatch(self, rank.engine.name, rank.forgotten)
+        early, self._early = self._early, []
+        for envelope, message in early:
+            self._dispatch(envelope, message)
+
+    def watch_server(self, engine: str) -> None:
+        """Decode has to do with this prefill engine: where ranks are not probed, its bootstrap server is."""
+        if not probes_ranks(self.profile) and engine not in self._server_watches:
+            self._server_watches[engine] = ServerWatch(self, engine, suspect=partial(self.rank.suspect, engine))
 
     def fetch(self, pages: tuple[int, ...]) -> None:
         """The engine has filled these pages, and the transport will read them."""
@@ -314,9 +354,8 @@ class Host:
         self.directory[node] = address
 
     def _dispatch(self, envelope: Envelope, message: Any) -> None:
-        handler = self.mail.get(type(message))
-        if handler is not None:
-            handler(envelope, message)
+        if isinstance(message, wire.Command):
+            self.on_command(envelope, message)
         elif isinstance(message, wire.Missed):
             self._restored(envelope.node)
         elif isinstance(message, wire.Goodbye):  # it had drained, and nothing more will come of it
@@ -328,13 +367,6 @@ class Host:
             self._hand(envelope, message)
         elif len(self._early) < EARLY_MAX:
             self._early.append((envelope, message))
-
-    def seat(self, rank: Any) -> None:
-        """The rank is there: it gets what has arrived before it."""
-        self.rank = rank
-        early, self._early = self._early, []
-        for envelope, message in early:
-            self._dispatch(envelope, message)
 
     def _hand(self, envelope: Envelope, message: Any) -> None:
         """A message about a room. One of a side that this rank is not is nobody's, and dropped."""

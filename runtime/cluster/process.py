@@ -11,13 +11,11 @@ import signal
 import sys
 from collections import Counter
 from collections.abc import Callable
-from functools import partial
 from typing import Any, Final
 
 import msgspec
 from aiohttp import web
 
-from kvpoll.runtime.bootstrap.rows import RankInfo
 from kvpoll.runtime.bootstrap.server import BootstrapServer
 from kvpoll.runtime.cluster.config import LAUNCHER, ProcessConfig, RankConfig
 from kvpoll.runtime.cluster.pattern import PatternPool
@@ -25,17 +23,14 @@ from kvpoll.runtime.cluster.staged import Staged
 from kvpoll.runtime.control import messages as wire
 from kvpoll.runtime.control.messages import Envelope
 from kvpoll.runtime.control.plane import ControlPlane
-from kvpoll.runtime.host import Address, Host, Memory
+from kvpoll.runtime.host import Address, Host, Memory, coordinate, rank_info
 from kvpoll.runtime.loop import Loop
 from kvpoll.runtime.own_host import own_secret, own_token
-from kvpoll.runtime.pools.aux_row import RowOwners
-from kvpoll.runtime.server_watch import ServerWatch
 from kvpoll.runtime.trace_file import TraceFile
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import NodeStarted, Surveyed
 from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.statemachine.decisions import probes_ranks, watches_server
 from kvpoll.statemachine.ranks.decode import DecodeRank
 from kvpoll.statemachine.ranks.host import Request
 from kvpoll.statemachine.ranks.lockstep import Group
@@ -131,7 +126,11 @@ def run_server(config: ProcessConfig, port: int) -> None:
 class SiblingHost(Host):
     """That of a rank whose siblings live in the same thread, by name."""
 
-    siblings: dict[str, SiblingHost]
+    def __init__(self, siblings: dict[str, SiblingHost], launcher: str, *given: Any, **named: Any) -> None:
+        super().__init__(*given, **named)
+        self.directory[LAUNCHER] = Address(launcher, 0)
+        self.siblings = siblings
+        siblings[self.node] = self
 
     def send(self, node: str, to: str, message: str, incarnation: Incarnation, *arguments: Any) -> None:
         """Send a control message to another rank."""
@@ -145,32 +144,32 @@ class Member:
     """A rank, its memory, its transport, and the launcher's commands. To the rank it is its engine, as seen from inside
     (``Home`` of ``statemachine.ranks.engine``); what is true of the engine as a whole, the launcher puts together.
 
-    begin: has the ranks of this process begin.
+    siblings: the hosts of this process. begin: has its ranks begin.
     """
 
-    def __init__(self, config: RankConfig, loop: Loop | None, begin: Callable[[float], None]) -> None:
+    def __init__(self, config: RankConfig, siblings: dict[str, SiblingHost], begin: Callable[[float], None]) -> None:
         self.config = config
         self._begin = begin
-        self.station = station = Station(config, loop)
+        self.station = station = Station(config, next((host.loop for host in siblings.values()), None))
         plan, is_prefill = config.plan, config.engine[0] == "P"
         self.shape = plan.prefill if is_prefill else plan.decode
+        self.dp_attention, self.follows_room = plan.lengths.dp_attention, plan.lengths.follows_room
+        layout, place = plan.layout_of(self.shape, config.pp, config.tp), coordinate(config.node)
+        info = rank_info(station.plane, layout, self.shape.sizes, place, self.follows_room, self.dp_attention)
         self.host = SiblingHost(
-            station.protocol, station.profile, station.plane, station.loop, plan.lengths, config.servers,
-            Memory(plan.layout_of(self.shape, config.pp, config.tp), plan.transport, plan.transport_options),
-            seed=plan.seed, token=own_token(), info=self._info() if is_prefill else None,
+            siblings, config.launcher, station.protocol, station.profile, station.plane, station.loop, plan.lengths,
+            config.servers, Memory(layout, plan.transport, plan.transport_options),
+            seed=plan.seed, token=own_token(), info=info if is_prefill else None, on_command=self._command,
         )  # fmt: skip
         self.host.stream.subscribe_all(station.trace)
-        self.host.mail[wire.Command] = self._command
-        self.host.directory[LAUNCHER] = Address(config.launcher, 0)
         self.staged = Staged(self.host, station.tell_launcher, plan.awaits if config.epoch == 0 else ())
         self.name, self.epoch = config.engine, config.epoch
-        self.dp_attention, self.follows_room = plan.lengths.dp_attention, plan.lengths.follows_room
         (region,) = self.host.pool.regions()
         station.tell_launcher("hello", memory=(region.address, region.nbytes))
 
     # -- the rank
 
-    def seat(self, group: Group) -> None:
+    def start(self, group: Group) -> None:
         """Build the rank: time has begun."""
         config, host = self.config, self.host
         rank: PrefillRank | DecodeRank
@@ -178,32 +177,9 @@ class Member:
             rank = PrefillRank(self, group, config.node, config.pp, config.tp, 0)
         else:
             rank = DecodeRank(self, group, config.node, config.tp)
-            rank.row_owners = RowOwners(host.pool, rank)  # type: ignore[assignment]
         rank.kv = PatternPool(host, config.node, host.pool, config.plan.sources())
-        host.seat(rank)
-        if isinstance(rank, PrefillRank):
-            rank.register("Started")
-            if watches_server(host.profile):
-                ServerWatch(host, config.engine, rank.forgotten)
-        elif not probes_ranks(host.profile):
-            for engine in config.servers:
-                ServerWatch(host, engine, suspect=partial(rank.suspect, engine))
+        host.start(rank)
         self._stats()
-
-    def _info(self) -> RankInfo:
-        """What this rank registers as."""
-        config, lengths, (dp, pp, tp, _) = self.config, self.config.plan.lengths, self.shape.sizes
-        ip, _, port = self.station.plane.endpoint.removeprefix("tcp://").rpartition(":")
-        attention = lengths.dp_attention
-        return RankInfo(
-            rank_ip=ip, rank_port=int(port), page_size=lengths.page_tokens,
-            kv_cache_dtype=config.plan.layout.dtype,
-            attn_tp_size=tp, attn_tp_rank=config.tp,
-            attn_dp_size=dp if attention else 1, attn_dp_rank=config.dp if attention else 0,
-            system_dp_size=1 if attention else dp, system_dp_rank=0 if attention else config.dp,
-            pp_size=pp, pp_rank=config.pp, load_balance_method=lengths.load_balance,
-            process_epoch=config.epoch, rank_name=config.node, node=config.node,
-        )  # fmt: skip
 
     # -- the launcher
 
@@ -274,15 +250,12 @@ def run_engine(configs: tuple[RankConfig, ...]) -> None:
         groups: dict[tuple[int, int], Group] = {}
         for rank in ranks:
             place = rank.config.dp, rank.config.pp
-            rank.seat(groups.setdefault(place, Group(rank, *place)))
+            rank.start(groups.setdefault(place, Group(rank, *place)))
 
     def receive() -> None:
         for rank in ranks:
             rank.host.receive()
 
-    for config in configs:
-        ranks.append(Member(config, ranks[0].station.loop if ranks else None, begin))
-    siblings = {rank.config.node: rank.host for rank in ranks}
-    for rank in ranks:
-        rank.host.siblings = siblings
+    siblings: dict[str, SiblingHost] = {}
+    ranks += [Member(config, siblings, begin) for config in configs]
     ranks[0].station.loop.run(receive)

@@ -279,5 +279,5 @@ def join(host: Host, launcher: str) -> None:
             staged.order(message.kind, msgspec.json.decode(message.payload))
 
     staged = Staged(host, tell)
-    host.mail[wire.Command] = heard
+    host.on_command = heard
     tell("hello")

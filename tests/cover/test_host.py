@@ -86,7 +86,7 @@ class Rank:
 def host() -> Any:
     plane: Any = Wire()
     made = Host(PROTOCOL, PROFILE, plane, Loop(plane), SimpleNamespace(page_tokens=4, chunk_tokens=0), {}, MEMORY)
-    made.seat(Rank())
+    made.start(Rank())
     yield made
     made.close()
 
