@@ -128,7 +128,7 @@ class SourcePages(TargetPages):
             self._tell_released(owner, tuple(theirs))
 
 
-class Acquaintances:
+class RoomsByPeer:
     """Which rooms have to do with a rank of the other side. When it falls silent or comes back, nobody has time to look
     through those of all ranks, which are as many as were served in minutes.
     """
@@ -136,11 +136,11 @@ class Acquaintances:
     def __init__(self) -> None:
         self._numbers: dict[str, dict[int, None]] = {}
 
-    def meet(self, node: str, number: int) -> None:
+    def add(self, node: str, number: int) -> None:
         """A room has to do with it."""
         self._numbers.setdefault(node, {})[number] = None
 
-    def part(self, node: str, number: int) -> None:
+    def remove(self, node: str, number: int) -> None:
         """That room is forgotten."""
         numbers = self._numbers.get(node, {})
         numbers.pop(number, None)
@@ -167,10 +167,10 @@ class EmbeddedRank(Rank):
 
     def __init__(self, engine: Endpoint, *place: Any) -> None:
         super().__init__(engine, *place)
-        self._met = Acquaintances()
+        self._by_peer = RoomsByPeer()
 
     def rooms_of(self, name: str) -> list[Room]:
-        return self._met.rooms(name, self.rooms)
+        return self._by_peer.rooms(name, self.rooms)
 
     def refused(self, entry: Entry) -> None:
         self.engine.polled(entry.request.pair, "Failed", entry.rejected)
@@ -213,7 +213,7 @@ class Sender(EmbeddedRank, SenderRank):
         if room is None:
             return
         if self.others(room):
-            self._met.meet(peer, number)
+            self._by_peer.add(peer, number)
         if room.local.poll == "Announced":
             sizes = self._announced.setdefault(number, {})
             sizes[peer] = sizes.get(peer, 0) + size
@@ -233,7 +233,7 @@ class Sender(EmbeddedRank, SenderRank):
         number, known = incarnation.room, self.destinations.get(self.key(incarnation), {}).values()
         self._was_opened(number)
         for destination in known:
-            self._met.part(destination.node, number)
+            self._by_peer.remove(destination.node, number)
         super().forget(incarnation)
 
     def _was_opened(self, number: int) -> None:
@@ -393,12 +393,12 @@ class Receiver(EmbeddedRank, ReceiverRank):
 
     def found(self, own: Incarnation, peers: tuple[PeerRank, ...]) -> None:
         for peer in peers:
-            self._met.meet(peer.node, own.room)
+            self._by_peer.add(peer.node, own.room)
         super().found(own, peers)
 
     def forget(self, incarnation: Incarnation) -> None:
         for peer in self.peers.get(self.key(incarnation), ()):
-            self._met.part(peer.node, incarnation.room)
+            self._by_peer.remove(peer.node, incarnation.room)
         super().forget(incarnation)
 
     def receive_status(self, incarnation: Incarnation, index: int, outcome: str, cause: str | None) -> None:

@@ -6,7 +6,7 @@ ZeroMQ's queue or drops it, ``receive`` takes what has arrived, and only ``wait`
 or was never there costs its own queue and nothing else.
 
 What cannot be read, is meant for someone else, comes from a former life or came before is dropped and counted under one
-of ``DROPPED``. The epoch of an *incarnation* is not looked at: whether mail for a room is late is the machine's to say.
+of ``DROPPED``. The epoch of an *incarnation* is not looked at: whether a message is late is the machine's to say.
 
 Messages that may wait travel together, up to ``FRAME_MESSAGES`` in a frame: what a message costs is then shared when
 there is much to say, and nobody waits longer than to the end of a loop's turn.

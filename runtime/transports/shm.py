@@ -90,7 +90,7 @@ _STRANGERS_MAX: Final = 64
 """Connections that have not greeted yet. The oldest of them makes room: a writer greets at once."""
 
 
-class _Visitor:
+class _Client:
     """One accepted connection: unknown until its hello, then one life of one writer."""
 
     def __init__(self, connection: socket.socket) -> None:
@@ -99,7 +99,7 @@ class _Visitor:
         self.said_bye = False
 
 
-class Doorkeeper:
+class Listener:
     """Listens for writers. ``files``: descriptors of the shareable regions."""
 
     def __init__(self, files: Sequence[int], on_death: Death) -> None:
@@ -108,92 +108,92 @@ class Doorkeeper:
         self._on_death = on_death
         self._newest: dict[str, int] = {}
         self._admitting = threading.Lock()
-        self._visitors: dict[_Visitor, None] = {}  # in the order in which they came
+        self._clients: dict[_Client, None] = {}  # in the order in which they came
         self._stopping = False
         # Abstract: bound to no file, so a killed owner leaves nothing behind. Seen only within one network namespace.
         self.address = f"\0kvpoll-{secrets.token_hex(16)}"
-        self._listener = keep_from_children(socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET))
-        self._listener.bind(self.address)
-        self._listener.listen(128)
-        self._listener.setblocking(False)
-        self._bell = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
+        self._socket = keep_from_children(socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET))
+        self._socket.bind(self.address)
+        self._socket.listen(128)
+        self._socket.setblocking(False)
+        self._wake = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
         self._thread = threading.Thread(target=self._run, name="kvpoll-shm-owner", daemon=True)
         self._thread.start()
 
     def close(self) -> None:
         """Stop listening and let go of all writers; no death is reported any more."""
         self._stopping = True
-        os.eventfd_write(self._bell, 1)
+        os.eventfd_write(self._wake, 1)
         self._thread.join(2.0)
         if not self._thread.is_alive():
-            os.close(self._bell)
+            os.close(self._wake)
 
     # --- the thread ---------------------------------------------------------------------------------
 
     def _run(self) -> None:
         with selectors.DefaultSelector() as selector:
-            selector.register(self._listener, selectors.EVENT_READ)
-            selector.register(self._bell, selectors.EVENT_READ)
+            selector.register(self._socket, selectors.EVENT_READ)
+            selector.register(self._wake, selectors.EVENT_READ)
             while not self._stopping:
                 for key, _ in selector.select():
-                    if key.fileobj is self._listener:
+                    if key.fileobj is self._socket:
                         self._accept(selector)
-                    elif isinstance(key.data, _Visitor):
+                    elif isinstance(key.data, _Client):
                         self._hear(selector, key.data)
                     else:  # by a forked child, unless this is the end
-                        os.eventfd_read(self._bell)
-            for visitor in self._visitors:
-                visitor.connection.close()
-        self._listener.close()
+                        os.eventfd_read(self._wake)
+            for client in self._clients:
+                client.connection.close()
+        self._socket.close()
 
     def _accept(self, selector: selectors.BaseSelector) -> None:
-        if (connection := accept(self._listener)) is None:
+        if (connection := accept(self._socket)) is None:
             return
-        strangers = [visitor for visitor in self._visitors if visitor.life is None]
+        strangers = [client for client in self._clients if client.life is None]
         if len(strangers) >= _STRANGERS_MAX:
             self._let_go(selector, strangers[0])
         connection.setblocking(False)
-        visitor = _Visitor(connection)
-        self._visitors[visitor] = None
-        selector.register(connection, selectors.EVENT_READ, visitor)
+        client = _Client(connection)
+        self._clients[client] = None
+        selector.register(connection, selectors.EVENT_READ, client)
 
-    def _hear(self, selector: selectors.BaseSelector, visitor: _Visitor) -> None:
+    def _hear(self, selector: selectors.BaseSelector, client: _Client) -> None:
         try:
-            message = visitor.connection.recv(MESSAGE_MAX)
+            message = client.connection.recv(MESSAGE_MAX)
         except BlockingIOError:
             return
         except OSError:
             message = b""
         if not message:
-            self._let_go(selector, visitor)
-        elif visitor.life is None:
-            self._admit(selector, visitor, message)
+            self._let_go(selector, client)
+        elif client.life is None:
+            self._admit(selector, client, message)
         elif message == BYE:
-            visitor.said_bye = True
+            client.said_bye = True
 
-    def _admit(self, selector: selectors.BaseSelector, visitor: _Visitor, message: bytes) -> None:
+    def _admit(self, selector: selectors.BaseSelector, client: _Client, message: bytes) -> None:
         hello = heard(message, Hello)
         with self._admitting:  # before it is given the memory, ``fence`` knows of it
-            refusal = self._refusal_of(visitor.connection, hello)
+            refusal = self._refusal_of(client.connection, hello)
             if refusal is None and hello is not None:
-                visitor.life = (hello.node, hello.epoch)
+                client.life = (hello.node, hello.epoch)
         files = self._files if refusal is None else []
         answer = msgspec.msgpack.encode(Answer(refusal, len(files)))
         try:
             if files:
-                socket.send_fds(visitor.connection, [answer], files)
+                socket.send_fds(client.connection, [answer], files)
             else:
-                visitor.connection.send(answer)
+                client.connection.send(answer)
         except OSError:
-            visitor.life = None
-        if visitor.life is None:
-            self._let_go(selector, visitor)
+            client.life = None
+        if client.life is None:
+            self._let_go(selector, client)
 
     def fence(self, node: str, epoch: int) -> bool:
         """Let this life of a writer in no more; has it none of this memory? From any thread."""
         with self._admitting:
             self._newest[node] = max(epoch + 1, self._newest.get(node, 0))
-            return all(visitor.life != (node, epoch) for visitor in list(self._visitors))
+            return all(client.life != (node, epoch) for client in list(self._clients))
 
     def _refusal_of(self, connection: socket.socket, hello: Hello | None) -> str | None:
         if hello is None:
@@ -203,19 +203,19 @@ class Doorkeeper:
             return "the process belongs to another user"
         return refusal_of(hello, (self.secret,), self._newest)
 
-    def _let_go(self, selector: selectors.BaseSelector, visitor: _Visitor) -> None:
-        selector.unregister(visitor.connection)
-        visitor.connection.close()
-        self._visitors.pop(visitor, None)
-        if visitor.life is None or self._stopping:
+    def _let_go(self, selector: selectors.BaseSelector, client: _Client) -> None:
+        selector.unregister(client.connection)
+        client.connection.close()
+        self._clients.pop(client, None)
+        if client.life is None or self._stopping:
             return
-        node, epoch = visitor.life
-        if visitor.said_bye and epoch >= self._newest.get(node, 0):
+        node, epoch = client.life
+        if client.said_bye and epoch >= self._newest.get(node, 0):
             return  # it may come again; one that was fenced may not, and this is the end that ``fence`` had waited for
-        if any(other.life == visitor.life for other in self._visitors):
+        if any(other.life == client.life for other in self._clients):
             return  # it connected again before its old connection was seen to end
         try:
-            self._on_death(*visitor.life)
+            self._on_death(*client.life)
         except Exception:  # it must not end the watch over the other writers
             LOG.exception("the on_death function that the transport was given raised")
 
@@ -388,7 +388,7 @@ class ShmTransport(PostingTransport[ShmPeer]):
     def __init__(self, node: str, epoch: int, wake: Wake, on_death: Death) -> None:
         super().__init__(node, epoch, wake)
         self._on_death = on_death
-        self._doorkeeper: Doorkeeper | None = None
+        self._listener: Listener | None = None
 
     def _export(self, regions: Sequence[Region]) -> Descriptor:
         """Open a pool for writers: those of the regions that lie in a file. Others can only be written from."""
@@ -400,10 +400,10 @@ class ShmTransport(PostingTransport[ShmPeer]):
             )
         for file in files:
             seal(file)
-        self._doorkeeper = Doorkeeper(files, self._on_death)
+        self._listener = Listener(files, self._on_death)
         sizes, shared = [region.nbytes for region in regions], [region.file is not None for region in regions]
         return Descriptor(
-            self.node, self.epoch, self._doorkeeper.address, self._doorkeeper.secret, sizes, shared
+            self.node, self.epoch, self._listener.address, self._listener.secret, sizes, shared
         )  # fmt: skip
 
     def _reach(self, body: Descriptor) -> ShmPeer:
@@ -425,11 +425,11 @@ class ShmTransport(PostingTransport[ShmPeer]):
         return super()._start(peer, tag, plan)
 
     def fence(self, node: str, epoch: int) -> bool:
-        """Whether this life of a writer has none of this memory; see ``Doorkeeper.fence``."""
-        return self._doorkeeper is None or self._doorkeeper.fence(node, epoch)
+        """Whether this life of a writer has none of this memory; see ``Listener.fence``."""
+        return self._listener is None or self._listener.fence(node, epoch)
 
     def _close(self) -> None:
-        if self._doorkeeper is not None:  # its writers stop at their next piece
-            self._doorkeeper.close()
+        if self._listener is not None:  # its writers stop at their next piece
+            self._listener.close()
         if self._end_peers(0, _CLOSE_LIMIT_S):  # else a thread may still read from them
             self.regions = ()

@@ -2,7 +2,7 @@
 may be registered and posted, and the lives of those written to.
 
 A transport says how its memory becomes known (``_export``), how an owner is reached (``_reach``), and how it ends. The
-thread sleeps on a bell (an eventfd) beside what it has to hear, so that a submit, an abort or the end of the transport
+thread sleeps on an eventfd beside what it has to hear, so that a submit, an abort or the end of the transport
 is noticed at once and costs nothing meanwhile.
 """
 
@@ -108,7 +108,7 @@ class Peer:
         self._gone: str | None = None
         self._until_s = math.inf
         self._thread: threading.Thread | None = None
-        self._bell = -1
+        self._wake = -1
         self._current: Write | None = None
         self._parts: Iterator[Any] = iter(())
         self._flying: list[_Flight] = []
@@ -137,15 +137,15 @@ class Peer:
             reason = reason or self._begin()
             if reason is None:
                 self._queue.append(write)
-                os.eventfd_write(self._bell, 1)
+                os.eventfd_write(self._wake, 1)
         if reason is not None:
             self._writes.fail(write, reason)
 
     def nudge(self) -> None:
         """Something that the thread looks at has changed."""
         with self._lock:
-            if self._bell >= 0:
-                os.eventfd_write(self._bell, 1)
+            if self._wake >= 0:
+                os.eventfd_write(self._wake, 1)
 
     def end(self, reason: str, linger_s: float = math.inf) -> None:
         """No further write is taken. What is in flight fails now, and is watched until it lands, or so long. Does not
@@ -169,16 +169,16 @@ class Peer:
 
     def _begin(self) -> str | None:
         """See that there is a thread. Why there can be none now, or None."""
-        if self._bell >= 0:
+        if self._wake >= 0:
             return None
         thread = threading.Thread(target=self._run, name=self._name, daemon=True)
         try:
-            self._bell = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
+            self._wake = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
             thread.start()
         except (OSError, RuntimeError) as error:
-            if self._bell >= 0:
-                os.close(self._bell)
-                self._bell = -1
+            if self._wake >= 0:
+                os.close(self._wake)
+                self._wake = -1
             return f"there is no thread for {self._owner}: {one_line(error)}"
         self._thread = thread
         return None
@@ -190,8 +190,8 @@ class Peer:
         with self._lock:
             left = list(self._queue)
             self._queue.clear()
-            os.close(self._bell)
-            self._bell = -1
+            os.close(self._wake)
+            self._wake = -1
         for write in left:
             self._writes.fail(write, str(self._gone))
 
@@ -268,14 +268,14 @@ class Peer:
             self._gone = self._gone or reason
 
     def _wait(self, connection: socket.socket | None, events: int, limit_s: float | None) -> int:
-        """Wait for the bell or the connection; the events of the connection."""
+        """Wait for a wake-up or the connection; the events of the connection."""
         poll = select.poll()
-        poll.register(self._bell, select.POLLIN)
+        poll.register(self._wake, select.POLLIN)
         if connection is not None:
             poll.register(connection, events)
         ready = dict(poll.poll(None if limit_s is None else int(limit_s * 1000 + 0.999)))
-        if self._bell in ready:
-            os.eventfd_read(self._bell)
+        if self._wake in ready:
+            os.eventfd_read(self._wake)
         return ready.get(connection.fileno(), 0) if connection is not None else 0
 
 

@@ -271,4 +271,4 @@ def test_the_silence_of_a_peer_concerns_its_own_rooms_only() -> None:
             assert rank.rooms_of("another") == []
             endpoint.do(setattr, loop, "origin", loop.origin - 1000)
             until(lambda rank=rank: not rank.rooms, "all being forgotten")
-            assert rank._met._numbers == {}
+            assert rank._by_peer._numbers == {}

@@ -46,8 +46,8 @@ class Owner:
         self.pool = allocate(NBYTES)
         self.descriptor = self.transport.register([self.pool])
         self.body = descriptors.decode("shm", self.descriptor, wire.Descriptor, "decode0", 1)
-        assert self.transport._doorkeeper is not None
-        self.secret = self.transport._doorkeeper.secret
+        assert self.transport._listener is not None
+        self.secret = self.transport._listener.secret
 
     @property
     def changed(self) -> int:
@@ -106,21 +106,21 @@ def test_a_wrong_secret_gets_no_file(owner: Owner) -> None:
 
 def test_an_owner_s_thread_may_see_the_end_before_it_is_woken(owner: Owner) -> None:
     """It closed the file that wakes it, which had another owner when it was written to a moment later."""
-    keeper = owner.transport._doorkeeper
+    keeper = owner.transport._listener
     assert keeper is not None
     with owner.knock():
         keeper._stopping = True
-        os.eventfd_write(keeper._bell, 1)
+        os.eventfd_write(keeper._wake, 1)
         assert eventually(lambda: not keeper._thread.is_alive())
     owner.transport.close()
 
 
 def test_a_forked_child_that_closes_its_copy_leaves_the_owner_s_thread_asleep(owner: Owner) -> None:
     """They share the file that wakes it, which nobody read: the thread turned for ever, at the cost of a core."""
-    keeper = owner.transport._doorkeeper
+    keeper = owner.transport._listener
     assert keeper is not None
-    os.eventfd_write(keeper._bell, 1)
-    assert eventually(lambda: not select.select([keeper._bell], [], [], 0)[0])
+    os.eventfd_write(keeper._wake, 1)
+    assert eventually(lambda: not select.select([keeper._wake], [], [], 0)[0])
 
 
 def test_an_admitted_writer_s_end_is_reported_once_and_a_bye_is_none(owner: Owner) -> None:
@@ -167,9 +167,9 @@ def test_a_writer_that_cannot_take_the_files_is_not_taken_for_dead(
     with monkeypatch.context() as context:
         context.setattr("kvpoll.runtime.transports.shm.Mapping", refuse)
         assert write(made, owner, one(0, 8)).state == "failed"
-    assert owner.transport._doorkeeper is not None
-    visitors = owner.transport._doorkeeper._visitors
-    assert eventually(lambda: not visitors)
+    assert owner.transport._listener is not None
+    clients = owner.transport._listener._clients
+    assert eventually(lambda: not clients)
     assert owner.deaths == [] and write(made, owner, one(0, 8)).state == "done"
     made.close()
 
@@ -267,7 +267,7 @@ def test_a_newer_life_retires_the_older_peer_without_feigning_a_death(owner: Own
     older = made.connect(owner.descriptor, "decode0", 1)
     assert made.connect(owner.descriptor, "decode0", 1) is older
     made.connect(descriptors.encode("shm", msgspec.structs.replace(owner.body, epoch=2)), "decode0", 2)
-    assert eventually(lambda: owner.transport._doorkeeper and not owner.transport._doorkeeper._visitors)
+    assert eventually(lambda: owner.transport._listener and not owner.transport._listener._clients)
     progress = made.poll(made.post(older, one(0, 8), Tag(ROOM, 2)))
     assert progress.drained and "epoch 2 has come" in str(progress.reason)
     made.close()

@@ -134,9 +134,9 @@ def test_connections_that_say_nothing_make_room(planes: Any) -> None:
     friend.send(plane.endpoint, "P0", 0, Ping(1))
     assert bodies(read(plane, 1)) == [Ping(1)]
     with ExitStack() as stack:
-        visitors = [stack.enter_context(socket.create_connection(address, PATIENCE_S)) for _ in range(SILENT_MAX + 9)]
+        clients = [stack.enter_context(socket.create_connection(address, PATIENCE_S)) for _ in range(SILENT_MAX + 9)]
         end_s = time.monotonic() + PATIENCE_S
-        while not all(map(has_ended, visitors[:9])):
+        while not all(map(has_ended, clients[:9])):
             assert time.monotonic() < end_s
             plane.wait(0.01)
         assert len(plane._silent) == SILENT_MAX

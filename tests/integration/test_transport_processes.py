@@ -92,11 +92,11 @@ STRANGER = """
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
 def test_another_user_is_refused_even_with_the_secret(owner: Owner) -> None:
-    doorkeeper = owner.transport._doorkeeper
-    assert doorkeeper is not None
-    hello = msgspec.msgpack.encode(Hello("prefill0", 1, doorkeeper.secret))
+    listener = owner.transport._listener
+    assert listener is not None
+    hello = msgspec.msgpack.encode(Hello("prefill0", 1, listener.secret))
     told = subprocess.run(
-        [sys.executable, "-P", "-c", textwrap.dedent(STRANGER), doorkeeper.address.replace("\0", "@"), hello.hex()],
+        [sys.executable, "-P", "-c", textwrap.dedent(STRANGER), listener.address.replace("\0", "@"), hello.hex()],
         capture_output=True, text=True, timeout=60, check=True,
     )  # fmt: skip
     answer, files = told.stdout.split()

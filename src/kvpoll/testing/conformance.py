@@ -23,7 +23,7 @@ from kvpoll.runtime.transports import posting as descriptors
 from kvpoll.runtime.transports.interface import Death, Progress, Region, Transport, Wake
 from kvpoll.runtime.transports.shm_memory import allocate
 from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.testing.party import HiredParty, Numbers, Party
+from kvpoll.testing.party import SpawnedParty, Numbers, Party
 
 PRELOAD.append(__name__)
 
@@ -37,7 +37,7 @@ class Stage:
     def __init__(self, suite: TransportConformance, sizes: list[int], slow: bool) -> None:
         self.suite, self.sizes, self.nbytes = suite, sizes, sum(sizes)
         self.limit_s = suite.limit_s
-        self.writer, self.owner = suite.hire(), suite.hire()
+        self.writer, self.owner = suite.spawn(), suite.spawn()
         self.slow = slow
         self.owner_epoch = 1
         self.attempt = 0
@@ -159,9 +159,9 @@ class TransportConformance:
 
     # --- what the checks use -----------------------------------------------------------------------
 
-    def hire(self) -> Any:
+    def spawn(self) -> Any:
         """A party: in this process, or in a child of its own."""
-        return Party(self) if self.in_process else HiredParty(type(self), 2 * self.limit_s + 10)
+        return Party(self) if self.in_process else SpawnedParty(type(self), 2 * self.limit_s + 10)
 
     def let_time_pass(self) -> None:
         """Long enough for a byte that is still under way to land."""
@@ -358,7 +358,7 @@ class TransportConformance:
             stage.owner.kill()
             progress = stage.ended(handle)
             assert progress.state == "failed" and progress.reason, f"it fails with a reason: {progress}"
-            stage.owner = self.hire()
+            stage.owner = self.spawn()
             stage.owner_epoch = 2
             stage.connect_new_owner()
             stage.expect_delivery(self.scattered(stage.nbytes, 1 / 16))

@@ -1,7 +1,7 @@
 """One side of a conformance check: a transport, its memory, and the orders that the check gives it.
 
 A ``Party`` is ordered by method calls. For a transport that joins processes each party lives in a child process of
-its own (``HiredParty``), so that it can really be killed and stopped;
+its own (``SpawnedParty``), so that it can really be killed and stopped;
 for one that lives in a single process the check calls it directly.
 
 Memory is filled from a pattern in which every 8-byte word differs, so a byte that was moved wrongly is seen.
@@ -243,7 +243,7 @@ class Party:
 # --- a party in a child process ---------------------------------------------------------------------
 
 
-class HiredParty:
+class SpawnedParty:
     """A party in a child process, ordered through a pipe. Offers the methods of ``Party``."""
 
     def __init__(self, suite: type, limit_s: float) -> None:
