@@ -21,7 +21,7 @@ from engines import engines
 from exploring import exploring
 from handshakes import costs, handshakes, watching
 from measured import Rounds, Row
-from peers import peers
+from peers import draw, peers
 from simulation import simulation
 from steps import steps
 from transfers import transfers
@@ -102,6 +102,8 @@ def save(found: dict[str, Part]) -> None:
     lines = ",\n".join(f"{json.dumps(name)}: {json.dumps(part)}" for name, part in kept.items())
     STORE.write_text(f"{{\n{lines}\n}}\n", encoding="utf-8")
     PAGE.write_text(with_figures(PAGE.read_text(encoding="utf-8"), kept), encoding="utf-8")
+    if "peers" in found:
+        draw(found["peers"]["rows"], STORE.parent / "figures" / "peers.png")
 
 
 def with_figures(page: str, kept: dict[str, Part]) -> str:

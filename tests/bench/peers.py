@@ -1,6 +1,6 @@
-"""What a peer costs: one decode endpoint that has had KV from 1, 10, 100, 1,000 and 1,001 prefill ranks.
+"""What a peer costs: one decode endpoint that has had KV from 1, 10, 100, 500, 1,000 and 1,001 prefill ranks.
 
-The prefill ranks are real ones, 100 in a process, as DP ranks of engines with 1, 9, 90, 900 and 1 of them, each engine with its
+The prefill ranks are real ones, 100 in a process, as DP ranks of engines with 1, 9, 90, 400, 500 and 1 of them, each engine with its
 bootstrap server. Decode is a process of its own. It meets every new rank once, then its memory is read, then one request after
 the other goes to ranks that lie evenly among all that it knows.
 
@@ -28,7 +28,7 @@ from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
 
 LAYOUT: Final = Layout((0, 1), pages=4, page_tokens=1, heads=1, head_dim=128, rows=4)
-PEERS: Final = (1, 10, 100, 1000, 1001)
+PEERS: Final = (1, 10, 100, 500, 1000, 1001)
 IN_A_PROCESS: Final = 100
 REQUESTS: Final = 200
 LIMIT_S: Final = 60.0
@@ -155,6 +155,25 @@ def peers(rounds: Rounds) -> Iterator[Row]:
             named = f"{count:,} peers" if count > 1 else "1 peer"
             yield Row(f"memory of a decode endpoint with {named}", float(f"{resident:.4g}"), " MiB")
             yield Row(f"a request with {named}", float(f"{latency_ms:.4g}"), " ms")
+
+
+def draw(rows: list[Row], out: Path) -> None:
+    """The two curves."""
+    from kvpoll.reports import style  # not in the processes that are weighed
+
+    with style.dressed():
+        figure = style.blank(2.8, 9.0)
+        titles = ("Memory of a decode endpoint, MiB", "A request, median, ms")
+        for axes, title, curve in zip(figure.subplots(1, 2), titles, (rows[::2], rows[1::2]), strict=True):
+            values = [row.value for row in curve]
+            axes.plot(PEERS, values, "o-", color=style.BLUE, markersize=4)
+            axes.set(title=title, xlabel="prefill ranks that it has had KV from", ylim=(0, 1.3 * max(values)))
+            last = "\n".join(f"{count:,}: {row.cells[1]}" for count, row in zip(PEERS[-2:], curve[-2:], strict=True))
+            axes.annotate(
+                last, (PEERS[-1], min(values[-2:])), (4, -14), textcoords="offset points", ha="right", va="top"
+            )
+        figure.tight_layout()
+        style.save(figure, out)
 
 
 if __name__ == "__main__":

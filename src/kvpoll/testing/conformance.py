@@ -23,7 +23,7 @@ from kvpoll.runtime.transports import posting as descriptors
 from kvpoll.runtime.transports.interface import Death, Progress, Region, Transport, Wake
 from kvpoll.runtime.transports.shm_memory import allocate
 from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.testing.party import SpawnedParty, Numbers, Party
+from kvpoll.testing.party import Numbers, Party, SpawnedParty
 
 PRELOAD.append(__name__)
 
