@@ -22,7 +22,7 @@ BUILT_FROM := pyproject.toml setup.py Makefile runtime/transports/_memcpy.c
 # -P keeps this folder off sys.path, where the rooms would be found a second time, under other names.
 RUN := $(VENV_PYTHON) -P -m
 
-.PHONY: help demo test engines serve-vllm test-vllm serve-sglang test-sglang incidents lint format bench soak figures docs matrix mutants tlc clean
+.PHONY: help demo test engines serve-vllm test-vllm serve-sglang test-sglang incidents lint format bench attack soak figures docs matrix mutants tlc clean
 
 help:
 	@echo 'make demo     install what the demonstration needs and run it'
@@ -34,6 +34,7 @@ help:
 	@echo 'make lint     ruff check, ruff format --check, mypy --strict'
 	@echo 'make format   let ruff rewrite what it can'
 	@echo 'make bench    measure kvpoll beside its peers (ARGS="steps" chooses parts)'
+	@echo 'make attack   all that once broke the runtime, tried again (ARGS="d12 d21" chooses); make soak without ARGS begins with it'
 	@echo 'make soak     100,000 requests through real processes to which everything happens (ARGS="--requests 5000")'
 	@echo 'make figures  draw every race before and after its mend, into reports/figures'
 	@echo 'make docs     write docs/protocol.md and docs/diagrams from the spec'
@@ -49,7 +50,10 @@ demo: $(DEMO_STAMP)
 bench: $(FULL_STAMP)
 	@$(VENV)/bin/kvpoll bench $(ARGS)
 
-soak: $(FULL_STAMP)
+attack: $(FULL_STAMP)
+	@$(VENV_PYTHON) tests/attack/attack.py $(ARGS)
+
+soak: $(FULL_STAMP) $(if $(strip $(ARGS)),,attack)
 	@$(VENV_PYTHON) tests/soak/soak.py $(ARGS)
 
 figures: $(FULL_STAMP)

@@ -1,0 +1,220 @@
+"""What an engine's own process and machine do to an endpoint: full disks, signals, closing, and how it is installed."""
+
+import asyncio
+import contextlib
+import itertools
+import os
+import resource
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+import zipfile
+from dataclasses import replace
+from pathlib import Path
+
+import attack_stage as stage
+from attack_stage import SMALL, SOON, new_decode, new_prefill, reaches, request, until
+
+from kvpoll.runtime import KVPoll, Layout
+from kvpoll.runtime.control.plane import ControlPlane
+from kvpoll.runtime.loop import Loop
+
+LONG = Layout((0,), pages=50_000, page_tokens=1, heads=1, head_dim=8, rows=8)
+
+
+def traced_decode(**given):
+    return new_decode(trace=Path(tempfile.mkdtemp(), "trace.jsonl"), **given)
+
+
+@contextlib.contextmanager
+def full_disk(endpoint):
+    """A limit of file sizes stands for it. It lasts for the block, and until the trace has run into it."""
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (endpoint.settings.trace.stat().st_size, limits[1]))
+    yield
+    until(lambda: "OSError" in str(endpoint.health()["defects"]), "the trace finds the disk full")
+    resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+
+
+def assert_closed(endpoint):
+    assert f"kvpoll {endpoint.node}" not in [thread.name for thread in threading.enumerate()], "its thread is left"
+    with socket.socket() as probe:
+        assert probe.connect_ex(("127.0.0.1", stage.control_port(endpoint))), "its port still answers"
+
+
+def admit_two(tell, address):
+    prefill = new_prefill(address, numbers=SOON)
+    tell([prefill.admit(room).rid for room in (1, 2)])
+    signal.pause()
+
+
+def d02_full_disk_stops_failure_detection():
+    """A trace's disk was full while a prefill died: neither that death was noticed nor any later one."""
+    decode = traced_decode(numbers=SOON)
+    for room, disk in ((1, full_disk), (2, contextlib.nullcontext)):
+        address = stage.new_server().address
+        prefill, _ = stage.spawn(admit_two, address)
+        target = reaches(decode.admit(room, address))
+        target.publish([2 * room, 2 * room + 1])
+        assert target.wait(timeout_s=0.5) != KVPoll.Failed  # from now on only the failure detector writes
+        with disk(decode):
+            prefill.kill()
+        reaches(target, KVPoll.Failed)
+
+
+def d03_d14_closed_loop_drops_messages():
+    """One client's asyncio loop closed as it was woken, and the messages behind its Success were thrown away."""
+
+    class Unlucky(asyncio.SelectorEventLoop):
+        def call_soon_threadsafe(self, *arguments, **given):
+            self.close()  # as its own thread may, at the worst moment
+            return super().call_soon_threadsafe(*arguments, **given)
+
+    (prefill, decode), loop = stage.pair(layout=replace(SMALL, rows=16)), Unlucky()
+    pairs = [stage.ready(prefill, decode, page + 1, [page]) for page in range(8)]
+    client = loop.create_task(pairs[0][1].reached())
+    loop.run_until_complete(asyncio.sleep(0))
+    # In one turn of prefill's loop, so that the answers travel together, as under load.
+    prefill.do(lambda: [source.send([page], last=True) for page, (source, _) in enumerate(pairs)])
+    until(lambda: all(target.poll() == KVPoll.Success for _, target in pairs), "all eight requests succeed")
+    until(lambda: loop.is_closed() and not client.done(), "the loop is closed under its client")
+    assert not decode.health()["defects"], decode.health()
+
+
+def d04_full_disk_breaks_protocol():
+    """While a trace's disk was full, 0 of 20 requests succeeded and 19 were never over."""
+    layout = replace(SMALL, rows=64)
+    prefill, decode = new_prefill(layout=layout), traced_decode(layout=layout)
+    request(prefill, decode, 1)
+    with full_disk(decode):
+        for room in range(2, 22):
+            request(prefill, decode, room, [room])
+    request(prefill, decode, 40, [40])
+
+
+def d08_close_leaves_thread():
+    """``close`` left thread and port when giving up a request raised, as the trace of a full disk did."""
+    decode = traced_decode()
+    target = decode.admit(1, stage.new_server().address)
+    until(lambda: "503" in (decode.host.last_answer or ""), "decode has asked for prefill, and waits")
+    assert target.wait(timeout_s=0.3) == KVPoll.Bootstrapping
+    with full_disk(decode):
+        decode.close()
+    assert_closed(decode)
+    assert target.failure == "endpoint_closed"
+
+
+def d09_no_advertise_for_endpoints():
+    """No endpoint could listen on all interfaces, as one in a container must."""
+    both = {"secret": os.urandom(32), "transport": "tcp"}
+    decode = new_decode(host="0.0.0.0", advertise="127.0.0.9", **both)
+    assert decode.host.plane.endpoint.startswith("tcp://127.0.0.9:")
+    stage.connect(stage.control_port(decode), "127.0.0.10")
+    request(new_prefill(**both), decode, 1)
+
+
+def d10_wheel_without_symlinks():
+    """A checkout in which git wrote symbolic links as files built a wheel with 61 of 306 files, and no error."""
+
+    def built(links):
+        clone, house = Path(tempfile.mkdtemp()), Path(__file__).resolve().parents[2]
+        subprocess.run(["git", "clone", "-qc", f"core.symlinks={links}", house, clone], check=True)
+        assert (clone / "src/kvpoll/runtime").is_symlink() == links
+        subprocess.run([sys.executable, "-m", "pip", "wheel", "-q", "--no-deps", "--no-build-isolation", "-w", clone, clone], check=True)  # fmt: skip
+        return set(zipfile.ZipFile(next(clone.glob("*.whl"))).namelist())
+
+    whole, without = built(True), built(False)
+    assert "kvpoll/runtime/endpoint.py" in whole and without == whole, f"{len(without)} of {len(whole)} files"
+
+
+def d13_close_races_with_admit():
+    """``close`` beside a router that names ever new engines ended the thread halfway: sockets and requests stayed."""
+    errors = []
+    threading.excepthook = errors.append
+
+    def route(decode, transfers, stop):
+        for room in itertools.takewhile(lambda _: not stop.is_set(), itertools.count(1)):
+            transfers.append(decode.admit(room, f"127.0.0.11:{1000 + room % 60_000}"))
+
+    for _ in range(40):
+        decode, transfers, stop = new_decode(), [], threading.Event()
+        router = threading.Thread(target=route, args=(decode, transfers, stop), daemon=True)
+        router.start()
+        until(transfers.__len__, "the router begins")
+        time.sleep(0.05)
+        before = len(transfers)
+        decode.close()
+        stop.set()
+        router.join()
+        assert not errors, errors
+        assert len(transfers) > before, "nothing was admitted beside close"
+        assert_closed(decode)
+        assert {transfer.poll() for transfer in transfers} == {KVPoll.Failed}
+
+
+def serve_long_prompts(tell, address, within):
+    decode, pages = new_decode(LONG), list(range(LONG.pages))
+
+    def leave(number, frame):
+        if within in (None, frame.f_code.co_name):
+            signal.signal(signal.SIGTERM, signal.SIG_IGN)
+            decode.close()
+            assert_closed(decode)
+            os._exit(0)
+
+    def waking(*arguments, write=os.eventfd_write):
+        """A signal often comes at the system call that wakes the endpoint's thread; here it is waited for."""
+        write(*arguments)
+        if within == "waking" and threading.current_thread() is threading.main_thread():
+            os.eventfd_write = write
+            time.sleep(stage.WAIT_S)
+
+    os.eventfd_write = waking
+    signal.signal(signal.SIGTERM, leave)
+    tell(None)
+    for room in itertools.count(1):
+        target = reaches(decode.admit(room, address))
+        target.publish(pages)
+        target.abort()
+        target.release()
+        target.wait_pages_free(5)
+
+
+def d15_close_in_signal_handler():
+    """``close`` in a SIGTERM handler waited for a lock that its own thread held in ``publish``: 3 of 6 engines hung."""
+    prefill = new_prefill(layout=LONG)
+    # Three are struck wherever they are, the others again and again until they are within this function.
+    for number, within in enumerate((None, None, None, "publish", "numbers", "waking")):
+        engine, _ = stage.spawn(serve_long_prompts, prefill.name, within)
+        time.sleep(0.5 + 0.0137 * number)
+        until(lambda engine=engine: engine.terminate() or not engine.is_alive(), f"engine {number} ends", 12)
+        assert engine.exitcode == 0, f"engine {number} did not end by its handler"
+
+
+def close_under_signals(tell):
+    plane, close = ControlPlane("N", 1), os.close
+    loop = Loop(plane)
+    signal.signal(signal.SIGTERM, lambda number, frame: loop.stop())  # as the processes of a cluster do
+    signal.raise_signal(signal.SIGTERM)
+    loop.run(plane.receive)
+    plane.clear_wake()  # as the loop's last sleep does
+
+    def interrupted(file):
+        os.close = close
+        close(file)
+        tell("the second signal comes")
+        signal.raise_signal(signal.SIGTERM)
+
+    os.close = interrupted
+    plane.close()
+
+
+def d15b_second_sigterm_in_close():
+    """A second SIGTERM, while the control plane closed what wakes it, hung the processes of `kvpoll up`."""
+    process, _ = stage.spawn(close_under_signals)
+    process.join(15)
+    assert process.exitcode == 0, "it hangs in close, or has raised"

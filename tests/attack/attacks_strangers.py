@@ -1,0 +1,133 @@
+"""Somebody reaches a port, and knows no secret and no token."""
+
+import contextlib
+import json
+import re
+import resource
+import select
+import signal
+import struct
+import subprocess
+import sys
+from pathlib import Path
+
+import attack_stage as stage
+import msgspec
+import numpy as np
+import zmq
+from attack_stage import AT_END, REFERENCE, SMALL, WAIT_S, connect, new_decode, new_prefill, new_server, ready, until
+
+from kvpoll.runtime.bootstrap.client import BootstrapClient
+from kvpoll.runtime.control import messages
+from kvpoll.runtime.own_host import own_token
+from kvpoll.runtime.transports import posting, tcp_owner
+from kvpoll.spec.vocabulary import Incarnation
+
+
+def keyless(kind):
+    context = zmq.Context()
+    context.linger = 0
+    AT_END.callback(context.destroy)
+    return context.socket(kind)
+
+
+def d07_forged_messages():
+    """With default settings a forged Goodbye freed the pages of a live request, and a forged epoch made its peer stale."""
+
+    def forge(message, epoch=None):
+        (prefill, decode), stranger = stage.pair(), keyless(zmq.PUSH)
+        source, target = ready(prefill, decode, 1, [7])
+        envelope = messages.Envelope(prefill.node, epoch or prefill.epoch, "tcp://127.0.0.1:9", 1 << 40, decode.node)
+        stranger.connect(decode.host.plane.endpoint)
+        with contextlib.suppress(zmq.Again):  # he has been sent away already
+            stranger.send(messages.encode(envelope, [message]), zmq.DONTWAIT)
+        assert not target.wait_pages_free(0.5), "a page is free that prefill is about to write to"
+        until(lambda: stage.metric(decode, "messages_dropped", reason="stranger"), "the stranger is counted")
+        stage.finish(source, target, [7])
+
+    forge(messages.Goodbye("forged"))
+    forge(messages.Ping(1), 2**63 - 1)
+
+
+def listen(tell):
+    tell(stage.control_port(new_decode(secret=b"a secret")))
+    signal.pause()
+
+
+def d22_unfinished_message_fills_memory():
+    """512 MiB in a control message that never ends were 512 MiB of the engine's memory."""
+    engine, port = stage.spawn(listen)
+
+    def peak_mib():
+        return int(re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{engine.pid}/status").read_text())[1]) >> 10
+
+    before, stranger = peak_mib(), connect(port)
+    assert stranger.recv(1) == b"\xff", "this is no port of ZeroMQ"
+    greeting = b"\xff" + bytes(8) + b"\x7f\x03\x00" + b"NULL".ljust(20, b"\0") + bytes(32)
+    hello = b"\x05READY\x0bSocket-Type" + struct.pack(">I", 4) + b"PUSH"
+    with contextlib.suppress(ConnectionError):  # he sends until he is thrown out
+        stranger.sendall(greeting + b"\x04" + bytes([len(hello)]) + hello)
+        for _ in range(64):
+            stranger.sendall(b"\x03" + struct.pack(">Q", 8 << 20) + bytes(8 << 20))  # "more follows"
+    assert engine.is_alive() and peak_mib() - before < 64, f"{before} MiB, then {peak_mib()} MiB"
+
+
+def d23_strangers_take_all_connections():
+    """256 idle connections kept every prefill from writing over tcp."""
+    prefill, decode = stage.pair(transport="tcp", secret=b"s")
+    source, target = ready(prefill, decode, 1)
+    idle = [connect(stage.tcp_port(decode.transport)) for _ in range(256)]
+    stage.finish(source, target)
+    assert len(select.select(idle, [], [], 0)[0]) < 256, "the request was served only when all strangers had gone"
+
+
+def d24_unlisted_rank_stays_unlisted():
+    """Anyone could take a rank out of the server's table, and it never came back."""
+    server = new_server()
+    prefill = new_prefill(server.address)
+    rank = prefill.host.info.coordinate, prefill.epoch
+    assert BootstrapClient(server.address, REFERENCE).unregister(*rank).status == 401, "a stranger took it out"
+    assert len(server.table) == 1
+    assert BootstrapClient(server.address, REFERENCE, own_token()).unregister(*rank).status == 200
+    missed = "kvpoll_bootstrap_refused_total", {"reason": "unknown_rank"}
+    until(lambda: server.metrics.get_sample_value(*missed) and len(server.table), "it is missed, and comes back")
+    stage.request(prefill, new_decode(), 1)
+
+
+def d27_idle_connections_silence_server():
+    """`kvpoll serve` answered nobody while as many idle connections were open as it may have files."""
+    server = subprocess.Popen([sys.executable, "-Pm", "kvpoll", "serve", "--port=0", "--json"], stdout=subprocess.PIPE)
+    AT_END.callback(server.kill)
+    resource.prlimit(server.pid, resource.RLIMIT_NOFILE, (256, 256))
+    port = json.loads(server.stdout.read1())["port"]
+    idle = [connect(port) for _ in range(256)]
+    until(lambda: BootstrapClient(f"127.0.0.1:{port}", REFERENCE).health().status == 200, "the server answers")
+    stage.request(new_prefill(f"127.0.0.1:{port}"), new_decode(), 1)
+    assert select.select(idle, [], [], 0)[0], "no idle connection had to make room"
+
+
+def d28_open_bootstrap_undoes_secret():
+    """A stranger registered as a rank's next life, read the tcp cookie in what decode sent him, and wrote to any page."""
+    safe, ear = {"transport": "tcp", "secret": b"known to both ends only"}, keyless(zmq.PULL)
+    port, callers = ear.bind_to_random_port("tcp://127.0.0.1"), ear.get_monitor_socket(zmq.EVENT_ACCEPTED)
+    for is_open, status in ((False, 401), (True, 200)):  # he goes on where the server was told to take anyone
+        prefill = new_prefill(new_server(is_open=is_open).address, **safe)
+        false = msgspec.structs.replace(prefill.host.info, rank_port=port, process_epoch=prefill.epoch + 1)
+        assert BootstrapClient(prefill.name, REFERENCE).register(false).status == status, f"open: {is_open}"
+    decode = new_decode(**safe)
+    assert stage.reaches(decode.admit(1, prefill.name)).publish([1])
+    assert callers.poll(WAIT_S * 1000), "decode did not call the stranger"
+    assert not ear.poll(1000), "the stranger reads what decode says"
+    room = Incarnation(1, 0, decode.epoch)
+    told = posting.decode(
+        "tcp", decode.transport.invite(prefill.node, room), tcp_owner.Descriptor, decode.node, decode.epoch
+    )
+    place = np.int64(9 * SMALL.page_bytes).tobytes(), np.int64(SMALL.page_bytes).tobytes()
+    for named in (room, Incarnation(99, 0, decode.epoch)):  # and had he read the cookie, page 9 is not his
+        lane = connect(told.port)
+        lane.sendall(tcp_owner.pack(posting.Hello(prefill.node, false.process_epoch, told.cookie)))
+        assert lane.recv(1 << 12) == tcp_owner.pack(tcp_owner.Answer(None)), "the cookie does not let him in"
+        lane.sendall(tcp_owner.pack(tcp_owner.Frame(1, named, *place)) + b"Z" * SMALL.page_bytes)
+        with contextlib.suppress(ConnectionError):
+            lane.recv(1 << 12)  # decode has dealt with it
+    assert stage.holding(decode, range(64), 0) == 64, "a page of another request was overwritten"
