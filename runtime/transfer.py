@@ -173,7 +173,7 @@ class Transfer:
         """Give up. The peer is told at once; ``release`` is still to be called. Of what has failed or succeeded it
         changes nothing, but that a Success which was not committed cannot be any more.
         """
-        with self._giving:
+        with self._ending():
             if self._is_released:
                 return
             if self.given_up_as is None:
@@ -185,11 +185,15 @@ class Transfer:
 
         The pages come back as ever: when they are proven quiet. A second release does nothing.
         """
-        with self._giving:
+        with self._ending():
             if self._is_released:
                 return
             self._is_released = True
         self._order(self.endpoint.rank.finish, self.pair)
+
+    def _ending(self) -> contextlib.AbstractContextManager[Any]:
+        """The lock, unless the endpoint closes: the signal handler that closes it may have interrupted its holder."""
+        return contextlib.nullcontext() if self.endpoint.is_closed else self._giving
 
     def _order(self, function: Callable[..., Any], *arguments: Any) -> None:
         self.endpoint.do(self.endpoint.contained, self, function, arguments)

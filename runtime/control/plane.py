@@ -124,6 +124,15 @@ class _Channel:
     target: tuple[str, int | None] = ("", None)
 
 
+class _WakeFile(int):
+    """An eventfd that is closed when nobody refers to it any more. A lock around it would not do: a signal handler may
+    interrupt who holds it, and wait for the plane's end.
+    """
+
+    def __del__(self) -> None:
+        os.close(self)
+
+
 class ControlPlane:
     """Sends and receives control messages as ``node`` in its life ``epoch``.
 
@@ -185,11 +194,11 @@ class ControlPlane:
         assert isinstance(bound, bytes)
         self._port = int(bound.rstrip(b"\0").rpartition(b":")[2])
         self.endpoint = _endpoint(advertise or host, self._port)
-        self._wake_lock = threading.RLock()  # a signal handler may wake what its thread is about to wake, or closes
         self._is_woken = False
-        self._wake = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        wake = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        self._wake: _WakeFile | None = _WakeFile(wake)
         self._poller = zmq.Poller()
-        self._poller.register(self._wake, zmq.POLLIN)
+        self._poller.register(wake, zmq.POLLIN)
         self._waits_for: list[ControlPlane] = []
         self.wait_for(self)
 
@@ -459,14 +468,14 @@ class ControlPlane:
                     plane._look_at_connections()
             if ready or time.monotonic() >= end_s:
                 break
-        if self._wake in ready:
-            self.clear_wake()
+        self.clear_wake()
         return bool(ready)
 
     def clear_wake(self) -> None:
         """Take back what ``wake`` wrote."""
-        with contextlib.suppress(BlockingIOError):
-            os.eventfd_read(self._wake)
+        if self._wake is not None:
+            with contextlib.suppress(BlockingIOError):
+                os.eventfd_read(self._wake)
         # Only now: who finds it set relies on a look at what it has handed in, and that look is still to come.
         self._is_woken = False
 
@@ -478,9 +487,8 @@ class ControlPlane:
         if self._is_woken:
             return
         self._is_woken = True
-        with self._wake_lock:
-            if not self._closed:
-                os.eventfd_write(self._wake, 1)
+        if (file := self._wake) is not None:
+            os.eventfd_write(file, 1)
 
     # -- the end
 
@@ -491,11 +499,9 @@ class ControlPlane:
         """
         self._own()
         self.flush()
-        with self._wake_lock:
-            if self._closed:
-                return
-            self._closed = True
-            os.close(self._wake)
+        if self._closed:
+            return
+        self._closed, self._wake = True, None
         linger_ms = int(1000 * min(max(0.0, linger_s), CLOSE_BOUND_S / 2))
         for channel in self._channels.values():
             channel.socket.close(linger=linger_ms)

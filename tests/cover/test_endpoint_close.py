@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import pkgutil
 import sys
 import threading
 from typing import Any
@@ -138,3 +139,26 @@ def test_close_ends_the_thread_although_a_request_cannot_be_given_up(monkeypatch
     endpoint.close()
     assert not endpoint._thread.is_alive() and endpoint._plane._closed
     assert transfer.poll() == KVPoll.Failed
+
+
+@pytest.mark.parametrize("inside", ["os.eventfd_write", "kvpoll.runtime.transfer.Transfer._give"])
+def test_a_signal_handler_closes_all_of_it_whatever_call_it_has_interrupted(
+    monkeypatch: pytest.MonkeyPatch, inside: str
+) -> None:
+    """The endpoint's thread waited for a lock of the interrupted call, and ``close`` for that thread, in vain."""
+    real, caller, states = pkgutil.resolve_name(inside), threading.current_thread(), []
+
+    def interrupted(*given: object) -> None:
+        if threading.current_thread() is caller:
+            monkeypatch.undo()
+            stage.decode.close()
+            states.append(stage.decode.health()["state"])
+        real(*given)
+
+    with Stage() as stage:
+        _, target = stage.admit(on_poll=lambda end, poll: poll == KVPoll.Failed and (end.abort(), end.release()))
+        assert target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput
+        until(lambda: not stage.decode._plane._is_woken, "a loop that has to be woken")
+        monkeypatch.setattr(inside, interrupted)
+        target.publish([0])
+    assert states == ["closed"]
