@@ -162,6 +162,7 @@ class Host:
         self._known_as: dict[str, tuple[str, ...]] = {}
         self._calls_itself: dict[str, str] = {}
         self._ended: dict[tuple[str, int], float] = {}
+        self._unsent: set[str] = set()  # to whom something was dropped; without a channel no gap tells of it
         self._behind: KVPool | None = None
         self.transport, self.pool = self._open(memory)
         self._layout = self.pool.layout.to_bytes()
@@ -314,6 +315,8 @@ class Host:
         own_name = self._calls_itself.get(to, to)
         may_wait = not self.stream.recording  # a trace says of each message whether it was sent
         heard = address is not None and self.plane.send(address.endpoint, own_name, None, message, may_wait)
+        if address is not None and not heard:
+            self._unsent.add(to)
         if self.stream.recording:
             serial = self.plane.serial_of(address.endpoint) if address is not None else 0
             self.emit(Sent(self.now, self.node, to, name, incarnation, serial))
@@ -415,15 +418,18 @@ class Host:
                 self._over(node, state.epoch)
             elif state.state == "Lost" and not self.rank.concerns(node):
                 self.forget(node)
-        address = self.directory.get(node)
-        if address is not None:
-            self.plane.send(address.endpoint, self._calls_itself.get(node, node), None, wire.Ping(serial))
+        address, own_name = self.directory.get(node), self._calls_itself.get(node, node)
+        is_sent = address is not None and self.plane.send(address.endpoint, own_name, None, wire.Ping(serial))
+        if is_sent and node in self._unsent:
+            self._unsent.remove(node)
+            self._restored(node)
 
     def forget(self, node: str) -> None:
         """A peer has left, or is silent and no room waits for it: what it costs comes back. If it speaks again, it is
         met anew.
         """
         self._heartbeats.unwatch(node)
+        self._unsent.discard(node)
         address = self.directory.pop(node, None)
         if address is not None and all(other.endpoint != address.endpoint for other in self.directory.values()):
             self.plane.retire(address.endpoint)

@@ -79,7 +79,9 @@ class Rank:
         self.told.append(f"{engine} is suspected")
 
     def declare_dead(self, name: str, alive_since: int, ended: int | None = None) -> None: ...
-    def restored(self, engine: str) -> None: ...
+
+    def restored(self, engine: str) -> None:
+        self.told.append(f"{engine} is back")
 
 
 @pytest.fixture
@@ -167,6 +169,19 @@ def test_a_silent_peer_is_forgotten_once_no_room_waits_for_it(host: Any) -> None
     host.plane.hear("busy", wire.Goodbye())
     turn(host)
     assert not host.directory and not host._heartbeats._watched
+
+
+def test_what_was_dropped_for_want_of_a_channel_is_said_again_when_there_is_one(host: Any) -> None:
+    """No gap told of it: decode had its bytes, and waited for their Success until its deadline."""
+    own = Incarnation(1, 0, 1)
+    host.watch("P0", 1)
+    for has_channel, told in ((False, []), (True, ["P0 is back"])):
+        host.plane.send = lambda *what, is_sent=has_channel: is_sent
+        for _ in range(6):
+            host.plane.hear("P0", wire.Abort(own, 0, own))
+            turn(host, 0.15)
+            host.send("D0", "P0", "AbortAck", own, 0)
+        assert host.rank.told == told
 
 
 def test_a_trace_ends_where_the_disk_is_full(tmp_path: Path) -> None:
