@@ -432,6 +432,16 @@ def test_a_draining_rank_is_not_listed_again_when_the_server_restarts() -> None:
             assert stage.prefill.drain(LIMIT_S)
 
 
+def test_a_server_that_restarts_with_its_clock_behind_is_registered_with_again() -> None:
+    """Ranks took it for the life that was over, and it stayed empty."""
+    with Stage(numbers=SOON) as stage:
+        for epoch in (2000, 1500):
+            stage.server.close()
+            stage.server = BootstrapServer(PROTOCOL, REFERENCE, port=stage.server.port, epoch=epoch).start()
+            until(stage.server.table.__len__, f"the rank being listed in epoch {epoch}")
+        assert not _unlisted(stage)
+
+
 def test_a_server_that_forgot_everything_is_registered_with_again() -> None:
     """It starts late, then is restarted with an empty table: the rank comes back by itself, requests go on."""
     with socket.create_server(("127.0.0.1", 0)) as free:
