@@ -34,7 +34,7 @@ help:
 	@echo 'make lint     ruff check, ruff format --check, mypy --strict'
 	@echo 'make format   let ruff rewrite what it can'
 	@echo 'make bench    measure kvpoll beside its peers (ARGS="steps" chooses parts)'
-	@echo 'make attack   all that once broke the runtime, tried again (ARGS="d12 d21" chooses); make soak without ARGS begins with it'
+	@echo 'make attack   all that once broke the runtime, tried again (ARGS="d12 d21" chooses)'
 	@echo 'make soak     100,000 requests through real processes to which everything happens (ARGS="--requests 5000")'
 	@echo 'make figures  draw every race before and after its mend, into reports/figures'
 	@echo 'make docs     write docs/protocol.md and docs/diagrams from the spec'
@@ -50,10 +50,11 @@ demo: $(DEMO_STAMP)
 bench: $(FULL_STAMP)
 	@$(VENV)/bin/kvpoll bench $(ARGS)
 
+# One of them listens on all interfaces: see ALONE.
 attack: $(FULL_STAMP)
-	@$(VENV_PYTHON) tests/attack/attack.py $(ARGS)
+	@$(ALONE) $(VENV_PYTHON) tests/attack/attack.py $(ARGS)
 
-soak: $(FULL_STAMP) $(if $(strip $(ARGS)),,attack)
+soak: $(FULL_STAMP)
 	@$(VENV_PYTHON) tests/soak/soak.py $(ARGS)
 
 figures: $(FULL_STAMP)
