@@ -333,7 +333,9 @@ class TransportConformance:
             stage.expect_delivery(self.scattered(stage.nbytes, 0.5))
             older = stage.peer
             stage.owner.end()
-            progress = stage.ended(stage.post(self.scattered(stage.nbytes, 0.5)))
+            until_s = time.monotonic() + self.limit_s  # a small write may be done until that end is known
+            while (progress := stage.ended(stage.post(self.scattered(stage.nbytes, 0.5)))).state == "done":
+                assert time.monotonic() < until_s, "writes to an owner that has ended fail: they are still done"
             assert progress.state == "failed" and progress.reason, f"it fails with a reason: {progress}"
             stage.owner_epoch = 2
             stage.connect_new_owner()
