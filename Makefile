@@ -134,7 +134,7 @@ endef
 test: $(FULL_STAMP)
 	@$(CHECKS); \
 	test -z "$$failed" || echo "lint failed:$$failed (the tests still run; make test will fail)"; \
-	echo '+ pytest -n $(WORKERS) $(ARGS)'; $(RUN) pytest -n $(WORKERS) $(ARGS) || failed="$$failed pytest"; \
+	echo '+ pytest -n $(WORKERS) $(ARGS)'; $(RUN) pytest -n $(WORKERS) --dist worksteal $(ARGS) || failed="$$failed pytest"; \
 	test -z "$$failed"
 
 lint: $(FULL_STAMP)

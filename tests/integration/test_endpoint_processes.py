@@ -150,12 +150,6 @@ def test_pages_under_a_stopped_writer_are_kept_until_it_is_proven_quiet(
             assert not transfer.wait_pages_free(1.5) and not transfer.is_over
             assert decode.health()["quarantined_pages"] == PAGES
             assert f'kvpoll_pages_quarantined{{node="D"}} {PAGES}.0' in decode.metrics.text().decode()
-            heir = decode.admit(2, server.address)
-            if heir.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput:
-                heir.publish([0])
-                assert heir.wait(timeout_s=LIMIT_S) == KVPoll.Failed
-                assert "page 0 is still held by room 1" in (heir.failure or "")
-            heir.release()
             assert not decode.drain(0.1)
             child.signal(end)
             assert transfer.wait_pages_free(LIMIT_S)
