@@ -29,7 +29,7 @@ from kvpoll.runtime.own_host import has_ended
 from kvpoll.runtime.pools.aux_row import RowOwners
 from kvpoll.runtime.pools.layout import Layout
 from kvpoll.runtime.pools.plan import Published
-from kvpoll.runtime.pools.pool import KVPool
+from kvpoll.runtime.pools.pool import KVPool, zeros
 from kvpoll.runtime.server_watch import ServerWatch
 from kvpoll.runtime.transports import allocate, make
 from kvpoll.runtime.transports.interface import Transport, TransportError
@@ -191,7 +191,7 @@ class Host:
                 is_hidden = is_written_to and any(region.file is None for region in pool.regions())
                 if pool.kind not in transport.caps.memory or is_hidden:
                     self._behind, nbytes = pool, sum(region.nbytes for region in pool.regions())
-                    pool = KVPool.on_host(pool.layout, allocate(name, nbytes))
+                    pool = KVPool(pool.layout, [allocate(name, nbytes) or zeros(nbytes)])
                     told = "%s: %s does not reach this %s memory: KV goes through a copy of it on the host, %d MiB"
                     _log.warning(told, self.node, name, self._behind.kind, nbytes >> 20)
                 transport.register(pool.regions())

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from kvpoll.runtime.own_host import is_loopback
+from kvpoll.runtime.pools.aux_row import ROW_BYTES
 from kvpoll.runtime.pools.layout import Layout
 from kvpoll.runtime.pools.pool import KVPool
 from kvpoll.spec.source import BadInput
@@ -54,8 +55,8 @@ class Settings:
     transport: str | type = "shm"
     options: dict[str, Any] = field(default_factory=dict)
     epoch: int | None = None
-    token: str | None = None
-    secret: bytes | None = None
+    token: str | None = field(default=None, repr=False)
+    secret: bytes | None = field(default=None, repr=False)
     monitored: bool = False
     trace: Path | str | None = None
 
@@ -92,6 +93,8 @@ def _memory(settings: Settings) -> str | None:
             f"the layout is of TP rank {layout.tp_rank} of {layout.tp_size}, the endpoint of TP rank {tp} of {size}; "
             f"give both the same tp_rank and tp_size"
         )
+    if layout.rows and layout.row_bytes < ROW_BYTES:
+        return f"row_bytes is {layout.row_bytes}; an aux row has {ROW_BYTES} bytes or more"
     if pool is not None and pool.layout != layout:
         return "the pool was made for another layout than the one that is given; give pool.layout"
     return None

@@ -246,6 +246,9 @@ def _contradiction(layout: Layout) -> str | None:
         return f"model and weights are said in {MODEL_CHARS_MAX} characters at most"
     if any(each.more or each.tp_size != layout.tp_size or each.tp_rank != layout.tp_rank for each in layout.more):
         return "further groups are of the same TP rank, and have none of their own"
+    planes = [plane for group in (layout, *layout.more) for plane in group.planes]
+    if len(set(planes)) < len(planes):
+        return "two groups have the same layer; give each cache of a layer a layer id of its own"
     return f"{layout.total_bytes} bytes; that is no memory" if layout.total_bytes > BYTES_MAX else None
 
 

@@ -65,7 +65,7 @@ class KVPool:
         Raises BadInput when the region is not host memory, too small, or not aligned to 64 bytes.
         """
         if region is None:
-            region = _fresh(layout.total_bytes)
+            region = zeros(layout.total_bytes)
         if region.kind != "host":
             raise BadInput(f"KV pool: a {region.kind} region cannot be a pool in host memory; use adopt")
         if region.nbytes < layout.total_bytes:
@@ -83,7 +83,7 @@ class KVPool:
     ) -> KVPool:
         """A pool of an engine's own tensors, where they lie; its ``layout`` says how that is.
 
-        tensors: for each (layer, part) of all groups one of the layout's dtype. Either contiguous and of any shape
+        tensors: for each (layer, part) of all groups one of the layout's dtype. Either contiguous, of just that size
         (SGLang's are [tokens, heads, head_dim]), or [pages, ...] with whole pages, however far apart they are: vLLM's,
         in physical order. within: the memory in which the engine has placed them, where it can be shared by file
         (``transports.shm.allocate``); left out, it is that of the tensors' own storages. The aux rows get memory of
@@ -191,7 +191,7 @@ def _torch() -> Any:
     return torch
 
 
-def _fresh(nbytes: int) -> Region:
+def zeros(nbytes: int) -> Region:
     """Zeroed host memory. Raises BadInput when the machine has not that much."""
     try:
         block = np.zeros(nbytes + ALIGNMENT, dtype=np.uint8)
@@ -214,12 +214,12 @@ def _stride(what: str, tensor: Any, layout: Layout) -> int:
     wanted, pages = getattr(_torch(), layout.dtype), layout.pages
     if tensor.dtype != wanted:
         raise BadInput(f"KV pool: {what}: the tensor is {tensor.dtype}, the layout says {wanted}")
-    if tensor.is_contiguous() and tensor.nbytes >= pages * layout.page_bytes:
+    if tensor.is_contiguous() and tensor.nbytes == pages * layout.page_bytes:
         return layout.page_bytes
-    if tensor.is_contiguous() or tensor.shape[0] != pages or tensor[0].nbytes != layout.page_bytes:
+    if tensor.shape[0] < pages or tensor[0].nbytes != layout.page_bytes:
         raise BadInput(
             f"KV pool: {what}: the tensor has {tensor.nbytes} bytes in {tuple(tensor.shape)}, "
-            f"the layout says {pages} pages of {layout.page_bytes}"
+            f"the layout says {pages} pages of {layout.page_bytes}; give a view of just these, without padding"
         )
     if not tensor[0].is_contiguous():
         raise BadInput(f"KV pool: {what}: a page is not contiguous; give the tensor in the order in which it lies")

@@ -10,13 +10,14 @@ from typing import Any
 
 import numpy as np
 import pytest
-from endpoint_stage import LIMIT_S, PROTOCOL, REFERENCE, over, until
+from endpoint_stage import LAYOUT, LIMIT_S, PROTOCOL, REFERENCE, Stage, over, until
 from memory_transport import Fabric, MemoryTransport
 
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, Layout, PrefillEndpoint, Settings, Sizes
 from kvpoll.runtime.pools.pool import KVPool
 from kvpoll.runtime.transports.interface import Region
 from kvpoll.runtime.transports.shm_memory import allocate, as_tensor
+from kvpoll.spec.source import BadInput
 from kvpoll.statemachine.agreement import Report, decide_transfer, merge_by_request
 
 WHOLE = Layout((0, 1), pages=16, page_tokens=4, heads=4, head_dim=8, dtype="uint8", rows=4)
@@ -346,3 +347,27 @@ def test_who_runs_the_processes_says_that_an_engine_has_ended() -> None:
         assert target.wait_pages_free(LIMIT_S) and not is_over.is_set()
         assert serve(other, others, [decode], 8) and not decode.violations
         is_over.set()
+
+
+def test_blocks_that_lie_outermost_go_through_a_copy_too() -> None:
+    """Decode did not start with them over shm: the copy was to have a whole block for each plane."""
+    torch = pytest.importorskip("torch")
+    blocks = torch.zeros(LAYOUT.pages, len(LAYOUT.planes), *LAYOUT.page_shape, dtype=torch.bfloat16)
+    pool = KVPool.adopt(LAYOUT, {plane: blocks[:, place] for place, plane in enumerate(LAYOUT.planes)})
+    with Stage(transport="shm", decode={"layout": pool.layout, "pool": pool}) as stage:
+        stage.served((5, 63))
+        for place, plane in enumerate(LAYOUT.planes):
+            assert np.array_equal(blocks[63, place].view(torch.uint8).flatten(), stage.prefill.pool.get(*plane, 63))
+
+
+def test_memory_whose_bytes_would_land_elsewhere_is_refused() -> None:
+    """Success came, with page 10 in the engine's block 8 where pages were padded, or with a plane left empty."""
+    torch = pytest.importorskip("torch")
+    padded = {plane: torch.zeros(LAYOUT.pages, 160, dtype=torch.bfloat16) for plane in LAYOUT.planes}
+    with pytest.raises(BadInput, match="give a view of just these"):
+        KVPool.adopt(LAYOUT, padded)
+    assert KVPool.adopt(LAYOUT, {plane: each[:, :128] for plane, each in padded.items()}).layout.stride == 320
+    with pytest.raises(BadInput, match="two groups have the same layer"):
+        replace(LAYOUT, more=(LAYOUT,))
+    with pytest.raises(BadInput, match="an aux row has 64 bytes or more"):
+        DecodeEndpoint(Settings(replace(LAYOUT, row_bytes=8)))

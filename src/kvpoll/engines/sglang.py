@@ -321,7 +321,7 @@ def _adopt(args: Any, server_args: Any, given: dict[str, Any]) -> KVPool:
             f"the KV cache has pages of {sorted({*args.kv_item_lens})} bytes, and {layout.heads} heads of "
             f"{layout.head_dim} {layout.dtype} make {layout.page_bytes}: this kind of cache is not supported yet"
         )
-    buffers = zip(args.kv_data_ptrs, args.kv_data_lens, strict=True)
+    buffers = zip(args.kv_data_ptrs, [min(each, layout.plane_bytes) for each in args.kv_data_lens], strict=True)
     return KVPool.adopt(layout, {
         (at % layers, "k" if at < layers else "v"): _tensor(address, nbytes).view(getattr(torch, layout.dtype))
         for at, (address, nbytes) in enumerate(buffers)
