@@ -175,6 +175,10 @@ class EmbeddedRank(Rank):
     def refused(self, entry: Entry) -> None:
         self.engine.polled(entry.request.pair, "Failed", entry.rejected)
 
+    def waiting_for_rows(self) -> int:
+        """Transfers that stand still until an aux row of this rank is free. Any thread may ask."""
+        return self.host.writes.waiting
+
     def quarantined_pages(self) -> int:
         """Pages of failed rooms whose writes are not proven to be over. Any thread may ask."""
         held = [(self.rooms.get(number), pages) for (number, _), pages in list(self.kv.held.items())]
@@ -455,6 +459,9 @@ class Receiver(EmbeddedRank, ReceiverRank):
         room = self.rooms.get(pair[0])
         waits = room is not None and room.incarnation.pair == pair and room.local.poll == "WaitingForInput"
         return waits and pair in self.by_pair
+
+    def waiting_for_rows(self) -> int:
+        return 0 if self.aux.free or not self.aux.size else len(self._rowless)
 
     def row_of(self, pair: Pair) -> int | None:
         """The aux row of a room. Any thread may ask."""

@@ -274,17 +274,18 @@ class Endpoint:
 
         state: of the registration ("registered", "registering", "exhausted"), "serving", "draining", or "closed".
         transfers, quarantined_pages, waiting_writes (for an aux row): counts. defects: the first errors inside the
-        endpoint; each cost one request. used_up: bounds at which messages were dropped just now (metric
+        endpoint; each cost one request. used_up: "aux_rows", and bounds at which messages were dropped just now (metric
         ``kvpoll_messages_dropped``); with "too_many_peers" there are files for no further peer (``ulimit -n``).
         """
         able, why = self.rank.standing()
-        used_up = self._plane.used_up
+        waiting = self.rank.waiting_for_rows()
+        used_up = self._plane.used_up + (["aux_rows"] if waiting else [])
         state = "closed" if not self._thread.is_alive() else "draining" if self.is_draining else why
         return {
             "ok": able and state not in ("closed", "draining") and "too_many_peers" not in used_up,
             "state": state, "used_up": used_up, "transfers": len(self.transfers),
             "quarantined_pages": self.rank.quarantined_pages(), "defects": list(self.host.loop.failed),
-            "waiting_writes": self.host.writes.waiting,
+            "waiting_writes": waiting,
         }  # fmt: skip
 
     def serve_metrics(self, port: int, host: str = "127.0.0.1") -> int:
@@ -324,16 +325,21 @@ class Endpoint:
     def close(self) -> None:
         """Give up what is not over, tell the peers, and end the thread, the sockets and the transport; within
         CLOSE_LIMIT_S and two seconds. From any thread, also in a signal handler, also while others admit and send. A
-        second close does nothing. Raises TransferError in a callback.
+        second close does nothing. In a callback it returns at once, and another thread does the rest.
 
         Peers are told Goodbye when no write of this rank is under way any more; their quarantined pages come back with
         it. Else they will find out by themselves, since nothing may be promised to them. Pages of this rank that are
         not free by then will never be: the process must keep the memory, or end.
         """
-        self.refuse_own_thread("close")
         if os.getpid() != self._process or not self._closing.acquire(blocking=False):
             return
         self.is_closed = True
+        if threading.current_thread() is self._thread:
+            threading.Thread(target=self._close, name=f"kvpoll {self.node} closing", daemon=False).start()
+        else:
+            self._close()
+
+    def _close(self) -> None:
         with self.log.held():
             self.do(self._end)
             self._thread.join(CLOSE_LIMIT_S)

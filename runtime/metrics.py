@@ -60,9 +60,7 @@ class EndpointMetrics:
         quarantined = endpoint.rank.quarantined_pages
         self._watch("kvpoll_pages_quarantined", "Pages kept because a writer is not proven quiet.", quarantined)
         self._watch("kvpoll_writes_unsettled", "Writes posted and not proven over.", writes.__len__)
-        self._watch(
-            "kvpoll_writes_waiting", "Last pages that wait for an aux row of this rank.", lambda: writes.waiting
-        )
+        self._watch("kvpoll_writes_waiting", "Transfers that wait for an aux row here.", endpoint.rank.waiting_for_rows)
         self._watch("kvpoll_bytes_written", "Bytes that this rank has written to peers.", lambda: writes.bytes_done)
         self._watch("kvpoll_rooms", "Rooms in the table, tombstones included.", lambda: len(endpoint.rank.rooms))
         self._watch("kvpoll_callback_errors", "Callbacks of the engine that raised.", lambda: endpoint.callback_errors)

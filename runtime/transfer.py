@@ -74,7 +74,7 @@ class Transfer:
         # Two counts with one writer each, instead of one that two threads change.
         self._given = 0
         self._returned = 0
-        self._is_released = False
+        self._is_released = self._was_refused = False
         self.is_finished = False
         self._giving = threading.RLock()  # a signal handler may abort what its thread is about to send
         self._waiters: list[Callable[[], None]] = []
@@ -200,7 +200,7 @@ class Transfer:
 
     def _may_give(self, what: str, pages: Sequence[int]) -> bool:
         """May these pages be given now? False: it has failed. Raises TransferError when they never could."""
-        if self._is_released:
+        if self._is_released and not self._was_refused:
             raise TransferError(f"{what}: {self.rid} was released; admit another transfer")
         if self._poll == KVPoll.Bootstrapping:
             raise TransferError(f"{what}: {self.rid} is Bootstrapping; wait until poll() is WaitingForInput")
@@ -218,7 +218,7 @@ class Transfer:
 
     def refuse(self, cause: str) -> None:
         """It could not even begin; nobody else knows it. The callback is called where there is a thread for it."""
-        self._is_released = self.is_finished = True
+        self._is_released = self._was_refused = self.is_finished = True
         self._cause, self._poll = cause, KVPoll.Failed
         if self.on_poll is not None:
             with contextlib.suppress(TransferError):
@@ -255,7 +255,7 @@ class PrefillTransfer(Transfer):
     """Prefill's end: the source.
 
     wanted: how many pages decode asks for, None before WaitingForInput. Decode may have a part of the prompt in its
-    cache; prefill sends the last ``wanted`` pages then.
+    cache; prefill sends the last ``wanted`` pages then. 0 on a rank of which decode needs nothing (MLA).
     """
 
     endpoint: PrefillEndpoint

@@ -94,7 +94,7 @@ class Writes:
     @property
     def waiting(self) -> int:
         """Writes that wait for an aux row."""
-        return sum(map(len, self._waiting.values()))
+        return sum(map(len, list(self._waiting.values())))
 
     def problem(self, destination: Destination) -> str | None:
         """Why this rank cannot write to a destination's memory: one line, or None. Nothing is sent."""

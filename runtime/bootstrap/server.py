@@ -131,7 +131,10 @@ class BootstrapServer:
         if not 0 <= port <= 65535:
             raise BadInput(f"port {port} is not from 0 to 65535; 0 takes any free port")
         if token is None and not is_open and not is_loopback(host):
-            raise BadInput(f"host {host}: can be reached by others, who may register ranks; give a token")
+            raise BadInput(
+                f"host {host}: can be reached by others, who may register ranks; give a token: "
+                "`openssl rand -hex 32 > token`, then --token-file token"
+            )
         if token is not None and not (token.isascii() and token.isprintable() and token and " " not in token):
             raise BadInput("the token must be printable ASCII without spaces, and not empty")
         self.profile = profile

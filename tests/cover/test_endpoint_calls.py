@@ -411,7 +411,7 @@ def test_waiting_in_a_callback_is_refused(stage: Stage) -> None:
     def waits(end: PrefillTransfer, poll: KVPoll) -> None:
         for call in (
             lambda: end.wait(timeout_s=1), lambda: end.wait_pages_free(1), lambda: stage.prefill.drain(1),
-            stage.prefill.close, lambda: stage.prefill.wait_registered(1),
+            lambda: stage.prefill.wait_registered(1),
         ):  # fmt: skip
             try:
                 call()
@@ -420,7 +420,7 @@ def test_waiting_in_a_callback_is_refused(stage: Stage) -> None:
 
     source = stage.prefill.admit(210, on_poll=waits)
     source.abort()
-    until(lambda: len(refusals) == 5, "five refusals")
+    until(lambda: len(refusals) == 4, "four refusals")
     assert all("in a callback and would wait for itself" in refusal for refusal in refusals)
     over(source)
 
@@ -651,3 +651,27 @@ def test_a_suspected_peer_fails_the_request_and_says_so() -> None:
         assert target.wait(timeout_s=LIMIT_S) == KVPoll.Failed
         over(source, target)
         stage.served()
+
+
+def test_a_transfer_that_could_not_begin_takes_no_pages_and_raises_nothing(stage: Stage) -> None:
+    """It said that it was released, by an exception into an engine that had released nothing."""
+    first, (source, target) = stage.admit(900, 0), stage.admit(900, 0)
+    assert (source.failure, target.failure) == ("room_in_use", "room_in_use")
+    assert (source.send([1], last=True), target.publish([1])) == (False, False)
+    over(*first)
+
+
+def test_decode_says_when_its_aux_rows_are_used_up() -> None:
+    """The next request stood still, and health and metrics knew of nothing."""
+    with Stage(layout=replace(LAYOUT, rows=1)) as stage:
+        first, (source, target) = stage.ready(), stage.admit()
+        assert target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) and target.publish([9])
+        until(lambda: stage.decode.health()["used_up"] == ["aux_rows"], "health saying so")
+        assert b'kvpoll_writes_waiting{node="D"} 1.0' in stage.decode.metrics.text()
+        over(*first)
+        assert source.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput
+        assert stage.decode.health()["used_up"] == []
+
+
+def test_settings_that_are_logged_tell_no_secret() -> None:
+    assert "hidden" not in repr(Settings(LAYOUT, secret=b"hidden", token="hidden"))

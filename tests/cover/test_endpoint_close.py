@@ -162,3 +162,11 @@ def test_a_signal_handler_closes_all_of_it_whatever_call_it_has_interrupted(
         monkeypatch.setattr(inside, interrupted)
         target.publish([0])
     assert states == ["closed"]
+
+
+def test_a_callback_may_close_its_endpoint() -> None:
+    with Stage() as stage:
+        _, target = stage.admit(on_poll=lambda end, poll: stage.decode.close())
+        assert target.wait(timeout_s=LIMIT_S) == KVPoll.Failed and target.failure == "endpoint_closed"
+        until(lambda: not any(each.name.startswith("kvpoll D") for each in threading.enumerate()), "its threads ending")
+        assert stage.decode.callback_errors == 0
