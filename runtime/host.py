@@ -404,6 +404,9 @@ class Host:
         due = self.now + TICK_S * self.loop.speed
         try:
             wanted = self._heartbeats.tick(self.now)
+            for life in self.writes.owners():  # nobody probes one that has a successor
+                if self._is_gone(*life):
+                    self.writes.end(*life)
             if self._watch is None:
                 due = wanted
             else:

@@ -24,7 +24,7 @@ from kvpoll.spec.source import BadInput
 
 SECRET_BYTES: Final = 32
 LIVES_MAX: Final = 1024
-"""So many files of lives are kept, the newest."""
+"""So many files of lives are kept, the newest, and those of all that go on."""
 
 _log = logging.getLogger("kvpoll.runtime")
 
@@ -65,7 +65,8 @@ def begin_life(node: str, epoch: int) -> Callable[[], None]:
     try:
         path = _life(node, epoch)
         for old in sorted(path.parent.iterdir())[:-LIVES_MAX]:
-            old.unlink(missing_ok=True)
+            if _is_unlocked(old):
+                old.unlink(missing_ok=True)
         file = path.open("a+b", 0)
         fcntl.flock(file, fcntl.LOCK_SH)
     except (OSError, BadInput):
@@ -80,9 +81,16 @@ def has_ended(node: str, epoch: int) -> bool:
     container with files of its own.
     """
     try:
-        with _life(node, epoch).open("r+b", 0) as file:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        return _is_unlocked(_life(node, epoch))
     except (OSError, BadInput):
+        return False
+
+
+def _is_unlocked(path: Path) -> bool:
+    try:
+        with path.open("r+b", 0) as file:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError:
         return False
     return True
 
@@ -121,11 +129,12 @@ def _kept(name: str, change: Callable[[bytes], bytes]) -> bytes:
 
 def _folder() -> Path:
     """Where the files are: with the user's other state, or in the temporary folder where there is no home."""
-    state = Path(os.environ.get("XDG_STATE_HOME") or Path("~/.local/state").expanduser())
+    state = Path(os.environ.get("XDG_STATE_HOME") or "~/.local/state")
     for folder in (state / "kvpoll", Path(tempfile.gettempdir()) / f"kvpoll-{os.geteuid()}"):
         try:
+            folder = folder.expanduser()
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        except OSError:
+        except (OSError, RuntimeError):
             continue
         if os.access(folder, os.W_OK):
             _require_own(folder)

@@ -120,6 +120,10 @@ class Writes:
                 queue.remove(order)
                 self.host.loop.soon(self._refused, order.own)
 
+    def owners(self) -> set[tuple[str, int]]:
+        """The lives to which a write has failed and not settled."""
+        return {(write.destination.node, write.destination.epoch) for write in self._unsettled.values()}
+
     def end(self, node: str, epoch: int) -> None:
         """This life of an owner is over. Whatever an engine still reads for it, nobody receives."""
         self._poll()

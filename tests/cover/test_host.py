@@ -6,6 +6,7 @@ import errno
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -18,6 +19,8 @@ from kvpoll.runtime.control.messages import Envelope
 from kvpoll.runtime.host import Host, Memory
 from kvpoll.runtime.loop import Loop
 from kvpoll.runtime.trace_file import TraceFile
+from kvpoll.runtime.transports.interface import Progress
+from kvpoll.runtime.writes import Reach
 from kvpoll.spec.protocol import load
 from kvpoll.spec.trace import Marked
 from kvpoll.spec.vocabulary import Incarnation
@@ -182,6 +185,22 @@ def test_what_was_dropped_for_want_of_a_channel_is_said_again_when_there_is_one(
             turn(host, 0.15)
             host.send("D0", "P0", "AbortAck", own, 0)
         assert host.rank.told == told
+
+
+def test_a_write_that_never_drains_is_over_with_its_owner_also_where_that_has_a_successor(host: Any) -> None:
+    """Only the present life of a silent peer was looked after: source pages were kept for good after a quick restart."""
+    own, stuck = Incarnation(1, 0, 1), Progress("failed", False, "broken off")
+    host.rank.write_ended = lambda own, outcome: host.rank.told.append(outcome)
+    host.writes.transport = Mock(poll=lambda handle: stuck)
+    host.writes.post(
+        own, Destination("D", own, 0, (1,), None, memory=Reach(b"", LAYOUT.to_bytes(), 1)), 0, 0, (1,), True
+    )
+    host.plane.hear("D", wire.Abort(own, 0, own), epoch=2)
+    turn(host, 0.15)
+    assert host.rank.told == ["failed"]
+    host._is_gone = lambda *life: life == ("D", 1)
+    turn(host, 0.15)
+    assert host.rank.told == ["failed", "settled"]
 
 
 def test_a_trace_ends_where_the_disk_is_full(tmp_path: Path) -> None:

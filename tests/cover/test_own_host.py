@@ -71,10 +71,22 @@ def test_a_life_is_over_when_its_process_has_ended_whatever_its_children_do(home
             os.killpg(process.pid, signal.SIGKILL)
 
 
+def test_a_user_without_a_home_has_the_temporary_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """As in a container that runs under any number: no endpoint started."""
+    for name in ("XDG_STATE_HOME", "HOME"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setattr("pwd.getpwuid", {}.__getitem__)
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    assert own_host.own_secret() == (tmp_path / f"kvpoll-{os.geteuid()}" / "secret").read_bytes()
+
+
 def test_files_of_lives_are_kept_within_bounds(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(own_host, "LIVES_MAX", 3)
+    end_oldest = begin_life("lives on", 0)
     for epoch in range(9):
         begin_life("bounded", epoch)()
+    end_oldest()
+    assert has_ended("lives on", 0), "its file went first, and nobody could see its end"
     assert [has_ended("bounded", epoch) for epoch in range(9)] == [False] * 5 + [True] * 4
 
 
