@@ -216,7 +216,7 @@ class Sender(EmbeddedRank, SenderRank):
         room = self.rooms.get(number)
         if room is None:
             return
-        if self.others(room):
+        if peer in [each.node for each in self.others(room)]:
             self._by_peer.add(peer, number)
         if room.local.poll == "Announced":
             sizes = self._announced.setdefault(number, {})

@@ -32,7 +32,7 @@ from kvpoll.statemachine.ranks.engine import PrefillHome, prefill_timers
 from kvpoll.statemachine.ranks.host import Destination, Request, unique_index
 from kvpoll.statemachine.ranks.lockstep import Group
 from kvpoll.statemachine.ranks.rank import NOTHING_TO_DO, Commands, Entry, Pool, Rank, Scheduler
-from kvpoll.statemachine.ranks.uses import Uses
+from kvpoll.statemachine.ranks.uses import Uses, unless_taken, use_of
 from kvpoll.statemachine.roles import Registration
 
 OF_DECODE: Final = ("Metadata", "Abort")
@@ -88,9 +88,12 @@ class SenderRank(Rank):
         if message == "Abort":
             incarnation = incarnation._replace(epoch=self.epoch)
         room = self.rooms.get(incarnation.room)
-        if self.uses is not None:
-            theirs = arguments[0].incarnation if message == "Metadata" else arguments[2]
-            incarnation = self.uses.meant(room, message, incarnation, theirs)
+        if message in OF_DECODE:
+            node, theirs = arguments[0][:2] if message == "Metadata" else arguments[1:3]
+            if self.uses is not None and (room is not None or incarnation.epoch == self.epoch):
+                incarnation = self.uses.meant(room, message, incarnation, use_of(node, theirs))
+            for known in (self.destinations, self.askers):  # by pairs, unless the profile knows of no attempts
+                incarnation = unless_taken(incarnation, node, theirs, known.get(incarnation.pair, {}).values())
         if room is None or message not in OF_DECODE or not self.machine.is_ahead(room, incarnation):
             super().receive(message, incarnation, *arguments)
         elif self._early_count < EARLY_MAX:
@@ -104,11 +107,7 @@ class SenderRank(Rank):
         if room.local.poll in ("Retired", "Absent") and room.incarnation.room in self._early:
             for message in self._early.pop(room.incarnation.room):
                 self._early_count -= 1
-                self.host.after(0.0, self._receive_late, *message)
-
-    def _receive_late(self, *message: Any) -> None:
-        if not self.stopped:
-            self.receive(*message)
+                self.host.after(0.0, self.receive, *message)
 
     def receive_metadata(self, incarnation: Incarnation, destination: Destination) -> None:
         """A decode rank published its pages for a room of ours."""

@@ -7,9 +7,33 @@ other one was. So prefill remembers which of its uses each of decode's turned ou
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Iterable
+from typing import Any
 
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.machine import Room
+
+Use = tuple[str, Incarnation]
+"""One of decode's: which replica has it, and as which incarnation. DP ranks of an engine differ by their names only."""
+
+
+def use_of(node: str, theirs: Incarnation) -> Use:
+    """Of which use a decode rank speaks. The ranks of a TP group speak of the same, whatever each calls its engine."""
+    replica, is_in_group, _ = node.partition("/tp")
+    return replica.partition("/")[2] if is_in_group else replica, theirs
+
+
+def unless_taken(told: Incarnation, node: str, theirs: Incarnation, known: Iterable[tuple[Any, ...]]) -> Incarnation:
+    """An attempt belongs to the use that spoke of it first, and each place in it to one rank. Another is answered as a
+    stale one is: else it would hear of a Success whose bytes have gone elsewhere (S5).
+
+    known: (node, incarnation, ...) of those who have spoken.
+    """
+    for other, its, *_ in known:
+        has_place = other != node and other.partition("/")[2] == node.partition("/")[2]
+        if has_place or use_of(other, its) != use_of(node, theirs):
+            return told._replace(attempt=-1)
+    return told
 
 
 class Uses:
@@ -21,7 +45,7 @@ class Uses:
     def __init__(self, keep_s: float) -> None:
         self._keep_s = keep_s
         self._last: OrderedDict[int, tuple[int, float]] = OrderedDict()  # a dict looks for its first behind all gone
-        self._heard: dict[int, dict[Incarnation, int]] = {}
+        self._heard: dict[int, dict[Use, int]] = {}
 
     def __contains__(self, number: int) -> bool:
         """Is this number used without being counted by the engine?"""
@@ -47,20 +71,28 @@ class Uses:
         """The rank remembers no room of this number."""
         self._heard.pop(number, None)
 
-    def meant(self, room: Room | None, message: str, told: Incarnation, theirs: Incarnation) -> Incarnation:
-        """The use of which decode speaks. told: the same by decode's count. theirs: decode's own incarnation."""
+    def meant(self, room: Room | None, message: str, told: Incarnation, use: Use) -> Incarnation:
+        """Ours of which decode speaks. told: the same by decode's count."""
         heard = self._heard.get(told.room, {})
-        if theirs not in heard:
-            attempt = told.attempt
-            later = [ours for each, ours in heard.items() if each.epoch == theirs.epoch and each > theirs]
-            if room is None or told.room not in self:
-                pass
-            elif later:
-                attempt = min(later) - 1
-            elif room.incarnation.attempt in heard.values():
-                attempt = room.incarnation.attempt + 1
-            elif room.local.poll == "Bootstrapping" and (message == "Metadata" or attempt >= room.incarnation.attempt):
-                attempt = room.incarnation.attempt
-            heard = {each: ours for each, ours in heard.items() if ours >= attempt - 1} | {theirs: attempt}
+        if use not in heard:
+            attempt = told.attempt if room is None else self._attempt(room, message, use, heard)
+            heard = {each: ours for each, ours in heard.items() if ours >= attempt - 1} | {use: attempt}
             self._heard[told.room] = heard
-        return told if told.attempt == heard[theirs] else told._replace(attempt=heard[theirs])
+        return told if told.attempt == heard[use] else told._replace(attempt=heard[use])
+
+    def _attempt(self, room: Room, message: str, use: Use, heard: dict[Use, int]) -> int:
+        """Which of ours a use of decode is that was not heard of before."""
+        (replica, (number, told, epoch)), present = use, room.incarnation.attempt
+        if number not in self:  # counted, or not begun here. Two uses with one count show that nobody counts.
+            is_given_up = not room.local.owned and room.local.cause is not None
+            return present + 1 if is_given_up and any(each.attempt == told for _, each in heard) else told
+        later = [
+            ours
+            for (name, each), ours in heard.items()
+            if (name, each.epoch) == (replica, epoch) and each.attempt > told
+        ]
+        if later:
+            return min(later) - 1
+        if present in heard.values():
+            return present + 1
+        return present if room.local.poll == "Bootstrapping" and (message == "Metadata" or told >= present) else told

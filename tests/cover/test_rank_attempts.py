@@ -7,6 +7,7 @@ from sim_stage import A, Stage
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.ranks.host import Destination
 from kvpoll.statemachine.ranks.prefill import EARLY_MAX
+from kvpoll.statemachine.ranks.uses import Uses
 
 NEXT = Incarnation(A.room, 1, 0)
 
@@ -45,3 +46,24 @@ def test_under_bare_room_numbers_there_is_no_next_attempt() -> None:
     rank.deliver("RequestOpened", A, 1)
     publish(rank, NEXT)
     assert rank.rooms[A.room].local.poll == "WaitingForInput"
+
+
+def test_no_use_is_remembered_of_what_was_meant_for_another_life() -> None:
+    """It made no room, with whose end it would have been forgotten."""
+    rank = Stage().cluster().rank("P0")
+    rank.uses = Uses(60.0)
+    publish(rank, A._replace(epoch=9))
+    assert not rank.rooms and not rank.uses._heard
+
+
+def test_a_room_takes_the_ranks_of_one_group_each_place_once() -> None:
+    """Ranks that were given no name call their engine differently, as those of vLLM do."""
+    stage = Stage()
+    rank, refused = stage.cluster().rank("P0"), []
+    stage.world.send = lambda node, to, message, *told: refused.append((to, told[-1]))
+    rank.uses = Uses(60.0)
+    rank.deliver("RequestOpened", A, 2)
+    for node in ("a/dp0/tp0", "a/dp1/tp1", "c/dp0/tp0", "b/dp0/tp1", "a/dp0/tp0"):
+        rank.receive("Metadata", A, Destination(node, A, int(node[-1]), (1, 2), 0, 2))
+    assert [each.node for each in rank.destinations[A.pair].values()] == ["a/dp0/tp0", "b/dp0/tp1"]
+    assert refused == [("a/dp1/tp1", "room_in_use"), ("c/dp0/tp0", "room_in_use")]
