@@ -98,11 +98,11 @@ def answers(buffer: bytearray) -> Iterator[Answer]:
 
 def views_per_call(ranges: int, payload: int) -> int:
     """How many ranges to hand to one sendmsg or recvmsg: about 2 MiB, which measured best, and within IOV_MAX."""
-    return max(16, min(1024, ranges * (2 << 20) // max(1, payload)))
+    return max(2, min(1024, ranges * (2 << 20) // max(1, payload)))
 
 
 def tune(connection: socket.socket) -> None:
-    """Options of both ends: no call waits, no delay of small frames, buffers, the kernel's watch over a silent peer."""
+    """Options of both ends: no call waits, no delay of small frames, and the kernel's watch over a silent peer."""
     connection.setblocking(False)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
@@ -110,11 +110,8 @@ def tune(connection: socket.socket) -> None:
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, int(STALL_S / 4))
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 4)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(STALL_S * 1000))
-    connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _BUFFER_BYTES)
-    connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _BUFFER_BYTES)
 
 
-_BUFFER_BYTES: Final = 4 << 20
 _HELLO_LIMIT_S: Final = 5.0
 _RETIRE_LIMIT_S: Final = 2.0
 _STRANGERS_MAX: Final = 64
