@@ -226,7 +226,7 @@ PIECE_BYTES: Final = 64 << 20
 PIECE_RANGES: Final = 1 << 15
 AT_ONCE_BYTES: Final = 2 << 20
 AT_ONCE_RANGES: Final = 2048
-"""A write of at most so much is placed by the thread that posts it, in about the time that waking another one takes."""
+"""A write of at most so much is placed by the thread that posts it, in half a millisecond or so: nobody is woken."""
 
 _ANSWER_LIMIT_S: Final = 5.0
 
