@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from kvpoll.runtime.bootstrap.client import Act, BootstrapClient, Caller
 from kvpoll.runtime.bootstrap.client import Reply as HttpReply
-from kvpoll.runtime.bootstrap.rows import Coordinate, RankInfo, Topology
+from kvpoll.runtime.bootstrap.rows import Coordinate, Endpoint, RankInfo, Topology
 from kvpoll.runtime.control import messages as wire
 from kvpoll.runtime.control.heartbeat import Heartbeats
 from kvpoll.runtime.control.messages import Envelope, Message, pack_pages, shortened, unpack_pages
@@ -421,11 +421,19 @@ class Host:
                 self._over(node, state.epoch)
             elif state.state == "Lost" and not self.rank.concerns(node):
                 self.forget(node)
+            elif state.state == "Lost" and engine_of(node) in self._plans:
+                self.call(engine_of(node), partial(self._act, "GET /route", node), partial(self._listed, node))
         address, own_name = self.directory.get(node), self._calls_itself.get(node, node)
         is_sent = address is not None and self.plane.send(address.endpoint, own_name, None, wire.Ping(serial))
         if is_sent and node in self._unsent:
             self._unsent.remove(node)
             self._restored(node)
+
+    def _listed(self, node: str, reply: HttpReply) -> None:
+        """What its server says of a lost prefill rank. Probes go to its successor, who may listen elsewhere."""
+        known = self.directory.get(node)
+        if reply.status == 200 and known is not None and (reply.body.process_epoch or 0) > known.epoch:
+            self._found(node, reply.body)
 
     def forget(self, node: str) -> None:
         """A peer has left, or is silent and no room waits for it: what it costs comes back. If it speaks again, it is
@@ -547,15 +555,18 @@ class Host:
                 _keep(self.misfits, engine, problem)
                 status = MISMATCH
         elif status == 200 and route == "GET /route":
-            self._introduce(detail, body.rank_name)
-            epoch = body.process_epoch or 0
-            self._moved(detail, Address(f"tcp://{body.rank_ip}:{body.rank_port}", epoch))
-            self.watch(detail, body.process_epoch)
-            body = {detail: epoch}
+            body = {detail: self._found(detail, body)}
         elif route == "GET /route":
             told = f"GET {engine}/route: {status}; is this the address of prefill's bootstrap server?"
             _keep(self.misfits, engine, told)
         answered(status, body)
+
+    def _found(self, node: str, listed: Endpoint) -> int:
+        """A prefill rank listens there. Returns in which life."""
+        self._introduce(node, listed.rank_name)
+        self._moved(node, Address(f"tcp://{listed.rank_ip}:{listed.rank_port}", listed.process_epoch or 0))
+        self.watch(node, listed.process_epoch)
+        return listed.process_epoch or 0
 
     def _introduce(self, node: str, own_name: str | None) -> None:
         """A rank may have another name for itself than we have, and we several for it: its engine is named by the

@@ -272,3 +272,14 @@ def test_the_silence_of_a_peer_concerns_its_own_rooms_only() -> None:
             endpoint.do(setattr, loop, "origin", loop.origin - 1000)
             until(lambda rank=rank: not rank.rooms, "all being forgotten")
             assert rank._by_peer._numbers == {}
+
+
+def test_a_successor_at_another_port_hears_of_a_request_that_decode_took_to_the_dead() -> None:
+    """Only a further request made decode look for it. Where the router sent none, it waited for its deadline."""
+    with Stage(transport="tcp", numbers=SOON) as stage:
+        _, target = stage.ready(room=5, attempt=0)
+        stage.prefill.host.loop.stop()  # it crashes
+        with PrefillEndpoint(stage.prefill.settings) as successor:
+            source = successor.admit(5, 0)
+            assert source.wait(timeout_s=LIMIT_S) == KVPoll.Failed
+            assert source.failure == target.failure == "prefill_lost"
