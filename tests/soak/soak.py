@@ -461,14 +461,15 @@ def verdict(soak: Soak) -> dict[str, Any]:
 
 
 def grown(samples: list[dict[str, Any]], name: str, is_settled: bool) -> list[str]:
-    """Memory that a process gained over the second half of the traffic, and files or threads that it has more of in the end
+    """Memory that a process has in the end above its most in the first half, and files or threads that it has more of in the end
     than at most in the first third: peers that died and came back, however often, may not have left any.
     """
     seen = [sample["processes"][name] for sample in samples if name in sample["processes"]]
     if len(seen) < 12:
         return []
     tenth = max(1, len(seen) // 10)
-    half, end = (median(each[0] for each in part) for part in (seen[len(seen) // 2 :][:tenth], seen[-tenth:]))
+    half = max(each[0] for each in seen[: len(seen) // 2])  # it goes up and down by a twentieth, with the tombstones
+    end = median(each[0] for each in seen[-tenth:])
     told = [f"{name} grew by {end / half - 1:.1%}"] if is_settled and end / half - 1 > GROWTH_MAX else []
     for place, what in ((1, "open files"), (2, "threads")):
         early = max(each[place] for each in seen[: len(seen) // 3])
