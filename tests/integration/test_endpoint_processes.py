@@ -14,7 +14,6 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -37,7 +36,7 @@ NUMBERS = {
 PATIENT = {**NUMBERS, "heartbeat_interval_s": 3.0}
 """For a writer that is to be stopped in the middle: it must not give decode up before, when this process waits for a core."""
 ALL = range(PAGES)
-NIXL = pytest.param("nixl", marks=pytest.mark.skipif(find_spec("nixl_cu12") is None, reason="NIXL is not installed"))
+NIXL = pytest.param("nixl", marks=pytest.mark.engines)
 
 
 def until(holds: Callable[[], Any], what: str) -> None:
