@@ -49,6 +49,8 @@ def test_the_life_of_a_request_in_the_log(lines: Any) -> None:
         over(source, target)
         stage.served(room=6)
         prefill, decode = stage.prefill, stage.decode
+        prefill.close()
+        until(lambda: said(lines(), "peer_left"), "the Goodbye")
     told = lines()
     assert all({"time", "level", "event"} <= line.keys() for line in told)
     assert [line["server"] for line in said(told, "registered")] == [stage.address]
