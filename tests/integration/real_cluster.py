@@ -250,11 +250,11 @@ class Play:
         """A request that has reached this poll on this rank, which stands still there.
 
         A prefill rank that is slower than decode finds its destinations there when it opens a room, and passes over
-        Bootstrapping; so decode waits for it.
+        Bootstrapping; and a request may have succeeded before its abort comes. So there the other side waits.
         """
         is_prefill = node.startswith("P")
-        waits = is_prefill and poll == "Bootstrapping"
-        go_on = self.pause("D0") if waits else lambda: None
+        waits = poll == "Failed" or (is_prefill and poll == "Bootstrapping")
+        go_on = self.pause("D0" if is_prefill else "P0") if waits else lambda: None
         self.halt_at(node, Stepped, poll_after=poll)
         request = self.submit(tokens)
         if poll == "Failed":
