@@ -40,7 +40,7 @@ from operator import index
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from kvpoll.runtime.bootstrap.client import BootstrapClient, checked_address
+from kvpoll.runtime.bootstrap.client import BootstrapClient, ask, checked_address
 from kvpoll.runtime.bootstrap.rows import Coordinate, RankInfo, Topology
 from kvpoll.runtime.control.plane import ControlPlane
 from kvpoll.runtime.embedded import Receiver, Sender
@@ -549,9 +549,7 @@ class DecodeEndpoint(Endpoint):
         """Ask a prefill engine's bootstrap server whether the two fit. Raises BadInput: unreachable, not ready, or a
         page size, dtype or topology that differs, with the mend. Waits for the answer, at most http_timeout_s.
         """
-        client = BootstrapClient(bootstrap, self.profile)
-        status, body = client.topology()
-        client.close()
+        status, body = ask(BootstrapClient(bootstrap, self.profile), BootstrapClient.topology)
         if status != 200:
             told = f": {body}" if body else ""
             raise BadInput(

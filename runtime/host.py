@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import ExitStack
 from functools import partial
 from random import Random
@@ -529,8 +529,8 @@ class Host:
         """Have a thread call the bootstrap server of an engine. False when too many calls wait for it."""
         return self._caller.submit(self._servers.get(engine, engine), act, then)
 
-    def _act(self, route: str, detail: Any, client: BootstrapClient) -> HttpReply:
-        """Runs in a thread of the caller."""
+    def _act(self, route: str, detail: Any, client: BootstrapClient) -> Awaitable[HttpReply]:
+        """Runs in the thread of the caller."""
         if route == "PUT /route":
             assert self.info is not None
             return client.register(self.info)
@@ -613,7 +613,7 @@ class Host:
         self.tell("R", wire.Reply(request.rid, which, cause), message, Incarnation(*request.pair, 0))
 
     def close(self) -> None:
-        """End the threads that make HTTP calls."""
+        """End all HTTP calls, and their thread."""
         self._caller.close()
 
 

@@ -1,4 +1,4 @@
-"""The client of a bootstrap server, SGLang's or ours: one call, one answer, and threads for a loop that must not wait.
+"""The client of a bootstrap server, SGLang's or ours: one call, one answer, and a thread for a loop that must not wait.
 
 No call raises for anything that a network or a server does; the answer says what it was. Whether and when to try
 again is decided by the machines of the registration and the resolution, not here.
@@ -6,18 +6,17 @@ again is decided by the machines of the registration and the resolution, not her
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import threading
-import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from functools import lru_cache, partial
-from typing import Any, Final, Literal, NamedTuple
+from typing import Any, Final, Literal, NamedTuple, Self
 
+import aiohttp
 import msgspec
-import requests
-from requests.adapters import HTTPAdapter
-from urllib3.exceptions import HTTPError, ReadTimeoutError
 
 from kvpoll.runtime.bootstrap.rows import EPOCH_HEADER, TOPOLOGY, Coordinate, Endpoint, RankInfo, Topology, one_line
 from kvpoll.spec.protocol import Profile
@@ -30,7 +29,11 @@ NOT_AN_ANSWER: Final = 502
 CALLS_MAX: Final = 256
 """Calls that wait for one server."""
 
-THREADS_MAX: Final = 32
+SERVERS_MAX: Final = 128
+"""Servers that are called at once; each takes a file."""
+
+CLOSE_LIMIT_S: Final = 3.0
+"""So long ``close`` waits for a name server; all else is cancelled."""
 
 Key = int | tuple[int, int]
 """Of a request: (room, attempt), or the bare room, as ``decisions.entry_key`` has it."""
@@ -49,58 +52,61 @@ class Reply(NamedTuple):
 
 
 class BootstrapClient:
-    """Calls to one bootstrap server, from any thread.
+    """Calls to one bootstrap server, inside ``async with``. ``Caller`` and ``ask`` make them without an event loop.
 
-    address: "host:port". token: sent with writes. Every wait for the network is bounded by the profile's
-    http_timeout_s. Raises BadInput for an address that is none.
+    address: "host:port". token: sent with writes. A call takes at most the profile's http_timeout_s. Raises BadInput
+    for an address that is none.
     """
 
     def __init__(self, address: str, profile: Profile, token: str | None = None) -> None:
         self.address = checked_address(address)
         self._timeout_s = profile.number("http_timeout_s")
         self._token = {} if token is None else {"Authorization": f"Bearer {token}"}
-        self._session = requests.Session()
-        # Neither a proxy nor a .netrc of the environment has a say between the ranks of one engine.
-        self._session.trust_env = False
-        self._session.mount("http://", HTTPAdapter(pool_connections=1, pool_maxsize=2))
 
-    def health(self, rank: RankInfo | None = None) -> Reply:
+    async def __aenter__(self) -> Self:
+        self._session = aiohttp.ClientSession(headers={"Accept-Encoding": "identity"}, auto_decompress=False)
+        return self
+
+    async def __aexit__(self, *exception: object) -> None:
+        await self._session.close()
+
+    async def health(self, rank: RankInfo | None = None) -> Reply:
         """GET /health. body: the server's epoch, None from SGLang's. 404 when it does not list this life of the rank,
         if one is given; SGLang's server does not tell.
         """
         query = None if rank is None else {**_query(rank.coordinate), "process_epoch": rank.process_epoch}
-        return self._ask("GET", "/health", query=query)
+        return await self._ask("GET", "/health", query=query)
 
-    def register(self, info: RankInfo) -> Reply:
+    async def register(self, info: RankInfo) -> Reply:
         """PUT /route: this rank is here. body: the server's epoch, None from SGLang's."""
-        return self._ask("PUT", "/route", payload=info.as_json())
+        return await self._ask("PUT", "/route", payload=info.as_json())
 
-    def unregister(self, place: Coordinate, epoch: int | None = None) -> Reply:
+    async def unregister(self, place: Coordinate, epoch: int | None = None) -> Reply:
         """DELETE /route: this life of a rank leaves on purpose. SGLang's server knows no such call and answers 405."""
-        return self._ask("DELETE", "/route", query={**_query(place), "process_epoch": epoch})
+        return await self._ask("DELETE", "/route", query={**_query(place), "process_epoch": epoch})
 
-    def topology(self) -> Reply:
+    async def topology(self) -> Reply:
         """GET /route for the whole engine. body: Topology."""
-        return self._ask("GET", "/route", Topology, {**_query(TOPOLOGY), "server_epoch": 1})
+        return await self._ask("GET", "/route", Topology, {**_query(TOPOLOGY), "server_epoch": 1})
 
-    def endpoint(self, dp: int, cp: int, tp: int, pp: int) -> Reply:
+    async def endpoint(self, dp: int, cp: int, tp: int, pp: int) -> Reply:
         """GET /route for one rank. body: Endpoint."""
-        return self._ask("GET", "/route", Endpoint, _query(Coordinate(dp, cp, tp, pp)))
+        return await self._ask("GET", "/route", Endpoint, _query(Coordinate(dp, cp, tp, pp)))
 
-    def register_dp_rank(self, key: Key, rank: int) -> Reply:
+    async def register_dp_rank(self, key: Key, rank: int) -> Reply:
         """POST /register_dp_rank: a request runs on this DP rank."""
         room, attempt = key if isinstance(key, tuple) else (key, None)
         payload = {"bootstrap_room": room, "attempt": attempt, "dp_rank": rank}
-        return self._ask("POST", "/register_dp_rank", payload=payload)
+        return await self._ask("POST", "/register_dp_rank", payload=payload)
 
-    def query_dp_ranks(self, keys: Sequence[Key], epoch: int | None = None) -> Reply:
+    async def query_dp_ranks(self, keys: Sequence[Key], epoch: int | None = None) -> Reply:
         """POST /query_dp_ranks. body: DP rank of every request that is known, by its key; SGLang's server knows no
         attempts and always answers by room. epoch: of the decode engine that asks.
         """
         payload: dict[str, Any] = {"bootstrap_rooms": keys, "epoch": epoch}
         if keys and isinstance(keys[0], tuple):
             payload["bootstrap_rooms"], payload["attempts"] = zip(*keys, strict=True)
-        reply = self._ask("POST", "/query_dp_ranks", dict[str, int], payload=payload)
+        reply = await self._ask("POST", "/query_dp_ranks", dict[str, int], payload=payload)
         if reply.status != 200:
             return reply
         try:
@@ -108,44 +114,48 @@ class BootstrapClient:
         except ValueError as error:
             return _no_answer(error)
 
-    def close(self) -> None:
-        """Close the connections."""
-        self._session.close()
-
-    def _ask(
+    async def _ask(
         self, method: str, path: str, form: Any = None, query: dict[str, Any] | None = None, payload: Any = None
     ) -> Reply:
-        """One request; ``form`` is what a good answer holds, else its body is the epoch of the server. Waits at most
-        http_timeout_s for the connection, for each part of the answer, and for all of the body together.
-        """
-        end_s = time.monotonic() + self._timeout_s
-        headers = {"Accept-Encoding": "identity", **(self._token if method != "GET" else {})}
+        """One request; ``form`` is what a good answer holds, else its body is the epoch of the server."""
         try:
-            with self._session.request(
-                method, f"http://{self.address}{path}", params=query, json=payload, headers=headers,
-                timeout=self._timeout_s, stream=True, allow_redirects=False,
+            async with asyncio.timeout(self._timeout_s), self._session.request(
+                method, f"http://{self.address}{path}", json=payload, allow_redirects=False,
+                params={name: value for name, value in (query or {}).items() if value is not None},
+                headers=self._token if method != "GET" else {},
             ) as response:  # fmt: skip
-                body = _read_until(response, end_s)
-            if response.status_code != 200:
-                return Reply(response.status_code, _reason(body))
+                body = await _read(response)
+            if response.status != 200:
+                return Reply(response.status, _reason(body))
             if form is not None:
                 return Reply(200, msgspec.json.decode(body, type=form))
-        except (requests.Timeout, ReadTimeoutError, TimeoutError):
+        except TimeoutError:
             return Reply("timeout")
-        except requests.ConnectionError:
+        except aiohttp.ClientConnectionError:
             return Reply("refused")
-        except (requests.RequestException, HTTPError, OSError, ValueError, RecursionError) as error:
+        except (aiohttp.ClientError, OSError, ValueError, RecursionError) as error:
             return _no_answer(error)
         epoch = response.headers.get(EPOCH_HEADER, "")
         return Reply(200, int(epoch) if epoch.isascii() and epoch.isdigit() else None)
 
 
-Act = Callable[[BootstrapClient], Reply]
+Act = Callable[[BootstrapClient], Awaitable[Reply]]
+
+
+def ask(client: BootstrapClient, act: Act) -> Reply:
+    """Make one call and wait for its reply. From any thread, also one that runs an event loop."""
+
+    async def call() -> Reply:
+        async with client:
+            return await act(client)
+
+    with ThreadPoolExecutor(1) as thread:
+        return thread.submit(asyncio.run, call()).result()
 
 
 class Caller:
     """Makes calls for a loop that must not wait, one at a time to each server: one that hangs delays nobody else,
-    unless ``THREADS_MAX`` do.
+    unless ``SERVERS_MAX`` do. One thread waits for all of them.
 
     post: hands a function to the loop, from any thread. connect: makes the client of a server, by its address.
     """
@@ -155,9 +165,13 @@ class Caller:
         self._connect = connect
         self._lines: dict[str, deque[tuple[Act, Callable[[Reply], None]]]] = {}  # the first call is under way
         self._ready: deque[str] = deque()
-        self._threads = 0
+        self._workers = 0
         self._changing = threading.Lock()
         self._is_open = True
+        self._loop = asyncio.SelectorEventLoop()  # not of the kind that an engine has chosen for its own
+        self._closed = asyncio.Event()
+        self._thread = threading.Thread(target=self._run, name="kvpoll http", daemon=True)
+        self._thread.start()
 
     def submit(self, server: str, act: Act, then: Callable[[Reply], None]) -> bool:
         """Call ``act(client)`` soon and hand its reply to ``then`` through ``post``. Never waits.
@@ -171,40 +185,47 @@ class Caller:
             line.append((act, then))
             if len(line) == 1:
                 self._ready.append(server)
-                if self._threads < THREADS_MAX:
-                    threading.Thread(target=self._work, name="kvpoll http", daemon=True).start()
-                    self._threads += 1
+                if self._workers < SERVERS_MAX:
+                    asyncio.run_coroutine_threadsafe(self._work(), self._loop)
+                    self._workers += 1
             return True
 
     def close(self) -> None:
-        """Drop what waits; a call in progress is left to its own time limit, unheard."""
-        self._is_open = False
+        """Drop what waits, cancel what is under way, and end the thread. A second close does nothing."""
+        with self._changing:
+            if self._is_open:
+                self._is_open = False
+                self._loop.call_soon_threadsafe(self._closed.set)
+        self._thread.join(CLOSE_LIMIT_S)
+
+    def _run(self) -> None:
+        with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
+            runner.run(self._closed.wait())
 
     def _next(self) -> str | None:
-        """A server that waits for a thread; without one this thread ends."""
+        """A server that waits for a worker; without one this worker ends."""
         with self._changing:
             if self._ready and self._is_open:
                 return self._ready.popleft()
-            self._threads -= 1
+            self._workers -= 1
             return None
 
-    def _work(self) -> None:
+    async def _work(self) -> None:
         while (server := self._next()) is not None:
-            line, client = self._lines[server], self._connect(server)
-            while line and self._is_open:
-                act, then = line[0]
-                try:
-                    reply = act(client)
-                except Exception as error:  # a client's calls do not raise; a thread must survive one that does
-                    _log.exception("a call to %s raised", server)
-                    reply = Reply(NOT_AN_ANSWER, f"{type(error).__name__} in the call")
-                if self._is_open:
+            line = self._lines[server]
+            async with self._connect(server) as client:
+                while line and self._is_open:
+                    act, then = line[0]
+                    try:
+                        reply = await act(client)
+                    except Exception as error:  # a client's calls do not raise; the others must survive one that does
+                        _log.exception("a call to %s raised", server)
+                        reply = Reply(NOT_AN_ANSWER, f"{type(error).__name__} in the call")
                     self._post(partial(then, reply))
-                with self._changing:
-                    line.popleft()
-                    if not line:
-                        del self._lines[server]
-            client.close()
+                    with self._changing:
+                        line.popleft()
+                        if not line:
+                            del self._lines[server]
 
 
 @lru_cache(4096)
@@ -224,17 +245,13 @@ def _query(place: Coordinate) -> dict[str, Any]:
     return dict(zip(names, place, strict=True))
 
 
-def _read_until(response: requests.Response, end_s: float) -> bytes:
-    """The body. Raises TimeoutError when it is not complete in time, ValueError when it is too long."""
+async def _read(response: aiohttp.ClientResponse) -> bytes:
+    """The body. Raises ValueError when it is too long."""
     body = bytearray()
-    # read1 returns what has come; read would wait for a full part, and each byte of a dripping server would renew
-    # the time limit of the socket. The body is taken as it is: we said that we accept no encoding.
-    while part := response.raw.read1(1 << 16, decode_content=False):
+    async for part in response.content.iter_any():
         body += part
         if len(body) > ANSWER_BYTES_MAX:
             raise ValueError(f"an answer of more than {ANSWER_BYTES_MAX} bytes")
-        if time.monotonic() > end_s:
-            raise TimeoutError
     return bytes(body)
 
 

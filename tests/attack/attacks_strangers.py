@@ -17,7 +17,7 @@ import numpy as np
 import zmq
 from attack_stage import AT_END, REFERENCE, SMALL, WAIT_S, connect, new_decode, new_prefill, new_server, ready, until
 
-from kvpoll.runtime.bootstrap.client import BootstrapClient
+from kvpoll.runtime.bootstrap.client import BootstrapClient, ask
 from kvpoll.runtime.control import messages
 from kvpoll.runtime.own_host import own_token
 from kvpoll.runtime.transports import posting, tcp_owner
@@ -81,14 +81,19 @@ def d23_strangers_take_all_connections():
     assert len(select.select(idle, [], [], 0)[0]) < 256, "the request was served only when all strangers had gone"
 
 
+def status_of(address, call, *given, token=None):
+    """What a bootstrap server answers."""
+    return ask(BootstrapClient(address, REFERENCE, token), lambda client: getattr(client, call)(*given)).status
+
+
 def d24_unlisted_rank_stays_unlisted():
     """Anyone could take a rank out of the server's table, and it never came back."""
     server = new_server()
     prefill = new_prefill(server.address)
     rank = prefill.host.info.coordinate, prefill.epoch
-    assert BootstrapClient(server.address, REFERENCE).unregister(*rank).status == 401, "a stranger took it out"
+    assert status_of(server.address, "unregister", *rank) == 401, "a stranger took it out"
     assert len(server.table) == 1
-    assert BootstrapClient(server.address, REFERENCE, own_token()).unregister(*rank).status == 200
+    assert status_of(server.address, "unregister", *rank, token=own_token()) == 200
     missed = "kvpoll_bootstrap_refused_total", {"reason": "unknown_rank"}
     until(lambda: server.metrics.get_sample_value(*missed) and len(server.table), "it is missed, and comes back")
     stage.request(prefill, new_decode(), 1)
@@ -101,7 +106,7 @@ def d27_idle_connections_silence_server():
     resource.prlimit(server.pid, resource.RLIMIT_NOFILE, (256, 256))
     port = json.loads(server.stdout.read1())["port"]
     idle = [connect(port) for _ in range(256)]
-    until(lambda: BootstrapClient(f"127.0.0.1:{port}", REFERENCE).health().status == 200, "the server answers")
+    until(lambda: status_of(f"127.0.0.1:{port}", "health") == 200, "the server answers")
     stage.request(new_prefill(f"127.0.0.1:{port}"), new_decode(), 1)
     assert select.select(idle, [], [], 0)[0], "no idle connection had to make room"
 
@@ -113,7 +118,7 @@ def d28_open_bootstrap_undoes_secret():
     for is_open, status in ((False, 401), (True, 200)):  # he goes on where the server was told to take anyone
         prefill = new_prefill(new_server(is_open=is_open).address, **safe)
         false = msgspec.structs.replace(prefill.host.info, rank_port=port, process_epoch=prefill.epoch + 1)
-        assert BootstrapClient(prefill.name, REFERENCE).register(false).status == status, f"open: {is_open}"
+        assert status_of(prefill.name, "register", false) == status, f"open: {is_open}"
     decode = new_decode(**safe)
     assert stage.reaches(decode.admit(1, prefill.name)).publish([1])
     assert callers.poll(WAIT_S * 1000), "decode did not call the stranger"

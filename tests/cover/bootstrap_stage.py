@@ -7,10 +7,12 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from operator import methodcaller
 from typing import Any
 
 import requests
 
+from kvpoll.runtime.bootstrap import client
 from kvpoll.runtime.bootstrap.rows import RankInfo
 from kvpoll.runtime.bootstrap.server import BootstrapServer
 from kvpoll.spec.protocol import Profile, load
@@ -30,6 +32,16 @@ class Clock:
 
     def __call__(self) -> float:
         return self.now_s
+
+
+class Client:
+    """A ``BootstrapClient`` whose calls wait for their replies."""
+
+    def __init__(self, address: str, profile: Profile = REFERENCE, token: str | None = None) -> None:
+        self._client = client.BootstrapClient(address, profile, token)
+
+    def __getattr__(self, name: str) -> Callable[..., client.Reply]:
+        return lambda *given: client.ask(self._client, methodcaller(name, *given))
 
 
 def server(profile: Profile = REFERENCE, **options: Any) -> BootstrapServer:

@@ -2,30 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import queue
 import socket
 import threading
-import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
-from bootstrap_stage import HURRIED, REFERENCE, SGLANG, WAIT_S, answering, rank, server, until
+from bootstrap_stage import HURRIED, REFERENCE, SGLANG, WAIT_S, Client, answering, rank, server, until
 
-from kvpoll.runtime.bootstrap.client import THREADS_MAX, BootstrapClient, Caller, Reply
+from kvpoll.runtime.bootstrap.client import SERVERS_MAX, BootstrapClient, Caller, Reply
 from kvpoll.runtime.bootstrap.rows import Coordinate, Endpoint, Topology
-from kvpoll.spec.protocol import Profile
 from kvpoll.spec.source import BadInput
 
 
-@contextlib.contextmanager
-def client(address: str, profile: Profile = REFERENCE, **options: Any) -> Iterator[BootstrapClient]:
-    made = BootstrapClient(address, profile, **options)
-    try:
-        yield made
-    finally:
-        made.close()
+def client(*given: Any, **options: Any) -> contextlib.nullcontext[Client]:
+    return contextlib.nullcontext(Client(*given, **options))
 
 
 def ok(body: str, *headers: str) -> bytes:
@@ -73,7 +67,7 @@ def test_it_carries_the_token_where_it_has_one() -> None:
 
 
 def test_a_restarted_server_is_another_life(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The kept connection is dead then, and a proxy of the environment is not asked."""
+    """A proxy of the environment is not asked."""
     monkeypatch.setenv("http_proxy", "http://127.0.0.1:9")
     with server() as target, client(target.address) as mine:
         first = mine.health()
@@ -209,10 +203,6 @@ class Scheduler:
         self.posted.get(timeout=WAIT_S)()
 
 
-def http_threads() -> list[threading.Thread]:
-    return [thread for thread in threading.enumerate() if thread.name.startswith("kvpoll http")]
-
-
 @pytest.fixture
 def scheduler() -> Scheduler:
     return Scheduler()
@@ -239,49 +229,43 @@ def test_a_hung_server_delays_only_the_calls_to_itself(
 ) -> None:
     """One that never answers costs its own queue, which is bounded, and nothing else."""
     monkeypatch.setattr("kvpoll.runtime.bootstrap.client.CALLS_MAX", 3)
-    release = threading.Event()
-    called = threading.Event()
+    release, called = asyncio.Event(), []
 
-    def hang(client: BootstrapClient) -> Reply:
-        called.set()
-        release.wait(WAIT_S)
+    async def hang(client: BootstrapClient) -> Reply:
+        called.append(client.address)
+        await release.wait()
         return Reply("timeout")
 
-    assert caller.submit("hung:1", hang, scheduler.hear("hung")) and called.wait(WAIT_S)
-    assert [caller.submit("hung:1", hang, scheduler.hear("hung")) for _ in range(4)] == [True] * 3 + [False]
-    assert caller.submit("other:1", lambda client: Reply(200), scheduler.hear("other"))
+    assert [caller.submit("hung:1", hang, scheduler.hear("hung")) for _ in range(5)] == [True] * 4 + [False]
+    assert caller.submit("other:1", lambda client: asyncio.sleep(0, Reply(200)), scheduler.hear("other"))
     scheduler.turn()
     assert scheduler.replies == [("other", Reply(200))]
-    for port in range(2, 2 * THREADS_MAX):
+    for port in range(2, 2 * SERVERS_MAX):
         assert caller.submit(f"hung:{port}", hang, scheduler.hear("hung"))
-    assert len(http_threads()) == THREADS_MAX
-    release.set()
-    for _ in range(4 + 2 * THREADS_MAX - 2):
+    until(lambda: len(called) >= SERVERS_MAX, "as many calls as may be")
+    assert len(set(called)) == caller._workers == SERVERS_MAX
+    caller._loop.call_soon_threadsafe(release.set)
+    for _ in range(4 + 2 * SERVERS_MAX - 2):
         scheduler.turn()
     until(lambda: not caller._lines, "nothing being kept of a server that nobody asks")
 
 
-def test_closing_waits_for_no_call(scheduler: Scheduler, caller: Caller) -> None:
-    release, called = threading.Event(), threading.Event()
+def test_closing_cancels_a_call(scheduler: Scheduler, caller: Caller) -> None:
+    called = threading.Event()
 
-    def wait(client: BootstrapClient) -> Reply:
+    async def hang(client: BootstrapClient) -> Reply:
         called.set()
-        release.wait(WAIT_S)
-        return Reply(200)
+        return await asyncio.Future()
 
-    caller.submit("a:1", wait, scheduler.hear("late"))
+    caller.submit("a:1", hang, scheduler.hear("late"))
     assert called.wait(WAIT_S)
-    began_s = time.monotonic()
     caller.close()
-    assert time.monotonic() - began_s < WAIT_S / 2
-    assert not caller.submit("a:1", wait, scheduler.hear("late"))
-    release.set()
-    until(lambda: not http_threads(), "the end of the thread")
+    assert not caller._thread.is_alive() and not caller.submit("a:1", hang, scheduler.hear("late"))
     assert scheduler.posted.empty(), "nobody hears of it"
 
 
 def test_a_call_that_raises_is_no_answer_and_others_go_on(scheduler: Scheduler, caller: Caller) -> None:
-    def fail(client: BootstrapClient) -> Reply:
+    async def fail(client: BootstrapClient) -> Reply:
         raise KeyError("a defect")
 
     for _ in range(2):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import pkgutil
+import socket
 import sys
 import threading
 from typing import Any
@@ -72,7 +73,7 @@ def test_close_ends_all_threads_beside_a_router_that_names_ever_new_engines() ->
 
     def route() -> None:
         for room in range(1, 1 << 40):
-            endpoint.admit(room, f"127.0.0.1:{1 + room % 60_000}")
+            endpoint.admit(room, f"127.0.{room >> 8 & 255}.{room & 255}:9")
             if room == 500:
                 hundreds.set()
             if not endpoint._thread.is_alive():
@@ -85,6 +86,21 @@ def test_close_ends_all_threads_beside_a_router_that_names_ever_new_engines() ->
     assert set(threading.enumerate()) - threads <= {router}
     router.join(LIMIT_S)
     assert not endpoint.transfers or {each.failure for each in endpoint.transfers.values()} == {"endpoint_closed"}
+
+
+def test_close_ends_a_call_to_a_server_that_hangs() -> None:
+    """Its thread and its socket stayed until the call's own time limit."""
+    threads = set(threading.enumerate())
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        server.settimeout(LIMIT_S)
+        endpoint = DecodeEndpoint(Settings(LAYOUT))
+        endpoint.admit(1, f"127.0.0.1:{server.getsockname()[1]}")
+        with server.accept()[0] as connection:
+            connection.settimeout(LIMIT_S)
+            assert connection.recv(65_536).startswith(b"GET /route")
+            endpoint.close()
+            assert set(threading.enumerate()) <= threads
+            assert connection.recv(1) == b""
 
 
 def test_nothing_is_admitted_while_the_endpoint_closes() -> None:

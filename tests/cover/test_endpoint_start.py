@@ -19,13 +19,12 @@ from typing import Any
 
 import msgspec
 import pytest
-from bootstrap_stage import answering
+from bootstrap_stage import Client, answering
 from endpoint_stage import LAYOUT, LIMIT_S, PROTOCOL, REFERENCE, SOON, Stage, over, until
 from memory_transport import Fabric, MemoryTransport
 from prometheus_client import CollectorRegistry
 
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, KVPool, Layout, PrefillEndpoint, Settings, Sizes
-from kvpoll.runtime.bootstrap.client import BootstrapClient
 from kvpoll.runtime.metrics import CONNECTIONS_MAX, serve
 from kvpoll.runtime.own_host import own_token
 from kvpoll.spec.source import BadInput
@@ -470,11 +469,10 @@ def test_a_rank_that_was_taken_out_of_the_table_comes_back() -> None:
     with Stage(numbers=SOON) as stage:
         info = stage.prefill.host.info
         assert info is not None
-        operator = BootstrapClient(stage.address, REFERENCE, own_token())
+        operator = Client(stage.address, REFERENCE, own_token())
         assert operator.unregister(info.coordinate, info.process_epoch).status == 200
         assert operator.health(info).status == 404
         until(lambda: operator.health(info).status == 200, "its being listed again")
-        operator.close()
         stage.served()
 
 
@@ -483,11 +481,10 @@ def test_a_stranger_takes_no_rank_out_and_registers_none() -> None:
     with Stage() as stage:
         info = stage.prefill.host.info
         assert info is not None and info.process_epoch is not None
-        stranger = BootstrapClient(stage.address, REFERENCE)
+        stranger = Client(stage.address, REFERENCE)
         next_life = msgspec.structs.replace(info, process_epoch=info.process_epoch + 1)
         assert stranger.register(next_life).status == stranger.unregister(info.coordinate).status == 401
         assert stranger.health(info).status == 200
-        stranger.close()
 
 
 def _refused(decode: DecodeEndpoint, address: str) -> bool:
@@ -515,7 +512,7 @@ print(*sys.modules)
     rooms = {name.split(".")[1] for name in loaded if name.startswith("kvpoll.")}
     assert rooms == {"runtime", "spec", "statemachine"}
     assert not loaded & {"kvpoll.runtime.cluster", "kvpoll.runtime.bootstrap.server", "kvpoll.runtime.live_watch"}
-    assert not loaded & {"aiohttp", "joblib", "matplotlib", "rich", "scipy", "simpy", "torch", "transitions"}
+    assert not loaded & {"aiohttp.web", "joblib", "matplotlib", "rich", "scipy", "simpy", "torch", "transitions"}
 
 
 def test_a_prefill_that_others_will_look_for_in_vain_is_told_so(caplog: pytest.LogCaptureFixture) -> None:

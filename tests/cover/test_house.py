@@ -46,7 +46,7 @@ HOMES = {
     "rich": ("src/kvpoll/**",),
     "transitions": (TRANSITIONS_VIEW,),
     "torch": ("runtime/**", "src/kvpoll/testing/**", "src/kvpoll/engines/**"),
-    "requests": ("runtime/**", "src/kvpoll/engines/**"),
+    "requests": ("src/kvpoll/engines/**",),
     "zmq": ("runtime/**",),
     "msgspec": ("runtime/**", "spec/trace.py"),
     "aiohttp": ("runtime/**", "src/kvpoll/engines/**"),

@@ -13,7 +13,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from kvpoll.runtime.bootstrap.client import BootstrapClient, Reply
+from bootstrap_stage import Client
+
+from kvpoll.runtime.bootstrap.client import Reply
 from kvpoll.runtime.bootstrap.rows import Endpoint, RankInfo
 from kvpoll.spec.protocol import load
 
@@ -47,7 +49,7 @@ def serving(port: int) -> Iterator[tuple[subprocess.Popen[str], int]]:
 
 def test_a_server_that_is_late_killed_and_restarted_without_its_memory() -> None:
     port = free_port()
-    client = BootstrapClient(f"127.0.0.1:{port}", PROFILE)
+    client = Client(f"127.0.0.1:{port}", PROFILE)
     assert client.register(rank(0)) == Reply("refused"), "sglang#25125: the rank is up before its server"
     with serving(port) as (process, first):
         assert client.register(rank(0)) == client.register(rank(1)) == Reply(200, first)
@@ -61,14 +63,13 @@ def test_a_server_that_is_late_killed_and_restarted_without_its_memory() -> None
         assert client.topology().status == 503
         assert client.register(rank(0)) == client.register(rank(1)) == Reply(200, second)
         assert client.topology().status == 200
-    client.close()
 
 
 def test_a_stopped_server_does_later_what_nobody_waited_for_and_counts_it_once() -> None:
     """C1: the answer came too late, the rank tries again, and SGLang's server would now be ready with one rank."""
     port = free_port()
-    hurried = BootstrapClient(f"127.0.0.1:{port}", PROFILE.with_values({"http_timeout_s": 0.5}))
-    patient = BootstrapClient(f"127.0.0.1:{port}", PROFILE.with_values({"http_timeout_s": WAIT_S}))
+    hurried = Client(f"127.0.0.1:{port}", PROFILE.with_values({"http_timeout_s": 0.5}))
+    patient = Client(f"127.0.0.1:{port}", PROFILE.with_values({"http_timeout_s": WAIT_S}))
     with serving(port) as (process, _):
         process.send_signal(signal.SIGSTOP)
         os.waitid(os.P_PID, process.pid, os.WSTOPPED)  # its threads run until one of them has seen it
@@ -81,8 +82,6 @@ def test_a_stopped_server_does_later_what_nobody_waited_for_and_counts_it_once()
         assert process.poll() is None
         process.send_signal(signal.SIGTERM)
         assert process.wait(WAIT_S) == 0
-    hurried.close()
-    patient.close()
 
 
 def test_a_client_that_is_idle_does_not_hold_up_the_end() -> None:

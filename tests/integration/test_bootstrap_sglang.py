@@ -12,8 +12,9 @@ from typing import Any
 
 import pytest
 import requests
+from bootstrap_stage import Client
 
-from kvpoll.runtime.bootstrap.client import BootstrapClient, Reply
+from kvpoll.runtime.bootstrap.client import Reply
 from kvpoll.runtime.bootstrap.rows import Coordinate, Endpoint, RankInfo, Topology
 from kvpoll.runtime.bootstrap.server import BootstrapServer
 from kvpoll.spec.protocol import load
@@ -100,7 +101,7 @@ def test_sglangs_retry_does_not_make_our_server_ready(seen: Any) -> None:
 
 def test_our_client_works_against_sglangs_server(real_servers: dict[str, int]) -> None:
     """And its server shows what ours is for: no life of a rank, no goodbye, no epoch, and a count of PUTs."""
-    client = BootstrapClient(f"127.0.0.1:{real_servers['client']}", PROTOCOL.profile("reference"))
+    client = Client(f"127.0.0.1:{real_servers['client']}", PROTOCOL.profile("reference"))
     assert client.health() == Reply(200, None)
     assert client.topology() == Reply(503, "Prefill server not fully registered yet (0 workers registered).")
     assert client.register(rank(0, process_epoch=3, rank_name="P0/tp0", prefill_http_port=30080)) == Reply(200, None)
@@ -114,7 +115,6 @@ def test_our_client_works_against_sglangs_server(real_servers: dict[str, int]) -
     assert client.unregister(Coordinate(0, 0, 1, 0), 3) == Reply(405, "Method not allowed")
     assert client.register(rank(1, process_epoch=2, rank_port=31001)).status == 200, "an older life replaces"
     assert client.endpoint(0, 0, 1, 0) == Reply(200, Endpoint("127.0.0.1", 31001))
-    client.close()
 
 
 PLACE = {"prefill_dp_rank": 0, "prefill_cp_rank": 0, "target_tp_rank": 0, "target_pp_rank": 0}
