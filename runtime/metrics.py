@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, generate_latest, start_http_server
 
+from kvpoll.runtime.forks import keep_port_from_children
 from kvpoll.runtime.transfer import KVPoll, Transfer
 from kvpoll.spec.source import BadInput
 
@@ -129,6 +130,7 @@ def serve(registry: CollectorRegistry, port: int, host: str) -> tuple[int, Calla
     except OSError as error:
         raise BadInput(f"metrics: cannot listen on {host}:{port}: {error.strerror}; choose another port") from None
 
+    forget_port = keep_port_from_children(*server.socket.getsockname()[:2])
     server.handle_error = lambda *about: None  # type: ignore[method-assign]  # a stranger's damaged request is no news
     answer, connections = server.process_request, deque[Any]()
 
@@ -150,5 +152,6 @@ def serve(registry: CollectorRegistry, port: int, host: str) -> tuple[int, Calla
         server.server_close()
         thread.join()
         keep(0)
+        forget_port()
 
     return server.server_port, close

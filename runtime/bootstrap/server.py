@@ -40,6 +40,7 @@ from kvpoll.runtime.bootstrap.rows import (
     read,
 )
 from kvpoll.runtime.bootstrap.table import DpEntries, RankTable
+from kvpoll.runtime.forks import keep_port_from_children
 from kvpoll.runtime.logs import is_due
 from kvpoll.runtime.own_host import is_loopback, next_epoch, own_token
 from kvpoll.spec.protocol import Profile, Protocol
@@ -255,6 +256,7 @@ class BootstrapServer:
             app, logger=_http, access_log=None, shutdown_timeout=HANDLERS_LIMIT_S, auto_decompress=False
         )
         async with contextlib.AsyncExitStack() as last:
+            last.callback(keep_port_from_children(*listener.getsockname()[:2]))
             last.callback(listener.close)
             last.push_async_callback(runner.cleanup)
             await runner.setup()

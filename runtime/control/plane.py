@@ -39,6 +39,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from socket import AF_INET, SHUT_RDWR, SOCK_STREAM, fromfd
 from typing import Final
+from urllib.parse import urlsplit
 
 import zmq
 from msgspec.structs import replace
@@ -58,6 +59,7 @@ from kvpoll.runtime.control.messages import (
     decode,
     encode,
 )
+from kvpoll.runtime.forks import keep_port_from_children
 from kvpoll.runtime.logs import Moments, is_due
 from kvpoll.spec.source import BadInput
 
@@ -190,9 +192,9 @@ class ControlPlane:
         except BaseException:
             self._context.destroy(linger=0)
             raise
-        bound = self._pull.getsockopt(zmq.LAST_ENDPOINT)
-        assert isinstance(bound, bytes)
-        self._port = int(bound.rstrip(b"\0").rpartition(b":")[2])
+        bound = urlsplit(self._pull.getsockopt_string(zmq.LAST_ENDPOINT))
+        self._port = bound.port or 0
+        self._forget_port = keep_port_from_children(bound.hostname or "", self._port)
         self.endpoint = _endpoint(advertise or host, self._port)
         self._is_woken = False
         wake = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
@@ -510,6 +512,7 @@ class ControlPlane:
         self._strangers.close(linger=0)
         self._pull.close(linger=0)
         self._context.term()  # returns when the last socket has gone, and none stays longer than linger_ms
+        self._forget_port()
 
     def hand_over(self) -> None:
         """Give the plane to the next thread that uses it. For its owner only, as the last thing it does with it."""

@@ -35,6 +35,7 @@ from typing import Final
 import msgspec
 import numpy as np
 
+from kvpoll.runtime.forks import keep_from_children
 from kvpoll.runtime.transports.interface import Caps, Copies, Death, Region, Tag, TransportError, Wake
 from kvpoll.runtime.transports.memcpy import copy
 from kvpoll.runtime.transports.posting import (
@@ -50,7 +51,7 @@ from kvpoll.runtime.transports.posting import (
 )
 from kvpoll.runtime.transports.ranges import Plan, Space, cut
 from kvpoll.runtime.transports.shm_memory import Mapping, allocate, as_array, as_tensor, seal
-from kvpoll.runtime.transports.writer_thread import Peer, PostingTransport, Refused, accept, keep_from_children
+from kvpoll.runtime.transports.writer_thread import Peer, PostingTransport, Refused, accept
 
 BYE: Final = b"bye"
 MESSAGE_MAX: Final = 1024

@@ -24,11 +24,12 @@ from typing import Any, Final
 
 import msgspec
 
+from kvpoll.runtime.forks import keep_from_children
 from kvpoll.runtime.transports import tcp_owner as wire
 from kvpoll.runtime.transports.interface import Allows, Caps, Death, Region, Tag, TransportError, Wake
 from kvpoll.runtime.transports.posting import Hello, PostedWrites, Write, encode
 from kvpoll.runtime.transports.ranges import Plan, Space, cut
-from kvpoll.runtime.transports.writer_thread import Peer, PostingTransport, Refused, keep_from_children
+from kvpoll.runtime.transports.writer_thread import Peer, PostingTransport, Refused
 from kvpoll.spec.vocabulary import Incarnation
 
 FRAME_BYTES: Final = 16 << 20

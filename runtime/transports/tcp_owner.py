@@ -26,10 +26,11 @@ from typing import Annotated, Final
 import msgspec
 import numpy as np
 
+from kvpoll.runtime.forks import keep_from_children
 from kvpoll.runtime.transports.interface import Allows, Copies, TransportError
 from kvpoll.runtime.transports.posting import MISHEARD, SECRET_BYTES, Body, Hello, M, Secret, Sizes, heard, refusal_of
 from kvpoll.runtime.transports.ranges import Integers, Space
-from kvpoll.runtime.transports.writer_thread import accept, keep_from_children
+from kvpoll.runtime.transports.writer_thread import accept
 from kvpoll.spec.vocabulary import Incarnation
 
 MESSAGE_BYTES_MAX: Final = 1 << 20

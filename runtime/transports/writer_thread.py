@@ -16,23 +16,15 @@ import select
 import socket
 import threading
 import time
-import weakref
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, ClassVar, Final, Generic, NamedTuple, TypeVar
 
+from kvpoll.runtime.forks import keep_from_children
 from kvpoll.runtime.transports.interface import Allows, Caps, Copies, Progress, Region, Tag, TransportError, Wake
 from kvpoll.runtime.transports.posting import NODE_BYTES_MAX, Body, PostedWrites, Write, decode, encode, one_line
 from kvpoll.runtime.transports.ranges import BadRange, Plan, Space, plan_of
 from kvpoll.spec.vocabulary import Incarnation
-
-_sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
-
-
-def keep_from_children(connection: socket.socket) -> socket.socket:
-    """A forked child closes its copy of this socket at once. Returns the socket."""
-    _sockets.add(connection)
-    return connection
 
 
 def accept(listener: socket.socket) -> socket.socket | None:
@@ -50,15 +42,6 @@ def pause_s(begun_s: float) -> float:
     that the end is seen soon, and never a busy loop: on few cores that starves an engine's own threads.
     """
     return min(0.002, max(0.00002, (time.monotonic() - begun_s) / 16))
-
-
-def _close_in_child() -> None:
-    for connection in list(_sockets):
-        if connection.fileno() >= 0:
-            os.close(connection.detach())
-
-
-os.register_at_fork(after_in_child=_close_in_child)
 
 
 QUEUE_MAX: Final = 4096

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import multiprocessing
 import os
 import pkgutil
 import socket
 import sys
 import threading
+from contextlib import ExitStack
 from typing import Any
 
 import pytest
@@ -126,6 +128,27 @@ def test_a_forked_child_is_told_and_its_parent_serves_on() -> None:
             os._exit(told)
         assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
         stage.served()
+
+
+def test_a_forked_child_keeps_no_port_of_its_parent() -> None:
+    """While a worker lived, nobody could listen where its parent had, and peers went on talking to nobody."""
+    forks = multiprocessing.get_context("fork")
+    here, there = forks.Pipe()
+    with ExitStack() as stack:
+        with socket.create_server(("127.0.0.1", 0)) as engines_own, Stage(transport="tcp") as stage:
+            control = int(stage.decode.host.plane.endpoint.rpartition(":")[2])
+            ports = control, stage.server.port, stage.decode.serve_metrics(0)
+            peer = stack.enter_context(socket.create_connection(("127.0.0.1", control), LIMIT_S))
+            assert peer.recv(1), "ZeroMQ greets"
+            child = forks.Process(target=lambda: (there.send(engines_own.getsockname()), there.recv()))
+            child.start()
+            stack.callback(child.join)
+            stack.callback(child.kill)
+            assert here.poll(LIMIT_S) and here.recv() == engines_own.getsockname()
+            stage.served()
+        for port in ports:
+            socket.create_server(("127.0.0.1", port)).close()
+        until(lambda: not peer.recv(100), "the end of the connection")
 
 
 def test_a_callback_that_leaves_the_process_leaves_nothing_but_itself() -> None:
