@@ -100,6 +100,7 @@ class Endpoint:
     """
 
     side = ""
+    host: Host
     rank: Sender | Receiver
     dp_attention = False
 
@@ -162,9 +163,14 @@ class Endpoint:
             undo.callback(self._trace.close)
             stream.subscribe_all(self._trace)
         options = {**listens(settings.transport, settings.host, settings.advertise), **settings.options}
-        self.host = host = Host(
+
+        def make_rank(host: Host) -> Sender | Receiver:
+            self.host = host
+            return self._make_rank(watch)
+
+        host = Host(
             self.protocol, self.profile, self._plane, loop, _Lengths(settings.layout.page_tokens), {},
-            Memory(settings.layout, settings.transport, options, settings.pool),
+            Memory(settings.layout, settings.transport, options, settings.pool), make_rank,
             seed=self.epoch, token=self._token(), info=self._info(), fits=self._problem, moment=self.log,
             stream=stream, watch=watch,
         )  # fmt: skip
@@ -172,11 +178,10 @@ class Endpoint:
         undo.callback(host.transport.close)
         self._end_life = begin_life(self.node, self.epoch)
         undo.callback(self._end_life)
-        self.pool, self.transport = host.pool, host.transport
-        self.rank = self._make_rank(watch)
+        self.pool, self.transport, self.rank = host.pool, host.transport, host.rank
         self.metrics = EndpointMetrics(self)
         host.emit(NodeStarted(host.now, self.node, self.epoch))
-        host.start(self.rank)
+        host.start()
 
     def _info(self) -> RankInfo | None:
         """What this rank registers as, if it does."""

@@ -55,8 +55,6 @@ PLACED_S: Final = 5.0
 """NIXL placed bytes up to 80 ms after the end of the process that had sent them: they lay in sockets of this host."""
 
 REASONS_MAX: Final = 4096
-EARLY_MAX: Final = 4096
-"""Messages kept for a rank that is not there yet; its group and its peers may begin a moment before it."""
 
 OF_NO_ROOM: Final = (wire.Ping, wire.Pong, wire.Missed, wire.Goodbye)
 """What concerns a peer under each of its names."""
@@ -106,10 +104,10 @@ def rank_info(
 class Host:
     """The outside of one rank. All methods but ``loop.post`` belong to the loop's thread.
 
-    rank: given to ``start``, once; until then what arrives is kept waiting. info: what this rank registers as, for a
-    prefill rank. servers: addresses of bootstrap servers, of engines that are not named by them. fits: why a prefill
-    engine cannot serve this rank, or None. moment: told of what an operator wants to know. on_command: hears whoever
-    stages faults. stream, watch: who hears what happens here, and judges it. Raises BadInput without a transport.
+    make_rank: given this host, makes the rank that it runs. info: what this rank registers as, for a prefill rank.
+    servers: addresses of bootstrap servers, of engines that are not named by them. fits: why a prefill engine cannot
+    serve this rank, or None. moment: told of what an operator wants to know. on_command: hears whoever stages faults.
+    stream, watch: who hears what happens here, and judges it. Raises BadInput without a transport.
     """
 
     def __init__(
@@ -121,6 +119,7 @@ class Host:
         lengths: Lengths,
         servers: dict[str, str],
         memory: Memory,
+        make_rank: Callable[[Host], Any],
         *,
         seed: int | str = 0,
         token: str | None = None,
@@ -143,7 +142,6 @@ class Host:
         self.node = plane.node
         self.epoch = plane.epoch
         self.rng = Random(f"{seed}/{self.node}/{self.epoch}")
-        self.rank: Any = None
         self.info = info
         self.marks: dict[str, int] = {}
         self.directory: dict[str, Address] = {}
@@ -164,56 +162,53 @@ class Host:
         self._ended: dict[tuple[str, int], float] = {}
         self._unsent: set[str] = set()  # to whom something was dropped; without a channel no gap tells of it
         self._behind: KVPool | None = None
-        self.transport, self.pool = self._open(memory)
-        self._layout = self.pool.layout.to_bytes()
-        self.writes = Writes(self, self.pool, self.transport)
-        self.problem = self.writes.problem
-        self._caller = Caller(loop.post, lambda address: BootstrapClient(address, timely, token))
         self._heartbeats = Heartbeats(
             self.machines, profile, loop.now, self._ping, self._suspected, self.declare_dead, self._restored
         )
         self.watch = self._heartbeats.watch
-        self._early: list[tuple[Envelope, Any]] = []
-        self._tick()
+        with ExitStack() as undo:
+            self.transport, self.pool = self._open(memory, undo)
+            self._layout = self.pool.layout.to_bytes()
+            self.writes = Writes(self, self.pool, self.transport)
+            self.problem = self.writes.problem
+            self.rank = make_rank(self)
+            if info is None:
+                self.rank.row_owners = RowOwners(self.pool, self.rank)  # looks into the memory itself
+            self._caller = Caller(loop.post, lambda address: BootstrapClient(address, timely, token))
+            undo.pop_all()
 
-    def _open(self, memory: Memory) -> tuple[Transport, KVPool]:
+    def _open(self, memory: Memory, undo: ExitStack) -> tuple[Transport, KVPool]:
         """The transport, and the pool in memory that it can share."""
         name, layout = memory.transport, memory.layout
-        with ExitStack() as undo:
-            try:
-                transport = make(
-                    name, self.node, self.epoch, lambda: self.writes.wake(),
-                    lambda node, epoch: self.loop.post(self.saw_end, node, epoch), **memory.options,
-                )  # fmt: skip
-                undo.callback(transport.close)
-                pool = memory.pool or KVPool.on_host(layout, allocate(name, layout.total_bytes))
-                is_written_to = self.info is None and hasattr(transport, "allocate")  # by others, who map it
-                is_hidden = is_written_to and any(region.file is None for region in pool.regions())
-                if pool.kind not in transport.caps.memory or is_hidden:
-                    self._behind, nbytes = pool, sum(region.nbytes for region in pool.regions())
-                    pool = KVPool(pool.layout, [allocate(name, nbytes) or zeros(nbytes)])
-                    told = "%s: %s does not reach this %s memory: KV goes through a copy of it on the host, %d MiB"
-                    _log.warning(told, self.node, name, self._behind.kind, nbytes >> 20)
-                transport.register(pool.regions())
-            except (TransportError, OSError) as error:
-                raise BadInput(f"{name}: {error}") from None
-            undo.pop_all()
+        try:
+            transport = make(
+                name, self.node, self.epoch, lambda: self.writes.wake(),
+                lambda node, epoch: self.loop.post(self.saw_end, node, epoch), **memory.options,
+            )  # fmt: skip
+            undo.callback(transport.close)
+            pool = memory.pool or KVPool.on_host(layout, allocate(name, layout.total_bytes))
+            is_written_to = self.info is None and hasattr(transport, "allocate")  # by others, who map it
+            is_hidden = is_written_to and any(region.file is None for region in pool.regions())
+            if pool.kind not in transport.caps.memory or is_hidden:
+                self._behind, nbytes = pool, sum(region.nbytes for region in pool.regions())
+                pool = KVPool(pool.layout, [allocate(name, nbytes) or zeros(nbytes)])
+                told = "%s: %s does not reach this %s memory: KV goes through a copy of it on the host, %d MiB"
+                _log.warning(told, self.node, name, self._behind.kind, nbytes >> 20)
+            transport.register(pool.regions())
+        except (TransportError, OSError) as error:
+            raise BadInput(f"{name}: {error}") from None
         return transport, pool
 
-    def start(self, rank: Any) -> None:
-        """Run this rank, of an endpoint or of a staged cluster. It gets what has arrived before it."""
-        self.rank = rank
+    def start(self) -> None:
+        """Begin to speak to others: register, and probe."""
+        self._tick()
         if self.info is None:
-            rank.row_owners = RowOwners(self.pool, rank)  # looks into the memory itself
             for engine in self._servers:
                 self.watch_server(engine)
         else:
-            rank.register("Started")
+            self.rank.register("Started")
             if watches_server(self.profile):
-                ServerWatch(self, rank.engine.name, rank.forgotten)
-        early, self._early = self._early, []
-        for envelope, message in early:
-            self._dispatch(envelope, message)
+                ServerWatch(self, self.rank.engine.name, self.rank.forgotten)
 
     def watch_server(self, engine: str) -> None:
         """Decode has to do with this prefill engine: where ranks are not probed, its bootstrap server is."""
@@ -364,15 +359,11 @@ class Host:
         elif isinstance(message, wire.Goodbye):  # it had drained, and nothing more will come of it
             self.moment("peer_left", peer=envelope.node)
             self._over(envelope.node, envelope.epoch)
-        elif isinstance(message, OF_NO_ROOM):
-            pass
-        elif self.rank is not None:
+        else:
             self._hand(envelope, message)
-        elif len(self._early) < EARLY_MAX:
-            self._early.append((envelope, message))
 
     def _hand(self, envelope: Envelope, message: Any) -> None:
-        """A message about a room. One of a side that this rank is not is nobody's, and dropped."""
+        """A message about a room. Any other, and one of a side that this rank is not, is dropped."""
         kind = type(message).__name__
         if kind not in self.rank.MESSAGES:
             return
@@ -416,7 +407,7 @@ class Host:
 
     def _ping(self, node: str, serial: int) -> None:
         state = self._heartbeats.state_of(node)
-        if state is not None and state.state != "Alive" and self.rank is not None:
+        if state is not None and state.state != "Alive":
             if state.epoch is not None and self._is_gone(node, state.epoch):
                 self._over(node, state.epoch)
             elif state.state == "Lost" and not self.rank.concerns(node):
@@ -449,8 +440,7 @@ class Host:
     def _suspected(self, node: str) -> None:
         self.mark(self.node, "peer_suspected")
         self.moment("peer_suspected", peer=node)
-        if self.rank is not None:
-            self.rank.suspect(engine_of(node))
+        self.rank.suspect(engine_of(node))
 
     def has_ended(self, node: str, epoch: int) -> bool:
         """Is it proven that this life of a peer writes here no more? Else ``saw_end`` will tell, where it can."""
@@ -469,8 +459,7 @@ class Host:
         if alive_since > self._alive_since.get(engine_of(node), 0):
             self.moment("peer_died", peer=node, before_epoch=alive_since)
         _keep(self._alive_since, engine_of(node), max(alive_since, self._alive_since.get(engine_of(node), 0)))
-        if self.rank is not None:
-            self.rank.declare_dead(node, alive_since, ended)
+        self.rank.declare_dead(node, alive_since, ended)
 
     def saw_end(self, node: str, epoch: int) -> None:
         """The operating system says that this life of a peer process is over (the transport's ``on_death``)."""
@@ -490,10 +479,9 @@ class Host:
             self.forget(node)
 
     def _restored(self, node: str) -> None:
-        if self.rank is not None:
-            self.mark(self.node, "link_restored")
-            self.moment("link_restored", peer=node)
-            self.rank.restored(engine_of(node))
+        self.mark(self.node, "link_restored")
+        self.moment("link_restored", peer=node)
+        self.rank.restored(engine_of(node))
 
     def believed_epoch(self, rank: Any, engine: str) -> int | None:
         """Process epoch of an engine as this rank's failure detector last saw it, or the next one after a proven end:

@@ -10,7 +10,7 @@ import random
 import signal
 import sys
 from collections import Counter
-from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -58,9 +58,8 @@ class Station:
         self.trace = TraceFile(config.trace, {**header, "spec": self.profile.digest})
         signal.signal(signal.SIGINT, signal.SIG_IGN)
 
-    def begin(self, origin: float) -> None:
-        """This life begins; all processes agree on the origin of time."""
-        self.loop.origin = origin
+    def begin(self) -> None:
+        """This life begins."""
         self.trace(NodeStarted(self.loop.now, self.config.node, self.config.epoch))
 
     def tell_launcher(self, kind: str, **content: Any) -> None:
@@ -144,50 +143,53 @@ class Member:
     """A rank, its memory, its transport, and the launcher's commands. To the rank it is its engine, as seen from inside
     (``Home`` of ``statemachine.ranks.engine``); what is true of the engine as a whole, the launcher puts together.
 
-    siblings: the hosts of this process. begin: has its ranks begin.
+    siblings: the hosts of this process. groups: its groups, by replica and stage.
     """
 
-    def __init__(self, config: RankConfig, siblings: dict[str, SiblingHost], begin: Callable[[float], None]) -> None:
+    host: Host
+
+    def __init__(self, config: RankConfig, siblings: dict[str, SiblingHost], groups: dict[Any, Group]) -> None:
         self.config = config
-        self._begin = begin
+        self.name, self.epoch = config.engine, config.epoch
         self.station = station = Station(config, next((host.loop for host in siblings.values()), None))
         plan, is_prefill = config.plan, config.engine[0] == "P"
         self.shape = plan.prefill if is_prefill else plan.decode
         self.dp_attention, self.follows_room = plan.lengths.dp_attention, plan.lengths.follows_room
         layout, place = plan.layout_of(self.shape, config.pp, config.tp), coordinate(config.node)
         info = rank_info(station.plane, layout, self.shape.sizes, place, self.follows_room, self.dp_attention)
-        self.host = SiblingHost(
+        SiblingHost(
             siblings, config.launcher, station.protocol, station.profile, station.plane, station.loop, plan.lengths,
-            config.servers, Memory(layout, plan.transport, plan.transport_options),
+            config.servers, Memory(layout, plan.transport, plan.transport_options), partial(self._make_rank, groups),
             seed=plan.seed, token=own_token(), info=info if is_prefill else None, on_command=self._command,
         )  # fmt: skip
         self.host.stream.subscribe_all(station.trace)
         self.staged = Staged(self.host, station.tell_launcher, plan.awaits if config.epoch == 0 else ())
-        self.name, self.epoch = config.engine, config.epoch
         (region,) = self.host.pool.regions()
         station.tell_launcher("hello", memory=(region.address, region.nbytes))
 
     # -- the rank
 
-    def start(self, group: Group) -> None:
-        """Build the rank: time has begun."""
-        config, host = self.config, self.host
+    def _make_rank(self, groups: dict[Any, Group], host: Host) -> PrefillRank | DecodeRank:
+        config, self.host = self.config, host
+        group = groups.setdefault((config.dp, config.pp), Group(self, config.dp, config.pp))
         rank: PrefillRank | DecodeRank
         if host.info is not None:
             rank = PrefillRank(self, group, config.node, config.pp, config.tp, 0)
         else:
             rank = DecodeRank(self, group, config.node, config.tp)
         rank.kv = PatternPool(host, config.node, host.pool, config.plan.sources())
-        host.start(rank)
+        return rank
+
+    def start(self) -> None:
+        """Time has begun."""
+        self.host.start()
         self._stats()
 
     # -- the launcher
 
     def _command(self, envelope: Envelope, message: wire.Command) -> None:
         kind, content = self.station.ordered(envelope, message)
-        if kind == "begin":
-            self._begin(content["origin"])
-        elif not self.staged.order(kind, content) and self.host.rank is not None:
+        if not self.staged.order(kind, content):
             self._order(kind, content)
 
     def _order(self, order: str, content: Any) -> None:
@@ -217,8 +219,7 @@ class Member:
 
     def report_health(self) -> None:
         """Say what is true of this rank; health is the engine's."""
-        if self.host.rank is not None:
-            self.station.tell_launcher("health", **self._standing())
+        self.station.tell_launcher("health", **self._standing())
 
     def _standing(self) -> dict[str, bool]:
         rank = self.host.rank
@@ -240,22 +241,35 @@ class Member:
 
 def run_engine(configs: tuple[RankConfig, ...]) -> None:
     """The ranks of an engine, which live and die together, in one thread, until the launcher ends this process."""
-    ranks: list[Member] = []
-
-    def begin(origin: float) -> None:
-        if ranks[0].host.rank is not None:
-            return
-        for rank in ranks:
-            rank.station.begin(origin)
-        groups: dict[tuple[int, int], Group] = {}
-        for rank in ranks:
-            place = rank.config.dp, rank.config.pp
-            rank.start(groups.setdefault(place, Group(rank, *place)))
+    siblings: dict[str, SiblingHost] = {}
+    groups: dict[Any, Group] = {}
+    ranks = [Member(config, siblings, groups) for config in configs]
+    loop = ranks[0].station.loop
 
     def receive() -> None:
         for rank in ranks:
             rank.host.receive()
 
-    siblings: dict[str, SiblingHost] = {}
-    ranks += [Member(config, siblings, begin) for config in configs]
-    ranks[0].station.loop.run(receive)
+    early = _wait_to_begin(ranks)
+    for rank in ranks:
+        rank.station.begin()
+    for rank in ranks:
+        rank.start()
+    for host, envelope, message in early:
+        loop.contain(host.take, envelope, message)
+    loop.run(receive)
+
+
+def _wait_to_begin(ranks: list[Member]) -> list[tuple[Host, Envelope, Any]]:
+    """Until the launcher tells the origin of time. Returns what has come meanwhile, since peers may begin sooner."""
+    has_begun, early = False, []
+    while not has_begun:
+        ranks[0].station.plane.wait(1.0)
+        for rank in ranks:
+            for envelope, message in rank.station.plane.receive():
+                kind, content = rank.station.ordered(envelope, message)
+                if kind == "begin" and not has_begun:
+                    has_begun, rank.station.loop.origin = True, content["origin"]
+                elif kind != "speed":
+                    early.append((rank.host, envelope, message))
+    return early

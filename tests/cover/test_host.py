@@ -90,8 +90,17 @@ class Rank:
 @pytest.fixture
 def host() -> Any:
     plane: Any = Wire()
-    made = Host(PROTOCOL, PROFILE, plane, Loop(plane), SimpleNamespace(page_tokens=4, chunk_tokens=0), {}, MEMORY)
-    made.start(Rank())
+    made = Host(
+        PROTOCOL,
+        PROFILE,
+        plane,
+        Loop(plane),
+        SimpleNamespace(page_tokens=4, chunk_tokens=0),
+        {},
+        MEMORY,
+        lambda host: Rank(),
+    )
+    made.start()
     yield made
     made.close()
 
