@@ -281,8 +281,8 @@ class PrefillTransfer(Transfer):
         still being computed: an event with ``query()`` (``torch.Event``) or a function, asked until it says True.
         first_token, prompt_tokens, cached_tokens, payload: what decode reads in ``aux()``, with the last pages only;
         payload is the engine's own, and may be as long as ``row_bytes`` of the layout is beyond 64. Say them on every
-        rank of the last pipeline stage: each decode rank hears one of them, and 0 where that one said nothing. Returns
-        False, and takes nothing, when the transfer has failed.
+        rank of the last pipeline stage: each decode rank hears one of them. Returns False,
+        and takes nothing, when the transfer has failed.
 
         Raises TransferError: before WaitingForInput, after the last pages, after release; no pages; a page outside the
         pool; a number outside its field; a payload that is too long, or anything to say where the layout has no rows.
@@ -294,7 +294,7 @@ class PrefillTransfer(Transfer):
                 raise TransferError(f"send: what {self.rid} says beside its KV goes with the last pages; set last")
             if not self.endpoint.settings.layout.rows:
                 raise TransferError(f"send: the layout has no aux rows for what {self.rid} says; give rows >= 1")
-            row = aux_row.AuxRow(*self.pair, first_token or 0, prompt_tokens, cached_tokens, 0, payload=bytes(payload))
+            row = aux_row.AuxRow(*self.pair, first_token, prompt_tokens, cached_tokens, 0, payload=bytes(payload))
             try:
                 aux_row.pack(row, self.endpoint.settings.layout.row_bytes)  # refused here, at its author
             except BadInput as error:

@@ -29,7 +29,7 @@ Pair = tuple[int, int]
 PEERS_KEPT: Final = 1024
 """Layouts, and judgements of peers' memory, that are remembered."""
 
-_NOTHING_SAID: Final = AuxRow(0, 0, 0, 0, 0, 0)
+_NOTHING_SAID: Final = AuxRow(0, 0, None, 0, 0, 0)
 _log = logging.getLogger("kvpoll.runtime")
 
 

@@ -2,11 +2,11 @@
 
     offset  bytes  field
     0       4      "KVAX"
-    4       2      version, 3
+    4       2      version, 4
     6       2      the prefill rank that wrote the row (its unique rank)
     8       8      room
     16      8      attempt
-    24      8      first token id (signed)
+    24      8      first token id; -1: none was told
     32      8      prompt tokens
     40      8      of them, tokens whose KV decode had already (its cached prefix)
     48      8      pages that prefill wrote
@@ -35,19 +35,21 @@ if TYPE_CHECKING:
 
 ROW_BYTES: Final = 64
 _MAGIC: Final = b"KVAX"
-_VERSION: Final = 3
+_VERSION: Final = 4
+_NO_TOKEN: Final = -1
 _FIELDS: Final = struct.Struct("<4sHHQQqQQQI")
 _CHECKSUM: Final = struct.Struct("<I")
 
 
 class AuxRow(NamedTuple):
-    """What prefill tells about one request. first_token: the token that prefill sampled. writer: unique rank of the
-    prefill rank that filled the row, which is of the last pipeline stage. payload: what the engine itself has to say.
+    """What prefill tells about one request. first_token: the token that prefill sampled, None where it told none.
+    writer: unique rank of the prefill rank that filled the row, which is of the last pipeline stage. payload: what the
+    engine itself has to say.
     """
 
     room: int
     attempt: int
-    first_token: int
+    first_token: int | None
     prompt_tokens: int
     cached_tokens: int
     pages: int
@@ -62,14 +64,15 @@ class AuxRow(NamedTuple):
 
 def pack(row: AuxRow, row_bytes: int = ROW_BYTES) -> bytes:
     """The row's bytes. Raises BadInput when a number does not fit into its field, or the payload into the row."""
-    *numbers, writer, payload = row
+    room, attempt, token, *counts, writer, payload = row
+    token = _NO_TOKEN if token is None else token
     if len(payload) > row_bytes - ROW_BYTES:
         raise BadInput(
             f"a payload of {len(payload)} bytes does not fit into an aux row; "
             f"give the layout row_bytes = {ROW_BYTES + len(payload)} or more, on both sides"
         )
     try:
-        fields = _FIELDS.pack(_MAGIC, _VERSION, writer, *numbers, len(payload))
+        fields = _FIELDS.pack(_MAGIC, _VERSION, writer, room, attempt, token, *counts, len(payload))
     except struct.error:
         raise BadInput(f"aux row: a field is negative or above 64 bits in {row}") from None
     return fields + _CHECKSUM.pack(zlib.crc32(payload, zlib.crc32(fields))) + payload
@@ -79,13 +82,13 @@ def unpack(data: bytes | bytearray | memoryview) -> AuxRow | None:
     """What ``pack`` made, or None: nobody wrote this row, or it is torn, or it is of another version."""
     if len(data) < ROW_BYTES:
         return None
-    magic, version, writer, *numbers, length = _FIELDS.unpack_from(data)
+    magic, version, writer, room, attempt, token, *counts, length = _FIELDS.unpack_from(data)
     payload = bytes(data[ROW_BYTES : ROW_BYTES + length])
     (checksum,) = _CHECKSUM.unpack_from(data, _FIELDS.size)
     is_ours = magic == _MAGIC and version == _VERSION and len(payload) == length
     if not is_ours or checksum != zlib.crc32(payload, zlib.crc32(data[: _FIELDS.size])):
         return None
-    return AuxRow._make((*numbers, writer, payload))
+    return AuxRow._make((room, attempt, None if token == _NO_TOKEN else token, *counts, writer, payload))
 
 
 class RowOwners:

@@ -179,10 +179,10 @@ def test_requests_find_the_data_parallel_rank_that_runs_them(follows_room: bool)
             assert wrong.wait(timeout_s=LIMIT_S) == KVPoll.Failed and "dp" in (wrong.failure or ""), wrong.failure
 
 
-@pytest.mark.parametrize("order", [(0, 1), (1, 0)])
-def test_stages_of_a_pipeline_send_their_own_layers(order: tuple[int, int]) -> None:
+@pytest.mark.parametrize(("order", "teller", "heard"), [((0, 1), 1, 42), ((1, 0), 1, 42), ((0, 1), 0, None)])
+def test_stages_of_a_pipeline_send_their_own_layers(order: tuple[int, int], teller: int, heard: int | None) -> None:
     """Prefill PP 2, decode PP 1: each stage fills the planes of its layers; Success needs both. The first token is the
-    last stage's to tell, whichever sends last: the other once wrote a 0 over it.
+    last stage's to tell, whichever sends last: the other once wrote a 0 over it. Where it tells none, decode read 0 too.
     """
     with ExitStack() as stack:
         server = stack.enter_context(BootstrapServer(PROTOCOL, REFERENCE, port=0))
@@ -206,11 +206,11 @@ def test_stages_of_a_pipeline_send_their_own_layers(order: tuple[int, int]) -> N
             for part in ("k", "v"):
                 prefills[layer].pool.get(layer, part, 0)[:] = 10 + layer
             assert target.poll() == KVPoll.WaitingForInput
-            sources[layer].send([0], last=True, first_token=42 if layer == 1 else None)
+            sources[layer].send([0], last=True, first_token=42 if layer == teller else None)
             assert sources[layer].wait(timeout_s=LIMIT_S) == KVPoll.Success
         assert target.wait(timeout_s=LIMIT_S) == KVPoll.Success
         said = target.aux()
-        assert said is not None and (said.first_token, said.writer) == (42, 1)
+        assert said is not None and (said.first_token, said.writer) == (heard, 1)
         assert [int(decode.pool.get(layer, "v", 5).max()) for layer in (0, 1)] == [10, 11]
         for end in (target, *sources):
             end.release()

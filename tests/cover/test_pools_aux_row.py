@@ -18,7 +18,7 @@ COUNTS = st.integers(0, 2**64 - 1)
         AuxRow,
         COUNTS,
         COUNTS,
-        st.integers(-(2**63), 2**63 - 1),
+        st.none() | st.integers(0, 2**63 - 1),
         COUNTS,
         COUNTS,
         COUNTS,
