@@ -22,6 +22,9 @@ BUILT_FROM := pyproject.toml setup.py Makefile runtime/transports/_memcpy.c
 # -P keeps this folder off sys.path, where the rooms would be found a second time, under other names.
 RUN := $(VENV_PYTHON) -P -m
 
+# Some images set this. Each of the hundreds of processes that tests start would compile kvpoll anew.
+unexport PYTHONDONTWRITEBYTECODE
+
 .PHONY: help demo test engines serve-vllm test-vllm serve-sglang test-sglang incidents lint format bench attack soak figures docs matrix mutants tlc clean
 
 help:

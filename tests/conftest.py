@@ -1,5 +1,6 @@
 """Settings that every test needs on every machine: no screen, no stopwatch, the same examples each run."""
 
+import gc
 import os
 import signal
 
@@ -16,3 +17,9 @@ PATIENT = {"deadline": None, "suppress_health_check": [HealthCheck.too_slow]}
 settings.register_profile("repeatable", derandomize=True, **PATIENT)
 settings.register_profile("search", derandomize=False, **PATIENT)
 settings.load_profile("repeatable")
+
+
+def pytest_collection_finish() -> None:
+    """What is imported stays. Each full collection would look through all of torch again, while no other thread runs."""
+    gc.collect()
+    gc.freeze()
