@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import socket
 import threading
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future
+from contextlib import closing
 from functools import lru_cache, partial
 from typing import Any, Final, Literal, NamedTuple, Self
 
@@ -33,7 +35,6 @@ SERVERS_MAX: Final = 128
 """Servers that are called at once; each takes a file."""
 
 CLOSE_LIMIT_S: Final = 3.0
-"""So long ``close`` waits for a name server; all else is cancelled."""
 
 Key = int | tuple[int, int]
 """Of a request: (room, attempt), or the bare room, as ``decisions.entry_key`` has it."""
@@ -64,7 +65,11 @@ class BootstrapClient:
         self._token = {} if token is None else {"Authorization": f"Bearer {token}"}
 
     async def __aenter__(self) -> Self:
-        self._session = aiohttp.ClientSession(headers={"Accept-Encoding": "identity"}, auto_decompress=False)
+        self._session = aiohttp.ClientSession(
+            connector=aiohttp.TCPConnector(resolver=aiohttp.ThreadedResolver()),
+            headers={"Accept-Encoding": "identity"}, auto_decompress=False,
+        )  # fmt: skip
+        self._session._retry_connection = False  # it would repeat a PUT whose connection broke, and has no option
         return self
 
     async def __aexit__(self, *exception: object) -> None:
@@ -144,13 +149,44 @@ Act = Callable[[BootstrapClient], Awaitable[Reply]]
 
 def ask(client: BootstrapClient, act: Act) -> Reply:
     """Make one call and wait for its reply. From any thread, also one that runs an event loop."""
+    reply: Future[Reply] = Future()
+    try:
+        caller = Caller(lambda then: then(), lambda address: client)
+    except OSError:  # no files are left
+        return Reply("refused")
+    with closing(caller):
+        caller.submit(client.address, act, reply.set_result)
+        return reply.result()
 
-    async def call() -> Reply:
-        async with client:
-            return await act(client)
 
-    with ThreadPoolExecutor(1) as thread:
-        return thread.submit(asyncio.run, call()).result()
+class _EventLoop(asyncio.SelectorEventLoop):
+    """Looks each name up in a thread of its own, for which nobody waits at the end. In asyncio's pool one name that
+    hangs takes all threads, and none is looked up once the main thread has ended.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._look_ups: dict[Any, Future[Any]] = {}
+
+    async def getaddrinfo(self, host: Any, port: Any, **how: int) -> Any:
+        found = self._look_ups.get((host, port))
+        if found is None:
+            found = self._look_ups[host, port] = Future()
+            found.set_running_or_notify_cancel()  # so that no call that gives up cancels it
+            look_up = partial(self._look_up, host, port, found)
+            try:
+                threading.Thread(target=look_up, name="kvpoll http look-up", daemon=True).start()
+            except RuntimeError:  # Python 3.12 starts none at exit
+                look_up()
+        return await asyncio.wrap_future(found)
+
+    def _look_up(self, host: str, port: int, found: Future[Any]) -> None:
+        try:
+            found.set_result(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM))
+        except (OSError, ValueError) as error:
+            found.set_exception(error)
+        finally:
+            del self._look_ups[host, port]
 
 
 class Caller:
@@ -168,7 +204,7 @@ class Caller:
         self._workers = 0
         self._changing = threading.Lock()
         self._is_open = True
-        self._loop = asyncio.SelectorEventLoop()  # not of the kind that an engine has chosen for its own
+        self._loop = _EventLoop()
         self._closed = asyncio.Event()
         self._thread = threading.Thread(target=self._run, name="kvpoll http", daemon=True)
         self._thread.start()
@@ -186,7 +222,7 @@ class Caller:
             if len(line) == 1:
                 self._ready.append(server)
                 if self._workers < SERVERS_MAX:
-                    asyncio.run_coroutine_threadsafe(self._work(), self._loop)
+                    asyncio.run_coroutine_threadsafe(self._work(), self._loop).add_done_callback(_note)
                     self._workers += 1
             return True
 
@@ -226,6 +262,11 @@ class Caller:
                         line.popleft()
                         if not line:
                             del self._lines[server]
+
+
+def _note(work: Future[None]) -> None:
+    if not work.cancelled() and (error := work.exception()) is not None:
+        _log.error("calls to a bootstrap server have ended", exc_info=error)
 
 
 @lru_cache(4096)

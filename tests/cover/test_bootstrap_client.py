@@ -6,6 +6,8 @@ import asyncio
 import contextlib
 import queue
 import socket
+import subprocess
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -248,6 +250,55 @@ def test_a_hung_server_delays_only_the_calls_to_itself(
     for _ in range(4 + 2 * SERVERS_MAX - 2):
         scheduler.turn()
     until(lambda: not caller._lines, "nothing being kept of a server that nobody asks")
+
+
+def test_a_name_whose_look_up_hangs_costs_one_thread_and_delays_no_other(
+    scheduler: Scheduler, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    look_up, release, hung = socket.getaddrinfo, threading.Event(), []
+
+    def slowly(host: str, *given: Any, **named: Any) -> Any:
+        if host == "hung":
+            hung.append(host)
+            release.wait(WAIT_S)
+        return look_up("127.0.0.1", *given, **named)
+
+    monkeypatch.setattr(socket, "getaddrinfo", slowly)
+    caller = Caller(scheduler.posted.put, lambda at: BootstrapClient(at, HURRIED if at == "hung:9" else REFERENCE))
+    with server() as target, contextlib.closing(caller):
+        for address in ("hung:9", "hung:9", f"other:{target.port}"):
+            caller.submit(address, BootstrapClient.health, scheduler.hear(address))
+            scheduler.turn()
+    has_ended = not caller._thread.is_alive()
+    release.set()
+    assert [reply.status for _, reply in scheduler.replies] == ["timeout", "timeout", 200]
+    assert has_ended and hung == ["hung"]
+
+
+def test_a_rank_that_is_closed_at_exit_leaves_a_server_that_it_knows_by_name() -> None:
+    """By then Python's thread pools take no work, and asyncio looks names up in one."""
+    work = """
+import atexit, sys
+from kvpoll.runtime import Layout, PrefillEndpoint, Settings
+prefill = PrefillEndpoint(Settings(Layout((0,), 1, 1, 1, 16), bootstrap=sys.argv[1]))
+prefill.wait_registered(30)
+atexit.register(prefill.close)
+"""
+    with server() as target:
+        subprocess.run([sys.executable, "-P", "-c", work, f"localhost:{target.port}"], check=True, timeout=120)
+        until(lambda: not len(target.table), "its being taken out")
+
+
+def test_a_call_is_not_repeated_unasked(scheduler: Scheduler, caller: Caller) -> None:
+    """SGLang's server counts every PUT as a rank."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.settimeout(WAIT_S)
+        address = f"127.0.0.1:{listener.getsockname()[1]}"
+        caller.submit(address, lambda client: client.register(rank()), scheduler.hear("put"))
+        with listener.accept()[0] as connection:
+            assert connection.recv(65_536).startswith(b"PUT")
+        scheduler.turn()
+    assert scheduler.replies == [("put", Reply("refused"))], "a second try would have met silence"
 
 
 def test_closing_cancels_a_call(scheduler: Scheduler, caller: Caller) -> None:
