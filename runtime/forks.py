@@ -1,9 +1,10 @@
-"""A forked child has none of kvpoll's threads, and gives up their sockets at once. Else a port would stay taken after
-its parent's end, and peers would not see that end.
+"""A forked child has none of kvpoll's threads, and gives up at once its listeners, what they have accepted, and the
+sockets of transports. Else a port would stay taken after its parent's end, and peers would not see that end.
 """
 
 from __future__ import annotations
 
+import logging
 import os
 import socket
 import weakref
@@ -36,7 +37,7 @@ def _is_ours(file: int) -> bool:
         if found.getsockopt(socket.SOL_SOCKET, socket.SO_PROTOCOL) != socket.IPPROTO_TCP:
             return False
         ip, port = found.getsockname()[:2]
-        return any((each, port) in _addresses.values() for each in (ip, "0.0.0.0", "::"))
+        return any((each, port) in _addresses.values() for each in (ip, "::" if ":" in ip else "0.0.0.0"))
     finally:
         found.detach()
 
@@ -45,13 +46,17 @@ def _close_in_child() -> None:
     for connection in list(_sockets):
         if connection.fileno() >= 0:
             os.close(connection.detach())
-    if _addresses:
+    if not _addresses:
+        return
+    try:
         with Path(os.devnull).open("rb", 0) as nothing:
             for file in [int(each.name) for each in Path("/proc/self/fd").iterdir()]:
                 with suppress(OSError):
                     if _is_ours(file):
                         os.dup2(nothing.fileno(), file, inheritable=False)  # its library may still close the number
-        _addresses.clear()
+    except OSError as error:
+        logging.getLogger("kvpoll.runtime").warning("process %d keeps its parent's ports: %s", os.getpid(), error)
+    _addresses.clear()
 
 
 os.register_at_fork(after_in_child=_close_in_child)
