@@ -65,6 +65,8 @@ class AuxRow(NamedTuple):
 def pack(row: AuxRow, row_bytes: int = ROW_BYTES) -> bytes:
     """The row's bytes. Raises BadInput when a number does not fit into its field, or the payload into the row."""
     room, attempt, token, *counts, writer, payload = row
+    if token is not None and token < 0:
+        raise BadInput(f"aux row: first token {token} is negative; give None where there is none")
     token = _NO_TOKEN if token is None else token
     if len(payload) > row_bytes - ROW_BYTES:
         raise BadInput(

@@ -51,7 +51,7 @@ def test_a_blank_a_short_and_a_torn_row_are_nobodys() -> None:
     assert unpack(pack(ROW)[:32] + older[32:]) is None
 
 
-@pytest.mark.parametrize("change", [{"room": -1}, {"pages": 2**64}, {"first_token": 2**63}])
+@pytest.mark.parametrize("change", [{"room": -1}, {"pages": 2**64}, {"first_token": 2**63}, {"first_token": -1}])
 def test_a_number_that_does_not_fit_is_refused(change: dict[str, int]) -> None:
-    with pytest.raises(BadInput, match="aux row: a field is negative or above 64 bits"):
+    with pytest.raises(BadInput, match="is negative"):
         pack(ROW._replace(**change))
