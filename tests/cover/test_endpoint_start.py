@@ -471,7 +471,8 @@ def test_a_rank_that_was_taken_out_of_the_table_comes_back() -> None:
         assert info is not None
         operator = Client(stage.address, REFERENCE, own_token())
         assert operator.unregister(info.coordinate, info.process_epoch).status == 200
-        assert operator.health(info).status == 404
+        missed = "kvpoll_bootstrap_refused_total", {"reason": "unknown_rank"}
+        until(lambda: stage.server.metrics.get_sample_value(*missed), "its hearing that it is not listed")
         until(lambda: operator.health(info).status == 200, "its being listed again")
         stage.served()
 

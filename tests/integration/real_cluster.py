@@ -255,8 +255,14 @@ class Play:
         is_prefill = node.startswith("P")
         waits = poll == "Failed" or (is_prefill and poll == "Bootstrapping")
         go_on = self.pause("D0" if is_prefill else "P0") if waits else lambda: None
-        self.halt_at(node, Stepped, poll_after=poll)
+
+        def halt(request: Request) -> None:
+            """At a step of this one: the request before it may still be on its way to the rank."""
+            self.halt_at(node, Stepped, poll_after=poll, incarnation=f"Incarnation(room={request.pair[0]},*")
+
+        self.launcher.router.before_dispatch.append(halt)
         request = self.submit(tokens)
+        self.launcher.router.before_dispatch.remove(halt)
         if poll == "Failed":
             side = "prefill" if is_prefill else "decode"
             self.launcher.router.cancel(request, side, f"{side}_abort")
