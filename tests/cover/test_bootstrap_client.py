@@ -286,7 +286,7 @@ atexit.register(prefill.close)
 """
     with server() as target:
         subprocess.run([sys.executable, "-P", "-c", work, f"localhost:{target.port}"], check=True, timeout=120)
-        until(lambda: not len(target.table), "its being taken out")
+        assert not len(target.table)
 
 
 def test_a_call_is_not_repeated_unasked(scheduler: Scheduler, caller: Caller) -> None:
