@@ -7,13 +7,13 @@ beside it must say so.
 from __future__ import annotations
 
 import mmap
-import sys
 from functools import cached_property
-from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
+from memory_transport import Fabric, MemoryTransport, Peer
+from slow_transports import SlowShm, SlowTcp
 
 from kvpoll.runtime.transports.interface import DONE, Copies, Death, Progress, Region, Tag, Transport, Wake
 from kvpoll.runtime.transports.shm import ShmTransport
@@ -21,11 +21,6 @@ from kvpoll.runtime.transports.shm_memory import address_of
 from kvpoll.runtime.transports.tcp import TcpTransport
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.testing import TransportConformance
-
-sys.path.insert(0, str(Path(__file__).parents[1] / "cover"))
-
-from memory_transport import Fabric, MemoryTransport, Peer
-from slow_transports import SlowShm, SlowTcp
 
 SLOW = 24 << 20
 

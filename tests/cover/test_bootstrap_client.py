@@ -20,10 +20,6 @@ from kvpoll.runtime.bootstrap.rows import Coordinate, Endpoint, Topology
 from kvpoll.spec.source import BadInput
 
 
-def client(*given: Any, **options: Any) -> contextlib.nullcontext[Client]:
-    return contextlib.nullcontext(Client(*given, **options))
-
-
 def ok(body: str, *headers: str) -> bytes:
     lines = ["HTTP/1.1 200 OK", f"Content-Length: {len(body)}", "Connection: close", *headers, "", body]
     return "\r\n".join(lines).encode()
@@ -34,7 +30,8 @@ def ok(body: str, *headers: str) -> bytes:
 
 def test_a_rank_registers_is_found_and_leaves() -> None:
     info = rank(0, 1, process_epoch=4, rank_name="P0/tp0", node="host-a", prefill_http_port=30080)
-    with server() as target, client(target.address) as mine:
+    with server() as target:
+        mine = Client(target.address)
         assert mine.topology() == Reply(503, "Prefill server not fully registered yet (0 workers registered).")
         assert mine.health() == mine.register(info) == Reply(200, target.epoch)
         assert mine.topology() == Reply(
@@ -49,12 +46,14 @@ def test_a_rank_registers_is_found_and_leaves() -> None:
 
 
 def test_dp_ranks_are_filed_under_the_key_that_the_machines_use() -> None:
-    with server() as target, client(target.address) as mine:
+    with server() as target:
+        mine = Client(target.address)
         assert mine.register_dp_rank((7, 0), 1).status == mine.register_dp_rank((7, 1), 2).status == 200
         assert mine.query_dp_ranks([(7, 0), (7, 1), (8, 0)]) == Reply(200, {(7, 0): 1, (7, 1): 2})
         assert mine.query_dp_ranks([7]) == Reply(200, {})
         assert mine.query_dp_ranks([]) == Reply(200, {})
-    with server(SGLANG) as target, client(target.address, SGLANG) as mine:
+    with server(SGLANG) as target:
+        mine = Client(target.address, SGLANG)
         mine.register_dp_rank(7, 1)
         mine.register_dp_rank(7, 2)
         assert mine.query_dp_ranks([7]) == Reply(200, {7: 2})
@@ -62,16 +61,17 @@ def test_dp_ranks_are_filed_under_the_key_that_the_machines_use() -> None:
 
 def test_it_carries_the_token_where_it_has_one() -> None:
     with server(token="secret") as target:
-        with client(target.address) as stranger:
-            assert stranger.register(rank()) == Reply(401, "this server takes writes only with its bearer token")
-        with client(target.address, token="secret") as mine:
-            assert mine.register(rank()).status == mine.register_dp_rank(1, 0).status == 200
+        stranger = Client(target.address)
+        assert stranger.register(rank()) == Reply(401, "this server takes writes only with its bearer token")
+        mine = Client(target.address, token="secret")
+        assert mine.register(rank()).status == mine.register_dp_rank(1, 0).status == 200
 
 
 def test_a_restarted_server_is_another_life(monkeypatch: pytest.MonkeyPatch) -> None:
     """A proxy of the environment is not asked."""
     monkeypatch.setenv("http_proxy", "http://127.0.0.1:9")
-    with server() as target, client(target.address) as mine:
+    with server() as target:
+        mine = Client(target.address)
         first = mine.health()
         port = target.port
         target.close()
@@ -92,31 +92,35 @@ def test_a_restarted_server_is_another_life(monkeypatch: pytest.MonkeyPatch) -> 
 def test_nobody_listens() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         address = f"127.0.0.1:{listener.getsockname()[1]}"
-    with client(address) as mine:
-        assert {mine.health(), mine.register(rank()), mine.topology()} == {Reply("refused")}
-    with client("no-such-host.invalid:8998") as mine:
-        assert mine.health() == Reply("refused")
+    mine = Client(address)
+    assert {mine.health(), mine.register(rank()), mine.topology()} == {Reply("refused")}
+    mine = Client("no-such-host.invalid:8998")
+    assert mine.health() == Reply("refused")
 
 
 def test_a_server_that_never_answers_is_a_timeout() -> None:
-    with answering() as address, client(address, HURRIED) as mine:
+    with answering() as address:
+        mine = Client(address, HURRIED)
         assert mine.topology() == Reply("timeout")
 
 
 def test_a_server_that_stops_in_its_answer_is_a_timeout() -> None:
     head = b"HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\n{"
-    with answering(head, b"}", gap_s=WAIT_S) as address, client(address, HURRIED) as mine:
+    with answering(head, b"}", gap_s=WAIT_S) as address:
+        mine = Client(address, HURRIED)
         assert mine.topology() == Reply("timeout")
 
 
 def test_an_answer_that_drips_is_a_timeout_of_the_whole() -> None:
     head = b"HTTP/1.1 200 OK\r\nContent-Length: 1000\r\n\r\n{"
-    with answering(head, *[b" "] * 100, gap_s=0.1) as address, client(address, HURRIED) as mine:
+    with answering(head, *[b" "] * 100, gap_s=0.1) as address:
+        mine = Client(address, HURRIED)
         assert mine.topology() == Reply("timeout")
 
 
 def test_a_server_that_hangs_up_is_refused() -> None:
-    with answering(b"") as address, client(address) as mine:
+    with answering(b"") as address:
+        mine = Client(address)
         assert mine.health() == Reply("refused")
 
 
@@ -136,7 +140,8 @@ def test_a_server_that_hangs_up_is_refused() -> None:
     ],
 )
 def test_what_is_no_answer_of_a_bootstrap_server_is_told(answer: bytes) -> None:
-    with answering(answer) as address, client(address) as mine:
+    with answering(answer) as address:
+        mine = Client(address)
         reply = mine.topology()
         assert reply.status in (502, "refused")
         if reply.status == 502:
@@ -145,31 +150,36 @@ def test_what_is_no_answer_of_a_bootstrap_server_is_told(answer: bytes) -> None:
 
 @pytest.mark.parametrize("body", ["{}", '{"rank_ip": 1, "rank_port": 1}', '{"rank_ip": "a", "rank_port": "1"}', "[1]"])
 def test_a_malformed_endpoint_is_told(body: str) -> None:
-    with answering(ok(body)) as address, client(address) as mine:
+    with answering(ok(body)) as address:
+        mine = Client(address)
         assert mine.endpoint(0, 0, 0, 0).status == 502
 
 
 @pytest.mark.parametrize("body", ["[]", '{"x": 1}', '{"1": "2"}', '{"1/x": 2}'])
 def test_a_malformed_table_of_dp_ranks_is_told(body: str) -> None:
-    with answering(ok(body)) as address, client(address) as mine:
+    with answering(ok(body)) as address:
+        mine = Client(address)
         assert mine.query_dp_ranks([1]).status == 502
 
 
 def test_a_redirect_is_not_followed() -> None:
     away = b"HTTP/1.1 302 Found\r\nLocation: http://127.0.0.1:9/\r\nContent-Length: 0\r\n\r\n"
-    with answering(away) as address, client(address) as mine:
+    with answering(away) as address:
+        mine = Client(address)
         assert mine.health().status == 302
 
 
 def test_a_server_with_a_nonsense_epoch_of_a_rank_is_told() -> None:
-    with answering(ok('{"rank_ip": "a", "rank_port": 1, "process_epoch": "4"}')) as address, client(address) as mine:
+    with answering(ok('{"rank_ip": "a", "rank_port": 1, "process_epoch": "4"}')) as address:
+        mine = Client(address)
         reply = mine.endpoint(0, 0, 0, 0)
         assert reply.status == 502 and "process_epoch" in reply.body
 
 
 def test_fields_of_a_newer_server_are_passed_over() -> None:
     told = '{"attn_tp_size": 1, "attn_cp_size": 1, "dp_size": 1, "pp_size": 1, "page_size": null, "new": {"a": 1}}'
-    with answering(ok(told, "X-Kvpoll-Epoch: nonsense")) as address, client(address) as mine:
+    with answering(ok(told, "X-Kvpoll-Epoch: nonsense")) as address:
+        mine = Client(address)
         assert mine.topology() == Reply(200, Topology(1, 1, 1, 1, None, None))
         assert mine.health() == Reply(200, None)
 
