@@ -281,8 +281,8 @@ class PrefillTransfer(Transfer):
         still being computed: an event with ``query()`` (``torch.Event``) or a function, asked until it says True.
         first_token, prompt_tokens, cached_tokens, payload: what decode reads in ``aux()``, with the last pages only;
         payload is the engine's own, and may be as long as ``row_bytes`` of the layout is beyond 64. Say them on every
-        rank of the last pipeline stage: each decode rank hears one of them. Returns False,
-        and takes nothing, when the transfer has failed.
+        rank of the last pipeline stage: each decode rank hears one of them. Returns False, and takes nothing, when
+        the transfer has failed.
 
         Raises TransferError: before WaitingForInput, after the last pages, after release; no pages; a page outside the
         pool; a number outside its field; a payload that is too long, or anything to say where the layout has no rows.

@@ -53,7 +53,7 @@ class Reply(NamedTuple):
 
 
 class BootstrapClient:
-    """Calls to one bootstrap server, inside ``async with``. ``Caller`` and ``ask`` make them without an event loop.
+    """Calls to one bootstrap server, inside ``async with``. ``Caller`` and ``ask`` make them for blocking code.
 
     address: "host:port". token: sent with writes. A call takes at most the profile's http_timeout_s. Raises BadInput
     for an address that is none.
