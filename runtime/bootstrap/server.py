@@ -93,12 +93,12 @@ _http.addFilter(_Seldom())
 
 def _note(loop: asyncio.AbstractEventLoop, about: dict[str, Any]) -> None:
     """What has gone wrong in the loop. Without files for a connection it tries again by itself, once a second, and
-    would write a hundred tracebacks each time.
+    would write a hundred tracebacks each time; and as many where it finds the listener closed by then.
     """
     error = about.get("exception")
     if isinstance(error, OSError) and error.errno in (errno.EMFILE, errno.ENFILE):
         _http.error("no connection can be taken: %s (ulimit -n)", error.strerror)
-    else:
+    elif not (isinstance(error, ValueError) and "_start_serving" in about["message"]):
         loop.default_exception_handler(about)
 
 

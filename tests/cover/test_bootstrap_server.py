@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import resource
 import socket
@@ -10,6 +11,7 @@ from contextlib import ExitStack
 from typing import Any
 
 import pytest
+from aiohttp import web
 from bootstrap_stage import (
     PROTOCOL,
     REFERENCE,
@@ -28,7 +30,7 @@ from bootstrap_stage import (
 
 from kvpoll.runtime.bootstrap import server as bootstrap
 from kvpoll.runtime.bootstrap.rows import Coordinate, Refused
-from kvpoll.runtime.bootstrap.server import IDLE_MAX, BootstrapServer
+from kvpoll.runtime.bootstrap.server import IDLE_MAX, BootstrapServer, _http, _Seldom
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import NodeStarted, NodeStopped
 
@@ -475,7 +477,19 @@ def test_connections_that_have_asked_once_do_not_silence_the_server() -> None:
         assert ask(target, "GET", "/health").status_code == 200
 
 
-def test_without_files_it_says_one_line_and_goes_on_when_there_are_some(caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.parametrize("goes_on", [True, False])
+def test_without_files_it_says_one_line_and_goes_on_or_is_closed(
+    goes_on: bool, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """asyncio tries again after a second, hundreds of times: while the server closed, each try wrote a traceback."""
+    cleanup = web.AppRunner.cleanup
+
+    async def after_the_tries(runner: web.AppRunner) -> None:
+        await asyncio.sleep(asyncio.constants.ACCEPT_RETRY_DELAY)
+        await cleanup(runner)
+
+    monkeypatch.setattr(web.AppRunner, "cleanup", after_the_tries)
+    monkeypatch.setattr(_http, "filters", [_Seldom()])
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     with server() as target:
         free = os.dup(0)
@@ -485,8 +499,9 @@ def test_without_files_it_says_one_line_and_goes_on_when_there_are_some(caplog: 
             with socket.create_connection((target.host, target.port), WAIT_S) as client:
                 until(lambda: caplog.records, "its saying so")
                 resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
-                client.sendall(b"GET /health HTTP/1.0\r\n\r\n")
-                assert b"200" in client.recv(64)
+                if goes_on:
+                    client.sendall(b"GET /health HTTP/1.0\r\n\r\n")
+                    assert b"200" in client.recv(64)
         finally:
             resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
     assert [record.getMessage() for record in caplog.records] == [
