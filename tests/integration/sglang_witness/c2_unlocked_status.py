@@ -39,15 +39,17 @@ def meet(pair: Pair, room: int, clear: bool):
     """Let the two meet; with ``clear`` the scheduler polls Failed and clears the room before the worker goes on."""
     status = pair.prefill.request_status = HeldAfterRead()
     sender, receiver = pair.handshake(room, slot=room % 8)
+    until(lambda: status.log[-1] == "other WaitingForInput", "the listener's end")
     send(sender, page=1)
     assert status.has_read.wait(10)
     receiver.abort()
-    until(lambda: dict.get(status, room) == KVPoll.Failed, "the listener's Failed")
+    until(lambda: status.log[-1] == "other Failed", "the listener's Failed")
     if clear:
         assert sender.poll() == KVPoll.Failed
         sender.clear()
     status.may_write.set()
-    until(lambda: status.log[-1] == "worker Success", "the worker's write")
+    # Until the worker is through with its chunk, a sender says Transferring for a room that is Success.
+    until(lambda: room not in pair.prefill._staging_outstanding, "the worker's end")
     return status, sender, receiver
 
 

@@ -7,8 +7,8 @@ has registered with that prefill rank a moment ago (nothing is forced: the clean
 
 from __future__ import annotations
 
+import contextlib
 import threading
-import time
 
 import numpy as np
 from engine_on_cpu import (
@@ -103,13 +103,14 @@ def first_request(pair: Pair, lost: str, room: int):
     assert pair.decode.try_ensure_parallel_info(pair.address)
     receiver = pair.receiver(room)
     lose(pair, lost)
-    time.sleep(0.3)  # far longer than a registration takes: if it is absent now, it is lost
+    with contextlib.suppress(TimeoutError):  # far longer than it takes: if it is absent then, it is lost
+        until(lambda: registered(pair), "the registration", 3.0)
     return receiver
 
 
 def registering_request(pair: Pair, lost: str) -> dict[str, object]:
     """A registration that the cleanup cut off (about two of three are), and what it does to its request."""
-    receivers = (first_request(pair, lost, room) for room in range(10, 40))
+    receivers = (first_request(pair, lost, room) for room in range(10, 110))
     receiver = next(each for each in receivers if not registered(pair))
     died = threading.Event()
     threading.excepthook = lambda _: died.set()
