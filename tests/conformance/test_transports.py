@@ -74,6 +74,21 @@ class TestMemoryPlacedByItsOwner(OnFabric):
     one_sided = False
 
 
+class AbortComesLate(MemoryTransport):
+    """Honest: its first write is over just before it is aborted, as when who aborts had to wait for a core."""
+
+    def abort(self, handle: int) -> None:
+        if handle == 1:
+            self.fabric.run()
+        super().abort(handle)
+
+
+def test_a_write_that_ends_just_after_it_was_caught_is_held_against_nobody() -> None:
+    suite = type("Suite", (OnFabric,), {"kind": AbortComesLate})()
+    suite.test_the_end_of_one_attempt_says_nothing_of_another()
+    assert not suite.fabric.under_way
+
+
 # --- transports that lie --------------------------------------------------------------------------
 
 
@@ -221,4 +236,4 @@ def test_a_transport_that_lies_is_caught(liar: type[MemoryTransport], check: str
 def test_the_same_checks_pass_without_the_lie(check: str) -> None:
     suite = OnFabric()
     getattr(suite, check)()
-    assert suite.fabric.steps >= 0 and not suite.fabric.under_way
+    assert not suite.fabric.under_way

@@ -101,7 +101,10 @@ class Stage:
         assert not changed, f"no byte changes after {because}: {changed} bytes were overwritten"
 
     def post_and_catch(self) -> int:
-        """A write of the whole memory, caught when some, but not all, of it has arrived. Skips if it is too fast."""
+        """A write of the whole memory, caught when some, but not all, of it has arrived. Skips if it is too fast.
+
+        It goes on, and may be done before anything is done to it: a check that needs it to fail tries again.
+        """
         for attempt in range(self.suite.catch_attempts):
             self.owner.blank()
             handle = self.post(self.suite.scattered(self.nbytes, 1.0), attempt=attempt)
@@ -317,9 +320,11 @@ class TransportConformance:
 
     def test_the_end_of_one_attempt_says_nothing_of_another(self) -> None:
         with self.stage(slow=True) as stage:
-            former = stage.post_and_catch()
-            stage.writer.abort(former)
-            stage.drained(former)
+            for _ in range(self.catch_attempts):
+                former = stage.post_and_catch()
+                stage.writer.abort(former)
+                if stage.drained(former).state != "done":
+                    break
             stage.expect_quiet("an aborted write has drained")
             copies = self.scattered(stage.nbytes, 1 / 16, seed=3)
             stage.expect_delivery(copies, attempt=self.catch_attempts)
@@ -356,13 +361,16 @@ class TransportConformance:
     def test_a_killed_owner_fails_its_writes_and_its_successor_is_served(self) -> None:
         self._needs_processes()
         with self.stage(slow=True) as stage:
-            handle = stage.post_and_catch()
-            stage.owner.kill()
-            progress = stage.ended(handle)
+            for _ in range(self.catch_attempts):
+                handle = stage.post_and_catch()
+                stage.owner.kill()
+                progress = stage.ended(handle)
+                stage.owner = self.spawn()
+                stage.owner_epoch += 1
+                stage.connect_new_owner()
+                if progress.state != "done":
+                    break
             assert progress.state == "failed" and progress.reason, f"it fails with a reason: {progress}"
-            stage.owner = self.spawn()
-            stage.owner_epoch = 2
-            stage.connect_new_owner()
             stage.expect_delivery(self.scattered(stage.nbytes, 1 / 16))
 
     def test_a_killed_writer_is_reported_once_and_is_quiet(self) -> None:

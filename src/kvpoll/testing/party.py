@@ -181,14 +181,14 @@ class Party:
         return int((self._all() != BLANK).sum())
 
     def await_changed(self, nbytes: int, limit_s: float) -> int:
-        """Wait, without sleeping, until so many bytes have changed; how many have."""
+        """Wait, without sleeping, until so many bytes have changed; about how many have."""
         until_s = time.monotonic() + limit_s
         step = max(1, sum(region.nbytes for region in self._regions) // 8192)
         while time.monotonic() < until_s:
             self._suite.drive()
             sample = sum(int((read(region)[::step] != BLANK).sum()) for region in self._regions) * step
             if sample >= nbytes:
-                break
+                return sample  # to count them all takes as long as a write
         return self.changed()
 
     def damage(self, seed: int, total: int, copies: tuple[Numbers, Numbers, Numbers]) -> tuple[int, int]:
