@@ -18,6 +18,8 @@ import pytest
 sys.path.insert(0, str(Path(__file__).parent / "engine_processes"))
 from staging import Rank, Stage
 
+from kvpoll.testing import TransportConformance
+
 ENVIRONMENT = {
     "mooncake": {"MC_TCP_STATUS_TIMEOUT_SEC": "3", "MC_TCP_PROGRESS_TIMEOUT_SEC": "3"},
     "nixl": {"UCX_NET_DEVICES": "lo", "UCX_TLS": "tcp"},
@@ -26,6 +28,7 @@ ENVIRONMENT = {
 
 SEED = 5
 LIMIT_S = 50.0
+CLOSE_LIMIT_S = TransportConformance.close_limit_s
 
 
 class Work(NamedTuple):
@@ -95,6 +98,14 @@ def post(writer: Rank, work: Work, epoch: int = 0, only: int | None = None) -> i
     return handle
 
 
+def post_to_stopped(owner: Rank, writer: Rank) -> int:
+    """A write that the engine has begun and cannot end, since its owner stands still; its handle."""
+    owner.signal(signal.SIGSTOP)
+    handle = post(writer, LARGE)
+    assert writer.ask("await_begun", limit_s=LIMIT_S)["begun"]
+    return handle
+
+
 def await_end(writer: Rank, handle: int, drained: bool = False, limit_s: float = LIMIT_S) -> dict[str, Any]:
     return writer.ask("wait", handle=handle, limit_s=limit_s, drained=drained)
 
@@ -115,8 +126,8 @@ def test_pages_arrive_byte_by_byte_and_nothing_else_changes(stage: Stage, engine
     writer.ask("connect", descriptor=descriptor, node="decode0", epoch=0)
     assert await_end(writer, post(writer, SMALL)) == {"state": "done", "drained": True, "reason": None}
     assert wrong_bytes(owner, SMALL) == 0
-    assert writer.ask("close")["took_s"] < 2
-    assert owner.ask("close")["took_s"] < 2
+    assert writer.ask("close")["took_s"] < CLOSE_LIMIT_S
+    assert owner.ask("close")["took_s"] < CLOSE_LIMIT_S
 
 
 def test_ranges_of_different_lengths_arrive(stage: Stage, engine: str) -> None:
@@ -157,8 +168,7 @@ def test_a_range_outside_the_memory_is_refused_before_a_byte_is_sent(stage: Stag
 
 def test_a_killed_owner_fails_the_write_and_its_next_life_is_written_to(stage: Stage, engine: str) -> None:
     owner, writer = start_pair(stage, engine, LARGE)
-    handle = post(writer, LARGE)
-    owner.ask("await_touched", pages=1, limit_s=LIMIT_S)
+    handle = post_to_stopped(owner, writer)
     owner.kill()
     failed = await_end(writer, handle)
     assert failed["state"] == "failed"
@@ -181,7 +191,7 @@ def test_an_owner_that_was_never_there_fails_the_write(stage: Stage, engine: str
     writer = start_writer(stage, engine, SMALL)
     writer.ask("connect", descriptor=descriptor, node="decode0", epoch=0)
     assert await_end(writer, post(writer, SMALL))["state"] == "failed"
-    assert writer.ask("close")["took_s"] < 2
+    assert writer.ask("close")["took_s"] < CLOSE_LIMIT_S
 
 
 # --- an owner that is stopped, and a write that is given up -----------------------------------------
@@ -194,9 +204,7 @@ def test_what_is_drained_never_changes_again(stage: Stage, engine: str) -> None:
     more comes; Mooncake breaks its batch off, so nothing is ever proven and the pages stay in quarantine.
     """
     owner, writer = start_pair(stage, engine, LARGE)
-    owner.signal(signal.SIGSTOP)
-    handle = post(writer, LARGE)
-    time.sleep(0.2)
+    handle = post_to_stopped(owner, writer)
     given_up = writer.ask("abort", handle=handle)
     assert given_up == {"state": "failed", "drained": False, "reason": "aborted by its user"}
     still = await_end(
@@ -272,8 +280,8 @@ def test_pages_of_a_paused_writer_that_are_released_on_drained_stay_as_they_are(
 def test_an_abort_ends_a_write_between_its_parts_and_drains(stage: Stage, engine: str) -> None:
     """Abort is a request: it takes effect between batches, and drained follows when the running one has landed."""
     owner, writer = start_pair(stage, engine, LARGE)
-    owner.signal(signal.SIGSTOP)
-    first, *_, last = [post(writer, LARGE) for _ in range(4)]
+    first = post_to_stopped(owner, writer)
+    *_, last = [post(writer, LARGE) for _ in range(3)]
     assert writer.ask("abort", handle=last) == {"state": "failed", "drained": True, "reason": "aborted by its user"}
     given_up = writer.ask("abort", handle=first)
     assert given_up == {"state": "failed", "drained": False, "reason": "aborted by its user"}

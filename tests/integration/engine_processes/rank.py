@@ -68,9 +68,14 @@ class Rank:
         lengths = np.full(len(source), nbytes) if isinstance(nbytes, int) else np.array(nbytes)
         copies = Copies(np.array(source, np.int64), np.array(target, np.int64), lengths.astype(np.int64))
         self.woken.clear()
-        began = time.monotonic()
-        handle = self.transport.post(self.peers[peer], copies, Tag(Incarnation(7, 0, 0), 1))
-        return {"handle": handle, "took_s": time.monotonic() - began}
+        return {"handle": self.transport.post(self.peers[peer], copies, Tag(Incarnation(7, 0, 0), 1))}
+
+    def await_begun(self, limit_s: float) -> dict[str, Any]:
+        """Until the engine holds a part of a write, or the limit."""
+        until = time.monotonic() + limit_s
+        while not (begun := any(peer.holds for peer in self.peers.values())) and time.monotonic() < until:
+            time.sleep(PAUSE_S)
+        return {"begun": begun}
 
     def poll(self, handle: int) -> dict[str, Any]:
         return dict(self.transport.poll(handle)._asdict())

@@ -44,7 +44,10 @@ class Rank:
         return self.answer()
 
     def signal(self, number: signal.Signals) -> None:
+        """After SIGSTOP every thread of it stands still."""
         self.process.send_signal(number)
+        if number == signal.SIGSTOP:
+            os.waitpid(self.process.pid, os.WUNTRACED)
 
     def kill(self) -> None:
         """SIGKILL, which ends a stopped process too, and wait for it."""
