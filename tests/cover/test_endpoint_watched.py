@@ -169,9 +169,10 @@ def test_metrics_under_sglangs_names_and_over_http() -> None:
 def test_an_hour_of_trouble_raises_no_false_alarm(tmp_path: Path) -> None:
     """2000 requests in a small pool: aborts on both sides at every moment, stalled writes, releases at any time, rooms
     used again, and three new lives of prefill. Monitors of both ranks are silent, and in the end nothing is held.
+    A tombstone outlasts the latest message, else S4 would be right to speak.
     """
     rng = random.Random(7)
-    with Stage(monitored=True, numbers={"decode_tombstone_timeout_s": 0.05, "tombstone_timeout_s": 0.1}) as stage:
+    with Stage(monitored=True, numbers={"decode_tombstone_timeout_s": 0.05, "tombstone_timeout_s": 3}) as stage:
         window: list[Any] = []
         for number in range(2000):
             if number in (500, 1000, 1500):

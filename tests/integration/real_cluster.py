@@ -49,8 +49,9 @@ from kvpoll.spec.trace import (
 from kvpoll.statemachine.ranks.engine import EngineShape
 from kvpoll.statemachine.ranks.host import Request
 
-SPEED: Final = 10.0
-"""How much faster than the wall a story's time runs."""
+SPEED: Final = 2.0
+FAST: Final = 10.0
+"""How much faster than the wall a story's time runs; FAST only where it waits for deadlines."""
 
 LIMIT_S: Final = 60.0
 """Wall seconds within which whatever is waited for must come, on the slowest machine."""
@@ -61,13 +62,13 @@ QUICK: Final[dict[str, Any]] = {
     "heartbeat_interval_s": 4,
 }  # fmt: skip
 """The deadlines of ``reference`` in their order, but shorter. A peer is suspected after 8 to 12 s, which is a second
-of the wall: a process that waits so long for a core is rare even on a loaded machine.
+of the wall at FAST: a process that waits so long for a core is rare even on a loaded machine.
 """
 
 BOUNDS: Final = Bounds(
     end_s=80, propagate_s=10, recover_s=60, step_s=10, repeats_per_s=20, ownerless_s=40, ownerless_rooms=4096
 )
-"""The invariants' bounds, for QUICK. A second of the wall is SPEED seconds here, so what must happen soon (L2, L6)
+"""The invariants' bounds, for QUICK. A second of the wall is up to FAST seconds here, so what must happen soon (L2, L6)
 has one second of the wall to happen in; it is still sooner than any deadline of QUICK.
 """
 

@@ -258,7 +258,7 @@ def test_a_stopped_peer_is_suspected_never_replaced_and_restored_when_it_goes_on
     peer.signal(signal.SIGSTOP)
     watch.until(lambda: ("suspected", "P0") in watch.said)
     peer.signal(signal.SIGCONT)
-    watch.until(lambda: ("restored", "P0") in watch.said)
+    watch.until(lambda: ("restored", "P0") in watch.said[watch.said.index(("suspected", "P0")) :])
     assert not [word for word in watch.said if word[0] == "replaced" or word == ("suspected", "P1")]
 
 
@@ -269,7 +269,7 @@ def test_a_killed_peer_is_replaced_when_its_successor_answers(near: ControlPlane
     peer.kill()
     watch.until(lambda: ("suspected", "P0") in watch.said)
     far("P0", 7, peer.port)
-    watch.until(lambda: ("restored", "P0") in watch.said)
+    watch.until(lambda: watch.said[-1] == ("restored", "P0"))
     assert [word for word in watch.said if word[0] == "replaced"] == [("replaced", "P0", 7)]
     assert watch.said.index(("suspected", "P0")) < watch.said.index(("replaced", "P0", 7))
 
@@ -297,11 +297,12 @@ class Peer:
 plane = ControlPlane("D0", 0)
 watch = Watch(plane, Peer)
 watch.until(lambda: watch.heard >= 3)
+gaps = watch.beats.gaps
 print("watching", flush=True)
-watch.until(lambda: watch.beats.gaps >= 1)
+watch.until(lambda: watch.beats.gaps > gaps)
 heard = watch.heard
 watch.until(lambda: watch.heard >= heard + 3)
-print(watch.said, flush=True)
+print([word for word in watch.said if word[0] != "restored"], flush=True)  # which one late answer is enough for
 plane.close()
 """
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from real_cluster import MOMENTS, Play
 
-from kvpoll.spec.trace import Marked, Resulted
+from kvpoll.spec.trace import Marked, Resulted, Stepped
 from kvpoll.statemachine.mapping import Sizes
 from kvpoll.statemachine.ranks.engine import EngineShape
 from kvpoll.statemachine.ranks.host import Request
@@ -23,12 +23,8 @@ def test_a_request_is_given_up_at_every_poll_state_by_every_side(tmp_path: Path)
         play.registered()
         play.served()
         for side, (node, poll) in product(("prefill", "decode", "client"), MOMENTS):
-            request = play.bring(node, poll)
-            give_up(play, request, side)
-            play.go_on(node)
-            answer = play.answered(request)
             may_be_through = poll == "Success" or (node == "P0" and poll != "Bootstrapping")
-            assert not answer.ok or may_be_through, answer
+            request = given_up_at(play, node, poll, side, may_be_through)
             play.over(request, "P0", "D0")
         play.until(lambda: not play.held("P0") and not play.held("D0"), "all pages back")
         play.heal()
@@ -36,12 +32,30 @@ def test_a_request_is_given_up_at_every_poll_state_by_every_side(tmp_path: Path)
     assert verdict.broken == {}
 
 
+def given_up_at(play: Play, node: str, poll: str, side: str, may_be_through: bool = False) -> Request:
+    """A request that was given up while this rank stood still at this poll, and has failed unless it may be through.
+
+    A rank that goes on may be done before it reads the order. Then no rank has failed the request, and another is tried.
+    """
+    for _ in range(5):
+        request = play.bring(node, poll, tokens=2048)
+        give_up(play, request, side)
+        play.go_on(node)
+        if not play.answered(request).ok or may_be_through:
+            return request
+        steps = [step for step in play.events if isinstance(step, Stepped) and step.incarnation.pair == request.pair]
+        assert not [step for step in steps if step.poll_after == "Failed"], "it has failed, and was served"
+    raise AssertionError(f"five requests were served that {side} gave up at {poll} of {node}")
+
+
 def give_up(play: Play, request: Request, side: str) -> None:
-    """The client leaves, or one side alone is told to abort."""
+    """The client leaves, or one side alone is told to abort, or one rank of P0."""
     if side == "client":
         play.launcher.router.client_leaves(request.rid)
-    else:
+    elif side in ("prefill", "decode"):
         play.launcher.router.cancel(request, side, f"{side}_abort")
+    else:
+        play.engine("P0").ranks[side].deliver("AbortRequested", request.pair, "stage_abort")
 
 
 def test_an_abort_storm_over_two_engines_of_each_side(tmp_path: Path) -> None:
@@ -80,11 +94,7 @@ def test_one_pipeline_stage_gives_up_a_request(tmp_path: Path) -> None:
             play.registered(stage)
         play.served()
         for stage, poll in product(stages, ("Bootstrapping", "WaitingForInput")):
-            request = play.bring(stage, poll, tokens=2048)
-            play.engine("P0").ranks[stage].deliver("AbortRequested", request.pair, "stage_abort")
-            play.go_on(stage)
-            assert play.answered(request).ok is False
-            play.over(request, *stages, "D0")
+            play.over(given_up_at(play, stage, poll, stage), *stages, "D0")
             play.served(2048)
         play.heal()
         verdict = play.verdict()

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from real_cluster import LAYOUT, MOMENTS, PAGE_TOKENS, Play
+from real_cluster import FAST, LAYOUT, MOMENTS, PAGE_TOKENS, Play
 
 from kvpoll.runtime.cluster.pattern import is_corrupt
 from kvpoll.spec.trace import Fenced, Marked, PageTag, Released, WritePosted, WriteSettled
@@ -44,7 +44,7 @@ def suspected(play: Play) -> bool:
 
 def test_a_process_pauses_until_it_is_given_up_at_every_poll_state_of_a_request(tmp_path: Path) -> None:
     """Whoever waits for it ends by suspicion or deadline; then it goes on, and nothing that it does breaks anything."""
-    with Play(tmp_path) as play:
+    with Play(tmp_path, speed=FAST) as play:
         play.registered()
         play.served()
         for victim, poll in MOMENTS:
@@ -64,7 +64,7 @@ def test_a_process_pauses_until_it_is_given_up_at_every_poll_state_of_a_request(
 
 def test_the_bootstrap_server_pauses_before_anything_is_known_of_it_and_while_requests_run(tmp_path: Path) -> None:
     """What needs it waits, and ends by its own deadline; what knows its routes already does not need it."""
-    with Play(tmp_path) as play:
+    with Play(tmp_path, speed=FAST / 2) as play:
         play.registered()
         go_on = play.pause("B0")
         request = play.submit()

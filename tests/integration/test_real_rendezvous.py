@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from real_cluster import Play, cut_connections, unread_bytes
+from real_cluster import FAST, Play, cut_connections, unread_bytes
 
 from kvpoll.spec.trace import Answered, Delivered, Marked, Sent
 
@@ -105,11 +105,12 @@ def test_a_status_is_lost_with_its_connection_and_is_sent_again(
             pytest.skip("this kernel or container forbids to borrow another process's sockets (pidfd_getfd)")
         go_on()
         play.ended("D0", "message_drop", fault)
+        play.until(lambda: play.seen(Marked, node="D0", mark="link_restored"), "the gap being seen")
+        play.launcher.change_speed(FAST)
         answer = play.answered(request)
         assert (answer.ok, answer.cause) == result
         heard = [event.serial for event in play.seen(Delivered, node="D0", sender="P0")]
         assert status.serial not in heard, "the status was read before the connection broke"
-        assert play.seen(Marked, node="D0", mark="link_restored")
         play.over(request, "P0", "D0")
         play.heal()
         verdict = play.verdict()
