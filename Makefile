@@ -11,6 +11,8 @@ WORKERS ?= 4
 # machine without a GPU, give the address of the CPU builds to pip, or TORCH= to leave it out: its tests then skip.
 TORCH ?= torch==2.13.0
 ARGS ?=
+OF ?= test
+DELAY_S ?= 0.1
 
 VENV := .venv
 VENV_PYTHON := $(VENV)/bin/python
@@ -25,7 +27,7 @@ RUN := $(VENV_PYTHON) -P -m
 # Some images set this. Each of the hundreds of processes that tests start would compile kvpoll anew.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo test engines serve-vllm test-vllm serve-sglang test-sglang incidents lint format bench attack soak figures docs matrix mutants tlc clean
+.PHONY: help demo test engines serve-vllm test-vllm serve-sglang test-sglang incidents lint format bench attack soak delays figures docs matrix mutants tlc clean
 
 help:
 	@echo 'make demo     install what the demonstration needs and run it'
@@ -39,6 +41,7 @@ help:
 	@echo 'make bench    measure kvpoll beside its peers (ARGS="steps" chooses parts)'
 	@echo 'make attack   all that once broke the runtime, tried again (ARGS="d12 d21" chooses)'
 	@echo 'make soak     100,000 requests through real processes to which everything happens (ARGS="--requests 5000")'
+	@echo 'make delays   make test with threads that are late at random (OF=engines: another target; DELAY_S=0.3: later)'
 	@echo 'make figures  draw every race before and after its mend, into reports/figures'
 	@echo 'make docs     write docs/protocol.md and docs/diagrams from the spec'
 	@echo 'make matrix   every invariant under every profile, into reports/matrix.md (four minutes or more)'
@@ -59,6 +62,10 @@ attack: $(FULL_STAMP)
 
 soak: $(FULL_STAMP)
 	@$(VENV_PYTHON) tests/soak/soak.py $(ARGS)
+
+delays: $(FULL_STAMP)
+	@$(CC) -O2 -U_FORTIFY_SOURCE -shared -fPIC tests/soak/delays.c -o $(VENV)/delays.so -lm
+	@DELAY_S=$(DELAY_S) LD_PRELOAD='$(abspath $(VENV)/delays.so)' $(MAKE) --no-print-directory $(OF)
 
 figures: $(FULL_STAMP)
 	@$(RUN) kvpoll.reports.races reports/figures
