@@ -97,8 +97,11 @@ class Staged:
 
     def order(self, kind: str, content: Any) -> bool:
         """Carry out what concerns this; False for any other order."""
-        if kind in ("halt", "await"):
-            self._halts.append((content, kind == "await"))
+        if kind == "await":
+            self._halts.append((content, True))
+        elif kind == "halt":
+            self._halts.append((content, False))
+            self.tell("stats", halts_at=content)
         elif kind == "faults":
             self._change(content)
         elif kind == "go_on":

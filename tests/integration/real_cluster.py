@@ -239,8 +239,12 @@ class Play:
     # -- violence
 
     def halt_at(self, node: str, event: type[Any], **fields: Any) -> None:
-        """From now on the rank stands still, once, at the first event that matches."""
-        assert self.child(node).order("halt", event=event.__name__, node=node, **fields)
+        """From now on the rank stands still, once, at the first event that matches. Waits for its word: what comes
+        by way of another rank could overtake the order.
+        """
+        wanted = {"event": event.__name__, "node": node, **fields}
+        assert self.child(node).order("halt", **wanted)
+        self.until(lambda: self.child(node).stats.get("halts_at") == wanted, f"{node} knowing where to stand still")
 
     def halted(self, node: str) -> None:
         """Wait until the kernel says that the process stands still."""
