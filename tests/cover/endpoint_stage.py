@@ -27,8 +27,14 @@ PROTOCOL = load()
 REFERENCE = PROTOCOL.profile("reference")
 LAYOUT = Layout((0, 1), pages=64, page_tokens=4, heads=2, head_dim=16, rows=8)
 LIMIT_S = 30.0
-SOON = {"heartbeat_interval_s": 0.2, "drain_timeout_s": 0.3, "topology_retry_s": 0.1, "topology_attempts": 400}
-"""Numbers of a cluster that notices things sooner."""
+SOON = {
+    "heartbeat_interval_s": 0.2,
+    "heartbeat_max_failure": 6,
+    "drain_timeout_s": 0.3,
+    "topology_retry_s": 0.1,
+    "topology_attempts": 400,
+}
+"""Numbers of a cluster that notices things sooner. A peer may be silent for a second: it may wait for a core."""
 
 
 def until(holds: Callable[[], Any], what: str) -> None:

@@ -588,7 +588,7 @@ def test_deadlines_do_not_follow_the_wall_clock(stage: Stage, monkeypatch: pytes
 
 def test_the_deadline_that_was_asked_for_ends_a_request() -> None:
     """Prefill never sends; its own deadline and decode's are each enough, and the cause says whose it was."""
-    with Stage(decode={"numbers": {"waiting_timeout_s": 0.3}}) as stage:
+    with Stage(decode={"numbers": {"waiting_timeout_s": 2}}) as stage:
         source, target = stage.ready()
         assert target.wait(timeout_s=LIMIT_S) == source.wait(timeout_s=LIMIT_S) == KVPoll.Failed
         assert target.failure == source.failure == "waiting_timeout"

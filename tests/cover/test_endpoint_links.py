@@ -52,7 +52,7 @@ def test_prefill_hears_of_a_failure_that_came_while_the_link_was_cut() -> None:
 
 def test_a_request_that_waited_in_vain_leads_to_the_successor_of_a_prefill_that_lives_on() -> None:
     """One that was paused and replaced answered again: decode published to it for as long as it lived."""
-    with Stage(transport="tcp", numbers={"waiting_timeout_s": 0.5}) as stage:
+    with Stage(transport="tcp", numbers={"waiting_timeout_s": 2}) as stage:
         stage.served()
         former, stage.prefill = stage.prefill, PrefillEndpoint(stage.prefill.settings)
         stage.prefill.wait_registered(LIMIT_S)

@@ -27,7 +27,7 @@ from kvpoll.spec.protocol import load
 HERE = Path(__file__).parent
 SLOW = {"bytes_per_s": 4 << 20}
 NUMBERS = {
-    "heartbeat_interval_s": 0.3,
+    "heartbeat_interval_s": 0.6,
     "drain_timeout_s": 0.5,
     "topology_retry_s": 0.2,
     "topology_attempts": 200,

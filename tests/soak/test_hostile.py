@@ -48,8 +48,8 @@ class Cluster:
         protocol = load()
         self.server = BootstrapServer(protocol, protocol.profile("reference"), port=0, token=TOKEN).start()
         both: dict[str, Any] = {"transport": "tcp", "secret": SECRET, "token": TOKEN}
-        # Nobody is to be suspected because this process waits for a core.
-        both["numbers"] = {"heartbeat_interval_s": 600}
+        # Nobody is to be suspected or given up because this process waits for a core.
+        both["numbers"] = {"heartbeat_interval_s": 600, "waiting_timeout_s": 3600, "tombstone_timeout_s": 4000}
         self.prefill = PrefillEndpoint(Settings(LAYOUT, bootstrap=self.server.address, **both))
         self.decode = DecodeEndpoint(Settings(LAYOUT, name="D", **both))
         self.prefill.wait_registered(LIMIT_S)
