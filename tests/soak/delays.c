@@ -2,7 +2,7 @@
  *
  * A thread that has waited for something, or has woken another, may sleep up to DELAY_S seconds before it goes on; seldom for
  * long, and for no more than a fifth of its time. Python's threads hand over the interpreter's lock by such calls, so they
- * meet in orders that a busy machine shows once in a thousand runs.
+ * meet in orders that a busy machine seldom shows.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>

@@ -188,7 +188,7 @@ class Party:
             self._suite.drive()
             sample = sum(int((read(region)[::step] != BLANK).sum()) for region in self._regions) * step
             if sample >= nbytes:
-                return sample  # to count them all takes as long as a write
+                return sample  # the write could end while all are counted
         return self.changed()
 
     def damage(self, seed: int, total: int, copies: tuple[Numbers, Numbers, Numbers]) -> tuple[int, int]:
