@@ -205,7 +205,7 @@ def _order(source: Source, topology: Topology) -> tuple[str, ...]:
     lines, nodes = tuple(source.data.get("order", ())), _nodes(topology)
     for index, line in enumerate(lines):
         if not is_known(line):
-            told = f"nothing of this form can happen: {line!r}; sim/ordered.py has the forms"
+            told = f"unknown step {line!r}; sim/ordered.py lists the valid forms"
             raise source.error(("order", index), told)
         source.require_known(("order", index), re.findall(r"\b[BDP]\d+(?:/\w+)*", line), nodes, "node")
     return lines
@@ -218,7 +218,7 @@ def _budget(source: Source, faults: tuple[Fault, ...], topology: Topology, reque
         found = dict(Counter(fault.kind.name for fault in faults))
         return found | ({TOTAL: len(faults)} if faults else {})
     if faults:
-        raise source.error(("faults",), "a file has either [faults], how many may come, or [[fault]], which do come")
+        raise source.error(("faults",), "use either [faults] (a fault budget) or [[fault]] (a schedule), not both")
     source.require_known(("faults",), entry, (TOTAL, *kinds()), "fault")
     source.require_forms(("faults",), entry, dict.fromkeys(entry, int))
     sizes, most = topology.prefill.sizes, sum(count for kind, count in entry.items() if kind != TOTAL)
@@ -226,7 +226,7 @@ def _budget(source: Source, faults: tuple[Fault, ...], topology: Topology, reque
         ("dp_override", sizes.dp > 1, "a prefill engine with dp = 2 or more"),
         ("pp_abort", sizes.pp > 1, "a prefill engine with pp = 2 or more"),
         ("room_reuse", requests > 1, "two requests or more"),
-        (TOTAL, entry.get(TOTAL, 0) <= most, f"as many faults of some kinds, and here are {most}"),
+        (TOTAL, entry.get(TOTAL, 0) <= most, f"at least that many faults, but the kinds add up to {most}"),
     ):
         if entry.get(kind) and not is_possible:
             raise source.error(("faults", kind), f"{kind} = {entry[kind]} needs {needs}")
@@ -246,7 +246,7 @@ def _topology(source: Source) -> Topology:
     _require_above_0(source, place, entry, MAY_BE_ZERO)
     topology = Topology(prefill, decode, **entry)
     if problem := topology.check():
-        raise source.error(place, f"this cluster cannot exist: {problem}")
+        raise source.error(place, f"invalid topology: {problem}")
     return topology
 
 
@@ -297,7 +297,7 @@ def _fault(source: Source, index: int, entry: Mapping[str, Any], protocol: Proto
 def _kind(source: Source, place: Place, entry: Mapping[str, Any], valid: Iterable[str], what: str) -> str:
     """Which of the ``valid`` kinds of such a thing an entry is."""
     if "kind" not in entry:
-        raise source.error(place, f"a {what} lacks `kind`")
+        raise source.error(place, f"a {what} is missing `kind`")
     source.require_known((*place, "kind"), [str(entry["kind"])], valid, what)
     return str(entry["kind"])
 
@@ -368,7 +368,7 @@ def _workload(source: Source, entry: Mapping[str, Any]) -> Callable[[random.Rand
         return synthetic
     if kind == "mooncake":
         if not Path(entry["path"]).is_file():
-            raise source.error((*place, "path"), f"path {entry['path']!r} is no file; give a Mooncake-format trace")
+            raise source.error((*place, "path"), f"path {entry['path']!r} is not a file; give a Mooncake-format trace")
         return lambda rng, until_s: read_mooncake(Path(entry["path"]), until_s)
     lengths, rate = fixed(entry["input_tokens"], entry["output_tokens"]), entry["rate_per_s"]
     limit = entry.get("until_s", math.inf)

@@ -196,8 +196,8 @@ class _Search:
     def improves(self) -> bool:
         """One round of all that can be tried, what weighs most first; did it change anything?"""
         before = self._weight
-        self._leave_out("lines of the order", r"order\.\d+")
-        self._take("what comes after", self._cut)
+        self._leave_out("steps of the order", r"order\.\d+")
+        self._take("the phase after the faults", self._cut)
         self._leave_out("faults", r"fault\.\d+")
         self._leave_out("leaving clients", r".*leaves_at_s")
         self._take("ranks", _fewer_ranks)
@@ -205,7 +205,7 @@ class _Search:
         self._leave_out("requests", r"workload\.requests\.\d+")
         self._take("moments", _sooner)
         self._lessen("numbers", r"seed|timing\.probes|topology\..*(jitter|skew)|(workload|fault)\..*")
-        self._leave_out("what need not be said", r"(?!order|faults|defect|profile|workload).*[a-z_]")
+        self._leave_out("optional settings", r"(?!order|faults|defect|profile|workload).*[a-z_]")
         return self._weight < before
 
     def _fails(self, document: Document) -> bool:

@@ -17,7 +17,7 @@ from kvpoll.statemachine.ranks.decode import ReceiverRank
 from kvpoll.statemachine.ranks.prefill import SenderRank
 
 KIND_NAMES: Final[dict[Any, str]] = {
-    bool: "true or false", str: "text in quotes", int: "a whole number", float: "a number",
+    bool: "true or false", str: "text in quotes", int: "an integer", float: "a number",
 }  # fmt: skip
 """What values of a file are called."""
 
@@ -59,12 +59,12 @@ def _check_value(
     source: Source, path: tuple[str | int, ...], name: str, value: Any, form: Any, words: Collection[str]
 ) -> None:
     if name == "t":
-        raise source.error(path, "no event is at exactly this time: leave `t` away, and give the fault `at_s`")
+        raise source.error(path, "a trigger cannot match on `t`; remove it and set the fault's `at_s`")
     kinds = typing.get_args(form) if typing.get_origin(form) is types.UnionType else (form,)
     kinds = (str,) if typing.get_origin(form) is typing.Literal else kinds
     if form is not Any and not any(isinstance(kind, type) and isinstance(value, kind) for kind in kinds):
         wanted = " or ".join(KIND_NAMES[kind] for kind in kinds if kind in KIND_NAMES)
-        told = f"must be {wanted}, got {value!r}" if wanted else "is no single value, and cannot be waited for"
+        told = f"must be {wanted}, got {value!r}" if wanted else "is not a scalar, so a trigger cannot match on it"
         raise source.error(path, f"{name} {told}")
     if (
         words

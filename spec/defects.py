@@ -63,7 +63,7 @@ def read_defect(source: Source, place: Place, roles: Mapping[str, Role], actions
     entry = source.table(place)
     name = str(place[-1]) if place else Path(source.name).stem
     if not re.fullmatch(r"[\w.-]+", name):
-        raise source.error(place, f"the name of a defect has letters, digits, dots and dashes, got {name!r}")
+        raise source.error(place, f"a defect name may contain only letters, digits, dots and dashes, got {name!r}")
     own = {role: table for role, table in entry.items() if role in roles}
     source.require_known(place, entry, (*_KEYS, *roles), "key or role")
     source.require_forms(place, entry, _KEYS | dict.fromkeys(roles, dict), ("title",), f"defect {name!r}")
@@ -78,7 +78,7 @@ def read_defect(source: Source, place: Place, roles: Mapping[str, Role], actions
         for heard in (heard for heard in table if heard not in ("states", "leases")):
             for line in read_lines(source, (*place, role, heard), table[heard], name):
                 if not line.sign:
-                    raise source.error(line.place, "a row of a defect begins with + or -")
+                    raise source.error(line.place, "a defect row must begin with + or -")
                 check_line(source, line, heard, states, leases, actions)
                 lines.setdefault(role, []).append((heard, line))
     breaks = tuple(entry.get("breaks", ()))
@@ -108,7 +108,7 @@ def patched(role: Role, defect: Defect, before: Sequence[Defect]) -> Role:
                 first = 0 if line.row.guards else sum(1 for row in rows if row.defect and row.guards)
                 index = places.get(key, first)
                 if closed(tuple(rows[:index])):
-                    raise BadInput(f"{line.row.place}: never taken in {key[0]}: a row above it has no guards")
+                    raise BadInput(f"{line.row.place}: unreachable in {key[0]}: a row above it has no guards")
                 rows.insert(index, line.row)
                 index += 1
             places[key] = index
@@ -116,7 +116,7 @@ def patched(role: Role, defect: Defect, before: Sequence[Defect]) -> Role:
     states, leases = defect.more[role.name]
     after = dataclasses.replace(role, states=(*role.states, *states), leases=(*role.leases, *leases), cells=cells)
     if gap := unsaid(after):
-        raise BadInput(f"{defect.places[role.name]}: {gap}; add a row, or say ignored or illegal")
+        raise BadInput(f"{defect.places[role.name]}: {gap}; add a row, or mark it ignored or illegal")
     return after
 
 

@@ -160,7 +160,7 @@ class Protocol:
         known = dict(self.defects)
         for defect in defects:
             if known.setdefault(defect.name, defect).file != defect.file:
-                told = f"there is a defect {defect.name!r} already ({known[defect.name].file})"
+                told = f"defect {defect.name!r} is already defined ({known[defect.name].file})"
                 raise BadInput(f"{defect.places['title']}: {told}")
         return dataclasses.replace(self, defects=known)
 
@@ -212,7 +212,7 @@ class Protocol:
         except ValueError:
             number = math.nan
         if not 0 <= number < math.inf:
-            raise BadInput(f"{name} must be a number that is not negative, got {given!r}")
+            raise BadInput(f"{name} must be a non-negative number, got {given!r}")
         return int(number) if number.is_integer() else number
 
     def sound(self, profile: Profile) -> Profile:
@@ -259,14 +259,21 @@ def parse(source: Source) -> Protocol:
     data = source.data
     source.require_forms((), data, _TOP, _TOP, "a protocol")
     if data["poll"] != POLL_NUMBERS:
-        raise source.error(("poll",), f"the poll numbers are fixed by every engine: {POLL_NUMBERS}")
+        raise source.error(("poll",), f"the poll values must match the engines': {POLL_NUMBERS}")
     actions = source.texts(("action",))
     decisions = {name: _decision(source, ("decision", name)) for name in data["decision"]}
     numbers = {name: _number(source, ("numbers", name)) for name in data["numbers"]}
     roles = {name: read_role(source, name, actions) for name in data["role"]}
     values: dict[str, Value] = {name: next(iter(decision.answers)) for name, decision in decisions.items()}
     values |= {name: number.value for name, number in numbers.items()}
-    reference = Profile(REFERENCE, "every invariant holds, whatever is done to the cluster", (), {}, values, roles)
+    reference = Profile(
+        REFERENCE,
+        "the protocol with no defects: every invariant holds under every modelled fault",
+        (),
+        {},
+        values,
+        roles,
+    )
     source.require_forms(("bounds",), data["bounds"], dict.fromkeys(Bounds._fields, float), Bounds._fields, "bounds")
     source.require_known(("limits",), source.texts(("limits",)), INVARIANTS, "invariant")
     for invariant, limit in data["limits"].items():

@@ -104,7 +104,7 @@ def read_lines(source: Source, place: Place, texts: list[str], defect: str = "")
         sign = body[0] if body.startswith(("+ ", "- ")) else ""
         found = _ROW.fullmatch(body.removeprefix(f"{sign} "))
         if found is None or found.end("states") == len(found.string):
-            raise source.error(where, f"{body!r} is no row; write {FORM}")
+            raise source.error(where, f"{body!r} is not a valid row; write {FORM}")
         guards, to, end, cause = _names(found["guards"]), found["to"] or "", found["end"] or "", found["cause"] or ""
         updates, actions = read_effects(found["effects"] or "")
         row = Row(guards, to, end, cause, updates, actions, why, source.where(where), defect)

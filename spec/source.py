@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 import contextlib
 import difflib
 import functools
@@ -9,6 +10,7 @@ import math
 import operator
 import re
 import tomllib
+import unicodedata
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
@@ -16,14 +18,16 @@ from typing import Any, Final
 
 
 class BadInput(ValueError):
-    """Something that the user gave cannot be used. The message is one line: place, cause, mend."""
+    """Something that the user gave cannot be used. The message is one line: place, cause, fix."""
 
 
 def nearest(name: object, valid: Iterable[str]) -> str:
     """' (did you mean X?)' for the closest valid name, or the list of valid names when nothing is close."""
     names = sorted(valid)
+    folded = unicodedata.normalize("NFKC", str(name)).strip().casefold()
+    same = [valid for valid in names if valid.casefold() == folded and valid != name]
     longer = [valid for valid in names if len(str(name)) > 2 and valid.startswith(str(name))]
-    close = longer or difflib.get_close_matches(str(name), names, n=1, cutoff=0.5)
+    close = same or longer or difflib.get_close_matches(str(name), names, n=1, cutoff=0.5)
     if close:
         return f" (did you mean {close[0]!r}?)"
     return f" (valid: {', '.join(names)})" if len(names) <= 12 else f" (valid: {', '.join(names[:12])}, ...)"
@@ -36,13 +40,16 @@ _FORMS: Final[dict[type, tuple[tuple[type, ...], str]]] = {
     str: ((str,), "text"),
     list: ((list,), "a list of names"),
     dict: ((dict,), "a table"),
-    float: ((int, float), "a number that is not negative"),
-    int: ((int,), "a whole number that is not negative"),
+    float: ((int, float), "a non-negative number"),
+    int: ((int,), "a non-negative integer"),
     complex: ((int, float), "a number"),
     bool: ((bool,), "true or false"),
     tuple: ((list,), "a list of tables ([[...]])"),
 }
 """What the values of a key can be, and how that is called. complex: a number with a sign. tuple: of tables."""
+
+
+_LITERAL: Final = re.compile(r"-?\d+(\.\d+)?|true|false")
 
 
 class Source:
@@ -59,7 +66,8 @@ class Source:
         try:
             self.data: dict[str, Any] = tomllib.loads(text)
         except tomllib.TOMLDecodeError as error:
-            raise BadInput(f"{self.name}:{_line_in(error, text)}: not valid TOML: {error}") from None
+            line = _line_in(error, text)
+            raise BadInput(f"{self.name}:{line}: not valid TOML: {error}{_paste_hint(text, line)}") from None
         except RecursionError:
             raise BadInput(f"{self.name}:1: nested too deeply to be read") from None
         self._lines = _index(text)
@@ -127,20 +135,37 @@ class Source:
             elif forms[key] in (int, float, complex):
                 fits = fits and math.isfinite(value) and (value >= 0 or forms[key] is complex)
             if not fits:
-                raise self.error((*place, key), f"`{key}` must be {words}, got {value!r}")
+                is_quoted = forms[key] in (int, float, complex, bool) and isinstance(value, str)
+                hint = "; write it without quotes" if is_quoted and _LITERAL.fullmatch(value) else ""
+                raise self.error((*place, key), f"`{key}` must be {words}, got {value!r}{hint}")
         for key in needed:
             if key not in entry:
-                raise self.error(place, f"{what} lacks `{key}`")
+                raise self.error(place, f"{what} is missing `{key}`")
 
 
 def _read(path: Path) -> str:
+    """The text of a file as editors save it: UTF-8, or UTF-16 with a byte order mark, with any line ending."""
     try:
-        return path.read_text(encoding="utf-8")
+        data = path.read_bytes()
+        is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+        return re.sub(r"\r\n?", "\n", data.decode("utf-16" if is_utf16 else "utf-8-sig"))
     except OSError as error:
         raise BadInput(f"{path}: cannot be read: {error.strerror}; check the path") from None
     except UnicodeDecodeError as error:
         line = error.object.count(b"\n", 0, error.start) + 1
         raise BadInput(f"{path}:{line}: is not UTF-8 text; a TOML file was expected") from None
+
+
+def _paste_hint(text: str, line: int) -> str:
+    """The fix for a syntax error on this line that comes from pasting out of a web page or a chat; else ""."""
+    content = "".join(text.split("\n")[line - 1 : line])
+    if content.lstrip().startswith("```"):
+        return "; remove the Markdown code fence"
+    for character in content:
+        if not character.isascii() and unicodedata.category(character) in ("Zs", "Cf", "Pi", "Pf"):
+            name = f"U+{ord(character):04X} {unicodedata.name(character, '')}"
+            return f"; the line contains {name}, and TOML syntax needs plain spaces and quotes"
+    return ""
 
 
 def _line_in(error: tomllib.TOMLDecodeError, text: str) -> int:
@@ -159,7 +184,7 @@ def _index(text: str) -> dict[Place, int]:
     counts = Counter[Place]()
     table: Place = ()
     array: Place | None = None
-    for number, line in enumerate(text.splitlines(), start=1):
+    for number, line in enumerate(text.split("\n"), start=1):
         said = line.partition("#")[0].strip()
         if array is not None:
             if said.startswith("]"):

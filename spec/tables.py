@@ -82,7 +82,7 @@ def read_role(source: Source, name: str, actions: Mapping[str, str]) -> Role:
             check_line(source, line, heard, states, leases, actions)
             for key in keys_of(line, heard):
                 if closed(cells.get(key, ())):
-                    raise source.error(line.place, f"never taken in {key[0]}: a row above it has no guards")
+                    raise source.error(line.place, f"unreachable in {key[0]}: a row above it has no guards")
                 cells[key] = (*cells.get(key, ()), line.row)
     stale = {fact: read_effects(told["stale"])[1] for fact, told in facts.items() if "stale" in told}
     for fact, answers in stale.items():
@@ -122,9 +122,7 @@ def unsaid(role: Role) -> str | None:
         for state in (*role.states, *(role.leases if fact in in_lease else ())):
             rows = role.cells.get((state, fact), ())
             if not closed(rows):
-                return (
-                    f"role {role.name!r}: nothing is said of {fact} in {state}{' when no guard holds' if rows else ''}"
-                )
+                return f"role {role.name!r}: no row handles {fact} in {state}{' when no guard holds' if rows else ''}"
     return None
 
 
@@ -132,7 +130,7 @@ def _check_ways(source: Source, role: Role) -> None:
     """Nothing is left unsaid, no state is out of reach, and nothing leads on from a terminal state."""
     place: Place = ("role", role.name)
     if gap := unsaid(role):
-        raise source.error(place, f"{gap}; add a row, or say ignored or illegal")
+        raise source.error(place, f"{gap}; add a row, or mark it ignored or illegal")
     reached = {role.states[0], *role.leases[:1], *(row.to for rows in role.cells.values() for row in rows)}
     for state in (*role.states, *role.leases):
         if state not in reached:

@@ -464,6 +464,6 @@ def _events(lines: Iterable[str], name: str) -> Iterator[Any]:
         if line.strip():
             event = decode(line, f"{name}:{number}")
             if event.t < last:
-                raise BadInput(f"{name}:{number}: time {event.t} is before {last}; a trace is in order of time")
+                raise BadInput(f"{name}:{number}: time {event.t} is before {last}; events must be sorted by time")
             last = event.t
             yield event

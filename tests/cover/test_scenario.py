@@ -229,11 +229,11 @@ ON_THE_LINE = [
      "unknown load_balance 'total_request' (did you mean 'total_requests'?)"),
     ("balance type", '"total_requests"', "3", "", "`load_balance` must be text, got 3"),
     ("flag", "mla = false", 'mla = "no"', "", "`mla` must be true or false, got 'no'"),
-    ("number", "page_tokens = 512", 'page_tokens = "512"', "", "`page_tokens` must be a whole number that is not negative, got '512'"),
-    ("whole number", "page_tokens = 512", "page_tokens = 51.2", "", "`page_tokens` must be a whole number that is not negative, got 51.2"),
-    ("truth is no number", "page_tokens = 512", "page_tokens = true", "", "`page_tokens` must be a whole number that is not negative, got True"),
-    ("size type", "tp = 4", 'tp = "4"', "", "`tp` must be a whole number that is not negative, got '4'"),
-    ("negative size", "tp = 4", "tp = -4", "", "`tp` must be a whole number that is not negative, got -4"),
+    ("number", "page_tokens = 512", 'page_tokens = "512"', "", "`page_tokens` must be a non-negative integer, got '512'; write it without quotes"),
+    ("whole number", "page_tokens = 512", "page_tokens = 51.2", "", "`page_tokens` must be a non-negative integer, got 51.2"),
+    ("truth is no number", "page_tokens = 512", "page_tokens = true", "", "`page_tokens` must be a non-negative integer, got True"),
+    ("size type", "tp = 4", 'tp = "4"', "", "`tp` must be a non-negative integer, got '4'; write it without quotes"),
+    ("negative size", "tp = 4", "tp = -4", "", "`tp` must be a non-negative integer, got -4"),
     ("no rank", "tp = 4", "tp = 0", "", "tp must be above 0"),
     ("no engine", "count = 2", "count = 0", "", "count must be above 0"),
     ("no pages", "kv_pages = 512", "kv_pages = 0", "", "kv_pages must be above 0"),
@@ -244,33 +244,33 @@ ON_THE_LINE = [
     ("too many pages", "kv_pages = 512", "kv_pages = 10000001", "",
      "decode has 10000001 kv_pages; at most 10000000 are simulated"),
     ("timing key", "hostile_s =", "hostil_s =", "", "unknown key 'hostil_s' (did you mean 'hostile_s'?)"),
-    ("negative time", "hostile_s = 20", "hostile_s = -1", "", "`hostile_s` must be a number that is not negative, got -1"),
-    ("no number", "hostile_s = 20", "hostile_s = nan", "", "`hostile_s` must be a number that is not negative, got nan"),
-    ("no end", "hostile_s = 20", "hostile_s = inf", "", "`hostile_s` must be a number that is not negative, got inf"),
-    ("half a probe", "probes = 2", "probes = 2.5", "", "`probes` must be a whole number that is not negative, got 2.5"),
+    ("negative time", "hostile_s = 20", "hostile_s = -1", "", "`hostile_s` must be a non-negative number, got -1"),
+    ("no number", "hostile_s = 20", "hostile_s = nan", "", "`hostile_s` must be a non-negative number, got nan"),
+    ("no end", "hostile_s = 20", "hostile_s = inf", "", "`hostile_s` must be a non-negative number, got inf"),
+    ("half a probe", "probes = 2", "probes = 2.5", "", "`probes` must be a non-negative integer, got 2.5"),
     ("workload", '"poisson"', '"poison"', "", "unknown workload 'poison' (did you mean 'poisson'?)"),
     ("workload type", '"poisson"', "[1]", "",
      "unknown workload '[1]' (valid: mooncake, poisson, requests, synthetic)"),
     ("workload key", "rate_per_s =", "rates_per_s =", "", "unknown key 'rates_per_s' (did you mean 'rate_per_s'?)"),
-    ("rate", "rate_per_s = 4", "rate_per_s = -4", "", "`rate_per_s` must be a number that is not negative, got -4"),
+    ("rate", "rate_per_s = 4", "rate_per_s = -4", "", "`rate_per_s` must be a non-negative number, got -4"),
     ("no rate", "rate_per_s = 4", "rate_per_s = 0", "", "rate_per_s must be above 0"),
-    ("tokens type", "input_tokens = 4000", 'input_tokens = "long"', "", "`input_tokens` must be a whole number that is not negative, got 'long'"),
-    ("half a token", "input_tokens = 4000", "input_tokens = 0.5", "", "`input_tokens` must be a whole number that is not negative, got 0.5"),
+    ("tokens type", "input_tokens = 4000", 'input_tokens = "long"', "", "`input_tokens` must be a non-negative integer, got 'long'"),
+    ("half a token", "input_tokens = 4000", "input_tokens = 0.5", "", "`input_tokens` must be a non-negative integer, got 0.5"),
     ("no tokens", "output_tokens = 16", "output_tokens = 0", "", "output_tokens must be above 0"),
     ("fault", '"message_delay"', '"message_dealy"', "",
      "unknown fault 'message_dealy' (did you mean 'message_delay'?)"),
     ("fault type", '"message_delay"', "5", "", "unknown fault '5' (valid: abort_storm, allocation_failure, bootstrap_amnesia, bootstrap_crash, bootstrap_error, bootstrap_late, bootstrap_slow, client_abort, clock_offset, decode_abort, dp_override, message_delay, ...)"),
     ("target", '"P0/dp1"', '"P0/dp2"', "", "unknown node 'P0/dp2' (did you mean 'P0/dp1'?)"),
     ("target type", '"P0/dp1"', "0", "", "`target` must be text, got 0"),
-    ("fault time", "at_s = 1.5", "at_s = -1.5", "", "`at_s` must be a number that is not negative, got -1.5"),
-    ("fault time type", "at_s = 1.5", 'at_s = "1.5"', "", "`at_s` must be a number that is not negative, got '1.5'"),
-    ("fault never", "for_s = 2", "for_s = nan", "", "`for_s` must be a number that is not negative, got nan"),
+    ("fault time", "at_s = 1.5", "at_s = -1.5", "", "`at_s` must be a non-negative number, got -1.5"),
+    ("fault time type", "at_s = 1.5", 'at_s = "1.5"', "", "`at_s` must be a non-negative number, got '1.5'; write it without quotes"),
+    ("fault never", "for_s = 2", "for_s = nan", "", "`for_s` must be a non-negative number, got nan"),
     ("parameter", "delay_s = 0.5", "delay = 0.5", "",  "unknown key 'delay' (did you mean 'delay_s'?)"),
-    ("negative parameter", "delay_s = 0.5", "delay_s = -0.5", "", "`delay_s` must be a number that is not negative, got -0.5"),
-    ("parameter type", "delay_s = 0.5", 'delay_s = "x"', "", "`delay_s` must be a number that is not negative, got 'x'"),
+    ("negative parameter", "delay_s = 0.5", "delay_s = -0.5", "", "`delay_s` must be a non-negative number, got -0.5"),
+    ("parameter type", "delay_s = 0.5", 'delay_s = "x"', "", "`delay_s` must be a non-negative number, got 'x'"),
     ("share", "share = 0.5", "share = 1.5", '"pp_abort"', "share must be at most 1, got 1.5"),
     ("stage", "stage = 1", "stage = 2", "", "stage must be at most 1, got 2"),
-    ("half a stage", "stage = 1", "stage = 0.5", "", "`stage` must be a whole number that is not negative, got 0.5"),
+    ("half a stage", "stage = 1", "stage = 0.5", "", "`stage` must be a non-negative integer, got 0.5"),
     ("peer", 'peer = "D0"', 'peer = "D1"', "", "unknown node 'D1' (did you mean 'P1'?)"),
     ("event", '"Answered"', '"Answred"', "", "unknown trace event 'Answred' (did you mean 'Answered'?)"),
     ("event type", '"Answered"', "2", "", "unknown trace event 2 (valid: Addressed, Admitted, Answered, "
@@ -286,11 +286,11 @@ ON_THE_LINE = [
     ("decision", "dp_lookup =", "dp_look_up =", "", "unknown decision or number 'dp_look_up' (did you mean 'dp_lookup'?)"),
     ("answer", '"query"', '"quest"', "", "dp_lookup cannot be 'quest' (did you mean 'query'?)"),
     ("number", "register_attempts = 3", "register_attempts = -3", "",
-     "register_attempts must be a number that is not negative, got -3"),
+     "register_attempts must be a non-negative number, got -3"),
     ("infinity", "register_attempts = 3", "register_attempts = inf", "",
-     "register_attempts must be a number that is not negative, got inf"),
+     "register_attempts must be a non-negative number, got inf"),
     ("invariant", '["S3"]', '["S13"]', "", "unknown invariant 'S13' (did you mean 'S3'?)"),
-    ("invariant that follows", '["R1"]', '["r1"]', "", "unknown invariant 'r1' (did you mean 'S1'?)"),
+    ("invariant that follows", '["R1"]', '["r1"]', "", "unknown invariant 'r1' (did you mean 'R1'?)"),
     ("shows type", '["S3"]', "[3]", "", "`shows` must be a list of names, got [3]"),
 ]  # fmt: skip
 
@@ -309,27 +309,27 @@ def whole(text: str, wanted: str) -> int:
 
 
 def test_what_is_missing_is_named_where_it_should_stand() -> None:
-    assert refused("") == "here.toml:1: a scenario lacks `title`"
-    assert refused('title = "x"') == "here.toml:1: a scenario lacks `workload`"
+    assert refused("") == "here.toml:1: a scenario is missing `title`"
+    assert refused('title = "x"') == "here.toml:1: a scenario is missing `workload`"
     many = "prefill has 32768 ranks; at most 1024 are simulated"
     assert refused(changed("tp = 4", "tp = 4096")) == f"here.toml:{whole(TEXT, '[topology.prefill]')}: {many}"
     text = changed("delay_s = 0.5\n", "")
     line = whole(text, "[[fault]]")
-    assert refused(text) == f"here.toml:{line}: fault 'message_delay' lacks `delay_s`"
+    assert refused(text) == f"here.toml:{line}: fault 'message_delay' is missing `delay_s`"
     text = changed("rate_per_s = 4\n", "")
-    assert refused(text) == f"here.toml:{whole(text, '[workload]')}: workload 'poisson' lacks `rate_per_s`"
+    assert refused(text) == f"here.toml:{whole(text, '[workload]')}: workload 'poisson' is missing `rate_per_s`"
     text = changed('kind = "poisson"\n', "")
-    assert refused(text) == f"here.toml:{whole(text, '[workload]')}: a workload lacks `kind`"
+    assert refused(text) == f"here.toml:{whole(text, '[workload]')}: a workload is missing `kind`"
     text = changed('profile = "reference"\n', "")
-    assert refused(text) == f"here.toml:{whole(text, '[[expect]]')}: an expectation lacks `profile`"
+    assert refused(text) == f"here.toml:{whole(text, '[[expect]]')}: an expectation is missing `profile`"
     text = changed('kind = "message_delay"\n', "")
-    assert refused(text) == f"here.toml:{whole(text, '[[fault]]')}: a fault lacks `kind`"
+    assert refused(text) == f"here.toml:{whole(text, '[[fault]]')}: a fault is missing `kind`"
     text = changed('event = "Answered", ', "")
     line = whole(text, 'trigger = { node = "D0*", status = 200 }')
     assert refused(text) == f"here.toml:{line}: a trigger needs `event`"
     text = TEXT.replace(POISSON, REQUESTS.replace(", output_tokens = 2 }", " }"))
     line = whole(text, "  { at_s = 0.5, input_tokens = 8000 },")
-    assert refused(text) == f"here.toml:{line}: a request lacks `output_tokens`"
+    assert refused(text) == f"here.toml:{line}: a request is missing `output_tokens`"
 
 
 def test_requests_are_checked_one_by_one() -> None:
@@ -340,9 +340,9 @@ def test_requests_are_checked_one_by_one() -> None:
         assert said.startswith(f"here.toml:{line}: ")
         return said.partition(": ")[2]
 
-    assert told("at_s = 0.5", "at_s = -0.5") == "`at_s` must be a number that is not negative, got -0.5"
-    assert told("at_s = 0.5", 'at_s = "x"') == "`at_s` must be a number that is not negative, got 'x'"
-    half = "`input_tokens` must be a whole number that is not negative, got 8.5"
+    assert told("at_s = 0.5", "at_s = -0.5") == "`at_s` must be a non-negative number, got -0.5"
+    assert told("at_s = 0.5", 'at_s = "x"') == "`at_s` must be a non-negative number, got 'x'"
+    half = "`input_tokens` must be a non-negative integer, got 8.5"
     assert told("input_tokens = 8000", "input_tokens = 8.5") == half
     assert told("output_tokens = 2 ", "output_tokens = 0 ") == "output_tokens must be above 0"
     assert told("at_s = 0.5", "room = 9223372036854775808, at_s = 0.5") == "room must be below 2**63"
@@ -357,7 +357,7 @@ def test_requests_are_checked_one_by_one() -> None:
 def test_a_workload_that_cannot_be_drawn_is_refused_before_it_runs() -> None:
     text = TEXT.replace(POISSON, 'kind = "mooncake"\npath = "no/such/trace"\n')
     line = whole(text, 'path = "no/such/trace"')
-    assert refused(text) == f"here.toml:{line}: path 'no/such/trace' is no file; give a Mooncake-format trace"
+    assert refused(text) == f"here.toml:{line}: path 'no/such/trace' is not a file; give a Mooncake-format trace"
     text = TEXT.replace(POISSON, 'kind = "mooncake"\npath = 3\n')
     assert refused(text) == f"here.toml:{whole(text, 'path = 3')}: `path` must be text, got 3"
 
@@ -373,13 +373,13 @@ TOPOLOGIES = [
 @pytest.mark.parametrize("old, new, problem", TOPOLOGIES)
 def test_a_cluster_that_cannot_exist_is_refused(old: str, new: str, problem: str) -> None:
     text = changed(old, new)
-    assert refused(text) == f"here.toml:{whole(text, '[topology]')}: this cluster cannot exist: {problem}"
+    assert refused(text) == f"here.toml:{whole(text, '[topology]')}: invalid topology: {problem}"
 
 
 def test_without_a_topology_table_the_first_table_below_it_is_named() -> None:
     text = 'title = "x"\n[topology.prefill]\ntp = 3\n[topology.decode]\ntp = 2\n[workload]\nkind = "synthetic"\n'
     problem = "prefill TP 3 and decode TP 2: one must divide the other"
-    assert refused(text) == f"here.toml:2: this cluster cannot exist: {problem}"
+    assert refused(text) == f"here.toml:2: invalid topology: {problem}"
 
 
 def test_a_cluster_of_too_many_ranks_is_refused() -> None:
@@ -454,18 +454,18 @@ ODD_KEYS = [
     [
         ('event = "Sent", message = "Status"', "no event has the message 'Status' (did you mean 'Status Failed'?)"),
         ('event = "Sent", message = "Statu*"', None),
-        ('event = "Admitted", t = 3.0', "no event is at exactly this time: leave `t` away, and give the fault `at_s`"),
+        ('event = "Admitted", t = 3.0', "a trigger cannot match on `t`; remove it and set the fault's `at_s`"),
         ('event = "Answered", node = "D0", status = "200"', "no event has the status '200' (valid: refused, timeout)"),
         ('event = "Answered", node = "D7"', "no event has the node 'D7' (did you mean 'D0'?)"),
         ('event = "Stepped", fact = "SetUpFinished"', "no event has the fact 'SetUpFinished' (did you mean 'SetupFinished'?)"),
-        ('event = "Requested", repeat = "2"', "repeat must be a whole number, got '2'"),
+        ('event = "Requested", repeat = "2"', "repeat must be an integer, got '2'"),
         ('event = "Stepped", node = "D0", fact = "WriteCompleted"', "no event has the fact 'WriteCompleted' (did you mean 'WritesRefused'?)"),
         ('event = "Stepped", node = "R"', "R never has rooms: a prefill rank is a sender, decode a receiver"),
         ('event = "Sent", node = "P0*", message = "Abort"', "no event has the message 'Abort' (did you mean 'AbortAck'?)"),
         ('event = "Reserved", pool = "kvv"', "no event has the pool 'kvv' (did you mean 'kv'?)"),
         ('event = "Decided", outcome = "admitted"', "no event has the outcome 'admitted' (did you mean 'admit'?)"),
         ('event = "Violated", invariant = "S31"', "no event has the invariant 'S31' (did you mean 'S3'?)"),
-        ('event = "Admitted", pair = [1, 0]', "pair is no single value, and cannot be waited for"),
+        ('event = "Admitted", pair = [1, 0]', "pair is not a scalar, so a trigger cannot match on it"),
     ],
 )  # fmt: skip
 def test_a_trigger_that_can_never_match_is_refused(pattern: str, told: str | None) -> None:
@@ -487,8 +487,8 @@ def test_a_table_below_an_entry_of_an_array_has_lines_of_its_own() -> None:
 @pytest.mark.parametrize(
     ("line", "told"),
     [
-        ("X does things", "nothing of this form can happen: 'X does things'; sim/ordered.py has the forms"),
-        ("D0 stops and forgets", "nothing of this form can happen: 'D0 stops and forgets'; sim/ordered.py has the forms"),
+        ("X does things", "unknown step 'X does things'; sim/ordered.py lists the valid forms"),
+        ("D0 stops and forgets", "unknown step 'D0 stops and forgets'; sim/ordered.py lists the valid forms"),
         ("P7 dies", "unknown node 'P7' (did you mean 'P0'?)"),
         ("D0 goes on: nothing", "'D0 goes on: nothing': the order names 'nothing', which does not wait to happen"),
         ("decode gives up: r9", "'decode gives up: r9': the order names 'r9', which is not there by then"),
@@ -509,7 +509,7 @@ def test_an_order_that_cannot_be_kept_to_is_refused_at_its_line(line: str, told:
 @pytest.mark.parametrize(
     ("more", "told"),
     [
-        ("[faults]\nrank_crash = 1\ntotal = 2", "total = 2 needs as many faults of some kinds, and here are 1"),
+        ("[faults]\nrank_crash = 1\ntotal = 2", "total = 2 needs at least that many faults, but the kinds add up to 1"),
         ("[faults]\ndp_override = 1", "dp_override = 1 needs a prefill engine with dp = 2 or more"),
         ("[faults]\nroom_reuse = 1", "room_reuse = 1 needs two requests or more"),
     ],

@@ -220,18 +220,10 @@ def test_the_client_that_the_file_names_leaves_and_no_other() -> None:
         (
             "leaves_at_s = 1.05",
             'leaves_at_s = "x"',
-            "case.toml:5: `leaves_at_s` must be a number that is not negative, got 'x'",
+            "case.toml:5: `leaves_at_s` must be a non-negative number, got 'x'",
         ),
-        (
-            "[workload]",
-            "seed = 1.5\n[workload]",
-            "case.toml:2: `seed` must be a whole number that is not negative, got 1.5",
-        ),
-        (
-            "[workload]",
-            "seed = -1\n[workload]",
-            "case.toml:2: `seed` must be a whole number that is not negative, got -1",
-        ),
+        ("[workload]", "seed = 1.5\n[workload]", "case.toml:2: `seed` must be a non-negative integer, got 1.5"),
+        ("[workload]", "seed = -1\n[workload]", "case.toml:2: `seed` must be a non-negative integer, got -1"),
     ],
 )
 def test_what_is_wrong_with_the_new_keys_is_said(old: str, new: str, told: str) -> None:

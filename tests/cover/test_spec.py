@@ -93,8 +93,8 @@ def test_a_label_names_a_profile_and_all_that_is_changed_in_it() -> None:
         ("reference+set-up-overwrite", "unknown defect 'set-up-overwrite' (did you mean 'set-up-overwrites-failed'?)"),
         ("reference+dp_lokup=query", "unknown decision or number 'dp_lokup' (did you mean 'dp_lookup'?)"),
         ("reference+dp_lookup=ask", "dp_lookup cannot be 'ask' (valid: derive, query)"),
-        ("reference+drain_timeout_s=-5", "drain_timeout_s must be a number that is not negative, got '-5'"),
-        ("reference+drain_timeout_s=5 s", "drain_timeout_s must be a number that is not negative, got '5 s'"),
+        ("reference+drain_timeout_s=-5", "drain_timeout_s must be a non-negative number, got '-5'"),
+        ("reference+drain_timeout_s=5 s", "drain_timeout_s must be a non-negative number, got '5 s'"),
     ],
 )
 def test_a_label_that_names_what_there_is_not(label: str, cause: str) -> None:
@@ -109,7 +109,7 @@ def test_numbers_stand_to_each_other_as_they_must_but_where_a_defect_breaks_it_a
         load().sound(load().profile("reference+admission_timeout_s=200"))
     assert str(refused.value) == (
         "admission_timeout_s < bootstrap_timeout_s is 200 < 120, so L7 breaks: "
-        "A deadline starts only when the peer that it accuses could have acted."
+        "A timeout starts only once the peer that it blames is able to act."
     )
     mine = with_defect("[numbers]\nadmission_timeout_s = 200")
     with pytest.raises(BadInput, match=r"^mine.toml:3: admission_timeout_s < .* so L7 breaks"):
@@ -173,7 +173,7 @@ DEFECTS = [
         "action", '[router]\nClientLeft = ["+ Waiting: AnswrClient"]', 3,
         "unknown action 'AnswrClient' (did you mean 'AnswerClient'?)",
     ),
-    ("sign", '[router]\nClientLeft = ["Waiting ignored"]', 3, "a row of a defect begins with + or -"),
+    ("sign", '[router]\nClientLeft = ["Waiting ignored"]', 3, "a defect row must begin with + or -"),
     ("decision", 'decisions = { helth = "process_alive" }', 2, "unknown decision or number 'helth' (did you mean 'health'?)"),
     ("answer", 'decisions = { health = "alive" }', 2, "health cannot be 'alive' (did you mean 'process_alive'?)"),
 ]  # fmt: skip
@@ -195,7 +195,7 @@ TAKEN_OUT = '"- Waiting -> Answered because detail: AnswerClient(failed), Cancel
         ('"- Waiting -> Answered: CancelLeg"', "mine.toml:3: Waiting has no such row on LegFailed"),
         (
             TAKEN_OUT,
-            "mine.toml:2: role 'router': nothing is said of LegFailed in Waiting; add a row, or say ignored or illegal",
+            "mine.toml:2: role 'router': no row handles LegFailed in Waiting; add a row, or mark it ignored or illegal",
         ),
         (
             f'{TAKEN_OUT}, "+ Waiting ignored"',
@@ -204,7 +204,7 @@ TAKEN_OUT = '"- Waiting -> Answered because detail: AnswerClient(failed), Cancel
         ('"+ Waiting ignored"', "mine.toml:3: contradicts defect 'other' (other.toml:6)"),
         (
             '"+ Waiting ignored", "+ Waiting: CancelLeg"',
-            "mine.toml:3: never taken in Waiting: a row above it has no guards",
+            "mine.toml:3: unreachable in Waiting: a row above it has no guards",
         ),
     ],
 )
@@ -224,7 +224,7 @@ def test_two_defects_that_decide_otherwise_contradict_each_other() -> None:
 
 
 def test_a_name_is_taken_once() -> None:
-    with pytest.raises(BadInput, match=r"^health-says-alive.toml:1: there is a defect 'health-says-alive' already \(/"):
+    with pytest.raises(BadInput, match=r"^health-says-alive.toml:1: defect 'health-says-alive' is already defined \(/"):
         with_defect("", "health-says-alive")
 
 
@@ -253,18 +253,18 @@ SENDER, ROUTER = "[role.sender]", "[role.router]"
 # name, what stands there, what is written instead, behind which text, the message behind "protocol.toml:LINE"
 ON_THE_LINE = [
     ("section", "[bounds]", "[bound]", "", "unknown key 'bound' (did you mean 'bounds'?)"),
-    ("poll", "[poll]", "[poll]\nOdd = 7", "", f"the poll numbers are fixed by every engine: {POLL_NUMBERS}"),
+    ("poll", "[poll]", "[poll]\nOdd = 7", "", f"the poll values must match the engines': {POLL_NUMBERS}"),
     ("state left", '"Transferring -> Failed', '"Transfering -> Failed', SENDER, "unknown state 'Transfering' (did you mean 'Transferring'?)"),
     ("state reached", "-> Failed because transfer", "-> Fialed because transfer", SENDER, "unknown state 'Fialed' (did you mean 'Failed'?)"),
     ("lease", "Success with Exposed", "Success with Exposd", SENDER, "unknown state 'Exposd' (did you mean 'Exposed'?)"),
     ("action", "NotifyDecode(Success)", "NotifDecode(Success)", SENDER, "unknown action 'NotifDecode' (did you mean 'NotifyDecode'?)"),
-    ("no row", "Waiting -> Answered", "Waiting => Answered", ROUTER, "'Waiting => Answered: AnswerClient(ok)' is no row; write "),
-    ("nothing said", '"Answered ignored"', '"Answered"', ROUTER, "'Answered' is no row; write "),
-    ("out of reach", '"Answered ignored"', '"Waiting ignored"', ROUTER, "never taken in Waiting: a row above it has no guards"),
+    ("no row", "Waiting -> Answered", "Waiting => Answered", ROUTER, "'Waiting => Answered: AnswerClient(ok)' is not a valid row; write "),
+    ("nothing said", '"Answered ignored"', '"Answered"', ROUTER, "'Answered' is not a valid row; write "),
+    ("out of reach", '"Answered ignored"', '"Waiting ignored"', ROUTER, "unreachable in Waiting: a row above it has no guards"),
     ("a pair elsewhere", "Unreserved -> Reserved", "Failed with Unreserved -> Released", SENDER, "'Poll with Lease' is a row of `pairs`, and only there"),
     ("a pair that rests", "Failed with Exposed -> Draining", "Failed with Exposed ignored", SENDER, "a row of pairs must lead to another state"),
-    ("number", "value = 5, env", 'value = "5", env', "", "`value` must be a number that is not negative, got '5'"),
-    ("bound", "recover_s = 60", "recover_s = -60", "", "`recover_s` must be a number that is not negative, got -60"),
+    ("number", "value = 5, says", 'value = "5", says', "", "`value` must be a non-negative number, got '5'"),
+    ("bound", "recover_s = 60", "recover_s = -60", "", "`recover_s` must be a non-negative number, got -60"),
     ("limit", "< bootstrap_timeout_s", "< bootstrap_s", "[limits]", "unknown number 'bootstrap_s' (did you mean 'bootstrap_timeout_s'?)"),
 ]  # fmt: skip
 
@@ -280,10 +280,10 @@ def test_a_mistake_is_named_on_its_line(old: str, new: str, after: str, cause: s
 
 def test_a_cell_of_which_nothing_is_said() -> None:
     text, _ = changed('"Absent, Announced, Success', '"Announced, Success', "[role.sender.AbortRequested]")
-    said = "role 'sender': nothing is said of AbortRequested in Absent; add a row, or say ignored or illegal"
+    said = "role 'sender': no row handles AbortRequested in Absent; add a row, or mark it ignored or illegal"
     assert refusal(text).endswith(said)
     text, _ = changed('"Unknown, Known -> Known', '"Unknown, Known if rank_is_known -> Known')
-    assert "nothing is said of DpRankRegistered in Unknown when no guard holds" in refusal(text)
+    assert "no row handles DpRankRegistered in Unknown when no guard holds" in refusal(text)
 
 
 def test_a_state_that_nothing_leads_to_and_a_way_out_of_a_terminal_one() -> None:

@@ -8,12 +8,13 @@ import shlex
 from itertools import zip_longest
 from pathlib import Path
 from tempfile import TemporaryFile
-from typing import Final
+from typing import Any, Final
 
 from kvpoll.commands.options import Parser
 from kvpoll.commands.plan import plan_of, prepare
 from kvpoll.commands.run import add_arguments
 from kvpoll.commands.screen import HOLDS, INTERRUPTED, VIOLATED, Screen
+from kvpoll.sim.released import as_recorded
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import read_header
 
@@ -37,6 +38,7 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
     line = recorded_line(Path(name))
     given = parse_line(line, f"{name}:1")
     run = prepare(plan_of(given)).run(given.seed)
+    run.scenario = as_recorded(run.scenario, _header(Path(name)).get("scenario_digest"))
     run.line = line  # the header holds it, so it must be the same to the last blank
     with (
         Path(name).open(encoding="utf-8", newline="\n") as recorded,
@@ -76,15 +78,20 @@ def _shown(line: str | None) -> str:
     return line if len(line) <= SHOWN else line[:SHOWN] + " ..."
 
 
-def recorded_line(path: Path) -> str:
-    """The command in the header of a recorded trace. Raises BadInput."""
+def _header(path: Path) -> dict[str, Any]:
+    """The header of a recorded trace. Raises BadInput."""
     try:
         with path.open(encoding="utf-8") as file:
-            line = read_header(file.readline(), f"{path}:1").get("repeat")
+            return read_header(file.readline(), f"{path}:1")
     except OSError as error:
         raise BadInput(f"{path}: cannot be read: {error.strerror}; give a recorded trace or a quoted line") from None
     except UnicodeDecodeError:
         raise BadInput(f"{path}:1: is not text; a kvpoll trace was expected") from None
+
+
+def recorded_line(path: Path) -> str:
+    """The command in the header of a recorded trace. Raises BadInput."""
+    line = _header(path).get("repeat")
     if not isinstance(line, str) or not line:
         raise BadInput(f"{path}:1: the header has no line to repeat; only what kvpoll recorded can be run again")
     return line

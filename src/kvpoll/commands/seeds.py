@@ -14,12 +14,14 @@ from collections.abc import Callable, Generator, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor, as_completed
 from concurrent.futures.process import BrokenProcessPool
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 from kvpoll.commands.plan import SWARM, Plan, Prepared, prepare
 from kvpoll.commands.screen import DEFECT, HOLDS, INTERRUPTED, VIOLATED, Screen, plural, seconds
 from kvpoll.commands.verdict import as_object, by_count
+from kvpoll.sim.released import SIMULATOR_DIGESTS, as_recorded
 from kvpoll.sim.swarm import draw_swarm
 from kvpoll.spec.source import BadInput
 
@@ -33,7 +35,7 @@ def act(plan: Plan, arguments: argparse.Namespace, screen: Screen) -> int:
     """Run the seeds that are missing, tell of each as it ends, then of all."""
     prepared = prepare(plan)
     wanted = range(arguments.seed, arguments.seed + arguments.seeds)
-    records, add = opened(arguments.store, prepared.identity)
+    records, add = opened(arguments.store, prepared.identity, partial(released_keys, prepared))
     missing = [seed for seed in wanted if seed not in records]
     if len(missing) < len(wanted) and not arguments.json:
         screen.say(f"{plural(len(wanted) - len(missing), 'seed')} already in {arguments.store}")
@@ -76,12 +78,13 @@ def _conclude(plan: Plan, arguments: argparse.Namespace, done: list[Record], int
 
 
 def opened(
-    name: str | None, identity: Mapping[str, Any]
+    name: str | None, identity: Mapping[str, Any], excuse: Callable[[Record, Record], set[str]] | None = None
 ) -> tuple[dict[int, Record], Callable[[Mapping[str, Any]], Any]]:
     """The seeds that a store has, and what adds one. Raises BadInput for a file that is none, or of another run.
 
     JSON lines: what decides the outcome of a seed, then one finished seed each. A seed that crashed the simulator is
-    not finished: the next call tries it again.
+    not finished: the next call tries it again. ``excuse`` takes the stored header and the first stored seed, and
+    returns the header keys that may differ from ``identity``.
     """
     if name is None:
         return {}, lambda record: None
@@ -105,6 +108,9 @@ def opened(
     first, *lines = whole.splitlines() or [b""]
     found, records = _read(first) if text else header, dict[int, Record]()
     different = [key for key, value in header.items() if found.get(key) != value]
+    if different and excuse is not None and set(different) <= {"simulator", "scenario"}:
+        excused = excuse(found, next((each for each in map(_read, lines) if "seed" in each), {}))
+        different = [key for key in different if key not in excused]
     if different:
         told = f"it holds seeds with another {', '.join(different)}"
         told = "it was not written by `kvpoll run --seeds`" if "kvpoll_seeds" in different else told
@@ -118,6 +124,33 @@ def opened(
     if not whole:
         add(header)
     return records, add
+
+
+RESULT_KEYS: Final = ("verdict", "violations", "faults", "requests", "succeeded", "failed_by_first_cause", "ttft_s")
+"""The parts of a seed's record that must repeat exactly."""
+
+
+def released_keys(prepared: Prepared, header: Record, sample: Record) -> set[str]:
+    """The header keys of a store that differ only because a release wrote it.
+
+    A release has another source digest even where it simulates the same runs. Its store is accepted if ``sample``, one
+    of its seeds, gives the same result now; an empty ``sample`` means that the store has no seeds.
+    """
+    if str(header.get("simulator")) not in SIMULATOR_DIGESTS:
+        return set()
+    scenario = as_recorded(prepared.scenario, str(header.get("scenario")).rpartition(" ")[2])
+    if header.get("scenario") != f"{scenario.name} {scenario.digest}":
+        return {"simulator"}
+    if sample:
+        again = json.loads(json.dumps(_record(prepared, sample["seed"])))
+        if any(again[key] != sample.get(key) for key in RESULT_KEYS):
+            return {"scenario"}
+    return {"simulator", "scenario"}
+
+
+def _record(prepared: Prepared, seed: int) -> Record:
+    # A single run reports progress, and the pauses for that count as events.
+    return as_object(prepared.run(seed, progress=lambda done, whole: None)(), prepared.expectation)
 
 
 def _read(line: bytes) -> Record:
@@ -144,8 +177,7 @@ def _begin(prepared: Prepared) -> None:
 def _one(seed: int) -> Record:
     """Run one seed in a worker."""
     try:
-        # With progress, as a run by itself has it: its pauses are events too.
-        return as_object(_prepared.run(seed, progress=lambda done, whole: None)(), _prepared.expectation)
+        return _record(_prepared, seed)
     except Exception as error:
         text = " ".join(f"{type(error).__name__}: {error}".split())
         return {"seed": seed, "verdict": CRASHED, "text": text, "repeat": _prepared.plan.line(seed)}
