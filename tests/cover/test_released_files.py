@@ -46,9 +46,10 @@ def test_a_released_store_resumes(store: Path, capsys: pytest.CaptureFixture[str
         (b'"scenario":"decode-aborts ', b'"scenario":"decode-aborts 0', "scenario"),
     ],
 )
-def test_a_store_of_other_runs_is_refused(
+def test_a_store_of_other_runs_is_kept_but_not_counted(
     store: Path, capsys: pytest.CaptureFixture[str], old: bytes, new: bytes, key: str
 ) -> None:
     store.write_bytes(changed := store.read_bytes().replace(old, new, 1))
-    assert main([*RESUME, str(store)]) == 2
-    assert key in capsys.readouterr().err and store.read_bytes() == changed
+    assert main([*RESUME, str(store)]) == 0
+    first = capsys.readouterr().out.splitlines()[0]
+    assert "keeps 2 seeds from another" in first and key in first and store.read_bytes().startswith(changed)

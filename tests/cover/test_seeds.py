@@ -198,10 +198,10 @@ def test_seeds_of_another_run_are_refused_and_left_alone(tell: Any) -> None:
     ]
     for words, cause in refused:
         status, lines, err = tell(*STORED, "--seeds", "2", *words)
-        told = f"it holds seeds with another {cause}; choose another --store, or delete it"
+        told = f"it holds seeds with another {cause}; choose another --store"
         assert (status, lines, err) == (2, [], f"kvpoll: new/seeds.jsonl:1: {told}\n")
-    Path("small.toml").write_text(SMALL + "# a remark\n")
-    assert "with another scenario;" in tell(*STORED, "--seeds", "2")[2]
+    Path("other.toml").write_text(SMALL)
+    assert "with another scenario;" in tell("run", "other.toml", *STORED[2:], "--seeds", "2")[2]
     assert Path("new/seeds.jsonl").read_bytes() == before
 
 
@@ -209,10 +209,7 @@ def test_seeds_of_another_run_are_refused_and_left_alone(tell: Any) -> None:
 def test_a_file_that_is_no_store_is_refused_and_left_alone(tell: Any, text: str) -> None:
     Path("notes").write_text(text)
     status, _, err = tell("run", "small.toml", "--seeds", "1", "--store", "notes")
-    assert (status, err) == (
-        2,
-        "kvpoll: notes:1: it was not written by `kvpoll run --seeds`; choose another --store, or delete it\n",
-    )
+    assert (status, err) == (2, "kvpoll: notes:1: it was not written by `kvpoll run --seeds`; choose another --store\n")
     assert Path("notes").read_text() == text
 
 
@@ -224,7 +221,7 @@ def test_a_damaged_line_of_a_store_is_named_and_left_alone(tell: Any) -> None:
         damaged := store.read_bytes().replace(b'{"', b"", 3).replace(b"kvpoll_seeds", b'{"kvpoll_seeds', 1)
     )
     status, _, err = tell(*STORED, "--seeds", "2")
-    told = "this line is damaged; delete it, and its seed is run again"
+    told = "this line is damaged; remove only this line, and its seed is run again"
     assert (status, err, store.read_bytes()) == (2, f"kvpoll: new/seeds.jsonl:2: {told}\n", damaged)
 
 

@@ -22,6 +22,7 @@ from kvpoll.commands.plan import SWARM, Plan, Prepared, prepare
 from kvpoll.commands.screen import DEFECT, HOLDS, INTERRUPTED, VIOLATED, Screen, plural, seconds
 from kvpoll.commands.verdict import as_object, by_count
 from kvpoll.sim.released import SIMULATOR_DIGESTS, as_recorded
+from kvpoll.sim.seed_store import Excuse, Section, read_store
 from kvpoll.sim.swarm import draw_swarm
 from kvpoll.spec.source import BadInput
 
@@ -35,7 +36,12 @@ def act(plan: Plan, arguments: argparse.Namespace, screen: Screen) -> int:
     """Run the seeds that are missing, tell of each as it ends, then of all."""
     prepared = prepare(plan)
     wanted = range(arguments.seed, arguments.seed + arguments.seeds)
-    records, add = opened(arguments.store, prepared.identity, partial(released_keys, prepared))
+    identity = prepared.identity
+    records, sections, add = opened(arguments.store, identity, partial(released_keys, prepared))
+    earlier = [_earlier(section, identity) for section in sections if section.results]
+    for each in [] if arguments.json else earlier:
+        kept = f"{arguments.store} keeps {plural(each['seeds'], 'seed')} from another {', '.join(each['differs_in'])}"
+        screen.say(f"{kept} ({each['broken']:,} violated an invariant); they are not counted here")
     missing = [seed for seed in wanted if seed not in records]
     if len(missing) < len(wanted) and not arguments.json:
         screen.say(f"{plural(len(wanted) - len(missing), 'seed')} already in {arguments.store}")
@@ -52,10 +58,19 @@ def act(plan: Plan, arguments: argparse.Namespace, screen: Screen) -> int:
     except KeyboardInterrupt:
         interrupted = True
     done = [records[seed] for seed in wanted if seed in records]
-    return _conclude(prepared.plan, arguments, done, interrupted, screen)
+    return _conclude(prepared.plan, arguments, done, earlier, interrupted, screen)
 
 
-def _conclude(plan: Plan, arguments: argparse.Namespace, done: list[Record], interrupted: bool, screen: Screen) -> int:
+def _earlier(section: Section, identity: Mapping[str, Any]) -> Record:
+    """Results that another simulator, protocol or scenario text left in the store, with their own summary."""
+    runs = [section.results[seed] for seed in sorted(section.results)]
+    return {"identity": section.identity, "differs_in": section.differences(identity), **summary(runs), "runs": runs}
+
+
+def _conclude(
+    plan: Plan, arguments: argparse.Namespace, done: list[Record], earlier: list[Record], interrupted: bool,
+    screen: Screen,
+) -> int:  # fmt: skip
     """Sum up, and give the line that repeats, goes on, or shows the first seed that broke something."""
     found = summary(done)
     status = INTERRUPTED if interrupted else DEFECT if found["crashed"] else VIOLATED if found["broken"] else HOLDS
@@ -64,7 +79,8 @@ def _conclude(plan: Plan, arguments: argparse.Namespace, done: list[Record], int
     if status in (VIOLATED, DEFECT):
         line = next(record["repeat"] for record in done if record["verdict"] != "holds")
     if arguments.json:
-        screen.json({**found, "wanted": arguments.seeds, "interrupted": interrupted, "runs": done, "repeat": line})
+        found |= {"wanted": arguments.seeds, "interrupted": interrupted, "runs": done, "repeat": line}
+        screen.json(found | ({"earlier": earlier} if earlier else {}))
         return status
     _show(found, screen)
     if interrupted:
@@ -78,17 +94,14 @@ def _conclude(plan: Plan, arguments: argparse.Namespace, done: list[Record], int
 
 
 def opened(
-    name: str | None, identity: Mapping[str, Any], excuse: Callable[[Record, Record], set[str]] | None = None
-) -> tuple[dict[int, Record], Callable[[Mapping[str, Any]], Any]]:
-    """The seeds that a store has, and what adds one. Raises BadInput for a file that is none, or of another run.
+    name: str | None, identity: Mapping[str, Any], excuse: Excuse | None = None
+) -> tuple[dict[int, Record], list[Section], Callable[[Mapping[str, Any]], Any]]:
+    """Lock a store. Returns this run's results, the sections of other versions, and a function that appends a result.
 
-    JSON lines: what decides the outcome of a seed, then one finished seed each. A seed that crashed the simulator is
-    not finished: the next call tries it again. ``excuse`` takes the stored header and the first stored seed, and
-    returns the header keys that may differ from ``identity``.
+    A seed that crashed the simulator is not stored, so the next call tries it again. Raises BadInput.
     """
     if name is None:
-        return {}, lambda record: None
-    header = {"kvpoll_seeds": 1, **identity}
+        return {}, [], lambda record: None
     try:
         Path(name).parent.mkdir(parents=True, exist_ok=True)
         if Path(name).exists() and not Path(name).is_file():  # a device may never end
@@ -104,26 +117,11 @@ def opened(
             file.write(json.dumps(record, separators=(",", ":")).encode() + b"\n")
 
     text = Path(name).read_bytes()
-    whole = text[: text.rfind(b"\n") + 1]
-    first, *lines = whole.splitlines() or [b""]
-    found, records = _read(first) if text else header, dict[int, Record]()
-    different = [key for key, value in header.items() if found.get(key) != value]
-    if different and excuse is not None and set(different) <= {"simulator", "scenario"}:
-        excused = excuse(found, next((each for each in map(_read, lines) if "seed" in each), {}))
-        different = [key for key in different if key not in excused]
-    if different:
-        told = f"it holds seeds with another {', '.join(different)}"
-        told = "it was not written by `kvpoll run --seeds`" if "kvpoll_seeds" in different else told
-        raise BadInput(f"{name}:1: {told}; choose another --store, or delete it")
-    for number, line in enumerate(lines, 2):
-        record = _read(line)
-        if "seed" not in record:
-            raise BadInput(f"{name}:{number}: this line is damaged; delete it, and its seed is run again")
-        records[record["seed"]] = record
-    file.truncate(len(whole))  # a line that a crash has cut off
-    if not whole:
-        add(header)
-    return records, add
+    store = read_store(text, name, identity, excuse)
+    file.truncate(text.rfind(b"\n") + 1)  # a line that a crash has cut off
+    if store.header is not None:
+        add(store.header)
+    return store.current.results, store.earlier, add
 
 
 RESULT_KEYS: Final = ("verdict", "violations", "faults", "requests", "succeeded", "failed_by_first_cause", "ttft_s")
@@ -151,15 +149,6 @@ def released_keys(prepared: Prepared, header: Record, sample: Record) -> set[str
 def _record(prepared: Prepared, seed: int) -> Record:
     # A single run reports progress, and the pauses for that count as events.
     return as_object(prepared.run(seed, progress=lambda done, whole: None)(), prepared.expectation)
-
-
-def _read(line: bytes) -> Record:
-    """One line of a store; empty where it is none."""
-    try:
-        found = json.loads(line)
-    except ValueError:
-        return {}
-    return found if isinstance(found, dict) else {}
 
 
 # ------------------------------------------------------------------------------------------------ in processes
