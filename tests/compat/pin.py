@@ -1,0 +1,174 @@
+"""Pins a release: its own code writes the files and the interface snapshot that later versions are tested against.
+
+    mkdir /tmp/release && git archive COMMIT | tar -x -C /tmp/release
+    PYTHONPATH=/tmp/release/src .venv/bin/python tests/compat/pin.py tests/compat/COMMIT
+
+Programs that already are in COMMIT/programs are kept. Put one there first for each new feature that the README's
+examples do not use. The directory of a pinned release is never edited afterwards.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import re
+import shutil
+import sys
+import tempfile
+from pathlib import Path
+from typing import Any
+
+import snapshot
+from snapshot import LIMIT_S, run_json
+
+import kvpoll
+
+SOURCE = Path(kvpoll.__file__).resolve().parents[2]
+
+DEFECTS = {
+    "adds-a-row.toml": ("set-up-overwrites-failed", "sglang-24772", "after-sglang-24772"),
+    "removes-a-row.toml": ("ready-after-enough-puts", "bootstrap-double-put", "reference"),
+    "sets-a-number.toml": ("one-attempt-to-register", "sglang-25125", "after-sglang-25125"),
+    "sets-a-decision.toml": ("dp-conflict-is-unchecked", "sglang-22901", "reference"),
+}
+"""Defect files, as a user would derive them: the shipped defect that is copied, and a scenario and profile to run it in."""
+
+COUNTEREXAMPLES = {
+    "counterexample-setup.toml": ("S3", "one-room-small --profile before-sglang-24772 --states 2000"),
+    "counterexample-cleared-room.toml": ("S4", "one-room-small --profile before-sglang-24772 --states 2000"),
+    "counterexample-late-write.toml": ("S1", "late-write --defect pages-reused-at-once --states 20000"),
+}
+
+BRIEF = """\
+title = "one request, and a prefill that crashes while decode looks for it"
+
+[workload]
+kind = "requests"
+requests = [{ at_s = 1.0, input_tokens = 512, output_tokens = 2 }]
+
+[timing]
+hostile_s = 10
+probes = 1
+
+[[fault]]
+kind = "rank_crash"
+target = "P0"
+trigger = { event = "Answered", node = "D0", route = "GET /route", status = 200 }
+for_s = 4
+"""
+
+
+def blocks(page: Path, language: str) -> list[str]:
+    return re.findall(rf"^```{language}\n(.*?)^```$", page.read_text(encoding="utf-8"), re.MULTILINE | re.DOTALL)
+
+
+def copy_programs(programs: Path) -> None:
+    programs.mkdir(parents=True, exist_ok=True)
+    shutil.copytree(SOURCE / "examples", programs, dirs_exist_ok=True)
+    for number, text in enumerate(blocks(SOURCE / "README.md", "python"), 1):
+        (programs / f"readme_{number}.py").write_text(text, encoding="utf-8")
+
+
+def write_scenarios() -> list[dict[str, Any]]:
+    """Scenario files, defect files and counterexamples. Returns how each is run and which invariants must then break."""
+    smallest, every_key = blocks(SOURCE / "docs" / "scenarios.md", "toml")[:2]
+    [own_defect] = blocks(SOURCE / "README.md", "toml")
+    texts = {"smallest.toml": smallest, "every-key.toml": every_key, "brief.toml": BRIEF}
+    texts["own-defect.toml"] = own_defect.replace("sglang-0.5.23", "after-sglang-24772").replace(
+        "\n\n", f"\n{BRIEF}\n", 1
+    )
+    for name, text in texts.items():
+        Path(name).write_text(text, encoding="utf-8")
+    runs = {name: ([f"./{name}"], ["S3"] if name == "own-defect.toml" else []) for name in texts}
+    shrunk = run_json("shrink", "sglang-24772", "--profile", "before-sglang-24772", "--out", "shrunk.toml")[1]
+    runs["shrunk.toml"] = (["./shrunk.toml"], [shrunk["invariant"]])
+    for name, (invariant, line) in COUNTEREXAMPLES.items():
+        found = run_json("explore", *line.split(), "--out", "explored")[1]
+        Path(found["broken"][invariant]["scenario"]).rename(name)
+        runs[name] = ([f"./{name}"], [invariant])
+    shutil.rmtree("explored")
+    for name, (shipped, scenario, profile) in DEFECTS.items():
+        shutil.copy(SOURCE / "spec" / "defects" / f"{shipped}.toml", name)
+        words = [scenario, "--profile", profile, "--defect", name]
+        meant = re.findall(
+            r"\w+", re.search(r"^breaks = (.*)", Path(name).read_text(encoding="utf-8"), re.MULTILINE)[1]
+        )
+        runs[name] = (words, sorted(set(meant) & broken(run_json("run", *words)[1])))
+    return [{"file": name, "run": words, "breaks": invariants} for name, (words, invariants) in runs.items()]
+
+
+def broken(printed: dict[str, Any]) -> set[str]:
+    return {each["invariant"] for each in printed["violations"]}
+
+
+def write_traces() -> list[dict[str, Any]]:
+    """Traces of the simulator and of two endpoints. Returns what `kvpoll validate` reports for them."""
+    run_json("run", "./brief.toml", "--record", "simulator-holds.jsonl")
+    run_json("run", "./counterexample-setup.toml", "--record", "simulator-breaks.jsonl")
+    record_endpoints()
+    sides = ["endpoint-prefill.jsonl", "endpoint-decode.jsonl"]
+    found = []
+    for files in (["simulator-holds.jsonl"], ["simulator-breaks.jsonl"], sides[:1], sides[1:], sides):
+        printed = run_json("validate", *files)[1]
+        assert printed["unexplained"] == 0, printed
+        counts = {"lines": printed["lines"], "steps": printed["steps"], "notes": len(printed["notes"])}
+        found.append({"files": files, **counts, "breaks": sorted(broken(printed))})
+    return found
+
+
+def record_endpoints() -> None:
+    """One transfer that succeeds and one that decode aborts."""
+    from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, Layout, PrefillEndpoint, Settings
+    from kvpoll.spec.protocol import load
+
+    layout = Layout(layers=(0,), pages=4, page_tokens=4, heads=1, head_dim=8, rows=2)
+    with (
+        BootstrapServer(load(), load().profile("reference"), port=0) as server,
+        PrefillEndpoint(Settings(layout, bootstrap=server.address, trace="endpoint-prefill.jsonl")) as prefill,
+        DecodeEndpoint(Settings(layout, name="decode0", trace="endpoint-decode.jsonl")) as decode,
+    ):
+        prefill.wait_registered(LIMIT_S)
+        for room in (1, 2):
+            source, target = prefill.admit(room), decode.admit(room, server.address)
+            target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S)
+            target.publish([room])
+            source.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S)
+            source.send([room], last=True) if room == 1 else target.abort()
+            if target.wait(timeout_s=LIMIT_S) == KVPoll.Success:
+                target.commit()
+            for transfer in (source, target):
+                transfer.wait(timeout_s=LIMIT_S)
+                transfer.release()
+                assert transfer.wait_pages_free(LIMIT_S)
+
+
+def write_stores() -> list[dict[str, Any]]:
+    """Seed stores of a user's scenario and of a shipped one. Returns the command that wrote each."""
+    stores = {
+        "seeds-holds.jsonl": ["./brief.toml"],
+        "seeds-breaks.jsonl": ["sglang-24772", "--profile", "before-sglang-24772"],
+    }
+    for name, words in stores.items():
+        run_json("run", *words, "--seeds", "2", "--jobs", "1", "--store", name)
+    return [{"file": name, "run": words} for name, words in stores.items()]
+
+
+def pin(release: Path) -> None:
+    copy_programs(release / "programs")
+    (release / "files").mkdir()
+    with contextlib.chdir(release / "files"):
+        manifest = {"scenarios": write_scenarios(), "traces": write_traces(), "stores": write_stores()}
+    with tempfile.TemporaryDirectory() as scratch, contextlib.chdir(scratch):
+        interface = snapshot.take()
+    assert {route["status"] for route in interface["http_routes"].values()} == {200}, interface["http_routes"]
+    assert interface["failure_causes"] == sorted(snapshot.CAUSES.split()), interface["failure_causes"]
+    for name, content in {"manifest.json": manifest, "interface.json": interface}.items():
+        text = json.dumps(content, indent=1)
+        one_line_lists = re.sub(r'\[(\s+"[^\n]*)+\s+\]', lambda found: json.dumps(json.loads(found[0])), text)
+        (release / name).write_text(one_line_lists + "\n", encoding="utf-8")
+
+
+if __name__ == "__main__":
+    if len(sys.argv) != 2 or Path(__file__).resolve().is_relative_to(SOURCE):
+        sys.exit(__doc__)
+    pin(Path(sys.argv[1]).resolve())

@@ -1,0 +1,127 @@
+"""Files that a release wrote open whole, and mean what they meant.
+
+A later simulator need not repeat an old run byte for byte. It must read the whole file, check it, leave it intact,
+and say that it comes from another version. `manifest.json` records what the release itself made of each file.
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+from snapshot import run_json
+
+from kvpoll.spec.protocol import load
+from kvpoll.spec.trace import encode, read_trace
+
+Json = dict[str, Any]
+MANIFESTS = sorted(Path(__file__).parent.glob("*/manifest.json"))
+
+
+def each(kind: str, prefix: str = "") -> pytest.MarkDecorator:
+    """Parametrize `case` with the manifests' entries of one kind, whose file name has this prefix."""
+    cases = {
+        f"{path.parent.name}/{'+'.join(entry.get('files') or [entry['file']])}": (path.parent, entry)
+        for path in MANIFESTS
+        for entry in json.loads(path.read_text(encoding="utf-8"))[kind]
+    }
+    chosen = [pytest.param(case, id=name) for name, case in cases.items() if f"/{prefix}" in name]
+    assert chosen
+    return pytest.mark.parametrize("case", chosen, indirect=True)
+
+
+@pytest.fixture
+def case(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Json:
+    """An entry of a manifest, with a copy of its release's files as the working directory."""
+    release, entry = request.param
+    monkeypatch.chdir(shutil.copytree(release / "files", tmp_path / "files"))
+    return entry
+
+
+def records(name: str) -> list[Json]:
+    return [json.loads(line) for line in Path(name).read_text(encoding="utf-8").splitlines()]
+
+
+def broken(printed: Json) -> set[str]:
+    return {violation["invariant"] for violation in printed["violations"]}
+
+
+def is_from_another_protocol(trace: str) -> bool:
+    header = records(trace)[0]
+    return header["spec"] != load().profile(header["profile"]).digest
+
+
+@each("scenarios")
+def test_a_scenario_defect_or_counterexample_runs_and_shows_its_violation(case: Json) -> None:
+    status, printed = run_json("run", *case["run"])
+    assert status == (1 if case["breaks"] else 0)
+    assert broken(printed) >= set(case["breaks"])
+
+
+@each("traces")
+def test_no_event_or_field_of_a_trace_is_lost_in_reading(case: Json) -> None:
+    for name in case["files"]:
+        header, *stored = records(name)
+        with Path(name).open(encoding="utf-8") as file:
+            found, events = read_trace(file, name)
+            read = [json.loads(encode(event)) for event in events]
+        assert found.items() >= header.items()
+        assert [{key: new.get(key) for key in old} for old, new in zip(stored, read, strict=True)] == stored
+
+
+@each("traces")
+def test_a_trace_is_validated_to_its_end_with_the_same_violations(case: Json) -> None:
+    status, printed = run_json("validate", *case["files"])
+    assert status in (0, 1)
+    assert (printed["lines"], printed["steps"]) == (case["lines"], case["steps"])
+    assert broken(printed) >= set(case["breaks"]) and bool(broken(printed)) == bool(case["breaks"])
+    if is_from_another_protocol(case["files"][0]):
+        assert len(printed["notes"]) > case["notes"], "a note must say that another protocol recorded the trace"
+    else:
+        assert (printed["unexplained"], status) == (0, 1 if case["breaks"] else 0)
+
+
+@each("traces", "simulator")
+def test_replay_repeats_a_trace_or_shows_where_it_differs(case: Json) -> None:
+    [name] = case["files"]
+    before = Path(name).read_text(encoding="utf-8")
+    status, printed = run_json("replay", name)
+    assert status in (0, 1) and printed["identical"] == (status == 0)
+    if not printed["identical"]:
+        difference = printed["difference"]
+        assert difference["recorded"] == [*before.splitlines(keepends=True), None][difference["number"] - 1]
+    assert Path(name).read_text(encoding="utf-8") == before
+
+
+@each("traces", "simulator-breaks")
+def test_a_trace_with_a_violation_can_be_shrunk(case: Json) -> None:
+    status, printed = run_json("shrink", *case["files"], "--invariant", "S3", "--out", "smaller.toml")
+    assert status in (0, 1) and printed["invariant"] == "S3"
+    assert "S3" in broken(run_json("run", "./smaller.toml")[1])
+
+
+@each("stores")
+@pytest.mark.parametrize("simulator", ["as released", "unknown"])
+def test_a_seed_store_resumes_and_keeps_every_result(case: Json, simulator: str) -> None:
+    """Old results are either reused, or listed under `earlier` with their header while their seeds run again."""
+    store, (header, *stored) = Path(case["file"]), records(case["file"])
+    if simulator == "unknown":
+        store.write_bytes(store.read_bytes().replace(header["simulator"].encode(), b"0" * 12, 1))
+    before, written_by = store.read_bytes(), records(case["file"])[0]["simulator"]
+    command = ["run", *case["run"], "--seeds", str(len(stored) + 1), "--jobs", "1", "--store", case["file"]]
+
+    status, printed = run_json(*command)
+    assert status == (1 if any(result["violations"] for result in stored) else 0)
+    assert [result["seed"] for result in printed["runs"]] == [*range(len(stored) + 1)]
+    if simulator == "unknown" or printed["runs"][:-1] != stored:
+        [earlier] = printed["earlier"]
+        assert (earlier["runs"], earlier["identity"]["simulator"]) == (stored, written_by)
+        assert "simulator" in earlier["differs_in"]
+    after = store.read_bytes()
+    assert after.startswith(before)
+
+    assert run_json(*command) == (status, printed), "the second call has nothing left to run"
+    assert store.read_bytes() == after

@@ -1,0 +1,63 @@
+"""Programs written against a release run unchanged. Most of them check their own results with `assert`."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from kvpoll.runtime import BootstrapServer
+from kvpoll.spec.protocol import load
+
+HERE = Path(__file__).parent
+PROGRAMS = sorted(HERE.glob("*/programs/*.py"))
+CONFORMANCE = [path for path in PROGRAMS if "TransportConformance" in path.read_text(encoding="utf-8")]
+README_ADDRESS = "127.0.0.1:8998"
+
+PRINTS = {
+    "fe572e7/programs/readme_3.py": ["WaitingForInput"],
+    "fe572e7/programs/toy_engine.py": [
+        "decode 101: 2 pages right, tokens [31, 32, 33, 34]",
+        "decode 102: 1 pages right, tokens [18, 19, 20, 21]",
+        "decode 103: 3 pages right, tokens [12, 13, 14, 15]",
+        "decode 104: Failed (the client left)",
+        "prefill 101: Success",
+        "prefill 104: Failed (the client left)",
+    ],
+}
+
+
+def name_of(path: Path) -> str:
+    return path.relative_to(HERE).as_posix()
+
+
+def python(*words: str | Path, cwd: Path, **environment: str) -> str:
+    done = subprocess.run(
+        [sys.executable, *words], cwd=cwd, env=os.environ | environment, capture_output=True, text=True, timeout=600
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+@pytest.mark.parametrize("program", [path for path in PROGRAMS if path not in CONFORMANCE], ids=name_of)
+def test_a_released_program_runs(program: Path, tmp_path: Path) -> None:
+    text, copy = program.read_text(encoding="utf-8"), tmp_path / program.name
+    if "import torch" in text:
+        pytest.importorskip("torch")
+    with BootstrapServer(load(), load().profile("reference"), port=0) as server:
+        # The README assumes `kvpoll serve` on its default port, which a test must not take.
+        copy.write_text(text.replace(README_ADDRESS, server.address), encoding="utf-8")
+        printed = python(copy, cwd=tmp_path)
+    assert [line for line in PRINTS.get(name_of(program), []) if line not in printed] == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("program", CONFORMANCE, ids=name_of)
+def test_a_transport_written_against_a_release_passes_the_conformance_suite(program: Path, tmp_path: Path) -> None:
+    text = "from own_transport import MyTransport\n" + program.read_text(encoding="utf-8")
+    (tmp_path / "test_mine.py").write_text(text, encoding="utf-8")
+    path = os.pathsep.join(filter(None, [str(program.parent), os.environ.get("PYTHONPATH")]))
+    assert " passed" in python("-m", "pytest", "-q", "test_mine.py", cwd=tmp_path, PYTHONPATH=path)
