@@ -440,7 +440,11 @@ class Host:
     def _suspected(self, node: str) -> None:
         self.mark(self.node, "peer_suspected")
         self.moment("peer_suspected", peer=node)
-        self.rank.suspect(engine_of(node))
+        state, newest = self._heartbeats.state_of(node), self.true_epoch(engine_of(node))
+        if state is not None and state.epoch is not None and state.epoch < newest:
+            self.declare_dead(node, newest)  # the engine has restarted: requests at its new instance must not fail
+        else:
+            self.rank.suspect(engine_of(node))
 
     def has_ended(self, node: str, epoch: int) -> bool:
         """Is it proven that this life of a peer writes here no more? Else ``saw_end`` will tell, where it can."""
@@ -551,6 +555,9 @@ class Host:
 
     def _found(self, node: str, listed: Endpoint) -> int:
         """A prefill rank listens there. Returns in which life."""
+        known = self.directory.get(node)
+        if known is not None and listed.process_epoch is not None and listed.process_epoch < known.epoch:
+            return listed.process_epoch  # a late answer must not redirect probes and messages to the old instance
         self._introduce(node, listed.rank_name)
         self._moved(node, Address(f"tcp://{listed.rank_ip}:{listed.rank_port}", listed.process_epoch or 0))
         self.watch(node, listed.process_epoch)

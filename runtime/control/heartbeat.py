@@ -65,9 +65,15 @@ class Heartbeats:
         self._serial = 0
 
     def watch(self, node: str, epoch: int | None = None) -> None:
-        """Begin to ask a peer, at the next tick; ``epoch`` is its life if that is known already. Once is enough."""
-        if node not in self._watched:
+        """Begin to ask a peer, at the next tick; ``epoch`` is its process instance, if that is known.
+
+        A newer epoch replaces the watched instance, whose unanswered probes say nothing about its successor.
+        """
+        watched = self._watched.get(node)
+        if watched is None:
             self._watched[node] = _Watched(Peer("Alive", epoch), self._ticked)
+        elif epoch is not None and watched.state.epoch is not None and epoch > watched.state.epoch:
+            self.heard(node, epoch)
 
     def unwatch(self, node: str) -> None:
         """Ask no more and forget it: it said Goodbye, or nothing here concerns it any more."""
