@@ -104,6 +104,7 @@ def test_the_command_measures_handshakes_and_keeps_them(
     assert "| kvpoll beside SGLang, 4 at once | open | at least 5x: open |" in bench.PAGE.read_text()
 
 
+@pytest.mark.slow
 def test_a_hand_over_costs_what_its_threads_cost(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(handshakes, "WINDOWS", {1: 20})
     rows = list(handshakes.costs(Rounds(1)))
@@ -115,6 +116,7 @@ def test_a_hand_over_costs_what_its_threads_cost(monkeypatch: pytest.MonkeyPatch
         assert whole / 2 < sum(row.value or 0 for row in parts) <= whole * 1.01 and wakes >= 2
 
 
+@pytest.mark.slow
 def test_a_decode_endpoint_is_weighed_with_each_number_of_peers(monkeypatch: pytest.MonkeyPatch) -> None:
     """Three prefill ranks in two engines, and a request with each of them before anything is measured."""
     monkeypatch.setattr(peers, "PEERS", (1, 3))

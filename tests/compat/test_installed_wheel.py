@@ -10,6 +10,8 @@ import sys
 import sysconfig
 from pathlib import Path
 
+import pytest
+
 CHECKOUT = Path(__file__).resolve().parents[2]
 SOURCES = (
     "pyproject.toml",
@@ -32,6 +34,7 @@ def run(*words: str | Path, cwd: Path) -> str:
     return done.stdout
 
 
+@pytest.mark.slow
 def test_an_installed_wheel_reproduces_the_races(tmp_path: Path) -> None:
     source, venv = tmp_path / "source", tmp_path / "venv"
     generated = shutil.ignore_patterns("__pycache__", "*.egg-info", "*.so")

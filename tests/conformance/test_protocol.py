@@ -44,8 +44,7 @@ def staged(transport: str) -> Play:
 @pytest.fixture(
     params=[
         "simulator",
-        "shm",
-        "tcp",
+        *(pytest.param(name, marks=pytest.mark.slow) for name in ("shm", "tcp")),
         *(pytest.param(name, marks=pytest.mark.engines) for name in ("mooncake", "nixl")),
     ]
 )

@@ -239,6 +239,7 @@ QUERIES = st.dictionaries(
 
 @settings(max_examples=150)
 @given(asked=ROUTES, body=BODIES, query=QUERIES)
+@pytest.mark.slow
 def test_garbage_is_refused_and_changes_nothing(
     target: BootstrapServer, asked: tuple[str, str], body: bytes, query: dict[str, str]
 ) -> None:

@@ -166,6 +166,7 @@ def test_metrics_under_sglangs_names_and_over_http() -> None:
 # -- live invariants
 
 
+@pytest.mark.slow
 def test_an_hour_of_trouble_raises_no_false_alarm(tmp_path: Path) -> None:
     """2000 requests in a small pool: aborts on both sides at every moment, stalled writes, releases at any time, rooms
     used again, and three new lives of prefill. Monitors of both ranks are silent, and in the end nothing is held.

@@ -101,6 +101,7 @@ def walks() -> Iterator[Any]:
 
 
 @pytest.mark.parametrize(("role", "profile"), list(walks()))
+@pytest.mark.slow
 def test_view_and_table_agree_on_every_state_and_fact(role: str, profile: Profile) -> None:
     machine, view = Machine(role, profile), as_transitions(role, profile)
     states = reachable(machine)

@@ -40,6 +40,7 @@ CASES = [
 
 
 @pytest.mark.parametrize(("kind", "more", "cause"), CASES, ids=[case[0] for case in CASES])
+@pytest.mark.slow
 def test_a_fault_strikes_inside_a_process_as_it_does_in_the_simulator(
     kind: str, more: str, cause: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

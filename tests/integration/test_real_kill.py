@@ -8,6 +8,7 @@ from __future__ import annotations
 from itertools import product
 from pathlib import Path
 
+import pytest
 from real_cluster import MOMENTS, Play
 
 from kvpoll.spec.trace import NodeStarted, Resulted, Stepped
@@ -16,6 +17,7 @@ NEED_THE_SERVER = [("P0", "Bootstrapping"), ("D0", "Bootstrapping")]
 """Later, nobody asks it anything."""
 
 
+@pytest.mark.slow
 def test_every_process_is_killed_at_every_poll_state_of_a_request(tmp_path: Path) -> None:
     """Twenty requests, each brought to a moment and struck there; each time the cluster serves again afterwards."""
     with Play(tmp_path, speed=1.0) as play:
@@ -58,6 +60,7 @@ def is_accounted_for(play: Play, node: str) -> bool:
     return set(leases) <= {"Draining", "Quarantined", "Settled"}
 
 
+@pytest.mark.slow
 def test_a_peer_is_back_at_its_address_before_anybody_missed_it_or_long_after(tmp_path: Path) -> None:
     """Restarted within a tenth of the suspicion time, and again: the former life's requests end, new ones succeed.
 

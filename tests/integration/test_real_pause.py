@@ -42,6 +42,7 @@ def suspected(play: Play) -> bool:
     return any(play.seen(Marked, node=node, mark="peer_suspected") for node in ("P0", "D0"))
 
 
+@pytest.mark.slow
 def test_a_process_pauses_until_it_is_given_up_at_every_poll_state_of_a_request(tmp_path: Path) -> None:
     """Whoever waits for it ends by suspicion or deadline; then it goes on, and nothing that it does breaks anything."""
     with Play(tmp_path, speed=FAST) as play:
@@ -62,6 +63,7 @@ def test_a_process_pauses_until_it_is_given_up_at_every_poll_state_of_a_request(
     assert verdict.broken == {}
 
 
+@pytest.mark.slow
 def test_the_bootstrap_server_pauses_before_anything_is_known_of_it_and_while_requests_run(tmp_path: Path) -> None:
     """What needs it waits, and ends by its own deadline; what knows its routes already does not need it."""
     with Play(tmp_path, speed=FAST / 2) as play:
@@ -116,6 +118,7 @@ NO_FENCE = {"fence_after_s": 600}
 
 
 @pytest.mark.parametrize(("transport", "numbers"), [("shm", {}), ("tcp", NO_FENCE)])
+@pytest.mark.slow
 def test_a_paused_writer_wakes_up_and_no_byte_of_a_released_page_changes(
     transport: str, numbers: dict[str, Any], tmp_path: Path
 ) -> None:
@@ -146,6 +149,7 @@ def test_a_paused_writer_wakes_up_and_no_byte_of_a_released_page_changes(
     assert verdict.broken == {}
 
 
+@pytest.mark.slow
 def test_who_places_the_bytes_can_refuse_them_and_needs_no_word_of_a_paused_writer(tmp_path: Path) -> None:
     """Over tcp decode's own process places what arrives. It fences the room of the request that was given up, has the
     pages back while the writer still stands amid its write, and gives them all to another request. The writer wakes up

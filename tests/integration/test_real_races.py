@@ -22,6 +22,7 @@ peer that answers are given a second of the wall.
 
 
 @pytest.mark.parametrize("race", RACES)
+@pytest.mark.slow
 def test_a_race_breaks_with_its_defect_and_holds_without_on_real_processes(race: str) -> None:
     """With the defect more may break than the scenario says: between real processes messages come in any order."""
     scenario = load_scenario(find(race), protocol())

@@ -148,6 +148,7 @@ def test_a_decode_rank_that_refuses_late_writes_needs_no_proof_unless_it_lies(mo
     assert write(PROTOCOL, lying, lying.broken["S1"]) is not None
 
 
+@pytest.mark.slow
 def test_a_request_may_fail_where_the_bootstrap_server_came_late() -> None:
     """The monitors were not told that this is a fault: after 290,000 states L8 said that nothing had been done to it."""
     scenario = load_scenario(find("bootstrap-late"), PROTOCOL)
@@ -173,6 +174,7 @@ OPTIONS = {
 
 
 @pytest.mark.parametrize(("said", "defect"), [(said, each) for said, defects in OPTIONS.items() for each in defects])
+@pytest.mark.slow
 def test_an_option_that_was_not_taken_breaks_what_its_decision_says(said: tuple[str, str, str], defect: str) -> None:
     """The pages had tables of what an earlier explorer had found; some of it was not true any more."""
     page, name, invariant = said

@@ -20,6 +20,7 @@ BROKEN = {
 
 @pytest.mark.skipif(bool(missing()), reason=missing())
 @pytest.mark.parametrize("label", BROKEN)
+@pytest.mark.slow
 def test_both_find_the_same(label: str, tmp_path: Path) -> None:
     protocol = load()
     profile = protocol.profile(label)

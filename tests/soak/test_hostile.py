@@ -154,6 +154,7 @@ def ask(tmp_path: Path) -> Iterator[Callable[[str], Any]]:
 
 
 @pytest.mark.parametrize("is_member", [False, True], ids=["a stranger", "a damaged member"])
+@pytest.mark.slow
 def test_damaged_bytes_change_nothing(ask: Callable[[str], Any], tmp_path: Path, is_member: bool) -> None:
     ports, rng = ask("ports"), random.Random(0)
     real = whole(*ask("lives"), *((ask("cookie"), TOKEN) if is_member else ()))

@@ -51,6 +51,7 @@ QUICK = {
 }  # fmt: skip
 
 
+@pytest.mark.slow
 def test_a_small_soak_loses_a_process_and_comes_to_a_verdict(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(soak, "NUMBERS", soak.NUMBERS | QUICK)
     made = soak.Soak(300, 0, tmp_path)
