@@ -80,7 +80,6 @@ figures: $(FULL_STAMP)
 docs: $(FULL_STAMP)
 	@$(RUN) kvpoll.reports.diagrams
 	@$(RUN) kvpoll.commands.reference docs/commands.md
-	@$(RUN) kvpoll.commands.reference docs/commands.md
 
 matrix: $(FULL_STAMP)
 	@$(RUN) kvpoll.reports.matrix reports $(ARGS)
