@@ -260,7 +260,7 @@ def _box(left: int, state: str, edges: Edges, placed: Placed) -> Iterator[str]:
         yield f'<path d="M{left - 8} {y}H{left}" stroke="{style.INK}" stroke-width="1.6"/>'
     number = f" {POLL_NUMBERS[state]}" if state in POLL_NUMBERS else ""
     yield _text(left + 9, placed.top + 21, state + number, 11, ink, SANS, "bold")
-    for line, fact in enumerate(["hears", *edges.stays[state]] if state in edges.stays else []):
+    for line, fact in enumerate(["stays on", *edges.stays[state]] if state in edges.stays else []):
         y = placed.top + HEAD_PX + 8 + LINE_PX * line
         yield _text(left + 9, y, fact, STAY_PX, style.QUIET, MONO if line else SANS)
 
@@ -283,21 +283,21 @@ def _text(x: int, y: int, text: str, size: int, colour: str, family: str, weight
 # The page
 # ----------------------------------------------------------------------------------------------------
 
-PREFACE: Final = f"""# The protocol
+PREFACE: Final = f"""# Protocol reference
 
 <!-- Generated from spec/ by `{COMMAND}`; edit the files there and run it again. -->
 
-What is decided, row by row, stands in [spec/protocol.toml](../spec/protocol.toml). Here are its machines as pictures,
-and the defects of released engines.
+[spec/protocol.toml](../spec/protocol.toml) defines the transitions. This page draws its [state machines](#machines)
+and lists the [defects](#defects) and [invariants](#invariants). The [glossary](glossary.md) explains the terms.
 
-**How to read a picture.** A box is a state; the number is its KVPoll value; a double frame is terminal; the
-dot is where a machine begins. A line leaves its state under the facts that take it, with guards in brackets;
-all lines into one state share a trunk of one colour. What a box *hears* does not leave it.
+**Reading a diagram.** A box is a state, and its number is the KVPoll value. A double frame marks a terminal state, and
+a dot the initial one. Each transition is labelled with the facts that trigger it, with guards in brackets. Transitions
+into the same state share a color. Facts listed under "stays on" are handled without leaving the state.
 """
 
-DEFECTS: Final = """A defect is a file in [spec/defects](../spec/defects) that reads like a diff of the protocol. A
-profile is a list of them ([spec/profiles.toml](../spec/profiles.toml)); `kvpoll run NAME --defect DEFECT` adds one.
-Some break what is said of them only beside others of their engine: the reference has more than one guard."""
+DEFECTS: Final = """A defect is a diff of the protocol, stored in [spec/defects](../spec/defects). A
+[profile](races.md#profiles) is a list of defects, and `kvpoll run NAME --defect DEFECT` adds one to a run. Some defects
+violate an invariant only in combination with others, because the reference protocol has several safeguards."""
 
 
 def page(protocol: Protocol) -> str:
@@ -318,8 +318,8 @@ def page(protocol: Protocol) -> str:
     ]
     parts = [
         PREFACE.rstrip(), "## Machines", *machines,
-        "## Defects", DEFECTS, markdown(("defect", "what happens", "breaks", "source"), defects),
-        "## Invariants", markdown(("id", "name", "class", "what must hold", "broken by"), invariants),
+        "## Defects", DEFECTS, markdown(("defect", "what happens", "violates", "source"), defects),
+        "## Invariants", markdown(("id", "name", "class", "what must hold", "violated by"), invariants),
     ]  # fmt: skip
     return "\n\n".join(parts) + "\n"
 
@@ -335,7 +335,7 @@ def markdown(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 
 
 def documents(protocol: Protocol) -> dict[str, str]:
-    """Every generated file, by its path below the top of the house, with its text."""
+    """Every generated file, by its path below the repository root, with its text."""
     texts = {"docs/protocol.md": page(protocol)}
     for name, role in protocol.profile(REFERENCE).roles.items():
         texts[f"docs/diagrams/{name}.svg"] = svg(role, REFERENCE)

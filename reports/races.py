@@ -1,4 +1,4 @@
-"""One figure per race, from real runs: the same request before and after the mend, with what an operator sees.
+"""One figure per race, from real runs: the same request before and after the fix, with what an operator sees.
 
 `draw_all` runs every race scenario under the profiles named here, records the events, and draws them. Nothing in
 a figure is typed in by hand but the choice of the request to follow. ``python -m kvpoll.reports.races FOLDER`` does it.
@@ -105,7 +105,7 @@ def _pair_to_follow(figure: Figure, run: tuple[list[Any], Any]) -> tuple[int, in
 def _said_of(expectation: Expectation, outcome: Any) -> str:
     if not outcome.violations:
         return f"every invariant holds; {outcome.succeeded} of {outcome.requests} requests succeed"
-    return f"breaks {', '.join(expectation.shows)}; {outcome.succeeded} of {outcome.requests} requests succeed"
+    return f"violates {', '.join(expectation.shows)}; {outcome.succeeded} of {outcome.requests} requests succeed"
 
 
 def lateness_points(protocol: Protocol, trials: int) -> dict[str, list[tuple[float, int, int]]]:
