@@ -36,7 +36,7 @@ def prefill(address: str, told: Any) -> None:
     with PrefillEndpoint(Settings(LAYOUT, bootstrap=address)) as endpoint:
         endpoint.wait_registered(timeout_s=30)
         for room, prompt in PROMPTS.items():
-            transfer = endpoint.admit(room)
+            transfer = endpoint.admit(room, attempt=0)  # numbered, so that an abort that arrives first finds it
             transfer.wait(KVPoll.WaitingForInput, timeout_s=30)
             for page, tokens in enumerate(pages_of(prompt)):
                 for plane in LAYOUT.planes:
@@ -52,7 +52,7 @@ def decode(address: str, told: Any) -> None:
     """Give each request memory, and decode from it when all of it has arrived."""
     with DecodeEndpoint(Settings(LAYOUT)) as endpoint:
         for row, (room, prompt) in enumerate(PROMPTS.items()):
-            transfer, parts = endpoint.admit(room, address), pages_of(prompt)
+            transfer, parts = endpoint.admit(room, address, attempt=0), pages_of(prompt)
             transfer.wait(KVPoll.WaitingForInput, timeout_s=30)
             pages = [8 * row + number for number in range(len(parts))]
             transfer.abort("the client left") if room == GIVEN_UP else transfer.publish(pages)
