@@ -44,10 +44,10 @@ class EndpointMetrics:
         self._endpoint = endpoint
         node, writes, plane = endpoint.node, endpoint.host.writes, endpoint.host.plane
         self._bootstrap_failed = self._counter(
-            "num_bootstrap_failed_reqs", "Requests that failed before memory was given."
+            "num_bootstrap_failed_reqs", "Requests that failed before pages were assigned."
         )
         self._transfer_failed = self._counter(
-            "num_transfer_failed_reqs", "Requests that failed after memory was given."
+            "num_transfer_failed_reqs", "Requests that failed after pages were assigned."
         )
         self._bootstrap_ms = self._histogram("kv_transfer_bootstrap_ms", "From admission to WaitingForInput.")
         self._latency_ms = self._histogram("kv_transfer_latency_ms", "From WaitingForInput to Success.")
@@ -57,10 +57,10 @@ class EndpointMetrics:
         )  # fmt: skip
         self._succeeded = self._outcomes.labels(node, "ok")
         self._causes: set[str] = set()
-        self._watch("kvpoll_transfers_live", "Transfers that are not over.", lambda: len(endpoint.transfers))
+        self._watch("kvpoll_transfers_live", "Transfers in progress.", lambda: len(endpoint.transfers))
         quarantined = endpoint.rank.quarantined_pages
-        self._watch("kvpoll_pages_quarantined", "Pages kept because a writer is not proven quiet.", quarantined)
-        self._watch("kvpoll_writes_unsettled", "Writes posted and not proven over.", writes.__len__)
+        self._watch("kvpoll_pages_quarantined", "Pages held because a writer may still be writing.", quarantined)
+        self._watch("kvpoll_writes_unsettled", "Writes posted and not yet known to have drained.", writes.__len__)
         self._watch("kvpoll_writes_waiting", "Transfers that wait for an aux row here.", endpoint.rank.waiting_for_rows)
         self._watch("kvpoll_bytes_written", "Bytes that this rank has written to peers.", lambda: writes.bytes_done)
         self._watch("kvpoll_rooms", "Rooms in the table, tombstones included.", lambda: len(endpoint.rank.rooms))

@@ -41,7 +41,7 @@ class TraceFile:
         data = line.encode() + b"\n"
         try:
             if self._file.write(data) != len(data):
-                raise OSError(f"{self._file.name}: no room is left; the trace ends here")
+                raise OSError(f"{self._file.name}: no space left; the trace ends here")
         except OSError:
             self._file.close()
             raise

@@ -266,7 +266,7 @@ class Caller:
 
 def _note(work: Future[None]) -> None:
     if not work.cancelled() and (error := work.exception()) is not None:
-        _log.error("calls to a bootstrap server have ended", exc_info=error)
+        _log.error("the bootstrap client has stopped", exc_info=error)
 
 
 @lru_cache(4096)
@@ -292,7 +292,7 @@ async def _read(response: aiohttp.ClientResponse) -> bytes:
     async for part in response.content.iter_any():
         body += part
         if len(body) > ANSWER_BYTES_MAX:
-            raise ValueError(f"an answer of more than {ANSWER_BYTES_MAX} bytes")
+            raise ValueError(f"a response of more than {ANSWER_BYTES_MAX} bytes")
     return bytes(body)
 
 
@@ -310,4 +310,4 @@ def _reason(body: bytes) -> str:
 
 
 def _no_answer(error: Exception) -> Reply:
-    return Reply(NOT_AN_ANSWER, f"not an answer of a bootstrap server: {one_line(error)}")
+    return Reply(NOT_AN_ANSWER, f"not a bootstrap server response: {one_line(error)}")

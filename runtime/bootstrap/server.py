@@ -82,7 +82,7 @@ class _Seldom(logging.Filter):
         """Is it time for another line?"""
         error = record.exc_info[1] if record.exc_info else None
         if isinstance(error, HttpProcessingError):
-            record.msg, record.args, record.exc_info = "what came is no HTTP: %s", (one_line(error),), None
+            record.msg, record.args, record.exc_info = "malformed HTTP request: %s", (one_line(error),), None
             record.levelno, record.levelname = logging.WARNING, "WARNING"
         return is_due(self._told, str(record.msg))
 
@@ -97,7 +97,7 @@ def _note(loop: asyncio.AbstractEventLoop, about: dict[str, Any]) -> None:
     """
     error = about.get("exception")
     if isinstance(error, OSError) and error.errno in (errno.EMFILE, errno.ENFILE):
-        _http.error("no connection can be taken: %s (ulimit -n)", error.strerror)
+        _http.error("cannot accept connections: %s (ulimit -n)", error.strerror)
     elif not (isinstance(error, ValueError) and "_start_serving" in about["message"]):
         loop.default_exception_handler(about)
 
@@ -130,10 +130,10 @@ class BootstrapServer:
         node: str = "bootstrap",
     ) -> None:
         if not 0 <= port <= 65535:
-            raise BadInput(f"port {port} is not from 0 to 65535; 0 takes any free port")
+            raise BadInput(f"port {port} is not between 0 and 65535; 0 picks a free port")
         if token is None and not is_open and not is_loopback(host):
             raise BadInput(
-                f"host {host}: can be reached by others, who may register ranks; give a token: "
+                f"host {host}: other hosts could register ranks; set a token: "
                 "`openssl rand -hex 32 > token`, then --token-file token"
             )
         if token is not None and not (token.isascii() and token.isprintable() and token and " " not in token):
@@ -177,7 +177,7 @@ class BootstrapServer:
     def start(self) -> BootstrapServer:
         """Listen, served by a thread of its own. Raises BadInput; then no thread and no socket is left."""
         if self._thread is not None:
-            raise RuntimeError("this server has been started before; make another one")
+            raise RuntimeError("this server was already started; create a new one")
         self.listen()
         started = threading.Event()
         self._thread = threading.Thread(
@@ -227,10 +227,10 @@ class BootstrapServer:
             listener = socket.create_server(place, family=family, backlog=512)
         except OSError as error:
             cause = os.strerror(error.errno) if error.errno is not None else str(error)
-            mend = "choose another port, or end the process that holds it"
+            mend = "choose another port, or stop the process that uses it"
             if error.errno != errno.EADDRINUSE:
                 mend = "choose an address of this machine and a port that you may use"
-            raise BadInput(f"{self.address}: cannot be listened on: {cause}; {mend}") from None
+            raise BadInput(f"{self.address}: cannot listen: {cause}; {mend}") from None
         self.port = listener.getsockname()[1]
         return listener
 
@@ -294,8 +294,8 @@ class BootstrapServer:
         watch("ranks_registered", "Distinct ranks in the table.", lambda: len(self.table))
         watch("ranks_expected", "Ranks of the engine; 0 before the first registered.", lambda: self.table.expected or 0)
         watch("ready", "1 when every expected distinct rank is registered.", lambda: float(self._is_complete()))
-        watch("dp_entries", "Rooms whose DP rank is on file.", lambda: len(self.entries))
-        watch("epoch", "Life of this server.", lambda: self.epoch or 0)
+        watch("dp_entries", "Rooms with a registered DP rank.", lambda: len(self.entries))
+        watch("epoch", "Process epoch of this server.", lambda: self.epoch or 0)
 
     # -- every request
 
@@ -317,8 +317,8 @@ class BootstrapServer:
             if "Allow" in error.headers:
                 response.headers["Allow"] = error.headers["Allow"]
         except Exception:
-            logger.exception("a defect of the bootstrap server: %s %s", request.method, request.path)
-            response = _error(500, "a defect of the bootstrap server; see its log")
+            logger.exception("internal error in the bootstrap server: %s %s", request.method, request.path)
+            response = _error(500, "internal error in the bootstrap server; see its log")
         self._idle[request.protocol] = None
         response.headers[EPOCH_HEADER] = str(self.epoch)
         resource = request.match_info.route.resource
@@ -343,7 +343,7 @@ class BootstrapServer:
             return
         given = request.headers.get("Authorization", "").encode("utf-8", "surrogateescape")
         if not hmac.compare_digest(given, self._token):
-            raise Refused(401, "unauthorized", "this server takes writes only with its bearer token")
+            raise Refused(401, "unauthorized", "this request needs the server's bearer token")
 
     # -- routes
 

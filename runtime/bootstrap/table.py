@@ -86,7 +86,7 @@ class RankTable:
             raise Refused(
                 409,
                 "contradiction",
-                f"{info.label} and {known.label} both say they are epoch {epoch} of the same rank; one bootstrap "
+                f"{info.label} and {known.label} both claim epoch {epoch} of the same rank; one bootstrap "
                 "server serves one engine, and a restarted rank needs a larger process_epoch",
             )
         registry = self.registry
@@ -108,7 +108,9 @@ class RankTable:
         """
         known = self._rows.get(place)
         if epoch is None and known is not None and known.process_epoch is not None:
-            raise Refused(409, "stale_epoch", f"{place.name} registered with an epoch; say which life of it leaves")
+            raise Refused(
+                409, "stale_epoch", f"{place.name} registered with an epoch; pass process_epoch to unregister it"
+            )
         listed = dict(self.registry.ranks).get(place.name, 0)
         detail = (place.name, listed if epoch is None else epoch)
         after, orders = self._step(self.registry, "RankUnregistered", detail)
@@ -225,7 +227,9 @@ class DpEntries:
         key = self.key(asked)
         known = self._filed.get(key)
         if known is None and len(self._filed) >= self._entries_max:
-            raise Refused(503, "entries_full", f"{len(self._filed)} DP ranks are on file, which is this server's limit")
+            raise Refused(
+                503, "entries_full", f"{len(self._filed)} DP ranks are registered, which is this server's limit"
+            )
         after, _ = self._machine.step(known.entry if known else DpEntry(), "DpRankRegistered", rank)
         self._filed.pop(key, None)
         self._filed[key] = _Filed(after, self._clock() + self._profile.number("dp_entry_timeout_s"))

@@ -57,7 +57,7 @@ def _class(kind: str | type) -> Any:
     if not isinstance(kind, str):
         return kind
     if kind not in _CLASSES:
-        raise BadInput(f"there is no transport {kind!r}{nearest(kind, NAMES)}")
+        raise BadInput(f"unknown transport {kind!r}{nearest(kind, NAMES)}")
     return getattr(import_module(f"kvpoll.runtime.transports.{kind}"), _CLASSES[kind])
 
 

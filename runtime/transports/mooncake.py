@@ -61,7 +61,7 @@ def leave_network() -> None:
     without the right to.
     """
     if ctypes.CDLL(None, use_errno=True).unshare(_CLONE_NEWUSER | _CLONE_NEWNET):
-        raise OSError(ctypes.get_errno(), "there can be no network namespace")
+        raise OSError(ctypes.get_errno(), "cannot create a network namespace")
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asked:
         flags = _flags(asked, "lo") | _UP | _RUNNING
         fcntl.ioctl(asked, _SIOCSIFFLAGS, _IFREQ.pack(b"lo", flags))
@@ -159,11 +159,11 @@ def refuse_open_interfaces() -> None:
         names = open_interfaces()
     except OSError as error:
         raise TransportError(
-            f"mooncake listens on every interface, and which there are is not known: {error}; "
+            f"mooncake listens on every interface, and they cannot be listed: {error}; "
             f"{MEND}, or set allow_all_interfaces=True"
         ) from None
     if names:
         raise TransportError(
-            f"mooncake listens on every interface, {', '.join(names)} included, and takes writes from whoever "
+            f"mooncake listens on every interface, {', '.join(names)} included, and accepts writes from anyone who "
             f"connects; {MEND}, or set allow_all_interfaces=True"
         )

@@ -79,7 +79,7 @@ def decode(transport: str, descriptor: bytes, form: type[Form], node: str, epoch
     if (body.node, body.epoch) != (node, epoch):
         raise TransportError(
             f"{transport}: the descriptor is of {body.node} epoch {body.epoch}, not of {node} epoch {epoch}: "
-            f"fetch the descriptor of the peer's present life"
+            f"fetch the peer's current descriptor"
         )
     return body
 
@@ -120,7 +120,7 @@ def refusal_of(hello: Hello, secrets: Iterable[bytes], newest: dict[str, int]) -
     if not any(hmac.compare_digest(hello.secret, known) for known in secrets):
         return "the secret is wrong: fetch the owner's descriptor again"
     if hello.epoch < newest.get(hello.node, hello.epoch):
-        return "a newer life of this node has connected already"
+        return "a newer epoch of this node has already connected"
     newest[hello.node] = hello.epoch
     return None
 

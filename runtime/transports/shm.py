@@ -347,7 +347,9 @@ class ShmPeer(Peer):
             if isinstance(error, BlockingIOError):
                 raise TransportError("its queue of connections is full") from None
             if isinstance(error, ConnectionRefusedError | FileNotFoundError):
-                raise TransportError("nobody listens there: it has ended, or lives in another namespace") from None
+                raise TransportError(
+                    "nothing is listening there: it has exited, or runs in another namespace"
+                ) from None
             raise
         finally:
             for file in files:

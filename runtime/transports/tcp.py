@@ -171,7 +171,7 @@ class TcpPeer(Peer):
         try:
             return list(wire.answers(self._heard))
         except ValueError:
-            raise _Lost("what came is no answer") from None
+            raise _Lost("malformed response") from None
 
     def _lose(self, reason: str) -> None:
         """The connection is over, and what was under way has failed."""
@@ -271,8 +271,8 @@ class TcpTransport(PostingTransport[TcpPeer]):
         del on_death  # the end of a connection is no proof of a process's end
         if host in _EVERYWHERE and advertise is None:
             raise TransportError(
-                f"tcp: host {host!r} means every interface, which is no address to connect to: say in advertise= "
-                f"under which address peers reach this host"
+                f"tcp: host {host!r} means every interface, which peers cannot connect to: set advertise= to "
+                f"the address at which they reach this host"
             )
         super().__init__(node, epoch, wake)
         self._host, self._port, self._advertise = host, port, advertise or host
@@ -312,7 +312,7 @@ class TcpTransport(PostingTransport[TcpPeer]):
 
     def invite(self, node: str, incarnation: Incarnation) -> bytes:
         """Each writer has a secret of its own, which opens the pages of its requests and no others."""
-        assert self._receiver is not None, "register comes first"
+        assert self._receiver is not None, "call register first"
         self._receiver.writers.setdefault(incarnation, set()).add(node)
         return self._invitation(self._receiver.secret_of(node))
 

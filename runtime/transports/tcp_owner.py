@@ -293,7 +293,7 @@ class Lane:
         """Place the bytes of a frame behind the gate, while their incarnation ``_may_place``; without one, nothing.
         Returns why not all of them were placed, or None.
         """
-        raise TypeError(f"{type(self).__name__} does not say how it places bytes")
+        raise TypeError(f"{type(self).__name__} does not implement placing bytes")
 
     def _may_place(self, room: Incarnation) -> bool:
         """Is it still accepted? Asked behind the gate."""

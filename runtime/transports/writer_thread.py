@@ -100,7 +100,7 @@ class Peer:
 
     def begin(self, part: Any, tag: Tag) -> Any:
         """Give one part, and return its ticket. May block. The first one connects."""
-        raise TypeError(f"{type(self).__name__} does not say how it moves bytes")
+        raise TypeError(f"{type(self).__name__} does not implement moving bytes")
 
     def landed(self, ticket: Any) -> bool:
         """Is the part placed, every byte, for certain? Does not block. True where ``begin`` has waited for it."""
@@ -297,11 +297,11 @@ class PostingTransport(Generic[P]):
 
     def _export(self, regions: Sequence[Region]) -> Body:
         """Make memory known; the body of the descriptor. Raises TransportError."""
-        raise TypeError(f"{type(self).__name__} does not say how it registers memory")
+        raise TypeError(f"{type(self).__name__} does not implement registering memory")
 
     def _reach(self, body: Any) -> P:
         """The owner that this descriptor is of. Does not wait for it."""
-        raise TypeError(f"{type(self).__name__} does not say how it reaches an owner")
+        raise TypeError(f"{type(self).__name__} does not implement connecting to an owner")
 
     def _retire(self, peer: P, reason: str) -> None:
         """That life is over: nothing more is begun for it, and what waits fails."""
@@ -316,7 +316,7 @@ class PostingTransport(Generic[P]):
 
     def _close(self) -> None:
         """End threads, sockets and mappings."""
-        raise TypeError(f"{type(self).__name__} does not say how it ends")
+        raise TypeError(f"{type(self).__name__} does not implement closing")
 
     def _plan(self, copies: Copies, peer: P) -> Plan:
         return plan_of(copies, self.space, peer.space)
@@ -326,9 +326,9 @@ class PostingTransport(Generic[P]):
     def register(self, regions: Sequence[Region]) -> bytes:
         """Make this process's memory known; once. Raises TransportError."""
         if self._closed:
-            raise TransportError(f"{self.name}: the transport is closed: make another one")
+            raise TransportError(f"{self.name}: the transport is closed: create a new one")
         if self.regions:
-            raise TransportError(f"{self.name}: memory is registered once, and was: make another transport for more")
+            raise TransportError(f"{self.name}: memory is already registered: create another transport for more")
         if not regions:
             raise TransportError(f"{self.name}: no region was given: register at least one")
         for place, region in enumerate(regions):
@@ -340,7 +340,7 @@ class PostingTransport(Generic[P]):
             if region.nbytes <= 0 or region.address <= 0:
                 raise TransportError(
                     f"{self.name}: region {place} has {region.nbytes} bytes at {region.address:#x}: "
-                    f"register memory that is there"
+                    f"register a non-empty region with a valid address"
                 )
         body = self._export(regions)
         self.regions = tuple(regions)
@@ -386,7 +386,7 @@ class PostingTransport(Generic[P]):
         """Let go of a node that nothing is written to any more; it may be connected again."""
         life = self._lives.pop(node, None)
         if life is not None:
-            self._retire(life.peer, f"{node} was let go")
+            self._retire(life.peer, f"{node} was disconnected")
 
     def post(self, peer: P, copies: Copies, tag: Tag) -> int:
         """Start a write. A range outside the regions of either side fails it, drained, before any byte is moved."""

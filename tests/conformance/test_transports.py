@@ -207,21 +207,21 @@ class ClosesUnseen(MemoryTransport):
 
 
 LIARS = [
-    (DrainedTooSoon, "test_an_aborted_write_drains_and_is_quiet", "no byte changes after"),
+    (DrainedTooSoon, "test_an_aborted_write_drains_and_is_quiet", "no byte may change after"),
     (DoneTooSoon, "test_pages_arrive_byte_by_byte_and_nothing_else_changes", "wrong or missing"),
-    (FenceInWordsOnly, "test_revoked_pages_are_quiet_at_once_or_once_the_writer_says_so", "revoke said"),
-    (FenceInWordsOnly, "test_a_write_for_revoked_pages_places_nothing", "a write for revoked pages fails"),
+    (FenceInWordsOnly, "test_revoked_pages_are_quiet_at_once_or_once_the_writer_says_so", "revoke reported"),
+    (FenceInWordsOnly, "test_a_write_for_revoked_pages_places_nothing", "a write to revoked pages must fail"),
     (FenceOfAnotherPower, "test_revoked_pages_are_quiet_at_once_or_once_the_writer_says_so", "cannot fence"),
     (OneTooFar, "test_pages_arrive_byte_by_byte_and_nothing_else_changes", "outside them"),
-    (Clipper, "test_a_range_outside_the_regions_is_refused", "refused with a reason"),
+    (Clipper, "test_a_range_outside_the_regions_is_refused", "rejected with a reason"),
     (Sloppy, "test_ranges_of_any_length_arrive", "wrong or missing"),
-    (Silent, "test_wake_is_called_when_a_write_ends", "wake is called"),
-    (TimelessPeer, "test_a_write_for_an_older_life_never_enters_a_newer_one", "a write to an older life"),
-    (Forgiving, "test_the_end_of_one_attempt_says_nothing_of_another", "stays failed"),
-    (NeverDrains, "test_an_aborted_write_drains_and_is_quiet", "drains while both sides live"),
+    (Silent, "test_wake_is_called_when_a_write_ends", "wake must be called"),
+    (TimelessPeer, "test_a_write_for_an_older_life_never_enters_a_newer_one", "a write to an old epoch"),
+    (Forgiving, "test_the_end_of_one_attempt_says_nothing_of_another", "must stay failed"),
+    (NeverDrains, "test_an_aborted_write_drains_and_is_quiet", "must drain while both sides are running"),
     (AnyDescriptor, "test_a_descriptor_of_something_else_is_refused", "TransportError"),
-    (ClosesUnseen, "test_a_closed_writer_is_reported_as_over", "names the life of a writer that closed"),
-    (StaysPending, "test_close_while_a_write_is_under_way", "close ends what is pending"),
+    (ClosesUnseen, "test_a_closed_writer_is_reported_as_over", "the node and epoch of a closed writer"),
+    (StaysPending, "test_close_while_a_write_is_under_way", "close must end all pending writes"),
 ]
 
 

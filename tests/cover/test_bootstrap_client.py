@@ -62,7 +62,7 @@ def test_dp_ranks_are_filed_under_the_key_that_the_machines_use() -> None:
 def test_it_carries_the_token_where_it_has_one() -> None:
     with server(token="secret") as target:
         stranger = Client(target.address)
-        assert stranger.register(rank()) == Reply(401, "this server takes writes only with its bearer token")
+        assert stranger.register(rank()) == Reply(401, "this request needs the server's bearer token")
         mine = Client(target.address, token="secret")
         assert mine.register(rank()).status == mine.register_dp_rank(1, 0).status == 200
 
@@ -145,7 +145,7 @@ def test_what_is_no_answer_of_a_bootstrap_server_is_told(answer: bytes) -> None:
         reply = mine.topology()
         assert reply.status in (502, "refused")
         if reply.status == 502:
-            assert reply.body.startswith("not an answer of a bootstrap server: ") and len(reply.body) < 400
+            assert reply.body.startswith("not a bootstrap server response: ") and len(reply.body) < 400
 
 
 @pytest.mark.parametrize("body", ["{}", '{"rank_ip": 1, "rank_port": 1}', '{"rank_ip": "a", "rank_port": "1"}', "[1]"])

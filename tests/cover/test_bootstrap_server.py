@@ -397,14 +397,12 @@ def test_a_taken_port_and_a_foreign_address_are_one_line_and_leave_nothing() -> 
     threads = threading.active_count()
     with server() as target:
         taken = BootstrapServer(PROTOCOL, REFERENCE, port=target.port)
-        with pytest.raises(
-            BadInput, match=rf"^127.0.0.1:{target.port}: cannot be listened on: .*; choose another port"
-        ):
+        with pytest.raises(BadInput, match=rf"^127.0.0.1:{target.port}: cannot listen: .*; choose another port"):
             taken.start()
     for host in ("192.0.2.1", "no such host", "", "a" * 300):
-        with pytest.raises(BadInput, match=r"cannot be listened on|is not an address or name of this machine"):
+        with pytest.raises(BadInput, match=r"cannot listen|is not an address or name of this machine"):
             BootstrapServer(PROTOCOL, REFERENCE, host, 0, "token").start()
-    with pytest.raises(BadInput, match="is not from 0 to 65535"):
+    with pytest.raises(BadInput, match="is not between 0 and 65535"):
         BootstrapServer(PROTOCOL, REFERENCE, port=65536)
     for token in ("", "two words", "schlüssel"):
         with pytest.raises(BadInput, match="the token must be"):
@@ -416,7 +414,7 @@ def test_it_is_closed_once_and_for_all() -> None:
     target = server()
     target.start()
     port = target.port
-    with pytest.raises(RuntimeError, match="has been started before"):
+    with pytest.raises(RuntimeError, match="was already started"):
         target.start()
     target.close()
     target.close()
@@ -446,7 +444,10 @@ def test_a_defect_is_one_500_and_neither_it_nor_a_listener_ends_the_server(monke
         with monkeypatch.context() as broken:
             broken.setattr(target.table, "endpoint", fail)
             answer = route(target, 0)
-        assert (answer.status_code, answer.json()) == (500, {"error": "a defect of the bootstrap server; see its log"})
+        assert (answer.status_code, answer.json()) == (
+            500,
+            {"error": "internal error in the bootstrap server; see its log"},
+        )
         assert route(target, 0).status_code == 200
 
 
@@ -505,7 +506,7 @@ def test_without_files_it_says_one_line_and_goes_on_or_is_closed(
         finally:
             resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
     assert [record.getMessage() for record in caplog.records] == [
-        "no connection can be taken: Too many open files (ulimit -n)"
+        "cannot accept connections: Too many open files (ulimit -n)"
     ]
     assert caplog.records[0].exc_info is None
 

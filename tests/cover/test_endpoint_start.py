@@ -73,10 +73,10 @@ OTHER_POOL = KVPool.on_host(Layout((0,), pages=1, page_tokens=4, heads=2, head_d
     [
         ({"profile": "referense"}, "did you mean 'reference'"),
         ({"numbers": {"waiting_timeouts": 3}}, "did you mean 'waiting_timeout_s'"),
-        ({"numbers": {"waiting_timeout_s": "soon"}}, "waiting_timeout_s must be a number that is not negative, got 'soon'"),
+        ({"numbers": {"waiting_timeout_s": "soon"}}, "waiting_timeout_s must be a non-negative number, got 'soon'"),
         ({"numbers": {"waiting_timeout_s": float("inf")}}, "got inf"),
         ({"numbers": {"identity": "romo"}}, "identity cannot be 'romo' (did you mean 'room'?)"),
-        ({"transport": "shn", "options": {}}, "there is no transport 'shn' (did you mean 'shm'?)"),
+        ({"transport": "shn", "options": {}}, "unknown transport 'shn' (did you mean 'shm'?)"),
         ({"transport": "tcp", "options": {"line": 2}}, "the transport tcp has no option 'line'"),
         ({"transport": "tcp", "options": {"host": "192.0.2.1"}}, "tcp: cannot listen on 192.0.2.1"),
         ({"transport": "mooncake", "options": {}}, "mooncake"),

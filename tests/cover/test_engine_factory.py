@@ -25,7 +25,7 @@ def made(name: str, **options: object) -> object:
 
 
 def test_an_unknown_transport_is_named_with_the_nearest() -> None:
-    with pytest.raises(BadInput, match=r"there is no transport 'mooncakes' \(did you mean 'mooncake'\?\)"):
+    with pytest.raises(BadInput, match=r"unknown transport 'mooncakes' \(did you mean 'mooncake'\?\)"):
         made("mooncakes")
 
 
@@ -109,7 +109,7 @@ def test_a_namespace_with_only_loopback_is_recognised() -> None:
     command = [sys.executable, "-P", "-c", script]
     alone = {**os.environ, "OPENBLAS_NUM_THREADS": "1"}  # numpy's threads could not go along
     told = subprocess.run(command, env=alone, capture_output=True, text=True, timeout=LIMIT_S, check=False)
-    if "there can be no network namespace" in told.stderr:
+    if "cannot create a network namespace" in told.stderr:
         pytest.skip(told.stderr.strip().splitlines()[-1])
     assert told.stdout == "[]\n", told.stderr
 

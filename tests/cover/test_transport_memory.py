@@ -186,5 +186,5 @@ def test_memory_that_cannot_be_used_is_refused() -> None:
     with pytest.raises(TransportError, match="at least one"):
         owner.register([])
     owner.register([allocate(8)])
-    with pytest.raises(TransportError, match="once"):
+    with pytest.raises(TransportError, match="already registered"):
         owner.register([allocate(8)])

@@ -141,7 +141,7 @@ def test_an_admitted_writer_s_end_is_reported_once_and_a_bye_is_none(owner: Owne
     third.send(wire.BYE)
     third.close()
     with owner.knock(owner.hello(epoch=1)) as late:
-        assert "a newer life" in str(answered(late.recv(256))[0])
+        assert "a newer epoch" in str(answered(late.recv(256))[0])
     assert owner.deaths == [("prefill0", 1)]
 
 

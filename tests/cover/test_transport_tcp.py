@@ -164,7 +164,7 @@ def test_an_older_life_of_a_writer_is_refused_after_a_newer_one_and_loses_its_co
     assert is_closed(older)
     with owner.knock() as raw:
         raw.sendall(wire.pack(descriptors.Hello("prefill0", 1, owner.cookie)))
-        assert "a newer life" in str(answer(raw).refusal)
+        assert "a newer epoch" in str(answer(raw).refusal)
     newer.close()
 
 
@@ -497,7 +497,7 @@ def test_an_answer_that_is_none_ends_the_connection(silent: SilentOwner) -> None
     writer, handle = writer_to(silent)
     assert eventually(lambda: writer.writes._writes[handle].holds)
     silent.connections[0].sendall(b"HTTP/1.1 400 Bad Request")
-    assert eventually(lambda: writer.poll(handle).drained) and "no answer" in str(writer.poll(handle).reason)
+    assert eventually(lambda: writer.poll(handle).drained) and "malformed response" in str(writer.poll(handle).reason)
     writer.close()
 
 

@@ -139,7 +139,7 @@ def test_prefill_is_killed_the_client_hears_soon_and_the_next_request_succeeds(p
 def test_a_second_prefill_at_the_same_bootstrap_port_says_so_and_ends(pair: Pair) -> None:
     second = pair.start("prefill")
     try:
-        with pytest.raises(RuntimeError, match="cannot be listened on: Address already in use"):
+        with pytest.raises(RuntimeError, match="cannot listen: Address already in use"):
             second.wait_ready()
     finally:
         second.close()

@@ -70,7 +70,7 @@ class Stage:
     def ended(self, handle: int) -> Progress:
         """The write, once it has ended."""
         progress: Progress = self.writer.await_end(handle, self.limit_s, drained=False)
-        assert progress.state != "pending", f"a write ends: still {progress} after {self.limit_s:g} s"
+        assert progress.state != "pending", f"a write must finish: still {progress} after {self.limit_s:g} s"
         return progress
 
     def drained(self, handle: int) -> Progress:
@@ -82,14 +82,14 @@ class Stage:
         """Write into blank memory, and find exactly these bytes there."""
         self.owner.blank()
         progress = self.ended(self.post(copies, attempt=attempt))
-        assert progress == ("done", True, None), f"a good write is done and drained: it is {progress}"
+        assert progress == ("done", True, None), f"a valid write must complete and drain: it is {progress}"
         self.expect_exactly(copies, "done")
 
     def expect_exactly(self, copies: Ranges, said: str) -> None:
         """The owner's memory holds the bytes of these copies, and nothing else has changed."""
         wrong, strayed = self.owner.damage(7, self.nbytes, copies)
-        assert not strayed, f"only the posted ranges change: {strayed} bytes outside them did"
-        assert not wrong, f"every byte is placed when a write is {said}: {wrong} bytes are wrong or missing"
+        assert not strayed, f"only the posted ranges may change: {strayed} bytes outside them did"
+        assert not wrong, f"every byte must be in place when a write is {said}: {wrong} bytes are wrong or missing"
 
     def expect_quiet(self, because: str) -> None:
         """Give all pages to someone else; from now on nothing of them changes. An owner that can fence does first."""
@@ -98,7 +98,7 @@ class Stage:
         self.owner.blank()
         self.suite.let_time_pass()
         changed = self.owner.changed()
-        assert not changed, f"no byte changes after {because}: {changed} bytes were overwritten"
+        assert not changed, f"no byte may change after {because}: {changed} bytes were overwritten"
 
     def post_and_catch(self) -> int:
         """A write of the whole memory, caught when some, but not all, of it has arrived. Skips if it is too fast.
@@ -111,11 +111,11 @@ class Stage:
             self.attempt = attempt
             changed = self.owner.await_changed(self.nbytes // 32, self.limit_s)
             progress = self.writer.poll(handle)
-            assert changed or progress.state != "pending", f"a write begins to arrive within {self.limit_s:g} s"
+            assert changed or progress.state != "pending", f"a write must start to arrive within {self.limit_s:g} s"
             if progress.state == "pending":
                 return handle
-            assert progress.state == "done", f"a good write is done: it is {progress}"
-        pytest.skip("a write ends before it can be caught in its middle: offer make_slow, or raise big_bytes")
+            assert progress.state == "done", f"a valid write must complete: it is {progress}"
+        pytest.skip("writes finish too fast to be interrupted: define make_slow, or raise big_bytes")
 
     @property
     def caught(self) -> Incarnation:
@@ -222,25 +222,27 @@ class TransportConformance:
         nothing = np.empty(0, np.int64)
         with self.stage() as stage:
             progress = stage.writer.poll(stage.post((nothing, nothing, nothing)))
-            assert progress == ("done", True, None), f"a write of no ranges is done at once: it is {progress}"
-            assert not stage.owner.changed(), "a write of no ranges changes nothing"
+            assert progress == ("done", True, None), f"an empty write must complete at once: it is {progress}"
+            assert not stage.owner.changed(), "an empty write must change nothing"
 
     def test_a_range_outside_the_regions_is_refused(self) -> None:
         page = self.page_bytes
         with self.stage(sizes=[4 * page, 4 * page]) as stage:
             for source, target, nbytes, what in (
-                (0, 8 * page, page, "a target behind the end"),
+                (0, 8 * page, page, "a target past the end"),
                 (0, 8 * page - 8, page, "a target across the end"),
                 (0, -page, page, "a target before the beginning"),
                 (0, 3 * page, 2 * page, "a target across the border of two regions"),
-                (8 * page, 0, page, "a source behind the end"),
+                (8 * page, 0, page, "a source past the end"),
                 (0, 0, 1 << 62, "a length beyond all memory"),
             ):
                 rows = np.array([[page, page, page], [source, target, nbytes]], np.int64).T
                 progress = stage.drained(stage.post((rows[0], rows[1], rows[2])))
-                assert progress.state == "failed" and progress.reason, f"{what} is refused with a reason: {progress}"
-                assert progress.drained, f"{what} is refused before anything moves, so it has drained"
-                assert not stage.owner.changed(), f"{what} changes nothing, not even its good ranges"
+                assert progress.state == "failed" and progress.reason, (
+                    f"{what} must be rejected with a reason: {progress}"
+                )
+                assert progress.drained, f"{what} must be rejected before any byte moves, and report drained"
+                assert not stage.owner.changed(), f"{what} must change nothing, not even its valid ranges"
             stage.expect_delivery(self.scattered(stage.nbytes, 0.5), attempt=1)
 
     # --- calls -------------------------------------------------------------------------------------
@@ -248,7 +250,7 @@ class TransportConformance:
     def test_wake_is_called_when_a_write_ends(self) -> None:
         with self.stage() as stage:
             handle = stage.post(self.scattered(stage.nbytes, 0.5))
-            assert stage.writer.await_wake(handle, self.limit_s), "wake is called once the end can be polled"
+            assert stage.writer.await_wake(handle, self.limit_s), "wake must be called once the result can be polled"
 
     def test_an_end_is_final(self) -> None:
         copies = self.scattered(self.page_bytes * self.pages, 0.5)
@@ -256,11 +258,11 @@ class TransportConformance:
             handle = stage.post(copies)
             stage.ended(handle)
             aborted = stage.writer.abort(handle)
-            assert aborted == ("done", True, None), f"abort changes nothing of a write that is done: {aborted}"
+            assert aborted == ("done", True, None), f"abort must not affect a completed write: {aborted}"
             stage.expect_exactly(copies, "done")
             stage.expect_quiet("a write is done")
             again = stage.writer.poll(handle)
-            assert again == ("done", True, None), f"a write stays done: it is {again}"
+            assert again == ("done", True, None), f"a completed write must stay done: it is {again}"
             stage.writer.forget(handle)
             stage.expect_delivery(copies, attempt=1)
 
@@ -268,19 +270,19 @@ class TransportConformance:
         with self.stage(slow=True) as stage:
             handle = stage.post_and_catch()
             took_s, threads = stage.writer.close()
-            assert took_s <= self.close_limit_s, f"close returns soon: it took {took_s:.1f} s"
-            assert not threads, f"close ends all threads: {threads} are left"
+            assert took_s <= self.close_limit_s, f"close must return promptly: it took {took_s:.1f} s"
+            assert not threads, f"close must stop all threads: {threads} are left"
             progress = stage.writer.poll(handle)
-            assert progress.state != "pending", "close ends what is pending"
+            assert progress.state != "pending", "close must end all pending writes"
             if progress.drained:
-                stage.expect_quiet("a closed writer has said that its write is quiet")
+                stage.expect_quiet("a closed writer reported its write as drained")
 
     def test_a_descriptor_of_something_else_is_refused(self) -> None:
         with self.stage() as stage:
             for foreign in (b"", b"{}", b"\0" * 64, descriptors.encode("carrier-pigeon", descriptors.Body(OWNER, 1))):
                 message = stage.writer.refuses(foreign, OWNER, 1)
-                assert message is not None, f"connect refuses the descriptor {foreign!r} with TransportError"
-                assert "\n" not in str(message), "an error is one line"
+                assert message is not None, f"connect must reject the descriptor {foreign!r} with TransportError"
+                assert "\n" not in str(message), "an error message must be one line"
 
     # --- abort, revoke, incarnations ---------------------------------------------------------------
 
@@ -289,9 +291,9 @@ class TransportConformance:
             handle = stage.post_and_catch()
             at_once = stage.writer.abort(handle)
             if at_once.drained:
-                stage.expect_quiet("abort has said at once that the write is quiet")
+                stage.expect_quiet("abort reported the write as drained")
             progress = stage.drained(handle)
-            assert progress.drained, f"an aborted write drains while both sides live: it is {progress}"
+            assert progress.drained, f"an aborted write must drain while both sides are running: it is {progress}"
             stage.expect_quiet("an aborted write has drained")
 
     def test_revoked_pages_are_quiet_at_once_or_once_the_writer_says_so(self) -> None:
@@ -300,10 +302,10 @@ class TransportConformance:
             fenced = stage.owner.revoke(stage.caught)
             assert not (fenced and stage.caps.one_sided), "a one-sided transport cannot fence by itself"
             progress = stage.drained(handle)
-            assert progress.drained, f"a revoked write drains while both sides live: it is {progress}"
+            assert progress.drained, f"a revoked write must drain while both sides are running: it is {progress}"
             self.let_time_pass()
             changed = stage.owner.changed() if fenced else 0
-            assert not changed, f"revoke said that nothing is placed any more: {changed} bytes were overwritten"
+            assert not changed, f"revoke reported that the pages are fenced: {changed} bytes were overwritten"
             stage.expect_quiet("a revoked write has drained")
             stage.expect_delivery(self.scattered(stage.nbytes, 1 / 16), attempt=self.catch_attempts)
 
@@ -313,9 +315,9 @@ class TransportConformance:
             fenced = stage.owner.revoke(stage.caught)
             progress = stage.ended(stage.post(self.scattered(stage.nbytes, 0.5)))
             if not fenced and progress.state == "done":
-                pytest.skip("this transport does not tell its writers what is revoked, and does not claim to")
-            assert progress.state == "failed", f"a write for revoked pages fails: it is {progress}"
-            assert not stage.owner.changed(), "a write for revoked pages places nothing"
+                pytest.skip("this transport does not claim to notify writers of revoked pages")
+            assert progress.state == "failed", f"a write to revoked pages must fail: it is {progress}"
+            assert not stage.owner.changed(), "a write to revoked pages must change nothing"
             stage.expect_delivery(self.scattered(stage.nbytes, 0.5), attempt=1)
 
     def test_the_end_of_one_attempt_says_nothing_of_another(self) -> None:
@@ -329,7 +331,7 @@ class TransportConformance:
             copies = self.scattered(stage.nbytes, 1 / 16, seed=3)
             stage.expect_delivery(copies, attempt=self.catch_attempts)
             progress = stage.writer.poll(former)
-            assert progress.state == "failed", f"the older attempt stays failed: it is {progress}"
+            assert progress.state == "failed", f"the older attempt must stay failed: it is {progress}"
 
     # --- lives -------------------------------------------------------------------------------------
 
@@ -340,14 +342,16 @@ class TransportConformance:
             stage.owner.end()
             until_s = time.monotonic() + self.limit_s  # a small write may be done until that end is known
             while (progress := stage.ended(stage.post(self.scattered(stage.nbytes, 0.5)))).state == "done":
-                assert time.monotonic() < until_s, "writes to an owner that has ended fail: they are still done"
-            assert progress.state == "failed" and progress.reason, f"it fails with a reason: {progress}"
+                assert time.monotonic() < until_s, "writes to an owner that has exited must fail: they still complete"
+            assert progress.state == "failed" and progress.reason, f"the write must fail with a reason: {progress}"
             stage.owner_epoch = 2
             stage.connect_new_owner()
             progress = stage.ended(stage.post(self.scattered(stage.nbytes, 0.5), peer=older))
-            assert progress.state == "failed", f"a write to an older life fails: it is {progress}"
+            assert progress.state == "failed", f"a write to an old epoch must fail: it is {progress}"
             changed = stage.owner.changed()
-            assert not changed, f"a write to an older life changes nothing in the newer: {changed} bytes changed"
+            assert not changed, (
+                f"a write to an old epoch must not change the restarted process: {changed} bytes changed"
+            )
             stage.expect_delivery(self.scattered(stage.nbytes, 0.5), attempt=1)
 
     def test_a_restarted_writer_is_served(self) -> None:
@@ -370,7 +374,7 @@ class TransportConformance:
                 stage.connect_new_owner()
                 if progress.state != "done":
                     break
-            assert progress.state == "failed" and progress.reason, f"it fails with a reason: {progress}"
+            assert progress.state == "failed" and progress.reason, f"the write must fail with a reason: {progress}"
             stage.expect_delivery(self.scattered(stage.nbytes, 1 / 16))
 
     def test_a_killed_writer_is_reported_once_and_is_quiet(self) -> None:
@@ -379,23 +383,23 @@ class TransportConformance:
             if not stage.caps.proves_death:
                 pytest.skip("this transport does not claim to prove a writer's death")
             stage.post_and_catch()
-            assert not stage.owner.deaths(), "nobody has died yet"
+            assert not stage.owner.deaths(), "on_death must not be called before the writer dies"
             stage.writer.kill()
             deaths = stage.owner.await_death(self.limit_s)
-            assert deaths == [(WRITER, 1)], f"on_death names the writer's life: {deaths}"
-            stage.expect_quiet("the operating system has seen the writer's end")
-            assert stage.owner.deaths() == deaths, f"on_death is called once: {stage.owner.deaths()}"
+            assert deaths == [(WRITER, 1)], f"on_death must report the writer's node and epoch: {deaths}"
+            stage.expect_quiet("the writer's process has exited")
+            assert stage.owner.deaths() == deaths, f"on_death must be called once: {stage.owner.deaths()}"
 
     def test_a_closed_writer_is_reported_as_over(self) -> None:
         with self.stage() as stage:
             if not stage.caps.proves_death:
                 pytest.skip("this transport does not claim to prove a writer's death")
             stage.expect_delivery(self.scattered(stage.nbytes, 0.5))
-            assert not stage.owner.deaths(), "nobody is over yet"
+            assert not stage.owner.deaths(), "on_death must not be called before the writer closes"
             stage.writer.close()
             deaths = stage.owner.await_death(self.limit_s)
-            assert deaths == [(WRITER, 1)], f"on_death names the life of a writer that closed: {deaths}"
-            stage.expect_quiet("a writer has closed, and its life is reported as over")
+            assert deaths == [(WRITER, 1)], f"on_death must report the node and epoch of a closed writer: {deaths}"
+            stage.expect_quiet("a closed writer was reported dead")
 
     def test_a_stopped_owner_blocks_nobody(self) -> None:
         self._needs_processes()
@@ -404,13 +408,13 @@ class TransportConformance:
             stage.owner.stop()
             try:
                 longest_s = stage.writer.slowest_poll_s(handle, 100)
-                assert longest_s <= self.poll_limit_s, f"poll returns at once: it took {longest_s:.2f} s"
+                assert longest_s <= self.poll_limit_s, f"poll must not block: it took {longest_s:.2f} s"
                 stage.writer.abort(handle)
                 self.let_time_pass()
             finally:
                 stage.owner.resume()
             if stage.drained(handle).drained:
-                stage.expect_quiet("the write to an owner that stood still has drained")
+                stage.expect_quiet("the write to a paused owner has drained")
 
     def test_a_stopped_writer_is_not_dead_and_overwrites_nothing_that_was_released(self) -> None:
         """Mooncake overwrote 40 pages that were released on failure alone, NIXL 7376."""
@@ -422,13 +426,13 @@ class TransportConformance:
                 fenced = stage.owner.revoke(stage.caught)
                 self.let_time_pass()
                 deaths = stage.owner.deaths()
-                assert not deaths, f"a stopped process is not dead: {deaths}"
+                assert not deaths, f"a paused process must not be reported dead: {deaths}"
             finally:
                 stage.writer.resume()
             progress = stage.drained(handle)
-            assert not fenced or not stage.owner.changed(), "revoke said that nothing is placed any more"
+            assert not fenced or not stage.owner.changed(), "revoke reported that the pages are fenced"
             if progress.drained:
-                stage.expect_quiet("the resumed writer has said that its write is quiet")
+                stage.expect_quiet("the resumed writer reported its write as drained")
 
     def _needs_processes(self) -> None:
         if self.in_process:

@@ -95,7 +95,7 @@ class Party:
 
     @property
     def _made(self) -> Transport:
-        assert self._transport is not None, "begin comes first"
+        assert self._transport is not None, "call begin first"
         return self._transport
 
     # --- as writer ---------------------------------------------------------------------------------
