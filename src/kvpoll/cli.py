@@ -12,6 +12,10 @@ INTERRUPTED = 130
 def main(argv: Sequence[str] | None = None) -> int:
     """Run one command. Returns the exit status; raises nothing but SystemExit after --help and --version."""
     try:
+        from kvpoll.commands.encoding import restart_in_utf8_mode
+
+        if argv is None:
+            restart_in_utf8_mode()
         from kvpoll.commands.verbs import perform
 
         return perform(list(sys.argv[1:] if argv is None else argv))

@@ -71,7 +71,7 @@ def test_options_reach_the_server(tmp_path: Path) -> None:
 
 def test_a_server_that_takes_ranks_from_anyone_says_so() -> None:
     with serving("--host", "0.0.0.0", "--open") as (_, line):
-        assert line.endswith("; whoever reaches it may register ranks\n")
+        assert line.endswith("; registration is not authenticated\n")
 
 
 def test_a_taken_port_is_one_line(capsys: pytest.CaptureFixture[str]) -> None:
@@ -79,18 +79,18 @@ def test_a_taken_port_is_one_line(capsys: pytest.CaptureFixture[str]) -> None:
         assert verbs.perform(["serve", "--port", str(taken.port)]) == BAD_INPUT
     told = capsys.readouterr()
     assert told.out == ""
-    mend = "Address already in use; choose another port, or end the process that holds it"
-    assert told.err == f"kvpoll: 127.0.0.1:{taken.port}: cannot be listened on: {mend}\n"
+    mend = "Address already in use; choose another port, or stop the process that uses it"
+    assert told.err == f"kvpoll: 127.0.0.1:{taken.port}: cannot listen: {mend}\n"
 
 
 @pytest.mark.parametrize(
     ("options", "told"),
     [
-        (("--host", "0.0.0.0"), "can be reached by others, who may register ranks; give a token"),
-        (("--host", "192.0.2.1", "--open"), "cannot be listened on"),
+        (("--host", "0.0.0.0"), "other hosts could register ranks; set a token"),
+        (("--host", "192.0.2.1", "--open"), "cannot listen"),
         (("--host", "no such host", "--open"), "is not an address or name of this machine"),
-        (("--port", "70000"), "port 70000 is not from 0 to 65535"),
-        (("--port", "http"), "must be a whole number"),
+        (("--port", "70000"), "port 70000 is not between 0 and 65535"),
+        (("--port", "http"), "must be an integer"),
         (("--profile", "referense"), "did you mean 'reference'?"),
         (("--token-file", "gone"), "gone: cannot be read: No such file or directory"),
         (("--token-file", os.devnull), "the token must be printable ASCII"),

@@ -77,7 +77,7 @@ def test_a_defect_of_the_file_that_is_not_played_is_named(tell: Tell, verb: str)
     """Who forgot `profile` read that no invariant breaks."""
     Path("report.toml").write_text(REPORT.replace("PROFILE", "") + WITHIN)
     status, lines = tell(verb, "report.toml")
-    assert status == 0 and lines[1].startswith("profile reference (without my-bug, which the file has), ")
+    assert status == 0 and lines[1].startswith("profile reference (without my-bug, which the file defines), ")
 
 
 def test_the_bug_of_the_readme_is_seen_in_the_scenario_that_it_names(tell: Tell) -> None:
@@ -102,7 +102,7 @@ def test_what_is_shrunk_and_what_is_recorded_can_be_used_elsewhere(tell: Tell) -
     assert status == 2 and line.startswith("kvpoll: trace.jsonl:1: unknown defect 'my-bug'")
     Path("my-bug.toml").write_text(APART)
     status, lines = tell("validate", "trace.jsonl", "--defect", "my-bug.toml")
-    assert status == 1 and "explained by reference+my-bug; S9 broke" in lines[-2]
+    assert status == 1 and "explained by reference+my-bug; S9 (truthful-result) broke" in lines[-2]
 
 
 def test_a_defect_that_contradicts_another_is_named_with_it(tell: Tell) -> None:

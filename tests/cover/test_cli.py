@@ -172,7 +172,7 @@ def test_list_shows_what_a_profile_has(tell: Any) -> None:
 
 def test_reproduce_one_race_under_one_profile(tell: Any) -> None:
     words = ("sglang-24772", "--profile", "before-sglang-24772")
-    told = tell("reproduce", *words)
+    told = tell("reproduce", *words, "--verbose")
     assert told.status == 0
     row = told.out.splitlines()[1]
     assert "breaks   S3 S10 (+" in row and row.endswith(f"kvpoll run {' '.join(words)} --seed 0")
@@ -184,14 +184,19 @@ def test_reproduce_one_race_under_one_profile(tell: Any) -> None:
 def test_reproduce_says_everything_that_is_not_as_expected(tell: Any) -> None:
     text = SMALL.replace('marks = ["fault', 'shows = ["S1"]\ncauses = ["sunspots"]\nmarks = ["never", "fault')
     Path("wrong.toml").write_text(text.replace("at_s = 0.2", "at_s = 0.2\nshare = 0"))
-    told = tell("reproduce", "wrong.toml")
+    told = tell("reproduce", "wrong.toml", "--verbose")
     assert told.status == 1
     assert told.out.splitlines()[1].split()[2:6] == ["holds", "-", "-", "NO"]
     assert told.out.splitlines()[3:] == [
-        "wrong under reference: S1 was expected to break and did not; mark 'never' was never seen; "
-        "mark 'fault:dp_override' was never seen; no request failed with cause 'sunspots'; "
-        "fault 'dp_override-0' never did anything",
-        "1 of 1 row not as expected",
+        "wrong: a small cluster",
+        "  holds under reference",
+        "",
+        "wrong under reference: S1 (page-lifetime) was expected to break and did not",
+        "wrong under reference: mark 'never' was never seen",
+        "wrong under reference: mark 'fault:dp_override' was never seen",
+        "wrong under reference: no request failed with cause 'sunspots'",
+        "wrong under reference: fault 'dp_override-0' never did anything",
+        "1 of 1 run not as expected",
         "kvpoll reproduce wrong.toml --seed 0",
     ]
 
@@ -312,11 +317,11 @@ def test_replay_sees_that_a_recording_was_cut_or_goes_on(tell: Any) -> None:
     number = len(text.splitlines())
     Path("small.jsonl").write_text(text[: text.rindex("\n", 0, -1) + 1])
     told = tell("replay", "small.jsonl")
-    assert told.status == 1 and told.out.startswith(f"small.jsonl:{number}: differs\n  recorded: (has ended)\n")
+    assert told.status == 1 and told.out.startswith(f"small.jsonl:{number}: differs\n  recorded: (end of trace)\n")
     Path("small.jsonl").write_text(text + "{}\n")
     told = tell("replay", "small.jsonl")
     assert told.status == 1
-    assert told.out.startswith(f"small.jsonl:{number + 1}: differs\n  recorded: {{}}\n  repeated: (has ended)\n")
+    assert told.out.startswith(f"small.jsonl:{number + 1}: differs\n  recorded: {{}}\n  repeated: (end of trace)\n")
 
 
 def test_replay_says_that_the_scenario_has_changed(tell: Any) -> None:
@@ -439,44 +444,44 @@ def test_a_bad_workload_is_refused(tell: Any, text: str, message: str) -> None:
 @pytest.mark.parametrize(
     ("words", "message"),
     [
-        ("runn", "unknown verb 'runn' (did you mean 'run'?)"),
+        ("runn", "unknown subcommand 'runn' (did you mean 'run'?)"),
         ("--hlep", "unrecognized arguments: --hlep; see `kvpoll --help`"),
         ("run hapy", "unknown scenario 'hapy' (did you mean 'happy'?)"),
         ("run nowhere.toml", "nowhere.toml: cannot be read: No such file or directory; check the path"),
         ("run --profile refrence", "unknown profile 'refrence' (did you mean 'reference'?)"),
         ("run --sed 3", "kvpoll run has no option '--sed' (did you mean '--seed'?)"),
         ("run --sed=3", "kvpoll run has no option '--sed' (did you mean '--seed'?)"),
-        ("run happy sad", "kvpoll run does not know what to do with 'sad'; see `kvpoll run --help`"),
-        ("run --seed x", "argument --seed: must be a whole number, got 'x'; see `kvpoll run --help`"),
+        ("run happy sad", "unexpected argument 'sad'; see `kvpoll run --help`"),
+        ("run --seed x", "argument --seed: must be an integer, got 'x'; see `kvpoll run --help`"),
         ("run --seeds 0", "argument --seeds: must be 1 or more, got '0'; see `kvpoll run --help`"),
         ("run --minutes -3", "argument --minutes: must be a number above 0, got '-3'; see `kvpoll run --help`"),
         ("run --minutes ten", "argument --minutes: must be a number above 0, got 'ten'; see `kvpoll run --help`"),
         ("run --faults som", "unknown --faults 'som' (valid: all, none, scenario)"),
-        ("run --set dp_lookup", "--set dp_lookup: write name=value; `kvpoll list decisions numbers` shows both"),
+        (
+            "run --set dp_lookup",
+            "--set dp_lookup: expected NAME=VALUE; `kvpoll list decisions numbers` shows the names",
+        ),
         ("run --set dp_lokup=1", "unknown decision or number 'dp_lokup' (did you mean 'dp_lookup'?)"),
         ("run --set dp_lookup=ask", "dp_lookup cannot be 'ask' (valid: derive, query)"),
         ("run --set http_timeout_s=-1", "http_timeout_s must be a non-negative number, got '-1'"),
         ("run --defect gone.toml", "gone.toml: cannot be read: No such file or directory; check the path"),
-        ("run --seeds 2 --record x", "--seeds is for simulations without --record; leave it away"),
-        ("run --store x", "--store is for many seeds; add --seeds N"),
-        ("run --jobs 2", "--jobs is for many seeds; add --seeds N"),
-        ("run happy --record small.toml/x", "small.toml/x: cannot be written: File exists; choose another place"),
+        ("run --seeds 2 --record x", "--seeds cannot be combined with --record, --real or --engine"),
+        ("run --store x", "--store requires --seeds N"),
+        ("run --jobs 2", "--jobs requires --seeds N"),
+        ("run happy --record small.toml/x", "small.toml/x: cannot be written: File exists; choose another path"),
         (
             "run happy --seeds 1 --store small.toml/x",
-            "small.toml/x: cannot be a store: File exists; choose another --store",
+            "small.toml/x: cannot be used as a store: File exists; choose another --store",
         ),
-        ("explore one-room-small --out small.toml", "small.toml: cannot be written: File exists; choose another place"),
+        ("explore one-room-small --out small.toml", "small.toml: cannot be written: File exists; choose another path"),
         ("reproduce hapy", "unknown scenario 'hapy' (did you mean 'happy'?)"),
         (
             "reproduce happy --profile refrence",
-            "--profile: none of these scenarios speaks of 'refrence' (did you mean 'reference'?)",
+            "--profile: none of these scenarios has an expectation for 'refrence' (did you mean 'reference'?)",
         ),
-        ("list fault", "there is no list of 'fault' (did you mean 'faults'?)"),
+        ("list fault", "unknown section 'fault' (did you mean 'faults'?)"),
         ("list numbers --profile refrence", "unknown profile 'refrence' (did you mean 'reference'?)"),
-        (
-            "replay nowhere.jsonl",
-            "nowhere.jsonl: cannot be read: No such file or directory; give a recorded trace or a quoted line",
-        ),
+        ("replay nowhere.jsonl", "nowhere.jsonl: cannot be read: No such file or directory; check the path"),
         ("replay small.toml", 'small.toml:1: a kvpoll trace starts with a header line {"kvpoll_trace": 1, ...}'),
     ],
 )
@@ -486,18 +491,18 @@ def test_a_bad_command_is_refused(tell: Any, words: str, message: str) -> None:
 
 def test_a_trace_that_cannot_be_repeated_is_refused(tell: Any) -> None:
     Path("other.jsonl").write_text('{"kvpoll_trace": 1}\n')
-    message = "other.jsonl:1: the header has no line to repeat; only what kvpoll recorded can be run again"
+    message = "other.jsonl:1: the header has no command to repeat; only traces of `kvpoll run --record` can be replayed"
     assert_refused(tell("replay", "other.jsonl"), message)
     Path("other.jsonl").write_text('{"kvpoll_trace": 1, "repeat": "rm -r x"}\n')
     message = "other.jsonl:1: cannot repeat 'rm -r x': it does not begin with `kvpoll run`"
     assert_refused(tell("replay", "other.jsonl"), message)
     Path("other.jsonl").write_bytes(b"\xff\xfe")
-    assert_refused(tell("replay", "other.jsonl"), "other.jsonl:1: is not text; a kvpoll trace was expected")
+    assert_refused(tell("replay", "other.jsonl"), "other.jsonl:1: is not UTF-8 text; a kvpoll trace was expected")
 
 
 def test_a_scenario_without_expectations_cannot_be_reproduced(tell: Any) -> None:
     Path("mute.toml").write_text(SMALL.partition("[[expect]]")[0])
-    message = "mute.toml:1: says of no profile what must come of it; add [[expect]], or use `kvpoll run`"
+    message = "mute.toml:1: the scenario has no expectations; add [[expect]], or use `kvpoll run`"
     assert_refused(tell("reproduce", "mute.toml"), message)
     assert tell("run", "mute.toml").status == 0
 
@@ -516,7 +521,7 @@ def test_a_defect_is_one_line_and_its_details_wait_for_kvpoll_debug(tell: Any, m
 
     monkeypatch.setattr("kvpoll.commands.list.load", broken)
     told = tell("list")
-    line = "kvpoll: a defect of kvpoll: RuntimeError: two lines; please report it, with what KVPOLL_DEBUG=1 prints\n"
+    line = "kvpoll: internal error: RuntimeError: two lines; please report it with the output of KVPOLL_DEBUG=1\n"
     assert (told.status, told.err) == (3, line)
     monkeypatch.setenv("KVPOLL_DEBUG", "1")
     told = tell("list")
@@ -533,11 +538,11 @@ def test_a_narrow_terminal_gets_the_seed_lines_below_the_table(tell: Any, monkey
     monkeypatch.setenv("FORCE_COLOR", "1")
     monkeypatch.setenv("COLUMNS", "90")
     line = "kvpoll run sglang-24772 --profile before-sglang-24772 --seed 0"
-    narrow = tell("reproduce", "sglang-24772").out.splitlines()
+    narrow = tell("reproduce", "sglang-24772", "--verbose").out.splitlines()
     assert f"  {line}" in narrow
     assert any("\x1b[31mbreaks" in row and line not in row for row in narrow)
     monkeypatch.setenv("COLUMNS", "200")
-    wide = tell("reproduce", "sglang-24772")
+    wide = tell("reproduce", "sglang-24772", "--verbose")
     assert any("\x1b[31mbreaks" in row and line in row for row in wide.out.splitlines())
     assert "3 of 3" in wide.err or "2 of 3" in wide.err
 
@@ -555,7 +560,7 @@ def test_seed_lines_stay_whole_beside_a_progress_bar(tell: Any, monkeypatch: pyt
 
 def test_demo_shows_the_races_and_a_run(tell: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(demo, "RUN", ("run", "--minutes", "0.2"))
-    told = tell("demo")
+    told = tell("demo", "--verbose")
     assert (told.status, told.err) == (0, "")
     lines = told.out.splitlines()
     for race in ("sglang#24772", "sglang#26912", "sglang#22901", "sglang#25125", "sglang#21299"):
@@ -563,5 +568,5 @@ def test_demo_shows_the_races_and_a_run(tell: Any, monkeypatch: pytest.MonkeyPat
         verdicts = {cells[1]: cells[2] for cells in rows}
         assert next(iter(verdicts)).startswith("before-") and next(iter(verdicts.values())) == "breaks"
         assert verdicts["reference"] == "holds"
-    assert "rows exactly as expected" in told.out and "holds: no invariant broke" in told.out
+    assert "runs exactly as expected" in told.out and "holds: no invariant broke" in told.out
     assert told.last == "kvpoll demo --seed 0"

@@ -42,24 +42,29 @@ def test_every_incident_can_be_staged_with_kvpoll_but_for_what_an_engine_does_no
     for name in names_available("engines"):
         story = scenario(name)
         if name in ("prefill-aborts", "decode-aborts"):
-            assert "this engine aborts no request on one side alone" in refused(story, "kvpoll")
+            assert "this engine cannot abort a request on one side only" in refused(story, "kvpoll")
         else:
             check(story, story.faults, Here, "kvpoll")
 
 
 def test_what_cannot_be_staged_is_named() -> None:
     assert refused(scenario("write-late")) == (
-        "fault 'write_late' cannot be staged here: own lets nobody disturb what it sends; leave it out, or give --faults none"
+        "cannot inject fault 'write_late': the own connector has no fault hooks; remove it, or pass --faults none"
     )
-    assert refused(scenario("room-again")) == "own has no room numbers here that a request could bring"
+    assert refused(scenario("room-again")) == "requests cannot set a room number with the own connector"
     assert refused(scenario("sglang-25125")).startswith("prefill has several engines or ranks")
     killed = scenario("prefill-killed")
     server = dataclasses.replace(killed.faults[0], target="B0")
-    assert refused(dataclasses.replace(killed, faults=(server,))) == "B0 lives in prefill's process here; strike P0"
+    assert (
+        refused(dataclasses.replace(killed, faults=(server,)))
+        == "B0 runs inside the prefill process here; target P0 instead"
+    )
     ordered = dataclasses.replace(killed, order=("R dispatches: r0",))
-    assert refused(ordered) == "only the simulator can keep to an order; leave --engine away"
+    assert refused(ordered) == "only the simulator can follow an `order`; remove --engine"
     early = dataclasses.replace(killed.faults[0], trigger={"event": "Computed", "node": "P0"})
-    assert refused(dataclasses.replace(killed, faults=(early,))).startswith("with own no fault can wait for {")
+    assert refused(dataclasses.replace(killed, faults=(early,))).startswith(
+        "with the own connector a fault cannot be triggered by {"
+    )
 
 
 def test_a_connector_that_is_not_installed_is_told_with_its_package(
@@ -69,7 +74,7 @@ def test_a_connector_that_is_not_installed_is_told_with_its_package(
     monkeypatch.setattr(engine, "pair_class", lambda name: Here)
     monkeypatch.setattr(engine, "find_spec", lambda name: None)
     with (
-        pytest.raises(BadInput, match="have pip install mooncake-transfer"),
+        pytest.raises(BadInput, match="not installed; pip install mooncake-transfer"),
         engine.serving("here", "mooncake", tmp_path, print),
     ):
         pass
@@ -77,8 +82,8 @@ def test_a_connector_that_is_not_installed_is_told_with_its_package(
 
 @pytest.mark.parametrize(
     ("more", "told"),
-    [(["--record", "x.jsonl"], "leave --real and --record away"), (["--real"], "leave --real and --record away"),
-     (["--profile", "sglang-0.5.23"], "the servers run reference, and cannot be given sglang-0.5.23")],
+    [(["--record", "x.jsonl"], "cannot be combined with --real or --record"), (["--real"], "cannot be combined with --real or --record"),
+     (["--profile", "sglang-0.5.23"], "the servers can only run profile reference, not sglang-0.5.23")],
 )  # fmt: skip
 def test_options_that_would_do_nothing_are_refused(
     more: list[str], told: str, capsys: pytest.CaptureFixture[str]
@@ -91,7 +96,7 @@ def test_options_that_would_do_nothing_are_refused(
 def test_an_engine_that_is_not_installed_is_told_with_the_way_to_it(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["run", "prefill-killed", "--engine", "vllm"]) == 2
     assert (
-        "it is not installed here; run kvpoll where it is, or `make .venv-vllm/.installed`" in capsys.readouterr().err
+        "not installed in this environment; in a checkout, run `make .venv-vllm/.installed`" in capsys.readouterr().err
     )
     assert main(["run", "prefill-killed", "--connector", "nixl"]) == 2
-    assert "is for the servers of an engine; add --engine" in capsys.readouterr().err
+    assert "requires --engine" in capsys.readouterr().err

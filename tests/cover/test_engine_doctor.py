@@ -56,17 +56,17 @@ def test_what_is_missing_is_told_with_the_mend(
 
 def test_an_engine_that_crashes_is_a_finding(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(doctor, "use", crashes)
-    assert try_one("nixl", LIMIT_S) == Finding("nixl", False, "the process that tried it was killed by SIGSEGV")
+    assert try_one("nixl", LIMIT_S) == Finding("nixl", False, "the test process was killed by SIGSEGV")
     monkeypatch.setattr(doctor, "use", leaves)
-    assert try_one("mooncake", LIMIT_S).note == "the process that tried it ended with status 3: the last line"
+    assert try_one("mooncake", LIMIT_S).note == "the test process exited with status 3: the last line"
 
 
 def test_an_engine_that_hangs_is_a_finding_and_leaves_no_process(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(doctor, "use", hangs)
-    assert try_one("nixl", 1.0) == Finding("nixl", False, "not finished after 1 s")
+    assert try_one("nixl", 1.0) == Finding("nixl", False, "timed out after 1 s")
     assert multiprocessing.active_children() == []
 
 
 def test_an_unknown_name_is_bad_input(capsys: pytest.CaptureFixture[str]) -> None:
     assert verbs.perform(["doctor", "mooncak"]) == BAD_INPUT
-    assert capsys.readouterr().err == "kvpoll: doctor does not know 'mooncak' (did you mean 'mooncake'?)\n"
+    assert capsys.readouterr().err == "kvpoll: unknown transport 'mooncak' (did you mean 'mooncake'?)\n"

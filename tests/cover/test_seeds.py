@@ -142,7 +142,7 @@ def test_ctrl_c_keeps_what_is_done_and_the_same_command_goes_on() -> None:
     untold = {f"seed {record['seed']}" for record in done} ^ told
     assert len(untold) <= 1, "the signal may come between storing a seed and telling of it"
     line = "kvpoll run main --profile reference --minutes 0.05 --seed 0 --seeds 300 --store s.jsonl"
-    assert out.splitlines()[-2:] == [f"interrupted after {len(done)} of 300 seeds; this goes on:", line]
+    assert out.splitlines()[-2:] == [f"interrupted after {len(done)} of 300 seeds; to resume:", line]
 
     wanted = max(record["seed"] for record in done) + 2
     again = subprocess.run([*words, str(wanted)], capture_output=True, text=True)
@@ -163,7 +163,7 @@ def test_without_a_store_an_interrupt_says_that_the_next_call_starts_anew(
     monkeypatch.setattr(Prepared, "run", interrupted)
     status, lines, _ = tell("run", "small.toml", "--seeds", "99", "--jobs", "1")
     assert status == 130 and lines[0].startswith("seed 0 ")
-    assert lines[-2].endswith("of 99 seeds; this starts anew; with --store FILE it would go on:")
+    assert lines[-2].endswith("of 99 seeds; to start again (add --store FILE to be able to resume):")
 
 
 def test_a_seed_that_crashes_the_simulator_is_told_and_tried_again(tell: Any, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -228,9 +228,12 @@ def test_a_damaged_line_of_a_store_is_named_and_left_alone(tell: Any) -> None:
 def test_a_full_disk_and_a_device_are_one_line(tell: Any) -> None:
     """/dev/full can be read for ever."""
     status, _, err = tell("run", "small.toml", "--seeds", "1", "--store", "/dev/full")
-    assert (status, err) == (2, "kvpoll: /dev/full: cannot be a store: it is no regular file; choose another --store\n")
+    assert (status, err) == (
+        2,
+        "kvpoll: /dev/full: cannot be used as a store: it is not a regular file; choose another --store\n",
+    )
     status, _, err = tell("run", "small.toml", "--record", "/dev/full")
-    assert (status, err) == (2, "kvpoll: cannot write: No space left on device; make room and run it again\n")
+    assert (status, err) == (2, "kvpoll: cannot write: No space left on device; free some disk space and retry\n")
 
 
 def test_two_commands_cannot_write_into_one_store(tell: Any) -> None:

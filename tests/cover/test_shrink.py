@@ -307,14 +307,14 @@ def test_the_written_scenario_replays_as_it_expects(tell: Any) -> None:
     lines = out.splitlines()
     path = Path("shrunk-sglang-24772-seed3-S3.toml")
     assert status == 0
-    assert lines[0].startswith("S3 sticky-terminal, at 1.00")
+    assert lines[0].startswith("a request moved backwards or out of a final state (S3), at 1.00")
     assert lines[1].startswith("faults 1 -> 1, departures 0 -> 0, requests 1 -> 1, ranks 2 -> 2, steps 4 -> 4, ")
     assert lines[-1] == f"kvpoll run ./{path} --profile before-sglang-24772 --seed 0"
     assert path.read_text().startswith("# Written by `kvpoll shrink`, from\n#   kvpoll run sglang-24772 --profile")
     status, out, _ = tell(*shlex.split(lines[-1])[1:])
     assert (status, f"exactly as {path.stem} expects" in out) == (1, True)
     status, out, _ = tell("reproduce", str(path))
-    assert (status, "all 2 rows exactly as expected" in out) == (0, True)
+    assert (status, "all 2 runs exactly as expected" in out) == (0, True)
 
 
 def test_a_line_and_a_trace_are_shrunk_like_the_run_itself(tell: Any) -> None:
@@ -362,7 +362,7 @@ def test_an_interrupt_writes_the_best_so_far(tell: Any, monkeypatch: pytest.Monk
     real = Judge.__call__
     monkeypatch.setattr(Judge, "__call__", judged)
     status, out, _ = tell("shrink", *BEFORE, "--out", "x.toml")
-    assert (status, out.splitlines()[0]) == (130, "interrupted: this is the best so far")
+    assert (status, out.splitlines()[0]) == (130, "interrupted: this is the smallest run so far")
     assert tell("run", "./x.toml", "--profile", "before-sglang-24772")[0] == 1
 
 
@@ -371,11 +371,14 @@ WRONG = [
     (["happy"], f"nothing to shrink: every invariant holds in {HOLDS}"),
     (["happy", "--invariant", "S3"], f"nothing to shrink: S3 holds in {HOLDS}"),
     (["happy", "--invariant", "s3"], "--invariant: unknown invariant 's3' (did you mean 'S3'?)"),
-    (["kvpoll run happy", "--seed", "3"], "--seed: a line or a trace says all of its run; leave --seed away"),
+    (["kvpoll run happy", "--seed", "3"], "--seed cannot be combined with a quoted command or a trace"),
     (["kvpoll run happy --sed 3"], "shrink: cannot repeat 'kvpoll run happy --sed 3'"),
-    (["t.jsonl"], "t.jsonl:1: the header has no line to repeat; only what kvpoll recorded can be run again"),
+    (
+        ["t.jsonl"],
+        "t.jsonl:1: the header has no command to repeat; only traces of `kvpoll run --record` can be replayed",
+    ),
     (["u.jsonl"], 'u.jsonl:1: a kvpoll trace starts with a header line {"kvpoll_trace": 1, ...}'),
-    ([*BEFORE, "--out", "x.txt"], "--out x.txt: give another file, with a name that ends in .toml"),
+    ([*BEFORE, "--out", "x.txt"], "--out x.txt: must end in .toml and differ from the input file"),
     ([*BEFORE, "--out", "t.jsonl/x.toml"], "t.jsonl/x.toml: cannot be written: "),
     ([*BEFORE, "--budget", "0"], "argument --budget: must be a number above 0, got '0'"),
 ]

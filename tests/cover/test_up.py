@@ -40,20 +40,20 @@ def test_what_is_to_be_done_has_its_times_and_the_line_says_it_again() -> None:
 @pytest.mark.parametrize(
     ("words", "told"),
     [
-        ("up --kill decode7", "nothing here is called 'decode7' (did you mean 'decode1'?)"),
+        ("up --kill decode7", "unknown process 'decode7' (did you mean 'decode1'?)"),
         ("up --minutes 0.5 --kill decode0 --at 50", "--at 50: the load ends at 30 s"),
-        ("up --at 3", "belongs after a --kill, --stop or --restart"),
-        ("up --kill D0 --at 3 --at 4", "that has none yet"),
+        ("up --at 3", "must follow a --kill, --stop or --restart"),
+        ("up --kill D0 --at 3 --at 4", "at most once each"),
         ("up --stop D0 --for 0", "must be a number above 0"),
         ("up --profile nobody", "unknown profile 'nobody'"),
         ("up --transport carrier-pigeon", "unknown --transport 'carrier-pigeon'"),
         ("up --record /proc/nowhere/trace", "cannot be written"),
         ("up --kil D0", "kvpoll up has no option '--kil' (did you mean '--kill'?)"),
-        ("run main --real", "cannot be staged on real processes; leave them out, or give --faults none"),
-        ("run happy --real --seeds 3", "--seeds is for simulations"),
-        ("run happy --real --speed 1000", "--speed 1000: at most 200"),
-        ("run happy --speed 3", "--speed is for real processes; add --real"),
-        ("reproduce happy --transport tcp", "--transport is for real processes; add --real"),
+        ("run main --real", "cannot be injected into real processes; remove them, or pass --faults none"),
+        ("run happy --real --seeds 3", "--seeds cannot be combined with"),
+        ("run happy --real --speed 1000", "--speed 1000: must be at most 200"),
+        ("run happy --speed 3", "--speed requires --real"),
+        ("reproduce happy --transport tcp", "--transport requires --real"),
     ],
 )
 def test_bad_input_is_one_line_and_nothing_starts(words: str, told: str, capsys: pytest.CaptureFixture[str]) -> None:
@@ -67,7 +67,7 @@ def test_an_order_is_not_staged_on_real_processes(tmp_path: Path, capsys: pytest
     path = tmp_path / "ordered.toml"
     path.write_text('title = "x"\norder = ["R dispatches: r0"]\n[workload]\nkind = "synthetic"\n')
     assert main(["run", str(path), "--real"]) == 2
-    assert f"{path}:2: only the simulator can keep to an order; leave --real away" in capsys.readouterr().err
+    assert f"{path}:2: only the simulator can follow an `order`; remove --real" in capsys.readouterr().err
 
 
 def test_the_line_of_a_real_run_stages_it_again() -> None:

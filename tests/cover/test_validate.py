@@ -137,7 +137,7 @@ def test_one_rank_alone_is_judged_by_what_it_decides() -> None:
     router = [REFERENCE[0], *(each for each in REFERENCE[1:] if each["node"] == "R")]
     assert "S9" in verdict(router).broken, "nobody in this trace commits what the router reports"
     judged = verdict([{**router[0], "part": True}, *router[1:]])
-    assert judged.holds and "some of the ranks only" in judged.notes[0]
+    assert judged.holds and "only some ranks" in judged.notes[0]
 
 
 # -- what is no trace
@@ -147,10 +147,10 @@ STARTED = '{"t":0,"event":"NodeStarted","node":"P0","epoch":0}'
 STEPPED = json.dumps(REFERENCE[line_of(REFERENCE, event="Stepped") - 1])
 
 BAD: dict[str, tuple[list[str], str]] = {
-    "empty": ([], "1: no trace of kvpoll"),
-    "no JSON": (["hello"], "1: no trace of kvpoll"),
-    "another object": (['{"a": 1}'], "1: no trace of kvpoll"),
-    "another version": (['{"kvpoll_trace": 2}'], "1: no trace of kvpoll"),
+    "empty": ([], "1: a kvpoll trace starts with a header line"),
+    "no JSON": (["hello"], "1: a kvpoll trace starts with a header line"),
+    "another object": (['{"a": 1}'], "1: a kvpoll trace starts with a header line"),
+    "another version": (['{"kvpoll_trace": 2}'], "1: a kvpoll trace starts with a header line"),
     "cut off": ([HEADER, STARTED, STEPPED[:60]], "3: Input data was truncated"),
     "cut off to a value": ([HEADER, "1"], "2: Expected `object`, got `int`"),
     "unknown event": ([HEADER, STARTED.replace("NodeStarted", "NodeStartled")], "2: Invalid value 'NodeStartled'"),

@@ -49,7 +49,7 @@ def test_traces_without_a_common_clock_are_not_read_together(
     names = [tmp_path / "a.jsonl", tmp_path / "b.jsonl"]
     for path, more, told in (
         (names[1], {"clock": "there"}, "another machine"),
-        (names[0], {"origin": None}, "when it began"),
+        (names[0], {"origin": None}, "has no start time"),
     ):
         for each in names:
             each.write_text(json.dumps(header) + "\n")

@@ -94,7 +94,7 @@ def test_ctrl_c_ends_the_load_and_the_verdict_still_comes() -> None:
         process.send_signal(signal.SIGINT)
         out, err = ended(process)
     assert process.returncode == 0, (out, err)
-    assert "the load is over" in out and "holds: no invariant broke" in out
+    assert "load stopped" in out and "holds: no invariant broke" in out
     assert out.splitlines()[-1] == "kvpoll up two-pairs --profile reference --minutes 5 --seed 0"
     until(lambda: not any(map(lives, below)), "the end of every process")
 
@@ -116,7 +116,7 @@ def test_on_a_terminal_a_pid_can_be_read_and_killed_and_two_ctrl_c_end_everythin
             if row is not None and not killed and re.search(r"[1-9]\d* ok", shown):
                 os.kill(int(row[1]), signal.SIGKILL)
                 killed = True
-            if signals < bool(re.search(r"D1 +\d+ +1 +up ", shown)) + ("the load is over" in shown):
+            if signals < bool(re.search(r"D1 +\d+ +1 +up ", shown)) + ("load stopped" in shown):
                 signals += 1
                 below |= descendants(process.pid)
                 process.send_signal(signal.SIGINT)
@@ -130,7 +130,7 @@ def test_on_a_terminal_a_pid_can_be_read_and_killed_and_two_ctrl_c_end_everythin
 def test_a_race_is_reproduced_for_real_beside_its_simulation(capsys: pytest.CaptureFixture[str]) -> None:
     """sglang#27028: later pipeline stages kept aborted requests for ever; so do real processes under those rules."""
     words = ["reproduce", "sglang-26912", "--profile", "before-sglang-27028", "--real", "--speed", "10"]
-    main(words)  # more may break on a busy machine than the file says
+    main([*words, "--verbose"])  # more may break on a busy machine than the file says
     out = capsys.readouterr().out.splitlines()
     assert out[0].split()[:6] == ["race", "profile", "simulated", "verdict", "invariants", "first"]
     assert out[1].split()[:8] == ["sglang#26912", "before-sglang-27028", "O1", "R1", "S7", "breaks", "O1", "R1"]

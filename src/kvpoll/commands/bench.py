@@ -17,7 +17,7 @@ HOME: Final = Path(__file__).resolve().parents[3] / "tests" / "bench"
 def benchmarks() -> Any:
     """The module with the parts. Raises BadInput where there is no checkout."""
     if not (HOME / "bench.py").is_file():
-        raise BadInput("benchmarks live in a checkout of kvpoll: run `make bench` there")
+        raise BadInput("the benchmarks are not installed with kvpoll; run `make bench` in a checkout")
     if str(HOME) not in sys.path:
         sys.path.append(str(HOME))
     return import_module("bench")

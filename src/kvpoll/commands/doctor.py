@@ -29,8 +29,8 @@ DEFAULTS: Final = ("shm", "tcp")
 """Transports that need nothing but kvpoll; without them nothing runs."""
 
 TO_KNOW: Final = {
-    "mooncake": "only in a network namespace of its own: unshare -rn",
-    "shm": "" if memcpy.compiled else "at half its speed: install gcc and python3-dev, then kvpoll again",
+    "mooncake": "only in its own network namespace: unshare -rn",
+    "shm": "" if memcpy.compiled else "at half speed: install gcc and python3-dev, then reinstall kvpoll",
 }
 """Of one that works."""
 
@@ -48,16 +48,22 @@ class Finding(NamedTuple):
 
 def add(parser: argparse.ArgumentParser) -> None:
     """Its options."""
-    parser.epilog = "Exit status: 0 when the default transports (shm, tcp) work, 1 otherwise."
-    parser.add_argument("names", nargs="*", metavar="NAME", help="only these transports (default: all)")
-    parser.add_argument("--limit-s", metavar="S", type=lasting, default=LIMIT_S, help="how long one may take (60)")
+    parser.epilog = "Exit status: 0 if the default transports (shm, tcp) work, 1 otherwise."
+    parser.add_argument("names", nargs="*", metavar="NAME", help="transports to test (default: all)")
+    parser.add_argument(
+        "--limit-s",
+        metavar="S",
+        type=lasting,
+        default=LIMIT_S,
+        help="timeout for each transport, in seconds (default: 60)",
+    )
 
 
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
     """Try, show, judge."""
     for name in arguments.names:
         if name not in NAMES:
-            raise BadInput(f"doctor does not know {name!r}{nearest(name, NAMES)}")
+            raise BadInput(f"unknown transport {name!r}{nearest(name, NAMES)}")
     findings = []
     with screen.status("trying the transports") as tell:
         for name in arguments.names or NAMES:
@@ -68,7 +74,7 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
         screen.json({"healthy": works, "findings": [finding._asdict() for finding in findings]})
     else:
         rows = [[name, "yes" if usable else "no", note or "-"] for name, usable, note in findings]
-        screen.table(("transport", "usable", "missing, or good to know"), rows)
+        screen.table(("transport", "usable", "note"), rows)
         screen.say()
         told = ("the default transports work", "green") if works else ("a default transport does not work", "red")
         screen.say(*told)
@@ -78,7 +84,7 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
 
 def try_one(name: str, limit_s: float) -> Finding:
     """One transport, in a child process."""
-    with tempfile.NamedTemporaryFile("r", prefix="kvpoll-doctor-", errors="replace") as log:
+    with tempfile.NamedTemporaryFile("r", prefix="kvpoll-doctor-", encoding="utf-8", errors="replace") as log:
         child = Child()
         child.begin(Path(log.name), use, name)
         child.wait(limit_s)
@@ -86,13 +92,13 @@ def try_one(name: str, limit_s: float) -> Finding:
         child.kill()
         last = log.read().strip().rpartition("\n")[2]
     if status is None:
-        return Finding(name, False, f"not finished after {limit_s:g} s")
+        return Finding(name, False, f"timed out after {limit_s:g} s")
     if status == 0:
         return Finding(name, True, TO_KNOW.get(name, ""))
     _, is_told, why = last.removeprefix("kvpoll: ").partition(": ")  # the kind of error is for those who debug it
     if status < 0 or not is_told:
-        how = f"was killed by {signal.Signals(-status).name}" if status < 0 else f"ended with status {status}"
-        why = f"the process that tried it {how}" + (f": {last}" if last else "")
+        how = f"was killed by {signal.Signals(-status).name}" if status < 0 else f"exited with status {status}"
+        why = f"the test process {how}" + (f": {last}" if last else "")
     return Finding(name, False, why)
 
 
@@ -113,4 +119,4 @@ def use(name: str) -> None:
     while (progress := writer.poll(handle)).state == "pending" and time.monotonic() < until_s:
         time.sleep(0.001)
     if progress.state != "done" or not np.array_equal(as_array(source), as_array(target)):
-        raise RuntimeError(f"a write of {NBYTES} bytes did not arrive whole: {progress.reason or progress.state}")
+        raise RuntimeError(f"a write of {NBYTES} bytes did not arrive intact: {progress.reason or progress.state}")

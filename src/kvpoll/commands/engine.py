@@ -46,29 +46,31 @@ def check(scenario: Scenario, faults: Sequence[Fault], made: type[Pair], connect
     """Can this be staged on two servers? Raises BadInput."""
     is_ours, source = connector == made.CONNECTORS[0], scenario.source
     if scenario.order:
-        raise source.error(("order",), "only the simulator can keep to an order; leave --engine away")
+        raise source.error(("order",), "only the simulator can follow an `order`; remove --engine")
     if any(arrival.room for arrival in scenario.requests or ()) and connector in made.ROOMLESS:
-        told = f"{connector} has no room numbers here that a request could bring"
+        told = f"requests cannot set a room number with the {connector} connector"
         raise source.error(("workload", "requests"), told)
     for side, shape in (("prefill", scenario.topology.prefill), ("decode", scenario.topology.decode)):
         if (shape.count, *shape.sizes) != (1, 1, 1, 1, 1):
-            told = f"{side} has several engines or ranks; here is one of each, with one rank"
+            told = f"{side} has several engines or ranks; --engine runs one engine with one rank on each side"
             raise source.error(("topology", side), told)
     for index, fault in enumerate(faults):
         effect, sided = fault.kind.effect, fault.parameters.get("side", "client") != "client"
         why = (
-            "it strikes what two real servers do not have" if effect not in STAGEABLE | INSIDE
-            else f"{connector} lets nobody disturb what it sends" if effect not in STAGEABLE and not is_ours
-            else "this engine aborts no request on one side alone" if sided and not made.CAN_ABORT
+            "--engine does not support it" if effect not in STAGEABLE | INSIDE
+            else f"the {connector} connector has no fault hooks" if effect not in STAGEABLE and not is_ours
+            else "this engine cannot abort a request on one side only" if sided and not made.CAN_ABORT
             else None
         )  # fmt: skip
         if why is not None:
-            told = f"fault {fault.kind.name!r} cannot be staged here: {why}"
-            raise source.error(("fault", index), f"{told}; leave it out, or give --faults none")
+            told = f"cannot inject fault {fault.kind.name!r}: {why}"
+            raise source.error(("fault", index), f"{told}; remove it, or pass --faults none")
         if effect in ("process_down", "pause") and fault.target not in SIDES:
-            raise source.error(("fault", index), f"{fault.target} lives in prefill's process here; strike P0")
+            raise source.error(
+                ("fault", index), f"{fault.target} runs inside the prefill process here; target P0 instead"
+            )
         if fault.trigger not in (None, MOMENT) and not (is_ours and fault.trigger.get("node") in SIDES):
-            told = f"with {connector} no fault can wait for {fault.trigger}"
+            told = f"with the {connector} connector a fault cannot be triggered by {fault.trigger}"
             raise source.error(("fault", index), f"{told}; use {MOMENT}, or at_s")
 
 
@@ -76,8 +78,8 @@ def pair_class(engine: str) -> type[Pair]:
     """What starts the servers of an engine. Raises BadInput where it is not installed."""
     if find_spec(engine) is None:
         raise BadInput(
-            f"--engine {engine}: it is not installed here; run kvpoll where it is, or `make .venv-{engine}/.installed` "
-            f"in a checkout and .venv-{engine}/bin/kvpoll"
+            f"--engine {engine}: not installed in this environment; in a checkout, run "
+            f"`make .venv-{engine}/.installed` and use .venv-{engine}/bin/kvpoll"
         )
     made: type[Pair] = getattr(import_module(f"kvpoll.engines.servers.{engine}"), ENGINES[engine])
     return made
@@ -92,12 +94,12 @@ def serving(
     """
     made: Any = pair_class(engine)
     if connector not in made.CONNECTORS:
-        raise BadInput(f"--connector {connector}: {engine} has {', '.join(made.CONNECTORS)}")
+        raise BadInput(f"--connector {connector}: {engine} supports {', '.join(made.CONNECTORS)}")
     if connector in PACKAGES and find_spec(connector) is None:
-        raise BadInput(f"--connector {connector}: it is not installed here; have pip install {PACKAGES[connector]}")
+        raise BadInput(f"--connector {connector}: not installed; pip install {PACKAGES[connector]}")
     model = folder / "model"
     if not model.exists():
-        tell("making a tiny model")
+        tell("building a tiny model")
         import_module("kvpoll.engines.servers.model").make(model)
     tell("starting the servers")
     inside = Inside() if connector == made.CONNECTORS[0] else None
@@ -138,9 +140,9 @@ def act(prepared: Prepared, arguments: argparse.Namespace, screen: Screen) -> in
     scenario, engine = prepared.scenario, arguments.engine
     connector = arguments.connector or "kvpoll"
     if arguments.real or arguments.record is not None:
-        raise BadInput("--engine stages by itself and keeps no trace; leave --real and --record away")
+        raise BadInput("--engine cannot be combined with --real or --record")
     if prepared.profile.name != REFERENCE:
-        raise BadInput(f"--engine: the servers run {REFERENCE}, and cannot be given {prepared.profile.name}")
+        raise BadInput(f"--engine: the servers can only run profile {REFERENCE}, not {prepared.profile.name}")
     check(scenario, prepared.faults(arguments.seed), pair_class(engine), connector)
     result = Result(scenario.name, engine, connector)
     with contextlib.ExitStack() as stack:
@@ -148,7 +150,7 @@ def act(prepared: Prepared, arguments: argparse.Namespace, screen: Screen) -> in
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix=f"kvpoll-{engine}-")))
         tell = stack.enter_context(screen.status(f"{scenario.name} on {engine}"))
         pair, inside = stack.enter_context(serving(engine, connector, folder, tell))
-        tell(f"{scenario.name}: requests, faults, and then a look at the memory")
+        tell(f"{scenario.name}: sending requests, injecting faults, then checking memory")
         stage(pair, prepared, arguments.seed, result, inside)
     line = prepared.plan.line(arguments.seed, "--engine", engine, "--connector", connector)
     if arguments.json:
@@ -162,25 +164,25 @@ def act(prepared: Prepared, arguments: argparse.Namespace, screen: Screen) -> in
 def show(scenario: Scenario, result: Result, screen: Screen) -> None:
     """What the clients got, what memory was held, and what must not be."""
     screen.prose(f"{scenario.name}: {scenario.title}")
-    screen.say(f"two servers of {result.engine}, {result.connector} between them")
+    screen.say(f"two {result.engine} servers with the {result.connector} connector")
     screen.say()
     asked = [*result.answers, *result.probes]
     if len(asked) <= SHOWN:
         rows = [[each.rid, seconds(each.asked_s), seconds(each.took_s), each.told] for each in asked]
-        screen.table(["request", "asked at", "after", "the client got"], rows, right=["asked at", "after"])
+        screen.table(["request", "sent at", "latency", "result"], rows, right=["sent at", "latency"])
     else:
         waits = {told: sorted(each.took_s for each in asked if each.told == told) for told in {a.told for a in asked}}
         rows = [[f"{len(took):,}", seconds(median(took)), seconds(took[-1]), told] for told, took in waits.items()]
-        columns = ["requests", "after (median)", "after (longest)"]
-        screen.table([*columns, "the client got"], sorted(rows, key=lambda row: row[3]), right=columns)
+        columns = ["requests", "median latency", "max latency"]
+        screen.table([*columns, "result"], sorted(rows, key=lambda row: row[3]), right=columns)
     screen.say()
     looks = [f"after {look_s} s" for look_s in LOOKS_S]
     rows = [
         [SIDES[name], *("no answer" if each is None else f"{each:,}" for each in held)]
         for name, held in result.held.items()
     ]
-    screen.table(["tokens held when all was answered", *looks], rows, right=looks)
+    screen.table(["KV tokens held after the last response", *looks], rows, right=looks)
     screen.say()
     for problem in result.problems:
         screen.say(problem, "red")
-    screen.say(*("NOT as it should be", "red") if result.problems else ("as it should be", "green"))
+    screen.say(*("FAILED", "red") if result.problems else ("passed", "green"))

@@ -8,9 +8,19 @@ import signal
 from pathlib import Path
 from typing import Any, Final
 
-from kvpoll.commands.options import add_changes, add_profile, counted, folder_to_write, lasting, open_to_write, repeated
+from kvpoll.commands.options import (
+    PROFILE_HELP,
+    add_changes,
+    add_profile,
+    counted,
+    folder_to_write,
+    lasting,
+    open_to_write,
+    repeated,
+)
 from kvpoll.commands.plan import Prepared, plan_of, prepare, shown
 from kvpoll.commands.screen import DEFECT, HOLDS, INTERRUPTED, VIOLATED, Screen, hearing, plural
+from kvpoll.commands.symptoms import symptom
 from kvpoll.sim.explorer.counterexample import order_of, write
 from kvpoll.sim.explorer.explore import Explored, Limits, explore
 from kvpoll.sim.explorer.search import Broken, Progress, Search
@@ -21,17 +31,21 @@ SMALL: Final = "one-room-small"
 
 def add(parser: argparse.ArgumentParser) -> None:
     """Its options."""
-    says = f"name or path of one with few listed requests (default {SMALL}; `kvpoll list scenarios` shows more)"
+    says = f"name or path of a scenario with a few listed requests (default: {SMALL}); see `kvpoll list scenarios`"
     parser.add_argument("scenario", nargs="?", default=SMALL, metavar="SCENARIO", help=says)
-    add_profile(parser, None, "whose defects are in the protocol (default: what the scenario says, or reference)")
+    add_profile(parser, None, PROFILE_HELP)
     add_changes(parser)
     limits = Limits()
     parser.add_argument(
-        "--states", metavar="N", type=counted, default=limits.states, help=f"stop after so many ({limits.states:,})"
+        "--states",
+        metavar="N",
+        type=counted,
+        default=limits.states,
+        help=f"stop after N states (default: {limits.states:,})",
     )
     gib = limits.memory_bytes / 2**30
-    parser.add_argument("--memory", metavar="GIB", type=lasting, default=gib, help=f"the most to use ({gib:g})")
-    says = "where each counterexample is written as a scenario (default: here)"
+    parser.add_argument("--memory", metavar="GIB", type=lasting, default=gib, help=f"memory limit (default: {gib:g})")
+    says = "folder for the counterexamples, one scenario file each (default: the current folder)"
     parser.add_argument("--out", metavar="FOLDER", default=".", help=says)
 
 
@@ -53,7 +67,7 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
             search.stop = bool(stop)
             tell(
                 f"{prepared.scenario.name}: {now.states:,} states in {now.seconds:,.0f} s, {now.frontier:,} to expand, "
-                f"depth {now.depth}; Ctrl-C keeps what is known"
+                f"depth {now.depth}; Ctrl-C stops with partial results"
             )
 
         explored = explore(prepared.scenario, prepared.protocol, prepared.profile, limits, progress)
@@ -103,9 +117,9 @@ def as_object(explored: Explored, written: dict[str, Path]) -> dict[str, Any]:
 
 
 STOPPED: Final = {
-    "interrupted": "interrupted: what follows is of the part that was seen, and the next call starts anew",
-    "limit": "the limit is reached: what follows is of the part that was seen; --states goes further",
-    "memory": "the memory is full: what follows is of the part that was seen; --memory goes further",
+    "interrupted": "interrupted: the results are partial, and the next run starts from the beginning",
+    "limit": "state limit reached: the results are partial; raise --states to go further",
+    "memory": "memory limit reached: the results are partial; raise --memory to go further",
 }
 
 
@@ -121,24 +135,29 @@ def _show(prepared: Prepared, explored: Explored, written: dict[str, Path], scre
     if explored.stopped:
         screen.say(STOPPED[explored.stopped], "bold")
     if explored.unfired and not explored.stopped:
-        screen.prose(f"never possible here: {', '.join(explored.unfired)}")
+        screen.prose(f"faults that can never fire here: {', '.join(explored.unfired)}")
     judged = len(INVARIANTS) - len(explored.unjudged)
     screen.say()
+    if explored.unjudged:
+        screen.say("not checked:")
     for name, why in explored.unjudged.items():
-        screen.say(f"  {name:<4} {why}")
+        screen.wrap(f"{name:<4} {INVARIANTS[name].name}: {why}", 2, 7)
     screen.say()
     if explored.holds:
-        where = "in the part that was seen" if explored.stopped else "in any order"
-        screen.say(f"holds: none of the {judged} invariants that can be judged here breaks {where}", "green")
+        where = "in the explored states" if explored.stopped else "in any interleaving"
+        screen.say(f"holds: none of the {judged} checked invariants breaks {where}", "green")
         return
     screen.say(f"breaks: {plural(len(explored.broken), 'invariant')}", "red")
     for name, broken in _broken(explored):
-        doubt = "" if name in written else " - NOT CONFIRMED: no run breaks it, a defect of kvpoll"
-        screen.prose(f"{name} {INVARIANTS[name].name} after {plural(broken.depth, 'step')}: {broken.text}{doubt}")
+        doubt = (
+            "" if name in written else " - NOT CONFIRMED: the simulator does not reproduce it; this is a bug in kvpoll"
+        )
+        screen.wrap(f"- {symptom(name)}", 0, 2)
+        screen.say(f"    after {plural(broken.depth, 'step')}: {broken.text}{doubt}")
     first = _broken(explored)[0][1]
-    screen.say(f"\nthe shortest, {first.invariant}:")
+    screen.say(f"\nshortest counterexample, {first.invariant} {INVARIANTS[first.invariant].name}:")
     for line in order_of(first.prefix):
         screen.say(f"  {line}")
-    screen.say("\neach as a run:")
+    screen.say("\nto replay each counterexample:")
     for path in reversed(written.values()):
         screen.say(f"kvpoll run {shown(path)}")

@@ -9,6 +9,7 @@ from typing import Any, Final
 from kvpoll.commands.options import add_changes, add_profile
 from kvpoll.commands.plan import chosen_profile
 from kvpoll.commands.screen import HOLDS, Screen
+from kvpoll.commands.symptoms import with_names
 from kvpoll.sim.faults import kinds
 from kvpoll.sim.scenario import find, load_scenario, names_available
 from kvpoll.spec.invariants import INVARIANTS
@@ -21,18 +22,26 @@ MADE_FOR: Final = {"": "run", "small": "explore", "engines": "run --engine", "up
 """Kinds of scenarios, and what takes them first of all."""
 
 
+HEADINGS: Final = {
+    "for": "subcommand", "says": "description", "asks": "question", "answers": "choices",
+    "waits for": "not checked until the protocol has",
+}  # fmt: skip
+"""JSON key -> column heading, where they differ."""
+
+
 def add(parser: argparse.ArgumentParser) -> None:
     """Its options."""
     parser.add_argument("sections", nargs="*", metavar="SECTION", help=f"any of {', '.join(SECTIONS)} (default: all)")
-    add_profile(parser, "reference", "whose decisions and numbers are shown (default reference)")
+    add_profile(parser, "reference", "profile whose defects, decisions and timeouts are shown (default: reference)")
     add_changes(parser)
+    parser.epilog = "`numbers` lists the timeouts and limits. `decisions` lists the behaviours that --set can switch."
 
 
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
     """Print the sections that were asked for."""
     for name in arguments.sections:
         if name not in SECTIONS:
-            raise BadInput(f"there is no list of {name!r}{nearest(name, SECTIONS)}")
+            raise BadInput(f"unknown section {name!r}{nearest(name, SECTIONS)}")
     protocol = load()
     profile = chosen_profile(protocol, arguments.profile, arguments.defects, arguments.changes)
     protocol = protocol.with_defects(profile.defects)
@@ -42,7 +51,10 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
         return HOLDS
     for name, section in found.items():
         screen.say(name.upper(), "bold")
-        screen.table(list(section[0]), [[_cell(value) for value in entry.values()] for entry in section])
+        rows = [[_cell(value) for value in entry.values()] for entry in section]
+        if name == "defects":
+            rows = [[*row[:2], with_names(row[2]), *row[3:]] for row in rows]
+        screen.table([HEADINGS.get(key, key) for key in section[0]], rows)
         screen.say()
     screen.say(shlex.join(["kvpoll", "list", *arguments.sections, "--profile", profile.name]))
     return HOLDS

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import signal
+import sys
 import time
 from collections.abc import Callable
 from contextlib import nullcontext
@@ -21,6 +22,7 @@ from kvpoll.commands.options import open_to_write
 from kvpoll.commands.plan import Prepared
 from kvpoll.commands.screen import Screen
 from kvpoll.commands.staging import Stage, patient, staged
+from kvpoll.commands.symptoms import symptom
 from kvpoll.commands.verdict import as_object, by_count
 from kvpoll.judge.merged import LiveJudge
 from kvpoll.runtime.cluster.launcher import Launcher, Member
@@ -34,10 +36,13 @@ LAG_S, BACK_S = 1.0, 2.0
 REFRESH_S, LINE_S = 0.25, 3.0
 """How often the table is drawn, or where there is no terminal a line said."""
 
+ZERO: Final = "\u00b7" if (sys.stdout.encoding or "utf").lower().startswith("utf") else "."
+"""Stands for a count of zero."""
+
 STATES: Final = {"up": "green", "starting": "yellow", "stopped": "yellow", "down": "bold red"}
 POLLS: Final = sorted(POLL_NUMBERS, key=lambda poll: POLL_NUMBERS[poll] or len(POLL_NUMBERS))
 COLUMNS: Final = (
-    "\nprocess", "\npid", "\nlife", "\nstate", "poll 1\nboot", "2\nwait", "3\nmove", "4\nok", "0\nfail", "\nMB",
+    "\nprocess", "\npid", "\nepoch", "\nstate", "poll 1\nboot", "2\nwait", "3\nmove", "4\nok", "0\nfail", "\nMB",
     "pages\nfree", "\nheld", "quaran-\ntined",
 )  # fmt: skip
 """MB: what prefill has written in this life, or decode has read back and found sound."""
@@ -59,9 +64,9 @@ class Watched(Stage):
 
     def _happened(self, event: FaultBegan | FaultEnded | NodeStopped) -> None:
         if isinstance(event, NodeStopped):
-            self.tell(f"{event.node} is down: life {event.epoch} is over")
+            self.tell(f"{event.node} is down (epoch {event.epoch} ended)")
         else:
-            self.tell(f"{event.node}: {event.kind} {'begins' if isinstance(event, FaultBegan) else 'is over'}")
+            self.tell(f"{event.node}: {event.kind} {'begins' if isinstance(event, FaultBegan) else 'ends'}")
 
     def tell(self, text: str) -> None:
         """Something that people want to read."""
@@ -87,7 +92,7 @@ class Watched(Stage):
             self.judge.follow(path)
         for found in self.judge.look(launcher.now - LAG_S * launcher.loop.speed):
             if self.judge.watch.first[found.invariant] is found:
-                self.tell(f"violated: {found.invariant} at {found.t:.1f} s on {found.node}: {found.text}")
+                self.tell(f"violated: {symptom(found.invariant)} at {found.t:.1f} s on {found.node}: {found.text}")
         if self.live is None:
             self.tell(self.summary())
         else:
@@ -98,8 +103,8 @@ class Watched(Stage):
         router = self.launcher.router
         causes = ", ".join(f"{cause} {count:,}" for cause, count in by_count(router.causes).items())
         return (
-            f"{'the load is over' if self.is_ending else self.phase}; {router.admitted:,} requests: "
-            f"{router.succeeded:,} ok, {len(router.active):,} under way, {sum(router.causes.values()):,} failed"
+            f"{'load stopped' if self.is_ending else self.phase}; {router.admitted:,} requests: "
+            f"{router.succeeded:,} ok, {len(router.active):,} in flight, {sum(router.causes.values()):,} failed"
             + (f" ({causes})" if causes else "")
         )
 
@@ -128,7 +133,7 @@ class Watched(Stage):
         counts = [stats["polls"].get(poll, 0) for poll in POLLS]
         moved = stats["bytes" if member.node.startswith("P") else "verified"]
         pages = stats["free"], stats["size"] - stats["free"] - stats["quarantined"], stats["quarantined"]
-        return [*life, *(str(count or "\u00b7") for count in counts), f"{moved / 1e6:,.0f}", *map(str, pages)]
+        return [*life, *(str(count or ZERO) for count in counts), f"{moved / 1e6:,.0f}", *map(str, pages)]
 
 
 def watch(prepared: Prepared, arguments: argparse.Namespace, line: str, screen: Screen) -> int:

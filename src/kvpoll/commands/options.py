@@ -1,10 +1,11 @@
-"""Options that several verbs share, declared once so that they mean the same everywhere."""
+"""Options that several subcommands share, declared once so that they mean the same everywhere."""
 
 from __future__ import annotations
 
 import argparse
 import contextlib
 import tempfile
+import textwrap
 from collections.abc import Callable
 from pathlib import Path
 from typing import IO, Any, Final, NoReturn
@@ -12,17 +13,29 @@ from typing import IO, Any, Final, NoReturn
 from kvpoll.spec.source import BadInput, nearest
 
 NEEDS: Final = {
-    "speed": ("real", "is for real processes; add --real"),
-    "transport": ("real", "is for real processes; add --real"),
-    "connector": ("engine", "is for the servers of an engine; add --engine"),
-    "jobs": ("seeds", "is for many seeds; add --seeds N"),
-    "store": ("seeds", "is for many seeds; add --seeds N"),
+    "speed": ("real", "requires --real"),
+    "transport": ("real", "requires --real"),
+    "connector": ("engine", "requires --engine"),
+    "jobs": ("seeds", "requires --seeds N"),
+    "store": ("seeds", "requires --seeds N"),
 }
 """Options that say nothing without another one."""
 
 
+class Paragraphs(argparse.HelpFormatter):
+    """A help formatter that keeps paragraphs apart, and indented lines (example commands) in one piece."""
+
+    def _fill_text(self, text: str, width: int, indent: str) -> str:
+        return "\n".join(line if line.startswith(" ") else textwrap.fill(line, width) for line in text.split("\n"))
+
+
 class Parser(argparse.ArgumentParser):
-    """Says what is wrong in one line, with the nearest valid name, and leaves the exit to main."""
+    """A parser that raises BadInput with the nearest valid name instead of exiting.
+
+    notes: a subcommand's own epilog, without the examples and exit statuses that are added to it.
+    """
+
+    notes = ""
 
     def __init__(self, **options: Any) -> None:
         super().__init__(allow_abbrev=False, **options)
@@ -39,7 +52,7 @@ class Parser(argparse.ArgumentParser):
 
 def add_defects(parser: argparse.ArgumentParser) -> None:
     """--defect NAME"""
-    says = "put a defect into the profile: one of `kvpoll list defects`, or a file"
+    says = "add a defect to the profile: a name from `kvpoll list defects`, or a file (repeatable)"
     parser.add_argument("--defect", metavar="NAME", action="append", default=[], dest="defects", help=says)
 
 
@@ -48,8 +61,11 @@ def add_changes(parser: argparse.ArgumentParser) -> None:
     add_defects(parser)
     parser.add_argument(
         "--set", metavar="NAME=VALUE", action="append", default=[], dest="changes",
-        help="choose a decision or a number otherwise",
+        help="override a decision, timeout or limit; see `kvpoll list decisions numbers` (repeatable)",
     )  # fmt: skip
+
+
+PROFILE_HELP: Final = "protocol variant to run; see `kvpoll list profiles` (default: the scenario's, or reference)"
 
 
 def add_profile(parser: argparse.ArgumentParser, default: str | None, says: str) -> None:
@@ -59,24 +75,29 @@ def add_profile(parser: argparse.ArgumentParser, default: str | None, says: str)
 
 def add_seed(parser: argparse.ArgumentParser) -> None:
     """--seed N"""
-    parser.add_argument("--seed", metavar="N", type=whole, default=0, help="seed of all chance (default 0)")
+    parser.add_argument("--seed", metavar="N", type=whole, default=0, help="random seed (default: 0)")
+
+
+def add_verbose(parser: argparse.ArgumentParser, says: str) -> None:
+    """-v, --verbose"""
+    parser.add_argument("-v", "--verbose", action="store_true", help=says)
 
 
 def add_real(parser: argparse.ArgumentParser) -> None:
     """--real, --speed X, --transport NAME"""
     group = parser.add_argument_group("real processes")
-    group.add_argument("--real", action="store_true", help="stage it on real processes, sockets and memory")
-    speed = "with --real: how much faster its time runs (default 20, or as the file says)"
+    group.add_argument("--real", action="store_true", help="run on real processes, sockets and memory")
+    speed = "with --real: clock speedup over wall time (default: the scenario's, or 20)"
     group.add_argument("--speed", metavar="X", type=lasting, help=speed)
-    group.add_argument("--transport", choices=("shm", "tcp"), help="with --real: what moves the pages (default shm)")
+    group.add_argument("--transport", choices=("shm", "tcp"), help="with --real: KV transport (default: shm)")
 
 
 def add_engine(parser: argparse.ArgumentParser) -> None:
     """--engine NAME, --connector NAME"""
     group = parser.add_argument_group("real engines")
-    says = "stage it on two servers of this engine, prefill and decode, on this machine's CPU"
+    says = "run on a prefill and a decode server of this engine, on this machine's CPU"
     group.add_argument("--engine", choices=("vllm", "sglang"), help=says)
-    says = "with --engine: what is between them (default kvpoll; vllm: nixl; sglang: mooncake, nixl)"
+    says = "with --engine: KV connector; kvpoll (default), nixl, or mooncake (SGLang only)"
     group.add_argument("--connector", metavar="NAME", help=says)
 
 
@@ -112,7 +133,7 @@ def _number(kind: type[int] | type[float], says: str, fits: Callable[[float], bo
     return read
 
 
-whole = _number(int, "a whole number", lambda number: True)
+whole = _number(int, "an integer", lambda number: True)
 counted = _number(int, "1 or more", lambda number: number >= 1)
 lasting = _number(float, "a number above 0", lambda number: 0 < number < float("inf"))
 
@@ -121,9 +142,9 @@ def open_to_write(path: Path) -> IO[str]:
     """A text file for writing, its folder made if need be. Raises BadInput."""
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        return path.open("w", encoding="utf-8")
+        return path.open("w", encoding="utf-8", errors="replace")  # a file name in the text may be undecodable
     except OSError as error:
-        raise BadInput(f"{path}: cannot be written: {error.strerror}; choose another place") from None
+        raise BadInput(f"{path}: cannot be written: {error.strerror}; choose another path") from None
 
 
 def folder_to_write(path: Path) -> Path:
@@ -132,5 +153,5 @@ def folder_to_write(path: Path) -> Path:
         path.mkdir(parents=True, exist_ok=True)
         tempfile.TemporaryFile(dir=path).close()
     except OSError as error:
-        raise BadInput(f"{path}: cannot be written: {error.strerror}; choose another place") from None
+        raise BadInput(f"{path}: cannot be written: {error.strerror}; choose another path") from None
     return path

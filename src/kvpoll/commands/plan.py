@@ -115,7 +115,9 @@ class Prepared:
     def says(self) -> str:
         """Which profile is played, and which defects of the scenario are not in it."""
         left = [each.name for each in self.scenario.defects if each not in self.profile.defects]
-        return f"profile {self.profile.name}" + (f" (without {', '.join(left)}, which the file has)" if left else "")
+        return f"profile {self.profile.name}" + (
+            f" (without {', '.join(left)}, which the file defines)" if left else ""
+        )
 
     @property
     def identity(self) -> dict[str, Any]:
@@ -163,7 +165,7 @@ def chosen_profile(
     """What --profile, --defect and --set say together. A defect is known, a file, or NAME.toml in the folder."""
     for change in changes:
         if "=" not in change:
-            raise BadInput(f"--set {change}: write name=value; `kvpoll list decisions numbers` shows both")
+            raise BadInput(f"--set {change}: expected NAME=VALUE; `kvpoll list decisions numbers` shows the names")
     files = [defect for defect in defects if defect.endswith(".toml")]
     names = [Path(defect).stem if defect in files else defect for defect in defects]
     label = labelled(label, [*names, *changes])

@@ -22,14 +22,14 @@ SHOWN: Final = 300
 """Characters of a differing line that are shown."""
 
 MEANINGS: Final = {
-    "spec": "the tables, decisions or numbers of the profile have changed",
+    "spec": "the profile's state machines, decisions or timeouts have changed",
     "scenario_digest": "the scenario file has changed",
 }
 
 
 def add(parser: argparse.ArgumentParser) -> None:
     """Its options."""
-    parser.add_argument("trace", metavar="TRACE", help="a file of `kvpoll run --record`")
+    parser.add_argument("trace", metavar="TRACE", help="a trace written by `kvpoll run --record`")
 
 
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
@@ -41,7 +41,7 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
     run.scenario = as_recorded(run.scenario, _header(Path(name)).get("scenario_digest"))
     run.line = line  # the header holds it, so it must be the same to the last blank
     with (
-        Path(name).open(encoding="utf-8", newline="\n") as recorded,
+        Path(name).open(encoding="utf-8", errors="replace", newline="\n") as recorded,
         TemporaryFile("w+", encoding="utf-8", newline="\n") as run.trace,
         screen.progress("replaying", " simulated s") as run.progress,
     ):
@@ -67,14 +67,14 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
         if number == 1 and old and new:  # a header that differs says why nothing else can be the same
             was, now = json.loads(old), json.loads(new)
             changed = [name for name in sorted({*was, *now}) if was.get(name) != now.get(name)]
-            screen.say(f"  since the recording: {'; '.join(MEANINGS.get(name, f'another {name}') for name in changed)}")
+            screen.say(f"  since the recording: {'; '.join(MEANINGS.get(name, f'{name} differs') for name in changed)}")
     if not arguments.json:
         screen.say(outcome.line)
     return HOLDS if found is None else VIOLATED
 
 
 def _shown(line: str | None) -> str:
-    line = "(has ended)" if line is None else line.rstrip("\n")
+    line = "(end of trace)" if line is None else line.rstrip("\n")
     return line if len(line) <= SHOWN else line[:SHOWN] + " ..."
 
 
@@ -84,16 +84,18 @@ def _header(path: Path) -> dict[str, Any]:
         with path.open(encoding="utf-8") as file:
             return read_header(file.readline(), f"{path}:1")
     except OSError as error:
-        raise BadInput(f"{path}: cannot be read: {error.strerror}; give a recorded trace or a quoted line") from None
+        raise BadInput(f"{path}: cannot be read: {error.strerror}; check the path") from None
     except UnicodeDecodeError:
-        raise BadInput(f"{path}:1: is not text; a kvpoll trace was expected") from None
+        raise BadInput(f"{path}:1: is not UTF-8 text; a kvpoll trace was expected") from None
 
 
 def recorded_line(path: Path) -> str:
     """The command in the header of a recorded trace. Raises BadInput."""
     line = _header(path).get("repeat")
     if not isinstance(line, str) or not line:
-        raise BadInput(f"{path}:1: the header has no line to repeat; only what kvpoll recorded can be run again")
+        raise BadInput(
+            f"{path}:1: the header has no command to repeat; only traces of `kvpoll run --record` can be replayed"
+        )
     return line
 
 

@@ -1,4 +1,4 @@
-"""``kvpoll reproduce``: every known race, under every profile that its scenario speaks of, in one table."""
+"""``kvpoll reproduce``: run each known race under every profile for which its scenario has an expectation."""
 
 from __future__ import annotations
 
@@ -7,11 +7,12 @@ import shlex
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from kvpoll.commands.options import add_profile, add_real, add_seed, check_company, repeated
+from kvpoll.commands.options import add_profile, add_real, add_seed, add_verbose, check_company, repeated
 from kvpoll.commands.plan import Plan, Prepared, prepare
 from kvpoll.commands.run import run_of
 from kvpoll.commands.screen import HOLDS, INTERRUPTED, VIOLATED, Screen, plural, seconds
-from kvpoll.commands.verdict import as_object, deviations, in_order
+from kvpoll.commands.symptoms import symptom, with_names
+from kvpoll.commands.verdict import as_object, deviations, in_order, show_violations
 from kvpoll.sim.run import Outcome
 from kvpoll.sim.scenario import Expectation, find, load_scenario, names_available
 from kvpoll.spec.protocol import Protocol, load
@@ -25,6 +26,7 @@ class Row(NamedTuple):
     said: Expectation
     outcome: Outcome
     simulated: list[str] | None = None
+    title: str = ""
 
     @property
     def deviations(self) -> list[str]:
@@ -34,12 +36,13 @@ class Row(NamedTuple):
 
 def add(parser: argparse.ArgumentParser) -> None:
     """Its options."""
-    parser.epilog = "Exit status: 0 when every row is exactly as its scenario says, 1 otherwise."
+    parser.epilog = "Exit status: 0 if every run matches its scenario's expectation, 1 otherwise."
     parser.add_argument(
         "names", nargs="*", metavar="NAME", help="scenarios, by name or path (default: all known races)"
     )
-    add_profile(parser, None, "only rows of this profile")
+    add_profile(parser, None, "run only this profile")
     add_seed(parser)
+    add_verbose(parser, "also show a table of all runs, and every broken invariant with its evidence")
     add_real(parser)
 
 
@@ -50,7 +53,7 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
     if arguments.json:
         screen.json({"rows": [as_row(row) for row in rows], "repeat": line})
     else:
-        show(rows, screen)
+        show(rows, screen, arguments.verbose)
         screen.say(line)
     return status(rows)
 
@@ -74,7 +77,9 @@ def choose(names: Sequence[str], profile: str | None) -> list[Prepared]:
         known = {str(plan.profile) for plan in chosen}
         chosen = [plan for plan in chosen if plan.profile == profile]
         if not chosen:
-            raise BadInput(f"--profile: none of these scenarios speaks of {profile!r}{nearest(profile, known)}")
+            raise BadInput(
+                f"--profile: none of these scenarios has an expectation for {profile!r}{nearest(profile, known)}"
+            )
     return [prepare(plan) for plan in chosen]
 
 
@@ -87,7 +92,7 @@ def _races(protocol: Protocol) -> list[str]:
 def _plans(name: str, protocol: Protocol) -> list[Plan]:
     scenario = load_scenario(find(name), protocol)
     if not scenario.expectations:
-        raise scenario.source.error((), "says of no profile what must come of it; add [[expect]], or use `kvpoll run`")
+        raise scenario.source.error((), "the scenario has no expectations; add [[expect]], or use `kvpoll run`")
     # What a file says is true of the faults that it lists, so `main`, too, runs here without drawn ones.
     return [Plan(name, said.profile.name, faults="scenario") for said in scenario.expectations]
 
@@ -108,7 +113,8 @@ def play(arguments: argparse.Namespace, screen: Screen) -> list[Row]:
             assert prepared.expectation is not None
             simulated = sorted(prepared.run(arguments.seed)().violations) if arguments.real else None
             outcome = run()
-            rows.append(Row(prepared.scenario.race or prepared.scenario.name, prepared.expectation, outcome, simulated))
+            scenario = prepared.scenario
+            rows.append(Row(scenario.race or scenario.name, prepared.expectation, outcome, simulated, scenario.title))
             if outcome.interrupted:
                 break
     return rows
@@ -117,21 +123,73 @@ def play(arguments: argparse.Namespace, screen: Screen) -> list[Row]:
 # ---------------------------------------------------------------------------------------------- what to show
 
 
-def show(rows: Sequence[Row], screen: Screen) -> None:
-    """The table, and a line for every surprise."""
+def show(rows: Sequence[Row], screen: Screen, verbose: bool = True) -> None:
+    """Print each race in words, then whatever was not as expected. ``verbose`` adds the table and all violations."""
+    if verbose:
+        show_table(rows, screen)
+        screen.say()
+    for race in by_scenario(rows).values():
+        show_race(race, verbose, screen)
+    show_surprises(rows, screen)
+
+
+def by_scenario(rows: Sequence[Row]) -> dict[str, list[Row]]:
+    """The rows of each scenario, by its name."""
+    found: dict[str, list[Row]] = {}
+    for row in rows:
+        found.setdefault(row.outcome.scenario, []).append(row)
+    return found
+
+
+def headline(row: Row) -> list[str]:
+    """The broken invariants to lead with: those that the race is about, or all of them if none of those broke."""
+    shown, following = in_order(row.outcome, row.said)
+    return shown or following
+
+
+def show_race(rows: Sequence[Row], verbose: bool, screen: Screen) -> None:
+    """Print what went wrong in one scenario under each profile, taken from the violations of those runs."""
+    screen.wrap(f"{rows[0].race}: {rows[0].title}", 0, 2, "bold")
+    for row in (row for row in rows if not row.outcome.holds):
+        outcome = row.outcome
+        screen.wrap(f"breaks under {row.said.profile.name}", 2, 4, "red")
+        if verbose:
+            show_violations(outcome.violations, outcome.counts, screen, 4)
+        else:
+            names = headline(row)
+            for name in names:
+                screen.wrap(f"- {symptom(name)}", 4, 6)
+            if more := len(outcome.violations) - len(names):
+                screen.wrap(f"- {plural(more, 'other invariant')} also broke; see --verbose", 4, 6)
+        screen.say(f"    {outcome.line}")
+    if holding := [row.said.profile.name for row in rows if row.outcome.holds]:
+        screen.wrap(f"holds under {', '.join(holding)}", 2, 4, "green")
+    for row in rows:
+        if row.simulated is not None:
+            simulated = f"breaks {with_names(', '.join(row.simulated))}" if row.simulated else "holds"
+            screen.wrap(f"in the simulator, {row.said.profile.name} {simulated}", 2, 4)
+    screen.say()
+
+
+def show_table(rows: Sequence[Row], screen: Screen) -> None:
+    """Print one table row for each run."""
     cells = [_cells(row) for row in rows]
     columns = list(cells[0]) if cells else []
-    screen.table(columns, [list(each.values()) for each in cells], right=["first at"], line="seed line")
-    screen.say()
+    screen.table(columns, [list(each.values()) for each in cells], right=["first at"], line="command")
+
+
+def show_surprises(rows: Sequence[Row], screen: Screen) -> None:
+    """Print how runs differ from what their scenarios expect, and the total."""
     surprises = [row for row in rows if row.deviations]
     for row in surprises:
-        screen.prose(f"{row.outcome.scenario} under {row.said.profile.name}: {'; '.join(row.deviations)}")
+        for deviation in row.deviations:
+            screen.wrap(f"{row.outcome.scenario} under {row.said.profile.name}: {with_names(deviation)}", 0, 2)
     if rows and rows[-1].outcome.interrupted:
-        screen.say("interrupted: the last row is incomplete, and what would follow is missing")
+        screen.say("interrupted: the last run is incomplete, and the remaining ones were skipped")
     elif surprises:
-        screen.say(f"{len(surprises)} of {plural(len(rows), 'row')} not as expected", "bold red")
+        screen.say(f"{len(surprises)} of {plural(len(rows), 'run')} not as expected", "bold red")
     else:
-        screen.say(f"all {plural(len(rows), 'row')} exactly as expected", "green")
+        screen.say(f"all {plural(len(rows), 'run')} exactly as expected", "green")
 
 
 def _cells(row: Row) -> dict[str, str]:
@@ -147,7 +205,7 @@ def _cells(row: Row) -> dict[str, str]:
         "invariants": names.strip() or "-",
         "first at": seconds(min((violated.t for violated in outcome.violations.values()), default=None)),
         "expected": "NO" if row.deviations else "yes",
-        "seed line": outcome.line,
+        "command": outcome.line,
     }
 
 

@@ -9,6 +9,7 @@ from typing import Any
 
 from kvpoll.commands import seeds
 from kvpoll.commands.options import (
+    PROFILE_HELP,
     add_changes,
     add_engine,
     add_profile,
@@ -21,6 +22,7 @@ from kvpoll.commands.options import (
 )
 from kvpoll.commands.plan import FAULT_MODES, MAIN, SWARM, Prepared, plan_of, prepare
 from kvpoll.commands.screen import HOLDS, INTERRUPTED, VIOLATED, Screen, plural
+from kvpoll.commands.symptoms import with_names
 from kvpoll.commands.verdict import as_object, by_count, by_time, deviations, show_answers, show_violations
 from kvpoll.sim.faults import FOR_EVER_S, Fault
 from kvpoll.sim.run import Outcome
@@ -32,27 +34,36 @@ from kvpoll.spec.source import BadInput
 def add(parser: argparse.ArgumentParser) -> None:
     """Its options."""
     add_arguments(parser)
-    parser.add_argument("--record", metavar="FILE", help="write the trace, one JSON object a line (one seed only)")
+    parser.add_argument("--record", metavar="FILE", help="write the trace as JSON lines (one seed only)")
     many = parser.add_argument_group("many seeds")
-    many.add_argument("--seeds", metavar="N", type=counted, help="run N seeds, from --seed on, in several processes")
-    many.add_argument("--jobs", metavar="N", type=counted, help="how many processes (default: one for each core)")
-    many.add_argument("--store", metavar="FILE", help="keep every finished seed here, and run none that is there")
+    many.add_argument("--seeds", metavar="N", type=counted, help="run N seeds in parallel, starting at --seed")
+    many.add_argument("--jobs", metavar="N", type=counted, help="number of worker processes (default: one per core)")
+    many.add_argument("--store", metavar="FILE", help="save finished seeds in this file and resume from it")
     add_real(parser)
     add_engine(parser)
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """The options that decide what a run does; a line that repeats a run has no others."""
-    parser.add_argument("scenario", nargs="?", default=MAIN, metavar="SCENARIO", help=f"name or path (default {MAIN})")
-    add_profile(parser, None, "whose defects are in the protocol (default: what the scenario says, or reference)")
+    parser.add_argument(
+        "scenario", nargs="?", default=MAIN, metavar="SCENARIO", help=f"scenario name or path (default: {MAIN})"
+    )
+    add_profile(parser, None, PROFILE_HELP)
     add_changes(parser)
     add_seed(parser)
-    parser.add_argument("--trace", metavar="FILE", help="replay the requests of this trace in the Mooncake format")
-    parser.add_argument("--minutes", metavar="N", type=lasting, help=f"how much of the workload ({MAIN}: 10)")
-    says = f"all: one of every kind, drawn by seed (default of {MAIN}); scenario: those of the file; none"
+    parser.add_argument("--trace", metavar="FILE", help="take the requests from this Mooncake-format trace")
+    parser.add_argument(
+        "--minutes",
+        metavar="N",
+        type=lasting,
+        help=f"minutes of traffic and faults (default: the scenario's; 10 for {MAIN})",
+    )
+    says = (
+        f"all: one random fault of every kind (default for {MAIN}); scenario: the file's own (default otherwise); none"
+    )
     faults = parser.add_mutually_exclusive_group()
     faults.add_argument("--faults", choices=FAULT_MODES, help=says)
-    says = "the seed draws which kinds of fault there are, how many and how strong"
+    says = "let the seed choose the kinds, number and strength of faults"
     faults.add_argument("--swarm", action="store_const", dest="faults", const=SWARM, help=says)
 
 
@@ -62,7 +73,7 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
     check_company(arguments)
     if arguments.seeds is not None:
         if arguments.record is not None or arguments.real or arguments.engine:
-            raise BadInput("--seeds is for simulations without --record; leave it away")
+            raise BadInput("--seeds cannot be combined with --record, --real or --engine")
         return seeds.act(plan, arguments, screen)
     prepared = prepare(plan)
     if arguments.engine is not None:
@@ -91,7 +102,7 @@ def play(run: Any, record: Path | None, screen: Screen) -> Outcome:
     """Run one seed, with progress on a terminal. A trace is readable even when the run was interrupted."""
     with contextlib.ExitStack() as stack:
         run.trace = None if record is None else stack.enter_context(open_to_write(record))
-        run.progress = stack.enter_context(screen.progress(f"{run.scenario.name}, seed {run.seed}", " s of its time"))
+        run.progress = stack.enter_context(screen.progress(f"{run.scenario.name}, seed {run.seed}", " simulated s"))
         outcome: Outcome = run()
         return outcome
 
@@ -120,7 +131,7 @@ def show(prepared: Prepared, outcome: Outcome, record: Path | None, screen: Scre
     if record is not None and outcome.digest is not None:
         screen.say(f"trace written to {record}, digest {outcome.digest}; `kvpoll replay {record}` repeats it")
     elif record is not None:
-        screen.say(f"trace of all processes written to {record}; `kvpoll validate {record}` judges it step by step")
+        screen.say(f"trace of all processes written to {record}; `kvpoll validate {record}` checks it")
     _show_verdict(outcome, prepared.expectation, screen)
     screen.say(outcome.line)
 
@@ -129,7 +140,7 @@ def _show_faults(outcome: Outcome, screen: Screen) -> None:
     if not outcome.faults:
         screen.say("no faults")
         return
-    columns = ["fault", "target", "at", "for", "with", "fired"]
+    columns = ["fault", "target", "at", "for", "parameters", "fired"]
     screen.table(columns, [_fault_cells(fault, outcome) for fault in by_time(outcome.faults)], right=["at", "for"])
     screen.say()
 
@@ -144,11 +155,16 @@ def _fault_cells(fault: Fault, outcome: Outcome) -> list[str]:
     return [fault.kind.name, fault.target, at, lasts, given, "no" if fault.id in outcome.unfired else "yes"]
 
 
-def _show_requests(outcome: Outcome, screen: Screen) -> None:
+def request_counts(outcome: Outcome) -> str:
+    """How many requests of a run succeeded, failed and got no response."""
     failed = sum(outcome.causes.values())
     unanswered = outcome.requests - outcome.succeeded - failed
     rest = f", {unanswered:,} unanswered" if unanswered else ""
-    screen.say(f"{plural(outcome.requests, 'request')}: {outcome.succeeded:,} succeeded, {failed:,} failed{rest}")
+    return f"{plural(outcome.requests, 'request')}: {outcome.succeeded:,} succeeded, {failed:,} failed{rest}"
+
+
+def _show_requests(outcome: Outcome, screen: Screen) -> None:
+    screen.say(request_counts(outcome))
     show_answers(outcome.causes, outcome.ttft_s, screen)
     screen.say()
 
@@ -156,19 +172,19 @@ def _show_requests(outcome: Outcome, screen: Screen) -> None:
 def _show_speed(outcome: Outcome, screen: Screen) -> None:
     per_s, ratio = outcome.events / outcome.wall_s, outcome.simulated_s / outcome.wall_s
     screen.say(f"{outcome.events:,} events in {outcome.wall_s:.2f} s: {per_s:,.0f} events/s")
-    screen.say(f"{outcome.simulated_s:,.0f} s of its time: {ratio:,.0f} times as fast as real time")
+    screen.say(f"{outcome.simulated_s:,.0f} simulated s: {ratio:,.0f}x real time")
 
 
 def _show_marks(outcome: Outcome, screen: Screen) -> None:
     marks = {mark: count for mark, count in outcome.marks.items() if not mark.startswith("fault:")}
     if marks:
-        screen.prose("seen: " + ", ".join(f"{mark} {count:,}" for mark, count in by_count(marks).items()))
+        screen.prose("notable events: " + ", ".join(f"{mark} {count:,}" for mark, count in by_count(marks).items()))
     screen.say()
 
 
 def _show_verdict(outcome: Outcome, said: Expectation | None, screen: Screen) -> None:
     if outcome.interrupted:
-        screen.say(f"interrupted after {outcome.simulated_s:,.1f} s of its time; what follows is of that part", "bold")
+        screen.say(f"interrupted after {outcome.simulated_s:,.1f} simulated s; the results are partial", "bold")
     if outcome.holds:
         screen.say("holds: no invariant broke", "green")
     else:
@@ -177,4 +193,4 @@ def _show_verdict(outcome: Outcome, said: Expectation | None, screen: Screen) ->
     if said is not None and not outcome.interrupted:
         surprises = deviations(outcome, said)
         told = f"NOT as expected: {'; '.join(surprises)}" if surprises else f"exactly as {outcome.scenario} expects"
-        screen.prose(told)
+        screen.prose(with_names(told) if surprises else told)

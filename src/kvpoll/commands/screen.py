@@ -10,6 +10,7 @@ import json
 import os
 import signal
 import sys
+import textwrap
 from collections.abc import Callable, Iterator, Sequence
 from importlib.util import find_spec
 from typing import Any, Final, TextIO
@@ -21,6 +22,9 @@ INTERRUPTED: Final = 130
 
 Advance = Callable[[float, float], None]
 """Called with (done so far, whole)."""
+
+WIDTH: Final = 100
+"""The most columns that wrapped text takes."""
 
 GAP = "  "
 STYLES = {"holds": "green", "breaks": "red", "yes": "green", "no": "yellow", "NO": "bold red"}
@@ -41,6 +45,13 @@ class Screen:
             return
         console = self.err if self.drawing else self.out  # a spinner is moved down only by what its own console prints
         console.print(text, style=style or "", soft_wrap=True)
+
+    def wrap(self, text: str, indent: int = 0, hanging: int = 0, style: str | None = None) -> None:
+        """Print text wrapped to WIDTH or a narrower terminal. ``hanging`` is the indent of all lines but the first."""
+        width = WIDTH if self.out is None else min(WIDTH, self.out.width)
+        wrapper = textwrap.TextWrapper(width, " " * indent, " " * hanging, break_long_words=False)
+        wrapper.break_on_hyphens = False
+        self.say(wrapper.fill(text), style)
 
     def prose(self, text: str) -> None:
         """A sentence that a terminal may wrap at words."""
@@ -78,7 +89,7 @@ class Screen:
         if self.err is None:
             yield lambda text: None
             return
-        with self.err.status(label) as spinner:
+        with self.err.status(label, spinner="line" if self.err.options.ascii_only else "dots") as spinner:
             self.drawing = True
             try:
                 yield spinner.update

@@ -20,6 +20,7 @@ from typing import Any, Final
 
 from kvpoll.commands.plan import SWARM, Plan, Prepared, prepare
 from kvpoll.commands.screen import DEFECT, HOLDS, INTERRUPTED, VIOLATED, Screen, plural, seconds
+from kvpoll.commands.symptoms import SYMPTOMS, symptom
 from kvpoll.commands.verdict import as_object, by_count
 from kvpoll.sim.released import SIMULATOR_DIGESTS, as_recorded
 from kvpoll.sim.seed_store import Excuse, Section, read_store
@@ -84,7 +85,7 @@ def _conclude(
         return status
     _show(found, screen)
     if interrupted:
-        then = "this goes on" if store else "this starts anew; with --store FILE it would go on"
+        then = "to resume" if store else "to start again (add --store FILE to be able to resume)"
         screen.say(f"interrupted after {len(done):,} of {plural(arguments.seeds, 'seed')}; {then}:", "bold")
     screen.say(line)
     return status
@@ -105,12 +106,12 @@ def opened(
     try:
         Path(name).parent.mkdir(parents=True, exist_ok=True)
         if Path(name).exists() and not Path(name).is_file():  # a device may never end
-            raise OSError(errno.EINVAL, "it is no regular file")
+            raise OSError(errno.EINVAL, "it is not a regular file")
         file = Path(name).open("a+b", buffering=0)  # noqa: SIM115  (closed with the process)
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError as error:
         told = "another kvpoll is writing to it" if isinstance(error, BlockingIOError) else error.strerror
-        raise BadInput(f"{name}: cannot be a store: {told}; choose another --store") from None
+        raise BadInput(f"{name}: cannot be used as a store: {told}; choose another --store") from None
 
     def add(record: Mapping[str, Any]) -> None:
         if record.get("verdict") != CRASHED:
@@ -248,20 +249,29 @@ def _tell(record: Record, prepared: Prepared, screen: Screen) -> None:
         screen.say(f"seed {seed:<6} {verdict}  {record['text']}", "bold red")
         screen.say(f"  {record['repeat']}")
         return
-    broken = " ".join(f"{each['invariant']} x{each['times']:,}" for each in record["violations"])
+    broken = f"{plural(len(record['violations']), 'invariant')} broke" if record["violations"] else ""
     failed = sum(record["failed_by_first_cause"].values())
     told = f"seed {seed:<6} {verdict:<7} {record['requests']:>6,} requests {failed:>5,} failed  {broken}"
     screen.say(told.rstrip(), "red" if broken else None)
     for first in record["violations"][:1]:
-        screen.say(f"  {first['invariant']} first, at {seconds(first['t'])}, {first['node']}: {first['text']}")
+        screen.say(f"  first: {symptom(first['invariant'])}")
+        screen.say(f"    at {seconds(first['t'])}, {first['node']}: {first['text']}")
         if prepared.plan.fault_mode == SWARM:
             screen.say(f"  {draw_swarm(seed, prepared.scenario).line}")
         screen.say(f"  {record['repeat']}")
 
 
+def _described(row: Record) -> Record:
+    """A summary row of an invariant, with what went wrong before its repeat command."""
+    counts = {key: value for key, value in row.items() if key != "repeat"}
+    return counts | {"what_went_wrong": SYMPTOMS.get(row["invariant"], "-"), "repeat": row["repeat"]}
+
+
 def _show(found: Record, screen: Screen) -> None:
     for part in ("by_fault", "by_first_cause", "by_invariant"):
         rows = found[part]
+        if part == "by_invariant":
+            rows = [_described(row) for row in rows]
         if rows:
             screen.say()
             columns = [name.replace("_", " ") for name in rows[0]]

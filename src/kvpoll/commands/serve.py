@@ -15,18 +15,18 @@ from kvpoll.spec.source import BadInput
 
 def add(parser: argparse.ArgumentParser) -> None:
     """Its options."""
-    parser.epilog = "It speaks SGLang's HTTP API. Ctrl-C or SIGTERM ends it."
-    parser.add_argument("--host", metavar="ADDRESS", default="127.0.0.1", help="where to listen (default 127.0.0.1)")
+    parser.epilog = "The server implements SGLang's bootstrap HTTP API. Stop it with Ctrl-C or SIGTERM."
+    parser.add_argument("--host", metavar="ADDRESS", default="127.0.0.1", help="bind address (default: 127.0.0.1)")
     parser.add_argument(
-        "--port", metavar="N", type=whole, default=PORT, help=f"port to listen on, 0 for any (default {PORT})"
+        "--port", metavar="N", type=whole, default=PORT, help=f"port to listen on; 0 picks a free one (default: {PORT})"
     )
     who = parser.add_mutually_exclusive_group()
     who.add_argument(
         "--token-file", metavar="FILE", type=Path,
-        help="ranks register with the bearer token in this file (default, on loopback: those of this user)",
+        help="require the bearer token in this file to register (default on loopback: this user's own token)",
     )  # fmt: skip
-    who.add_argument("--open", action="store_true", help="anyone may register ranks, as those of SGLang need it")
-    add_profile(parser, "reference", "whose defects the server has (default reference)")
+    who.add_argument("--open", action="store_true", help="allow unauthenticated registration, as SGLang's ranks need")
+    add_profile(parser, "reference", "protocol variant to run (default: reference)")
 
 
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
@@ -41,7 +41,7 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
         if arguments.json:
             screen.json({"host": server.host, "port": server.port, "profile": profile.name, "epoch": server.epoch})
         else:
-            warning = "; whoever reaches it may register ranks" if arguments.open else ""
+            warning = "; registration is not authenticated" if arguments.open else ""
             told = f"http://{server.address}, profile {profile.name}, epoch {server.epoch}{warning}"
             screen.say(f"bootstrap server at {told}")
         signal.sigwait(ends)
@@ -50,7 +50,7 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
 
 def _read_token(path: Path) -> str:
     try:
-        return path.read_text(encoding="utf-8").strip()
+        return path.read_text(encoding="utf-8-sig").strip()
     except OSError as error:
         raise BadInput(f"{path}: cannot be read: {error.strerror}; check the path") from None
     except UnicodeDecodeError:

@@ -13,6 +13,7 @@ from kvpoll.commands.plan import Plan, plan_of, prepare, shown
 from kvpoll.commands.replay import parse_line, recorded_line
 from kvpoll.commands.run import add_arguments
 from kvpoll.commands.screen import HOLDS, INTERRUPTED, Screen, plural, seconds
+from kvpoll.commands.symptoms import symptom
 from kvpoll.sim.run import Run
 from kvpoll.sim.scenario_text import Document, expected_of, read, write
 from kvpoll.sim.shrink import BUDGET, Judge, Shrunk, Size, shrink, size_of
@@ -21,18 +22,24 @@ from kvpoll.spec.invariants import INVARIANTS
 from kvpoll.spec.protocol import REFERENCE
 from kvpoll.spec.source import BadInput, nearest
 
-STOPPED: Final = {BY_CTRL_C: "interrupted", BUDGET: "the budget is spent"}
+STOPPED: Final = {BY_CTRL_C: "interrupted", BUDGET: "time budget used up"}
 
 
 def add(parser: argparse.ArgumentParser) -> None:
     """Its options."""
-    parser.epilog = "SCENARIO: one with the options of `run`, a quoted `kvpoll run ...` line, or a recorded trace."
+    parser.epilog = "SCENARIO may also be a quoted `kvpoll run ...` command or a recorded trace."
     add_arguments(parser)
-    parser.add_argument("--invariant", metavar="ID", help="the one to keep broken (default: the first that breaks)")
     parser.add_argument(
-        "--budget", metavar="SECONDS", type=lasting, default=math.inf, help="stop after so long with the best so far"
+        "--invariant", metavar="ID", help="invariant that must stay broken (default: the first to break)"
     )
-    parser.add_argument("--out", metavar="FILE", help="where to write it (default: shrunk-SCENARIO-seedN-ID.toml)")
+    parser.add_argument(
+        "--budget",
+        metavar="SECONDS",
+        type=lasting,
+        default=math.inf,
+        help="stop after this time and keep the smallest run so far",
+    )
+    parser.add_argument("--out", metavar="FILE", help="output file (default: shrunk-SCENARIO-seedN-ID.toml)")
 
 
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
@@ -46,7 +53,7 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
         judge = Judge(run, wanted)
     path = Path(arguments.out or f"shrunk-{run.scenario.name}-seed{run.seed}-{judge.seen.invariant}.toml")
     if path.suffix != ".toml" or path.resolve() == Path(run.scenario.source.name).resolve():
-        raise BadInput(f"--out {path}: give another file, with a name that ends in .toml")
+        raise BadInput(f"--out {path}: must end in .toml and differ from the input file")
     open_to_write(path).close()  # so that a place that cannot be written is told before the work
     before, found = size_of(judge.document, judge), _shrink(judge, arguments.budget, screen)
     after, repeat = size_of(found.document, judge), Plan(shown(path), judge.profile.name).line(0)
@@ -61,14 +68,15 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
         })  # fmt: skip
     else:
         if found.ended in STOPPED:
-            screen.say(f"{STOPPED[found.ended]}: this is the best so far", "bold")
-        name = INVARIANTS[violated.invariant].name
-        screen.prose(f"{violated.invariant} {name}, at {seconds(violated.t)}, {violated.node}: {violated.text}")
+            screen.say(f"{STOPPED[found.ended]}: this is the smallest run so far", "bold")
+        screen.prose(f"{symptom(violated.invariant)}, at {seconds(violated.t)}, {violated.node}: {violated.text}")
         screen.say(_changes(before, after))
         if found.crashed:
             screen.say(f"{plural(found.crashed, 'smaller run')} crashed the simulator and did not count", "yellow")
         if judge.profile.name != REFERENCE:
-            screen.say("the reference holds in it" if holds else "the file says nothing of the reference")
+            screen.say(
+                "every invariant holds under reference" if holds else "the file has no expectation for reference"
+            )
         screen.say(f"written to {path} after {plural(found.tried, 'run')}")
         screen.say(repeat)
     return INTERRUPTED if found.ended == BY_CTRL_C else HOLDS
@@ -86,7 +94,7 @@ def _given(arguments: argparse.Namespace) -> argparse.Namespace:
     for name in vars(found):
         if name != "scenario" and getattr(arguments, name) != arguments.parser.get_default(name):
             option = "set" if name == "changes" else name
-            raise BadInput(f"--{option}: a line or a trace says all of its run; leave --{option} away")
+            raise BadInput(f"--{option} cannot be combined with a quoted command or a trace, which sets all options")
     return found
 
 
@@ -105,7 +113,7 @@ def _shrink(judge: Judge, budget_s: float, screen: Screen) -> Shrunk:
         def progress(what: str, tried: int, best: Document) -> None:
             faults, requests = len(best.get("fault", ())), len(best["workload"]["requests"])
             left = f"{plural(faults, 'fault')}, {plural(requests, 'request')} left"
-            tell(f"{what}; {left} after {plural(tried, 'run')}; Ctrl-C keeps the best so far")
+            tell(f"{what}; {left} after {plural(tried, 'run')}; Ctrl-C keeps the smallest so far")
 
         return shrink(judge, progress, budget_s)
 
@@ -142,7 +150,9 @@ def _write(path: Path, judge: Judge, document: Document, told: list[str]) -> boo
     return holds
 
 
-NAMES: Final = {field.name: field.name for field in dataclasses.fields(Size)} | {"story": "of the violating request"}
+NAMES: Final = {field.name: field.name for field in dataclasses.fields(Size)} | {
+    "story": "steps of the violating request"
+}
 
 
 def _changes(before: Size, after: Size) -> str:

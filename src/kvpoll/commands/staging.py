@@ -203,7 +203,7 @@ class Staging(Run):
                 f"{each.node}: {told}" for each in launcher.members.values() for told in each.stats.get("failed", ())
             ]
             if wrong := launcher.unexpected + failed:
-                raise BadInput(f"{scenario.source.name}: staging failed: {wrong[0]}")
+                raise BadInput(f"{scenario.source.name}: the cluster failed: {wrong[0]}")
             return self._judged(stage, arrivals, began)
 
     def _plan(self, folder: Path) -> Plan:
@@ -259,21 +259,21 @@ class Staging(Run):
         source, faults = self.scenario.source, self.schedule
         if self.speed > SPEED_MAX:
             raise BadInput(
-                f"--speed {self.speed:g}: at most {SPEED_MAX:g}; faster, messages would seem to take seconds"
+                f"--speed {self.speed:g}: must be at most {SPEED_MAX:g}; above that, normal delays look like timeouts"
             )
         if self.scenario.order:
-            raise source.error(("order",), "only the simulator can keep to an order; leave --real away")
+            raise source.error(("order",), "only the simulator can follow an `order`; remove --real")
         if self.scenario.topology.prefill.sizes.cp > 1:
-            told = "context parallelism cannot be staged for real; use cp = 1"
+            told = "--real does not support context parallelism; use cp = 1"
             raise source.error(("topology", "prefill", "cp"), told)
         for index, fault in enumerate(faults):
             if (fault.trigger or {}).get("node", "")[:1] == "B":
-                told = "for real a fault cannot wait for an event of a bootstrap server; use at_s"
+                told = "with --real a fault cannot be triggered by a bootstrap server event; use at_s"
                 raise source.error(("fault", index, "trigger"), told)
         unstaged = {fault.kind.name: index for index, fault in enumerate(faults) if fault.kind.effect not in STAGEABLE}
         if unstaged:
-            told = f"{', '.join(sorted(unstaged))} cannot be staged on real processes"
-            raise source.error(("fault", min(unstaged.values())), f"{told}; leave them out, or give --faults none")
+            told = f"{', '.join(sorted(unstaged))} cannot be injected into real processes"
+            raise source.error(("fault", min(unstaged.values())), f"{told}; remove them, or pass --faults none")
 
 
 def staged(prepared: Prepared, arguments: argparse.Namespace) -> Staging:

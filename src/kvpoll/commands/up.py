@@ -7,7 +7,7 @@ import shlex
 from dataclasses import replace
 from typing import Any, Final
 
-from kvpoll.commands.options import add_changes, add_profile, add_seed, lasting, repeated
+from kvpoll.commands.options import PROFILE_HELP, add_changes, add_profile, add_seed, lasting, repeated
 from kvpoll.commands.plan import Prepared, plan_of, prepare
 from kvpoll.commands.screen import Screen
 from kvpoll.sim.faults import Fault, kinds
@@ -29,32 +29,43 @@ class _Does(argparse.Action):
         if word in FOR_S:
             deeds.append({"what": word, "name": values})
         elif not deeds or word in deeds[-1]:
-            raise BadInput(f"--{word} {values}: belongs after a --kill, --stop or --restart that has none yet")
+            raise BadInput(f"--{word} {values}: must follow a --kill, --stop or --restart, at most once each")
         else:
             deeds[-1] = {**deeds[-1], word: values}
 
 
 def add(parser: argparse.ArgumentParser) -> None:
     """Its options."""
-    parser.epilog = "Ctrl-C ends the load and gives the verdict; a second Ctrl-C ends everything at once."
+    parser.epilog = (
+        "NAME is decode0, prefill1, bootstrap0, or a process name from the live table. --at and --for apply to the "
+        "fault before them. Ctrl-C stops the load and prints the result; a second Ctrl-C exits at once."
+    )
     parser.set_defaults(deeds=[], speed=1.0, faults="scenario")
-    says = f"name or path: cluster and load (default {CLUSTER}: two engines on each side)"
+    says = f"scenario that defines the cluster and load (default: {CLUSTER}, two engines on each side)"
     parser.add_argument("scenario", nargs="?", default=CLUSTER, metavar="SCENARIO", help=says)
-    add_profile(parser, None, "whose defects are in the protocol (default: what the scenario says, or reference)")
+    add_profile(parser, None, PROFILE_HELP)
     add_changes(parser)
     add_seed(parser)
-    parser.add_argument("--minutes", metavar="N", type=lasting, help="how long the load lasts")
-    parser.add_argument("--transport", choices=("shm", "tcp"), help="what moves the pages (default shm)")
+    parser.add_argument("--minutes", metavar="N", type=lasting, help="duration of the load (default: the scenario's)")
+    parser.add_argument("--transport", choices=("shm", "tcp"), help="KV transport (default: shm)")
     parser.add_argument("--record", metavar="FILE", help="write the merged trace, for `kvpoll validate`")
-    deeds = parser.add_argument_group("deeds", "NAME: decode0, prefill1, bootstrap0, or as the table names a process")
+    deeds = parser.add_argument_group("fault injection")
     for word, told in (
-        ("kill", "SIGKILL; an engine dies with its rank, a prefill engine with its server; back after --for (2 s)"),
-        ("stop", "SIGSTOP, and SIGCONT after --for (3 s)"),
-        ("restart", "kill and start at once, at the same address"),
+        ("kill", "SIGKILL the process and its whole engine, and restart it after --for (default: 2 s)"),
+        ("stop", "pause the process with SIGSTOP, and resume it after --for (default: 3 s)"),
+        ("restart", "kill the process and restart it at once, at the same address"),
     ):
         deeds.add_argument(f"--{word}", metavar="NAME", action=_Does, help=told)
-    deeds.add_argument("--at", metavar="S", action=_Does, type=lasting, help=f"when, in seconds ({AT_S:g})")
-    deeds.add_argument("--for", metavar="S", action=_Does, type=lasting, help="how long it is down or stopped")
+    deeds.add_argument(
+        "--at",
+        metavar="S",
+        action=_Does,
+        type=lasting,
+        help=f"seconds from the start until the fault (default: {AT_S:g})",
+    )
+    deeds.add_argument(
+        "--for", metavar="S", action=_Does, type=lasting, help="seconds for which the process stays down or paused"
+    )
 
 
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
@@ -91,7 +102,7 @@ def node_of(name: str, topology: Topology) -> str:
     spoken = {f"{side}{node[1:]}": node for side, letter in SIDES.items() for node in nodes if node[0] == letter}
     node = spoken.get(name, name)
     if node not in nodes:
-        raise BadInput(f"nothing here is called {name!r}{nearest(name, [*spoken, *nodes])}")
+        raise BadInput(f"unknown process {name!r}{nearest(name, [*spoken, *nodes])}")
     return node
 
 

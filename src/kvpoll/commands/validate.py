@@ -9,6 +9,7 @@ from typing import Any, Final
 from kvpoll.commands.options import add_defects, add_profile
 from kvpoll.commands.plan import chosen_profile
 from kvpoll.commands.screen import HOLDS, INTERRUPTED, VIOLATED, Screen, plural
+from kvpoll.commands.symptoms import with_names
 from kvpoll.commands.verdict import violation_objects
 from kvpoll.judge import Trace, Traces, Verdict, judge
 from kvpoll.spec.invariants import INVARIANTS
@@ -21,9 +22,9 @@ SHOWN: Final = 4
 
 def add(parser: argparse.ArgumentParser) -> None:
     """Its options."""
-    says = "a trace; - for a pipe; or those of several endpoints of one machine"
+    says = "a trace file (may be .gz), - for standard input, or several endpoint traces from one machine"
     parser.add_argument("traces", metavar="TRACE", nargs="+", help=says)
-    add_profile(parser, None, "judge by this profile (default: that of the trace)")
+    add_profile(parser, None, "profile to check against (default: the one in the trace header)")
     add_defects(parser)
 
 
@@ -69,14 +70,14 @@ def show(trace: Trace | Traces, verdict: Verdict, screen: Screen) -> None:
         times = verdict.counts[invariant]
         more = "" if times == 1 else f" ({times:,} in all)"
         screen.say(f"{name}:{line}: {invariant} breaks on {violated.node}: {violated.text}{more}", "red")
-        screen.say(f"  {INVARIANTS[invariant].sentence}")
+        screen.say(f"  {INVARIANTS[invariant].name} requires: {INVARIANTS[invariant].sentence}")
     for note in verdict.notes:
         screen.say(f"note: {note}")
     told = f"explained by {verdict.profile}"
     if found is not None:
         told = f"not explained by {verdict.profile}: {plural(verdict.unexplained, 'event')}"
-    broke = f"{', '.join(verdict.broken)} broke" if verdict.broken else "no invariant broke"
-    judged = f"{plural(verdict.lines, 'line')}, {plural(verdict.steps, 'step')} judged"
+    broke = f"{with_names(', '.join(verdict.broken))} broke" if verdict.broken else "no invariant broke"
+    judged = f"{plural(verdict.lines, 'line')}, {plural(verdict.steps, 'step')} checked"
     screen.say(f"{told}; {broke} ({judged})", "green" if verdict.holds else "red")
 
 

@@ -1,10 +1,10 @@
-"""All verbs, and the one place where whatever goes wrong in them becomes a line and an exit status.
+"""The subcommands, and the one place that turns their errors into a message and an exit status.
 
-Nothing that a user does ends in a traceback. What they gave wrong is one line with place, cause and mend, and
-status 2; a defect of kvpoll is one line too, and status 3, with the details behind KVPOLL_DEBUG=1.
+No user action ends in a traceback. Invalid input is reported in one line with its place, cause and fix, and status 2.
+An internal error is one line too, with status 3; KVPOLL_DEBUG=1 adds the traceback.
 
-What a verb takes and does is in the file of its name: ``add`` declares its options, ``act`` does it and returns the
-exit status. Only the file of the verb that was given is loaded.
+Each subcommand is a module of the same name: ``add`` declares its options, and ``act`` runs it and returns the exit
+status. Only the module of the given subcommand is imported.
 """
 
 from __future__ import annotations
@@ -19,32 +19,57 @@ from importlib import import_module
 from typing import Final
 
 from kvpoll import __version__
-from kvpoll.commands.options import Parser
-from kvpoll.commands.screen import BAD_INPUT, DEFECT, INTERRUPTED, Screen
+from kvpoll.commands.encoding import escape_unprintable
+from kvpoll.commands.options import Paragraphs, Parser
+from kvpoll.commands.screen import BAD_INPUT, DEFECT, HOLDS, INTERRUPTED, VIOLATED, Screen
 from kvpoll.spec.source import BadInput, nearest
 
 VERBS: Final = {
-    "demo": "Reproduce the known races, and run ten minutes with every fault.",
-    "reproduce": "Run known races and say which invariants break under which profile.",
-    "run": "Run a scenario, with one seed or many, and say what broke, what failed and how fast it went.",
-    "explore": "Try every order of a small scenario, and write the shortest that breaks each invariant as a run.",
-    "shrink": "Reduce a run that breaks an invariant to the smallest that still does, and write it as a scenario.",
-    "replay": "Repeat a run and compare it byte for byte with its recorded trace.",
-    "validate": "Name the first event of a trace that a profile cannot explain, and every invariant that it breaks.",
-    "list": "Show scenarios, profiles, defects, decisions, numbers, invariants and faults.",
-    "up": "Start a small cluster of real processes, load it, show it live, break it, and say what came of it.",
+    "demo": "Reproduce the known races, then simulate ten minutes with every kind of fault.",
+    "reproduce": "Run known races and report what goes wrong under each profile.",
+    "run": "Run a scenario with one or many seeds; report violations, failures and latency.",
+    "explore": "Check every interleaving of a small scenario and write the shortest counterexamples.",
+    "shrink": "Minimize a run that breaks an invariant and write it as a scenario file.",
+    "replay": "Repeat a recorded run and compare it byte for byte with its trace.",
+    "validate": "Check a trace against a profile's state machines and the invariants.",
+    "list": "List scenarios, profiles, defects, decisions, timeouts, invariants and faults.",
+    "up": "Start a local cluster of real processes under load, watch it and inject faults.",
     "serve": "Run the bootstrap server, where prefill ranks register and decode ranks find them.",
-    "doctor": "Try every transport in a process of its own; say what is missing and the mend.",
-    "bench": "Measure kvpoll beside its peers, in one run on this machine.",
+    "doctor": "Test each transport on this machine and report what is missing and how to fix it.",
+    "bench": "Benchmark kvpoll against comparable tools on this machine (needs a checkout).",
+}
+
+EXAMPLES: Final = {
+    "demo": ("kvpoll demo",),
+    "reproduce": ("kvpoll reproduce sglang-24772", "kvpoll reproduce sglang-25125 --real"),
+    "run": ("kvpoll run sglang-24772 --profile before-sglang-24772", "kvpoll run --seeds 200 --store seeds.jsonl"),
+    "explore": ("kvpoll explore one-room-small --profile sglang-0.5.23 --out counterexamples",),
+    "shrink": ("kvpoll shrink sglang-21299 --profile before-sglang-21299 --invariant S7",),
+    "replay": ("kvpoll run happy --record trace.jsonl", "kvpoll replay trace.jsonl"),
+    "validate": ("kvpoll run happy --record trace.jsonl", "kvpoll validate trace.jsonl"),
+    "list": ("kvpoll list numbers --profile sglang-0.5.23",),
+    "up": ("kvpoll up --kill decode0 --at 5 --for 3",),
+    "serve": ("kvpoll serve --port 8998",),
+    "doctor": ("kvpoll doctor shm tcp",),
+    "bench": ("kvpoll bench steps",),
 }
 
 DISK_IS_FULL: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
-EPILOG: Final = "Exit status: 0 holds, 1 violated, 2 bad input, 3 a defect of kvpoll, 130 interrupted."
+EXIT_STATUSES: Final = {
+    HOLDS: "success",
+    VIOLATED: "a check failed",
+    BAD_INPUT: "invalid input",
+    DEFECT: "internal error",
+    INTERRUPTED: "interrupted",
+}
+
+EPILOG: Final = f"Exit status: {', '.join(f'{status} {meaning}' for status, meaning in EXIT_STATUSES.items())}."
 
 
 def perform(words: list[str]) -> int:
     """Do what a command line says and return the exit status. Lets only KeyboardInterrupt through."""
+    escape_unprintable()
     try:
         return _act(words)
     except BadInput as error:
@@ -58,11 +83,14 @@ def perform(words: list[str]) -> int:
             told = f"`kvpoll {words[0]}` needs {error.name}, which is not installed"
             return _complain(f"{told}: pip install 'kvpoll[sim]'", BAD_INPUT)
         if isinstance(error, OSError) and error.errno in DISK_IS_FULL:
-            return _complain(f"cannot write: {error.strerror}; make room and run it again", BAD_INPUT)
+            return _complain(f"cannot write: {error.strerror}; free some disk space and retry", BAD_INPUT)
+        if isinstance(error, UnicodeEncodeError) and error.encoding != "utf-8":
+            told = f"{error.object[:200]!r} cannot be encoded in this locale ({error.encoding})"
+            return _complain(f"{told}; set PYTHONUTF8=1", BAD_INPUT)
         if os.environ.get("KVPOLL_DEBUG"):
             traceback.print_exc()
-        told = f"a defect of kvpoll: {type(error).__name__}: {_one_line(error)}"
-        return _complain(f"{told}; please report it, with what KVPOLL_DEBUG=1 prints", DEFECT)
+        told = f"internal error: {type(error).__name__}: {_one_line(error)}"
+        return _complain(f"{told}; please report it with the output of KVPOLL_DEBUG=1", DEFECT)
 
 
 def _act(words: list[str]) -> int:
@@ -77,32 +105,43 @@ def _act(words: list[str]) -> int:
 
 
 def _top() -> Parser:
-    """``kvpoll`` itself; its verbs are looked up in ``read``."""
+    """The parser of ``kvpoll`` itself; ``read`` looks up the subcommand."""
     verbs = "\n".join(f"  {name:<10} {says}" for name, says in VERBS.items())
     parser = Parser(
-        prog="kvpoll", usage="kvpoll VERB ...", epilog=f"verbs:\n{verbs}\n\n`kvpoll VERB --help` says more. {EPILOG}",
-        description="The prefill/decode KV-transfer protocol under test.",
+        prog="kvpoll", usage="kvpoll SUBCOMMAND ...",
+        epilog=f"subcommands:\n{verbs}\n\nRun `kvpoll SUBCOMMAND --help` for its options.\n{EPILOG}",
+        description="Simulate, check and run the KV-transfer protocol of prefill/decode disaggregation.",
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )  # fmt: skip
     parser.add_argument("--version", action="version", version=f"kvpoll {__version__}")
     return parser
 
 
-def read(words: Sequence[str]) -> argparse.Namespace:
-    """The options of one command line, its verb first. Raises BadInput; a wrong name is told with the nearest one."""
-    verb, *rest = words
+def parser_of(verb: str) -> Parser:
+    """The parser of one subcommand. Raises BadInput for an unknown one, with the nearest valid name."""
     if verb not in VERBS:
-        raise BadInput(f"unknown verb {verb!r}{nearest(verb, VERBS)}")
+        raise BadInput(f"unknown subcommand {verb!r}{nearest(verb, VERBS)}")
     module = import_module(f"kvpoll.commands.{verb}")
-    parser = Parser(prog=f"kvpoll {verb}", description=VERBS[verb], epilog=EPILOG)
+    parser = Parser(prog=f"kvpoll {verb}", description=VERBS[verb], formatter_class=Paragraphs)
     parser.add_argument("--json", action="store_true", help="print one JSON object on standard output")
     parser.set_defaults(act=module.act, parser=parser)
     module.add(parser)
+    parser.notes = parser.epilog or ""
+    examples = "\n".join(f"  {line}" for line in EXAMPLES[verb])
+    statuses = "" if "Exit status" in parser.notes else EPILOG
+    parser.epilog = "\n\n".join(filter(None, [parser.notes, f"example:\n{examples}", statuses]))
+    return parser
+
+
+def read(words: Sequence[str]) -> argparse.Namespace:
+    """Parse one command line that starts with its subcommand. Raises BadInput."""
+    verb, *rest = words
+    parser = parser_of(verb)
     arguments, unknown = parser.parse_known_args(rest)
     if unknown:
         given = unknown[0].partition("=")[0]
         if not given.startswith("-"):
-            raise BadInput(f"{parser.prog} does not know what to do with {unknown[0]!r}; see `{parser.prog} --help`")
+            raise BadInput(f"unexpected argument {unknown[0]!r}; see `{parser.prog} --help`")
         options = [name for action in parser._actions for name in action.option_strings if name.startswith("--")]
         raise BadInput(f"{parser.prog} has no option {given!r}{nearest(given, options)}")
     return arguments

@@ -6,11 +6,11 @@ from collections.abc import Mapping, Sequence
 from math import ceil
 from typing import Any
 
-from kvpoll.commands.screen import Screen, seconds
+from kvpoll.commands.screen import Screen, plural, seconds
+from kvpoll.commands.symptoms import in_words
 from kvpoll.sim.faults import FOR_EVER_S, Fault
 from kvpoll.sim.run import Outcome
 from kvpoll.sim.scenario import ANY, Expectation
-from kvpoll.spec.invariants import INVARIANTS
 from kvpoll.spec.trace import Violated
 
 
@@ -84,14 +84,11 @@ def _in_time(first: Mapping[str, Violated]) -> list[tuple[str, Violated]]:
     return sorted(first.items(), key=lambda item: (item[1].t, item[0]))
 
 
-def show_violations(first: Mapping[str, Violated], counts: Mapping[str, int], screen: Screen) -> None:
-    """A row for each invariant that broke."""
-    columns = ["invariant", "name", "first at", "times", "what was seen"]
-    rows = [
-        [name, INVARIANTS[name].name, seconds(found.t), f"{counts.get(name, 1):,}", f"{found.node}: {found.text}"]
-        for name, found in _in_time(first)
-    ]
-    screen.table(columns, rows, right=["first at", "times"])
+def show_violations(first: Mapping[str, Violated], counts: Mapping[str, int], screen: Screen, indent: int = 0) -> None:
+    """Print each broken invariant in words, with the evidence of its first violation below it."""
+    for name, found in _in_time(first):
+        screen.wrap(f"{name:<4}{in_words(name)} ({plural(counts.get(name, 1), 'time')})", indent, indent + 4)
+        screen.say(f"{' ' * indent}    first at {seconds(found.t)}, {found.node}: {found.text}")
 
 
 def show_answers(causes: dict[str, int], ttft_s: Sequence[float], screen: Screen) -> None:

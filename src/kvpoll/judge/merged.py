@@ -105,9 +105,13 @@ class Traces:
         self._traces = traces
         for trace in traces:
             if "origin" not in trace.header:
-                raise BadInput(f"{trace.name}:1: does not say when it began, as those of endpoints do; judge it alone")
+                raise BadInput(
+                    f"{trace.name}:1: has no start time, so it cannot be merged with others; validate it alone"
+                )
             if trace.header["clock"] != traces[0].header["clock"]:
-                raise BadInput(f"{trace.name}:1: is of another machine, whose clock is its own; judge it by itself")
+                raise BadInput(
+                    f"{trace.name}:1: was recorded on another machine, with another clock; validate it alone"
+                )
         self.header = {**traces[0].header, "part": "both"}
         self.name, self.line, self.lines = traces[0].name, 1, 0
         self.size = sum(trace.size for trace in traces)

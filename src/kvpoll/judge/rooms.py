@@ -92,11 +92,11 @@ class RoomJudge:
     def _finding(self, event: Any, room: Room) -> Finding:
         machine, local = self._machines[event.role], room.local
         if (event.poll_before, event.lease_before) != (local.poll, local.lease):
-            why = f"the trace says that the room was {event.poll_before}/{event.lease_before} before"
+            why = f"the trace has the room in {event.poll_before}/{event.lease_before} before this event"
         elif not is_fit(event.fact, event.detail):
-            why = "its detail is none that this fact can have"
+            why = "its detail is not valid for this fact"
         else:
-            why = "the profile makes something else of this fact in this state"
+            why = "the profile handles this fact differently in this state"
         fact = Fact(event.fact, event.fact_incarnation, event.detail if is_fit(event.fact, event.detail) else None)
         others = self.protocol.profiles.items()
         explained_by = [

@@ -49,8 +49,8 @@ class Trace:
                 self.line += 1
                 yield line
         except (OSError, EOFError, zlib.error) as error:
-            told = f"{self.name}:{self.line + 1}: cannot be read on: {error}"
-            raise BadInput(f"{told}; the file may be cut off") from None
+            told = f"{self.name}:{self.line + 1}: read failed: {error}"
+            raise BadInput(f"{told}; the file may be truncated") from None
 
     def _first(self) -> dict[str, Any]:
         try:
@@ -59,7 +59,7 @@ class Trace:
             found = None
         if isinstance(found, dict) and found.get("kvpoll_trace") == 1:
             return found
-        raise BadInput(f'{self.name}:1: no trace of kvpoll, which begins with a header line {{"kvpoll_trace": 1, ...}}')
+        raise BadInput(f'{self.name}:1: a kvpoll trace starts with a header line {{"kvpoll_trace": 1, ...}}')
 
     @property
     def lines(self) -> int:
@@ -80,6 +80,6 @@ class Trace:
                     continue
                 raise BadInput(f"{self.name}:{self.line}: {error}") from None
             if not event.t >= last:
-                raise BadInput(f"{self.name}:{self.line}: {event.t} comes after {last}; a trace is in order of time")
+                raise BadInput(f"{self.name}:{self.line}: {event.t} comes after {last}; events must be sorted by time")
             last = event.t
             yield event

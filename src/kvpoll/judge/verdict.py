@@ -23,8 +23,8 @@ SEEN: Final[dict[Any, frozenset[str] | None]] = {False: None, True: ONE_RANK, "b
 """What can be judged, by the ``part`` of all ranks that a trace says it is."""
 
 UNSEEN: Final[dict[Any, str]] = {
-    True: "it holds some of the ranks only: invariants that compare ranks were not judged",
-    "both": "no router is among them: invariants that follow a request from its client were not judged",
+    True: "the trace covers only some ranks: invariants that compare ranks were not checked",
+    "both": "there is no router trace: invariants that follow a request from its client were not checked",
 }
 
 TICK: Final = 1 << 16
@@ -101,9 +101,9 @@ def judge(
         verdict.notes.append(f"interrupted at line {trace.line:,}")
     verdict.lines, verdict.steps, verdict.counts = trace.lines, judged.steps, dict(watch.counts)
     if judged.older:
-        verdict.notes.append(f"{judged.older:,} rooms are older than the trace; their steps were believed")
+        verdict.notes.append(f"{judged.older:,} rooms are older than the trace; their steps were not checked")
     if part:
         verdict.notes.append(UNSEEN[part])
     if trace.header.get("spec", profile.digest) != profile.digest:
-        verdict.notes.append("it was recorded under other tables, decisions or numbers")
+        verdict.notes.append("the trace was recorded with different state machines, decisions or timeouts")
     return verdict
