@@ -1,8 +1,26 @@
 """kvpoll: the prefill/decode KV-transfer protocol, written once: specified, simulated under faults, and run.
 
-Rooms: ``kvpoll.spec`` (what must hold), ``kvpoll.statemachine`` (how it moves), ``kvpoll.sim`` (virtual
-time), ``kvpoll.runtime`` (real processes), ``kvpoll.judge`` (what a trace proves) and ``kvpoll.reports`` (what people
-look at). A serving engine that embeds one of them pays for no other.
+Packages: ``kvpoll.spec`` (what must hold), ``kvpoll.statemachine`` (the protocol logic), ``kvpoll.sim`` (virtual time),
+``kvpoll.runtime`` (what a serving engine embeds), ``kvpoll.staging`` (test clusters of real processes),
+``kvpoll.judge`` (trace validation) and ``kvpoll.reports`` (figures). Importing one loads only what it depends on.
 """
 
+import sys
+from importlib.machinery import ModuleSpec
+
 __version__ = "0.1.0"
+
+
+class _MovedModules:
+    """The import hook for old module paths. It comes last, so it only sees imports that would otherwise fail."""
+
+    @staticmethod
+    def find_spec(name: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        if not name.startswith(("kvpoll.commands.", "kvpoll.engines.servers", "kvpoll.runtime.cluster")):
+            return None
+        from kvpoll.moved import find_spec
+
+        return find_spec(name)
+
+
+sys.meta_path.append(_MovedModules)

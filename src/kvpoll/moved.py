@@ -1,0 +1,79 @@
+"""Aliases that keep the import paths of release 0.1.0 working after code has moved. New code uses the new paths.
+
+``kvpoll/__init__.py`` installs an import hook that asks ``find_spec`` about modules that are not on disk. A module
+that still exists but lost some names ends with ``__getattr__ = forward(__name__)``.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from importlib import import_module
+from importlib.abc import Loader
+from importlib.machinery import ModuleSpec
+from types import CodeType, ModuleType
+from typing import Any, Final
+
+PACKAGES: Final = {
+    "kvpoll.runtime.cluster": ("kvpoll.staging.cluster", "child config launcher pattern process staged"),
+    "kvpoll.engines.servers": ("kvpoll.staging.servers", "cpu_stubs model server sglang vllm"),
+}
+"""Old package -> its new name and its released modules."""
+
+MODULES: Final = {
+    "kvpoll.commands.incident": "kvpoll.staging.incident",
+    **{f"{old}.{name}": f"{new}.{name}" for old, (new, names) in PACKAGES.items() for name in names.split()},
+}
+"""Old module -> new module. Both names give the same object, so patching one patches the other."""
+
+SPLIT: Final = {
+    "kvpoll.commands.doctor": ("kvpoll.staging.transport_check",),
+    "kvpoll.commands.engine": ("kvpoll.staging.engine_run",),
+    "kvpoll.commands.live": ("kvpoll.staging.supervised",),
+    "kvpoll.commands.plan": ("kvpoll.sim.plan",),
+    "kvpoll.commands.reproduce": ("kvpoll.sim.races",),
+    "kvpoll.commands.screen": ("kvpoll.staging.signals",),
+    "kvpoll.commands.seeds": ("kvpoll.sim.campaign", "kvpoll.sim.seed_file"),
+    "kvpoll.commands.staging": ("kvpoll.staging.real_run", "kvpoll.commands.real"),
+    "kvpoll.commands.verdict": ("kvpoll.sim.results",),
+}
+"""Old module -> the modules that now hold some or all of its names."""
+
+
+def forward(old: str) -> Callable[[str], Any]:
+    """A module-level ``__getattr__`` that finds the names which have left the module ``old``."""
+
+    def find(name: str) -> Any:
+        if name == "__all__":  # for `from old import *`
+            modules = [sys.modules[old], *map(import_module, SPLIT[old])]
+            return sorted({each for module in modules for each in vars(module) if not each.startswith("_")})
+        for home in () if name.startswith("__") else map(import_module, SPLIT[old]):
+            if name in vars(home):
+                return vars(home)[name]
+        raise AttributeError(f"module {old!r} has no attribute {name!r}")
+
+    return find
+
+
+def find_spec(name: str) -> ModuleSpec | None:
+    """The import spec of an old module path, or None if ``name`` is not one."""
+    if name in PACKAGES or name in MODULES or name in SPLIT:
+        # An old package has an empty search path; with the new one, its modules would be loaded a second time.
+        return ModuleSpec(name, _AliasLoader(), is_package=name in PACKAGES)
+    return None
+
+
+class _AliasLoader(Loader):
+    """Loads an old module path."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        old = module.__name__
+        if old in MODULES:
+            sys.modules[old] = import_module(MODULES[old])
+        elif old in SPLIT:
+            vars(module)["__getattr__"] = forward(old)
+
+    def get_code(self, old: str) -> CodeType:
+        """What ``python -m`` runs for an old module."""
+        new = MODULES.get(old) or SPLIT[old][0]
+        return compile(f"import runpy; runpy.run_module({new!r}, run_name='__main__', alter_sys=True)", old, "exec")
