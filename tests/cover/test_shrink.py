@@ -339,6 +339,7 @@ def test_what_was_set_is_kept_in_the_label(tell: Any) -> None:
     assert tell(*shlex.split(line)[1:])[0] == 1
 
 
+@pytest.mark.slow
 def test_faults_that_a_seed_drew_become_faults_of_the_file(tell: Any) -> None:
     status, out, _ = tell("shrink", "--minutes", "0.3", "--profile", "sglang-0.5.23", "--budget", "9", "--json")
     said = json.loads(out)

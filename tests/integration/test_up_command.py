@@ -72,6 +72,7 @@ def ended(process: subprocess.Popen[bytes]) -> tuple[str, str]:
     return (out or b"").decode(), err.decode()
 
 
+@pytest.mark.slow
 def test_decode0_is_killed_and_the_cluster_keeps_its_word(tmp_path: Path) -> None:
     trace = tmp_path / "up.jsonl"
     deeds = ("--kill", "decode0", "--at", "1", "--for", "1", "--stop", "prefill1", "--at", "1", "--for", "1")
@@ -85,6 +86,7 @@ def test_decode0_is_killed_and_the_cluster_keeps_its_word(tmp_path: Path) -> Non
     assert main(["validate", str(trace)]) == 0
 
 
+@pytest.mark.slow
 def test_ctrl_c_ends_the_load_and_the_verdict_still_comes() -> None:
     with started("up", "--minutes", "5") as process:
         assert process.stdout is not None
@@ -127,6 +129,7 @@ def test_on_a_terminal_a_pid_can_be_read_and_killed_and_two_ctrl_c_end_everythin
     until(lambda: not any(map(lives, below)), "the end of every process")
 
 
+@pytest.mark.slow
 def test_a_race_is_reproduced_for_real_beside_its_simulation(capsys: pytest.CaptureFixture[str]) -> None:
     """sglang#27028: later pipeline stages kept aborted requests for ever; so do real processes under those rules."""
     words = ["reproduce", "sglang-26912", "--profile", "before-sglang-27028", "--real", "--speed", "10"]
