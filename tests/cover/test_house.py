@@ -45,17 +45,17 @@ HOMES = {
     "mpl_toolkits": ("reports/**",),
     "rich": ("src/kvpoll/**",),
     "transitions": (TRANSITIONS_VIEW,),
-    "torch": ("runtime/**", "src/kvpoll/testing/**", "src/kvpoll/engines/**"),
-    "requests": ("src/kvpoll/engines/**",),
+    "torch": ("runtime/**", "src/kvpoll/testing/**", "src/kvpoll/engines/**", "src/kvpoll/staging/servers/**"),
+    "requests": ("src/kvpoll/engines/**", "src/kvpoll/staging/servers/**"),
     "zmq": ("runtime/**",),
-    "msgspec": ("runtime/**", "spec/trace.py"),
-    "aiohttp": ("runtime/**", "src/kvpoll/engines/**"),
+    "msgspec": ("runtime/**", "spec/trace.py", "src/kvpoll/staging/cluster/**"),
+    "aiohttp": ("runtime/**", "src/kvpoll/engines/**", "src/kvpoll/staging/**"),
     "prometheus_client": ("runtime/**",),
     "mooncake": ("runtime/transports/**",),
     "nixl_cu12": ("runtime/transports/**",),
     "pytest": ("src/kvpoll/testing/**",),
-    "sglang": ("src/kvpoll/engines/**",),
-    "vllm": ("src/kvpoll/engines/**",),
+    "sglang": ("src/kvpoll/engines/**", "src/kvpoll/staging/servers/**"),
+    "vllm": ("src/kvpoll/engines/**", "src/kvpoll/staging/servers/**"),
     "hypothesis": (),  # for tests only
 }
 """Third-party package -> the only files that may import it; others are free outside the pure rooms."""
