@@ -55,7 +55,9 @@ Part = dict[str, Any]
 def add(parser: argparse.ArgumentParser) -> None:
     """The options of ``kvpoll bench``."""
     parser.add_argument("parts", nargs="*", metavar="PART", help=f"any of {', '.join(PARTS)} (default: all)")
-    parser.add_argument("--rounds", metavar="N", type=counted, default=3, help="report the median of N rounds (default: 3)")
+    parser.add_argument(
+        "--rounds", metavar="N", type=counted, default=3, help="report the median of N rounds (default: 3)"
+    )
     parser.add_argument("--trace", metavar="FILE", help="simulate this recorded workload, in the Mooncake format")
     parser.add_argument("--save", action="store_true", help="save the results in reports/ and docs/benchmarks.md")
 

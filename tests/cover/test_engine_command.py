@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 
 from kvpoll.cli import main
-from kvpoll.commands import engine
-from kvpoll.commands.engine import check
-from kvpoll.engines.servers.server import Pair
 from kvpoll.sim.scenario import Scenario, find, load_scenario, names_available
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
+from kvpoll.staging import engine_run as engine
+from kvpoll.staging.engine_run import check
+from kvpoll.staging.servers.server import Pair
 
 PROTOCOL = load()
 

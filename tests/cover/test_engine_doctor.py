@@ -10,10 +10,11 @@ import time
 
 import pytest
 
-from kvpoll.commands import doctor, verbs
-from kvpoll.commands.doctor import Finding, try_one
+from kvpoll.commands import verbs
 from kvpoll.commands.screen import BAD_INPUT, HOLDS, VIOLATED
 from kvpoll.spec.source import BadInput
+from kvpoll.staging import transport_check
+from kvpoll.staging.transport_check import Finding, try_one
 
 LIMIT_S = 60.0
 
@@ -45,7 +46,7 @@ def test_the_default_transports_are_really_used(capsys: pytest.CaptureFixture[st
 def test_what_is_missing_is_told_with_the_mend(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(doctor, "use", lacks)
+    monkeypatch.setattr(transport_check, "use", lacks)
     assert verbs.perform(["doctor", "nixl"]) == HOLDS  # an extra may be missing
     lines = capsys.readouterr().out.splitlines()
     assert "nixl       no      nixl is not installed; pip install nixl" in lines
@@ -55,14 +56,14 @@ def test_what_is_missing_is_told_with_the_mend(
 
 
 def test_an_engine_that_crashes_is_a_finding(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(doctor, "use", crashes)
+    monkeypatch.setattr(transport_check, "use", crashes)
     assert try_one("nixl", LIMIT_S) == Finding("nixl", False, "the test process was killed by SIGSEGV")
-    monkeypatch.setattr(doctor, "use", leaves)
+    monkeypatch.setattr(transport_check, "use", leaves)
     assert try_one("mooncake", LIMIT_S).note == "the test process exited with status 3: the last line"
 
 
 def test_an_engine_that_hangs_is_a_finding_and_leaves_no_process(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(doctor, "use", hangs)
+    monkeypatch.setattr(transport_check, "use", hangs)
     assert try_one("nixl", 1.0) == Finding("nixl", False, "timed out after 1 s")
     assert multiprocessing.active_children() == []
 

@@ -1,6 +1,6 @@
-"""The verbs of the command line, one a file, and what they share.
+"""The command line. It parses options and prints results; the work is done in ``sim``, ``staging`` and ``judge``.
 
-verbs: all of them, and what becomes of an error. options: those that several verbs have. plan: what a run is to be,
-and the line that repeats it. verdict: what came of it, as numbers and sentences. seeds: many runs of one plan. staging:
-a run on real processes. live: what ``up`` shows. screen: tables, progress and the exit status.
+Each subcommand is a module of its name. ``verbs`` lists them and turns errors into exit statuses. ``options``, ``plan``
+and ``real`` hold shared options. ``screen``, ``verdict``, ``symptoms``, ``seeds``, ``engine`` and ``live`` print, and
+``encoding`` makes that safe in any locale. ``reference`` and ``picture`` generate the docs' command page and picture.
 """

@@ -8,12 +8,13 @@ from typing import Final
 
 from kvpoll.commands import reproduce, run
 from kvpoll.commands.options import add_seed, add_verbose
-from kvpoll.commands.plan import plan_of, prepare
-from kvpoll.commands.reproduce import Row
+from kvpoll.commands.plan import plan_of
 from kvpoll.commands.screen import INTERRUPTED, Screen, plural
 from kvpoll.commands.symptoms import symptom
 from kvpoll.commands.verbs import read
-from kvpoll.commands.verdict import as_object, in_order
+from kvpoll.sim.plan import prepare
+from kvpoll.sim.races import Row
+from kvpoll.sim.results import as_object, in_order
 from kvpoll.sim.run import Outcome
 
 RUN: Final = ("run",)

@@ -1,138 +1,28 @@
-"""``kvpoll run FILE --engine NAME``: what can be staged on two real servers, their lives, and what is shown of it."""
+"""``kvpoll run FILE --engine NAME``: runs a scenario on two real servers and prints what the clients received."""
 
 from __future__ import annotations
 
 import argparse
-import asyncio
 import contextlib
 import signal
 import tempfile
-from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict
-from importlib import import_module
-from importlib.util import find_spec
 from pathlib import Path
 from statistics import median
-from typing import Any, Final
+from typing import Final
 
-from kvpoll.commands.incident import LOOKS_S, MOMENT, SIDES, Incident, Inside, Result
-from kvpoll.commands.plan import Prepared
-from kvpoll.commands.screen import HOLDS, VIOLATED, Screen, hearing, seconds
-from kvpoll.engines.servers.server import Pair
-from kvpoll.judge import Trace, Traces, judge
-from kvpoll.sim.faults import Fault
+from kvpoll.commands.screen import HOLDS, VIOLATED, Screen, seconds
+from kvpoll.moved import forward
+from kvpoll.sim.plan import Prepared
 from kvpoll.sim.scenario import Scenario
-from kvpoll.spec.protocol import REFERENCE, Protocol
+from kvpoll.spec.protocol import REFERENCE
 from kvpoll.spec.source import BadInput
-
-PACKAGES: Final = {
-    "nixl": "nixl-cu12==1.5.1, and nixl==1.5.1 with --no-deps",
-    "mooncake": "mooncake-transfer-engine-non-cuda==0.3.13.post1",
-}
-"""What pip installs for a connector that is not kvpoll, by the module that it brings."""
+from kvpoll.staging.engine_run import check, pair_class, serving, stage
+from kvpoll.staging.incident import LOOKS_S, SIDES, Result
+from kvpoll.staging.signals import hearing
 
 SHOWN: Final = 30
 """So many requests are shown one by one."""
-
-ENGINES: Final = {"vllm": "VLLMPair", "sglang": "SGLangPair"}
-STAGEABLE: Final = frozenset({"process_down", "pause", "abort_requests", "reuse_rooms"})
-"""Effects of faults that can be staged from outside."""
-
-INSIDE: Final = frozenset({"delay_messages", "duplicate_messages", "sever", "strike_writes", "slow_link"})
-"""Effects that kvpoll's own endpoints can have."""
-
-
-def check(scenario: Scenario, faults: Sequence[Fault], made: type[Pair], connector: str) -> None:
-    """Can this be staged on two servers? Raises BadInput."""
-    is_ours, source = connector == made.CONNECTORS[0], scenario.source
-    if scenario.order:
-        raise source.error(("order",), "only the simulator can follow an `order`; remove --engine")
-    if any(arrival.room for arrival in scenario.requests or ()) and connector in made.ROOMLESS:
-        told = f"requests cannot set a room number with the {connector} connector"
-        raise source.error(("workload", "requests"), told)
-    for side, shape in (("prefill", scenario.topology.prefill), ("decode", scenario.topology.decode)):
-        if (shape.count, *shape.sizes) != (1, 1, 1, 1, 1):
-            told = f"{side} has several engines or ranks; --engine runs one engine with one rank on each side"
-            raise source.error(("topology", side), told)
-    for index, fault in enumerate(faults):
-        effect, sided = fault.kind.effect, fault.parameters.get("side", "client") != "client"
-        why = (
-            "--engine does not support it" if effect not in STAGEABLE | INSIDE
-            else f"the {connector} connector has no fault hooks" if effect not in STAGEABLE and not is_ours
-            else "this engine cannot abort a request on one side only" if sided and not made.CAN_ABORT
-            else None
-        )  # fmt: skip
-        if why is not None:
-            told = f"cannot inject fault {fault.kind.name!r}: {why}"
-            raise source.error(("fault", index), f"{told}; remove it, or pass --faults none")
-        if effect in ("process_down", "pause") and fault.target not in SIDES:
-            raise source.error(
-                ("fault", index), f"{fault.target} runs inside the prefill process here; target P0 instead"
-            )
-        if fault.trigger not in (None, MOMENT) and not (is_ours and fault.trigger.get("node") in SIDES):
-            told = f"with the {connector} connector a fault cannot be triggered by {fault.trigger}"
-            raise source.error(("fault", index), f"{told}; use {MOMENT}, or at_s")
-
-
-def pair_class(engine: str) -> type[Pair]:
-    """What starts the servers of an engine. Raises BadInput where it is not installed."""
-    if find_spec(engine) is None:
-        raise BadInput(
-            f"--engine {engine}: not installed in this environment; in a checkout, run "
-            f"`make .venv-{engine}/.installed` and use .venv-{engine}/bin/kvpoll"
-        )
-    made: type[Pair] = getattr(import_module(f"kvpoll.engines.servers.{engine}"), ENGINES[engine])
-    return made
-
-
-@contextlib.contextmanager
-def serving(
-    engine: str, connector: str, folder: Path, tell: Callable[[str], None]
-) -> Iterator[tuple[Pair, Inside | None]]:
-    """Two servers with a tiny model, and the way into them, until the end of the body. Raises BadInput when they do not
-    start.
-    """
-    made: Any = pair_class(engine)
-    if connector not in made.CONNECTORS:
-        raise BadInput(f"--connector {connector}: {engine} supports {', '.join(made.CONNECTORS)}")
-    if connector in PACKAGES and find_spec(connector) is None:
-        raise BadInput(f"--connector {connector}: not installed; pip install {PACKAGES[connector]}")
-    model = folder / "model"
-    if not model.exists():
-        tell("building a tiny model")
-        import_module("kvpoll.engines.servers.model").make(model)
-    tell("starting the servers")
-    inside = Inside() if connector == made.CONNECTORS[0] else None
-    pair = made(model, folder, connector, {} if inside is None else {"stage": inside.plane.endpoint})
-    try:
-        pair.wait_ready(tell)
-        yield pair, inside
-    except RuntimeError as error:
-        raise BadInput(str(error)) from None
-    finally:
-        pair.close()
-        if inside is not None:
-            inside.plane.close()
-
-
-def stage(pair: Pair, prepared: Prepared, seed: int, result: Result, inside: Inside | None = None) -> None:
-    """One scenario on two servers that are up. ``result`` is filled as it goes."""
-    scenario, faults = prepared.scenario, prepared.faults(seed)
-    check(scenario, faults, type(pair), result.connector)
-    incident = Incident(pair, scenario, faults, seed, inside)
-    arrivals = prepared.arrivals
-    if arrivals is None:
-        arrivals = scenario.workload(incident.random("workload"), scenario.timing.hostile_s)
-    asyncio.run(incident.play(arrivals, result))
-    if inside is not None:
-        result.broken = broken(sorted(pair.folder.glob("*.jsonl")), prepared.protocol)
-
-
-def broken(paths: Sequence[Path], protocol: Protocol) -> list[str]:
-    """What the endpoints of both sides did that the reference does not, or that breaks an invariant."""
-    verdict = judge(Traces([Trace(str(path)) for path in paths]), protocol, protocol.profile(REFERENCE))
-    found = [f"{name}: {each.violated.text}" for name, each in sorted(verdict.broken.items())]
-    return found + ([] if verdict.first is None else [f"{verdict.trace}:{verdict.line}: {verdict.first.event}"])
 
 
 def act(prepared: Prepared, arguments: argparse.Namespace, screen: Screen) -> int:
@@ -186,3 +76,6 @@ def show(scenario: Scenario, result: Result, screen: Screen) -> None:
     for problem in result.problems:
         screen.say(problem, "red")
     screen.say(*("FAILED", "red") if result.problems else ("passed", "green"))
+
+
+__getattr__ = forward(__name__)

@@ -18,13 +18,15 @@ from kvpoll.commands.options import (
     open_to_write,
     repeated,
 )
-from kvpoll.commands.plan import Prepared, plan_of, prepare, shown
-from kvpoll.commands.screen import DEFECT, HOLDS, INTERRUPTED, VIOLATED, Screen, hearing, plural
+from kvpoll.commands.plan import plan_of
+from kvpoll.commands.screen import DEFECT, HOLDS, INTERRUPTED, VIOLATED, Screen, plural
 from kvpoll.commands.symptoms import symptom
 from kvpoll.sim.explorer.counterexample import order_of, write
 from kvpoll.sim.explorer.explore import Explored, Limits, explore
 from kvpoll.sim.explorer.search import Broken, Progress, Search
+from kvpoll.sim.plan import Prepared, prepare, shown
 from kvpoll.spec.invariants import INVARIANTS
+from kvpoll.staging.signals import hearing
 
 SMALL: Final = "one-room-small"
 

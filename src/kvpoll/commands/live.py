@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import signal
 import sys
 import time
 from collections.abc import Callable
@@ -19,19 +18,17 @@ from rich.text import Text
 
 from kvpoll.commands import run
 from kvpoll.commands.options import open_to_write
-from kvpoll.commands.plan import Prepared
+from kvpoll.commands.real import staged
 from kvpoll.commands.screen import Screen
-from kvpoll.commands.staging import Stage, patient, staged
 from kvpoll.commands.symptoms import symptom
-from kvpoll.commands.verdict import as_object, by_count
-from kvpoll.judge.merged import LiveJudge
-from kvpoll.runtime.cluster.launcher import Launcher, Member
+from kvpoll.moved import forward
+from kvpoll.sim.plan import Prepared
+from kvpoll.sim.results import as_object, by_count
 from kvpoll.spec.invariants import PAUSE
 from kvpoll.spec.trace import FaultBegan, FaultEnded, NodeStopped
 from kvpoll.spec.vocabulary import POLL_NUMBERS
-
-LAG_S, BACK_S = 1.0, 2.0
-"""How old an event is when it is judged, and when what somebody else has killed comes back; seconds of the wall."""
+from kvpoll.staging.cluster.launcher import Launcher, Member
+from kvpoll.staging.supervised import Supervised
 
 REFRESH_S, LINE_S = 0.25, 3.0
 """How often the table is drawn, or where there is no terminal a line said."""
@@ -48,15 +45,14 @@ COLUMNS: Final = (
 """MB: what prefill has written in this life, or decode has read back and found sound."""
 
 
-class Watched(Stage):
-    """A staged cluster before one's eyes. What somebody else kills comes back too."""
+class Watched(Supervised):
+    """A supervised cluster that prints its events and draws a table of its processes."""
 
     def __init__(self, tell: Callable[[str], None], live: Live | None, launcher: Launcher, *staged: Any) -> None:
         """tell: takes what happens, a line each. live: where the table is drawn. staged: as ``Stage`` has it."""
         super().__init__(launcher, *staged)
         self.look = self._look
         self.live = live
-        self.judge = LiveJudge(patient(launcher.protocol.bounds, 1.0))
         self._tell = tell
         self._looked_s = 0.0
         for kind in (FaultBegan, FaultEnded, NodeStopped):
@@ -72,27 +68,14 @@ class Watched(Stage):
         """Something that people want to read."""
         self._tell(f"{max(self.launcher.now, 0.0):8.1f} s  {text}")
 
-    def interrupt(self, number: int, frame: Any) -> None:
-        """Ctrl-C ends the load; the second one, one before there is a load, and SIGTERM end everything at once."""
-        if number == signal.SIGTERM or self.is_ending or self.phase == "starting":
-            super().interrupt(number, frame)
-        self.is_ending = True
-
     def _look(self) -> None:
         if time.monotonic() - self._looked_s < (LINE_S if self.live is None else REFRESH_S):
             return
-        self._looked_s, launcher = time.monotonic(), self.launcher
-        for text in launcher.unexpected.copy():
-            if "status -" in text:  # a signal is somebody's doing, an exit is a defect
-                launcher.unexpected.remove(text)
-                self.tell(text)
-                part: Any = launcher.engine(text.split()[0]) or launcher.server_of(text.split()[0])
-                launcher.after(BACK_S, part.start)
-        for path in launcher.traces:
-            self.judge.follow(path)
-        for found in self.judge.look(launcher.now - LAG_S * launcher.loop.speed):
-            if self.judge.watch.first[found.invariant] is found:
-                self.tell(f"violated: {symptom(found.invariant)} at {found.t:.1f} s on {found.node}: {found.text}")
+        self._looked_s = time.monotonic()
+        for text in self.restart_killed():
+            self.tell(text)
+        for found in self.new_violations():
+            self.tell(f"violated: {symptom(found.invariant)} at {found.t:.1f} s on {found.node}: {found.text}")
         if self.live is None:
             self.tell(self.summary())
         else:
@@ -150,3 +133,6 @@ def watch(prepared: Prepared, arguments: argparse.Namespace, line: str, screen: 
     else:
         run.show(prepared, outcome, record, screen)
     return run.status(outcome)
+
+
+__getattr__ = forward(__name__)

@@ -17,7 +17,7 @@ from rich.console import Console
 
 from kvpoll.commands import up, verbs
 from kvpoll.commands.live import Watched
-from kvpoll.commands.staging import staged
+from kvpoll.commands.real import staged
 
 LINE: Final = "up --kill decode0 --at 5 --for 3 --minutes 0.15"
 MOMENT_S: Final = 6.0

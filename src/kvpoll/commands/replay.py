@@ -5,18 +5,16 @@ from __future__ import annotations
 import argparse
 import json
 import shlex
-from itertools import zip_longest
 from pathlib import Path
-from tempfile import TemporaryFile
-from typing import Any, Final
+from typing import Final
 
 from kvpoll.commands.options import Parser
-from kvpoll.commands.plan import plan_of, prepare
+from kvpoll.commands.plan import plan_of
 from kvpoll.commands.run import add_arguments
 from kvpoll.commands.screen import HOLDS, INTERRUPTED, VIOLATED, Screen
-from kvpoll.sim.released import as_recorded
+from kvpoll.sim.plan import prepare
+from kvpoll.sim.replay import recorded_line, replay
 from kvpoll.spec.source import BadInput
-from kvpoll.spec.trace import read_header
 
 SHOWN: Final = 300
 """Characters of a differing line that are shown."""
@@ -38,20 +36,10 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
     line = recorded_line(Path(name))
     given = parse_line(line, f"{name}:1")
     run = prepare(plan_of(given)).run(given.seed)
-    run.scenario = as_recorded(run.scenario, _header(Path(name)).get("scenario_digest"))
-    run.line = line  # the header holds it, so it must be the same to the last blank
-    with (
-        Path(name).open(encoding="utf-8", errors="replace", newline="\n") as recorded,
-        TemporaryFile("w+", encoding="utf-8", newline="\n") as run.trace,
-        screen.progress("replaying", " simulated s") as run.progress,
-    ):
-        outcome = run()
-        run.trace.seek(0)
-        number, found = 0, None
-        for number, (old, new) in enumerate(zip_longest(recorded, run.trace), start=1):
-            if old != new:
-                found = {"number": number, "recorded": old, "repeated": new}
-                break
+    with screen.progress("replaying", " simulated s") as run.progress:
+        outcome, number, difference = replay(run, Path(name))
+    old, new = difference or (None, None)
+    found = None if difference is None else {"number": number, "recorded": old, "repeated": new}
     if outcome.interrupted:
         screen.say("interrupted")
         return INTERRUPTED
@@ -76,27 +64,6 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
 def _shown(line: str | None) -> str:
     line = "(end of trace)" if line is None else line.rstrip("\n")
     return line if len(line) <= SHOWN else line[:SHOWN] + " ..."
-
-
-def _header(path: Path) -> dict[str, Any]:
-    """The header of a recorded trace. Raises BadInput."""
-    try:
-        with path.open(encoding="utf-8") as file:
-            return read_header(file.readline(), f"{path}:1")
-    except OSError as error:
-        raise BadInput(f"{path}: cannot be read: {error.strerror}; check the path") from None
-    except UnicodeDecodeError:
-        raise BadInput(f"{path}:1: is not UTF-8 text; a kvpoll trace was expected") from None
-
-
-def recorded_line(path: Path) -> str:
-    """The command in the header of a recorded trace. Raises BadInput."""
-    line = _header(path).get("repeat")
-    if not isinstance(line, str) or not line:
-        raise BadInput(
-            f"{path}:1: the header has no command to repeat; only traces of `kvpoll run --record` can be replayed"
-        )
-    return line
 
 
 def parse_line(line: str, where: str) -> argparse.Namespace:

@@ -5,33 +5,17 @@ from __future__ import annotations
 import argparse
 import shlex
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 from kvpoll.commands.options import add_profile, add_real, add_seed, add_verbose, check_company, repeated
-from kvpoll.commands.plan import Plan, Prepared, prepare
 from kvpoll.commands.run import run_of
 from kvpoll.commands.screen import HOLDS, INTERRUPTED, VIOLATED, Screen, plural, seconds
 from kvpoll.commands.symptoms import symptom, with_names
-from kvpoll.commands.verdict import as_object, deviations, in_order, show_violations
-from kvpoll.sim.run import Outcome
-from kvpoll.sim.scenario import Expectation, find, load_scenario, names_available
-from kvpoll.spec.protocol import Protocol, load
-from kvpoll.spec.source import BadInput, nearest
-
-
-class Row(NamedTuple):
-    """One scenario under one profile, and what came of it. simulated: what breaks in virtual time, of a real run."""
-
-    race: str
-    said: Expectation
-    outcome: Outcome
-    simulated: list[str] | None = None
-    title: str = ""
-
-    @property
-    def deviations(self) -> list[str]:
-        """How it differs from what the scenario says."""
-        return deviations(self.outcome, self.said)
+from kvpoll.commands.verdict import show_violations
+from kvpoll.moved import forward
+from kvpoll.sim.races import Row, choose
+from kvpoll.sim.results import as_object, in_order
+from kvpoll.spec.source import BadInput
 
 
 def add(parser: argparse.ArgumentParser) -> None:
@@ -66,35 +50,6 @@ def status(rows: Sequence[Row]) -> int:
 
 
 # ---------------------------------------------------------------------------------------------- what to run
-
-
-def choose(names: Sequence[str], profile: str | None) -> list[Prepared]:
-    """One prepared run for each expectation of these scenarios; without names, of all that have a race."""
-    protocol = load()
-    given = [] if list(names) == ["all"] else names
-    chosen = [plan for name in given or _races(protocol) for plan in _plans(name, protocol)]
-    if profile is not None:
-        known = {str(plan.profile) for plan in chosen}
-        chosen = [plan for plan in chosen if plan.profile == profile]
-        if not chosen:
-            raise BadInput(
-                f"--profile: none of these scenarios has an expectation for {profile!r}{nearest(profile, known)}"
-            )
-    return [prepare(plan) for plan in chosen]
-
-
-def _races(protocol: Protocol) -> list[str]:
-    """Scenarios with a race, in order of its name, so that a neighbour stands beside its race."""
-    races = {name: load_scenario(find(name), protocol).race for name in names_available()}
-    return [name for _, name in sorted((race, name) for name, race in races.items() if race is not None)]
-
-
-def _plans(name: str, protocol: Protocol) -> list[Plan]:
-    scenario = load_scenario(find(name), protocol)
-    if not scenario.expectations:
-        raise scenario.source.error((), "the scenario has no expectations; add [[expect]], or use `kvpoll run`")
-    # What a file says is true of the faults that it lists, so `main`, too, runs here without drawn ones.
-    return [Plan(name, said.profile.name, faults="scenario") for said in scenario.expectations]
 
 
 def play(arguments: argparse.Namespace, screen: Screen) -> list[Row]:
@@ -218,3 +173,6 @@ def as_row(row: Row) -> dict[str, Any]:
 def _line(arguments: argparse.Namespace) -> str:
     given = repeated(arguments, "names", "profile", "real", "speed", "transport", "seed")
     return shlex.join(["kvpoll", "reproduce", *given])
+
+
+__getattr__ = forward(__name__)

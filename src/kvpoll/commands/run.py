@@ -20,11 +20,13 @@ from kvpoll.commands.options import (
     lasting,
     open_to_write,
 )
-from kvpoll.commands.plan import FAULT_MODES, MAIN, SWARM, Prepared, plan_of, prepare
+from kvpoll.commands.plan import plan_of
 from kvpoll.commands.screen import HOLDS, INTERRUPTED, VIOLATED, Screen, plural
 from kvpoll.commands.symptoms import with_names
-from kvpoll.commands.verdict import as_object, by_count, by_time, deviations, show_answers, show_violations
+from kvpoll.commands.verdict import show_answers, show_violations
 from kvpoll.sim.faults import FOR_EVER_S, Fault
+from kvpoll.sim.plan import FAULT_MODES, MAIN, SWARM, Prepared, prepare
+from kvpoll.sim.results import as_object, by_count, by_time, deviations
 from kvpoll.sim.run import Outcome
 from kvpoll.sim.scenario import Expectation
 from kvpoll.sim.swarm import draw_swarm
@@ -93,7 +95,7 @@ def run_of(prepared: Prepared, arguments: argparse.Namespace) -> Any:
     """The run that the options ask for, simulated or staged. Raises BadInput where it cannot be staged."""
     if not arguments.real:
         return prepared.run(arguments.seed)
-    from kvpoll.commands.staging import staged
+    from kvpoll.commands.real import staged
 
     return staged(prepared, arguments)
 

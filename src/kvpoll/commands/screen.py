@@ -8,12 +8,13 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import signal
 import sys
 import textwrap
 from collections.abc import Callable, Iterator, Sequence
 from importlib.util import find_spec
 from typing import Any, Final, TextIO
+
+from kvpoll.moved import forward
 
 HOLDS, VIOLATED, BAD_INPUT, DEFECT = 0, 1, 2, 3
 """Exit statuses that scripts can trust; a defect is one of kvpoll itself."""
@@ -130,17 +131,6 @@ def _drawn(
     return table
 
 
-@contextlib.contextmanager
-def hearing(handler: Callable[[int, Any], Any], *numbers: int) -> Iterator[None]:
-    """Until the end of the body these signals go to this function."""
-    former = {number: signal.signal(number, handler) for number in numbers}
-    try:
-        yield
-    finally:
-        for number, before in former.items():
-            signal.signal(number, before)
-
-
 def seconds(value: float | None) -> str:
     """A time for people: "-" for none."""
     return "-" if value is None else f"{value:,.3f} s" if value < 10 else f"{value:,.1f} s"
@@ -149,3 +139,6 @@ def seconds(value: float | None) -> str:
 def plural(number: int, noun: str) -> str:
     """ "1 seed", "2 seeds"."""
     return f"{number:,} {noun}" if number == 1 else f"{number:,} {noun}s"
+
+
+__getattr__ = forward(__name__)

@@ -9,15 +9,17 @@ from pathlib import Path
 from typing import Final
 
 from kvpoll.commands.options import lasting, open_to_write
-from kvpoll.commands.plan import Plan, plan_of, prepare, shown
-from kvpoll.commands.replay import parse_line, recorded_line
+from kvpoll.commands.plan import plan_of
+from kvpoll.commands.replay import parse_line
 from kvpoll.commands.run import add_arguments
 from kvpoll.commands.screen import HOLDS, INTERRUPTED, Screen, plural, seconds
 from kvpoll.commands.symptoms import symptom
-from kvpoll.sim.run import Run
-from kvpoll.sim.scenario_text import Document, expected_of, read, write
+from kvpoll.sim.plan import Plan, prepare, shown
+from kvpoll.sim.replay import recorded_line
+from kvpoll.sim.scenario_text import Document
 from kvpoll.sim.shrink import BUDGET, Judge, Shrunk, Size, shrink, size_of
 from kvpoll.sim.shrink import INTERRUPTED as BY_CTRL_C
+from kvpoll.sim.shrunk_text import shrunk_text
 from kvpoll.spec.invariants import INVARIANTS
 from kvpoll.spec.protocol import REFERENCE
 from kvpoll.spec.source import BadInput, nearest
@@ -119,22 +121,10 @@ def _shrink(judge: Judge, budget_s: float, screen: Screen) -> Shrunk:
 
 
 def _write(path: Path, judge: Judge, document: Document, told: list[str]) -> bool:
-    """Write the scenario with what must come of it, and believe it only when it replays. Does the reference hold in it?
+    """Write the shrunk scenario and check that it still breaks. Returns whether the reference holds in it.
 
-    told: the line that it comes from, how far it came, and the line that repeats it. Of the reference the file says
-    something if every invariant holds there and every fault strikes.
+    told: the original command, the size before and after, and the command that runs the new file.
     """
-    violated, profile, protocol = judge.seen, judge.profile, judge.protocol
-    scenario, invariant = read(document, protocol), INVARIANTS[violated.invariant]
-    expected = [expected_of(Run(protocol, scenario, profile)(), invariant.id)]
-    reference = Run(protocol, scenario, protocol.profile(REFERENCE))()
-    holds = reference.holds and not reference.unfired and not reference.interrupted
-    if holds:
-        expected.append(expected_of(reference))
-    about = {
-        "title": f"{invariant.id} {invariant.name} breaks under {profile.name}",
-        "story": f"{invariant.sentence} At {seconds(violated.t)} it broke on {violated.node}: {violated.text}.",
-    }
     line, changes, repeat = told
     remarks = [
         "Written by `kvpoll shrink`, from",
@@ -142,11 +132,12 @@ def _write(path: Path, judge: Judge, document: Document, told: list[str]) -> boo
         f"{changes}, all up to the violation",
         "To see it break:",
     ]
+    text, holds = shrunk_text(judge, document, [*remarks, f"  {repeat}"])
     with open_to_write(path) as file:
-        file.write(write(about | document | about | {"expect": expected}, [*remarks, f"  {repeat}"]))
-    outcome = prepare(Plan(shown(path), profile.name)).run(0)()
-    if invariant.id not in outcome.violations and not outcome.interrupted:
-        raise RuntimeError(f"{path} was written, but {invariant.id} does not break in it")
+        file.write(text)
+    outcome, invariant = prepare(Plan(shown(path), judge.profile.name)).run(0)(), judge.seen.invariant
+    if invariant not in outcome.violations and not outcome.interrupted:
+        raise RuntimeError(f"{path} was written, but {invariant} does not break in it")
     return holds
 
 

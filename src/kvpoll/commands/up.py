@@ -8,9 +8,10 @@ from dataclasses import replace
 from typing import Any, Final
 
 from kvpoll.commands.options import PROFILE_HELP, add_changes, add_profile, add_seed, lasting, repeated
-from kvpoll.commands.plan import Prepared, plan_of, prepare
+from kvpoll.commands.plan import plan_of
 from kvpoll.commands.screen import Screen
 from kvpoll.sim.faults import Fault, kinds
+from kvpoll.sim.plan import Prepared, prepare
 from kvpoll.sim.topology import Topology
 from kvpoll.spec.source import BadInput, nearest
 

@@ -7,11 +7,11 @@ import shlex
 from typing import Any, Final
 
 from kvpoll.commands.options import add_defects, add_profile
-from kvpoll.commands.plan import chosen_profile
 from kvpoll.commands.screen import HOLDS, INTERRUPTED, VIOLATED, Screen, plural
 from kvpoll.commands.symptoms import with_names
-from kvpoll.commands.verdict import violation_objects
 from kvpoll.judge import Trace, Traces, Verdict, judge
+from kvpoll.sim.plan import chosen_profile
+from kvpoll.sim.results import violation_objects
 from kvpoll.spec.invariants import INVARIANTS
 from kvpoll.spec.protocol import REFERENCE, Profile, Protocol, load
 from kvpoll.spec.source import BadInput

@@ -2,7 +2,7 @@
 
 The injector of the simulator schedules the faults here too. Most are staged on servers that know nothing of it, by HTTP
 and signals, so that any connector can be between them. With kvpoll between them messages and writes suffer too, and a
-fault can wait for any event: what does that is inside the servers (``runtime.cluster.staged``).
+fault can wait for any event: what does that is inside the servers (``staging.cluster.staged``).
 
 A fault that waits until decode has memory for a request finds the hand-over unfinished: prefill stands still from its
 answer, or from that moment on, until the fault has begun. Nobody could be quick enough otherwise.
@@ -20,9 +20,6 @@ from functools import partial
 from types import SimpleNamespace
 from typing import Any, Final
 
-from kvpoll.engines.servers.server import ANSWER_S, Pair, Refused, Server, Tokens, prompt
-from kvpoll.runtime.cluster.config import LAUNCHER
-from kvpoll.runtime.cluster.staged import Faults
 from kvpoll.runtime.control import messages as wire
 from kvpoll.runtime.control.messages import Envelope
 from kvpoll.runtime.control.plane import ControlPlane
@@ -33,6 +30,9 @@ from kvpoll.sim.scenario import Scenario
 from kvpoll.sim.workload import Arrival
 from kvpoll.spec.trace import FaultBegan, FaultEnded, Reserved, Stream, decode, encode
 from kvpoll.spec.vocabulary import NOBODY
+from kvpoll.staging.cluster.config import LAUNCHER
+from kvpoll.staging.cluster.staged import Faults
+from kvpoll.staging.servers.server import ANSWER_S, Pair, Refused, Server, Tokens, prompt
 from kvpoll.statemachine.ranks.host import Request
 
 MOMENT: Final = {"event": "Reserved", "node": "D0"}

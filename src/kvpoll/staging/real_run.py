@@ -8,7 +8,6 @@ scenario, ``kvpoll up`` a load of its own.
 
 from __future__ import annotations
 
-import argparse
 import signal
 import tempfile
 import threading
@@ -18,19 +17,19 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
-from kvpoll.commands.plan import Prepared
-from kvpoll.commands.screen import hearing
 from kvpoll.judge.merged import merged
-from kvpoll.runtime.cluster.config import Lengths, Plan
-from kvpoll.runtime.cluster.launcher import START_LIMIT_S, Launcher
 from kvpoll.runtime.pools.layout import Layout
 from kvpoll.sim.faults import Fault, Injector
+from kvpoll.sim.plan import Prepared
 from kvpoll.sim.run import PROBE, PROBE_GAP_S, Outcome, Recorder, Run
 from kvpoll.sim.scenario import Timing
 from kvpoll.sim.workload import Arrival
 from kvpoll.spec.invariants import Bounds, Watch
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import EVENTS, FaultBegan, Healed, Marked, Resulted, Stream
+from kvpoll.staging.cluster.config import Lengths, Plan
+from kvpoll.staging.cluster.launcher import START_LIMIT_S, Launcher
+from kvpoll.staging.signals import hearing
 
 STAGEABLE: Final = frozenset({
     "process_down", "pause", "server_slow", "server_errors", "abort_requests", "stage_abort", "override_dp",
@@ -276,12 +275,11 @@ class Staging(Run):
             raise source.error(("fault", min(unstaged.values())), f"{told}; remove them, or pass --faults none")
 
 
-def staged(prepared: Prepared, arguments: argparse.Namespace) -> Staging:
-    """What `--real` makes of a prepared run, checked: what cannot be staged is told before anything starts."""
-    speed = prepared.scenario.timing.real_speed if arguments.speed is None else arguments.speed
-    transport = arguments.transport or "shm"
+def real_run(prepared: Prepared, seed: int, speed: float | None = None, transport: str = "shm") -> Staging:
+    """The run of one seed on real processes. Raises BadInput, before anything starts, if they cannot run it."""
+    speed = prepared.scenario.timing.real_speed if speed is None else speed
     more = ["--real", "--speed", f"{speed:g}"] + (["--transport", transport] if transport != "shm" else [])
-    staging = Staging(**vars(prepared.run(arguments.seed)), speed=speed, transport=transport)
-    staging.line = prepared.plan.line(arguments.seed, *more)
+    staging = Staging(**vars(prepared.run(seed)), speed=speed, transport=transport)
+    staging.line = prepared.plan.line(seed, *more)
     staging.require_stageable()
     return staging

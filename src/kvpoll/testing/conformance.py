@@ -18,11 +18,11 @@ from typing import Any, ClassVar
 import numpy as np
 import pytest
 
-from kvpoll.runtime.cluster.child import PRELOAD
 from kvpoll.runtime.transports import posting as descriptors
 from kvpoll.runtime.transports.interface import Death, Progress, Region, Transport, Wake
 from kvpoll.runtime.transports.shm_memory import allocate
 from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.staging.cluster.child import PRELOAD
 from kvpoll.testing.party import Numbers, Party, SpawnedParty
 
 PRELOAD.append(__name__)

@@ -26,10 +26,10 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
-from kvpoll.runtime.cluster.child import Child
 from kvpoll.runtime.pools.pool import bytes_of, to_host
 from kvpoll.runtime.transports.interface import Caps, Copies, Progress, Region, Tag, Transport, TransportError
 from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.staging.cluster.child import Child
 
 Bytes = NDArray[np.uint8]
 Numbers = NDArray[np.int64]

@@ -20,7 +20,8 @@ from pathlib import Path
 from typing import Any, Final
 
 PRELOAD: Final = [
-    f"kvpoll.runtime.{name}" for name in ("cluster.process", "endpoint", "transports.shm", "transports.tcp")
+    "kvpoll.staging.cluster.process",
+    *(f"kvpoll.runtime.{name}" for name in ("endpoint", "transports.shm", "transports.tcp")),
 ]
 """What the usual processes need; a child imports anything else itself."""
 

@@ -20,10 +20,6 @@ from random import Random
 from types import SimpleNamespace
 from typing import Any, Final
 
-from kvpoll.runtime.cluster.child import Child
-from kvpoll.runtime.cluster.config import LAUNCHER, Plan, ProcessConfig, RankConfig
-from kvpoll.runtime.cluster.process import run_engine, run_server
-from kvpoll.runtime.cluster.staged import Faults
 from kvpoll.runtime.control import messages as wire
 from kvpoll.runtime.control.plane import ControlPlane
 from kvpoll.runtime.loop import Loop
@@ -32,6 +28,10 @@ from kvpoll.runtime.trace_file import TraceFile
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import FaultBegan, FaultEnded, GivenUp, HealthReported, Marked, NodeStopped, Stream, decode
+from kvpoll.staging.cluster.child import Child
+from kvpoll.staging.cluster.config import LAUNCHER, Plan, ProcessConfig, RankConfig
+from kvpoll.staging.cluster.process import run_engine, run_server
+from kvpoll.staging.cluster.staged import Faults
 from kvpoll.statemachine.decisions import reports_healthy
 from kvpoll.statemachine.ranks.engine import share_of
 from kvpoll.statemachine.ranks.host import Request, engine_of, is_of, rank_name

@@ -20,13 +20,13 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
-from kvpoll.runtime.cluster.config import place
 from kvpoll.runtime.pools.layout import Layout, Plane
 from kvpoll.runtime.pools.plan import Share, share
 from kvpoll.runtime.pools.pool import KVPool
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import Contents, PageTag
 from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.staging.cluster.config import place
 from kvpoll.statemachine.ranks.rank import Pool
 
 Words = NDArray[np.uint64]

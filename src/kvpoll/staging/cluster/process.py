@@ -17,9 +17,6 @@ import msgspec
 from aiohttp import web
 
 from kvpoll.runtime.bootstrap.server import BootstrapServer
-from kvpoll.runtime.cluster.config import LAUNCHER, ProcessConfig, RankConfig
-from kvpoll.runtime.cluster.pattern import PatternPool
-from kvpoll.runtime.cluster.staged import Staged
 from kvpoll.runtime.control import messages as wire
 from kvpoll.runtime.control.messages import Envelope
 from kvpoll.runtime.control.plane import ControlPlane
@@ -31,6 +28,9 @@ from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import NodeStarted, Surveyed
 from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.staging.cluster.config import LAUNCHER, ProcessConfig, RankConfig
+from kvpoll.staging.cluster.pattern import PatternPool
+from kvpoll.staging.cluster.staged import Staged
 from kvpoll.statemachine.ranks.decode import DecodeRank
 from kvpoll.statemachine.ranks.host import Request
 from kvpoll.statemachine.ranks.lockstep import Group

@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from kvpoll.runtime.cluster.config import LAUNCHER
 from kvpoll.runtime.control import messages as wire
 from kvpoll.runtime.control.messages import Envelope
 from kvpoll.runtime.transports.interface import PENDING, Copies, Progress, Tag
 from kvpoll.spec.trace import EVENTS, Lost, covers, encode
+from kvpoll.staging.cluster.config import LAUNCHER
 from kvpoll.statemachine.ranks.host import engine_of
 
 if TYPE_CHECKING:

@@ -9,7 +9,7 @@ from tokenizers import Tokenizer, models, pre_tokenizers
 from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast
 from transformers.utils.logging import disable_progress_bar
 
-from kvpoll.engines.servers.server import WORDS
+from kvpoll.staging.servers.server import WORDS
 
 
 def make(folder: Path, seed: int = 11) -> None:

@@ -22,7 +22,7 @@ from typing import Any, ClassVar, Final
 import aiohttp
 import requests
 
-from kvpoll.runtime.cluster.launcher import free_port
+from kvpoll.staging.cluster.launcher import free_port
 
 START_S: Final = 600.0
 ANSWER_S: Final = 120.0

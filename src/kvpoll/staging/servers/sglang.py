@@ -16,12 +16,12 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, ClassVar, Final
 
-import kvpoll.engines.servers.cpu_stubs  # noqa: F401  # before SGLang is imported, here or there
-from kvpoll.engines.servers.server import IMPORTER, Pair, Refused, Server, Tokens, Unreached
-from kvpoll.runtime.cluster.launcher import free_port
+import kvpoll.staging.servers.cpu_stubs  # noqa: F401  # before SGLang is imported, here or there
+from kvpoll.staging.cluster.launcher import free_port
+from kvpoll.staging.servers.server import IMPORTER, Pair, Refused, Server, Tokens, Unreached
 
 IMPORTED: Final = [
-    "kvpoll.engines.servers.cpu_stubs", "sglang.srt.entrypoints.http_server", "sglang.srt.managers.scheduler",
+    "kvpoll.staging.servers.cpu_stubs", "sglang.srt.entrypoints.http_server", "sglang.srt.managers.scheduler",
     "sglang.srt.models.llama", "sglang.srt.disaggregation.decode", "sglang.srt.managers.detokenizer_manager",
     "kvpoll.engines.sglang",
 ]  # fmt: skip

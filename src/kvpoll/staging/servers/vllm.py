@@ -15,8 +15,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, ClassVar, Final
 
-from kvpoll.engines.servers.server import IMPORTER, Pair, Server, Tokens
-from kvpoll.runtime.cluster.launcher import free_port
+from kvpoll.staging.cluster.launcher import free_port
+from kvpoll.staging.servers.server import IMPORTER, Pair, Server, Tokens
 
 QUIET: Final = {
     "OMP_NUM_THREADS": "1", "MKL_NUM_THREADS": "1", "VLLM_CPU_OMP_THREADS_BIND": "nobind",

@@ -1,0 +1,57 @@
+"""The known races: one run for each expectation of a scenario, and its outcome beside that expectation."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from kvpoll.sim.plan import Plan, Prepared, prepare
+from kvpoll.sim.results import deviations
+from kvpoll.sim.run import Outcome
+from kvpoll.sim.scenario import Expectation, find, load_scenario, names_available
+from kvpoll.spec.protocol import Protocol, load
+from kvpoll.spec.source import BadInput, nearest
+
+
+class Row(NamedTuple):
+    """One scenario under one profile, and what came of it. simulated: what breaks in virtual time, of a real run."""
+
+    race: str
+    said: Expectation
+    outcome: Outcome
+    simulated: list[str] | None = None
+    title: str = ""
+
+    @property
+    def deviations(self) -> list[str]:
+        """How it differs from what the scenario says."""
+        return deviations(self.outcome, self.said)
+
+
+def choose(names: Sequence[str], profile: str | None) -> list[Prepared]:
+    """One prepared run for each expectation of these scenarios; without names, of all that have a race."""
+    protocol = load()
+    given = [] if list(names) == ["all"] else names
+    chosen = [plan for name in given or _races(protocol) for plan in _plans(name, protocol)]
+    if profile is not None:
+        known = {str(plan.profile) for plan in chosen}
+        chosen = [plan for plan in chosen if plan.profile == profile]
+        if not chosen:
+            raise BadInput(
+                f"--profile: none of these scenarios has an expectation for {profile!r}{nearest(profile, known)}"
+            )
+    return [prepare(plan) for plan in chosen]
+
+
+def _races(protocol: Protocol) -> list[str]:
+    """Scenarios with a race, in order of its name, so that a neighbour stands beside its race."""
+    races = {name: load_scenario(find(name), protocol).race for name in names_available()}
+    return [name for _, name in sorted((race, name) for name, race in races.items() if race is not None)]
+
+
+def _plans(name: str, protocol: Protocol) -> list[Plan]:
+    scenario = load_scenario(find(name), protocol)
+    if not scenario.expectations:
+        raise scenario.source.error((), "the scenario has no expectations; add [[expect]], or use `kvpoll run`")
+    # What a file says is true of the faults that it lists, so `main`, too, runs here without drawn ones.
+    return [Plan(name, said.profile.name, faults="scenario") for said in scenario.expectations]

@@ -1,0 +1,77 @@
+"""A seed store on disk: locking it, appending to it, and resuming one that a release wrote. Format: ``seed_store``."""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import json
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any, Final
+
+from kvpoll.sim.campaign import CRASHED, Record, record_of
+from kvpoll.sim.plan import Prepared
+from kvpoll.sim.released import SIMULATOR_DIGESTS, as_recorded
+from kvpoll.sim.seed_store import Excuse, Section, read_store
+from kvpoll.spec.source import BadInput
+
+
+def open_store(
+    name: str | None, identity: Mapping[str, Any], excuse: Excuse | None = None
+) -> tuple[dict[int, Record], list[Section], Callable[[Mapping[str, Any]], Any]]:
+    """Lock a store. Returns this run's results, the sections of other versions, and a function that appends a result.
+
+    A seed that crashed the simulator is not stored, so the next call tries it again. Raises BadInput.
+    """
+    if name is None:
+        return {}, [], lambda record: None
+    try:
+        Path(name).parent.mkdir(parents=True, exist_ok=True)
+        if Path(name).exists() and not Path(name).is_file():  # a device may never end
+            raise OSError(errno.EINVAL, "it is not a regular file")
+        file = Path(name).open("a+b", buffering=0)  # noqa: SIM115  (closed with the process)
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError as error:
+        told = "another kvpoll is writing to it" if isinstance(error, BlockingIOError) else error.strerror
+        raise BadInput(f"{name}: cannot be used as a store: {told}; choose another --store") from None
+
+    def add(record: Mapping[str, Any]) -> None:
+        if record.get("verdict") != CRASHED:
+            file.write(json.dumps(record, separators=(",", ":")).encode() + b"\n")
+
+    text = Path(name).read_bytes()
+    store = read_store(text, name, identity, excuse)
+    file.truncate(text.rfind(b"\n") + 1)  # a line that a crash has cut off
+    if store.header is not None:
+        add(store.header)
+    return store.current.results, store.earlier, add
+
+
+RESULT_KEYS: Final = ("verdict", "violations", "faults", "requests", "succeeded", "failed_by_first_cause", "ttft_s")
+"""The parts of a seed's record that must repeat exactly."""
+
+
+def released_keys(prepared: Prepared, header: Record, sample: Record) -> set[str]:
+    """The header keys of a store that differ only because a release wrote it.
+
+    A release has another source digest even where it simulates the same runs. Its store is accepted if ``sample``, one
+    of its seeds, gives the same result now; an empty ``sample`` means that the store has no seeds.
+    """
+    if str(header.get("simulator")) not in SIMULATOR_DIGESTS:
+        return set()
+    scenario = as_recorded(prepared.scenario, str(header.get("scenario")).rpartition(" ")[2])
+    if header.get("scenario") != f"{scenario.name} {scenario.digest}":
+        return {"simulator"}
+    if sample:
+        again = json.loads(json.dumps(record_of(prepared, sample["seed"])))
+        if any(again[key] != sample.get(key) for key in RESULT_KEYS):
+            return {"scenario"}
+    return {"simulator", "scenario"}
+
+
+def opened(
+    name: str | None, identity: Mapping[str, Any]
+) -> tuple[dict[int, Record], Callable[[Mapping[str, Any]], Any]]:
+    """``open_store`` without the sections of other versions, as release 0.1.0 returned it."""
+    records, _, add = open_store(name, identity)
+    return records, add

@@ -1,0 +1,13 @@
+"""Turns the options of ``--real`` and ``kvpoll up`` into a run on real processes."""
+
+from __future__ import annotations
+
+import argparse
+
+from kvpoll.sim.plan import Prepared
+from kvpoll.staging.real_run import Staging, real_run
+
+
+def staged(prepared: Prepared, arguments: argparse.Namespace) -> Staging:
+    """The run that the options ask for. Raises BadInput, before anything starts, if real processes cannot run it."""
+    return real_run(prepared, arguments.seed, arguments.speed, arguments.transport or "shm")

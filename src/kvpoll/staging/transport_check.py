@@ -1,0 +1,75 @@
+"""Tests a transport by writing through it in a child process, so that a crash or a hang is a result like any other."""
+
+from __future__ import annotations
+
+import signal
+import tempfile
+import time
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import numpy as np
+
+from kvpoll.runtime.transports import make, memcpy
+from kvpoll.runtime.transports.interface import Copies, Tag
+from kvpoll.runtime.transports.mooncake import leave_network
+from kvpoll.runtime.transports.shm_memory import allocate, as_array
+from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.staging.cluster.child import Child
+
+TO_KNOW: Final = {
+    "mooncake": "only in its own network namespace: unshare -rn",
+    "shm": "" if memcpy.compiled else "at half speed: install gcc and python3-dev, then reinstall kvpoll",
+}
+"""Of one that works."""
+
+
+NBYTES: Final = 64 << 10
+
+
+class Finding(NamedTuple):
+    """One transport. usable: have bytes arrived? note: what is missing and the fix, or something to know."""
+
+    name: str
+    usable: bool
+    note: str
+
+
+def try_one(name: str, limit_s: float) -> Finding:
+    """One transport, in a child process."""
+    with tempfile.NamedTemporaryFile("r", prefix="kvpoll-doctor-", encoding="utf-8", errors="replace") as log:
+        child = Child()
+        child.begin(Path(log.name), use, name)
+        child.wait(limit_s)
+        status = child.status
+        child.kill()
+        last = log.read().strip().rpartition("\n")[2]
+    if status is None:
+        return Finding(name, False, f"timed out after {limit_s:g} s")
+    if status == 0:
+        return Finding(name, True, TO_KNOW.get(name, ""))
+    _, is_told, why = last.removeprefix("kvpoll: ").partition(": ")  # the kind of error is for those who debug it
+    if status < 0 or not is_told:
+        how = f"was killed by {signal.Signals(-status).name}" if status < 0 else f"exited with status {status}"
+        why = f"the test process {how}" + (f": {last}" if last else "")
+    return Finding(name, False, why)
+
+
+def use(name: str) -> None:
+    """Write some memory from one end to the other. Raises what goes wrong."""
+    if name == "mooncake":
+        leave_network()
+    ends: list[Any] = [make(name, node, 0, lambda: None, lambda *life: None) for node in ("owner", "writer")]
+    if name == "cuda_ipc":  # a process cannot map its own memory: that there is a GPU is all that can be told here
+        return
+    (owner, writer), (target, source) = ends, [allocate(NBYTES) for _ in ends]
+    as_array(source)[:] = np.random.default_rng(0).integers(0, 256, NBYTES, np.uint8)
+    descriptor, room, half = owner.register([target]), Incarnation(1, 0, 0), NBYTES // 2
+    owner.accept(room, lambda at, nbytes: True)
+    writer.register([source])
+    swapped = Copies(np.array([0, half]), np.array([0, half]), np.array([half, half]))
+    handle, until_s = writer.post(writer.connect(descriptor, "owner", 0), swapped, Tag(room, 1)), time.monotonic() + 20
+    while (progress := writer.poll(handle)).state == "pending" and time.monotonic() < until_s:
+        time.sleep(0.001)
+    if progress.state != "done" or not np.array_equal(as_array(source), as_array(target)):
+        raise RuntimeError(f"a write of {NBYTES} bytes did not arrive intact: {progress.reason or progress.state}")

@@ -1,0 +1,71 @@
+"""Module paths and names of release 0.1.0 keep working after the code has moved."""
+
+from __future__ import annotations
+
+import pickle
+import subprocess
+import sys
+from importlib import import_module
+from importlib.util import find_spec
+from pathlib import Path
+
+import pytest
+
+from kvpoll.moved import MODULES
+
+LINES = (Path(__file__).with_name("released") / "module-names.txt").read_text(encoding="utf-8").splitlines()
+RELEASED = {module: names for module, *names in map(str.split, LINES)}
+"""Released module -> the public names that it defined."""
+
+NEED_AN_ENGINE = {f"kvpoll.engines.servers.{name}" for name in ("cpu_stubs", "model", "sglang", "vllm")}
+
+
+@pytest.mark.parametrize("old", sorted(RELEASED.keys() - NEED_AN_ENGINE))
+def test_a_released_module_has_its_released_names(old: str) -> None:
+    module = import_module(old)
+    assert [name for name in RELEASED[old] if not hasattr(module, name)] == []
+    assert not hasattr(module, "no_such_name")
+
+
+@pytest.mark.parametrize("old", sorted(NEED_AN_ENGINE))
+def test_a_module_that_needs_an_engine_is_found(old: str) -> None:
+    assert find_spec(old) is not None and find_spec(MODULES[old]) is not None
+
+
+@pytest.mark.parametrize("old", sorted(MODULES.keys() - NEED_AN_ENGINE))
+def test_the_old_and_the_new_path_are_one_module(old: str) -> None:
+    module = import_module(old)
+    assert module is import_module(MODULES[old]) and module.__spec__.name == MODULES[old]
+
+
+def test_every_form_of_import_works_in_a_fresh_process() -> None:
+    program = """
+import kvpoll.runtime.cluster.child
+from kvpoll.runtime.cluster import config
+from kvpoll.commands import incident, staging
+from kvpoll.commands.plan import *
+from kvpoll.commands.staging import *
+print(kvpoll.runtime.cluster.child.Child.__module__, config.__name__, prepare.__module__, plan_of.__module__)
+print(Staging is staging.Staging, incident.Result.__module__)
+"""
+    done = subprocess.run([sys.executable, "-P", "-c", program], capture_output=True, text=True)
+    expected = "staging.cluster.child staging.cluster.config sim.plan commands.plan True staging.incident"
+    assert (done.stdout.replace("kvpoll.", "").split(), done.stderr) == (expected.split(), "")
+
+
+@pytest.mark.parametrize(
+    "old", ["runtime.cluster.child", "engines.servers.server", "commands.incident", "commands.staging"]
+)
+def test_python_m_runs_an_old_path(old: str) -> None:
+    done = subprocess.run([sys.executable, "-P", "-m", f"kvpoll.{old}"], capture_output=True, text=True)
+    assert (done.returncode, done.stderr) == (0, "")
+
+
+def test_a_pickle_that_names_an_old_path_loads() -> None:
+    assert pickle.loads(b"ckvpoll.commands.plan\nPlan\n.") is import_module("kvpoll.sim.plan").Plan
+
+
+@pytest.mark.parametrize("name", ["kvpoll.commands.nothing", "kvpoll.runtime.cluster.nothing"])
+def test_a_module_that_never_existed_is_still_not_found(name: str) -> None:
+    with pytest.raises(ModuleNotFoundError, match=name):
+        import_module(name)
