@@ -6,10 +6,10 @@ import asyncio
 import inspect
 import re
 import time
+from collections import defaultdict
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from pkgutil import resolve_name
 from types import SimpleNamespace
 from typing import Any
 
@@ -18,10 +18,10 @@ from asking import alone, answered, is_free
 from page_bytes import SEEN, compare_pages
 
 from kvpoll.commands.engine import stage
-from kvpoll.commands.incident import Result
 from kvpoll.commands.plan import Plan, prepare
-from kvpoll.engines.servers.server import Refused, prompt
-from kvpoll.engines.servers.sglang import SGLangPair as Pair
+from kvpoll.staging.incident import Result
+from kvpoll.staging.servers.server import Refused, prompt
+from kvpoll.staging.servers.sglang import SGLangPair as Pair
 
 COUNT = 16
 
@@ -161,6 +161,34 @@ def test_what_is_not_supported_is_refused_by_name(monkeypatch: pytest.MonkeyPatc
         assert name in str(told.value)
 
 
+def test_an_sglang_without_the_hooked_functions_is_refused_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
+    from sglang.srt.managers.scheduler import Scheduler
+    from sglang.srt.mem_cache import common
+
+    from kvpoll.engines.sglang import Manager
+    from kvpoll.spec.source import BadInput
+
+    monkeypatch.delattr(Scheduler, "ingest_requests")
+    monkeypatch.setattr(common, "release_kv_cache", lambda tree_cache, req: None)
+    with pytest.raises(BadInput) as told:
+        Manager(None, None, None)
+    for part in ("Scheduler.ingest_requests is missing", "release_kv_cache takes (tree_cache, req)", "install SGLang"):
+        assert part in str(told.value)
+
+
+def test_a_hook_that_sglang_skips_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    """SGLang's registry silently skips a function that it has already hooked for another plugin."""
+    from sglang.srt.plugins.hook_registry import HookRegistry
+
+    from kvpoll.engines import sglang_hooks
+    from kvpoll.spec.source import BadInput
+
+    monkeypatch.setattr(HookRegistry, "_hooks", defaultdict(list))
+    monkeypatch.setattr(HookRegistry, "_patched", {f"sglang.srt.{sglang_hooks.RELEASE_KV}"})
+    with pytest.raises(BadInput, match=r"did not apply kvpoll's hooks to mem_cache\.common\.release_kv_cache"):
+        sglang_hooks.install({sglang_hooks.RELEASE_KV: print})
+
+
 def test_a_defect_of_kvpoll_costs_one_request_and_no_server() -> None:
     from sglang.srt.disaggregation.common.conn import KVTransferError
 
@@ -193,7 +221,8 @@ def test_sglang_is_as_the_adapter_knows_it() -> None:
     from sglang.srt.disaggregation.base import conn
     from sglang.srt.managers import disagg_service, scheduler
 
-    from kvpoll.engines.sglang import CLASSES, MADE
+    from kvpoll.engines import sglang_hooks
+    from kvpoll.engines.sglang import CLASSES
     from kvpoll.runtime import KVPoll
 
     assert {each.name: each.value for each in KVPoll} == {
@@ -203,9 +232,11 @@ def test_sglang_is_as_the_adapter_knows_it() -> None:
     assert list(inspect.signature(utils.get_kv_class).parameters) == ["transfer_backend", "class_type"]
     assert "kv_bootstrap_server_class(\n            host=" in inspect.getsource(disagg_service)
     bases = (conn.BaseKVManager, conn.BaseKVSender, conn.BaseKVReceiver, conn.BaseKVBootstrapServer)
-    for place in MADE:
-        makes = resolve_name(f"sglang.srt.disaggregation.{place}")
-        assert list(inspect.signature(makes).parameters)[:2] == ["self", "req"]
+    sglang_hooks.check_internals()
+    for loop in ("normal", "overlap"):  # the quarantine is checked there, once per step
+        for side in ("prefill", "decode"):
+            step = inspect.getsource(getattr(scheduler.Scheduler, f"event_loop_{loop}_disagg_{side}"))
+            assert step.count("self.ingest_requests(") == 1
     for theirs, ours in zip(bases, CLASSES.values(), strict=True):
         for name in theirs.__abstractmethods__:
             wanted, found = (list(inspect.signature(getattr(each, name)).parameters) for each in (theirs, ours))

@@ -7,8 +7,8 @@ Rules that no signature of SGLang shows:
 
 * its scheduler calls all of this between two steps, so nothing may wait; and whatever is raised ends the server, but
   for ``failure_exception``, which has to raise;
-* it uses a request's pages again as soon as it hears Failed, so it hears of that when they are free, and Transferring
-  until then. (Its own way to keep them longer, "deferred release", ends by a timer.)
+* when any rank polls Failed, it answers the client and frees the request's pages on all ranks; ``sglang_quarantine``
+  postpones the second part until every rank has finished with them;
 * after Success it decodes from the pages and frees them itself; ``clear`` comes long before;
 * it says nothing of a request's prompt to a sender or receiver: a hook does, where it makes them;
 * prefill's metadata row, a piece of each of several buffers, is written when the last pages are sent, and decode reads
@@ -23,7 +23,6 @@ import logging
 import os
 import socket
 from collections.abc import Callable, Iterator
-from functools import partial
 from types import SimpleNamespace
 from typing import Any, Final
 
@@ -38,10 +37,10 @@ from sglang.srt.disaggregation.base.conn import (
     KVTransferMetric,
 )
 from sglang.srt.disaggregation.common.conn import KVTransferError
-from sglang.srt.plugins.hook_registry import HookRegistry
 from sglang.srt.runtime_context import get_device, get_disagg, get_exec, get_parallel, get_serving
 
-from kvpoll.engines import options
+from kvpoll.engines import options, sglang_hooks
+from kvpoll.engines.sglang_quarantine import Quarantine
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, KVPool, Layout, PrefillEndpoint, logs
 from kvpoll.runtime.pools.aux_row import ROW_BYTES
 from kvpoll.spec.protocol import load
@@ -62,12 +61,6 @@ one of its former life.
 
 SAME_ROOM: Final = ": another request has it; with n > 1 SGLang gives all samples the same one, so ask n times instead"
 
-MADE: Final = {
-    "prefill.PrefillBootstrapQueue.create_sender": lambda made, req: req.disagg_kv_sender,
-    "decode.DecodePreallocQueue._create_receiver_and_enqueue": lambda made, req: made.kv_receiver,
-}
-"""Where in ``sglang.srt.disaggregation`` a request gets its sender or receiver, and where that is then."""
-
 SIZES: Final = ("pp_size", "dp_size", "attn_cp_size", "dcp_size")
 
 
@@ -77,11 +70,18 @@ class Manager(BaseKVManager):
     def __init__(
         self, args: Any, disaggregation_mode: Any, server_args: Any, is_mla_backend: bool | None = False
     ) -> None:
+        sglang_hooks.check_internals()
         _check(args, bool(is_mla_backend))
         self.kv_args = args
         self.prefill_info_table = _AnyPrefill()
         given = read_options()
         pool = _adopt(args, server_args, given)
+        self.quarantine = Quarantine(get_parallel().attn_tp_group.cpu_group)
+        creation = {
+            sglang_hooks.CREATE_SENDER: self._create_sender,
+            sglang_hooks.CREATE_RECEIVER: self._create_receiver,
+        }
+        sglang_hooks.install(creation | self.quarantine.hooks)
         self.endpoint: Any
         if disaggregation_mode.value == "prefill":
             address = f"{given.get('advertise') or _host(given)}:{get_disagg().disaggregation_bootstrap_port}"
@@ -91,9 +91,6 @@ class Manager(BaseKVManager):
             self.endpoint = DecodeEndpoint(options.settings(given, pool, name=name))
         logging.getLogger(logs.NAME).setLevel(logging.WARNING)  # SGLang has a line for each request already
         options.begin(self.endpoint, given)
-        for place, find in MADE.items():
-            HookRegistry.register(f"sglang.srt.disaggregation.{place}", partial(_tell_prompt, find))
-        HookRegistry.apply_hooks()
         logger.info("%s moves KV: %d pages of %d tokens", self.endpoint.node, pool.layout.pages, args.page_size)
 
     def register_to_bootstrap(self) -> None:
@@ -123,11 +120,22 @@ class Manager(BaseKVManager):
             (start + row * nbytes, nbytes) for start, nbytes in zip(args.aux_data_ptrs, args.aux_item_lens, strict=True)
         )
 
+    def _create_sender(self, create: Callable[..., Any], queue: Any, req: Any, *rest: Any, **more: Any) -> Any:
+        """Hook: prefill gives a request its sender, unless it refuses the request."""
+        if created := create(queue, req, *rest, **more):
+            self._attach(req, req.disagg_kv_sender)
+        return created
 
-def _tell_prompt(find: Callable[[Any, Any], Any], made: Any, queue: Any, req: Any, *rest: Any, **more: Any) -> None:
-    """A request has its sender or receiver, unless it was refused."""
-    if made:
-        find(made, req).prompt = options.digest(req.origin_input_ids_unpadded)
+    def _create_receiver(self, create: Callable[..., Any], queue: Any, req: Any, *rest: Any, **more: Any) -> Any:
+        """Hook: decode gives a request its receiver."""
+        if created := create(queue, req, *rest, **more):
+            self._attach(req, created.kv_receiver)
+        return created
+
+    def _attach(self, req: Any, transfer: Any) -> None:
+        if isinstance(transfer, _Transfer):  # warm-up and health checks use SGLang's fake backend
+            transfer.prompt = options.digest(req.origin_input_ids_unpadded)
+            self.quarantine.watch(req, transfer)
 
 
 class _AnyPrefill:
@@ -147,7 +155,18 @@ class _Transfer:
         self.prompt = b""
         self.cause: str | None = None
         self.transfer: Any = None
+        self.was_given_pages = self.was_dropped = False  # by the scheduler, so on all ranks alike
         self.contained(lambda: setattr(self, "transfer", admit(room, *where)))
+
+    @property
+    def needs_quarantine(self) -> bool:
+        """True if the scheduler gave this transfer pages and then dropped it."""
+        return self.was_given_pages and self.was_dropped
+
+    @property
+    def pages_free(self) -> bool:
+        """True if nothing can read or write the request's pages on this rank any more."""
+        return self.transfer is None or bool(self.transfer.pages_free)
 
     def contained(self, order: Callable[[], Any]) -> None:
         """Carry out an order of the scheduler; what it raises fails the request."""
@@ -167,23 +186,19 @@ class _Transfer:
 
     def poll(self) -> int:
         """One of the five numbers, which SGLang counts as kvpoll does."""
-        found = KVPoll.Failed if self.cause is not None else self.transfer.poll()
-        if found == KVPoll.Failed and self.transfer is not None and not self.transfer.pages_free:
-            return int(KVPoll.Transferring)
-        return int(found)
+        return int(KVPoll.Failed if self.cause is not None else self.transfer.poll())
 
     poll_pp_consensus = poll
 
     def failure_exception(self) -> None:
         """Raises why it has failed; the client reads it."""
+        self.was_dropped = True
         self.give_up("given up by SGLang")
         raise KVTransferError(self.room, str(self.cause) + (SAME_ROOM if self.cause == "room_in_use" else ""))
 
     def abort(self) -> None:
-        """The client has left, or SGLang will not serve the request.
-
-        Pages of a half-computed prompt SGLang uses again at once. That harms nobody: decode never takes half a prompt.
-        """
+        """The client has left, or SGLang will not serve the request."""
+        self.was_dropped = True
         self.give_up("aborted")
 
     def clear(self) -> None:
@@ -209,6 +224,7 @@ class Sender(_Transfer, BaseKVSender):
 
     def send(self, kv_indices: Any, state_indices: Any = None, num_kv_tokens: int | None = None) -> None:
         """The next pages, int32 [pages]."""
+        self.was_given_pages = True
         self.contained(lambda: self._send(kv_indices))
 
     def _send(self, pages: Any) -> None:
@@ -241,7 +257,7 @@ class Receiver(_Transfer, BaseKVReceiver):
         decode_prefix_len: int | None = None, destination: Any = None,
     ) -> None:  # fmt: skip
         """There is room for the pages that decode has not in its cache, int32 [pages]."""
-        self.row = aux_index
+        self.row, self.was_given_pages = aux_index, True
         self.contained(lambda: self.transfer.publish(kv_indices))
 
     def poll(self) -> int:

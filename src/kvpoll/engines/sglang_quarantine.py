@@ -1,0 +1,110 @@
+"""Keeps the KV pages of a failed request out of SGLang's allocator until they are free on every TP rank.
+
+SGLang takes the minimum poll over its ranks. On Failed it answers the client and releases the request's pages on all
+ranks, although one of them may still have a write in flight. The adapter lets the answer go out and postpones the
+release. SGLang's own deferred release is not used: it exists only on decode, and it ends on a timer.
+
+The ranks of a group run identical allocators, so they must hold and release the same requests in the same scheduler
+step. Two rules ensure that:
+
+* whether a request is held depends only on the calls that the scheduler made, which are the same on all ranks, and
+  never on the state of this rank's transfer;
+* when it is released is decided by a collective, which every rank enters once per step while anything is held.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable
+from functools import partial
+from typing import Any, NamedTuple, Protocol
+from weakref import WeakKeyDictionary
+
+import torch
+import torch.distributed as dist
+
+from kvpoll.engines import sglang_hooks
+
+
+class PageUser(Protocol):
+    """A sender or receiver, as the quarantine sees it."""
+
+    @property
+    def needs_quarantine(self) -> bool:
+        """True if the scheduler gave it pages and then dropped it. The same on all ranks."""
+
+    @property
+    def pages_free(self) -> bool:
+        """True if nothing can read or write its pages on this rank any more."""
+
+
+class _Held(NamedTuple):
+    """A postponed release. release: returns the pages to SGLang."""
+
+    user: PageUser
+    release: Callable[[], None]
+
+
+class Quarantine:
+    """The postponed releases of one scheduler. group: the CPU process group of its TP ranks."""
+
+    def __init__(self, group: dist.ProcessGroup) -> None:
+        self._group = group
+        self._users: WeakKeyDictionary[Any, PageUser] = WeakKeyDictionary()
+        self._held: list[_Held] = []
+
+    @property
+    def hooks(self) -> dict[str, Callable[..., Any]]:
+        """The hooks that connect the quarantine to the scheduler, for ``sglang_hooks.install``."""
+        return {
+            sglang_hooks.RELEASE_KV: self._release_or_hold,
+            sglang_hooks.INGEST_REQUESTS: self._begin_step,
+            sglang_hooks.IS_FULLY_IDLE: self._is_fully_idle,
+        }
+
+    def watch(self, req: Any, user: PageUser) -> None:
+        """Record which sender or receiver will use the pages of an SGLang request."""
+        self._users[req] = user
+
+    def _release_or_hold(self, release: Callable[..., None], req: Any, tree_cache: Any, **how: Any) -> None:
+        """Every path on which SGLang frees a request's pages ends here: failure, abort and success."""
+        user = self._users.get(req)
+        if user is None or not user.needs_quarantine:
+            release(req, tree_cache, **how)
+            return
+        del self._users[req]
+        if tree_cache.claim_kv_row(req):  # a streaming session keeps the pages, so the allocator does not get them
+            return
+        # A copy takes over the pages and the cache lock. SGLang must see the request itself as released, or it would
+        # retire it a second time when an overlapped batch finishes.
+        owner = copy.copy(req)
+        owner.kv, owner.session = req.detach_kv(), None
+        req.lock = None
+        self._held.append(_Held(user, partial(release, owner, tree_cache, **how)))
+
+    def _begin_step(self, ingest: Callable[..., Any], *arguments: Any, **more: Any) -> Any:
+        """Release what has become free. Every scheduler loop reads its input once per step, even while it is paused."""
+        if self._held:
+            held, is_free = self._held, self._free_on_all_ranks()
+            self._held = [each for each, free in zip(held, is_free, strict=True) if not free]
+            for each, free in zip(held, is_free, strict=True):
+                if free:
+                    each.release()
+        return ingest(*arguments, **more)
+
+    def _free_on_all_ranks(self) -> list[bool]:
+        """For each held request, whether the group may reuse its pages. A collective."""
+        own = torch.tensor([each.user.pages_free for each in self._held], dtype=torch.uint8, device="cpu")
+        ranks = [own]
+        if (size := dist.get_world_size(self._group)) > 1:
+            ranks = [torch.empty_like(own) for _ in range(size)]
+            dist.all_gather(ranks, own, group=self._group)
+        return [all(flags) for flags in torch.stack(ranks, dim=1).bool().tolist()]
+
+    def _is_fully_idle(
+        self, is_idle: Callable[..., bool], scheduler: Any, for_health_check: bool = False, *rest: Any, **more: Any
+    ) -> bool:
+        """A scheduler that holds pages is not idle. An idle one takes them for a leak and exits, and it lets
+        ``/flush_cache`` reset the allocator. Health checks ask only whether a batch is running.
+        """
+        return is_idle(scheduler, for_health_check, *rest, **more) and (for_health_check or not self._held)

@@ -1,0 +1,32 @@
+"""Fault for SGLang's prefill: one TP rank blocks just before it posts a write, for as long as a file exists.
+
+Only the endpoint's thread blocks. The scheduler and the other ranks continue, and the write lands late.
+"""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+from typing import Any
+
+from kvpoll.engines.sglang import Manager
+
+start = Manager.__init__
+
+
+def start_with_gate(self: Manager, *arguments: Any) -> None:
+    """The file is ``hold.tp<rank>`` beside the trace. ``held.tp<rank>`` appears when a write is blocked."""
+    start(self, *arguments)
+    settings, transport = self.endpoint.settings, self.endpoint.transport
+    folder, post = Path(settings.trace).parent, transport.post
+
+    def post_late(*write: Any) -> Any:
+        while (folder / f"hold.tp{settings.tp}").exists():
+            (folder / f"held.tp{settings.tp}").touch()
+            time.sleep(0.02)
+        return post(*write)
+
+    transport.post = post_late
+
+
+Manager.__init__ = start_with_gate  # type: ignore[method-assign,assignment]

@@ -1,0 +1,40 @@
+"""Drives the two legs of an SGLang request separately, and slows a server down."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import requests
+
+from kvpoll.staging.servers.server import Pair, Refused, Server, Tokens
+
+
+def leg(pair: Pair, server: Any, asked: Tokens, count: int, **more: Any) -> Tokens | str:
+    """Send a request to one server. Returns its tokens or its error."""
+    try:
+        return pair.tokens(asyncio.run(server.complete(asked, count, **more)))
+    except Refused as error:
+        return str(error)
+
+
+def until(holds: Callable[[], Any], limit_s: float = 30.0) -> None:
+    """Wait for a condition; fails the test after the limit."""
+    end_s = time.monotonic() + limit_s
+    while not holds():
+        assert time.monotonic() < end_s
+        time.sleep(0.02)
+
+
+@contextmanager
+def slow_down(server: Server, step_s: float) -> Iterator[None]:
+    """Make every forward pass of a server take this much longer."""
+    url, limit_s = f"{server.url}/slow_down", 2 * step_s + 30
+    requests.post(url, json={"forward_sleep_time": step_s}, timeout=limit_s).raise_for_status()
+    try:
+        yield
+    finally:
+        requests.post(url, json={"forward_sleep_time": None}, timeout=limit_s).raise_for_status()
