@@ -10,12 +10,16 @@ from pathlib import Path
 from typing import Any
 
 from kvpoll.engines.sglang import Manager
+from kvpoll.runtime.transports.interface import TransportError
 
 start = Manager.__init__
 
 
 def start_with_gate(self: Manager, *arguments: Any) -> None:
-    """The file is ``hold.tp<rank>`` beside the trace. ``held.tp<rank>`` appears when a write is blocked."""
+    """The file is ``hold.tp<rank>`` beside the trace. ``held.tp<rank>`` appears when a write is blocked.
+
+    While ``fail.tp<rank>`` exists, the rank's writes fail.
+    """
     start(self, *arguments)
     settings, transport = self.endpoint.settings, self.endpoint.transport
     folder, post = Path(settings.trace).parent, transport.post
@@ -24,6 +28,8 @@ def start_with_gate(self: Manager, *arguments: Any) -> None:
         while (folder / f"hold.tp{settings.tp}").exists():
             (folder / f"held.tp{settings.tp}").touch()
             time.sleep(0.02)
+        if (folder / f"fail.tp{settings.tp}").exists():
+            raise TransportError("refused by the test")
         return post(*write)
 
     transport.post = post_late

@@ -197,7 +197,8 @@ def test_a_defect_of_kvpoll_costs_one_request_and_no_server() -> None:
     def admit(*where: Any) -> None:
         raise RuntimeError("a defect")
 
-    receiver = Receiver(SimpleNamespace(endpoint=SimpleNamespace(admit=admit)), "127.0.0.1:8998", 4711)  # type: ignore[arg-type]
+    manager = SimpleNamespace(endpoint=SimpleNamespace(admit=admit), shared_cause=lambda own: own)
+    receiver = Receiver(manager, "127.0.0.1:8998", 4711)  # type: ignore[arg-type]
     assert receiver.poll() == 0
     receiver.abort()
     with pytest.raises(KVTransferError, match="RuntimeError: a defect"):

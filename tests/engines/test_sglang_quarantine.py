@@ -112,3 +112,15 @@ def test_prefill_keeps_the_chunks_it_has_sent_when_it_aborts_between_two_chunks(
         assert 128 <= (pair.prefill.held() or 0) < 450
     assert is_free(pair.prefill, AT_ONCE_S) and is_free(pair.decode, AT_ONCE_S)
     assert answered(pair, prompt(450, "chunks"), COUNT) == alone(pair, prompt(450, "chunks"), COUNT)
+
+
+def test_the_client_reads_the_cause_when_only_the_second_rank_fails(pair: SGLangPair) -> None:
+    """Rank 0 answers the client. Its own part of this transfer has succeeded."""
+    fail = pair.folder / "fail.tp1"
+    try:
+        with blocked_request(pair, [1], prompt(120, "cause")) as legs:
+            fail.touch()
+    finally:
+        fail.unlink(missing_ok=True)
+    assert ["transfer_error" in each.result() for each in legs.values()] == [True, True]
+    assert is_free(pair.prefill, AT_ONCE_S) and is_free(pair.decode, AT_ONCE_S)

@@ -27,6 +27,7 @@ from types import SimpleNamespace
 from typing import Any, Final
 
 import torch
+import torch.distributed as dist
 from sglang import version
 from sglang.srt.configs.model_config import ModelConfig
 from sglang.srt.disaggregation.base.conn import (
@@ -76,7 +77,8 @@ class Manager(BaseKVManager):
         self.prefill_info_table = _AnyPrefill()
         given = read_options()
         pool = _adopt(args, server_args, given)
-        self.quarantine = Quarantine(get_parallel().attn_tp_group.cpu_group)
+        self.group = get_parallel().attn_tp_group.cpu_group
+        self.quarantine = Quarantine(self.group)
         creation = {
             sglang_hooks.CREATE_SENDER: self._create_sender,
             sglang_hooks.CREATE_RECEIVER: self._create_receiver,
@@ -103,6 +105,13 @@ class Manager(BaseKVManager):
     def submit_prefill_recompute(self, kv_receiver: Receiver, payload: dict[str, Any]) -> None:
         """For requests that SGLang takes back while it gets new weights."""
         kv_receiver.give_up("kvpoll cannot have a prompt computed again yet")
+
+    def shared_cause(self, own: str | None) -> str | None:
+        """A request's cause of failure on this rank, or else on the first TP rank that has one. A collective."""
+        causes = [own] * dist.get_world_size(self.group)
+        if len(causes) > 1:
+            dist.all_gather_object(causes, own, group=self.group)
+        return own or next(filter(None, causes), None)
 
     def read_row(self, row: int) -> bytes:
         """What SGLang's metadata buffers say of a request."""
@@ -191,9 +200,13 @@ class _Transfer:
     poll_pp_consensus = poll
 
     def failure_exception(self) -> None:
-        """Raises why it has failed; the client reads it."""
+        """Raises the cause of the failure. The client reads that of rank 0, which may not be the rank that failed.
+
+        SGLang calls this only after a merged poll of Failed, so all ranks enter the collective together.
+        """
         self.was_dropped = True
-        self.give_up("given up by SGLang")
+        own = self.cause or self.transfer.failure
+        self.give_up(self.kv_mgr.shared_cause(own) or "given up by SGLang")
         raise KVTransferError(self.room, str(self.cause) + (SAME_ROOM if self.cause == "room_in_use" else ""))
 
     def abort(self) -> None:
