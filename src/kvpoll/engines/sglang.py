@@ -40,7 +40,7 @@ from sglang.srt.disaggregation.base.conn import (
 from sglang.srt.disaggregation.common.conn import KVTransferError
 from sglang.srt.runtime_context import get_device, get_disagg, get_exec, get_parallel, get_serving
 
-from kvpoll.engines import options, sglang_hooks
+from kvpoll.engines import options, sglang_hooks, sglang_timeouts
 from kvpoll.engines.sglang_quarantine import Quarantine
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, KVPool, Layout, PrefillEndpoint, logs
 from kvpoll.runtime.pools.aux_row import ROW_BYTES
@@ -54,11 +54,6 @@ VARIABLE: Final = "KVPOLL_OPTIONS"
 
 DTYPES: Final = {"bf16": "bfloat16", "fp8_e4m3": "float8_e4m3fn", "fp8_e5m2": "float8_e5m2"}
 """``--kv-cache-dtype`` -> its name in ``Layout``, where that is another one."""
-
-KEPT: Final = {"announced_timeout_s": 30.0}
-"""Shorter than elsewhere: the router asks both sides at once, so that a room of which prefill does not hear soon was
-one of its former life.
-"""
 
 SAME_ROOM: Final = ": another request has it; with n > 1 SGLang gives all samples the same one, so ask n times instead"
 
@@ -304,7 +299,7 @@ CLASSES: Final = {"manager": Manager, "sender": Sender, "receiver": Receiver, "b
 
 
 def read_options() -> dict[str, Any]:
-    """What ``VARIABLE`` says. Raises BadInput."""
+    """The options in ``VARIABLE``, with SGLang's timeouts as defaults. Raises BadInput."""
     try:
         given = json.loads(os.environ.get(VARIABLE, "{}"))
     except ValueError as error:
@@ -312,7 +307,7 @@ def read_options() -> dict[str, Any]:
     if not isinstance(given, dict):
         raise BadInput(f'{VARIABLE} is no JSON object; give {{"NAME": VALUE, ...}}')
     options.check(given, VARIABLE)
-    return given | {"numbers": KEPT | given.get("numbers", {})}
+    return given | {"numbers": sglang_timeouts.numbers(given.get("numbers", {}))}
 
 
 def _host(given: dict[str, Any]) -> str:

@@ -75,13 +75,16 @@ def serve(arguments: list[str], mistake: str) -> None:
 
 
 class SGLang(Server):
-    """One SGLang server. name: "prefill", "decode", or "single" for one that does both. more: arguments."""
+    """One SGLang server. name: "prefill", "decode", or "single" for one that does both. more: arguments.
+    variables: added to its environment.
+    """
 
     LOADS: ClassVar = "/v1/loads"
 
     def __init__(
-        self, name: str, model: Path, folder: Path, more: list[str], options: Mapping[str, Any], mistake: str = ""
-    ) -> None:
+        self, name: str, model: Path, folder: Path, more: list[str], options: Mapping[str, Any], mistake: str = "",
+        variables: Mapping[str, str] | None = None,
+    ) -> None:  # fmt: skip
         super().__init__(name, folder)
         arguments = [
             "--model-path", str(model), "--device", "cpu", "--dtype", "float32", "--skip-tokenizer-init",
@@ -90,7 +93,7 @@ class SGLang(Server):
             "--sampling-backend", "pytorch", "--grammar-backend", "none", "--disable-cuda-graph",
             "--disable-overlap-schedule", "--skip-server-warmup", "--sleep-on-idle", *MODES[name], *more,
         ]  # fmt: skip
-        self.start(serve, arguments, {"KVPOLL_OPTIONS": json.dumps(options)}, mistake)
+        self.start(serve, arguments, {"KVPOLL_OPTIONS": json.dumps(options), **(variables or {})}, mistake)
 
     def read_held(self, text: str) -> int:
         return int(json.loads(text)["loads"][0]["num_used_tokens"])
@@ -103,7 +106,9 @@ class SGLang(Server):
 
 
 class SGLangPair(Pair):
-    """connector: one of CONNECTORS. options: of kvpoll. mistake: a module that all import."""
+    """connector: one of CONNECTORS. options: of kvpoll. mistake: a module that all import. variables: added to the
+    environment of every server.
+    """
 
     CONNECTORS: ClassVar = ("kvpoll", "mooncake", "nixl")
     LONGEST: ClassVar = 3500
@@ -111,9 +116,10 @@ class SGLangPair(Pair):
 
     def __init__(
         self, model: Path, folder: Path, connector: str = "kvpoll", options: Mapping[str, Any] | None = None,
-        mistake: str = "",
+        mistake: str = "", variables: Mapping[str, str] | None = None,
     ) -> None:  # fmt: skip
         super().__init__()
+        self.variables = variables
         self.model, self.folder, self.options, self.mistake = model, folder, options or {}, mistake
         port = free_port()
         self.bootstrap = f"127.0.0.1:{port}"
@@ -131,7 +137,7 @@ class SGLangPair(Pair):
         """more: arguments of SGLang."""
         own = {"name": "D0"} if name == "decode" else {}
         options = {**own, "trace": str(self.folder / f"{name}.jsonl"), **self.options}
-        return SGLang(name, self.model, self.folder, [*self.backend, *more], options, self.mistake)
+        return SGLang(name, self.model, self.folder, [*self.backend, *more], options, self.mistake, self.variables)
 
     async def single(self, prompt: Tokens, count: int) -> Tokens:
         return self.tokens(await self.third.complete(prompt, count))
