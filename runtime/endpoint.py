@@ -15,10 +15,11 @@
     ... the request has ended ...
     transfer.release()
 
-One endpoint is one rank. It has a loop in a thread of its own; every call of the engine returns at once and may come
-from any thread (``wait*``, ``drain``, ``close`` and ``check`` wait, for as long as they say). What happens is learned
-by ``poll``, by a callback, or by awaiting. Polls are of this rank alone: ranks of a group merge theirs by minimum, as
-``statemachine.agreement`` does it.
+One endpoint is one rank: it adds a thread and I/O to a ``Sender`` or ``Receiver``, which makes all decisions. Every
+call of the engine returns at once and may come from any thread (``wait*``, ``drain``, ``close`` and ``check`` wait, for
+as long as they say). What happens is learned by ``poll``, by a callback, or by awaiting. Polls are of this rank alone:
+ranks of a group merge theirs by minimum, as ``statemachine.agreement`` does it, and reuse pages only when they are free
+on every rank (``free_in_group``).
 
 The engine owns the pages and says which ones a transfer uses. It gets them back by ``pages_free``, and not before: a
 transfer that has failed keeps its pages until every writer is proven quiet (S1), however long that takes. What waits
@@ -27,12 +28,14 @@ for that proof is counted as quarantined. A transfer that is given pages which a
 
 from __future__ import annotations
 
+import hashlib
 import itertools
 import logging
 import os
 import socket
 import threading
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
@@ -43,12 +46,13 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from kvpoll.runtime.bootstrap.client import BootstrapClient, ask, checked_address
 from kvpoll.runtime.bootstrap.rows import Coordinate, RankInfo, Topology
 from kvpoll.runtime.control.plane import ControlPlane
-from kvpoll.runtime.embedded import Receiver, Sender
 from kvpoll.runtime.host import Host, Memory, rank_info
 from kvpoll.runtime.logs import Moments
 from kvpoll.runtime.loop import Loop
-from kvpoll.runtime.metrics import DECLINED, EndpointMetrics, serve
+from kvpoll.runtime.metrics import EndpointMetrics, serve
 from kvpoll.runtime.own_host import begin_life, is_loopback, next_epoch, own_secret, own_token
+from kvpoll.runtime.page_trace import PageTrace
+from kvpoll.runtime.pools.aux_row import read_row
 from kvpoll.runtime.pools.layout import Layout, mismatch
 from kvpoll.runtime.settings import Settings, check
 from kvpoll.runtime.trace_file import TraceFile, began, unwritten
@@ -56,10 +60,12 @@ from kvpoll.runtime.transfer import DecodeTransfer, KVPoll, PrefillTransfer, Tra
 from kvpoll.runtime.transports import listens
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
-from kvpoll.spec.trace import NodeStarted, Stream, Violated
-from kvpoll.statemachine.ranks.engine import EngineShape
+from kvpoll.spec.trace import Committed, Computed, NodeStarted, Pair, Reserved, Stream, Violated
+from kvpoll.spec.vocabulary import ROOM_MAX, Incarnation
+from kvpoll.statemachine.ranks.client import Entry, RankConfig
 from kvpoll.statemachine.ranks.host import rank_name
-from kvpoll.statemachine.ranks.uses import Uses
+from kvpoll.statemachine.ranks.receiver import DECLINED, Receiver
+from kvpoll.statemachine.ranks.sender import Sender
 
 if TYPE_CHECKING:
     from kvpoll.runtime.live_watch import LiveWatch
@@ -77,10 +83,9 @@ CLOSE_LIMIT_S: Final = 5.0
 SETTLE_LIMIT_S: Final = 1.0
 """So long ``close`` waits for writes that were given up to become quiet, and for the bootstrap server's answer."""
 
-ENDING_S: Final = 1.0
-"""So long a request waits for the end of the last use of its room number, before it is refused."""
+NAME_CHARS: Final = 96
+"""The longest name of a prefill engine, which leaves room for the indices of its ranks."""
 
-ROOM_MAX: Final = 2**63 - 1
 ATTEMPT_MAX: Final = 2**31 - 1
 
 T = TypeVar("T", bound=Transfer)
@@ -88,12 +93,12 @@ POLLS: Final = {poll.name: poll for poll in KVPoll}
 _numbers = itertools.count()
 
 
-class Endpoint:
+class Endpoint(ABC):
     """What both ends share: the thread, the memory, the transport. Use ``PrefillEndpoint`` or ``DecodeEndpoint``.
 
-    To its rank it is the engine (``PrefillHome``), and is told how transfers go: ``polled``, ``freed``, ``over``.
+    It is the ``Client`` of its rank, and passes the rank's events on to the transfers.
     node: this rank's name. epoch: this life of it. pool: its memory (``KVPool``). transfers: by (room, attempt), until
-    they are over. uses: of the rooms whose uses the engine does not count. violations: what monitored mode has found.
+    they are over. violations: what monitored mode has found.
     callback_errors: callbacks of the engine that raised.
 
     Raises BadInput, one line with the mend, when it cannot start; then nothing is left of it: no thread, no socket.
@@ -102,7 +107,6 @@ class Endpoint:
     side = ""
     host: Host
     rank: Sender | Receiver
-    dp_attention = False
 
     def __init__(self, settings: Settings) -> None:
         check(settings, self.side)
@@ -115,16 +119,12 @@ class Endpoint:
         self.name = self._engine_name()
         sizes = settings.sizes
         self.node = rank_name(self.name, sizes, settings.dp, settings.pp, settings.tp, settings.cp)
-        self.shape = EngineShape(1, sizes, settings.layout.page_count, settings.layout.rows, skew=0.0)
-        self.follows_room = settings.follows_room
         self.transfers: dict[tuple[int, int], Transfer] = {}
         self.violations: list[Violated] = []
         self.callback_errors = 0
         self.is_draining = False
         self.is_closed = False
         self.log = Moments(self.node, self.epoch)
-        # Longer than a peer can remember a room: from its beginning to its end, and what is kept of it then.
-        self.uses = Uses(self.protocol.bounds.end_s + self.profile.number("tombstone_timeout_s"))
         self._counting = threading.RLock()
         self._process = os.getpid()
         self._has_ended = False
@@ -143,11 +143,13 @@ class Endpoint:
             self._thread.start()
             undo.pop_all()
 
+    @abstractmethod
     def _engine_name(self) -> str:
-        raise AssertionError("an endpoint of no side")
+        """The name under which peers know this engine."""
 
-    def _make_rank(self, watch: LiveWatch | None) -> Sender | Receiver:
-        raise AssertionError("an endpoint of no side")
+    @abstractmethod
+    def _make_rank(self, host: Host, config: RankConfig, watch: LiveWatch | None) -> Sender | Receiver:
+        """Create the rank."""
 
     # -- being built
 
@@ -156,7 +158,7 @@ class Endpoint:
         if settings.monitored:
             from kvpoll.runtime.live_watch import LiveWatch
 
-            watch = LiveWatch(stream, self.protocol, self._violated)
+            watch = LiveWatch(stream, self.protocol.bounds_of(self.profile), self._violated)
         loop = Loop(self._plane)
         if settings.trace is not None:
             self._trace = self._record(Path(settings.trace), loop.origin)
@@ -164,12 +166,19 @@ class Endpoint:
             stream.subscribe_all(self._trace)
         options = {**listens(settings.transport, settings.host, settings.advertise), **settings.options}
 
-        def make_rank(host: Host) -> Sender | Receiver:
-            self.host = host
-            return self._make_rank(watch)
+        layout = settings.layout
+        config = RankConfig(
+            self.name, self.node, self.epoch, settings.sizes, layout.page_count, layout.rows, settings.dp, settings.pp,
+            settings.tp, settings.cp, layout.all_layers, settings.follows_room,
+        )  # fmt: skip
 
-        host = Host(
-            self.protocol, self.profile, self._plane, loop, _Lengths(settings.layout.page_tokens), {},
+        def make_rank(host: Host) -> Sender | Receiver:
+            self.rank = self._make_rank(host, config, watch)
+            return self.rank
+
+        servers = {self.name: settings.bootstrap} if settings.bootstrap else {}
+        self.host = host = Host(
+            self.protocol, self.profile, self._plane, loop, _Lengths(layout.page_tokens), servers,
             Memory(settings.layout, settings.transport, options, settings.pool), make_rank,
             seed=self.epoch, token=self._token(), info=self._info(), fits=self._problem, moment=self.log,
             stream=stream, watch=watch,
@@ -178,7 +187,8 @@ class Endpoint:
         undo.callback(host.transport.close)
         self._end_life = begin_life(self.node, self.epoch)
         undo.callback(self._end_life)
-        self.pool, self.transport, self.rank = host.pool, host.transport, host.rank
+        self.pool, self.transport = host.pool, host.transport
+        self._page_trace = PageTrace(host, self.node, layout.page_count)
         self.metrics = EndpointMetrics(self)
         host.emit(NodeStarted(host.now, self.node, self.epoch))
         host.start()
@@ -219,12 +229,12 @@ class Endpoint:
             function(*arguments)
         except Exception:
             try:
-                self.rank.give_up(transfer.pair, "internal_error")
+                self.rank.abort(transfer.pair, "internal_error")
             finally:
                 if transfer.poll() not in (KVPoll.Failed, KVPoll.Success):
                     transfer.move(KVPoll.Failed, "internal_error")
                 # What was given and never came as far as the rank.
-                self.freed(transfer.pair, transfer.pages_held() - len(self.rank.kv.held.get(transfer.pair, ())))
+                self._give_back(transfer.pair, transfer.pages_held() - len(self.rank.held.get(transfer.pair, ())))
             raise
 
     def refuse_own_thread(self, what: str) -> None:
@@ -232,12 +242,12 @@ class Endpoint:
         if threading.current_thread() is self._thread:
             raise TransferError(f"{what} was called in a callback and would wait for itself; call it in another thread")
 
-    def _open(self, transfer: T, begin: Callable[..., None], *arguments: Any) -> T:
+    def _open(self, transfer: T, begin: Callable[..., object], *arguments: Any) -> T:
         """Have the loop begin a transfer; one that cannot begin has failed."""
         room, attempt = transfer.pair
         if not 0 < room <= ROOM_MAX or not 0 <= attempt <= ATTEMPT_MAX:
             transfer.refuse(
-                f"bad_room: {transfer.pair}; rooms are whole numbers from 1 to 2^63 - 1, attempts from 0 to 2^31 - 1"
+                f"bad_room: {transfer.pair}; rooms are whole numbers from 1 to 2^64 - 1, attempts from 0 to 2^31 - 1"
             )
         elif self.is_closed or self.is_draining:
             transfer.refuse("endpoint_closed" if self.is_closed else "endpoint_draining")
@@ -248,50 +258,38 @@ class Endpoint:
             transfer.refuse("endpoint_closed")
         else:
             self.log("admitted", transfer.pair, rid=transfer.rid)
-            until = self.host.now + ENDING_S
-            self.do(self._begin_room, transfer, begin, (transfer.pair, transfer.rid, *arguments), until)
+            self.do(self.contained, transfer, begin, (transfer.pair, *arguments))
         return transfer
 
-    def _begin_room(self, transfer: Transfer, begin: Callable[..., None], arguments: Any, until: float) -> None:
-        """Open its room. One whose last use is released, and fails, has a moment to end: the peer has to answer."""
-        room = self.rank.rooms.get(transfer.pair[0])
-        is_ending = room is not None and room.local.cleared and room.local.poll == "Failed"
-        if is_ending and transfer.given_up_as is None and not transfer.is_released and self.host.now < until:
-            self.host.after(0.001, self._begin_room, transfer, begin, arguments, until)
-            return
-        self.contained(transfer, begin, arguments)
-        if transfer.given_up_as is not None:  # perhaps while it waited
-            self.contained(transfer, self.rank.give_up, (transfer.pair, transfer.given_up_as))
-        if transfer.is_released:
-            self.contained(transfer, self.rank.finish, (transfer.pair,))
-
-    def _pair(self, room: int, attempt: int | None) -> tuple[int, int]:
-        """The identity of this use of a room number, which is counted here where the engine does not."""
-        room = _whole(room)
+    def _pair(self, room: int, attempt: int | None) -> Pair:
         with self._counting:
-            if attempt is None:
-                return room, self.uses.begin(room, self.rank.rooms.get(room), self.host.now)
-            self.uses.counted(room)
-            return room, _whole(attempt)
+            return self.rank.pair_of(_whole(room), None if attempt is None else _whole(attempt))
 
     def health(self) -> dict[str, Any]:
         """Can a request finish here? ``ok`` is the answer, the rest says why. Any thread.
 
         state: of the registration ("registered", "registering", "exhausted"), "serving", "draining", or "closed".
         transfers, quarantined_pages, waiting_writes (for an aux row): counts. defects: the first errors inside the
-        endpoint; each cost one request. used_up: "aux_rows", and bounds at which messages were dropped just now (metric
-        ``kvpoll_messages_dropped``); with "too_many_peers" there are files for no further peer (``ulimit -n``).
+        endpoint; each cost one request. used_up: "aux_rows"; "quarantine" if all aux rows or all pages wait for proof
+        that a write has ended; and limits at which messages were dropped just now (metric ``kvpoll_messages_dropped``).
+        With "too_many_peers" there are no files left for another peer (``ulimit -n``).
         """
-        able, why = self.rank.standing()
-        waiting = self.rank.waiting_for_rows()
-        used_up = self._plane.used_up + (["aux_rows"] if waiting else [])
-        state = "closed" if not self._thread.is_alive() else "draining" if self.is_draining else why
+        rank, waiting = self.rank, self.waiting_for_rows()
+        is_blocked = self.host.writes.is_blocked or (isinstance(rank, Receiver) and rank.is_starved)
+        used_up = self._plane.used_up + ["aux_rows"] * bool(waiting) + ["quarantine"] * is_blocked
+        state = rank.registrar.state.lower() if isinstance(rank, Sender) else "serving"
+        state = "closed" if not self._thread.is_alive() else "draining" if self.is_draining else state
+        is_able = rank.can_serve() and not is_blocked and "too_many_peers" not in used_up
         return {
-            "ok": able and state not in ("closed", "draining") and "too_many_peers" not in used_up,
+            "ok": is_able and state not in ("closed", "draining"),
             "state": state, "used_up": used_up, "transfers": len(self.transfers),
-            "quarantined_pages": self.rank.quarantined_pages(), "defects": list(self.host.loop.failed),
+            "quarantined_pages": rank.quarantined_pages(), "defects": list(self.host.loop.failed),
             "waiting_writes": waiting,
         }  # fmt: skip
+
+    def waiting_for_rows(self) -> int:
+        """How many transfers wait for an aux row of this rank. Any thread."""
+        return len(self.rank.rowless) if isinstance(self.rank, Receiver) else self.host.writes.waiting
 
     def serve_metrics(self, port: int, host: str = "127.0.0.1") -> int:
         """Serve ``metrics.text()`` at /metrics over HTTP until ``close``; port 0 is any. Returns the port.
@@ -311,17 +309,17 @@ class Endpoint:
         self.do(self.host.saw_end, engine, epoch)
 
     def drain(self, timeout_s: float) -> bool:
-        """Planned scale-down: take no more requests, be found by none, and wait until those that are here are over and
-        their pages free. True when nothing is left; only then do ``close`` and the Goodbye to peers lose nothing.
-        Raises TransferError in a callback.
+        """Planned scale-down: reject new requests, and wait until the admitted ones are released and their pages free.
+        None of them fails because of it: prefill stays registered until decode has published for each. Returns True
+        when nothing is left; only then does ``close`` lose nothing. Raises TransferError in a callback.
         """
         self.refuse_own_thread("drain")
         if not self.is_draining:
             self.is_draining = True
-            self.do(self.rank.leave)
+            self.do(self.rank.drain)
         end_s = time.monotonic() + timeout_s
         while True:
-            if not self.transfers and not len(self.host.writes):
+            if not self.transfers and self.rank.is_quiet:
                 return True
             if time.monotonic() >= end_s or not self._thread.is_alive():
                 return False
@@ -379,49 +377,63 @@ class Endpoint:
                 transfer.move(KVPoll.Failed, "endpoint_closed")
 
     def _end(self) -> None:
-        contain, open_calls = self.host.loop.contain, [self.rank]
+        contain = self.host.loop.contain
         for pair in list(self.transfers):
-            contain(self.rank.give_up, pair, "endpoint_closed")
-        contain(self.rank.leave, open_calls.clear)
-        self._leave(self.host.now + SETTLE_LIMIT_S, open_calls)
+            contain(self.rank.abort, pair, "endpoint_closed")
+        contain(self.rank.drain)
+        self._leave(self.host.now + SETTLE_LIMIT_S)
 
-    def _leave(self, until: float, open_calls: list[Any]) -> None:
-        """Say Goodbye once nothing moves any more, or be silent."""
-        writes = len(self.host.writes)
-        if (writes or open_calls) and self.host.now < until:
-            self.host.after(0.005, self._leave, until, open_calls)
+    def _leave(self, until: float) -> None:
+        """Give the rank a moment to settle its writes and to unregister, then stop the loop."""
+        is_leaving = isinstance(self.rank, Sender) and self.rank.registrar.state != "Left"
+        if (is_leaving or not self.rank.is_quiet) and self.host.now < until:
+            self.host.after(0.005, self._leave, until)
             return
-        if not writes:
-            for node in list(self.host.directory):
-                self.host.part(node)
+        self.host.loop.contain(self.rank.say_goodbye)
         self.host.loop.stop()
 
-    def pace(self, rank: Any) -> float:
-        """The engine keeps its own pace."""
-        return 1.0
+    def finish(self, pair: Pair) -> None:
+        """Carry out the engine's ``release``. The transfer is forgotten when its pages are free too."""
+        self.rank.release(pair)
+        transfer = self.transfers.get(pair)
+        if transfer is not None:
+            transfer.is_finished = True
+            self._give_back(pair, 0)
 
-    def report_health(self) -> None:
-        """``health`` looks when it is asked."""
+    # -- events of the rank (``statemachine.ranks.client.Client``)
 
-    def polled(self, pair: tuple[int, int], name: str, cause: str | None) -> None:
-        """A room has another poll."""
-        poll = POLLS.get(name)
-        transfer = self.transfers.get(pair) if poll is not None else None  # nobody polls Announced or Retired
-        if transfer is None or poll is None or poll is transfer.poll():  # that a room was opened is no news
+    def polled(self, pair: Pair, poll: str, cause: str | None) -> None:
+        """Pass a new poll state on to its transfer."""
+        found = POLLS.get(poll)
+        transfer = self.transfers.get(pair) if found is not None else None  # nobody polls Announced or Retired
+        if transfer is None or found is None or found is transfer.poll():  # that a room was opened is no news
             return
-        if poll is KVPoll.WaitingForInput and isinstance(transfer, PrefillTransfer):
-            transfer.wanted = transfer.endpoint.rank.wanted(pair)
-        self.metrics.moved(transfer, poll, cause)
-        transfer.move(poll, cause)
-        if poll is KVPoll.Failed:
+        cause = self._prepare(transfer, found, cause)
+        self.metrics.moved(transfer, found, cause)
+        transfer.move(found, cause)
+        if found is KVPoll.Failed:
             self.log("failed", pair, rid=transfer.rid, cause=cause)
             if not transfer.pages_free:
                 self.log("quarantined", pair, rid=transfer.rid, cause=cause, pages=transfer.pages_held())
-        elif poll is KVPoll.Success:
+        elif found is KVPoll.Success:
             self.log("succeeded", pair, rid=transfer.rid)
 
-    def freed(self, pair: tuple[int, int], count: int) -> None:
-        """So many pages are the engine's again."""
+    def _prepare(self, transfer: Transfer, poll: KVPoll, cause: str | None) -> str | None:
+        """Make ready what the engine reads once it sees this poll. Returns the failure text."""
+        return self.host.why(transfer.pair, cause) if poll is KVPoll.Failed and cause is not None else None
+
+    def pages_taken(self, entry: Entry, pages: tuple[int, ...]) -> None:
+        """Trace the pages."""
+        if self.host.wants(Reserved):
+            self._page_trace.taken(entry.incarnation, pages)
+
+    def pages_freed(self, own: Incarnation, pages: tuple[int, ...], were_taken: bool) -> None:
+        """Return pages to the engine."""
+        if were_taken and self.host.wants(Reserved):
+            self._page_trace.freed(pages)
+        self._give_back(own[:2], len(pages))
+
+    def _give_back(self, pair: Pair, count: int) -> None:
         transfer = self.transfers.get(pair)
         if transfer is not None:
             transfer.give_back(count)
@@ -430,12 +442,23 @@ class Endpoint:
             if transfer.is_finished and transfer.pages_free:
                 self.transfers.pop(pair, None)
 
-    def over(self, pair: tuple[int, int]) -> None:
-        """What the engine ordered with ``release`` is done."""
-        transfer = self.transfers.get(pair)
-        if transfer is not None:
-            transfer.is_finished = True
-            self.freed(pair, 0)
+    def clear_row(self, row: int) -> None:
+        """Erase an aux row."""
+        self.pool.put_row(row, bytes(self.pool.layout.row_bytes))
+
+    def committed(self, entry: Entry) -> None:
+        """Trace the commit, with what the aux row says. Where the layout has no rows, none can be another's."""
+        rank, own = self.rank, entry.incarnation
+        if self.host.wants(Committed) and isinstance(rank, Receiver):
+            routes = rank.routes.get(rank.key(own), ())
+            owner = read_row(self.pool, entry.row, routes) if entry.row >= 0 else (own.pair, None)
+            self.host.emit(Committed(self.host.now, self.node, own, (), None, *owner))
+
+    def setup_finished(self, entry: Entry) -> None:  # noqa: B027
+        """No-op: the transfer sees the poll."""
+
+    def health_changed(self) -> None:  # noqa: B027
+        """No-op: ``health`` looks when it is asked."""
 
     def _violated(self, event: Violated) -> None:
         self.violations.append(event)
@@ -458,21 +481,42 @@ class PrefillEndpoint(Endpoint):
     rank: Sender
 
     def _engine_name(self) -> str:
-        checked_address(self.settings.bootstrap)
-        return self.settings.bootstrap
+        """The bootstrap address, qualified by this rank's own unless it is on the same host.
+
+        The text alone is no identity: on every host of a fleet it may be "127.0.0.1:8998".
+        """
+        settings = self.settings
+        server = checked_address(settings.bootstrap).rpartition(":")[0].strip("[]")
+        own = settings.advertise or settings.host
+        if server == own or {server, own} <= {"localhost", "127.0.0.1", "::1"}:
+            return settings.bootstrap
+        name = f"{settings.bootstrap}@{own}" + (f":{settings.port}" if settings.port else "")
+        digest = hashlib.blake2b(name.encode(), digest_size=6).hexdigest()
+        return name if len(name) <= NAME_CHARS else f"{name[: NAME_CHARS - len(digest) - 1]}#{digest}"
 
     def _info(self) -> RankInfo:
         settings = self.settings
         place = Coordinate(settings.dp, settings.cp, settings.tp, settings.pp)
-        info = rank_info(self._plane, settings.layout, settings.sizes, place, self.follows_room, self.dp_attention)
+        info = rank_info(self._plane, settings.layout, settings.sizes, place, settings.follows_room, False)
         if is_loopback(info.rank_ip) and not is_loopback(settings.bootstrap.rpartition(":")[0]):
             told = "%s: others will look for this rank at %s, where only this host finds it; give host, or advertise"
             _log.warning(told, self.node, info.rank_ip)
         return info
 
-    def _make_rank(self, watch: LiveWatch | None) -> Sender:
-        settings = self.settings
-        return Sender(self, self.node, settings.dp, settings.pp, settings.tp, settings.cp)
+    def _make_rank(self, host: Host, config: RankConfig, watch: LiveWatch | None) -> Sender:
+        return Sender(host, self, config)
+
+    def _prepare(self, transfer: Transfer, poll: KVPoll, cause: str | None) -> str | None:
+        if poll is KVPoll.WaitingForInput and isinstance(transfer, PrefillTransfer):
+            transfer.wanted = self.rank.wanted(transfer.pair)
+        return super()._prepare(transfer, poll, cause) if cause else None
+
+    def pages_taken(self, entry: Entry, pages: tuple[int, ...]) -> None:
+        """Trace the pages as computed, and copy them to where the transport reads, if that is elsewhere."""
+        super().pages_taken(entry, pages)
+        if self.host.wants(Computed):
+            self.host.emit(Computed(self.host.now, self.node, entry.incarnation, entry.chunks, pages))
+        self.host.fetch(pages)
 
     def admit(
         self,
@@ -481,27 +525,33 @@ class PrefillEndpoint(Endpoint):
         rid: str | None = None,
         on_poll: Callable[[PrefillTransfer, KVPoll], None] | None = None,
         on_pages_free: Callable[[PrefillTransfer], None] | None = None,
+        *,
+        computing: bool = False,
     ) -> PrefillTransfer:
-        """A request was routed here. room: the number both sides were given, from 1 to 2^63 - 1. It may come again once
+        """A request was routed here. room: the number both sides were given, from 1 to 2^64 - 1. It may come again once
         this use of it is over; an engine that counts the uses may say which one this is (attempt), on both sides. The
-        callbacks are those of ``Transfer``.
+        callbacks are those of ``Transfer``. computing: decode gets the request only after the prompt is computed, as
+        in vLLM; the wait for decode then starts with ``transfer.computed()``.
 
         Never raises: a transfer that cannot begin is Failed, and ``failure`` says why ("room_in_use", "bad_room",
         "endpoint_draining", "endpoint_closed").
         """
-        transfer = PrefillTransfer(self, rid, self._pair(room, attempt), on_poll, on_pages_free)
-        return self._open(transfer, self.rank.begin, self.name)
+        transfer = PrefillTransfer(self, self.rank, rid, self._pair(room, attempt), on_poll, on_pages_free)
+        return self._open(transfer, self.rank.admit, computing)
 
     def wait_registered(self, timeout_s: float) -> None:
         """Block until the bootstrap server lists this rank. Raises BadInput, naming the server, when it does not in
-        time, and at once when the server refuses this rank for good (a wrong token).
+        time, and at once when the server refuses this rank for good (a wrong token, or a conflict with another
+        process).
         """
         self.refuse_own_thread("wait_registered")
         address, end_s = self.settings.bootstrap, time.monotonic() + timeout_s
-        while not self.rank.standing()[0]:
+        while not self.rank.can_serve():
             answer = self.host.last_answer or "no answer yet"
             if answer.startswith(("PUT /route 401", "PUT /route 403")):
                 raise BadInput(f"{address}: this rank may not register ({answer}); give the server's token")
+            if answer.startswith("PUT /route 409"):
+                raise BadInput(f"{address}: this rank conflicts with a registered one ({answer})")
             if time.monotonic() >= end_s:
                 raise BadInput(
                     f"{address}: this rank is not registered after {timeout_s:g} s ({answer}); "
@@ -519,8 +569,24 @@ class DecodeEndpoint(Endpoint):
     def _engine_name(self) -> str:
         return self.settings.name or f"decode@{socket.gethostname()}:{os.getpid()}.{next(_numbers)}"
 
-    def _make_rank(self, watch: LiveWatch | None) -> Receiver:
-        return Receiver(self, watch, self.node, self.settings.tp)
+    def _make_rank(self, host: Host, config: RankConfig, watch: LiveWatch | None) -> Receiver:
+        rank = Receiver(host, self, config)
+        host.presumed = None if watch is None else watch.presumed(rank)
+        return rank
+
+    def _prepare(self, transfer: Transfer, poll: KVPoll, cause: str | None) -> str | None:
+        if poll is KVPoll.Success:
+            self.host.bring(self.rank.held.get(transfer.pair, ()))
+        if cause is None:
+            return None
+        entry = self.rank.entries.get(transfer.pair)
+        if entry is not None and cause.startswith(("topology_", "route_")):
+            return f"{cause}: {self.host.misfits.get(entry.engine)}"
+        return super()._prepare(transfer, poll, cause)
+
+    def _admit(self, pair: Pair, bootstrap: str) -> None:
+        self.host.watch_server(bootstrap)
+        self.rank.admit(pair, bootstrap)
 
     def admit(
         self,
@@ -535,20 +601,22 @@ class DecodeEndpoint(Endpoint):
 
         Never raises, as ``PrefillEndpoint.admit``; an address that is none is "bad_address".
         """
-        bootstrap = str(bootstrap)
-        transfer = DecodeTransfer(self, rid, self._pair(room, attempt), on_poll, on_pages_free)
+        transfer = DecodeTransfer(self, self.rank, rid, self._pair(room, attempt), on_poll, on_pages_free)
+        return self._open_towards(transfer, self._admit, str(bootstrap))
+
+    def _open_towards(self, transfer: DecodeTransfer, begin: Callable[..., object], bootstrap: str) -> DecodeTransfer:
         try:
             checked_address(bootstrap)
         except BadInput as error:
             transfer.refuse(f"bad_address: {error}")
             return transfer
-        return self._open(transfer, self.rank.begin, bootstrap)
+        return self._open(transfer, begin, bootstrap)
 
     def decline(self, room: int, bootstrap: str, attempt: int | None = None) -> None:
         """This engine will not serve a request whose prefill may wait: prefill is told, and counts no failure."""
-        transfer = self.admit(room, bootstrap, attempt)
-        transfer.abort(DECLINED)
-        transfer.release()
+        transfer = DecodeTransfer(self, self.rank, None, self._pair(room, attempt))
+        transfer.given_up_as = DECLINED
+        self._open_towards(transfer, self.rank.decline, str(bootstrap)).release()
 
     def check(self, bootstrap: str) -> None:
         """Ask a prefill engine's bootstrap server whether the two fit. Raises BadInput: unreachable, not ready, or a

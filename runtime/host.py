@@ -1,7 +1,7 @@
-"""The outside of a rank in a real process: clock, messages, HTTP, writes, failure detection, trace.
+"""The host of a rank in a real process: clock, messages, HTTP, writes, heartbeats and trace.
 
-The real sibling of ``sim.world.World``; both are what ``statemachine.ranks.host.Host`` describes. It carries out what
-a rank orders and hands it what happened. It decides nothing of the protocol.
+It implements ``statemachine.ranks.host.Host``, as ``sim.world.World`` does in virtual time. It carries out what the
+rank orders and reports what it observes; the rank and its peer table decide what that means.
 """
 
 from __future__ import annotations
@@ -15,8 +15,6 @@ from random import Random
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
-from msgspec.structs import replace
-
 from kvpoll.runtime.bootstrap.client import Act, BootstrapClient, Caller
 from kvpoll.runtime.bootstrap.client import Reply as HttpReply
 from kvpoll.runtime.bootstrap.rows import Coordinate, Endpoint, RankInfo, Topology
@@ -26,7 +24,6 @@ from kvpoll.runtime.control.messages import Envelope, Message, pack_pages, short
 from kvpoll.runtime.control.plane import ControlPlane
 from kvpoll.runtime.loop import Loop
 from kvpoll.runtime.own_host import has_ended
-from kvpoll.runtime.pools.aux_row import RowOwners
 from kvpoll.runtime.pools.layout import Layout
 from kvpoll.runtime.pools.plan import Published
 from kvpoll.runtime.pools.pool import KVPool, zeros
@@ -36,16 +33,18 @@ from kvpoll.runtime.transports.interface import Transport, TransportError
 from kvpoll.runtime.writes import Reach, Writes
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.source import BadInput
-from kvpoll.spec.trace import Answered, Delivered, Lost, Marked, Requested, Sent, Stream
-from kvpoll.spec.vocabulary import NOBODY, Incarnation
+from kvpoll.spec.trace import Answered, Delivered, Lost, Marked, Pair, Requested, Sent, Stream
+from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.decisions import MISMATCH, probes_ranks, watches_server
-from kvpoll.statemachine.machine import Room
 from kvpoll.statemachine.mapping import Sizes
-from kvpoll.statemachine.ranks.host import Destination, Lengths, Plan, Reply, Request, engine_of
-from kvpoll.statemachine.ranks.rank import Timers
+from kvpoll.statemachine.ranks.host import Destination, Lengths, Listing, PeerInstance, Plan, Reply, Writer, engine_of
+from kvpoll.statemachine.ranks.rank import Rank
+from kvpoll.statemachine.ranks.sender import Sender
+from kvpoll.statemachine.ranks.timers import Timers
 from kvpoll.statemachine.roles import Machines
 
 if TYPE_CHECKING:
+    from kvpoll.runtime.live_watch import PresumedWrites
     from kvpoll.spec.invariants import Watch
 
 TICK_S: Final = 0.05
@@ -54,24 +53,20 @@ TICK_S: Final = 0.05
 PLACED_S: Final = 5.0
 """NIXL placed bytes up to 80 ms after the end of the process that had sent them: they lay in sockets of this host."""
 
+EXIT_GRACE_S: Final = 0.1
+"""Between a transport's report that a peer has closed and its effect: the peer's last messages take another socket."""
+
+LINGER_S: Final = 2.0
+"""How long a channel stays open that was made for a single message to a process that has ended."""
+
 REASONS_MAX: Final = 4096
 
-OF_NO_ROOM: Final = (wire.Ping, wire.Pong, wire.Missed, wire.Goodbye)
-"""What concerns a peer under each of its names."""
-
-ASKS: Final = (wire.Metadata, wire.Abort)
-"""Who has not said one of these, and was not looked for, is never answered and need not be remembered."""
+ASKS: Final = (wire.Metadata, wire.Abort, wire.KeepAlive)
+"""The messages by which a decode rank becomes a peer. Anyone else is never answered, so need not be remembered."""
 
 K = TypeVar("K")
 V = TypeVar("V")
 _log = logging.getLogger("kvpoll.runtime")
-
-
-class Address(NamedTuple):
-    """Where a node listens, and in which life."""
-
-    endpoint: str
-    epoch: int
 
 
 class Memory(NamedTuple):
@@ -97,7 +92,7 @@ def rank_info(
         attn_tp_size=sizes.tp, attn_tp_rank=place.tp, attn_cp_size=sizes.cp, attn_cp_rank=place.cp,
         pp_size=sizes.pp, pp_rank=place.pp, **dp,
         load_balance_method="follow_bootstrap_room" if follows_room else "total_requests",
-        process_epoch=plane.epoch, rank_name=plane.node, node=plane.node,
+        process_epoch=plane.epoch, rank_name=plane.node, node=plane.node, layers=layout.all_layers,
     )  # fmt: skip
 
 
@@ -119,7 +114,7 @@ class Host:
         lengths: Lengths,
         servers: dict[str, str],
         memory: Memory,
-        make_rank: Callable[[Host], Any],
+        make_rank: Callable[[Host], Rank],
         *,
         seed: int | str = 0,
         token: str | None = None,
@@ -144,36 +139,31 @@ class Host:
         self.rng = Random(f"{seed}/{self.node}/{self.epoch}")
         self.info = info
         self.marks: dict[str, int] = {}
-        self.directory: dict[str, Address] = {}
+        self.presumed: PresumedWrites | None = None
         self.on_command = on_command
         self._reasons: dict[tuple[int, int], str] = {}
         self.misfits: dict[str, str] = {}
         self._fits = fits
         self._watch = watch
         self.last_answer: str | None = None
-        self.moment = moment
+        self.log = moment
+        self.dropped = plane.drop
         timely = profile.with_values({"http_timeout_s": profile.number("http_timeout_s") / loop.speed})
         self._servers = servers
         self._server_watches: dict[str, ServerWatch] = {}
         self._plans: dict[str, Plan] = {}
-        self._alive_since: dict[str, int] = {}
-        self._known_as: dict[str, tuple[str, ...]] = {}
-        self._calls_itself: dict[str, str] = {}
         self._ended: dict[tuple[str, int], float] = {}
-        self._unsent: set[str] = set()  # to whom something was dropped; without a channel no gap tells of it
+        self._unsent: set[PeerInstance] = set()  # to whom something was dropped; without a channel no gap tells of it
         self._behind: KVPool | None = None
-        self._heartbeats = Heartbeats(
-            self.machines, profile, loop.now, self._ping, self._suspected, self.declare_dead, self._restored
-        )
-        self.watch = self._heartbeats.watch
+        self._heartbeats = Heartbeats(profile.number("heartbeat_interval_s"), loop.now, self._ping, self._missed)
         with ExitStack() as undo:
             self.transport, self.pool = self._open(memory, undo)
             self._layout = self.pool.layout.to_bytes()
-            self.writes = Writes(self, self.pool, self.transport)
+            self.writes = Writes(self, self.pool, self.transport, info is not None and info.pp_size == 1)
             self.problem = self.writes.problem
             self.rank = make_rank(self)
-            if info is None:
-                self.rank.row_owners = RowOwners(self.pool, self.rank)  # looks into the memory itself
+            if isinstance(self.rank, Sender):
+                self.writes.rank = self.rank
             self._caller = Caller(loop.post, lambda address: BootstrapClient(address, timely, token))
             undo.pop_all()
 
@@ -183,7 +173,7 @@ class Host:
         try:
             transport = make(
                 name, self.node, self.epoch, lambda: self.writes.wake(),
-                lambda node, epoch: self.loop.post(self.saw_end, node, epoch), **memory.options,
+                lambda node, epoch: self.loop.post(self._saw_close, node, epoch), **memory.options,
             )  # fmt: skip
             undo.callback(transport.close)
             pool = memory.pool or KVPool.on_host(layout, allocate(name, layout.total_bytes))
@@ -202,13 +192,13 @@ class Host:
     def start(self) -> None:
         """Begin to speak to others: register, and probe."""
         self._tick()
-        if self.info is None:
+        if isinstance(self.rank, Sender):
+            self.rank.registrar.register("Started")
+            if watches_server(self.profile):
+                ServerWatch(self, self.rank.config.engine, self.rank.registrar.forgotten)
+        else:
             for engine in self._servers:
                 self.watch_server(engine)
-        else:
-            self.rank.register("Started")
-            if watches_server(self.profile):
-                ServerWatch(self, self.rank.engine.name, self.rank.forgotten)
 
     def watch_server(self, engine: str) -> None:
         """Decode has to do with this prefill engine: where ranks are not probed, its bootstrap server is."""
@@ -254,21 +244,38 @@ class Host:
         """The deadlines of a rank."""
         return Timers(self, durations_s, fire)
 
-    def jitter(self, rank: Any, delay_s: float, low: float, high: float) -> float:
+    def jitter(self, node: str, delay_s: float, low: float, high: float) -> float:
         """``delay_s`` times a factor between two."""
         return delay_s * self.rng.uniform(low, high)
 
     # -- messages to others
 
     def send(self, node: str, to: str, message: str, incarnation: Incarnation, *arguments: Any) -> None:
-        """Send a control message to another rank."""
-        self.tell(to, self._written(to, message.partition(" ")[0], incarnation, arguments), message, incarnation)
+        """Send a control message to the instance of a rank whose epoch the incarnation names."""
+        peer, is_sent = self.rank.peers.find(to, incarnation[2]), False
+        if peer is not None and (not peer.has_ended or peer.answers_again):
+            written = self._written(peer, message.partition(" ")[0], incarnation, arguments)
+            may_wait = not self.stream.recording  # a trace says of each message whether it was sent
+            is_sent = self.plane.send(peer.address, peer.own_name, None, written, may_wait)
+            if peer.has_ended:
+                self.after(LINGER_S, self._hang_up, peer.address)
+            elif not is_sent:
+                self._unsent.add(peer)
+        if self.stream.recording:
+            self.trace_sent(to, None if peer is None else peer.address, message, incarnation, is_sent)
 
-    def _written(self, to: str, kind: str, incarnation: Incarnation, arguments: tuple[Any, ...]) -> Message:
+    def trace_sent(self, to: str, address: str | None, message: str, incarnation: Incarnation, is_sent: bool) -> None:
+        """Trace the message that was last sent to an address, and its loss if the channel refused it."""
+        serial = 0 if address is None else self.plane.serial_of(address)
+        self.emit(Sent(self.now, self.node, to, message, incarnation, serial))
+        if not is_sent:
+            self.emit(Lost(self.now, to, self.node, message, incarnation, serial))
+
+    def _written(self, peer: PeerInstance, kind: str, incarnation: Incarnation, arguments: tuple[Any, ...]) -> Message:
         if kind == "Metadata":
             (destination,) = arguments
             pages = pack_pages(destination.pages)
-            descriptor = self.transport.invite(self._calls_itself.get(to, to), destination.incarnation)
+            descriptor = self.transport.invite(peer.own_name, destination.incarnation)
             if destination.row is not None and not self.transport.caps.one_sided:
                 # The first rank that is told of the pages fills the row; the others write to the same pages.
                 allows = Published(self.pool.layout, destination.pages, destination.row)
@@ -276,48 +283,34 @@ class Host:
             row = -1 if destination.row is None else destination.row
             numbers, own = (destination.bit, destination.siblings), destination.incarnation
             return wire.Metadata(incarnation, *numbers, own, pages, row, descriptor, self._layout)
-        if kind == "Abort":
-            index, _, own, cause = arguments
-            return wire.Abort(incarnation, index, own, self._explained(own.pair, cause))
         if kind == "Status":
             index, outcome, cause = arguments
-            return wire.Status(incarnation, index, outcome, self._explained(incarnation.pair, cause))
-        return wire.AbortAck(incarnation, arguments[0])
+            return wire.Status(incarnation, index, outcome, cause and self.why(incarnation.pair, cause))
+        if kind == "Abort":
+            index, _, own, cause = arguments
+            return wire.Abort(incarnation, index, own, cause and self.why(own.pair, cause))
+        if kind == "AbortAck":
+            return wire.AbortAck(incarnation, arguments[0])
+        if kind == "KeepAlive":
+            return wire.as_command(wire.KeepAlive(incarnation, arguments[1]))
+        return wire.Goodbye("closed") if kind == "Goodbye" else wire.as_command(wire.KeepAliveAck(incarnation))
 
-    def why(self, room: Room) -> str | None:
-        """Why a room failed: its first cause, and what was said of it; None where it has none."""
-        return self._explained(room.incarnation.pair, room.local.cause)
-
-    def _explained(self, pair: tuple[int, int], cause: str | None) -> str | None:
+    def why(self, pair: Pair, cause: str) -> str:
+        """A failure cause, followed by the reason that was given for it."""
         reason = self._reasons.get(pair)
-        return None if cause is None else shortened(cause if reason is None else f"{cause}: {reason}")
+        return shortened(cause if reason is None else f"{cause}: {reason}")
 
-    def _heard(self, pair: tuple[int, int], told: str | None) -> str | None:
-        """The cause that a peer names, without what it says of it, which is kept for people."""
+    def explain(self, own: Incarnation, reason: str) -> None:
+        """Keep the first reason that is given for a room's failure. The oldest are forgotten when there are many."""
+        if own.pair not in self._reasons:
+            _keep(self._reasons, own.pair, reason)
+
+    def _cause_in(self, own: Incarnation, told: str | None) -> str | None:
+        """The cause that a peer names. The reason behind its colon is kept for people."""
         cause, _, reason = (told or "").partition(": ")
         if reason:
-            self.note(pair, reason)
+            self.explain(own, reason)
         return cause or None
-
-    def note(self, pair: tuple[int, int], reason: str) -> None:
-        """Keep the first thing that was said of a room; the oldest are forgotten when there are many."""
-        if pair not in self._reasons:
-            _keep(self._reasons, pair, reason)
-
-    def tell(self, to: str, message: Message, name: str, incarnation: Incarnation) -> bool:
-        """Hand a message to a node's channel. False when its address is unknown or the channel refuses it."""
-        address = self.directory.get(to)
-        own_name = self._calls_itself.get(to, to)
-        may_wait = not self.stream.recording  # a trace says of each message whether it was sent
-        heard = address is not None and self.plane.send(address.endpoint, own_name, None, message, may_wait)
-        if address is not None and not heard:
-            self._unsent.add(to)
-        if self.stream.recording:
-            serial = self.plane.serial_of(address.endpoint) if address is not None else 0
-            self.emit(Sent(self.now, self.node, to, name, incarnation, serial))
-            if not heard:
-                self.emit(Lost(self.now, to, self.node, name, incarnation, serial))
-        return heard
 
     # -- messages from others
 
@@ -331,73 +324,64 @@ class Host:
             self.loop.contain(self.take, envelope, message)
 
     def take(self, envelope: Envelope, message: Any) -> None:
-        """One message has arrived."""
-        names = self._known_as.get(envelope.node, (envelope.node,))
-        for node in names:
-            known = self.directory.get(node)
-            is_news = isinstance(message, ASKS) if known is None else envelope.epoch >= known.epoch
-            if is_news and known != (envelope.endpoint, envelope.epoch):
-                self._moved(node, Address(envelope.endpoint, envelope.epoch))
-            self._heartbeats.heard(node, envelope.epoch)
-            if node == names[-1] or isinstance(message, OF_NO_ROOM):  # what is said of a room is heard once
-                self._dispatch(envelope if node == envelope.node else replace(envelope, node=node), message)
+        """Handle one message. Any message is a sign of life, under each name by which its sender is known."""
+        if type(message) is wire.Command:
+            hint = wire.hint_in(message)
+            if hint is None:
+                self.on_command(envelope, message)
+                return
+            message = hint
+        kind, peers, epoch = type(message), self.rank.peers, envelope.epoch
+        names = peers.names_of(envelope.node)
+        for name in names:
+            peer = peers.heard(name, epoch, envelope.endpoint, kind is wire.Pong or kind is wire.Metadata)
+            if peer is not None:
+                self._heartbeats.heard(peer)
+            elif kind in ASKS and kind.__name__ in self.rank.MESSAGES:
+                peers.meet(name, Listing(epoch, envelope.endpoint))
+            if kind is wire.Missed:
+                peers.restored(name)
+            elif kind is wire.Goodbye:
+                self.rank.receive("Goodbye", Incarnation(0, 0, self.epoch), name, epoch)
+        if kind is not wire.Goodbye and kind.__name__ in self.rank.MESSAGES:
+            self._hand(names[-1], envelope, message)
 
-    def _moved(self, node: str, address: Address) -> None:
-        """A node listens here now. Nobody listens any more where its former life did: that channel is closed at once,
-        and does not wait for the day on which idle ones are.
-        """
-        known = self.directory.get(node)
-        if known is not None and known.endpoint != address.endpoint and known.epoch < address.epoch:
-            self.plane.retire(known.endpoint)
-        self.directory[node] = address
-
-    def _dispatch(self, envelope: Envelope, message: Any) -> None:
-        if isinstance(message, wire.Command):
-            self.on_command(envelope, message)
-        elif isinstance(message, wire.Missed):
-            self._restored(envelope.node)
-        elif isinstance(message, wire.Goodbye):  # it had drained, and nothing more will come of it
-            self.moment("peer_left", peer=envelope.node)
-            self._over(envelope.node, envelope.epoch)
-        else:
-            self._hand(envelope, message)
-
-    def _hand(self, envelope: Envelope, message: Any) -> None:
-        """A message about a room. Any other, and one of a side that this rank is not, is dropped."""
-        kind = type(message).__name__
-        if kind not in self.rank.MESSAGES:
-            return
-        incarnation = message.incarnation
+    def _hand(self, node: str, envelope: Envelope, message: Any) -> None:
+        """Pass a message about a room to the rank."""
+        kind, incarnation = type(message).__name__, message.incarnation
         if self.stream.recording:
             name = f"{kind} {message.outcome}" if kind == "Status" else kind
-            self.emit(Delivered(self.now, self.node, envelope.node, name, incarnation, envelope.serial))
+            self.emit(Delivered(self.now, self.node, node, name, incarnation, envelope.serial))
         if kind == "Metadata":
-            self.watch(envelope.node, envelope.epoch)
-            # More than all pages that there are here nobody can send: one more is enough to see that.
+            # More pages than this rank has cannot be sent; one more is enough to see that.
             pages = unpack_pages(message.pages[: 4 * (self.pool.layout.page_count + 1)])
             memory = Reach(message.descriptor, message.layout, envelope.epoch)
-            row = None if message.row < 0 else message.row
-            destination = Destination(envelope.node, message.owner, message.index, pages, row, message.required, memory)
-            self.rank.receive(kind, incarnation, destination)
-        elif kind == "Abort":
-            self.watch(envelope.node, envelope.epoch)
-            cause = self._heard(incarnation.pair, message.cause)
-            self.rank.receive(kind, incarnation, message.index, envelope.node, message.owner, cause)
+            nbytes = 40 * len(pages) + len(message.descriptor) + len(message.layout)
+            place = (message.index, pages, None if message.row < 0 else message.row, message.required)
+            self.rank.receive(kind, incarnation, Destination(node, _of(message, envelope), *place, memory, nbytes))
         elif kind == "Status":
-            cause = self._heard(incarnation.pair, message.cause)
+            if self.presumed is not None and message.outcome == "Success":
+                self.presumed.quiet(incarnation, message.index)
+            cause = message.cause and self._cause_in(incarnation, message.cause)
             self.rank.receive(kind, incarnation, message.index, message.outcome, cause)
-        else:
+        elif kind == "Abort":
+            cause = self._cause_in(incarnation, message.cause)
+            self.rank.receive(kind, incarnation, message.index, node, _of(message, envelope), cause)
+        elif kind == "AbortAck":
+            if self.presumed is not None:
+                self.presumed.quiet(incarnation, message.index, envelope.epoch)
             self.rank.receive(kind, incarnation, message.index, envelope.epoch)
+        elif kind == "KeepAlive":
+            self.rank.receive(kind, incarnation, node, _of(message, envelope))
+        else:
+            self.rank.receive(kind, incarnation)
 
-    # -- who is alive
+    # -- observing peers
 
     def _tick(self) -> None:
         due = self.now + TICK_S * self.loop.speed
         try:
             wanted = self._heartbeats.tick(self.now)
-            for life in self.writes.owners():  # nobody probes one that has a successor
-                if self._is_gone(*life):
-                    self.writes.end(*life)
             if self._watch is None:
                 due = wanted
             else:
@@ -405,102 +389,68 @@ class Host:
         finally:
             self.after(max(0.0, due - self.now), self._tick)
 
-    def _ping(self, node: str, serial: int) -> None:
-        state = self._heartbeats.state_of(node)
-        if state is not None and state.state != "Alive":
-            if state.epoch is not None and self._is_gone(node, state.epoch):
-                self._over(node, state.epoch)
-            elif state.state == "Lost" and not self.rank.concerns(node):
-                self.forget(node)
-            elif state.state == "Lost" and engine_of(node) in self._plans:
-                self.call(engine_of(node), partial(self._act, "GET /route", node), partial(self._listed, node))
-        address, own_name = self.directory.get(node), self._calls_itself.get(node, node)
-        is_sent = address is not None and self.plane.send(address.endpoint, own_name, None, wire.Ping(serial))
-        if is_sent and node in self._unsent:
-            self._unsent.remove(node)
-            self._restored(node)
+    def watch_peer(self, node: str, peer: PeerInstance) -> None:
+        """Start to send heartbeats to a peer."""
+        self._heartbeats.watch(peer)
 
-    def _listed(self, node: str, reply: HttpReply) -> None:
-        """What its server says of a lost prefill rank. Probes go to its successor, who may listen elsewhere."""
-        known = self.directory.get(node)
-        if reply.status == 200 and known is not None and (reply.body.process_epoch or 0) > known.epoch:
-            self._found(node, reply.body)
+    def unwatch_peer(self, node: str, peer: PeerInstance) -> None:
+        """Release what a peer costs. The writes to one that has ended are over, whatever the transport says."""
+        self._heartbeats.unwatch(peer)
+        self._unsent.discard(peer)
+        self._hang_up(peer.address)
+        if peer.has_ended:
+            self.writes.end(peer.name, peer.epoch)
+            if self.presumed is not None:
+                self.presumed.peer_ended()
+        self.writes.forget(peer.name)
 
-    def forget(self, node: str) -> None:
-        """A peer has left, or is silent and no room waits for it: what it costs comes back. If it speaks again, it is
-        met anew.
+    def _hang_up(self, address: str) -> None:
+        if all(peer.address != address for peer in self.rank.peers.instances()):
+            self.plane.retire(address)
+
+    def probe_peer(self, node: str, peer: PeerInstance) -> None:
+        """Send one heartbeat to the address of a peer that has ended."""
+        self.plane.send(peer.address, peer.own_name, None, wire.Ping(0))
+        self.after(LINGER_S, self._hang_up, peer.address)
+
+    def _ping(self, peer: PeerInstance, serial: int) -> None:
+        """The probe names no epoch, so that a successor at the same address answers with its own."""
+        if self.plane.send(peer.address, peer.own_name, None, wire.Ping(serial)) and peer in self._unsent:
+            self._unsent.remove(peer)
+            self.rank.peers.restored(peer.name)
+
+    def _missed(self, peer: PeerInstance) -> None:
+        """Report a missed heartbeat. For a prefill rank, also ask its server: a successor may listen elsewhere."""
+        self.rank.peers.missed(peer, self.plane.is_refused(peer.address))
+        if engine_of(peer.name) in self._plans and not peer.is_replaced and self.rank.concerns(peer.name, peer.epoch):
+            self.call(engine_of(peer.name), partial(self._act, "GET /route", peer.name), partial(self._listed, peer))
+
+    def _listed(self, peer: PeerInstance, reply: HttpReply) -> None:
+        if reply.status == 200 and (listing := listing_of(reply.body)).epoch != peer.epoch:
+            self.rank.peers.listed(peer.name, listing)
+
+    def has_exited(self, peer: PeerInstance, fence: bool) -> bool:
+        """Has the peer's process ended on this host, long enough ago for its bytes to have landed? Or, where the writer
+        itself places the bytes, has the transport locked it out?
         """
-        self._heartbeats.unwatch(node)
-        self._unsent.discard(node)
-        address = self.directory.pop(node, None)
-        if address is not None and all(other.endpoint != address.endpoint for other in self.directory.values()):
-            self.plane.retire(address.endpoint)
-        self.writes.forget(node)
-
-    def _suspected(self, node: str) -> None:
-        self.mark(self.node, "peer_suspected")
-        self.moment("peer_suspected", peer=node)
-        state, newest = self._heartbeats.state_of(node), self.true_epoch(engine_of(node))
-        if state is not None and state.epoch is not None and state.epoch < newest:
-            self.declare_dead(node, newest)  # the engine has restarted: requests at its new instance must not fail
-        else:
-            self.rank.suspect(engine_of(node))
-
-    def has_ended(self, node: str, epoch: int) -> bool:
-        """Is it proven that this life of a peer writes here no more? Else ``saw_end`` will tell, where it can."""
-        return self.transport.fence(self._calls_itself.get(node, node), epoch) or self._is_gone(node, epoch)
-
-    def _is_gone(self, node: str, epoch: int) -> bool:
-        """Has its process ended on this host, and was there time to place what it had sent?"""
-        life = self._calls_itself.get(node, node), epoch
+        life = peer.own_name, peer.epoch
+        if fence and self.info is None and self.transport.caps.one_sided and self.transport.fence(*life):
+            return True
         if life not in self._ended and has_ended(*life):
             _keep(self._ended, life, monotonic())
         return monotonic() > self._ended.get(life, math.inf) + PLACED_S
 
-    def declare_dead(self, node: str, alive_since: int, ended: int | None = None) -> None:
-        """Lives of this node before ``alive_since`` serve nobody any more; ``ended`` is proven to be over."""
-        self.mark(self.node, "peer_died")
-        if alive_since > self._alive_since.get(engine_of(node), 0):
-            self.moment("peer_died", peer=node, before_epoch=alive_since)
-        _keep(self._alive_since, engine_of(node), max(alive_since, self._alive_since.get(engine_of(node), 0)))
-        self.rank.declare_dead(node, alive_since, ended)
+    def _saw_close(self, own_name: str, epoch: int) -> None:
+        self.after(EXIT_GRACE_S * self.loop.speed, self.saw_end, own_name, epoch)
 
-    def saw_end(self, node: str, epoch: int) -> None:
-        """The operating system says that this life of a peer process is over (the transport's ``on_death``)."""
-        for name in self._known_as.get(node, (node,)):
-            self._over(name, epoch)
-
-    def part(self, node: str) -> None:
-        """Tell a peer that nothing more will come of this life, and that nothing of it is under way."""
-        self.tell(node, wire.Goodbye("closed"), "Goodbye", NOBODY)
-
-    def _over(self, node: str, epoch: int) -> None:
-        """This life of a peer is proven to be over, and what it cost comes back."""
-        self.declare_dead(node, epoch + 1, epoch)
-        self.writes.end(node, epoch)
-        known = self.directory.get(node)
-        if known is None or known.epoch <= epoch:  # else its successor is known, and stays
-            self.forget(node)
-
-    def _restored(self, node: str) -> None:
-        self.mark(self.node, "link_restored")
-        self.moment("link_restored", peer=node)
-        self.rank.restored(engine_of(node))
-
-    def believed_epoch(self, rank: Any, engine: str) -> int | None:
-        """Process epoch of an engine as this rank's failure detector last saw it, or the next one after a proven end:
-        the bootstrap server may list the dead one for as long as its successor takes to register.
-        """
-        epochs = [
-            state.usable_from
-            for node in self.directory
-            if engine_of(node) == engine and (state := self._heartbeats.state_of(node)) is not None
-        ]
-        return max((epoch for epoch in (*epochs, self._alive_since.get(engine)) if epoch is not None), default=None)
+    def saw_end(self, name: str, epoch: int) -> None:
+        """The transport, or whoever runs the processes, has seen an instance of a rank or of an engine end."""
+        for each in self.rank.peers.names_of(name):
+            self.rank.peers.ended(each, epoch)
 
     def true_epoch(self, engine: str) -> int:
         """The best this process knows; whoever merges the traces of all processes knows better."""
-        return max((a.epoch for node, a in self.directory.items() if engine_of(node) == engine), default=0)
+        return max((peer.epoch for peer in self.rank.peers.instances(engine)), default=0)
 
     # -- HTTP
 
@@ -547,35 +497,11 @@ class Host:
                 _keep(self.misfits, engine, problem)
                 status = MISMATCH
         elif status == 200 and route == "GET /route":
-            body = {detail: self._found(detail, body)}
+            body = {detail: listing_of(body)}
         elif route == "GET /route":
             told = f"GET {engine}/route: {status}; is this the address of prefill's bootstrap server?"
             _keep(self.misfits, engine, told)
         answered(status, body)
-
-    def _found(self, node: str, listed: Endpoint) -> int:
-        """A prefill rank listens there. Returns in which life."""
-        known = self.directory.get(node)
-        if known is not None and listed.process_epoch is not None and listed.process_epoch < known.epoch:
-            return listed.process_epoch  # a late answer must not redirect probes and messages to the old instance
-        self._introduce(node, listed.rank_name)
-        self._moved(node, Address(f"tcp://{listed.rank_ip}:{listed.rank_port}", listed.process_epoch or 0))
-        self.watch(node, listed.process_epoch)
-        return listed.process_epoch or 0
-
-    def _introduce(self, node: str, own_name: str | None) -> None:
-        """A rank may have another name for itself than we have, and we several for it: its engine is named by the
-        address of its bootstrap server, which is 127.0.0.1 for one client and a host name for another. Messages bear
-        the name that each rank gives itself; everything here speaks of it as we do. Also of one that has left: the end
-        of a former life of it may come later.
-        """
-        former = self._calls_itself.pop(node, node)
-        others = tuple([name for name in self._known_as.pop(former, ()) if name != node])
-        if others:
-            self._known_as[former] = others
-        if own_name is not None:
-            self._calls_itself[node] = own_name
-            self._known_as[own_name] = (*self._known_as.get(own_name, ()), node)
 
     def plan(self, engine: str) -> Plan:
         """A prefill engine whose topology has been learned."""
@@ -583,9 +509,10 @@ class Host:
 
     # -- writes
 
-    def post(self, rank: Any, *what: Any) -> None:
+    def post(self, rank: Writer, own: Incarnation, destination: Destination, chunk: int, first: int,
+             pages: tuple[int, ...], last: bool, aux: Any = None) -> None:  # fmt: skip
         """Write pages of a prompt to decode's."""
-        self.writes.post(*what)
+        self.writes.post(own, destination, chunk, first, pages, last, aux)
 
     def abandon(self, own: Incarnation) -> None:
         """Ask for the end of a failed room's writes."""
@@ -594,18 +521,6 @@ class Host:
     def refuse(self, node: str, own: Incarnation) -> bool:
         """Place no byte any more that comes for a room, where this process itself places what comes (tcp)."""
         return not self.transport.caps.one_sided and self.transport.revoke(own)
-
-    def explain(self, own: Incarnation, reason: str) -> None:
-        """What ``why`` says of a room, besides its cause."""
-        self.note(own.pair, reason)
-
-    # -- the router
-
-    def leg_answered(self, rank: Any, request: Request, side: str, cause: str | None) -> None:
-        """Answer the router's leg."""
-        which: Any = side
-        message = "FirstToken" if cause is None else "Error"
-        self.tell("R", wire.Reply(request.rid, which, cause), message, Incarnation(*request.pair, 0))
 
     def close(self) -> None:
         """End all HTTP calls, and their thread."""
@@ -618,6 +533,17 @@ def _keep(table: dict[K, V], key: K, value: V) -> None:
     table[key] = value
     if len(table) > REASONS_MAX:
         del table[next(iter(table))]
+
+
+def _of(message: wire.Metadata | wire.Abort | wire.KeepAlive, envelope: Envelope) -> Incarnation:
+    """The sender's own incarnation in a message. Its epoch is the envelope's, by which the sender is known."""
+    return message.owner if message.owner[2] == envelope.epoch else message.owner._replace(epoch=envelope.epoch)
+
+
+def listing_of(listed: Endpoint) -> Listing:
+    """A bootstrap server's answer about one rank, as the peer table takes it."""
+    address = f"tcp://{listed.rank_ip}:{listed.rank_port}"
+    return Listing(listed.process_epoch or 0, address, listed.rank_name, listed.layers or ())
 
 
 def server_name(engine: str) -> str:

@@ -13,16 +13,12 @@ alone, not from what the room machine makes of them, so a defect that lets go of
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-from kvpoll.spec.invariants import Watch
-from kvpoll.spec.protocol import Protocol
+from kvpoll.spec.invariants import Bounds, Watch
 from kvpoll.spec.trace import Addressed, Fenced, Released, Stream, Violated, WritePosted, WriteSettled
 from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.statemachine.ranks.host import is_of
-
-if TYPE_CHECKING:
-    from kvpoll.runtime.embedded import Receiver
+from kvpoll.statemachine.ranks.receiver import Receiver
 
 JUDGED: Final = ("S1", "S2", "S3", "S4", "S5", "S8", "S10", "S11", "S12", "L6", "L7", "R2", "R3")
 
@@ -30,8 +26,8 @@ JUDGED: Final = ("S1", "S2", "S3", "S4", "S5", "S8", "S10", "S11", "S12", "L6", 
 class LiveWatch(Watch):
     """Monitors at work on one rank's events. Belongs to the loop's thread; its host tells it the time."""
 
-    def __init__(self, stream: Stream, protocol: Protocol, violated: Callable[[Violated], None]) -> None:
-        super().__init__(stream, protocol.bounds, JUDGED)
+    def __init__(self, stream: Stream, bounds: Bounds, violated: Callable[[Violated], None]) -> None:
+        super().__init__(stream, bounds, JUDGED)
         stream.subscribe(Violated, violated)
 
     def presumed(self, rank: Receiver) -> PresumedWrites:
@@ -59,8 +55,8 @@ class PresumedWrites:
     def _addressed(self, event: Addressed) -> None:
         """A prefill rank is about to learn where to write. What it is told again begins no second write."""
         rank, own = self.rank, event.incarnation
-        entry = rank.by_pair.get(own.pair)
-        peer = next((each for each in rank.peers.get(rank.key(own), ()) if each.node == event.peer), None)
+        entry = rank.entries.get(own.pair)
+        peer = next((each for each in rank.routes.get(rank.key(own), ()) if each.node == event.peer), None)
         told = self._told.setdefault(own, set())
         if entry is None or peer is None or peer.dummy or peer.bit in told:
             return
@@ -73,6 +69,7 @@ class PresumedWrites:
 
     def _released(self, event: Released) -> None:
         self._told.pop(event.incarnation, None)
+        self._settle_ended(event.incarnation)
 
     def _fenced(self, event: Fenced) -> None:
         """This rank itself places nothing any more of what comes for the room."""
@@ -81,19 +78,19 @@ class PresumedWrites:
 
     def quiet(self, own: Incarnation, bit: int, epoch: int | None = None) -> None:
         """A prefill rank says, in this life, that nothing of its writes is under way; None: in that which wrote."""
-        _, node, life = self._open.get(own, {}).get(bit, (0, "", None))
-        if life is not None and (epoch is None or self._has_ended(node, life, epoch)):
+        _, _, life = self._open.get(own, {}).get(bit, (0, "", None))
+        if life is not None and epoch in (None, life):
             self._settle(own, bit)
 
-    def ended(self, rank: str, alive_since: int, ended: int | None) -> None:
-        """Lives of an engine, or a rank of it, before this one serve nobody any more, and of one the end is known."""
-        for own, presumed in list(self._open.items()):
-            for bit, (_, node, life) in list(presumed.items()):
-                if is_of(node, rank) and life < alive_since and self._has_ended(node, life, ended):
-                    self._settle(own, bit)
+    def peer_ended(self) -> None:
+        """The end of a prefill process is proven."""
+        for own in list(self._open):
+            self._settle_ended(own)
 
-    def _has_ended(self, node: str, life: int, ended: int | None) -> bool:
-        return life == ended or self.rank.host.has_ended(node, life)
+    def _settle_ended(self, own: Incarnation) -> None:
+        for bit, (_, node, epoch) in list(self._open.get(own, {}).items()):
+            if self.rank.peers.is_quiet(node, epoch):
+                self._settle(own, bit)
 
     def _settle(self, own: Incarnation, bit: int) -> None:
         serial, node, _ = self._open[own].pop(bit)

@@ -12,16 +12,16 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from socket import SHUT_RDWR
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final, Protocol
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, generate_latest, start_http_server
 
 from kvpoll.runtime.forks import keep_port_from_children
-from kvpoll.runtime.transfer import KVPoll, Transfer
+from kvpoll.runtime.host import Host
+from kvpoll.runtime.transfer import KVPoll, Owner, Transfer
 from kvpoll.spec.source import BadInput
-
-if TYPE_CHECKING:
-    from kvpoll.runtime.endpoint import Endpoint
+from kvpoll.spec.trace import Violated
+from kvpoll.statemachine.ranks.receiver import DECLINED
 
 MILLISECONDS: Final = (1, 2, 5, 10, 25, 50, 100, 250, 500, 1000, 2500, 5000, 30_000, 120_000)
 """SGLang's buckets, and two more up to the longest deadline."""
@@ -32,14 +32,21 @@ CAUSES_MAX: Final = 64
 PORT_MAX: Final = 65_535
 CONNECTIONS_MAX: Final = 16
 
-DECLINED: Final = "declined"
-"""The cause of a request that decode never began: nothing has failed."""
+
+class Measured(Owner, Protocol):
+    """The endpoint that is measured (``runtime.endpoint.Endpoint``, which describes these)."""
+
+    host: Host
+    violations: list[Violated]
+
+    def health(self) -> dict[str, Any]: ...
+    def waiting_for_rows(self) -> int: ...
 
 
 class EndpointMetrics:
     """Counters and histograms of one endpoint; gauges look when they are read. ``registry`` is its own."""
 
-    def __init__(self, endpoint: Endpoint) -> None:
+    def __init__(self, endpoint: Measured) -> None:
         self.registry = CollectorRegistry()
         self._endpoint = endpoint
         node, writes, plane = endpoint.node, endpoint.host.writes, endpoint.host.plane
@@ -58,12 +65,12 @@ class EndpointMetrics:
         self._succeeded = self._outcomes.labels(node, "ok")
         self._causes: set[str] = set()
         self._watch("kvpoll_transfers_live", "Transfers in progress.", lambda: len(endpoint.transfers))
-        quarantined = endpoint.rank.quarantined_pages
+        quarantined = endpoint.host.rank.quarantined_pages
         self._watch("kvpoll_pages_quarantined", "Pages held because a writer may still be writing.", quarantined)
         self._watch("kvpoll_writes_unsettled", "Writes posted and not yet known to have drained.", writes.__len__)
-        self._watch("kvpoll_writes_waiting", "Transfers that wait for an aux row here.", endpoint.rank.waiting_for_rows)
+        self._watch("kvpoll_writes_waiting", "Transfers that wait for an aux row here.", endpoint.waiting_for_rows)
         self._watch("kvpoll_bytes_written", "Bytes that this rank has written to peers.", lambda: writes.bytes_done)
-        self._watch("kvpoll_rooms", "Rooms in the table, tombstones included.", lambda: len(endpoint.rank.rooms))
+        self._watch("kvpoll_rooms", "Rooms in the table, tombstones included.", lambda: len(endpoint.host.rank.rooms))
         self._watch("kvpoll_callback_errors", "Callbacks of the engine that raised.", lambda: endpoint.callback_errors)
         self._watch("kvpoll_defects", "Calls inside the endpoint that raised.", endpoint.host.loop.failed.total)
         self._watch("kvpoll_messages_missed", "Control messages that never arrived.", lambda: plane.missed)

@@ -3,15 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final, Protocol
 
-from kvpoll.runtime.bootstrap.client import Reply
+from kvpoll.runtime.bootstrap.client import Act, Reply
+from kvpoll.runtime.bootstrap.rows import RankInfo
+from kvpoll.statemachine.ranks.host import Host
 from kvpoll.statemachine.roles import Peer
 
-if TYPE_CHECKING:
-    from kvpoll.runtime.host import Host
-
 FORGOTTEN: Final = 404
+
+
+class CallingHost(Host, Protocol):
+    """A host that can call bootstrap servers. info: what its rank registers as, on prefill."""
+
+    info: RankInfo | None
+
+    def call(self, engine: str, act: Act, then: Callable[[Reply], None]) -> bool:
+        """Call the bootstrap server of an engine in another thread."""
 
 
 class ServerWatch:
@@ -19,7 +27,7 @@ class ServerWatch:
 
     def __init__(
         self,
-        host: Host,
+        host: CallingHost,
         engine: str,
         forgotten: Callable[[], Any] = lambda: None,
         suspect: Callable[[], Any] = lambda: None,

@@ -18,13 +18,15 @@ import time
 from collections.abc import Callable, Sequence
 from enum import IntEnum
 from operator import index
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from kvpoll.runtime.pools import aux_row
+from kvpoll.runtime.pools.pool import KVPool
+from kvpoll.runtime.settings import Settings
 from kvpoll.spec.source import BadInput
-
-if TYPE_CHECKING:
-    from kvpoll.runtime.endpoint import DecodeEndpoint, Endpoint, PrefillEndpoint
+from kvpoll.statemachine.ranks.rank import Rank
+from kvpoll.statemachine.ranks.receiver import Receiver
+from kvpoll.statemachine.ranks.sender import Sender
 
 _log = logging.getLogger("kvpoll.runtime")
 
@@ -43,6 +45,22 @@ class TransferError(Exception):
     """A call came at a moment when it cannot mean anything. One line: cause, mend."""
 
 
+class Owner(Protocol):
+    """The endpoint of a transfer (``runtime.endpoint.Endpoint``, which describes these)."""
+
+    node: str
+    settings: Settings
+    pool: KVPool
+    transfers: dict[tuple[int, int], Transfer]
+    is_closed: bool
+    callback_errors: int
+
+    def do(self, function: Callable[..., Any], *arguments: Any) -> None: ...
+    def contained(self, transfer: Transfer, function: Callable[..., Any], arguments: tuple[Any, ...]) -> None: ...
+    def refuse_own_thread(self, what: str) -> None: ...
+    def finish(self, pair: tuple[int, int]) -> None: ...
+
+
 class Transfer:
     """One request's transfer on this rank. Made by ``admit``; any thread may use it.
 
@@ -54,13 +72,15 @@ class Transfer:
 
     def __init__(
         self,
-        endpoint: Endpoint,
+        endpoint: Owner,
+        rank: Rank,
         rid: str | None,
         pair: tuple[int, int],
         on_poll: Callable[[Any, KVPoll], None] | None = None,
         on_pages_free: Callable[[Any], None] | None = None,
     ) -> None:
         self.endpoint = endpoint
+        self._rank = rank
         self.pair = pair
         self.rid = rid or f"{pair[0]}/{pair[1]}"
         self.on_poll = on_poll
@@ -178,7 +198,7 @@ class Transfer:
                 return
             if self.given_up_as is None:
                 self.given_up_as = cause
-        self._order(self.endpoint.rank.give_up, self.pair, cause)
+        self._order(self._rank.abort, self.pair, cause)
 
     def release(self) -> None:
         """The engine is done with this transfer, and on decode with its pages. Gives up what is not over yet.
@@ -189,7 +209,7 @@ class Transfer:
             if self._is_released:
                 return
             self._is_released = True
-        self._order(self.endpoint.rank.finish, self.pair)
+        self._order(self.endpoint.finish, self.pair)
 
     def _ending(self) -> contextlib.AbstractContextManager[Any]:
         """The lock, unless the endpoint closes: the signal handler that closes it may have interrupted its holder."""
@@ -258,7 +278,7 @@ class PrefillTransfer(Transfer):
     cache; prefill sends the last ``wanted`` pages then. 0 on a rank of which decode needs nothing (MLA).
     """
 
-    endpoint: PrefillEndpoint
+    _rank: Sender
     wanted: int | None = None
     _sent_last = False
 
@@ -308,14 +328,18 @@ class PrefillTransfer(Transfer):
                 return False
             self._sent_last = last
             self._give(given)
-        self._order(self.endpoint.rank.send_chunk, self.pair, given, last, row, after)
+        self._order(self._rank.send, self.pair, given, last, row, getattr(after, "query", after))
         return True
+
+    def computed(self) -> None:
+        """End the computation of a request that was admitted with ``computing=True``: the wait for decode starts."""
+        self._order(self._rank.computed, self.pair)
 
 
 class DecodeTransfer(Transfer):
     """Decode's end: the destination."""
 
-    endpoint: DecodeEndpoint
+    _rank: Receiver
     _is_published = False
     _is_committed = False
 
@@ -342,7 +366,7 @@ class DecodeTransfer(Transfer):
                 return False
             self._is_published = True
             self._give(given)
-        self._order(self.endpoint.rank.publish_to, self.pair, given)
+        self._order(self._rank.publish, self.pair, given)
         return True
 
     def commit(self) -> None:
@@ -359,7 +383,7 @@ class DecodeTransfer(Transfer):
             if self.given_up_as is not None or self._is_released:
                 raise TransferError(f"commit: {self.rid} was given up before; its pages may belong to another transfer")
             self._is_committed = True
-        self._order(self.endpoint.rank.commit, self.pair)
+        self._order(self._rank.commit, self.pair)
 
     def abort(self, cause: str = "aborted") -> None:
         """Give up, unless it is committed. See ``Transfer.abort``."""
@@ -370,8 +394,8 @@ class DecodeTransfer(Transfer):
         """What prefill said with its last pages, from Success until ``release``; None when the row is not this
         request's (S5), and where the layout has none.
         """
-        row = self.endpoint.rank.row_of(self.pair) if self._poll == KVPoll.Success else None
-        found = None if row is None else aux_row.unpack(self.endpoint.pool.get_row(row))
+        rows = self._rank.aux.held.get(self.pair) if self._poll == KVPoll.Success else None
+        found = aux_row.unpack(self.endpoint.pool.get_row(rows[0])) if rows else None
         return found if found is not None and found.pair == self.pair else None
 
 

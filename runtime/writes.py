@@ -10,20 +10,20 @@ from __future__ import annotations
 import logging
 from collections import Counter, deque
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 
+from kvpoll.runtime.loop import Loop
 from kvpoll.runtime.pools.aux_row import AuxRow, pack
 from kvpoll.runtime.pools.layout import Layout, mismatch
 from kvpoll.runtime.pools.plan import Copier
+from kvpoll.runtime.pools.pool import KVPool
 from kvpoll.runtime.transports.interface import Copies, Progress, Tag, Transport, TransportError
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import WriteLanded, WritePosted, WriteSettled
 from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.statemachine.ranks.host import Destination, is_of
-
-if TYPE_CHECKING:
-    from kvpoll.runtime.host import Host
-    from kvpoll.runtime.pools.pool import KVPool
+from kvpoll.statemachine.mapping import unwritten_layers
+from kvpoll.statemachine.ranks.host import Destination, Host, is_of
+from kvpoll.statemachine.ranks.sender import Sender
 
 Pair = tuple[int, int]
 PEERS_KEPT: Final = 1024
@@ -31,6 +31,13 @@ PEERS_KEPT: Final = 1024
 
 _NOTHING_SAID: Final = AuxRow(0, 0, None, 0, 0, 0)
 _log = logging.getLogger("kvpoll.runtime")
+
+
+class WriteHost(Host, Protocol):
+    """The host of the writes."""
+
+    node: str
+    loop: Loop
 
 
 class Reach(NamedTuple):
@@ -50,6 +57,7 @@ class _Order(NamedTuple):
     first: int
     pages: tuple[int, ...]
     last: bool
+    aux: AuxRow | None
 
 
 class _Write(NamedTuple):
@@ -64,18 +72,19 @@ class _Write(NamedTuple):
 
 
 class Writes:
-    """Posts copies and polls them. Belongs to the loop's thread; ``wake`` may be called from any.
+    """Posts copies and polls them. Belongs to the loop's thread; ``wake`` may be called from any."""
 
-    said: what the engine has told of a room, for its aux row.
-    """
+    rank: Sender
+    """The rank that has posted them."""
 
-    def __init__(self, host: Host, pool: KVPool, transport: Transport) -> None:
+    def __init__(self, host: WriteHost, pool: KVPool, transport: Transport, has_all_layers: bool = False) -> None:
+        """has_all_layers: no other pipeline stage writes the layers that this rank lacks."""
+        self.has_all_layers = has_all_layers
         self.host = host
         self.pool = pool
         self.transport = transport
         self.bytes_done = 0
         self.failed = 0
-        self.said: dict[Pair, AuxRow] = {}
         self._serial = 0
         self._pending: dict[int, _Write] = {}
         self._unsettled: dict[int, _Write] = {}
@@ -96,14 +105,24 @@ class Writes:
         """Writes that wait for an aux row."""
         return sum(map(len, list(self._waiting.values())))
 
+    @property
+    def is_blocked(self) -> bool:
+        """Is every aux row held by a failed write that has not settled? Then no request can finish. Any thread."""
+        return 0 < self.pool.layout.rows <= sum(write.row is not None for write in list(self._unsettled.values()))
+
     def problem(self, destination: Destination) -> str | None:
         """Why this rank cannot write to a destination's memory: one line, or None. Nothing is sent."""
         reach: Reach = destination.memory
+        if len(destination.pages) > self.pool.layout.page_count:
+            return f"decode published more pages than the {self.pool.layout.page_count} of this prefill rank"
         return self._judged(destination.node, reach.descriptor, reach.layout, reach.epoch)
 
     def _judge(self, node: str, descriptor: bytes, layout: bytes, epoch: int) -> str | None:
         try:
-            found = mismatch(self.pool.layout, Layout.from_bytes(layout))
+            ours, theirs = self.pool.layout, Layout.from_bytes(layout)
+            found = mismatch(ours, theirs)
+            if found is None and self.has_all_layers:
+                found = unwritten_layers(theirs.all_layers, [ours.all_layers])
             self.transport.connect(descriptor, node, epoch)
         except (BadInput, TransportError, ValueError) as error:
             return str(error)
@@ -137,8 +156,9 @@ class Writes:
             self.transport.let_go(node)
 
     def post(
-        self, own: Incarnation, destination: Destination, chunk: int, first: int, pages: tuple[int, ...], last: bool
-    ) -> None:
+        self, own: Incarnation, destination: Destination, chunk: int, first: int, pages: tuple[int, ...], last: bool,
+        aux: AuxRow | None = None,
+    ) -> None:  # fmt: skip
         """Write pages of a prompt to the destination's, and with the last of them the aux row, if this rank fills it.
 
         That one waits for an aux row. The last quarter of them is for peers that use none: one that stands still leaves
@@ -146,7 +166,7 @@ class Writes:
         """
         fills = last and destination.row is not None and self.pool.layout.rows > 0
         if fills and not self._has_row_for(destination.node):
-            order = _Order(own, destination, chunk, first, pages, last)
+            order = _Order(own, destination, chunk, first, pages, last, aux)
             self._waiting.setdefault(destination.node, deque()).append(order)
             return
         self._serial += 1
@@ -160,11 +180,11 @@ class Writes:
             theirs, to = destination.incarnation, destination.node
             host.emit(WritePosted(host.now, host.node, serial, theirs, to, chunk, last, pages, targets, target_row))
         try:
-            peer, ranges = self._ranges(own, destination, pages, targets, row, first + len(pages))
+            peer, ranges = self._ranges(own, destination, pages, targets, row, first + len(pages), aux)
             handle = self.transport.post(peer, ranges, Tag(destination.incarnation, serial))
         except (BadInput, TransportError, ValueError, LookupError) as error:
             _log.warning("%s: write %d to %s cannot be posted: %s", host.node, serial, destination.node, error)
-            host.note(own.pair, str(error))
+            host.explain(own, str(error))
             self._free(row, destination.node)
             host.loop.soon(self._refused, own, serial)
             return
@@ -180,7 +200,7 @@ class Writes:
         groups = self.pool.layout.groups
         if len(groups) == 1:
             return destination.pages[first : first + len(pages)]
-        sent, found = self.host.rank.by_pair[own.pair].pages[:first], []
+        sent, found = self.rank.entries[own.pair].pages[:first], []
         theirs = Layout.from_bytes(destination.memory.layout).groups
         for (here, ours), (there, other) in zip(groups, theirs, strict=True):
             wanted = [page for page in destination.pages if there <= page < there + other.pages]
@@ -191,23 +211,23 @@ class Writes:
     def _refused(self, own: Incarnation, serial: int | None = None) -> None:
         """Nothing was sent, so nothing is in flight: failed and settled are one moment."""
         self.failed += 1
-        self.host.rank.write_ended(own, "failed")
+        self.rank.write_ended(own, "failed")
         if serial is not None:
             self._settle(serial, False)
-        self.host.rank.write_ended(own, "settled")
+        self.rank.write_ended(own, "settled")
 
     def _ranges(
         self, own: Incarnation, destination: Destination, pages: tuple[int, ...], targets: tuple[int, ...],
-        row: int | None, sent: int,
+        row: int | None, sent: int, aux: AuxRow | None,
     ) -> tuple[Any, Copies]:  # fmt: skip
         reach: Reach = destination.memory
         known = self._copier(reach.layout)
         peer = self.transport.connect(reach.descriptor, destination.node, reach.epoch)
         if row is None or destination.row is None:
             return peer, known.copies(pages, targets)
-        (room, attempt, _), told = destination.incarnation, self.said.get(own.pair, _NOTHING_SAID)
+        (room, attempt, _), told = destination.incarnation, aux or _NOTHING_SAID
         tokens = told.first_token, told.prompt_tokens, told.cached_tokens
-        whole = AuxRow(room, attempt, *tokens, sent, self.host.rank.unique_index, told.payload)
+        whole = AuxRow(room, attempt, *tokens, sent, self.rank.unique_index, told.payload)
         self.pool.put_row(row, pack(whole, self.pool.layout.row_bytes))
         return peer, known.copies(pages, targets, (row, destination.row))
 
@@ -247,7 +267,7 @@ class Writes:
         if host.wants(WriteLanded):
             host.emit(WriteLanded(host.now, destination.node, write.serial, destination.incarnation, write.pages))
         self._settle(write.serial, True)
-        self.host.rank.write_ended(write.own, "completed")
+        self.rank.write_ended(write.own, "completed")
 
     def _failed(self, handle: int, write: _Write, reason: str | None, drained: bool) -> None:
         self.failed += 1
@@ -255,8 +275,8 @@ class Writes:
         _log.log(level, "%s: write %d to %s failed: %s", self.host.node, write.serial, write.destination.node, reason)
         self._unsettled[handle] = write
         if reason is not None:
-            self.host.note(write.own.pair, reason)
-        self.host.rank.write_ended(write.own, "failed")
+            self.host.explain(write.own, reason)
+        self.rank.write_ended(write.own, "failed")
         if drained:
             self._drained(handle, write)
 
@@ -266,7 +286,7 @@ class Writes:
         self.transport.forget(handle)
         self._free(write.row, write.destination.node)
         self._settle(write.serial, False)
-        self.host.rank.write_ended(write.own, "settled")
+        self.rank.write_ended(write.own, "settled")
 
     def _has_row_for(self, node: str) -> bool:
         kept = self.pool.layout.rows // 4 or self.pool.layout.rows > 1

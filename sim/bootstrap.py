@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from kvpoll.sim.world import World
 from kvpoll.spec.trace import Answered, NodeStarted, NodeStopped, Requested
 from kvpoll.statemachine.roles import DpEntry, Registry
-
-if TYPE_CHECKING:
-    from kvpoll.sim.world import World
 
 Reply = Callable[[int | str, Any], None]
 

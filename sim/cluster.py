@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from kvpoll.sim.bootstrap import BootstrapServer
 from kvpoll.sim.engines import DecodeEngine, Engine, PrefillEngine
+from kvpoll.sim.schedulers.worker import Worker
 from kvpoll.sim.transport import Transport
+from kvpoll.sim.world import World
 from kvpoll.spec.trace import Surveyed
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.ranks.engine import share_of
-from kvpoll.statemachine.ranks.host import Plan, Request, engine_of
+from kvpoll.statemachine.ranks.host import PeerInstance, Reply, Request, engine_of
+from kvpoll.statemachine.ranks.rank import Rank
 from kvpoll.statemachine.ranks.router import Router
-
-if TYPE_CHECKING:
-    from kvpoll.sim.world import World
 
 
 class Cluster:
@@ -23,16 +23,18 @@ class Cluster:
 
     def __init__(self, world: World) -> None:
         self.world = world
-        world.cluster = self
         self.topology = world.topology
-        self.transport = Transport(world)
+        self.transport = Transport(world, self.worker)
+        self.post = self.transport.post
         count = self.topology.prefill.count
         self.servers = [BootstrapServer(world, f"B{number}") for number in range(count)]
-        self.prefill = [PrefillEngine(self, number) for number in range(count)]
-        self.decode = [DecodeEngine(self, number) for number in range(self.topology.decode.count)]
+        self.prefill = [PrefillEngine(world, number) for number in range(count)]
+        self.decode = [DecodeEngine(world, number) for number in range(self.topology.decode.count)]
         self._engines = {engine.name: engine for engine in self.engines()}
         self.router = Router(world, Fleet(self))
-        self.plan = Plan(self.topology.prefill.sizes, self.topology.follows_room, self.topology.mla)
+        self.leg_answered = self.router.leg_answered
+        self._engine_of = {rank: self._engines[engine_of(rank)] for rank in self.topology.ranks}
+        world.cluster = self
         world.network.on_restored = self._restored
 
     def engines(self) -> list[Engine]:
@@ -57,16 +59,31 @@ class Cluster:
         """The bootstrap server of a prefill engine."""
         return self.servers[int(engine[1:])]
 
-    def rank(self, node: str) -> Any:
-        """The rank that lives at a node now, or None."""
-        engine = self._engines.get(engine_of(node))
-        return engine.ranks.get(node) if engine is not None and engine.up else None
+    def worker(self, node: str) -> Worker | None:
+        """The worker of a rank, or None while its engine is down."""
+        engine = self._engine_of.get(node)
+        return engine.workers[node] if engine is not None and engine.up else None
+
+    def rank(self, node: str) -> Rank | None:
+        """The sender or receiver of a rank, or None while its engine is down."""
+        worker = self.worker(node)
+        return None if worker is None else worker.rank
+
+    # -- what the world delivers (``world.Nodes``)
 
     def hand(self, node: str, message: str, incarnation: Incarnation, arguments: tuple[Any, ...]) -> None:
-        """A control message arrived at a node."""
-        rank = self.rank(node)
-        if rank is not None:
-            rank.receive(message, incarnation, *arguments)
+        engine = self._engine_of[node]
+        if engine.up:
+            engine.workers[node].receive(message, incarnation, *arguments)
+
+    def request(self, node: str, engine: str, route: str, detail: Any, repeat: int, reply: Reply) -> None:
+        self.server_of(engine).request(node, route, detail, repeat, reply)
+
+    def refuse(self, node: str, own: Incarnation) -> None:
+        self.transport.refused.add((node, own))
+
+    def watch_peer(self, node: str, peer: PeerInstance) -> None:
+        self._engine_of[node].watch_peer(node, peer)
 
     # -- disturbances
 
@@ -87,6 +104,35 @@ class Cluster:
 
         return go_on
 
+    def leave(self, engine: Engine) -> None:
+        """A drained engine exits, and its bootstrap server with it."""
+        engine.exit()
+        self.router.engine_drained(engine.name)
+        self.disturb(engine.name)
+        if isinstance(engine, PrefillEngine):
+            self.server_of(engine.name).stop()
+
+    def restart(self, engine: Engine) -> None:
+        """Start an engine that is down, and its bootstrap server with empty tables."""
+        if isinstance(engine, PrefillEngine):
+            self.server_of(engine.name).start()
+            self.disturb(engine.server)
+        engine.start()
+        self.disturb(engine.name)
+
+    def replace(self, engine: PrefillEngine) -> None:
+        """A prefill engine is paused and a successor takes its place. The writes that it had posted survive."""
+        self.transport.orphan(engine.name)
+        self.world.survivors[engine.name] = engine.epoch
+        self.server_of(engine.name).stop()
+        engine.crash()
+        self.restart(engine)
+
+    def bury(self, engine: str) -> None:
+        """The replaced process of an engine exits."""
+        del self.world.survivors[engine]
+        self.disturb(engine)
+
     def crashed(self, engine: str) -> None:
         """An engine of that name has died."""
         self.transport.forget(engine)
@@ -105,8 +151,8 @@ class Cluster:
         """Look at every idle node: nothing should be left."""
         for engine in self.engines():
             engine.report_health()
-            for rank in engine.ranks.values():
-                self.world.emit(rank.survey())
+            for worker in engine.workers.values():
+                self.world.emit(worker.survey())
         for server in self.servers:
             tables = (("dp_entries", len(server.dp_entries)),)
             self.world.emit(Surveyed(self.world.now, server.name, tables, (), 0))
@@ -121,6 +167,7 @@ class Fleet:
         self.prefill, self.decode = topology.prefill, topology.decode
         self.load_balance, self.follows_room = topology.load_balance, topology.follows_room
         self.latency_s, self.mla = topology.latency_s, topology.mla
+        self.prefill_first = topology.prefill_first
         self.draw = cluster.world.random("rooms").getrandbits
 
     def share(self, tokens: int) -> float:

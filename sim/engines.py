@@ -1,28 +1,30 @@
-"""Engines: server process trees whose ranks live and die together, at one address, life after life.
+"""Simulated engines: process trees whose ranks start and stop together, and restart at the same address.
 
-What a rank does is in ``statemachine.ranks``. Here is what it lives in: its siblings, its failure detectors, and what
-the health endpoint says. The simulator and the explorer run the same engines.
+An engine holds one worker per rank (``sim/schedulers``), their heartbeats, and the health that it reports. The
+simulator and the explorer run the same engines.
 """
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
+from functools import partial
 from random import Random
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
+from kvpoll.sim.detectors import Detector, ServerDetector
+from kvpoll.sim.schedulers.decode import DecodeScheduler
+from kvpoll.sim.schedulers.direct import DirectDecode, DirectPrefill
+from kvpoll.sim.schedulers.lockstep import Group
+from kvpoll.sim.schedulers.prefill import PrefillScheduler
+from kvpoll.sim.schedulers.worker import Worker
+from kvpoll.sim.simulated import Simulated
 from kvpoll.spec.trace import HealthReported, NodeStarted, NodeStopped, covers, engine_of
-from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.decisions import probes_ranks, reports_healthy, watches_server
-from kvpoll.statemachine.ranks import lockstep
-from kvpoll.statemachine.ranks.decode import DecodeRank
-from kvpoll.statemachine.ranks.host import Destination, Request, rank_name
-from kvpoll.statemachine.ranks.prefill import PrefillRank
-from kvpoll.statemachine.roles import Peer
-
-if TYPE_CHECKING:
-    from kvpoll.sim.cluster import Cluster
-    from kvpoll.sim.world import World
-    from kvpoll.statemachine.mapping import Sizes
-    from kvpoll.statemachine.ranks.engine import EngineShape
+from kvpoll.statemachine.mapping import Sizes
+from kvpoll.statemachine.ranks.engine import EngineShape
+from kvpoll.statemachine.ranks.host import PeerInstance, Request, rank_name
+from kvpoll.statemachine.ranks.rank import Rank
+from kvpoll.statemachine.ranks.sender import Sender
 
 
 class Place(NamedTuple):
@@ -42,77 +44,50 @@ def process_name(engine: str, sizes: Sizes, dp: int, pp: int) -> str:
     return rank_name(engine, sizes._replace(tp=1, cp=1), dp, pp, 0)
 
 
-class Simulated:
-    """What simulator and explorer answer alike, as ``statemachine.ranks.host.Host`` explains it: every rank can write
-    to every other, and no process has a successor before it has ended.
-    """
-
-    epochs: dict[str, int]
-
-    def problem(self, destination: Destination) -> str | None:
-        return None
-
-    def has_ended(self, node: str, epoch: int) -> bool:
-        return True
-
-    def abandon(self, own: Incarnation) -> None:
-        """Its writes end, or fail, in their own time."""
-
-    def explain(self, own: Incarnation, reason: str) -> None:
-        """Nobody reads."""
-
-    def believed_epoch(self, rank: Any, engine: str) -> int | None:
-        detectors = rank.engine.detectors
-        return next((d.state.usable_from for d in detectors if d.rank is rank and d.target == engine), None)
-
-    def true_epoch(self, engine: str) -> int:
-        return self.epochs[engine]
-
-
 class Tempo(NamedTuple):
-    """How a rank differs from its siblings in one life. rng: its own draws. pace: how much slower it is."""
+    """How a rank differs from its siblings until it restarts. rng: its own draws. pace: how much slower it is."""
 
     rng: Random
     pace: float
 
 
-class Group(lockstep.Group):
-    """The ranks of one replica and stage."""
+class Engine(ABC):
+    """The base of prefill and decode engines.
 
-    def __init__(self, engine: Engine, dp: int, pp: int) -> None:
-        super().__init__(engine, dp, pp)
-        engine.tempos |= {node: engine.draw_tempo(node) for node in self.own}
-        tp = engine.shape.sizes.tp
-        self.ranks = [engine.seat(self, node, *divmod(index, tp)) for index, node in enumerate(self.own)]
-
-
-class Engine:
-    """Shared by prefill and decode servers: lives, ranks by node name, health, failure detectors.
-
-    groups: its ranks by replica and stage; only the one of this ``part``, where others live in other processes.
+    part: the only group of ranks that this object holds, where the explorer keeps the others elsewhere. groups: the
+    names of the ranks, by replica and stage. workers: by rank name.
     """
 
     side = ""
 
-    def __init__(self, cluster: Cluster, number: int, shape: EngineShape, part: Place | None = None) -> None:
-        self.cluster = cluster
-        self.host: World = cluster.world
+    def __init__(self, host: Simulated, number: int, shape: EngineShape, part: Place | None = None) -> None:
+        self.host = host
         self.shape = shape
         self.name = f"{self.side}{number}"
         self.part = part
         self.process = process_name(self.name, shape.sizes, *part) if part else self.name
-        self.groups: dict[tuple[int, int], Group] = {}
+        self.groups: dict[tuple[int, int], tuple[str, ...]] = {}
         self.up = False
         self.epoch = -1
-        self.ranks: dict[str, Any] = {}
+        self.workers: dict[str, Worker] = {}
         self.tempos: dict[str, Tempo] = {}
         self.slowdowns: list[tuple[str, float]] = []
         self.detectors: list[Detector] = []
-        self.host.alive[self.name] = False
-        self.host.epochs[self.name] = 0
+        topology = host.topology
+        self.dp_attention, self.follows_room = topology.dp_attention, topology.follows_room
+        self.prefill_first, self.counts_attempts = topology.prefill_first, topology.counts_attempts
+        host.alive[self.name] = False
+        host.epochs[self.name] = 0
+
+    @property
+    def ranks(self) -> dict[str, Rank]:
+        """The sender or receiver of each worker."""
+        return {node: worker.rank for node, worker in self.workers.items()}
+
+    # -- starting and stopping
 
     def start(self) -> None:
-        """Begin a life: new epoch, empty tables."""
+        """Start a new process instance: a new epoch, and empty tables."""
         if self.up:
             return
         self.up = True
@@ -120,83 +95,95 @@ class Engine:
         host = self.host
         host.alive[self.name] = True
         host.epochs[self.name] = self.epoch
-        self.build()
-        for node in self.ranks:
+        self.workers = {}
+        for dp, pp in [self.part] if self.part else places_of(self.shape.sizes):
+            group = Group(self, dp, pp)
+            self.groups[dp, pp] = group.own
+            self.tempos |= {node: self._draw_tempo(node) for node in group.own}
+            for index, node in enumerate(group.own):
+                self.workers[node] = self.make_worker(group, node, *divmod(index, self.shape.sizes.tp))
+        for node in self.workers:
             host.emit(NodeStarted(host.now, node, self.epoch))
         self.ready()
 
     def crash(self) -> None:
-        """The process tree dies (a rank that dies takes its engine with it, as in SGLang)."""
-        if not self.up:
-            return
-        self.up = False
-        host = self.host
+        """The process tree dies: a rank that dies takes its engine with it, as in SGLang."""
+        if self.up:
+            self._stop()
+            self.host.crashed(self.name)
+
+    @property
+    def is_drained(self) -> bool:
+        """Has every rank finished a drain?"""
+        return self.up and all(worker.is_drained for worker in self.workers.values())
+
+    def exit(self) -> None:
+        """A drained engine says Goodbye and exits."""
+        for rank in self.ranks.values():
+            rank.say_goodbye()
+        self._stop()
+
+    def _stop(self) -> None:
+        host, self.up = self.host, False
         host.alive[self.name] = False
         for rank in self.ranks.values():
             rank.stopped = rank.timers.stopped = True
             host.emit(NodeStopped(host.now, rank.node, self.epoch))
         self.detectors = []
-        self.cluster.crashed(self.name)
 
-    def build(self) -> None:
-        """Make the ranks of a new life."""
-        places = [self.part] if self.part else places_of(self.shape.sizes)
-        self.groups = {place: Group(self, *place) for place in places}
-        self.ranks = {rank.node: rank for group in self.groups.values() for rank in group.ranks}
+    @abstractmethod
+    def make_worker(self, group: Group, node: str, cp: int, tp: int) -> Worker:
+        """Create the worker of one rank."""
 
-    def seat(self, group: Group, node: str, cp: int, tp: int) -> Any:
-        """Make one rank of a group."""
-        raise AssertionError("an engine of no side")
+    @abstractmethod
+    def ready(self) -> None:
+        """Start what runs beside the workers of a new instance."""
 
-    def draw_tempo(self, node: str) -> Tempo:
-        """How a rank of this life runs."""
-        rng = self.host.random(f"{node}/{self.epoch}")
+    def _draw_tempo(self, node: str) -> Tempo:
+        rng = self.host.random_of(node, self.epoch)
         return Tempo(rng, 1.0 + rng.uniform(0.0, self.shape.skew))
 
+    # -- serving
+
     def accept(self, request: Request, command: tuple[Any, ...]) -> None:
-        """The controller hands a command to the leader of the request's replica."""
-        group = self.groups[self.replica_of(request), 0]
-        group.ranks[0].commands.append(command)
-        group.turns.wake()
+        """Pass a command of the router to the first rank of the request's replica."""
+        replica = request.prefill_dp if self.side == "P" else request.decode_dp
+        self.workers[self.groups[replica, 0][0]].accept(command)
 
-    def replica_of(self, request: Request) -> int:
-        """The number of the replica that runs a request here."""
-        raise AssertionError("an engine of no side")
-
-    def ready(self) -> None:
-        """Called when the ranks of a new life are up."""
-
-    def pace(self, rank: Any) -> float:
+    def pace(self, node: str) -> float:
         """How much slower than nominal this rank runs now."""
-        factor = self.tempos[rank.node].pace
+        factor = self.tempos[node].pace
         for prefix, slowdown in self.slowdowns:
-            if covers(prefix, rank.node):
+            if covers(prefix, node):
                 factor *= slowdown
         return factor
 
-    def is_registered(self) -> bool:
-        """Could a decode rank find this engine's ranks?"""
-        return True
+    def report_health(self) -> None:
+        """Trace what the health endpoint reports."""
+        workers = self.workers.values()
+        is_ready = all(each.rank.can_serve() and not each.rank.is_draining for each in workers)
+        healthy = reports_healthy(self.host.profile, self.up, is_ready, all(each.is_running for each in workers))
+        self.host.emit(HealthReported(self.host.now, self.process, healthy))
 
-    def loops_running(self) -> bool:
-        """Is every scheduler loop alive, and none caught in a collective that can never complete?"""
-        return not any(rank.stopped or rank.collectives.blocked for rank in self.ranks.values())
+    # -- heartbeats
+
+    def _phase(self, node: str) -> float:
+        return self.tempos[node].rng.random()
 
     def disturb(self, target: str) -> None:
-        """Something happened to a node or to the way there: detectors that look at it start probing."""
+        """Something has happened to a node or a link: the detectors that could notice start probing."""
         for detector in self.detectors:
             seen = covers(target, detector.target) or target == "*" or covers(target, detector.rank.node)
             if seen or engine_of(target) in (detector.target, self.name):
                 detector.disturb()
 
-    def report_health(self) -> None:
-        """Say what the health endpoint says."""
-        host = self.host
-        healthy = reports_healthy(host.profile, self.up, self.is_registered(), self.loops_running())
-        host.emit(HealthReported(host.now, self.process, healthy))
-
-
-# ------------------------------------------------------------------------------------------------------ prefill
+    def watch_peer(self, node: str, peer: PeerInstance) -> None:
+        """A rank has met an instance. Probes are needed only if it would not answer them."""
+        host, engine = self.host, engine_of(peer.name)
+        if not host.alive[engine] or host.epochs[engine] != peer.epoch or host.is_silent(node, peer.name):
+            for detector in self.detectors:
+                if (detector.rank.node, detector.target) == (node, engine):
+                    detector.disturb()
 
 
 class PrefillEngine(Engine):
@@ -204,33 +191,30 @@ class PrefillEngine(Engine):
 
     side = "P"
 
-    def __init__(self, cluster: Cluster, number: int, part: Place | None = None) -> None:
-        super().__init__(cluster, number, cluster.topology.prefill, part)
+    def __init__(self, host: Simulated, number: int, part: Place | None = None) -> None:
+        super().__init__(host, number, host.topology.prefill, part)
         self.server = f"B{number}"
-        self.dp_attention = cluster.topology.dp_attention
-        self.follows_room = cluster.topology.follows_room
 
-    def seat(self, group: Group, node: str, cp: int, tp: int) -> PrefillRank:
-        return PrefillRank(self, group, node, group.pp, tp, cp)
+    def make_worker(self, group: Group, node: str, cp: int, tp: int) -> Worker:
+        if self.host.topology.scheduler == "direct":
+            return DirectPrefill(self, node, group.dp)
+        return PrefillScheduler(self, group, node, tp, cp)
+
+    @property
+    def is_drained(self) -> bool:
+        senders = [rank for rank in self.ranks.values() if isinstance(rank, Sender)]
+        return super().is_drained and all(rank.registrar.state == "Left" for rank in senders)
 
     def ready(self) -> None:
-        profile = self.host.profile
-        for rank in self.ranks.values():
-            self.host.after(self.tempos[rank.node].rng.random() * 0.01, rank.register, "Started")
-            if watches_server(profile):
-                self.detectors.append(Detector(rank, self.server))
-            if probes_ranks(profile):
-                for engine in self.cluster.decode:
-                    self.detectors.append(Detector(rank, engine.name, engine.name))
-
-    def is_registered(self) -> bool:
-        return all(rank.registration.state == "Registered" for rank in self.ranks.values())
-
-    def replica_of(self, request: Request) -> int:
-        return request.prefill_dp
-
-
-# ------------------------------------------------------------------------------------------------------- decode
+        host = self.host
+        for node, rank in self.ranks.items():
+            assert isinstance(rank, Sender)
+            host.after(self._phase(node) * 0.01, rank.registrar.register, "Started")
+            if watches_server(host.profile):
+                restarted = partial(rank.registrar.register, "ServerRestarted")
+                self.detectors.append(ServerDetector(host, rank, self.server, self._phase(node), on_restart=restarted))
+            for number in range(host.topology.decode.count) if probes_ranks(host.profile) else ():
+                self.detectors.append(Detector(host, rank, f"D{number}", self._phase(node)))
 
 
 class DecodeEngine(Engine):
@@ -238,72 +222,20 @@ class DecodeEngine(Engine):
 
     side = "D"
 
-    def __init__(self, cluster: Cluster, number: int, part: Place | None = None) -> None:
-        super().__init__(cluster, number, cluster.topology.decode, part)
+    def __init__(self, host: Simulated, number: int, part: Place | None = None) -> None:
+        super().__init__(host, number, host.topology.decode, part)
 
-    def seat(self, group: Group, node: str, cp: int, tp: int) -> DecodeRank:
-        return DecodeRank(self, group, node, tp)
+    def make_worker(self, group: Group, node: str, cp: int, tp: int) -> Worker:
+        if self.host.topology.scheduler == "direct":
+            return DirectDecode(self, node, group.dp)
+        return DecodeScheduler(self, group, node, tp)
 
     def ready(self) -> None:
-        by_rank = probes_ranks(self.host.profile)
-        for rank in self.ranks.values():
-            for engine in self.cluster.prefill:
-                self.detectors.append(Detector(rank, engine.name if by_rank else engine.server, engine.name))
-
-    def replica_of(self, request: Request) -> int:
-        return request.decode_dp
-
-
-# ---------------------------------------------------------------------------------------------------- detectors
-
-
-class Detector:
-    """One process's failure detector of another. It probes only while something may have changed.
-
-    An answered probe of a healthy peer changes nothing, so those are skipped; ``disturb`` starts probing at the
-    detector's own next interval boundary, and it stops when the peer is steadily alive.
-
-    target: whom it probes. engine: whom the rank then takes for dead; "" for its own bootstrap server, whose silence
-    changes nothing, and with whose next life it registers again.
-    """
-
-    def __init__(self, rank: Any, target: str, engine: str = "") -> None:
-        self.rank = rank
-        self.host: World = rank.host
-        self.target = target
-        self.engine = engine
-        self.state = Peer("Alive", self.host.epochs.get(target, 0))
-        self._interval_s = self.host.profile.number("heartbeat_interval_s")
-        self._phase_s = rank.engine.tempos[rank.node].rng.random() * self._interval_s
-        self._probing = False
-
-    def disturb(self) -> None:
-        """Something happened to the target or to the way there."""
-        if not self._probing:
-            self._probing = True
-            now = self.host.now
-            periods = int((now - self._phase_s) // self._interval_s) + 1
-            self.host.after(self._phase_s + periods * self._interval_s - now, self._probe)
-
-    def _probe(self) -> None:
-        if self.rank.stopped:
-            return
         host = self.host
-        reachable = host.alive.get(self.target, False) and not host.network.is_silent(self.rank.node, self.target)
-        fact, detail = ("ProbeAnswered", host.epochs[self.target]) if reachable else ("ProbeMissed", None)
-        self.state, orders = host.machines.peer.step(self.state, fact, detail)
-        for order, _ in orders:
-            if order == "DeclareSuspected":
-                host.mark(self.rank.node, "peer_suspected")
-                if self.engine:
-                    self.rank.suspect(self.engine)
-            elif order == "DeclareReplaced":
-                host.mark(self.rank.node, "peer_died")
-                if self.engine:
-                    self.rank.declare_dead(self.engine, host.epochs[self.target])
+        for node, rank in self.ranks.items():
+            for number in range(host.topology.prefill.count):
+                if probes_ranks(host.profile):
+                    self.detectors.append(Detector(host, rank, f"P{number}", self._phase(node)))
                 else:
-                    self.rank.register("ServerRestarted")
-        if reachable:
-            self._probing = False
-        else:
-            host.after(self._interval_s, self._probe)
+                    lost = partial(rank.suspect, f"P{number}")
+                    self.detectors.append(ServerDetector(host, rank, f"B{number}", self._phase(node), lost, lost))

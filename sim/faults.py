@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from kvpoll.sim.schedulers.direct import DirectWorker
 from kvpoll.sim.topology import Topology
 from kvpoll.spec.source import Source
 from kvpoll.spec.trace import EVENTS, FaultBegan, FaultEnded, covers, engine_of
@@ -33,8 +34,14 @@ FORMS: Final[dict[str, type]] = {
 FOR_EVER_S: Final = 1e9
 """How long a fault of a file lasts that does not say; such a fault ends with the hostile phase."""
 
-ABRUPT: Final = ("process_down", "pause", "jump_clock")
+ABRUPT: Final = ("process_down", "pause", "jump_clock", "replace_process", "drain", "suspect_falsely")
 """Effects on the process in which an event happens; it finishes what it is about first."""
+
+OF_ENGINES: Final = ("process_down", "replace_process", "drain")
+"""Effects on the whole engine of their target."""
+
+DRAIN_CHECK_S: Final = 0.05
+"""How often a draining engine is checked for being done."""
 
 FAULTS_PATH = Path(__file__).parent.parent / "spec" / "faults.toml"
 
@@ -125,7 +132,7 @@ class Injector:
         """The fault takes effect."""
         if self.healed:
             return
-        whole = engine_of(fault.target) if fault.kind.effect == "process_down" else fault.target
+        whole = engine_of(fault.target) if fault.kind.effect in OF_ENGINES else fault.target
         severs = (whole,) if fault.kind.severs else ()
         world = self.world
         world.emit(FaultBegan(world.now, fault.target, fault.id, fault.kind.name, severs))
@@ -153,9 +160,9 @@ class Injector:
         self.world.mark(fault.target, f"fault:{fault.kind.name}")
 
     def struck(self, fault: Fault) -> list[Any]:
-        """The ranks that the target of a fault stands for."""
-        ranks = [rank for engine in self.cluster.engines() for rank in engine.ranks.values()]
-        return [rank for rank in ranks if covers(fault.target, rank.node)]
+        """The workers of the ranks that the target of a fault stands for."""
+        workers = [worker for engine in self.cluster.engines() for worker in engine.workers.values()]
+        return [worker for worker in workers if covers(fault.target, worker.node)]
 
     @property
     def unfired(self) -> list[str]:
@@ -290,7 +297,7 @@ class _Strike:
     def _fail(self, transport: Transport, write: Write) -> None:
         world, parameters = self.injector.world, self.fault.parameters
         placed = int(len(write.pages) * parameters["places"])
-        transport.fail(write, parameters["settle_s"])
+        transport.fail(write, parameters["settle_s"], parameters.get("confirmed", True))
         if placed:
             world.after(parameters["settle_s"] * 0.5, transport.land, write, placed)
 
@@ -304,11 +311,11 @@ def _strike_writes(injector: Injector, fault: Fault) -> Iterator[None]:
 
 def _fail_allocations(injector: Injector, fault: Fault) -> Iterator[None]:
     fail = functools.partial(injector.fired, fault)
-    for rank in injector.struck(fault):
-        rank.kv.fail_next += [fail] * int(fault.parameters["count"])
+    for worker in injector.struck(fault):
+        worker.kv.fail_next += [fail] * int(fault.parameters["count"])
     yield
-    for rank in injector.struck(fault):
-        rank.kv.fail_next = [each for each in rank.kv.fail_next if each is not fail]
+    for worker in injector.struck(fault):
+        worker.kv.fail_next = [each for each in worker.kv.fail_next if each is not fail]
 
 
 def _each_dispatch(injector: Injector, fault: Fault, give_up: Callable[[Request], None]) -> Iterator[None]:
@@ -348,11 +355,9 @@ def _stage_abort(injector: Injector, fault: Fault) -> Iterator[None]:
         engine = injector.cluster.prefill[request.prefill]
         if not engine.up:
             return
-        for rank in engine.groups[request.prefill_dp, int(fault.parameters["stage"])].ranks:
-            entry = rank.by_pair.get(request.pair)
-            if entry is not None and entry.rejected is None:
+        for node in engine.groups[request.prefill_dp, int(fault.parameters["stage"])]:
+            if engine.workers[node].give_up(request, "stage_abort"):
                 injector.fired(fault)
-                rank.deliver("AbortRequested", entry.incarnation, "stage_abort")
 
     return _each_dispatch(injector, fault, give_up)
 
@@ -413,9 +418,73 @@ def _jump_clock(injector: Injector, fault: Fault) -> Iterator[None]:
     """The wall clock moves; whether timers care is the decision deadline_clock."""
     injector.fired(fault)
     if follows_wall_clock(injector.world.profile):
-        for rank in injector.struck(fault):
-            rank.timers.jump(fault.parameters["offset_s"])
+        for worker in injector.struck(fault):
+            worker.rank.timers.jump(fault.parameters["offset_s"])
     yield
+
+
+def _suspect_falsely(injector: Injector, fault: Fault) -> Iterator[None]:
+    """Every rank of the other side loses the heartbeats of a live engine, while its messages and writes go on."""
+    for engine in injector.cluster.engines():
+        for detector in engine.detectors:
+            if detector.target == engine_of(fault.target) and detector.suspect_falsely():
+                injector.fired(fault)
+    yield
+
+
+def _replace_process(injector: Injector, fault: Fault) -> Iterator[None]:
+    """Pause a prefill engine and start its successor. At the end the old process finishes its writes and exits."""
+    cluster = injector.cluster
+    engine = cluster.prefill[int(engine_of(fault.target)[1:])]
+    is_struck = engine.up and engine.name not in injector.world.survivors
+    if is_struck:
+        cluster.replace(engine)
+        injector.fired(fault)
+    yield
+    if is_struck:
+        for write in [each for each in cluster.transport.orphans.values() if covers(engine.name, each.source.node)]:
+            cluster.transport.resume(write)
+        cluster.bury(engine.name)
+
+
+def _drain(injector: Injector, fault: Fault) -> Iterator[None]:
+    """Drain an engine. It exits when it is done and its messages have arrived, and starts again at the end."""
+    cluster, world = injector.cluster, injector.world
+    engine = cluster.engine(engine_of(fault.target))
+    assert engine is not None
+    epoch = engine.epoch
+
+    def check() -> None:
+        if not engine.up or engine.epoch != epoch:
+            return  # it has crashed meanwhile
+        if not engine.is_drained or not world.network.has_sent_all(engine.name):
+            world.after(DRAIN_CHECK_S, check)
+            return
+        cluster.leave(engine)
+        if fault.id not in injector.active:
+            cluster.restart(engine)
+
+    if engine.up and engine.name not in cluster.router.draining:
+        cluster.router.drain(engine.name)
+        injector.fired(fault)
+        world.after(DRAIN_CHECK_S, check)
+    yield
+    if not engine.up and not _is_held_down(injector, engine.name):
+        cluster.restart(engine)
+
+
+def _call_early(injector: Injector, fault: Fault) -> Iterator[None]:
+    """A direct engine aborts, releases or declines a request at a moment when that is legal but not due."""
+
+    def call(request: Request) -> None:
+        workers = [each for each in injector.struck(fault) if isinstance(each, DirectWorker)]
+        calls = [(each, name) for each in workers for name in each.legal_calls() if name.endswith(f" {request.rid}")]
+        if calls:
+            worker, name = injector.rng.choice(calls)
+            injector.fired(fault)
+            worker.call(name)
+
+    return _each_dispatch(injector, fault, call)
 
 
 EFFECTS: Final[dict[str, Effect]] = {
@@ -435,6 +504,10 @@ EFFECTS: Final[dict[str, Effect]] = {
     "override_dp": _override_dp,
     "reuse_rooms": _reuse_rooms,
     "jump_clock": _jump_clock,
+    "suspect_falsely": _suspect_falsely,
+    "replace_process": _replace_process,
+    "drain": _drain,
+    "call_early": _call_early,
 }
 
 
@@ -443,7 +516,13 @@ EFFECTS: Final[dict[str, Effect]] = {
 
 def draw_faults(rng: random.Random, topology: Topology, until_s: float) -> list[Fault]:
     """One fault of every kind, each somewhere in [0, until_s) with drawn strength."""
-    return [draw_fault(rng, kind, topology, until_s) for kind in kinds().values() if kind.draw]
+    return [draw_fault(rng, kind, topology, until_s) for kind in drawable(topology)]
+
+
+def drawable(topology: Topology) -> list[Kind]:
+    """The kinds that a seed draws from in this cluster."""
+    is_direct = topology.scheduler == "direct"
+    return [kind for kind in kinds().values() if kind.draw and (is_direct or kind.effect != "call_early")]
 
 
 MOMENTS: Final = ("at_s", "after_s")
@@ -495,6 +574,7 @@ def _target(rng: random.Random, what: str, topology: Topology) -> str:
         "decode_rank": [rank for rank in topology.ranks if rank[0] == "D"],
         "any_rank": topology.ranks,
         "router": ["R"],
+        "everyone": ["*"],
         "link": [prefill],
     }
     return rng.choice(choices[what])

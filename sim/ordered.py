@@ -18,9 +18,14 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from kvpoll.sim.cluster import Cluster
+from kvpoll.sim.engines import Engine
+from kvpoll.sim.schedulers.direct import DirectWorker
+from kvpoll.sim.schedulers.scheduler import Scheduler
+from kvpoll.sim.schedulers.worker import Worker
 from kvpoll.sim.transport import Write
 from kvpoll.sim.workload import Arrival
 from kvpoll.sim.world import World
+from kvpoll.spec.invariants.monitor import DRAIN, STALE_RESUME
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import FaultBegan, Healed, covers, engine_of
 
@@ -34,7 +39,8 @@ STEP_S: Final = 0.001
 """How much time passes with each line, unless it is a deadline that everybody waits for."""
 
 FAULTS: Final = (
-    " (with an error|too late|passes early|fails|stands still|has no memory|is set back|cut off|astray|reuses|twice)"
+    " (with an error|too late|passes early|fails|stands still|has no memory|is set back|cut off|astray|reuses|twice"
+    "|falsely)"
 )
 """Words that say that something is done to the cluster."""
 
@@ -88,9 +94,9 @@ def write_name(write: Any) -> str:
 
 
 @contextmanager
-def without_memory(ranks: Iterable[Any]) -> Iterator[None]:
-    """Whoever asks these ranks for pages meanwhile gets none."""
-    pools = [rank.kv for rank in ranks]
+def without_memory(workers: Iterable[Worker]) -> Iterator[None]:
+    """Make the allocations of these workers fail meanwhile."""
+    pools = [worker.kv for worker in workers]
     for pool in pools:
         pool.fail_next = [lambda: None]
     yield
@@ -105,11 +111,6 @@ def submit(router: Any, ask: Ask, shift: int = 0) -> Any:
     request = router.submit(ask.rid, ask.input_tokens, ask.output_tokens, ask.room)
     router.override = None
     return request
-
-
-def give_up(rank: Any, pair: tuple[int, int]) -> None:
-    """A pipeline stage gives a request up by itself."""
-    rank.deliver("AbortRequested", rank.by_pair[pair].incarnation, "stage_abort")
 
 
 class Waiting(NamedTuple):
@@ -207,10 +208,13 @@ class Order:
     def _take_named(self, name: str) -> None:
         self._take(self._find(name, lambda waits: name_of(waits.function) == name))
 
+    def _workers(self, process: str) -> list[Worker]:
+        """The workers of an engine, or of a part of it."""
+        engine = self.cluster.engine(engine_of(process))
+        return [worker for node, worker in engine.workers.items() if covers(process, node)] if engine else []
+
     def _ranks(self, process: str) -> list[Any]:
-        """The ranks of an engine, or of a part of it."""
-        engine: Any = self.cluster.engine(engine_of(process))
-        return [rank for node, rank in engine.ranks.items() if covers(process, node)] if engine else []
+        return [worker.rank for worker in self._workers(process)]
 
     # -- what happens by itself
 
@@ -255,9 +259,9 @@ class Order:
             if again:
                 self.world.after(STEP_S, heard.function, *heard.arguments)
         if node == "R" or what == "Step":
-            for rank in self._ranks(to):
-                turn = next((waits for waits in self.world.waiting if waits.function == rank.begin_turn), None)
-                if turn is not None and (rank.commands if node == "R" else rank.node == to):
+            for worker in [each for each in self._workers(to) if isinstance(each, Scheduler)]:
+                turn = next((waits for waits in self.world.waiting if waits.function == worker.begin_turn), None)
+                if turn is not None and (worker.commands if node == "R" else worker.node == to):
                     self._take(turn)
 
     def answer(self, server: str, engine: str, how: str | None, call: str) -> None:
@@ -309,12 +313,12 @@ class Order:
         """A write lands, or is cut where its target has died."""
         self._take(self._write(engine, name))
 
-    def fail_write(self, engine: str, name: str) -> None:
-        """A write fails; it is over later."""
+    def fail_write(self, engine: str, unconfirmed: str | None, name: str) -> None:
+        """A write fails; it is over later, if that is ever confirmed."""
         found = self._write(engine, name)
         self.world.waiting.remove(found)
         self.failed[name] = found.arguments[0]
-        self.cluster.transport.fail(found.arguments[0], 1.0)
+        self.cluster.transport.fail(found.arguments[0], 1.0, not unconfirmed)
 
     def land_write(self, engine: str, name: str) -> None:
         """The bytes of a failed write arrive."""
@@ -337,11 +341,58 @@ class Order:
 
     def give_up(self, engine: str, node: str, rid: str) -> None:
         """A pipeline stage gives a request up by itself."""
-        give_up(self.cluster.rank(node), self.requests[rid].pair)
+        for worker in self._workers(node):
+            worker.give_up(self.requests[rid], "stage_abort")
+
+    def call(self, process: str, name: str) -> None:
+        """A direct engine makes a call that is legal but not due."""
+        workers = [each for each in self._workers(process) if isinstance(each, DirectWorker)]
+        if not workers or name not in workers[0].legal_calls():
+            raise Missing(f"the order names the call {name!r}, which is not legal at this point")
+        workers[0].call(name)
+
+    def suspect_falsely(self, process: str, target: str) -> None:
+        """The ranks of a process lose the heartbeats of a live engine."""
+        for detector in self._engine(process).detectors:
+            if detector.target == target and covers(process, detector.rank.node):
+                detector.suspect_falsely()
+
+    def replace(self, engine: str) -> None:
+        """A prefill engine is paused, and its successor starts."""
+        self.world.emit(FaultBegan(self.world.now, engine, STALE_RESUME, STALE_RESUME, ()))
+        self.cluster.replace(self.cluster.prefill[int(engine[1:])])
+        self._lose_mail(engine)
+
+    def resume_write(self, process: str, name: str) -> None:
+        """A write of the replaced process ends."""
+        orphans = self.cluster.transport.orphans.values()
+        named = Named({write_name(each): each for each in orphans if covers(process, each.source.node)})
+        self.cluster.transport.resume(named[name])
+
+    def bury(self, engine: str) -> None:
+        """The replaced process exits."""
+        if engine not in self.world.survivors:
+            raise Missing(f"the order names the former {engine}, which has not been replaced")
+        self.cluster.bury(engine)
+
+    def drain(self, engine: str) -> None:
+        """The router drains an engine."""
+        self.world.emit(FaultBegan(self.world.now, engine, DRAIN, DRAIN, ()))
+        self.cluster.router.drain(engine)
+
+    def leave(self, engine: str) -> None:
+        """A drained engine exits."""
+        self.cluster.leave(self._engine(engine))
+        self._lose_mail(engine)
+
+    def _engine(self, process: str) -> Engine:
+        engine = self.cluster.engine(engine_of(process))
+        assert engine is not None, "a scenario checks the nodes of its order"
+        return engine
 
     def starve(self, engine: str, name: str) -> None:
         """It goes on, and whoever asks for pages gets none."""
-        with without_memory(self._ranks(engine)):
+        with without_memory(self._workers(engine)):
             self.go_on(engine, name)
 
     def set_back(self, engine: str) -> None:
@@ -362,8 +413,10 @@ class Order:
         if engine[0] == "P":
             self.cluster.server_of(engine).stop()
             self.cluster.disturb("B" + engine[1:])
-        self.cluster.engine(engine).crash()  # type: ignore[union-attr]
+        self._engine(engine).crash()
+        self._lose_mail(engine)
 
+    def _lose_mail(self, engine: str) -> None:
         def is_lost(waits: Waiting) -> bool:
             is_mail = waits.function.__name__ == "_arrive" and len(waits.arguments) == 1
             return _is_over(waits.function) or (is_mail and engine_of(waits.arguments[0][1]) == engine)
@@ -372,10 +425,7 @@ class Order:
 
     def start(self, engine: str) -> None:
         """It begins another life."""
-        if engine[0] == "P":
-            self.start_server("B" + engine[1:], True)
-        self.cluster.engine(engine).start()  # type: ignore[union-attr]
-        self.cluster.disturb(engine)
+        self.cluster.restart(self._engine(engine))
 
     def restart(self, engine: str) -> None:
         """It is back before anybody has missed it."""
@@ -406,9 +456,9 @@ LINES: Final[dict[str, Callable[..., None]]] = {
     rf"a deadline of {_RANKS} passes(?: early)?: (\S+) of room (\d+)/(\d+)": Order.ring,
     rf"a memory of {_RANKS} ends: (\S+) of room (\d+)/(\d+)": Order.ring,
     rf"a (?:late )?write of {_RANKS} ends: {_WRITE}": Order.end_write,
-    rf"a write of {_RANKS} fails: {_WRITE}": Order.fail_write,
+    rf"a write of {_RANKS} fails( unconfirmed)?: {_WRITE}": Order.fail_write,
     rf"a failed write of {_RANKS} lands: {_WRITE}": Order.land_write,
-    rf"a failed write of {_RANKS} is over: {_WRITE}": Order.settle_write,
+    rf"an? (?:failed|unconfirmed) write of {_RANKS} is over: {_WRITE}": Order.settle_write,
     rf"a write of {_RANKS} stands still: {_WRITE}": lambda order, *write: None,
     r"a client leaves: (\S+)": lambda order, rid: order.cluster.router.client_leaves(rid),
     r"(prefill|decode|everybody) gives up: (\S+)": Order.cancel,
@@ -419,6 +469,13 @@ LINES: Final[dict[str, Callable[..., None]]] = {
     rf"{_RANKS} dies": Order.die,
     rf"{_RANKS} starts again": Order.start,
     rf"{_RANKS} restarts": Order.restart,
+    rf"{_RANKS} falsely suspects {_RANKS}": Order.suspect_falsely,
+    r"(P\d+) is paused and replaced": Order.replace,
+    rf"a write of the former {_RANKS} ends: {_WRITE}": Order.resume_write,
+    r"the former (P\d+) exits": Order.bury,
+    r"R drains ([DP]\d+)": Order.drain,
+    r"([DP]\d+) has drained": Order.leave,
+    rf"the engine of {_RANKS} calls: (.+)": Order.call,
     rf"{_SERVER} stops (and forgets|and remembers)": Order.stop_server,
     r"the faults are over": lambda order: order.world.emit(Healed(order.world.now, "R")),
     r"idle nodes are looked at": lambda order: order.cluster.survey(),

@@ -12,8 +12,8 @@ from typing import Final
 from kvpoll.sim.scenario import Scenario
 from kvpoll.spec.source import Source
 
-SIMULATOR_DIGESTS: Final = frozenset({"14c0314aa2aa"})
-"""Source digests of released simulators."""
+SIMULATOR_DIGESTS: Final = frozenset[str]()
+"""Source digests of released simulators whose runs are still today's."""
 
 TITLES: Final = {
     "bootstrap-late": "ranks that register before the bootstrap server listens, small enough to try every order",

@@ -204,7 +204,7 @@ class Run:
             except Missing as error:
                 raise Missing(f"{scenario.source.where(('order', index))}: {line!r}: {error}") from None
         world.release()
-        self._advance(world, world.now + scenario.timing.quiet_s)
+        _wait_until_quiet(world, scenario.timing, functools.partial(self._advance, world))
         cluster.survey()
         world.watch.finish(world.now)
 
@@ -225,14 +225,27 @@ def settle(
 ) -> None:
     """The healed phase: faults stop, probes must succeed, and after a quiet time nothing may be left."""
     injector.heal()
+    give_up_at = world.now + world.bounds.limit_s + world.bounds.end_s
+    while cluster.router.draining and world.now < give_up_at:  # a drain that has begun runs to its end
+        advance(world.now + 1.0)
     advance(world.now + timing.grace_s)
     world.emit(Healed(world.now, "R"))
     for number in range(timing.probes):
         cluster.router.submit(f"probe{number}", *PROBE)
         advance(world.now + PROBE_GAP_S)
-    advance(world.now + timing.quiet_s)
+    _wait_until_quiet(world, timing, advance)
     cluster.survey()
     world.watch.finish(world.now)
+
+
+def _wait_until_quiet(world: World, timing: Timing, advance: Callable[[float], None]) -> None:
+    """Let a quiet time pass in which no timeout is renewed. It is longer where the run has raised its timeouts."""
+    quiet_s = timing.quiet_s + world.bounds.end_s - world.protocol.bounds.end_s
+    while True:
+        renewals = world.marks.get("deadline_renewed")
+        advance(world.now + quiet_s)
+        if world.marks.get("deadline_renewed") == renewals:
+            return
 
 
 def _arrive(world: World, cluster: Cluster, arrivals: list[Arrival]) -> Any:

@@ -20,16 +20,16 @@ from typing import Any, Final
 
 from kvpoll.sim.faults import FOR_EVER_S, Fault, Kind, draw_fault, kinds
 from kvpoll.sim.ordered import is_known
-from kvpoll.sim.topology import Topology
+from kvpoll.sim.topology import CHOICES, TRANSPORTS, Topology
 from kvpoll.sim.triggers import check_trigger
 from kvpoll.sim.workload import Arrival, fixed, poisson, read_mooncake, synthetic
 from kvpoll.spec.defects import Defect
 from kvpoll.spec.invariants import INVARIANTS
 from kvpoll.spec.protocol import REFERENCE, Profile, Protocol, labelled
 from kvpoll.spec.source import BadInput, Place, Source, nearest
+from kvpoll.spec.vocabulary import ROOM_MAX
 from kvpoll.statemachine.mapping import Sizes
 from kvpoll.statemachine.ranks.engine import EngineShape
-from kvpoll.statemachine.ranks.router import ROOM_BITS
 
 SCENARIOS = Path(__file__).with_name("scenarios")
 RANKS_MAX = 1024
@@ -42,7 +42,6 @@ ANY = "*"
 """In an expectation: whatever else breaks."""
 
 SIDES = ("client", "prefill", "decode", "both")
-BALANCES = ("follow_bootstrap_room", "total_requests", "total_tokens")
 
 
 @dataclass(frozen=True)
@@ -225,6 +224,7 @@ def _budget(source: Source, faults: tuple[Fault, ...], topology: Topology, reque
     for kind, is_possible, needs in (
         ("dp_override", sizes.dp > 1, "a prefill engine with dp = 2 or more"),
         ("pp_abort", sizes.pp > 1, "a prefill engine with pp = 2 or more"),
+        ("engine_call", topology.scheduler == "direct", 'scheduler = "direct" in [topology]'),
         ("room_reuse", requests > 1, "two requests or more"),
         (TOTAL, entry.get(TOTAL, 0) <= most, f"at least that many faults, but the kinds add up to {most}"),
     ):
@@ -240,9 +240,11 @@ MAY_BE_ZERO: Final = ("latency_s", "http_latency_s", "jitter", "skew")
 
 def _topology(source: Source) -> Topology:
     place, entry = ("topology",), dict(source.data.get("topology", {}))
-    source.require_forms(place, entry, {**_scalars(Topology), "prefill": dict, "decode": dict})
+    source.require_forms(place, entry, {**_scalars(Topology), "prefill": dict, "decode": dict, "transport": str})
     prefill, decode = (_shape(source, side, entry.pop(side, {})) for side in ("prefill", "decode"))
-    source.require_known((*place, "load_balance"), [entry.get("load_balance", BALANCES[0])], BALANCES, "load_balance")
+    for name, choices in (*CHOICES.items(), ("transport", tuple(TRANSPORTS))):
+        source.require_known((*place, name), [entry.get(name, choices[0])], choices, name)
+    entry = TRANSPORTS[entry.pop("transport", "shm")] | entry
     _require_above_0(source, place, entry, MAY_BE_ZERO)
     topology = Topology(prefill, decode, **entry)
     if problem := topology.check():
@@ -382,8 +384,8 @@ def _listed(source: Source, entries: list[Mapping[str, Any]]) -> Callable[[rando
         place = ("workload", "requests", index)
         source.require_forms(place, entry, REQUEST, ("at_s", "input_tokens", "output_tokens"), "a request")
         _require_above_0(source, place, entry, ("at_s", "leaves_at_s"))
-        if entry.get("room", 0) >= 1 << ROOM_BITS:
-            raise source.error((*place, "room"), f"room must be below 2**{ROOM_BITS}")
+        if entry.get("room", 0) > ROOM_MAX:
+            raise source.error((*place, "room"), "room must be below 2**64")
         if entry.get("leaves_at_s", math.inf) < entry["at_s"]:
             raise source.error((*place, "leaves_at_s"), "leaves_at_s must not be before at_s")
         lengths = entry["input_tokens"], entry["output_tokens"]

@@ -15,7 +15,7 @@ import dataclasses
 import random
 from dataclasses import dataclass
 
-from kvpoll.sim.faults import Fault, Kind, draw_fault, kinds
+from kvpoll.sim.faults import Fault, Kind, draw_fault, drawable
 from kvpoll.sim.scenario import Scenario
 
 STRENGTHS = ("weak", "middling", "strong")
@@ -57,15 +57,15 @@ class Swarm:
 
 def draw_swarm(seed: int | str, scenario: Scenario) -> Swarm:
     """The kinds, numbers, strengths and schedule of one seed. At least one kind is in."""
-    drawable = [kind for kind in kinds().values() if kind.draw]
+    kinds = drawable(scenario.topology)
     rng = random.Random(f"{seed}/swarm")
-    share, lonely = rng.uniform(*SHARES), rng.choice(drawable).name
-    own = {kind.name: random.Random(f"{seed}/swarm/{kind.name}") for kind in drawable}
-    chosen = [kind for kind in drawable if own[kind.name].random() < share]
-    chosen = chosen or [kind for kind in drawable if kind.name == lonely]
+    share, lonely = rng.uniform(*SHARES), rng.choice(kinds).name
+    own = {kind.name: random.Random(f"{seed}/swarm/{kind.name}") for kind in kinds}
+    chosen = [kind for kind in kinds if own[kind.name].random() < share]
+    chosen = chosen or [kind for kind in kinds if kind.name == lonely]
     drawn = [_draw_kind(own[kind.name], kind, scenario) for kind in chosen]
     picks = tuple(pick for pick, _ in drawn)
-    return Swarm(picks, tuple(fault for _, faults in drawn for fault in faults), len(drawable))
+    return Swarm(picks, tuple(fault for _, faults in drawn for fault in faults), len(kinds))
 
 
 def _draw_kind(rng: random.Random, kind: Kind, scenario: Scenario) -> tuple[Pick, list[Fault]]:

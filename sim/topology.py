@@ -5,10 +5,30 @@ from __future__ import annotations
 import functools
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from typing import Final
 
 from kvpoll.statemachine.mapping import Mapping, map_ranks
 from kvpoll.statemachine.ranks.engine import EngineShape
-from kvpoll.statemachine.ranks.host import replica_names
+from kvpoll.statemachine.ranks.host import Plan, replica_names
+
+TRANSPORTS: Final[dict[str, dict[str, bool]]] = {
+    "shm": {"refuses_writes": False, "proves_exit": True, "settles_writes": True},
+    "tcp": {"refuses_writes": True, "proves_exit": False, "settles_writes": True},
+    "cuda_ipc": {"refuses_writes": True, "proves_exit": False, "settles_writes": True},
+    "nixl": {"refuses_writes": False, "proves_exit": False, "settles_writes": False},
+    "mooncake": {"refuses_writes": False, "proves_exit": False, "settles_writes": False},
+}
+"""What each shipped transport can prove by itself, without a shared host. The defaults of a topology are shm's."""
+
+CHOICES: Final = {
+    "load_balance": ("follow_bootstrap_room", "total_requests", "total_tokens"),
+    "dispatch": ("concurrent", "prefill_first"),
+    "scheduler": ("batch", "direct"),
+}
+"""The values of a topology's fields that are names."""
+
+NEED_ATTEMPTS: Final = ("S6", "S9", "L2", "L7")
+"""Invariants that match a request across both sides by its attempt number, which is local if engines give none."""
 
 
 @dataclass(frozen=True)
@@ -19,8 +39,13 @@ class Topology:
     chunk_tokens: chunked prefill. link_bytes_per_s: one rank's network card. latency_s: one-way message latency,
     to which up to `jitter` times as much is drawn for every message; without jitter messages arrive as they left.
     dp_attention: data-parallel attention (True) or plain replicas. load_balance: how prefill's controller picks
-    a DP rank: "follow_bootstrap_room", "total_requests" or "total_tokens". refuses_writes: decode places what is
-    written to it, and can refuse it; else the writer places it.
+    a DP rank: "follow_bootstrap_room", "total_requests" or "total_tokens". dispatch: the router sends both legs at once
+    (SGLang), or decode's when prefill has answered (vLLM). scheduler: the engines' model, see ``sim/schedulers``.
+    counts_attempts: engines pass attempt numbers to their ranks.
+
+    What the transport can prove (``TRANSPORTS``): refuses_writes: decode places the bytes, and can refuse them.
+    proves_exit: a rank can observe that a peer's process is gone. settles_writes: a write that was cut off is
+    eventually confirmed to have ended.
     """
 
     prefill: EngineShape = field(default_factory=EngineShape)
@@ -36,6 +61,26 @@ class Topology:
     load_balance: str = "follow_bootstrap_room"
     mla: bool = False
     refuses_writes: bool = False
+    proves_exit: bool = True
+    settles_writes: bool = True
+    dispatch: str = "concurrent"
+    scheduler: str = "batch"
+    counts_attempts: bool = True
+
+    @property
+    def prefill_first(self) -> bool:
+        """Does decode get a request only when prefill has answered?"""
+        return self.dispatch == "prefill_first"
+
+    @property
+    def unjudged(self) -> tuple[str, ...]:
+        """The invariants that cannot be checked in this cluster."""
+        return () if self.counts_attempts else NEED_ATTEMPTS
+
+    @functools.cached_property
+    def plan(self) -> Plan:
+        """What decode learns of a prefill engine."""
+        return Plan(self.prefill.sizes, self.follows_room, self.mla)
 
     @property
     def follows_room(self) -> bool:
@@ -72,6 +117,8 @@ class Topology:
             return str(error)
         if self.chunk_tokens % self.page_tokens:
             return f"chunk_tokens {self.chunk_tokens} is not a multiple of page_tokens {self.page_tokens}"
+        if self.scheduler == "direct" and any(shape.sizes[1:] != (1, 1, 1) for shape in (self.prefill, self.decode)):
+            return 'scheduler = "direct" has no collectives; set pp, tp and cp to 1, or use scheduler = "batch"'
         return None
 
 

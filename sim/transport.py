@@ -3,26 +3,27 @@
 Each rank has one network card of ``link_bytes_per_s``. A write occupies the writer's and the target's card from
 the moment both are free, so writes queue behind each other as they do on real links. A write is posted, later
 lands, and then settles; with a fault it lands in part, fails, or lands late, when its pages may be someone
-else's. Failing is one fact, having drained is another: a failed write settles only afterwards.
+else's. Failing is one fact, having drained is another: a failed write settles only afterwards,
+and over a transport that cannot confirm it (``Topology.settles_writes``), one that was cut off never does.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import Callable
+from typing import Any, NamedTuple
 
+from kvpoll.sim.schedulers.worker import Worker
+from kvpoll.sim.world import World
 from kvpoll.spec.trace import WriteLanded, WritePosted, WriteSettled, covers, engine_of
 from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.statemachine.ranks.host import Destination
-
-if TYPE_CHECKING:
-    from kvpoll.sim.world import World
+from kvpoll.statemachine.ranks.host import Destination, Writer
 
 
 class Write(NamedTuple):
     """One posted write: pages ``first`` .. of the prompt, from ``source`` (a prefill rank) to a destination."""
 
     serial: int
-    source: Any
+    source: Writer
     own: Incarnation
     destination: Destination
     chunk: int
@@ -33,10 +34,16 @@ class Write(NamedTuple):
 
 
 class Transport:
-    """Moves bytes in virtual time and suffers the write faults."""
+    """Moves bytes in virtual time and suffers the write faults.
 
-    def __init__(self, world: World) -> None:
+    orphans: unsettled writes of an engine that was replaced while paused.
+    """
+
+    def __init__(self, world: World, worker: Callable[[str], Worker | None]) -> None:
         self.world = world
+        self.orphans: dict[int, Write] = {}
+        self._worker = worker
+        self._unsettled: dict[int, Write] = {}
         self.slow: list[tuple[str, float]] = []
         self.faults: list[Any] = []
         self.refused: set[tuple[str, Incarnation]] = set()
@@ -48,7 +55,7 @@ class Transport:
         self._page_bytes = topology.page_tokens * topology.kv_bytes_per_token
         self._share = topology.prefill.sizes.pp * max(topology.prefill.sizes.tp, topology.decode.sizes.tp)
 
-    def post(self, source: Any, own: Incarnation, destination: Destination, chunk: int, first: int,
+    def post(self, source: Writer, own: Incarnation, destination: Destination, chunk: int, first: int,
              source_pages: tuple[int, ...], last: bool) -> None:  # fmt: skip
         """Post a write of ``len(source_pages)`` pages."""
         world = self.world
@@ -57,9 +64,13 @@ class Transport:
         pages = destination.pages[first : first + len(source_pages)]
         row = destination.row if last else None
         theirs, number = destination.incarnation, self._serial
-        world.emit(WritePosted(world.now, source.node, number, theirs, target, chunk, last, source_pages, pages, row))
-        epochs = (world.epochs[source.engine.name], world.epochs[engine_of(target)])
-        write = Write(self._serial, source, own, destination, chunk, first, pages, last, epochs)
+        if world.observers[WritePosted]:
+            posted = (number, theirs, target, chunk, last, source_pages, pages, row)
+            world.emit(WritePosted(world.now, source.node, *posted))
+        epochs = (source.epoch, theirs.epoch)
+        write = self._unsettled[number] = Write(
+            self._serial, source, own, destination, chunk, first, pages, last, epochs
+        )
         fault = self._fault_for(source.node)
         if fault is None:
             self._begin(write)
@@ -113,11 +124,10 @@ class Transport:
         if self.is_writer_gone(write):
             return
         if self._is_cut(write):
-            self.fail(write, settle_s=1.0)
+            self.fail(write, settle_s=1.0, is_confirmed=False)
             return
         self._place(write, write.pages)
-        world = self.world
-        world.emit(WriteSettled(world.now, write.source.node, write.serial, True))
+        self._settle(write, True)
         write.source.write_ended(write.own, "completed")
 
     def _is_cut(self, write: Write) -> bool:
@@ -131,7 +141,7 @@ class Transport:
 
     def is_writer_gone(self, write: Write) -> bool:
         """Did the writing process die meanwhile? Then nothing more is read, placed or reported."""
-        engine = write.source.engine.name
+        engine = engine_of(write.source.node)
         return not self.world.alive[engine] or self.world.epochs[engine] != write.epochs[0]
 
     def land(self, write: Write, count: int) -> None:
@@ -141,27 +151,53 @@ class Transport:
 
     def _place(self, write: Write, pages: tuple[int, ...]) -> None:
         world = self.world
-        target = world.cluster.rank(write.destination.node)
-        pair, source = write.destination.incarnation.pair, write.source.component
+        target = self._worker(write.destination.node)
+        assert target is not None
+        pair, source = write.destination.incarnation.pair, write.source.node
         target.kv.place(source, pair, write.chunk, write.first, pages)
         if write.last and len(pages) == len(write.pages):
-            target.place_row(write.destination.row, pair, source)
+            target.kv.place_row(write.destination.row, pair, source)
         if world.observers[WriteLanded]:
             world.emit(WriteLanded(world.now, target.node, write.serial, write.destination.incarnation, pages))
 
-    def fail(self, write: Write, settle_s: float) -> None:
-        """Tell the writer that it failed; it settles later."""
+    def fail(self, write: Write, settle_s: float, is_confirmed: bool = True) -> None:
+        """Report a write as failed. It settles later; if its end is not confirmed, only where the transport can."""
         if self.is_writer_gone(write):
             return
         write.source.write_ended(write.own, "failed")
-        self.world.after(settle_s, self._settle_failed, write)
+        if is_confirmed or self.world.topology.settles_writes:
+            self.world.after(settle_s, self._settle_failed, write)
 
     def _settle_failed(self, write: Write) -> None:
         if not self.is_writer_gone(write):
-            self.world.emit(WriteSettled(self.world.now, write.source.node, write.serial, False))
+            self._settle(write, False)
             write.source.write_ended(write.own, "settled")
 
+    def _settle(self, write: Write, ok: bool) -> None:
+        self._unsettled.pop(write.serial, None)
+        world = self.world
+        if world.observers[WriteSettled]:
+            world.emit(WriteSettled(world.now, write.source.node, write.serial, ok))
+
+    def orphan(self, engine: str) -> None:
+        """An engine is paused and will be replaced: its writes stay where they are until ``resume``."""
+        self.orphans |= {
+            number: write for number, write in self._unsettled.items() if covers(engine, write.source.node)
+        }
+
+    def resume(self, write: Write) -> None:
+        """The replaced process goes on with a write: the bytes land unless they are refused, and it reports Success."""
+        del self.orphans[write.serial]
+        lands = not self._is_cut(write)
+        if lands:
+            self._place(write, write.pages)
+        self._settle(write, lands)
+        if lands and write.last and not write.first:  # of a longer prompt, another chunk may have been lost
+            told = (write.destination.incarnation, write.source.unique_index, "Success", None)
+            self.world.send(write.source.node, write.destination.node, "Status Success", *told)
+
     def forget(self, engine: str) -> None:
-        """The cards of a dead engine are idle."""
+        """An engine has died: its cards are idle, and its writes are gone."""
         for node in [node for node in self._busy if engine_of(node) == engine]:
             del self._busy[node]
+        self._unsettled = {n: write for n, write in self._unsettled.items() if not covers(engine, write.source.node)}

@@ -13,8 +13,8 @@ from kvpoll.spec.protocol import REFERENCE, Protocol
 from kvpoll.spec.source import Source, nearest
 from kvpoll.spec.trace import EVENTS
 from kvpoll.spec.vocabulary import MESSAGES, ROUTES
-from kvpoll.statemachine.ranks.decode import ReceiverRank
-from kvpoll.statemachine.ranks.prefill import SenderRank
+from kvpoll.statemachine.ranks.receiver import Receiver
+from kvpoll.statemachine.ranks.sender import Sender
 
 KIND_NAMES: Final[dict[Any, str]] = {
     bool: "true or false", str: "text in quotes", int: "an integer", float: "a number",
@@ -24,7 +24,7 @@ KIND_NAMES: Final[dict[Any, str]] = {
 ROLES: Final = {"P": "sender", "D": "receiver"}
 """Whose rooms are of which role."""
 
-UNSENT: Final = {"P": tuple(SenderRank.MESSAGES), "D": tuple(ReceiverRank.MESSAGES)}
+UNSENT: Final = {"P": Sender.MESSAGES.keys() - Receiver.MESSAGES, "D": Receiver.MESSAGES.keys() - Sender.MESSAGES}
 """What a side is told by the other one, and never says itself."""
 
 NODES: Final = ("node", "to", "sender", "peer", "server", "target")

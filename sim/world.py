@@ -11,24 +11,48 @@ import math
 from collections.abc import Callable
 from heapq import heappop, heappush
 from random import Random
-from typing import TYPE_CHECKING, Any
+from typing import Any
+from typing import Protocol as Interface
 
 import simpy
 from simpy.events import NORMAL
 
-from kvpoll.sim.engines import Simulated
-from kvpoll.spec.invariants import Watch
+from kvpoll.sim.simulated import Simulated
+from kvpoll.sim.topology import Topology
+from kvpoll.spec.invariants import INVARIANTS, Watch
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.trace import Delivered, Lost, Marked, Sent, Stream, covers, engine_of
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.decisions import sends_again
-from kvpoll.statemachine.ranks.host import Plan, Reply, Request
-from kvpoll.statemachine.ranks.rank import Timers
+from kvpoll.statemachine.ranks.host import Destination, PeerInstance, Reply, Request, Writer
+from kvpoll.statemachine.ranks.timers import Timers
 from kvpoll.statemachine.roles import Machines
 
-if TYPE_CHECKING:
-    from kvpoll.sim.cluster import Cluster
-    from kvpoll.sim.topology import Topology
+
+class Nodes(Interface):
+    """The processes of a world, to which it delivers what ranks ask for (``sim.cluster.Cluster``)."""
+
+    def hand(self, node: str, message: str, incarnation: Incarnation, arguments: tuple[Any, ...]) -> None:
+        """Deliver a control message."""
+
+    def request(self, node: str, engine: str, route: str, detail: Any, repeat: int, reply: Reply) -> None:
+        """Deliver an HTTP request."""
+
+    def post(self, rank: Writer, own: Incarnation, destination: Destination, chunk: int, first: int,
+             pages: tuple[int, ...], last: bool) -> None:  # fmt: skip
+        """Start a write."""
+
+    def refuse(self, node: str, own: Incarnation) -> None:
+        """Place no more bytes for this room."""
+
+    def watch_peer(self, node: str, peer: PeerInstance) -> None:
+        """Start the heartbeats of a rank to a peer."""
+
+    def leg_answered(self, request: Request, side: str, cause: str | None) -> None:
+        """Deliver an engine's answer to the router."""
+
+    def crashed(self, engine: str) -> None:
+        """Reset the connections of an engine that has died."""
 
 
 class Clock(simpy.Environment):
@@ -61,6 +85,9 @@ class Clock(simpy.Environment):
 class World(Simulated):
     """The stage of one run. ``now`` is in seconds since its start."""
 
+    wants: Callable[..., object]
+    emit: Callable[..., None]
+
     def __init__(
         self,
         protocol: Protocol,
@@ -81,17 +108,24 @@ class World(Simulated):
         self.observers = stream.observers
         self.wants = stream.wants
         self.emit = stream.emit  # to invariants and recorder
-        self.watch = Watch(stream, protocol.bounds, None if check else ())
+        self.bounds = protocol.bounds_of(profile)
+        self.watch = Watch(stream, self.bounds, INVARIANTS.keys() - topology.unjudged if check else ())
         self.machines = Machines(protocol, profile, self.watch.heeds)
         self.network = Network(self)
         self.marks: dict[str, int] = {}
         self.epochs: dict[str, int] = {}
         self.alive: dict[str, bool] = {}
-        self.cluster: Cluster
+        self.survivors: dict[str, int] = {}
+        self.cluster: Nodes
+        self._tempos: dict[str, Random] = {}
 
     def random(self, purpose: str) -> Random:
         """A random generator of its own for every purpose, so that a change in one disturbs no other."""
         return Random(f"{self.seed}/{purpose}")
+
+    def random_of(self, node: str, epoch: int) -> Random:
+        rng = self._tempos[node] = self.random(f"{node}/{epoch}")
+        return rng
 
     def after(self, delay_s: float, function: Callable[..., object], *arguments: Any) -> None:
         """Call a function later; equal times keep the order in which they were asked for."""
@@ -99,8 +133,8 @@ class World(Simulated):
 
     later = forget_after = after
 
-    def jitter(self, rank: Any, delay_s: float, low: float, high: float) -> float:
-        rng: Random = rank.engine.tempos[rank.node].rng
+    def jitter(self, node: str, delay_s: float, low: float, high: float) -> float:
+        rng = self._tempos[node]
         return delay_s * (low + (high - low) * rng.random())
 
     def timers(self, durations_s: dict[str, float], fire: Callable[[Incarnation, str], None]) -> Timers:
@@ -112,22 +146,29 @@ class World(Simulated):
         self.network.send(node, to, message, incarnation, self.cluster.hand, to, message, incarnation, arguments)
 
     def request(self, node: str, engine: str, route: str, detail: Any, repeat: int, reply: Reply) -> None:
-        self.cluster.server_of(engine).request(node, route, detail, repeat, reply)
+        self.cluster.request(node, engine, route, detail, repeat, reply)
 
-    def post(self, rank: Any, *what: Any) -> None:
-        self.cluster.transport.post(rank, *what)
+    def post(self, rank: Writer, own: Incarnation, destination: Destination, chunk: int, first: int,
+             pages: tuple[int, ...], last: bool, aux: Any = None) -> None:  # fmt: skip
+        self.cluster.post(rank, own, destination, chunk, first, pages, last)
 
     def refuse(self, node: str, own: Incarnation) -> bool:
         if self.topology.refuses_writes:
-            self.cluster.transport.refused.add((node, own))
+            self.cluster.refuse(node, own)
         return self.topology.refuses_writes
 
-    def plan(self, engine: str) -> Plan:
-        return self.cluster.plan
+    def watch_peer(self, node: str, peer: PeerInstance) -> None:
+        self.cluster.watch_peer(node, peer)
 
-    def leg_answered(self, rank: Any, request: Request, side: str, cause: str | None) -> None:
+    def is_silent(self, node: str, other: str) -> bool:
+        return self.network.is_silent(node, other)
+
+    def crashed(self, engine: str) -> None:
+        self.cluster.crashed(engine)
+
+    def leg_answered(self, node: str, request: Request, side: str, cause: str | None) -> None:
         identity, message = Incarnation(*request.pair, 0), "FirstToken" if cause is None else "Error"
-        self.network.send(rank.node, "R", message, identity, self.cluster.router.leg_answered, request, side, cause)
+        self.network.send(node, "R", message, identity, self.cluster.leg_answered, request, side, cause)
 
     # -- telling
 
@@ -179,6 +220,11 @@ class Network:
     def is_silent(self, left: str, right: str) -> bool:
         """Would one ask the other in vain, both being alive?"""
         return self.is_severed(left, right) or self._is_paused(left, right)
+
+    def has_sent_all(self, engine: str) -> bool:
+        """Is nothing in flight that the ranks of this engine have sent?"""
+        is_kept = any(engine_of(nodes[0]) == engine for nodes, *_ in self._kept)
+        return not is_kept and all(at < self.world.now for (node, _), at in self._last.items() if covers(engine, node))
 
     def _is_paused(self, *nodes: str) -> bool:
         return any(covers(target, node) for target in self.paused for node in nodes)

@@ -23,7 +23,7 @@ from typing import Any, Final
 from kvpoll.spec.invariants import INVARIANTS
 from kvpoll.spec.rows import Line, Row, read_lines
 from kvpoll.spec.source import BadInput, Place, Source
-from kvpoll.spec.tables import PAIRS, Key, Role, check_line, closed, keys_of, unsaid
+from kvpoll.spec.tables import PAIRS, Key, Role, check_line, closed, ignoring, keys_of, unsaid
 
 SHIPPED: Final = Path(__file__).with_name("defects")
 
@@ -114,6 +114,8 @@ def patched(role: Role, defect: Defect, before: Sequence[Defect]) -> Role:
             places[key] = index
             cells[key] = tuple(rows)
     states, leases = defect.more[role.name]
+    for fact in role.optional:
+        cells |= ignoring(cells, states, fact, defect.places[role.name])
     after = dataclasses.replace(role, states=(*role.states, *states), leases=(*role.leases, *leases), cells=cells)
     if gap := unsaid(after):
         raise BadInput(f"{defect.places[role.name]}: {gap}; add a row, or mark it ignored or illegal")

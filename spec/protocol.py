@@ -105,6 +105,16 @@ class Profile:
             )
         return profile
 
+    @property
+    def timeouts_s(self) -> float:
+        """The longest that a request takes if none of its timeouts is renewed."""
+        return sum(self.number(f"{name}_timeout_s") for name in ("bootstrap", "admission", "waiting"))
+
+    @property
+    def limit_s(self) -> float:
+        """The overall limit of a request. It never cuts short a timeout that was configured."""
+        return max(self.number("request_timeout_s"), self.timeouts_s)
+
     @functools.cached_property
     def digest(self) -> str:
         """Identifies all that decides a step. No comment changes it, and no defect that is not in the profile."""
@@ -148,6 +158,16 @@ class Protocol:
         profile = profile.with_defects(self.defect(name) for name in defects if name not in known)
         read = {key: self.value(key, given) for key, given in (values or {}).items()}
         return profile.with_values({key: value for key, value in read.items() if profile.values[key] != value})
+
+    def bounds_of(self, profile: Profile) -> Bounds:
+        """The bounds of the invariants for a run: longer by as much as it has raised the timeouts of its profile."""
+        named = self.profiles.get(profile.name.partition("+")[0], profile)
+        announced_s = profile.number("announced_timeout_s") - named.number("announced_timeout_s")
+        return self.bounds._replace(
+            end_s=self.bounds.end_s + max(0.0, profile.timeouts_s - named.timeouts_s),
+            ownerless_s=self.bounds.ownerless_s + max(0.0, announced_s),
+            limit_s=profile.limit_s,
+        )
 
     def defect(self, name: str) -> Defect:
         """The defect of that name. Raises BadInput with the nearest one."""
@@ -274,11 +294,12 @@ def parse(source: Source) -> Protocol:
         values,
         roles,
     )
-    source.require_forms(("bounds",), data["bounds"], dict.fromkeys(Bounds._fields, float), Bounds._fields, "bounds")
+    stated = [name for name in Bounds._fields if name not in Bounds._field_defaults]
+    source.require_forms(("bounds",), data["bounds"], dict.fromkeys(stated, float), stated, "bounds")
     source.require_known(("limits",), source.texts(("limits",)), INVARIANTS, "invariant")
     for invariant, limit in data["limits"].items():
         source.require_known(("limits", invariant), re.findall(r"\w+", limit), numbers, "number")
-    bounds = Bounds(**data["bounds"])
+    bounds = Bounds(**data["bounds"], limit_s=reference.limit_s)
     protocol = Protocol(actions, decisions, numbers, data["limits"], bounds, {}, {REFERENCE: reference})
     with source.blames(("limits",)):
         protocol.sound(reference)

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from kvpoll.spec.rows import Actions, Line, Row, read_effects, read_lines
+from kvpoll.spec.rows import IGNORED, Actions, Line, Row, read_effects, read_lines
 from kvpoll.spec.source import Place, Source
 from kvpoll.spec.vocabulary import UNPOLLED
 
@@ -22,7 +22,7 @@ PAIRS: Final = "pairs"
 """Where the rows stand that a pair of states triggers by itself, after every step."""
 
 _ROLE = {"title": str, "states": list, "terminal": list, "leases": list, PAIRS: list}
-_FACT = {"says": str, "rows": list, "stale": str}
+_FACT = {"says": str, "rows": list, "stale": str, "otherwise": str}
 
 
 @dataclass(frozen=True)
@@ -30,7 +30,8 @@ class Role:
     """One role of the protocol under one profile.
 
     states, leases: the first of each is where a machine begins; no leases where no pages are held. facts: what each
-    means. stale: what is answered to a fact that was meant for an incarnation that is over.
+    means. stale: what is answered to a fact that was meant for an incarnation that is over. optional: facts that are
+    ignored wherever no row matches, also in states that a defect adds; a defect written before the fact existed loads.
     """
 
     name: str
@@ -41,6 +42,7 @@ class Role:
     facts: Mapping[str, str]
     stale: Mapping[str, Actions]
     cells: Cells
+    optional: tuple[str, ...] = ()
 
     def rows(self, state: str, heard: str) -> tuple[Row, ...]:
         """The rows of a cell that can be taken: none below one without guards."""
@@ -89,9 +91,20 @@ def read_role(source: Source, name: str, actions: Mapping[str, str]) -> Role:
         source.require_known((*place, fact, "stale"), (action for action, _ in answers), actions, "action")
     says = {fact: told["says"] for fact, told in facts.items()}
     terminal = tuple(entry.get("terminal", ()))
-    role = Role(name, entry["title"], states, leases, terminal, says, stale, cells)
+    optional = tuple(fact for fact, told in facts.items() if "otherwise" in told)
+    for fact in optional:
+        source.require_known((*place, fact, "otherwise"), [facts[fact]["otherwise"]], (IGNORED,), "default")
+        cells |= ignoring(cells, states, fact, source.where((*place, fact, "otherwise")))
+    role = Role(name, entry["title"], states, leases, terminal, says, stale, cells, optional)
     _check_ways(source, role)
     return role
+
+
+def ignoring(cells: Cells, states: Iterable[str], fact: str, place: str) -> Cells:
+    """The cells of a fact that lack a row without guards, each completed by one that ignores the fact."""
+    last = Row((), "", IGNORED, "", (), (), place=place)
+    rows = {(state, fact): cells.get((state, fact), ()) for state in states}
+    return {key: (*each, last) for key, each in rows.items() if not closed(each)}
 
 
 def closed(rows: tuple[Row, ...]) -> bool:

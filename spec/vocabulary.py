@@ -33,9 +33,12 @@ ROOMLESS_CAUSES: Final[frozenset[str]] = frozenset(
 
 MESSAGES: Final = (
     "Request", "Cancel", "FirstToken", "Error", "Metadata", "Abort", "AbortAck", "Status Success", "Status Failed",
-    "StageStatus", "Step", "Agreed",
+    "Drain", "KeepAlive", "KeepAliveAck", "Goodbye", "StageStatus", "Step", "Agreed",
 )  # fmt: skip
 """Control messages as traces name them."""
+
+ROOM_MAX: Final = 2**64 - 1
+"""The largest room number. Routers draw up to 64 unsigned bits; 0 stands for no room."""
 
 ROUTES: Final = ("GET /route", "PUT /route", "DELETE /route", "POST /register_dp_rank", "POST /query_dp_ranks")
 """What is asked of a bootstrap server, as traces name it."""
@@ -44,7 +47,7 @@ ROUTES: Final = ("GET /route", "PUT /route", "DELETE /route", "POST /register_dp
 class Incarnation(NamedTuple):
     """The identity of one try at one room, as one process holds it.
 
-    room: pairing number drawn by the router (63 bits); reused in practice.
+    room: pairing number drawn by the router (1 to ``ROOM_MAX``); reused in practice.
     attempt: how often this room number has been used before, counted by the router.
     epoch: incarnation of the process that keeps the state (0 for its first life). A message carries the epoch
         of its *receiver* as the sender knew it, so that a restarted process recognises mail for its predecessor.

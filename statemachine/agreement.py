@@ -16,7 +16,12 @@ from typing import Final, NamedTuple
 
 from kvpoll.spec.protocol import Profile
 from kvpoll.spec.vocabulary import POLL_NUMBERS, UNPOLLED
-from kvpoll.statemachine.decisions import stage0_decides_by_id, stage0_decides_by_position, stages_drop_local_failures
+from kvpoll.statemachine.decisions import (
+    stage0_decides_by_id,
+    stage0_decides_by_position,
+    stages_drop_local_failures,
+    waits_for_every_rank,
+)
 
 FAILED, BOOTSTRAPPING, WAITING, TRANSFERRING, SUCCESS = (POLL_NUMBERS[name] for name in POLL_NUMBERS)
 
@@ -53,6 +58,14 @@ def merge_by_request(contributions: Sequence[Mapping[str, Report]]) -> dict[str,
 
 UNKNOWN: Final = Report(BOOTSTRAPPING)
 """What a rank, or a stage, says of a request that it has not heard of."""
+
+
+def free_in_group(profile: Profile, free: Iterable[bool]) -> bool:
+    """May a group reuse the pages of a request, given ``pages_free`` of each of its ranks?
+
+    The ranks of a group share one page allocator, so a page that one rank still holds is not free on any of them.
+    """
+    return all(free) if waits_for_every_rank(profile) else any(free)
 
 
 def merge_by_position(vectors: Sequence[Sequence[int]]) -> list[int]:

@@ -46,11 +46,13 @@ stops_writes = _decided("failed_writes", "stopped")
 fences = _decided("refusal", "yes")
 illegal_fact_stops = _decided("illegal_fact", "stops_scheduler")
 sends_again = _decided("resend", "yes")
+renews_deadlines = _decided("deadlines", "renewed")
 follows_wall_clock = _decided("deadline_clock", "wall")
 
 # -- groups and pipelines
 
 agrees_by_request_id = _decided("agreement", "by_request_id")
+waits_for_every_rank = _decided("group_release", "every_rank")
 queues_at_arrival = _decided("decode_enqueue", "at_arrival")
 stage0_decides_by_id = _decided("pp_decision", "rank0_by_request_id")
 stage0_decides_by_position = _decided("pp_decision", "rank0_by_position")
@@ -114,25 +116,24 @@ def still_looks(profile: Profile, room: Local) -> bool:
     """Is it worth while to look for the prefill ranks of this room: to set it up, or to tell them that it has failed?
 
     A room that has failed is looked for until they are found, or until it is forgotten: at the end of its tombstone.
-    What the router has seen for itself (ROOMLESS_CAUSES) it tells both sides, or one of them is gone: then a search
-    would end at another life of prefill, which knows of no such request and would keep its abort for minutes (R2).
+    Not if the router saw an engine go down, or the room was refused: the search would end at another instance of
+    prefill, which knows no such request and would keep its abort for minutes (R2). If the client has left, prefill must
+    be told: a router that dispatches to prefill first has no connection left on which to cancel it.
     """
     if room.poll == "Bootstrapping":
         return True
     has_failed = room.poll == "Failed" or (room.poll == "Retired" and room.cause is not None)
-    return has_failed and room.contacted == 0 and _searches_late(profile) and room.cause not in ROOMLESS_CAUSES
+    is_awaited = room.cause == "client_left" or room.cause not in ROOMLESS_CAUSES
+    return has_failed and room.contacted == 0 and _searches_late(profile) and is_awaited
 
 
 MISMATCH: Final = "mismatch"
 """Status of a topology that was answered and can never be used: other page size, dtype, or sizes that do not fit."""
 
 
-def may_use(profile: Profile, endpoint_epoch: int, believed_epoch: int | None) -> bool:
-    """May metadata go to an endpoint of this process epoch?
-
-    Not if the failure detector has already seen a newer process: the server still lists the one that is gone.
-    """
-    return _routes_by_address(profile) or believed_epoch is None or endpoint_epoch >= believed_epoch
+def may_use(profile: Profile, is_usable: bool) -> bool:
+    """May metadata go to an endpoint that the server lists? Not if the peer table knows that its process is lost."""
+    return is_usable or _routes_by_address(profile)
 
 
 # -- which DP rank of a prefill engine runs a room: one definition for check, registration and lookup

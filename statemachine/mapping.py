@@ -8,6 +8,7 @@ answer than there are senders waits for its deadline.
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
 
@@ -53,3 +54,16 @@ def map_ranks(prefill: Sizes, decode: Sizes, decode_tp: int, mla: bool = False) 
         return Mapping((rank // ratio,), ratio, prefill.pp)
     senders = tuple(range(rank * ratio, (rank + 1) * ratio))
     return Mapping(senders, 1, (1 if mla else ratio) * prefill.pp, mla)
+
+
+def unwritten_layers(decode: Iterable[int], stages: Iterable[Collection[int]]) -> str | None:
+    """Name the layers of a decode rank that none of these prefill stages would write; None if each has a writer."""
+    written = {layer for stage in stages for layer in stage}
+    missing = [str(layer) for layer in decode if layer not in written]
+    if not missing:
+        return None
+    named = ", ".join(missing[:8]) + ", ..." * (len(missing) > 8)
+    return (
+        f"layers differ: no prefill rank has layer {named} of decode; "
+        f"serve the same model on both sides, including draft layers"
+    )

@@ -25,11 +25,15 @@ class Registration(NamedTuple):
 
 
 class Registry(NamedTuple):
-    """The bootstrap server's ranks as (name, process epoch), and how many PUTs it has seen."""
+    """The bootstrap server's ranks as (name, process epoch), and how many PUTs it has seen.
+
+    draining: the engine was complete, and since then ranks have only unregistered.
+    """
 
     state: str = "Empty"
     ranks: tuple[tuple[str, int], ...] = ()
     puts: int = 0
+    draining: bool = False
 
 
 class DpEntry(NamedTuple):
@@ -52,11 +56,6 @@ class Peer(NamedTuple):
     state: str = "Alive"
     epoch: int | None = None
     misses: int = 0
-
-    @property
-    def usable_from(self) -> int | None:
-        """The first life to which a request may go. One that is silent is waited for, or its successor."""
-        return self.epoch + 1 if self.state == "Lost" and self.epoch is not None else self.epoch
 
 
 class Queued(NamedTuple):

@@ -71,6 +71,7 @@ GUARDS: Final[dict[str, Callable[[Any, Any, Profile], Any]]] = {
     # As many PUTs as ranks are expected; one that was tried again counts twice.
     "puts_are_enough": lambda state, detail, _: state.puts + 1 >= detail[2],
     "rank_is_known": lambda state, detail, _: detail is None or any(name == detail for name, _ in state.ranks),
+    "is_draining": lambda state, *_: state.draining,
     "rank_is_listed": lambda state, detail, _: _is_listed(state, detail),
     "newer_process_is_listed": lambda state, detail, _: any(
         name == detail[0] and epoch > detail[1] for name, epoch in state.ranks
@@ -81,6 +82,9 @@ GUARDS: Final[dict[str, Callable[[Any, Any, Profile], Any]]] = {
     "answer_is_known": lambda state, detail, _: detail is not None,
     "epoch_is_new": lambda state, detail, _: state.epoch is not None and detail > state.epoch,
     "miss_is_last": lambda state, _, profile: state.misses + 1 >= profile.number("heartbeat_max_failure"),
+    "silence_is_too_long": lambda state, _, profile: (
+        state.misses + 1 >= max(profile.number("heartbeat_max_silent"), profile.number("heartbeat_max_failure"))
+    ),
     # -- collectives: detail is (index, size, shape)
     "shape_differs": lambda state, detail, _: state.entered and state.shape != detail[2],
     "everyone_entered": lambda state, detail, _: (state.entered | 1 << detail[0]).bit_count() >= detail[1],
@@ -93,13 +97,14 @@ def _list_rank(state: Any, detail: Any) -> Any:
     if any(name == rank and known > epoch for name, known in state.ranks):
         return state._replace(puts=state.puts + 1)
     others = tuple(entry for entry in state.ranks if entry[0] != rank)
-    return state._replace(ranks=tuple(sorted((*others, (rank, epoch)))), puts=state.puts + 1)
+    return state._replace(ranks=tuple(sorted((*others, (rank, epoch)))), puts=state.puts + 1, draining=False)
 
 
 def _unlist_rank(state: Any, detail: Any) -> Any:
     """A rank leaves on purpose; who counts PUTs counts one less."""
     ranks = tuple(entry for entry in state.ranks if entry[0] != detail[0])
-    return state._replace(ranks=ranks, puts=max(0, state.puts - 1) if ranks else 0)
+    draining = bool(ranks) and (state.draining or state.state == "Ready")
+    return state._replace(ranks=ranks, puts=max(0, state.puts - 1) if ranks else 0, draining=draining)
 
 
 UPDATES: Final[dict[str, Callable[[Any, Any], Any]]] = {

@@ -1,9 +1,9 @@
 """What a rank says of itself when it registers, and what a decode rank is told: the fields of SGLang's bootstrap API.
 
-Names and meanings are SGLang 0.5.23's, so that either side may be SGLang's. Ours are ``process_epoch``, ``rank_name``
-and ``node`` of a rank, and the server's ``server_epoch``; all of them may be missing. What a stranger sent is read
-completely before anything is changed: it is of known forms within known bounds, or refused. (SGLang's server indexes
-the parsed body, so that any mistake is a 500 with half of it stored.)
+Names and meanings are SGLang 0.5.23's, so that either side may be SGLang's. Ours are ``process_epoch``, ``rank_name``,
+``node`` and ``layers`` of a rank, and the server's ``server_epoch``; all of them may be missing. What a stranger sent
+is read completely before anything is changed: it is of known forms within known bounds, or refused. (SGLang's server
+indexes the parsed body, so that any mistake is a 500 with half of it stored.)
 """
 
 from __future__ import annotations
@@ -13,6 +13,8 @@ from typing import Annotated, Any, Final, NamedTuple, TypeVar
 import msgspec
 from msgspec import Meta, Struct
 
+from kvpoll.spec.vocabulary import ROOM_MAX
+
 EPOCH_HEADER: Final = "X-Kvpoll-Epoch"
 """Header of every answer of our server: the life of the server."""
 
@@ -20,6 +22,9 @@ Size = Annotated[int, Meta(ge=1, le=65_536)]
 Index = Annotated[int, Meta(ge=0, le=65_535)]
 Number = Annotated[int, Meta(ge=0, le=2**63 - 1)]
 Port = Annotated[int, Meta(ge=1, le=65_535)]
+Layers = Annotated[tuple[Annotated[int, Meta(ge=0, le=2**31 - 1)], ...], Meta(max_length=8192)]
+Room = Annotated[int, Meta(ge=0)]
+"""At most ``ROOM_MAX``, which is more than msgspec can state as a limit."""
 Text = Annotated[str, Meta(min_length=1, max_length=128, pattern=r"^[\x20-\x7e]*\Z")]
 Host = Annotated[str, Meta(min_length=1, max_length=255, pattern=r"^[A-Za-z0-9._:%\[\]-]+\Z")]
 
@@ -106,6 +111,7 @@ class Endpoint(Struct, frozen=True, omit_defaults=True):
     process_epoch: int | None = None
     rank_name: str | None = None
     node: str | None = None
+    layers: Layers | None = None
 
 
 class RankInfo(Struct, frozen=True, kw_only=True):
@@ -114,6 +120,7 @@ class RankInfo(Struct, frozen=True, kw_only=True):
     attn_dp: data parallelism inside attention; system_dp: plain replicas. The engine has one of the two; a rank's
     ``dp`` is its replica where there are several, else its attention-DP rank. page_size: tokens. process_epoch:
     life of this rank's process, larger after every restart; None as from SGLang, which always replaces.
+    layers: the ids of the layers that the rank holds, from which decode checks that each of its own has a writer.
     """
 
     rank_ip: Host
@@ -140,6 +147,7 @@ class RankInfo(Struct, frozen=True, kw_only=True):
     process_epoch: Number | None = None
     rank_name: Text | None = None
     node: Text | None = None
+    layers: Layers | None = None
 
     def __post_init__(self) -> None:
         """Raises ValueError for a rank that its engine has not."""
@@ -166,7 +174,7 @@ class RankInfo(Struct, frozen=True, kw_only=True):
     @property
     def endpoint(self) -> Endpoint:
         """Where this rank listens."""
-        return Endpoint(self.rank_ip, self.rank_port, self.process_epoch, self.rank_name, self.node)
+        return Endpoint(self.rank_ip, self.rank_port, self.process_epoch, self.rank_name, self.node, self.layers)
 
     @property
     def label(self) -> str:
@@ -175,7 +183,7 @@ class RankInfo(Struct, frozen=True, kw_only=True):
 
     def as_json(self) -> dict[str, Any]:
         """The body of the PUT; fields that SGLang does not know are sent only where they are set."""
-        own = ("process_epoch", "rank_name", "node")
+        own = ("process_epoch", "rank_name", "node", "layers")
         told = msgspec.to_builtins(self)
         return {name: value for name, value in told.items() if value is not None or name not in own}
 
@@ -195,23 +203,32 @@ class Registration(RankInfo, frozen=True, kw_only=True):
     system_dp_rank: Index
 
 
+def _require_rooms(field: str, rooms: list[int]) -> None:
+    if max(rooms, default=0) > ROOM_MAX:
+        raise ValueError(f"{field} has a number above 2^64 - 1")
+
+
 class RoomEntry(Struct, frozen=True):
     """Body of ``POST /register_dp_rank``: this request runs there. SGLang tells no attempt."""
 
-    bootstrap_room: Number
+    bootstrap_room: Room
     dp_rank: Index
     attempt: Number | None = None
+
+    def __post_init__(self) -> None:
+        _require_rooms("bootstrap_room", [self.bootstrap_room])
 
 
 class RoomQuery(Struct, frozen=True):
     """Body of ``POST /query_dp_ranks``. epoch: decode's life; with the attempt it names a use of a room by decode."""
 
-    bootstrap_rooms: list[Number]
+    bootstrap_rooms: list[Room]
     attempts: list[Number] | None = None
     epoch: Number | None = None
 
     def __post_init__(self) -> None:
         """Raises ValueError when not each room has its attempt."""
+        _require_rooms("bootstrap_rooms", self.bootstrap_rooms)
         if self.attempts is not None and len(self.attempts) != len(self.bootstrap_rooms):
             raise ValueError(f"attempts has {len(self.attempts)} numbers for {len(self.bootstrap_rooms)} rooms")
 

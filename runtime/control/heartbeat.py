@@ -1,137 +1,92 @@
-"""Who is believed alive: failure detection of ranks by asking the rank itself, not the server in front of it.
+"""The schedule of heartbeats: when each peer is probed, and when a probe counts as missed.
 
-Each watched peer has one ``Peer`` machine (``spec/protocol.toml``, role peer). This driver only keeps the time: once in
-``heartbeat_interval_s`` it asks, and offers the machine ProbeAnswered(epoch) or ProbeMissed. What follows from them
-is the machine's: DeclareSuspected, DeclareReplaced. Any message from a peer answers, since the rank's loop sent it.
+What a missed probe means is decided by the peer table (``statemachine/ranks/peers.py``). Any message from a peer
+counts as an answer, since the peer's loop has sent it.
 
-A process that was itself stopped, or whose loop stood still, has heard nobody and may not blame the others. It finds
-that out from its own clock: between two ticks of a healthy loop lies less than an interval. After such a gap every
-open question is asked again instead of being counted as missed. Once: a loop whose every step is longer than an
-interval would otherwise never find anybody dead.
+A process that was itself paused has received nothing, and must not blame its peers. It notices that from its own
+clock: the ticks of a healthy loop are less than an interval apart. After such a gap each open probe is repeated instead
+of being counted as missed. This happens only once in a row, or a loop that is always slow would never detect a death.
 
-No I/O and no clock here: ``now`` is any monotonic number of seconds, and asking is a callback. Receive before you
-tick, so that an answer that is already here is heard.
+There is no I/O and no clock here: ``now`` is any monotonic number of seconds. Receive before you tick, so that an
+answer that has already arrived is counted.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from dataclasses import dataclass
-from typing import Final
-
-from kvpoll.spec.protocol import Profile
-from kvpoll.statemachine.roles import Machines, Peer
+from typing import Final, Generic, TypeVar
 
 TICKS_AN_INTERVAL: Final = 4
-"""How often a tick is wanted, so that one that comes late by a moment is not mistaken for a gap."""
+"""How often a tick is wanted, so that one that is a little late is not mistaken for a gap."""
+
+P = TypeVar("P", bound=Hashable)
 
 
 @dataclass(slots=True)
 class _Watched:
-    """One peer: what is believed, when it is asked next, and whether a question of ours is open or was excused."""
+    """When a peer is probed next, whether a probe is open, and whether that one was repeated after a gap."""
 
-    state: Peer
     due: float
     asked: bool = False
     excused: bool = False
 
 
-class Heartbeats:
-    """One process's failure detector of all peers that it watches. ``gaps`` counts how often it slept itself."""
+class Heartbeats(Generic[P]):
+    """The probes of one process to all peers that it watches. ``gaps`` counts how often it was paused itself."""
 
     def __init__(
-        self,
-        machines: Machines,
-        profile: Profile,
-        now: float,
-        send_ping: Callable[[str, int], None],
-        on_suspected: Callable[[str], None],
-        on_replaced: Callable[[str, int], None],
-        on_restored: Callable[[str], None],
+        self, interval_s: float, now: float, send_ping: Callable[[P, int], None], on_missed: Callable[[P], None]
     ) -> None:
-        """send_ping(node, serial): ask, addressed to no epoch, so that a new life answers with its own.
-        on_suspected(node): it does not answer, and may still be writing. on_replaced(node, epoch): it speaks
-        in this life, which is newer. on_restored(node): it answers again after silence; something may have been lost.
-        """
+        """send_ping(peer, serial): send a probe. on_missed(peer): the last one was not answered within an interval."""
         self.gaps = 0
-        self._machine = machines.peer
-        self._interval_s = profile.number("heartbeat_interval_s")
+        self._interval_s = interval_s
         self._send_ping = send_ping
-        self._on_suspected = on_suspected
-        self._on_replaced = on_replaced
-        self._on_restored = on_restored
-        self._watched: dict[str, _Watched] = {}
+        self._on_missed = on_missed
+        self._watched: dict[P, _Watched] = {}
         self._ticked = now
         self._serial = 0
 
-    def watch(self, node: str, epoch: int | None = None) -> None:
-        """Begin to ask a peer, at the next tick; ``epoch`` is its process instance, if that is known.
+    def watch(self, peer: P) -> None:
+        """Start to probe a peer at the next tick, unless it is watched already."""
+        self._watched.setdefault(peer, _Watched(self._ticked))
 
-        A newer epoch replaces the watched instance, whose unanswered probes say nothing about its successor.
-        """
-        watched = self._watched.get(node)
-        if watched is None:
-            self._watched[node] = _Watched(Peer("Alive", epoch), self._ticked)
-        elif epoch is not None and watched.state.epoch is not None and epoch > watched.state.epoch:
-            self.heard(node, epoch)
+    def unwatch(self, peer: P) -> None:
+        """Stop probing a peer."""
+        self._watched.pop(peer, None)
 
-    def unwatch(self, node: str) -> None:
-        """Ask no more and forget it: it said Goodbye, or nothing here concerns it any more."""
-        self._watched.pop(node, None)
-
-    def state_of(self, node: str) -> Peer | None:
-        """What is believed of a peer; None when it is not watched."""
-        watched = self._watched.get(node)
-        return None if watched is None else watched.state
-
-    def heard(self, node: str, epoch: int) -> None:
-        """A message came from a peer in this life. Of a life before the believed one it answers nothing."""
-        watched = self._watched.get(node)
-        if watched is None:
-            return
-        before = watched.state
-        if before.epoch is not None and epoch < before.epoch:
-            return
-        watched.asked = watched.excused = False
-        self._step(node, watched, "ProbeAnswered", epoch)
-        if before.state != "Alive" and self._watched.get(node) is watched:
-            self._on_restored(node)
+    def heard(self, peer: P) -> None:
+        """A message has arrived from a peer."""
+        watched = self._watched.get(peer)
+        if watched is not None:
+            watched.asked = watched.excused = False
 
     def tick(self, now: float) -> float:
-        """Judge the questions that are due, ask again, and return when the next tick is wanted.
+        """Report the missed probes, send the next ones, and return when the next tick is wanted.
 
-        Callbacks may watch and unwatch. Clocks that go backwards are taken as standing still.
+        Callbacks may watch and unwatch. A clock that goes backwards is treated as standing still.
         """
         now = max(now, self._ticked)
         slept = now - self._ticked > self._interval_s
         self._ticked = now
         self.gaps += slept
-        for node, watched in list(self._watched.items()):
-            if self._watched.get(node) is not watched:
+        for peer, watched in list(self._watched.items()):
+            if self._watched.get(peer) is not watched:
                 continue  # a callback of this round has unwatched it
             if slept and watched.asked and not watched.excused:
                 watched.excused = True
-                self._ask(node, watched, now)
+                self._ask(peer, watched, now)
             elif watched.due <= now:
                 if watched.asked:
-                    self._step(node, watched, "ProbeMissed", None)
-                if self._watched.get(node) is watched:
+                    self._on_missed(peer)
+                if self._watched.get(peer) is watched:
                     watched.excused = False
-                    self._ask(node, watched, now)
+                    self._ask(peer, watched, now)
         soonest = min((watched.due for watched in self._watched.values()), default=now + self._interval_s)
         return min(soonest, now + self._interval_s / TICKS_AN_INTERVAL)
 
-    def _ask(self, node: str, watched: _Watched, now: float) -> None:
+    def _ask(self, peer: P, watched: _Watched, now: float) -> None:
         self._serial += 1
         watched.asked = True
         watched.due = now + self._interval_s
-        self._send_ping(node, self._serial)
-
-    def _step(self, node: str, watched: _Watched, fact: str, epoch: int | None) -> None:
-        watched.state, orders = self._machine.step(watched.state, fact, epoch)
-        for order, _ in orders:
-            if order == "DeclareSuspected":
-                self._on_suspected(node)
-            elif order == "DeclareReplaced":
-                assert watched.state.epoch is not None
-                self._on_replaced(node, watched.state.epoch)
+        self._send_ping(peer, self._serial)

@@ -10,7 +10,9 @@ and ``decode`` takes nothing that does not fit: it raises ``MalformedMessage``, 
 all is decided below, by the sockets of ``plane``.
 
 A tag number is never given to another class, and a class never changes under its number: a message that must say
-more gets a new class and number, or all get the next ``VERSION``.
+more gets a new class and number, or all get the next ``VERSION``. The exception is a *hint*: a message that a peer may
+ignore without harm. It travels inside a ``Command``, which endpoints of every release skip if they do not know its
+kind, so that releases can be mixed during an upgrade.
 """
 
 from __future__ import annotations
@@ -161,6 +163,16 @@ class Missed(_Array, frozen=True, tag=10):
     count: Count
 
 
+class KeepAlive(_OfRoom, frozen=True):
+    """Hint, decode to prefill: this request is still wanted. ``owner`` is the incarnation to answer."""
+
+    owner: Incarnation
+
+
+class KeepAliveAck(_OfRoom, frozen=True):
+    """Hint, prefill to decode: this request is still queued, computing or being sent."""
+
+
 Message = Metadata | Abort | Status | AbortAck | Ping | Pong | Goodbye | Command | Reply | Missed
 
 _encode: Final = msgspec.msgpack.Encoder().encode
@@ -189,6 +201,22 @@ def decode(frame: bytes) -> tuple[Envelope, tuple[Message, ...]]:
         return _decode(memoryview(frame)[4:])
     except (ValueError, RecursionError) as error:  # msgspec.DecodeError and UnicodeDecodeError are ValueErrors
         raise MalformedMessage("malformed", str(error)) from None
+
+
+_HINTS: Final = {kind.__name__: msgspec.msgpack.Decoder(kind).decode for kind in (KeepAlive, KeepAliveAck)}
+
+
+def as_command(hint: KeepAlive | KeepAliveAck) -> Command:
+    """Wrap a hint for sending."""
+    return Command(type(hint).__name__, _encode(hint))
+
+
+def hint_in(command: Command) -> _OfRoom | None:
+    """The hint that a command carries; None for any other command, and for a damaged hint."""
+    try:
+        return _HINTS[command.kind](command.payload)
+    except (KeyError, ValueError):
+        return None
 
 
 def shortened(cause: str) -> str:

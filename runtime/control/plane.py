@@ -5,7 +5,7 @@ their frames, so another thread gets a RuntimeError at once). Nothing here waits
 ZeroMQ's queue or drops it, ``receive`` takes what has arrived, and only ``wait`` sleeps. A peer that hangs, is stopped,
 or was never there costs its own queue and nothing else.
 
-What cannot be read, is meant for someone else, comes from a former life or came before is dropped and counted under one
+What cannot be read, is meant for someone else or came before is dropped and counted under one
 of ``DROPPED``. The epoch of an *incarnation* is not looked at: whether a message is late is the machine's to say.
 
 Messages that may wait travel together, up to ``FRAME_MESSAGES`` in a frame: what a message costs is then shared when
@@ -26,6 +26,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import itertools
 import logging
 import math
 import os
@@ -75,6 +76,7 @@ FILES_A_PEER: Final = 4
 many channels as files allow (``ulimit -n``)."""
 
 CHANNEL_BUSY_S: Final = 10.0
+CONNECT_LIMIT_MS: Final = 2_000
 SENDERS_MAX: Final = 4096
 
 SILENT_MAX: Final = 256
@@ -96,7 +98,7 @@ SECRET_BYTES_MAX: Final = 64
 
 RECEIVED_DROPS: Final = (*REASONS, "stranger", "wrong_target", "stale_sender", "duplicate", "too_many_rooms")
 """Of what arrives. stranger: a connection of somebody who does not know the secret. wrong_target: for another node, or
-for another life of this one. stale_sender: from a former life of a node that has been heard in a newer one. duplicate:
+for another life of this one. stale_sender: from a process that another one has followed at the same address. duplicate:
 its serial has come before, or it was overtaken. too_many_rooms: of a peer that has announced more rooms than it may."""
 
 SENT_DROPS: Final = ("queue_full", "too_many_peers", "unusable_endpoint", "unencodable", "closed")
@@ -116,7 +118,7 @@ _is_endpoint = re.compile(ENDPOINT).match
 @dataclass(slots=True)
 class _Channel:
     """One PUSH socket and the last serial that was used on it; when its peer was last heard (or the channel opened);
-    what waits to be sent on it, and for whom.
+    what waits to be sent on it, and for whom. monitor, is_refused: see ``ControlPlane.is_refused``.
     """
 
     socket: zmq.Socket[bytes]
@@ -124,6 +126,20 @@ class _Channel:
     heard: float
     waiting: list[Message] = field(default_factory=list)
     target: tuple[str, int | None] = ("", None)
+    monitor: zmq.Socket[bytes] | None = None
+    is_refused: bool = False
+
+
+@dataclass(slots=True)
+class _Sender:
+    """The process that last sent from one address, and its last serial. former: the epoch of the one before it, and
+    until when late messages of that one are dropped. Nothing is dropped for good because of a lower epoch: the clocks
+    behind epochs may differ.
+    """
+
+    epoch: int
+    serial: int
+    former: tuple[int, float] = (-1, 0.0)
 
 
 class _WakeFile(int):
@@ -179,8 +195,9 @@ class ControlPlane:
         self._clock = clock
         self._channels: dict[str, _Channel] = {}
         self._waiting: dict[str, _Channel] = {}
-        self._senders: dict[str, tuple[int, int]] = {}  # newest life of each, and its last serial
+        self._senders: dict[tuple[str, str], _Sender] = {}  # by name and address
         self._serial_floor = 0
+        self._monitors = itertools.count()
         self._silent: dict[int, None] = {}  # files of connections, the oldest first
         self._owner: int | None = None
         self._closed = False
@@ -254,6 +271,7 @@ class ControlPlane:
             socket.setsockopt(zmq.SNDHWM, self._queue_messages)
             socket.setsockopt(zmq.RECONNECT_IVL, 50)
             socket.setsockopt(zmq.RECONNECT_IVL_MAX, 1_000)
+            socket.setsockopt(zmq.CONNECT_TIMEOUT, CONNECT_LIMIT_MS)
             socket.setsockopt(zmq.IPV6, "[" in endpoint)
             socket.connect(endpoint)
         except zmq.ZMQError as error:
@@ -281,8 +299,29 @@ class ControlPlane:
         self._waiting.pop(endpoint, None)
         channel = self._channels.pop(endpoint, None)
         if channel is not None:
+            _stop_monitor(channel)
             channel.socket.close(linger=0)
             self._serial_floor = max(self._serial_floor, channel.serial)
+
+    def is_refused(self, endpoint: str) -> bool:
+        """Has the connection to a silent peer closed, and can no new one be made? A paused process keeps it open.
+
+        The channel is observed from the first call until its peer is heard again, so the first answer is False.
+        """
+        channel = self._channels.get(endpoint)
+        if channel is None:
+            return False
+        if channel.monitor is None:
+            with contextlib.suppress(zmq.ZMQError):  # out of files: the peer counts as silent
+                address = f"inproc://channel-{next(self._monitors)}"
+                channel.monitor = self._context.socket(zmq.PAIR)
+                channel.monitor.setsockopt(zmq.RCVHWM, 0)
+                channel.socket.monitor(address, zmq.EVENT_CONNECT_RETRIED | zmq.EVENT_CONNECTED)
+                channel.monitor.connect(address)
+        while channel.monitor is not None and channel.monitor.poll(0):
+            event, _ = struct.unpack("=HI", channel.monitor.recv_multipart()[0])
+            channel.is_refused = event == zmq.EVENT_CONNECT_RETRIED
+        return channel.is_refused
 
     @property
     def used_up(self) -> list[str]:
@@ -409,20 +448,26 @@ class ControlPlane:
             life = f"{envelope.target} epoch {envelope.target_epoch}"
             self.drop("wrong_target", f"for {life}, this is {self.node} epoch {self.epoch}")
             return None
-        seen = self._senders.pop(name, None)
-        if seen is not None and (epoch, serial) <= seen:
-            self._senders[name] = seen
-            reason = "stale_sender" if epoch < seen[0] else "duplicate"
-            mend = "; does another engine bear this name? Each needs one of its own" * (reason == "stale_sender")
-            self.drop(reason, f"{name} epoch {epoch} serial {serial} after {seen}{mend}")
-            return None
+        key, now = (name, envelope.endpoint), self._clock()
+        seen = self._senders.pop(key, None)
         if seen is None and len(self._senders) >= self._senders_max:
             del self._senders[next(iter(self._senders))]  # the one that has been silent for longest
-        self._senders[name] = (epoch, serial + count - 1)
+        seen = self._senders[key] = seen or _Sender(epoch, serial - 1)
+        if epoch != seen.epoch and epoch == seen.former[0] and now < seen.former[1]:
+            self.drop("stale_sender", f"{name} epoch {epoch} after epoch {seen.epoch} at the same address")
+            return None
+        if epoch != seen.epoch:
+            former = (seen.epoch, now + CHANNEL_BUSY_S * (epoch > seen.epoch))  # else this may be the late one
+            seen = self._senders[key] = _Sender(epoch, serial - 1, former)
+        if serial <= seen.serial:
+            self.drop("duplicate", f"{name} epoch {epoch} serial {serial} after {seen.serial}")
+            return None
+        gap, seen.serial = serial - seen.serial - 1, serial + count - 1
         channel = self._channels.get(envelope.endpoint)
         if channel is not None:
-            channel.heard = self._clock()
-        gap = serial - seen[1] - 1 if seen is not None and epoch == seen[0] else 0
+            channel.heard = now
+            if channel.monitor is not None:
+                _stop_monitor(channel)
         self.missed += gap
         return gap
 
@@ -506,6 +551,7 @@ class ControlPlane:
         self._closed, self._wake = True, None
         linger_ms = int(1000 * min(max(0.0, linger_s), CLOSE_BOUND_S / 2))
         for channel in self._channels.values():
+            _stop_monitor(channel)
             channel.socket.close(linger=linger_ms)
         self._channels.clear()
         self._pull.disable_monitor()
@@ -526,6 +572,13 @@ class ControlPlane:
             self._owner = here
         elif self._owner != here:
             raise RuntimeError(f"the control plane of {self.node} is used by two threads; only wake() may be")
+
+
+def _stop_monitor(channel: _Channel) -> None:
+    if channel.monitor is not None:
+        channel.socket.disable_monitor()
+        channel.monitor.close(linger=0)
+        channel.monitor, channel.is_refused = None, False
 
 
 def _channels_for_files() -> int:

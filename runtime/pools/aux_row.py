@@ -23,15 +23,15 @@ from __future__ import annotations
 
 import struct
 import zlib
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvpoll.spec.source import BadInput
-from kvpoll.spec.vocabulary import Incarnation
 
 if TYPE_CHECKING:
     from kvpoll.runtime.pools.pool import KVPool
     from kvpoll.spec.trace import Pair
-    from kvpoll.statemachine.ranks.decode import ReceiverRank
+    from kvpoll.statemachine.ranks.finder import PeerRank
 
 ROW_BYTES: Final = 64
 _MAGIC: Final = b"KVAX"
@@ -93,20 +93,9 @@ def unpack(data: bytes | bytearray | memoryview) -> AuxRow | None:
     return AuxRow._make((room, attempt, None if token == _NO_TOKEN else token, *counts, writer, payload))
 
 
-class RowOwners:
-    """Aux row number -> (room, attempt) and prefill rank that its bytes name, or None. Setting None clears the row."""
-
-    def __init__(self, memory: KVPool, rank: ReceiverRank) -> None:
-        self._memory = memory
-        self._rank = rank
-
-    def __getitem__(self, row: int) -> tuple[Pair, str | None] | None:
-        found = unpack(self._memory.get_row(row))
-        if found is None:
-            return None
-        peers = self._rank.peers.get(self._rank.key(Incarnation(*found.pair, self._rank.epoch)), ())
-        return found.pair, next((peer.node for peer in peers if peer.bit == found.writer), None)
-
-    def __setitem__(self, row: int, owner: None) -> None:
-        if row >= 0:  # a layout without rows has none to clear
-            self._memory.put_row(row, bytes(self._memory.layout.row_bytes))
+def read_row(memory: KVPool, row: int, routes: Iterable[PeerRank]) -> tuple[Pair | None, str | None]:
+    """The request that an aux row names, and which of these prefill ranks has filled it; None for what is not known."""
+    found = unpack(memory.get_row(row))
+    if found is None:
+        return None, None
+    return found.pair, next((each.node for each in routes if each.bit == found.writer), None)

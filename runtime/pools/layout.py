@@ -170,6 +170,11 @@ class Layout:
         return tuple(found)
 
     @functools.cached_property
+    def all_layers(self) -> tuple[int, ...]:
+        """The layer ids of all groups."""
+        return tuple(layer for group in (self, *self.more) for layer in group.layers)
+
+    @functools.cached_property
     def page_count(self) -> int:
         """Pages of all groups together."""
         return self.pages + sum(each.pages for each in self.more)

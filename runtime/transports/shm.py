@@ -229,7 +229,8 @@ AT_ONCE_BYTES: Final = 2 << 20
 AT_ONCE_RANGES: Final = 2048
 """A write of at most so much is placed by the thread that posts it, in half a millisecond or so: nobody is woken."""
 
-_ANSWER_LIMIT_S: Final = 5.0
+_ANSWER_LIMIT_S: Final = 30.0
+"""An owner that is paused answers late. Its loss is detected by heartbeats, which then abort the write."""
 
 
 def pieces(plan: Plan) -> Iterator[Plan]:

@@ -34,7 +34,7 @@ from kvpoll.spec.vocabulary import Incarnation
 
 FRAME_BYTES: Final = 16 << 20
 RANGES_MAX: Final = 1024
-_CONNECT_LIMIT_S: Final = 5.0
+_CONNECT_LIMIT_S: Final = wire.STALL_S
 _ABORT_LIMIT_S: Final = 1.0
 """So long an owner that stands still may take to answer when all that is under way to it was aborted."""
 _TICK_S: Final = 0.5

@@ -6,10 +6,10 @@ from functools import partial
 from typing import Any, Final
 
 from kvpoll.sim.bootstrap import BootstrapServer
-from kvpoll.sim.explorer.host import Process, Write
-from kvpoll.sim.ordered import Ask, give_up, submit, without_memory
+from kvpoll.sim.explorer.host import SURVIVOR, Process, Write
+from kvpoll.sim.ordered import Ask, submit, without_memory
 from kvpoll.spec.trace import WriteSettled
-from kvpoll.statemachine.ranks.router import Router
+from kvpoll.statemachine.ranks.host import Request
 
 # -- going on
 
@@ -52,27 +52,28 @@ def hear(process: Process, to: str, message: tuple[Any, ...], begins: bool) -> N
     """A message from another rank arrives, or a link that had lost what was on it is back. ``begins``: just before the
     turn that takes it in.
     """
-    rank = process.body.ranks[to]
+    worker = process.body.workers[to]
     if message[0] != LINK_RESTORED:
-        rank.receive(*message)
+        worker.receive(*message)
         if begins:
-            _begin_turn(process, rank)
-    elif not rank.stopped:
-        rank.restored(message[1])
+            _begin_turn(process, worker)
+    elif not worker.rank.stopped:
+        worker.rank.restored(message[1])
 
 
 def obey(process: Process, commands: tuple[Any, ...], begins: bool) -> None:
     """Commands from the router arrive; ``begins``: just before the turn that takes them in."""
     for command in commands:
         process.body.accept(*command)
-    for rank in [rank for rank in process.body.ranks.values() if begins and rank.commands]:
-        _begin_turn(process, rank)
+    for worker in list(process.body.workers.values()) if begins else ():
+        if getattr(worker, "commands", None):
+            _begin_turn(process, worker)
 
 
-def _begin_turn(process: Process, rank: Any) -> None:
+def _begin_turn(process: Process, worker: Any) -> None:
     """The rank begins the turn that it owes, if it owes one."""
     process.body.host.finish()
-    turn = next((call for call in process.soon if call.func == rank.begin_turn), None)
+    turn = next((call for call in process.soon if call.func == worker.begin_turn), None)
     if turn is not None:
         process.soon.remove(turn)
         turn()
@@ -97,10 +98,14 @@ def answer(process: Process, place: int, status: int | str, body: tuple[Any, ...
 
 def disturb(process: Process, target: str) -> None:
     """Something happened to another process."""
-    if isinstance(process.body, Router):
-        process.body.engine_crashed(target)
-    else:
-        process.body.disturb(target)
+    process.body.disturb(target)
+
+
+def suspect_falsely(process: Process, target: str) -> None:
+    """Its ranks lose the heartbeats of a live engine."""
+    for detector in process.body.detectors:
+        if detector.target == target:
+            detector.suspect_falsely()
 
 
 # -- requests
@@ -111,9 +116,14 @@ def dispatch(process: Process, ask: Ask, shift: int = 0) -> None:
     submit(process.body, ask, shift)
 
 
-def abort_stage(process: Process, node: str, pair: tuple[int, int]) -> None:
+def abort_stage(process: Process, node: str, request: Request) -> None:
     """A rank gives a request up by itself."""
-    give_up(process.body.ranks[node], pair)
+    process.body.workers[node].give_up(request, "stage_abort")
+
+
+def call(process: Process, node: str, name: str) -> None:
+    """A direct engine makes a call that is legal but not due."""
+    process.body.workers[node].call(name)
 
 
 # -- memory
@@ -136,15 +146,15 @@ def mark_write(process: Process, number: int, state: str, is_told: bool) -> None
 
 def place(process: Process, write: Write) -> None:
     """Bytes arrive: the pages hold what was written last, whoever owns them now."""
-    rank, pair = process.body.ranks[write.destination.node], write.destination.incarnation.pair
-    rank.kv.place(write.source, pair, write.chunk, write.first, write.pages)
+    memory, pair = process.body.workers[write.destination.node].kv, write.destination.incarnation.pair
+    memory.place(write.source, pair, write.chunk, write.first, write.pages)
     if write.last:
-        rank.place_row(write.destination.row, pair, write.source)
+        memory.place_row(write.destination.row, pair, write.source)
 
 
 def starve(process: Process, place: int) -> None:
     """It goes on with something, and whoever asks for pages meanwhile gets none."""
-    with without_memory(process.body.ranks.values()):
+    with without_memory(process.body.workers.values()):
         go_on(process, place)
         process.body.host.finish()
 
@@ -162,6 +172,35 @@ def die(process: Process) -> None:
         body.host.now += 0.5
         body.crash()
     process.forget()
+
+
+def leave(process: Process) -> None:
+    """The process of a drained engine exits."""
+    if isinstance(process.body, BootstrapServer):
+        die(process)
+    else:
+        process.body.host.now += 0.5
+        process.body.exit()
+        process.forget()
+
+
+def pause_for_good(process: Process) -> None:
+    """The process is paused and its place is free for a successor. Its writes can still land."""
+    writes = {number: write._replace(state="orphan") for number, write in process.writes.items()}
+    body = process.body
+    die(process)
+    if not isinstance(body, BootstrapServer):
+        process.writes = writes
+        body.host.alive[SURVIVOR + body.name], body.host.epochs[SURVIVOR + body.name] = True, body.epoch
+
+
+def resume_write(process: Process, number: int, lands: bool) -> None:
+    """A write of the replaced process ends. If it was the whole prompt, that process reports Success."""
+    write, host = process.writes.pop(number), process.body.host
+    host.emit(WriteSettled(0.0, write.source, number, lands))
+    if lands and write.last and not write.first:
+        index = process.body.ranks[write.source].unique_index
+        host.send(write.source, write.destination.node, "Status Success", write.destination[1], index, "Success", None)
 
 
 def stop(process: Process, amnesia: bool) -> None:

@@ -39,9 +39,9 @@ def fault(name: str, kind: str, scope: tuple[str, ...], act: Callable[..., Itera
         if rest is None:
             return
         for outcome in act(*values[:-1]):
-            began = FaultBegan(0.0, scope[0], kind, kind, ())
-            yield outcome._replace(
-                after=(*outcome.after, rest), events=(began, *outcome.events), marks=(*outcome.marks, f"fault {kind}")
-            )
+            events = outcome.events
+            if not events or type(events[0]) is not FaultBegan:  # else the act has named its victim itself
+                events = (FaultBegan(0.0, scope[0], kind, kind, ()), *events)
+            yield outcome._replace(after=(*outcome.after, rest), events=events, marks=(*outcome.marks, f"fault {kind}"))
 
     return Move(name, "fault", (*scope, CELL), spending, needs=(CELL, partial(spend, kind=kind)))

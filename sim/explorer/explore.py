@@ -25,6 +25,8 @@ COMMONPLACE: Final = frozenset({Stepped, Admitted, NodeStarted, NodeStopped, Fau
 UNENDED: Final = "the search did not end, so that nothing can be said of what must come true"
 """Why a promise is not judged."""
 
+UNCOUNTED: Final = "it compares attempt numbers across both sides, and these engines give none"
+
 NEEDS: Final[Mapping[str, type[Any]]] = {"S10": Stepped, "L2": Stepped, "L4": Healed}
 """What must have happened for a monitor to have had something to judge: S10 listens for what must never happen."""
 
@@ -82,17 +84,17 @@ def explore(
         raise scenario.source.error(("workload", "kind"), told)
     asks = asks_of(scenario.requests, scenario.timing.probes)
     cluster = Cluster(protocol, profile, scenario.topology, asks, dict(scenario.budget), reductions)
-    search = Search(
-        cluster.system(scenario.name, add_faults), judges(protocol.bounds), limits.liveness, limits.memory_bytes
-    )
+    judged = judges(protocol.bounds_of(profile), tuple(INVARIANTS.keys() - scenario.topology.unjudged))
+    search = Search(cluster.system(scenario.name, add_faults), judged, limits.liveness, limits.memory_bytes)
     search.run(lambda now: progress(now, search), max_states=limits.states, max_steps=limits.steps)
     is_whole = limits.liveness and not search.stopped
     broken = search.found | (broken_promises(search) if is_whole else {})
     marks = search.marks()
+    unjudged = _unjudged(search, is_whole) | dict.fromkeys(scenario.topology.unjudged, UNCOUNTED)
     fired = {"total", *AT_START, *ALWAYS_TRIED, *(mark.removeprefix("fault ") for mark in marks)}
     return Explored(
         scenario, profile, search.visited.count, search.edge_count, search.depth, search.seconds, search.bytes(),
-        search.stopped, broken, _unjudged(search, is_whole), tuple(sorted(scenario.budget.keys() - fired)), marks,
+        search.stopped, broken, unjudged, tuple(sorted(scenario.budget.keys() - fired)), marks,
     )  # fmt: skip
 
 

@@ -8,12 +8,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
+from operator import attrgetter
 from typing import Any, Final
 
 from kvpoll.sim.explorer import acts, budget
-from kvpoll.sim.explorer.host import Lives, State
-from kvpoll.sim.explorer.moves import Cluster
-from kvpoll.sim.explorer.system import Outcome
+from kvpoll.sim.explorer.host import REFUSED, SURVIVOR, Lives, State
+from kvpoll.sim.explorer.moves import LIVES, Cluster, Room
+from kvpoll.sim.explorer.system import Move, Outcome, has_news
+from kvpoll.sim.ordered import write_name
+from kvpoll.spec.trace import FaultBegan
 from kvpoll.statemachine.decisions import follows_wall_clock
 from kvpoll.statemachine.ranks.host import engine_of
 
@@ -56,11 +59,11 @@ def pp_abort(cluster: Cluster) -> None:
     """One pipeline stage gives a request up that the others still run."""
 
     def act(state: State, lives: Lives) -> Iterator[Outcome]:
-        for rank in state.thaw().body.ranks.values() if state.up else ():
-            for entry in rank.entries.values():
-                if entry.rejected is None:
-                    step = cluster.host.step(state, lives, acts.abort_stage, rank.node, entry.request.pair)
-                    yield cluster.outcome(step, f"{rank.node} {entry.request.rid}")
+        for worker in state.thaw().body.workers.values() if state.up else ():
+            for job in worker.jobs.values():
+                if job.entry.rejected is None:
+                    step = cluster.host.step(state, lives, acts.abort_stage, worker.node, job.request)
+                    yield cluster.outcome(step, f"{worker.node} {job.request.rid}")
 
     for part in cluster.parts:
         if part[0] == "P":
@@ -120,9 +123,11 @@ def message_drop(cluster: Cluster) -> None:
 
 def _write(kind: str, state_after: str, cluster: Cluster) -> None:
     """Something happens to a posted write. "failed": its bytes may still land before it is over; "over": they never
-    will; "late": it stands still, for longer than any deadline, and nobody is told.
+    will; "late": it stands still, for longer than any deadline, and nobody is told; "unconfirmed": as "failed",
+    and its end is confirmed late or never.
     """
     is_told = state_after != "late"
+    how = {"late": "stands still", "unconfirmed": "fails unconfirmed"}.get(state_after, "fails")
 
     def act(state: State, lives: Lives) -> Iterator[Outcome]:
         for number, name in cluster.posted(state, lives):
@@ -131,7 +136,7 @@ def _write(kind: str, state_after: str, cluster: Cluster) -> None:
 
     for part in cluster.parts:
         if part[0] == "P":
-            cluster.add(f"a write of {part} {'fails' if is_told else 'stands still'}", kind, part, act)
+            cluster.add(f"a write of {part} {how}", kind, part, act)
 
 
 def rank_crash(cluster: Cluster) -> None:
@@ -150,6 +155,86 @@ def quick_restart(cluster: Cluster) -> None:
 
     for engine in cluster.engines:
         cluster.add(f"{engine} restarts", "quick_restart", *cluster.of_engine(engine, act))
+
+
+def false_suspicion(cluster: Cluster) -> None:
+    """The ranks of a process consider a live engine lost. Their next heartbeat is answered again."""
+
+    def act(target: str, state: State, lives: Lives) -> Iterator[Outcome]:
+        step = cluster.host.step(state, lives, acts.suspect_falsely, target)
+        if "peer_suspected" in step.marks:
+            yield cluster.outcome(step, "")
+
+    for part in cluster.parts:
+        for engine in [each for each in cluster.engines if each[0] != part[0]]:
+            cluster.add(f"{part} falsely suspects {engine}", "false_suspicion", part, partial(act, engine))
+
+
+def stale_resume(cluster: Cluster) -> None:
+    """A prefill engine is paused and replaced. The old process ends its writes at any time, and then exits."""
+
+    def replace(state: State, lives: Lives, *others: State) -> Iterator[Outcome]:
+        if state.up and not any(up and name == SURVIVOR + state.name for name, up, _ in lives):
+            paused = cluster.turn_over((acts.pause_for_good,), state, lives, *others)
+            for back in cluster.start(*paused.after):
+                yield back._replace(effects=paused.effects, events=(*paused.events, *back.events))
+
+    def resume(state: State, lives: Lives, refused: frozenset[Room]) -> Iterator[Outcome]:
+        for number, write in [each for each in state.writes if each[1].state == "orphan"]:
+            lands = cluster.is_there(write, lives) and write.destination[:2] not in refused
+            step = cluster.host.step(state, lives, acts.resume_write, number, lands)
+            outcome = cluster.outcome(step, write_name(write), refused)
+            yield cluster.landed(outcome, number, write) if lands else outcome
+
+    def leave(state: State, lives: Lives, *others: State) -> Iterator[Outcome]:
+        after = tuple((name, up and name != SURVIVOR + state.name, epoch) for name, up, epoch in lives)
+        if after != lives and not any(write.state == "orphan" for each in (state, *others) for _, write in each.writes):
+            yield cluster.with_news(Outcome((state, after, *others), ""), lives, state.name)
+
+    for engine in [each for each in cluster.engines if each[0] == "P"] if cluster.faults["stale_resume"] else ():
+        cluster.add(f"{engine} is paused and replaced", "stale_resume", *cluster.of_engine(engine, replace))
+        cluster.add(f"the former {engine} exits", "late", *cluster.of_engine(engine, leave))
+        for part in [each for each in cluster.parts if engine_of(each) == engine]:
+            cluster.add(f"a write of the former {part} ends", "late", part, resume, REFUSED, waits="writes")
+
+
+def drain(cluster: Cluster) -> None:
+    """The router drains an engine, which exits when it is done and its messages have arrived."""
+
+    def begin(engine: str, router: State, lives: Lives) -> Iterator[Outcome]:
+        if not router.draining and any(up and name == engine for name, up, _ in lives):
+            outcome = cluster.outcome(cluster.host.step(router, lives, acts.tell, "drain", engine), "")
+            yield outcome._replace(events=(FaultBegan(0.0, engine, "drain", "drain", ()), *outcome.events))
+
+    def leave(count: int, cells: list[str], state: State, lives: Lives, *rest: Any) -> Iterator[Outcome]:
+        others, channels = rest[:count], rest[count:]
+        if all(each.is_drained for each in (state, *others) if each.nodes) and not any(map(has_news, channels)):
+            outcome = cluster.turn_over((acts.leave,), state, lives, *others)
+            sent = [tuple([message for to, message in outcome.effects if to == cell]) for cell in cells]
+            goodbyes = [before + now for before, now in zip(channels, sent, strict=True)]
+            effects = tuple([each for each in outcome.effects if each[0] not in cells])
+            yield outcome._replace(after=(*outcome.after, *goodbyes), effects=effects)
+
+    for engine in cluster.engines if cluster.faults["drain"] else ():
+        cluster.add(f"R drains {engine}", "drain", "R", partial(begin, engine))
+        first, _, *others = cluster.of_engine(engine, leave)
+        ends = {cell: [engine_of(node) for node in cell.split(" > ")] for cell in cluster.channels()}
+        cells = [cell for cell, (left, right) in ends.items() if left == engine != right]
+        act = partial(leave, len(others), cells)
+        scope = (first, LIVES, *others, *cells)
+        cluster.moves.append(Move(f"{engine} has drained", "step", scope, act, needs=(first, attrgetter("is_drained"))))
+
+
+def engine_call(cluster: Cluster) -> None:
+    """A direct engine makes any call that is legal now, although it is not due."""
+
+    def act(state: State, lives: Lives) -> Iterator[Outcome]:
+        for node, worker in state.thaw().body.workers.items() if state.up else ():
+            for name in worker.legal_calls():
+                yield cluster.outcome(cluster.host.step(state, lives, acts.call, node, name), name)
+
+    for part in cluster.parts:
+        cluster.add(f"the engine of {part} calls", "engine_call", part, act)
 
 
 def _server_stops(kind: str, amnesia: bool, cluster: Cluster) -> None:
@@ -225,6 +310,12 @@ FAULTS: Final[Mapping[str, Callable[[Cluster], None]]] = {
     "bootstrap_slow": partial(_server_fails, "bootstrap_slow", "timeout", "too late"),
     "dp_override": dp_override,
     "room_reuse": room_reuse,
+    "rank_pause": partial(_slow, "rank_pause"),
+    "false_suspicion": false_suspicion,
+    "stale_resume": stale_resume,
+    "write_unsettled": partial(_write, "write_unsettled", "unconfirmed"),
+    "drain": drain,
+    "engine_call": engine_call,
 }
 
 

@@ -13,9 +13,11 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from kvpoll.sim import cluster
-from kvpoll.sim.engines import Simulated, places_of, process_name
+from kvpoll.sim.engines import places_of, process_name
 from kvpoll.sim.explorer.frozen import Frozen, share
 from kvpoll.sim.ordered import name_of
+from kvpoll.sim.schedulers.scheduler import Scheduler
+from kvpoll.sim.simulated import Simulated
 from kvpoll.sim.topology import Topology
 from kvpoll.spec.invariants import Watch
 from kvpoll.spec.protocol import Profile, Protocol
@@ -23,11 +25,13 @@ from kvpoll.spec.trace import Requested, Stream, WritePosted
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.agreement import FAILED, REPORTS, SUCCESS
 from kvpoll.statemachine.machine import Machine, RoomMachine
-from kvpoll.statemachine.ranks.host import Destination, Plan, Request, engine_of, is_of
+from kvpoll.statemachine.ranks.host import Destination, PeerInstance, Request, Writer, engine_of, is_of
 from kvpoll.statemachine.roles import Machines
 
 Lives = tuple[tuple[str, bool, int], ...]
-"""(name, up, epoch) of every process that can die."""
+"""(name, up, epoch) of every process that can die; named ``SURVIVOR`` + engine, of one replaced while paused."""
+
+SURVIVOR: Final = "former "
 
 REFUSED: Final = "refused"
 """The cell of rooms to which nothing can be written any more: (node, incarnation)."""
@@ -36,8 +40,15 @@ WRITES_MAX: Final = 100
 """Writes of one rank that can be under way at once."""
 
 
+def time_of(lives: Lives) -> float:
+    """Explored time, which counts deaths."""
+    return float(sum(epoch + (not up) for name, up, epoch in lives if SURVIVOR not in name))
+
+
 class Write(NamedTuple):
-    """A posted write. state: "posted"; "failed" (the writer knows, and bytes may still land); "over"."""
+    """A posted write. state: "posted"; "late"; "failed" (the writer knows, and bytes may still land); "over" (none
+    will); "unconfirmed" and "cut", the same two without a confirmation of its end; "orphan" (of a replaced process).
+    """
 
     source: str
     own: Incarnation
@@ -83,6 +94,17 @@ class Timers:
         """Stop it."""
         self.running.discard((incarnation, name))
 
+    def renew(self, incarnation: Incarnation, name: str) -> bool:
+        """No-op: a timer without a time may already ring as late as any renewal could make it."""
+        return False
+
+    def clock_s(self) -> float:
+        """No time passes."""
+        return 0.0
+
+    def repeat(self, interval_s: float, function: Callable[[], bool]) -> None:
+        """No-op, see ``renew``."""
+
     def armed(self) -> int:
         """How many run."""
         return len(self.running)
@@ -106,17 +128,18 @@ class Process:
 
     def __init__(self) -> None:
         self.body: Any = None
+        self.writes: dict[int, Write] = {}
         self.forget()
 
     def forget(self) -> None:
-        """Nothing is awaited: it is new, or dead."""
+        """Nothing is awaited: it is new, or dead. The writes of a replaced predecessor stay."""
         self.soon: list[Any] = []
         self.later: list[Any] = []
         self.again: list[Any] = []
         self.last: list[Any] = []
         self.tried: set[str] = set()
         self.calls: list[tuple[str, int | None, str, str, Any, Callable[..., None]]] = []
-        self.writes: dict[int, Write] = {}
+        self.writes = {number: write for number, write in self.writes.items() if write.state == "orphan"}
         self.timers: list[Timers] = []
 
     def settle(self) -> None:
@@ -143,7 +166,9 @@ class State(Frozen):
         "admitted",
         "again",
         "calls",
+        "draining",
         "ended",
+        "is_drained",
         "is_met",
         "last",
         "later",
@@ -173,14 +198,16 @@ class State(Frozen):
         )  # fmt: skip
         self.name = str(getattr(process.body, "name", "R"))
         self.waits = len(process.soon) + len(process.later) + len(process.calls) + len(process.writes)
-        ranks = getattr(process.body, "ranks", {}).values()
-        self.nodes = tuple(getattr(process.body, "ranks", ()))
+        workers = getattr(process.body, "workers", {})
+        ranks, self.nodes = [worker.rank for worker in workers.values()], tuple(workers)
+        self.is_drained = bool(getattr(process.body, "is_drained", False))
         self.ended = frozenset(
             (rank.node, number) for rank in ranks for number, room in rank.rooms.items()
             if REPORTS[room.local.poll].poll in (FAILED, SUCCESS)
         )  # fmt: skip
-        self.is_met = any(rank.collectives.is_open for rank in ranks)
+        self.is_met = any(isinstance(each, Scheduler) and each.collectives.is_open for each in workers.values())
         self.up = bool(getattr(process.body, "up", True))
+        self.draining = bool(getattr(process.body, "draining", ()))
         self.admitted = int(getattr(process.body, "admitted", 0))
         self.active = tuple([request for request, _ in getattr(process.body, "active", {}).values()])
 
@@ -211,7 +238,7 @@ class Host(Simulated):
         self.protocol, self.profile, self.topology = protocol, profile, topology
         self.machines = Machines(protocol, profile, Watch(Stream(), protocol.bounds).heeds)
         self.stream, self.even = Stream(), Even()
-        self.world = self.network = self
+        self.world = self
         self.prefill = [Neighbour(f"P{number}", f"B{number}") for number in range(topology.prefill.count)]
         self.decode = [Neighbour(f"D{number}") for number in range(topology.decode.count)]
         self.parts = {
@@ -228,7 +255,7 @@ class Host(Simulated):
         self.epochs: dict[str, int] = {}
         self.known: dict[State, State] = {}
         self.learned: dict[Any, Step] = {}
-        self._plan = Plan(topology.prefill.sizes, topology.follows_room, topology.mla)
+        self.survivors: dict[str, int] = {}
         self._clear()
         share([Machine, RoomMachine])
 
@@ -266,7 +293,8 @@ class Host(Simulated):
         self.process = process
         self.alive = {name: up for name, up, _ in lives}
         self.epochs = {name: epoch for name, _, epoch in lives}
-        self.now = float(sum(epoch + (not up) for _, up, epoch in lives))  # explored time counts deaths
+        self.survivors = {name.removeprefix(SURVIVOR): epoch for name, up, epoch in lives if up and SURVIVOR in name}
+        self.now = time_of(lives)
         act(process, *arguments)
         self.finish()
         lives = tuple([(name, self.alive[name], self.epochs[name]) for name, _, _ in lives])
@@ -304,11 +332,15 @@ class Host(Simulated):
 
     # -- time
 
-    def random(self, purpose: str) -> Even:
+    def random(self, purpose: str) -> Any:
         """Nothing is drawn."""
         return self.even
 
-    def jitter(self, rank: Any, delay_s: float, low: float, high: float) -> float:
+    def random_of(self, node: str, epoch: int) -> Any:
+        """Nothing is drawn."""
+        return self.even
+
+    def jitter(self, node: str, delay_s: float, low: float, high: float) -> float:
         """It takes some time."""
         return delay_s
 
@@ -346,34 +378,34 @@ class Host(Simulated):
         life = self.epochs[server] if self.alive[server] else None
         self.process.calls.append((server, life, node, route, detail, reply))
 
-    def post(self, rank: Any, own: Incarnation, destination: Destination, chunk: int, first: int,
-             pages: tuple[int, ...], last: bool) -> None:  # fmt: skip
+    def post(self, rank: Writer, own: Incarnation, destination: Destination, chunk: int, first: int,
+             pages: tuple[int, ...], last: bool, aux: Any = None) -> None:  # fmt: skip
         """Post a write; its number is the lowest that is free, so that numbers do not grow."""
         start = WRITES_MAX * self.ranks.index(rank.node)
         number = next(n for n in range(start + 1, start + WRITES_MAX) if n not in self.process.writes)
         placed = destination.pages[first : first + len(pages)]
-        self.process.writes[number] = Write(rank.component, own, destination, chunk, first, placed, last)
+        self.process.writes[number] = Write(rank.node, own, destination, chunk, first, placed, last)
         row = destination.row if last else None
         theirs, target = destination.incarnation, destination.node
         self.emit(WritePosted(self.now, rank.node, number, theirs, target, chunk, last, pages, placed, row))
 
     def refuse(self, node: str, own: Incarnation) -> bool:
-        """Place nothing any more that is written to a room of a rank, if the cluster can; nobody writes to prefill."""
-        if self.topology.refuses_writes and node[0] == "D":
+        """Place nothing any more that is written to a room of a rank, if the transport can."""
+        if self.topology.refuses_writes:
             self.sent.append((REFUSED, (node, own)))
         return self.topology.refuses_writes
 
-    def plan(self, engine: str) -> Plan:
-        """The topology of a prefill engine."""
-        return self._plan
+    def watch_peer(self, node: str, peer: PeerInstance) -> None:
+        """Start heartbeats if they would tell anything."""
+        self.process.body.watch_peer(node, peer)
 
-    def is_silent(self, left: str, right: str) -> bool:
+    def is_silent(self, node: str, other: str) -> bool:
         """A link that breaks is back at once."""
         return False
 
-    def leg_answered(self, rank: Any, request: Request, side: str, cause: str | None) -> None:
+    def leg_answered(self, node: str, request: Request, side: str, cause: str | None) -> None:
         """Answer the router's leg."""
-        self.sent.append((f"{self.process_of[rank.node]} > R", (request, side, cause)))
+        self.sent.append((f"{self.process_of[node]} > R", (request, side, cause)))
 
     def crashed(self, engine: str) -> None:
         """Who else must know is told by the fault."""

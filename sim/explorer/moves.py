@@ -15,21 +15,24 @@ from typing import Any, Final
 from kvpoll.sim.bootstrap import BootstrapServer
 from kvpoll.sim.engines import DecodeEngine, PrefillEngine
 from kvpoll.sim.explorer import acts, budget
-from kvpoll.sim.explorer.host import REFUSED, Host, Lives, State, Step, Write
+from kvpoll.sim.explorer.host import REFUSED, SURVIVOR, Host, Lives, State, Step, Write, time_of
 from kvpoll.sim.explorer.reductions import ALL, retire, settle
 from kvpoll.sim.explorer.system import AT_ONCE, CLEAR, CLOSED, OWED, Cell, Move, Outcome, System, has_news, send
 from kvpoll.sim.ordered import Ask, call_name, write_name
+from kvpoll.sim.schedulers.prefill import REPLACED_BY_LATER, TAKEN_BY_TURNS
 from kvpoll.sim.topology import Topology
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.trace import FaultBegan, Healed, WriteLanded
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.ranks.engine import MEMORIES
 from kvpoll.statemachine.ranks.host import engine_of
-from kvpoll.statemachine.ranks.prefill import REPLACED_BY_LATER, TAKEN_BY_TURNS
 from kvpoll.statemachine.ranks.router import Router
 
 HEAL: Final = "the faults are over"
 """The move after which no fault comes, everything is up again, and the probes are sent."""
+
+STOPPING: Final = ("rank_crash", "quick_restart", "drain")
+"""Faults after which an engine is down."""
 
 LIVES: Final = "lives"
 Act = Callable[..., Iterator[Outcome]]
@@ -77,7 +80,7 @@ class Cluster:
             self._of_a_part(part)
             if part[0] == "P":
                 self._of_writes(part)
-        for engine in self.engines if any(self.faults.get(kind, 0) for kind in ("rank_crash", "quick_restart")) else ():
+        for engine in self.engines if any(self.faults.get(kind, 0) for kind in STOPPING) else ():
             self.add(f"{engine} starts again", "step", *self.of_engine(engine, self.start))
         for left, right in self.links():
             heard = partial(self.hear, right), f"{left} > {right}"
@@ -101,6 +104,8 @@ class Cluster:
     def _boot(self) -> tuple[dict[str, State], tuple[Any, ...], Lives]:
         host, states = self.host, dict[str, State]()
         lives: Lives = tuple((name, False, -1) for name in (*self.servers, *self.engines))
+        if self.faults.get("stale_resume", 0):
+            lives += tuple((SURVIVOR + each.name, False, -1) for each in host.prefill)
         makers: dict[str, Callable[[], Any]] = {"R": partial(Router, host, host.fleet)}
         makers |= {name: partial(BootstrapServer, host, name) for name in self.servers}  # type: ignore[arg-type]
         for name, (engine, place) in host.parts.items():
@@ -145,16 +150,18 @@ class Cluster:
             (step.state, step.lives, *others), " + ".join([label, *then]), step.sent, step.events, step.marks
         )
 
-    def with_news(self, outcome: Outcome, before: Lives, own: str) -> Outcome:
+    def with_news(self, outcome: Outcome, before: Lives, own: str, is_planned: bool = False) -> Outcome:
         """The same, and whoever watches a process that has died or begun to live is disturbed; what was sent to it is
-        lost. own: the engine that the move itself is about.
+        lost. own: the engine that the move itself is about. is_planned: it has drained, so no request waits for it.
         """
         news: list[tuple[str, Any]] = []
         for (name, was_up, _), (_, is_up, _) in zip(before, outcome.after[1], strict=True):
             if was_up != is_up:
-                news += [(part, (acts.disturb, name)) for part in self.parts if engine_of(part) != own]
+                news += [
+                    (part, (acts.disturb, name.removeprefix(SURVIVOR))) for part in self.parts if engine_of(part) != own
+                ]
             if was_up and not is_up and name in self.engines:
-                news.append(("R", (acts.disturb, name)))
+                news.append(("R", (acts.tell, "engine_drained" if is_planned else "engine_crashed", name)))
                 news += [(each, CLEAR) for each in self.channels() if engine_of(each.split(" ")[2]) == name]
         return outcome._replace(effects=(*outcome.effects, *news)) if news else outcome
 
@@ -179,10 +186,9 @@ class Cluster:
 
     def _heal(self, router: State, lives: Lives, left: budget.Budget) -> Iterator[Outcome]:
         """Everything is up again, whoever had to notice has, and all that was asked before the heal has been sent."""
-        is_up = all(up for _, up, _ in lives)
+        is_up = all(up != (SURVIVOR in name) for name, up, _ in lives) and not router.draining
         if left != budget.HEALED and is_up and all(ask.probe for ask in self.next_asks(router)):
-            now = float(sum(epoch for _, _, epoch in lives))
-            yield Outcome((router, lives, budget.HEALED), "", events=(Healed(now, "R"),))
+            yield Outcome((router, lives, budget.HEALED), "", events=(Healed(time_of(lives), "R"),))
 
     def _hear_leg(self, own: str, router: State, lives: Lives, channel: tuple[Any, ...]) -> Iterator[Outcome]:
         request, _, cause = channel[0]
@@ -302,22 +308,23 @@ class Cluster:
     def die(self, state: State, lives: Lives, *others: State) -> Iterator[Outcome]:
         """An engine dies, and its bootstrap server with it."""
         if state.up:
-            yield self._turn_over((acts.die,), state, lives, *others)
+            yield self.turn_over((acts.die,), state, lives, *others)
 
     def start(self, state: State, lives: Lives, *others: State) -> Iterator[Outcome]:
         """A dead engine, and its bootstrap server, begin another life."""
         if not state.up:
-            yield self._turn_over((acts.tell, "start"), state, lives, *others)
+            yield self.turn_over((acts.tell, "start"), state, lives, *others)
 
-    def _turn_over(self, act: tuple[Any, ...], state: State, lives: Lives, *rest: State) -> Outcome:
-        before, others, told = lives, list[State](), list[Any]()
+    def turn_over(self, act: tuple[Any, ...], state: State, lives: Lives, *rest: State) -> Outcome:
+        """Apply an act to every process of an engine, and tell those who watch it."""
+        before, others, told, sent = lives, list[State](), list[Any](), list[Any]()
         for each in rest:
             step = self.host.step(each, lives, *act)
             others.append(step.state)
-            lives, told = step.lives, [*told, *step.events]
+            lives, told, sent = step.lives, [*told, *step.events], [*sent, *step.sent]
         step = self.host.step(state, lives, *act)
-        outcome = self.outcome(step._replace(events=(*told, *step.events)), "", *others)
-        return self.with_news(outcome, before, state.name)
+        outcome = self.outcome(step._replace(events=(*told, *step.events), sent=(*sent, *step.sent)), "", *others)
+        return self.with_news(outcome, before, state.name, is_planned=act[0] is acts.leave)
 
     # -- writes
 
@@ -327,7 +334,10 @@ class Cluster:
             self.add(f"{name} of {engine} ends", kind, engine, ends, REFUSED, waits="writes")
         failed = f"a failed write of {engine}"
         self.add(f"{failed} lands", "step", engine, self._land_failed, REFUSED, waits="writes", optional=True)
-        self.add(f"{failed} is over", "step", engine, self._settle_writes, waits="writes")
+        self.add(f"{failed} is over", "step", engine, partial(self._settle_writes, ("failed", "over")), waits="writes")
+        if self.topology.settles_writes and self.faults.get("write_unsettled", 0):
+            settles = partial(self._settle_writes, ("unconfirmed", "cut"))
+            self.add(f"an unconfirmed write of {engine} is over", "late", engine, settles, waits="writes")
 
     def is_there(self, write: Write, lives: Lives) -> bool:
         """Does the process still live whose memory is written?"""
@@ -346,24 +356,27 @@ class Cluster:
                 continue
             if self.is_there(write, lives) and write.destination[:2] not in refused:
                 step = self.host.step(state, lives, acts.end_write, number, "completed")
-                yield self._landed(self.outcome(step, write_name(write), refused), number, write)
+                yield self.landed(self.outcome(step, write_name(write), refused), number, write)
             else:
-                step = self.host.step(state, lives, acts.mark_write, number, "over", True)
+                step = self.host.step(
+                    state, lives, acts.mark_write, number, "over" if self.topology.settles_writes else "cut", True
+                )
                 yield self.outcome(step, write_name(write), refused)
 
     def _land_failed(self, state: State, lives: Lives, refused: frozenset[Room]) -> Iterator[Outcome]:
         for number, write in state.writes:
-            if write.state == "failed" and self.is_there(write, lives) and write.destination[:2] not in refused:
-                step = self.host.step(state, lives, acts.mark_write, number, "over", False)
-                yield self._landed(self.outcome(step, write_name(write), refused), number, write)
+            after = {"failed": "over", "unconfirmed": "cut"}.get(write.state)
+            if after is not None and self.is_there(write, lives) and write.destination[:2] not in refused:
+                step = self.host.step(state, lives, acts.mark_write, number, after, False)
+                yield self.landed(self.outcome(step, write_name(write), refused), number, write)
 
-    def _settle_writes(self, state: State, lives: Lives) -> Iterator[Outcome]:
+    def _settle_writes(self, which: tuple[str, ...], state: State, lives: Lives) -> Iterator[Outcome]:
         for number, write in state.writes:
-            if write.state in ("failed", "over"):
+            if write.state in which:
                 step = self.host.step(state, lives, acts.end_write, number, "settled")
                 yield self.outcome(step, write_name(write))
 
-    def _landed(self, outcome: Outcome, number: int, write: Write) -> Outcome:
+    def landed(self, outcome: Outcome, number: int, write: Write) -> Outcome:
         """The same, and the bytes of the write have arrived."""
         target = write.destination
         event = WriteLanded(0.0, target.node, number, target.incarnation, write.pages)
@@ -392,4 +405,4 @@ class Cluster:
 
     def _survey(self, cell: str, value: Any) -> Iterator[Any]:
         if cell in self.parts:
-            yield from (rank.survey() for rank in value.thaw().body.ranks.values())
+            yield from (worker.survey() for worker in value.thaw().body.workers.values())

@@ -3,27 +3,38 @@
 from __future__ import annotations
 
 from kvpoll.spec import trace
-from kvpoll.spec.invariants.monitor import LIVE_POLLS, Kind, Monitor, MortalMonitor, Recent, TimedMonitor, ends
-from kvpoll.spec.trace import Pair
+from kvpoll.spec.invariants.monitor import (
+    DRAIN,
+    LIVE_POLLS,
+    RENEWALS,
+    Kind,
+    Monitor,
+    MortalMonitor,
+    Recent,
+    TimedMonitor,
+    ends,
+)
+from kvpoll.spec.trace import Pair, covers
 from kvpoll.spec.vocabulary import TERMINAL_POLLS
 
 
 class _Ending:
     """An admitted request that has not ended everywhere; pending: node -> has it opened the room there?"""
 
-    __slots__ = ("admitted_t", "pending", "resulted", "router")
+    __slots__ = ("admitted_t", "pending", "renewed", "resulted", "router")
 
     def __init__(self, event: trace.Admitted) -> None:
         self.admitted_t = event.t
         self.router = event.node
         self.pending = dict.fromkeys((*event.prefill, *event.decode), False)
-        self.resulted = False
+        self.resulted = self.renewed = False
 
 
 class BoundedEnd(MortalMonitor, TimedMonitor):
     """L1. Within ``end_s`` of Admitted every prefill and decode rank of it has come to an end for the pair:
     Success, Failed, Retired, or from a numbered poll to Absent; and the client has its answer. The violation is at the
-    deadline, on the rank, or on the router.
+    deadline, on the rank, or on the router. A request whose timeout was renewed in that time gets another ``end_s``,
+    until it is older than ``limit_s``.
 
     A rank that is down or stopped since the admission is excused. So is one that never opened the room, once
     the client has its answer: nobody will bring the request to it any more.
@@ -42,7 +53,7 @@ class BoundedEnd(MortalMonitor, TimedMonitor):
     def heeds(step: Kind) -> bool:
         before, after = step[2:4]
         if after in LIVE_POLLS:
-            return before not in LIVE_POLLS
+            return before not in LIVE_POLLS or step.fact in RENEWALS
         return before != after and before not in TERMINAL_POLLS and ends(step)
 
     def on_stepped(self, event: trace.Stepped) -> None:
@@ -52,6 +63,7 @@ class BoundedEnd(MortalMonitor, TimedMonitor):
             return
         if opened:
             ending.pending[event.node] = True
+            ending.renewed = ending.renewed or "RenewDeadline" in event.actions
         elif ends(event):
             del ending.pending[event.node]
             if not ending.pending and ending.resulted:
@@ -69,15 +81,19 @@ class BoundedEnd(MortalMonitor, TimedMonitor):
         pair, ending = expected
         if self._endings.get(pair) is not ending:
             return
+        if ending.renewed and deadline - ending.admitted_t < self.bounds.limit_s + self.bounds.end_s / 2:
+            ending.renewed = False
+            self.expect(deadline + self.bounds.end_s, expected)
+            return
         del self._endings[pair]
+        age = f"{round(deadline - ending.admitted_t, 6):g} s after admission"
         for node, opened in ending.pending.items():
             if (ending.resulted and not opened) or self.excuse(node, ending.admitted_t):
                 continue
             state = "has not ended" if opened else "was never opened"
-            self.violate(deadline, node, pair, f"the room {state} {self.bounds.end_s:g} s after admission")
+            self.violate(deadline, node, pair, f"the room {state} {age}")
         if not ending.resulted:
-            text = f"the client has no answer {self.bounds.end_s:g} s after admission"
-            self.violate(deadline, ending.router, pair, text)
+            self.violate(deadline, ending.router, pair, f"the client has no answer {age}")
 
 
 class Recover(TimedMonitor):
@@ -227,7 +243,8 @@ class _Load:
 class Served(Monitor):
     """L8. A Resulted that is not ok belongs to a request that was GivenUp, or whose room another one has had; or there
     has been a fault, or a rank has stopped; or one of its ranks has been asked for more than it can serve at once since
-    it was last without requests.
+    it was last without requests. Load excuses no timeout before ``limit_s``: a request that waits its turn is healthy.
+    A drain is no fault for the requests that were admitted before it.
 
     The load of a rank is the sum of ``share`` of the requests that were admitted to it, each until it has Released
     their pages or the client was told that they failed. After a fault L4 is judged instead.
@@ -239,11 +256,14 @@ class Served(Monitor):
         self._disturbed = False
         self._loads: dict[str, _Load] = {}
         self._given_up: set[Pair] = set()
+        self._admitted_t: dict[Pair, float] = {}
+        self._draining: set[str] = set()
 
     def on_admitted(self, event: trace.Admitted) -> None:
         if self._disturbed or not event.share:
             return
         room, attempt = event.pair
+        self._admitted_t[event.pair] = event.t
         if attempt:
             rival = (room, attempt - 1)
             self._given_up |= {event.pair, *(rival for load in self._loads.values() if rival in load.shares)}
@@ -265,9 +285,12 @@ class Served(Monitor):
 
     def on_resulted(self, event: trace.Resulted) -> None:
         pair = event.pair
+        admitted_t = self._admitted_t.pop(pair, None)
         if not event.ok:
             loads = [load for load in self._loads.values() if pair in load.shares]
-            if loads and pair not in self._given_up and not any(load.was_full for load in loads):
+            is_timeout = str(event.cause).partition(":")[0].endswith("_timeout")
+            is_early = is_timeout and admitted_t is not None and event.t - admitted_t < self.bounds.limit_s
+            if loads and pair not in self._given_up and (is_early or not any(load.was_full for load in loads)):
                 text = f"request {event.rid} failed ({event.cause}), and nothing had been done to it"
                 self.violate(event.t, event.node, pair, text)
             for load in loads:
@@ -275,11 +298,18 @@ class Served(Monitor):
         self._given_up.discard(pair)
 
     def on_fault_began(self, event: trace.FaultBegan) -> None:
-        self._disturb()
+        if event.kind == DRAIN:
+            self._disturbed = True  # later requests may meet the engine while it is down
+            self._draining.add(event.node)
+        else:
+            self._disturb()
 
     def on_node_stopped(self, event: trace.NodeStopped) -> None:
-        self._disturb()
+        is_server = event.node.startswith("B")
+        if not any(covers(engine, "P" + event.node[1:] if is_server else event.node) for engine in self._draining):
+            self._disturb()
 
     def _disturb(self) -> None:
         self._disturbed = True
         self._loads.clear()
+        self._admitted_t.clear()

@@ -6,8 +6,8 @@ from collections import defaultdict
 from typing import Any
 
 from kvpoll.spec import trace
-from kvpoll.spec.invariants.monitor import Monitor, Recent, said
-from kvpoll.spec.trace import Contents, Pair
+from kvpoll.spec.invariants.monitor import STALE_RESUME, Monitor, Recent, said
+from kvpoll.spec.trace import Contents, Pair, engine_of
 from kvpoll.spec.vocabulary import Incarnation
 
 Place = tuple[str, str]
@@ -51,7 +51,8 @@ class PageLifetime(Monitor):
     The violation carries the pair of the event that breaks it: the new owner, or the write that landed late.
     A stopped node has lost its memory, so its pages are forgotten and writes from and to it count as settled; a
     write posted later to a life of its target that is over reaches nobody (its registration died with it). After
-    Fenced, no write to that incarnation places anything; what it reads it may still be reading.
+    Fenced, no write to that incarnation places anything; what it reads it may still be reading. An engine that was
+    paused and replaced (a fault of kind "stale_resume") is reported as stopped, but its writes can still land.
     """
 
     invariant = "S1"
@@ -61,6 +62,7 @@ class PageLifetime(Monitor):
         self._ended: dict[str, int] = {}
         self._fenced: Recent[tuple[str, Incarnation], None] = Recent()
         self._writes: dict[int, trace.WritePosted] = {}
+        self._surviving: set[int] = set()
 
     def on_reserved(self, event: trace.Reserved) -> None:
         place, pair = (event.node, event.pool), event.incarnation[:2]
@@ -116,12 +118,23 @@ class PageLifetime(Monitor):
 
     def on_write_settled(self, event: trace.WriteSettled) -> None:
         self._writes.pop(event.write, None)
+        self._surviving.discard(event.write)
+
+    def on_fault_began(self, event: trace.FaultBegan) -> None:
+        """The writes of an engine that is only paused survive its replacement. They read the old process's memory."""
+        for number, write in self._writes.items() if event.kind == STALE_RESUME else ():
+            if engine_of(write.node) == engine_of(event.node):
+                self._surviving.add(number)
+                self._writes[number] = write._replace(source_pages=())
 
     def on_node_stopped(self, event: trace.NodeStopped) -> None:
         """Its memory is gone, and so is every write from it and to it."""
         node = event.node
         self._ended[node] = event.epoch
-        self._writes = {n: write for n, write in self._writes.items() if node not in (write.node, write.target)}
+        self._writes = {
+            number: write for number, write in self._writes.items()
+            if node != write.target and (node != write.node or number in self._surviving)
+        }  # fmt: skip
         _forget(self._owners, node)
 
 

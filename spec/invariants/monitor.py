@@ -28,7 +28,17 @@ REJECTION: Final = "RejectRequest"
 """The order by which a machine refuses a room that is taken, or over."""
 
 PAUSE: Final = "pause"
-"""Kind of the fault that makes the processes of a node stand still (SIGSTOP) and go on later."""
+PAUSES: Final = (PAUSE, "rank_pause")
+"""Kinds of the faults that make the processes of a node stand still (SIGSTOP) and go on later."""
+
+DRAIN: Final = "drain"
+"""Kind of the fault in which an engine finishes its requests, exits as planned and starts again."""
+
+STALE_RESUME: Final = "stale_resume"
+"""Kind of the fault in which a paused engine is replaced. It is reported as stopped, but its writes can still land."""
+
+RENEWALS: Final = frozenset({"KeepAliveReceived", "ProgressMade"})
+"""Facts that renew a timeout."""
 
 REMEMBERED: Final = 16_384
 """How many past requests a monitor remembers where it must recognise something that comes late."""
@@ -41,7 +51,7 @@ class Bounds(NamedTuple):
     side (L2), a wrong peer is found out (S6). recover_s: a request admitted after the faults has succeeded
     (L4). step_s: longest wait of one scheduler step (L6). repeats_per_s: repeated HTTP requests of one node
     in any second (R3). ownerless_s, ownerless_rooms: how long, and how many at once, rooms may exist that
-    nobody opened (R2).
+    nobody opened (R2). limit_s: the overall limit of a request whose timeouts are renewed (L1, L8).
     """
 
     end_s: float
@@ -51,6 +61,7 @@ class Bounds(NamedTuple):
     repeats_per_s: float
     ownerless_s: float
     ownerless_rooms: int
+    limit_s: float = 0.0
 
 
 def _handler_name(event_name: str) -> str:
@@ -186,7 +197,7 @@ class MortalMonitor(Monitor):
 
     def on_fault_began(self, event: FaultBegan) -> None:
         """A process that is paused hears no news, and its peers cannot know."""
-        if event.kind == PAUSE:
+        if event.kind in PAUSES:
             self._pauses.add((event.node, event.fault))
 
     def on_fault_ended(self, event: FaultEnded) -> None:

@@ -16,7 +16,7 @@ class _MovedModules:
 
     @staticmethod
     def find_spec(name: str, path: object = None, target: object = None) -> ModuleSpec | None:
-        if not name.startswith(("kvpoll.commands.", "kvpoll.engines.servers", "kvpoll.runtime.cluster")):
+        if not name.startswith(("kvpoll.commands.", "kvpoll.engines.", "kvpoll.runtime.", "kvpoll.statemachine.")):
             return None
         from kvpoll.moved import find_spec
 

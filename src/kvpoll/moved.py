@@ -22,9 +22,12 @@ PACKAGES: Final = {
 
 MODULES: Final = {
     "kvpoll.commands.incident": "kvpoll.staging.incident",
+    "kvpoll.statemachine.ranks.lockstep": "kvpoll.sim.schedulers.lockstep",
     **{f"{old}.{name}": f"{new}.{name}" for old, (new, names) in PACKAGES.items() for name in names.split()},
 }
 """Old module -> new module. Both names give the same object, so patching one patches the other."""
+
+RANKS: Final = "kvpoll.statemachine.ranks"
 
 SPLIT: Final = {
     "kvpoll.commands.doctor": ("kvpoll.staging.transport_check",),
@@ -36,8 +39,17 @@ SPLIT: Final = {
     "kvpoll.commands.seeds": ("kvpoll.sim.campaign", "kvpoll.sim.seed_file"),
     "kvpoll.commands.staging": ("kvpoll.staging.real_run", "kvpoll.commands.real"),
     "kvpoll.commands.verdict": ("kvpoll.sim.results",),
+    "kvpoll.runtime.embedded": (f"{RANKS}.sender", f"{RANKS}.receiver", f"{RANKS}.backlog"),
+    f"{RANKS}.prefill": (f"{RANKS}.sender", f"{RANKS}.backlog", "kvpoll.sim.schedulers.prefill"),
+    f"{RANKS}.decode": (f"{RANKS}.receiver", "kvpoll.sim.schedulers.decode"),
 }
 """Old module -> the modules that now hold some or all of its names."""
+
+RENAMED: Final = {
+    "SenderRank": "Sender", "ReceiverRank": "Receiver", "EmbeddedRank": "Rank", "PrefillRank": "PrefillScheduler",
+    "DecodeRank": "DecodeScheduler",
+}  # fmt: skip
+"""Old class -> the class that does its job now."""
 
 
 def forward(old: str) -> Callable[[str], Any]:
@@ -48,8 +60,8 @@ def forward(old: str) -> Callable[[str], Any]:
             modules = [sys.modules[old], *map(import_module, SPLIT[old])]
             return sorted({each for module in modules for each in vars(module) if not each.startswith("_")})
         for home in () if name.startswith("__") else map(import_module, SPLIT[old]):
-            if name in vars(home):
-                return vars(home)[name]
+            if RENAMED.get(name, name) in vars(home):
+                return vars(home)[RENAMED.get(name, name)]
         raise AttributeError(f"module {old!r} has no attribute {name!r}")
 
     return find

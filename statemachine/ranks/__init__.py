@@ -1,6 +1,8 @@
-"""What a rank does around its machines: tables, timers, queues, agreement. Sans-I/O, for simulator and runtime alike.
+"""The protocol of one rank, without I/O: one ``Sender`` (prefill) and one ``Receiver`` (decode).
 
-A rank is handed facts and carries out orders. Whatever it needs of the outside (the time, a timer, a message, an
-HTTP call, a write) it asks of its *host*, which is virtual in the simulator and real in the runtime. So the code
-that reproduces a race is the code that serves.
+An engine calls a rank (admit, publish, send, abort, commit, release, decline, drain) and receives events through
+``client.Client``. The rank asks its ``host.Host`` for time, messages, HTTP and writes. Endpoints, the simulated
+schedulers and the explorer all use these two classes, so the code that is verified is the code that serves.
+
+Read in this order: client, host, rank, sender, receiver, peers. The other modules are parts of these.
 """

@@ -1,13 +1,12 @@
-"""The server process tree that a rank belongs to, as the rank sees it, and the shape of its pools and speeds."""
+"""The shape of an engine as routers and scenarios describe it, and the timers of its ranks."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import Any, Protocol
 
+from kvpoll.spec.protocol import Profile
 from kvpoll.statemachine.mapping import Sizes
-from kvpoll.statemachine.ranks.host import Host
 
 
 @dataclass(frozen=True)
@@ -43,45 +42,17 @@ def share_of(
     )  # fmt: skip
 
 
-class Home(Protocol):
-    """The engine of a rank. Its ranks live and die together, at one address, life after life."""
-
-    name: str
-    epoch: int
-    shape: EngineShape
-
-    @property
-    def host(self) -> Host:
-        """The outside."""
-
-    def pace(self, rank: Any) -> float:
-        """How much slower than nominal this rank runs now."""
-
-    def report_health(self) -> None:
-        """Say what the health endpoint says."""
-
-
-class PrefillHome(Home, Protocol):
-    """A prefill engine.
-
-    dp_attention: data-parallel attention, or plain replicas. follows_room: does its controller dispatch by room mod dp?
-    """
-
-    dp_attention: bool
-    follows_room: bool
-
-
 MEMORIES = ("tombstone",)
 """Timers that end a memory and accuse nobody. They are longer than any message can be under way."""
 
 
-def prefill_timers(profile: Any) -> dict[str, float]:
+def prefill_timers(profile: Profile) -> dict[str, float]:
     """Timer -> seconds, of a prefill rank."""
     timers = {name: profile.number(f"{name}_timeout_s") for name in ("bootstrap", "announced", "tombstone")}
     return timers | {"transfer": profile.number("waiting_timeout_s")}
 
 
-def decode_timers(profile: Any) -> dict[str, float]:
+def decode_timers(profile: Profile) -> dict[str, float]:
     """Timer -> seconds, of a decode rank."""
     names: Iterable[str] = ("bootstrap", "admission", "waiting", "drain")
     timers = {name: profile.number(f"{name}_timeout_s") for name in names}

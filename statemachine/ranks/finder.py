@@ -7,9 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple
+from typing import Any, ClassVar, Final, NamedTuple
 
 from kvpoll.spec.trace import Stalled
+from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.decisions import (
     MISMATCH,
     asks_together,
@@ -20,19 +21,17 @@ from kvpoll.statemachine.decisions import (
     still_looks,
     waits_for_http,
 )
-from kvpoll.statemachine.ranks.host import Reply, contacts
+from kvpoll.statemachine.machine import Local
+from kvpoll.statemachine.mapping import Mapping, map_ranks, unwritten_layers
+from kvpoll.statemachine.ranks.client import Entry
+from kvpoll.statemachine.ranks.host import Listing, Plan, Reply, contacts
+from kvpoll.statemachine.ranks.rank import Rank
 from kvpoll.statemachine.roles import Resolution
-
-if TYPE_CHECKING:
-    from kvpoll.statemachine.machine import Local
-    from kvpoll.statemachine.ranks.decode import ReceiverRank
-    from kvpoll.statemachine.ranks.rank import Entry
-
 
 REPEATS_MAX: Final = 3
 """How far repeated queries are counted; they are told apart from first ones, and end with a deadline."""
 
-Wanted = tuple[str, "Entry | None"]
+Wanted = tuple[str, Entry | None]
 
 
 class BlockingCall:
@@ -61,10 +60,12 @@ class Finder:
     not ask together, each is a key of its own.
     """
 
-    FORGETTABLE: ClassVar = {"_found"}
+    FORGETTABLE: ClassVar = {"_found", "_mappings"}
 
-    def __init__(self, rank: ReceiverRank) -> None:
+    def __init__(self, rank: Rank, on_found: Callable[[Incarnation, tuple[PeerRank, ...]], None]) -> None:
         self.rank = rank
+        self._on_found = on_found
+        self._mappings: dict[Plan, Mapping] = {}
         self.host = rank.host
         self._blocked_by: BlockingCall | None = None
         self._resume: Callable[[], None] | None = None
@@ -72,7 +73,7 @@ class Finder:
         self._topology: set[str] = set()
         self._asking: dict[str, dict[Entry, int]] = {}
         self._attempts: dict[str, int] = {}
-        self._found: dict[tuple[str, int], tuple[PeerRank, ...]] = {}
+        self._found: dict[tuple[str, int], tuple[tuple[PeerRank, ...], str | None]] = {}
         self._unanswered: dict[str, dict[Entry, tuple[Resolution, int]]] = {}
         self._fetching: dict[Wanted, dict[Entry, tuple[int, int]]] = {}
         self._asks_again = False
@@ -81,6 +82,14 @@ class Finder:
         """How many searches are under way."""
         tables: tuple[dict[Any, Any], ...] = (self._asking, self._unanswered, self._fetching)
         return sum(len(waiting) for table in tables for waiting in table.values())
+
+    def mapping(self, engine: str) -> Mapping:
+        """The ranks that this rank contacts in a prefill engine whose topology is known."""
+        plan, config = self.host.plan(engine), self.rank.config
+        known = self._mappings.get(plan)
+        if known is None:
+            known = self._mappings[plan] = map_ranks(plan.sizes, config.sizes, config.tp, plan.mla)
+        return known
 
     def drop(self, engine: str) -> None:
         """Forget what is cached of an engine."""
@@ -142,7 +151,7 @@ class Finder:
         plan = self.host.plan(engine)
         dp_ranks, follows = plan.sizes.dp, plan.follows_room
         for entry in entries:
-            facts = (dp_ranks, follows, entry.request.pair[0] % dp_ranks)
+            facts = (dp_ranks, follows, entry.incarnation.room % dp_ranks)
             state, orders = self.host.machines.resolution.step(Resolution(), "TopologyLearned", facts)
             if orders:
                 asking[entry] = state
@@ -155,7 +164,7 @@ class Finder:
         asking = {entry: state for entry, state in asking.items() if self._is_wanted(entry)}
         if not asking or self.rank.stopped:
             return
-        keys = tuple(entry_key(self.host.profile, entry.request.pair) for entry in asking)
+        keys = tuple(entry_key(self.host.profile, entry.incarnation.pair) for entry in asking)
         self._request(
             engine, "POST /query_dp_ranks", keys, repeat, partial(self._dp_ranks_answered, engine, asking, repeat)
         )
@@ -165,7 +174,7 @@ class Finder:
     ) -> None:
         known = body if status == 200 else {}
         for entry, state in asking.items():
-            rank = known.get(entry_key(self.host.profile, entry.request.pair))
+            rank = known.get(entry_key(self.host.profile, entry.incarnation.pair))
             after, orders = self.host.machines.resolution.step(state, "DpRankAnswered", rank)
             if orders:
                 self._unanswered.setdefault(engine, {})[entry] = (after, min(repeat + 1, REPEATS_MAX))
@@ -203,7 +212,7 @@ class Finder:
             return
         engine = entry.engine
         if (engine, dp) not in self._found:
-            mapping, known = self.rank.mapping(engine), self._endpoints.setdefault(engine, {})
+            mapping, known = self.mapping(engine), self._endpoints.setdefault(engine, {})
             targets = contacts(engine, self.host.plan(engine).sizes, dp, mapping)
             missing = next((node for node in targets if node not in known), None)
             if missing is not None:
@@ -211,8 +220,18 @@ class Finder:
                 return
             real = f"/tp{mapping.tp_ranks[0]}" if mapping.has_dummies else ""
             peers = [PeerRank(bit, node, known[node], not node.endswith(real)) for node, bit in targets.items()]
-            self._found[engine, dp] = tuple(peers)
-        self._finish(entry, self._found[engine, dp])
+            self._found[engine, dp] = tuple(peers), self._gap(peers)
+        self._finish(entry, *self._found[engine, dp])
+
+    def _gap(self, routes: list[PeerRank]) -> str | None:
+        """Name the layers that would have no writer, for each contacted TP rank; None if none, or not known (S5)."""
+        stages: dict[str, list[tuple[int, ...]]] = {}
+        for each in routes:
+            peer = self.rank.peers.find(each.node, each.epoch)
+            if peer is None or not peer.layers:
+                return None
+            stages.setdefault(each.node.partition("/tp")[2], []).append(peer.layers)
+        return next(filter(None, [unwritten_layers(self.rank.config.layers, each) for each in stages.values()]), None)
 
     def _ask_endpoint(self, entry: Entry, node: str, dp: int, useless: int) -> None:
         wanted = (node, None if asks_together(self.host.profile) else entry)
@@ -227,11 +246,13 @@ class Finder:
         if self.rank.stopped:
             return
         profile, node = self.host.profile, wanted[0]
-        is_stale = status == 200 and not may_use(profile, body[node], self.host.believed_epoch(self.rank, engine))
+        listing = None if status != 200 else body[node] if isinstance(body[node], Listing) else Listing(body[node])
+        standing = "unknown" if listing is None else self.rank.peers.listed(node, listing)
+        is_stale = listing is not None and not may_use(profile, standing == "usable")
         if is_stale:
             self.host.mark(self.rank.node, "stale_route_refused")
-        elif status == 200:
-            self._endpoints.setdefault(engine, {})[node] = body[node]
+        elif listing is not None:
+            self._endpoints.setdefault(engine, {})[node] = listing.epoch
             self._found.clear()
             self._go_on(wanted)
             return
@@ -241,6 +262,10 @@ class Finder:
         for entry, (dp, useless) in list(asking.items()):
             asking[entry] = (dp, useless + 1)
             if not self._is_wanted(entry):
+                del asking[entry]
+            elif standing == "conflict":
+                self.host.explain(entry.incarnation, f"{node} reuses an earlier process's epoch; give it a new one")
+                self._fail(entry, "epoch_conflict")
                 del asking[entry]
             elif not is_stale and self._is_open(entry) and gives_up_endpoint(profile, useless + 1):
                 self._fail(entry, f"route_{status}")
@@ -256,20 +281,22 @@ class Finder:
         for entry, (dp, useless) in self._fetching.pop(wanted).items():
             self._fetch(entry, dp, useless)
 
-    def _finish(self, entry: Entry, peers: tuple[PeerRank, ...]) -> None:
-        rank = self.rank
-        rank.found(entry.incarnation, peers)
+    def _finish(self, entry: Entry, peers: tuple[PeerRank, ...], gap: str | None) -> None:
+        rank, own = self.rank, entry.incarnation
+        self._on_found(own, peers)
         mask = sum([1 << peer.bit for peer in peers])
-        rank.deliver("RoutesResolved", entry.incarnation, (mask, rank.mapping(entry.engine).responses_required))
-        rank.deliver("SetupFinished", entry.incarnation)
-        self.rank.join(entry)
+        rank.deliver("RoutesResolved", own, (mask, self.mapping(entry.engine).responses_required))
+        if gap is not None:
+            rank.fail(own, "layout_mismatch", gap)
+        rank.deliver("SetupFinished", own)
+        rank.client.setup_finished(entry)
 
     def _fail(self, entry: Entry, cause: str) -> None:
         """The set-up call of the receiver fails, and then returns; what that does is in the table (sglang#24772)."""
         self.host.mark(self.rank.node, "setup_failed")
         self.rank.deliver("RouteUnavailable", entry.incarnation, cause)
         self.rank.deliver("SetupFinished", entry.incarnation)
-        self.rank.join(entry)
+        self.rank.client.setup_finished(entry)
 
     # -- HTTP
 

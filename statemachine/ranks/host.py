@@ -1,9 +1,9 @@
-"""What a rank asks of the outside, and the things that it speaks of when it does.
+"""The interface through which a rank reaches the outside: time, messages, HTTP, writes and observations.
 
-A host never decides anything of the protocol. There are three: ``sim.world.World``, whose time is virtual,
-``sim.explorer.host.Host``, which has no time and tries every order, and ``runtime.host.Host``, whose time is the
-monotonic clock. Each calls a rank from one thread only. What a host is asked to call later is a method and its
-arguments, never a closure, so that between two calls a rank is plain data that can be put away and taken out again.
+A host reports what it observes and makes no protocol decision. There are three: ``sim.world.World`` (virtual time),
+``sim.explorer.host.Host`` (no time, every interleaving) and ``runtime.host.Host`` (the monotonic clock). Each calls a
+rank from one thread only. A deferred call is a method and its arguments, never a closure, so that between two calls a
+rank is plain data that the explorer can store and restore.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from kvpoll.spec.trace import engine_of as engine_of
 from kvpoll.spec.trace import is_of as is_of
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.mapping import Mapping, Sizes
-from kvpoll.statemachine.roles import Machines
+from kvpoll.statemachine.roles import Machines, Peer
 
 Reply = Callable[[int | str, Any], None]
 """How an HTTP request ended: status code with the answer, or "refused" or "timeout" with None."""
@@ -43,6 +43,7 @@ class Destination(NamedTuple):
 
     ``row`` is None for all prefill ranks but the one that fills it. ``siblings``: how many decode ranks publish to that
     prefill rank. ``memory`` is what the transport needs to reach the pages; the rank hands it on and does not look.
+    ``nbytes``: the memory that the message takes, where the host knows it.
     """
 
     node: str
@@ -52,6 +53,7 @@ class Destination(NamedTuple):
     row: int | None
     siblings: int = 1
     memory: Any = None
+    nbytes: int = 0
 
     @property
     def epoch(self) -> int:
@@ -65,6 +67,45 @@ class Plan(NamedTuple):
     sizes: Sizes
     follows_room: bool
     mla: bool = False
+
+
+class Listing(NamedTuple):
+    """What a bootstrap server lists for a prefill rank; the fields are those of ``PeerInstance``."""
+
+    epoch: int
+    address: str | None = None
+    own_name: str | None = None
+    layers: tuple[int, ...] = ()
+
+
+class PeerInstance:
+    """One process instance of a rank of the other side.
+
+    name: what this rank calls it. own_name: what it calls itself in messages; an engine can be reached under several
+    addresses. address: where it listens, opaque. layers: those that it has registered, if any. state: of the failure
+    detector. is_replaced: it will serve nothing any more, though it may only be paused. has_ended: it is proven to
+    write no more. answers_again: a process with its epoch has answered after its end. was_told_goodbye: by this rank.
+    """
+
+    def __init__(self, name: str, listing: Listing) -> None:
+        self.name = name
+        self.epoch = listing.epoch
+        self.own_name = listing.own_name or name
+        self.address = listing.address or name
+        self.layers = listing.layers
+        self.state = Peer("Alive", listing.epoch)
+        self.is_replaced = self.has_ended = self.answers_again = self.was_told_goodbye = False
+
+
+class Writer(Protocol):
+    """The rank that has posted a write."""
+
+    node: str
+    epoch: int
+    unique_index: int
+
+    def write_ended(self, incarnation: Incarnation, outcome: str) -> None:
+        """Report a write as "completed"; or as "failed", and later as "settled" when no byte of it can move."""
 
 
 class Lengths(Protocol):
@@ -89,6 +130,18 @@ class Timers(Protocol):
 
     def cancel(self, incarnation: Incarnation, name: str) -> None:
         """Stop the named timer of a room, if it runs."""
+
+    def renew(self, incarnation: Incarnation, name: str) -> bool:
+        """Restart the named timer of a room if it is running. Returns whether it was."""
+
+    def clock_s(self) -> float:
+        """The time by which the age of a request is measured. Constant on a host without a clock."""
+
+    def repeat(self, interval_s: float, function: Callable[[], bool]) -> None:
+        """Call ``function`` at this interval until it returns False, unless that is being done already.
+
+        A host without a clock never calls it, so it may only postpone timers or end a request as a timeout would.
+        """
 
     def armed(self) -> int:
         """How many timers run."""
@@ -126,6 +179,12 @@ class Host(Protocol):
     def mark(self, node: str, mark: str) -> None:
         """Witness something that a scenario waits for."""
 
+    def log(self, event: str, **fields: Any) -> None:
+        """Log an event for the operator."""
+
+    def dropped(self, reason: str, detail: str) -> object:
+        """Count a message that the rank has refused at a limit."""
+
     # -- time
 
     def after(self, delay_s: float, function: Callable[..., None], *arguments: Any) -> None:
@@ -139,7 +198,7 @@ class Host(Protocol):
     def timers(self, durations_s: dict[str, float], fire: Callable[[Incarnation, str], None]) -> Timers:
         """The deadlines of a rank, by name, and how long each runs."""
 
-    def jitter(self, rank: Any, delay_s: float, low: float, high: float) -> float:
+    def jitter(self, node: str, delay_s: float, low: float, high: float) -> float:
         """``delay_s`` times a factor between two. The host picks it, so that ranks do not all act at the same moment; a
         rank has no randomness of its own, as it has no clock.
         """
@@ -152,9 +211,9 @@ class Host(Protocol):
     def request(self, node: str, engine: str, route: str, detail: Any, repeat: int, reply: Reply) -> None:
         """Send an HTTP request to the bootstrap server of a prefill engine."""
 
-    def post(self, rank: Any, own: Incarnation, destination: Destination, chunk: int, first: int,
-             pages: tuple[int, ...], last: bool) -> None:  # fmt: skip
-        """Write ``pages``, the prompt's pages from ``first`` on. The rank's ``write_ended`` hears how that went."""
+    def post(self, rank: Writer, own: Incarnation, destination: Destination, chunk: int, first: int,
+             pages: tuple[int, ...], last: bool, aux: Any = None) -> None:  # fmt: skip
+        """Write ``pages``, the prompt's pages from ``first`` on, and with the last of them the aux row."""
 
     def problem(self, destination: Destination) -> str | None:
         """Why this process cannot write to a destination's memory, or None. Nothing is sent."""
@@ -162,8 +221,20 @@ class Host(Protocol):
     def abandon(self, own: Incarnation) -> None:
         """A room of this process has failed: ask for the end of its writes. When they are quiet is heard as ever."""
 
-    def has_ended(self, node: str, epoch: int) -> bool:
-        """Is it proven that this life of a prefill rank, which has a successor, places no byte here any more?"""
+    def watch_peer(self, node: str, peer: PeerInstance) -> None:
+        """Start to send heartbeats to a peer, and report the results to the peer table of rank ``node``."""
+
+    def unwatch_peer(self, node: str, peer: PeerInstance) -> None:
+        """Stop the heartbeats to a peer, and release the connections to it."""
+
+    def probe_peer(self, node: str, peer: PeerInstance) -> None:
+        """Send a single heartbeat to a peer that is not watched."""
+
+    def has_exited(self, peer: PeerInstance, fence: bool) -> bool:
+        """Has this host observed that the peer's process is gone, and its last write with it? False if it cannot tell.
+
+        fence: also deny the peer access to this rank's memory from now on; that it has none is as good as its exit.
+        """
 
     def refuse(self, node: str, own: Incarnation) -> bool:
         """Place no byte any more that comes for a room of this rank. True proves it; False: it cannot refuse."""
@@ -174,14 +245,8 @@ class Host(Protocol):
     def plan(self, engine: str) -> Plan:
         """A prefill engine whose topology has been learned."""
 
-    def believed_epoch(self, rank: Any, engine: str) -> int | None:
-        """Process epoch of an engine as this rank's failure detector last saw it; None before that."""
-
     def true_epoch(self, engine: str) -> int:
         """Process epoch of an engine as it is, as far as this host can know; for the trace only."""
-
-    def leg_answered(self, rank: Any, request: Request, side: str, cause: str | None) -> None:
-        """Answer the router's leg: with why it failed, or with the first token, which prefill sends after all KV."""
 
 
 def rank_name(engine: str, sizes: Sizes, dp: int, pp: int, tp: int, cp: int = 0) -> str:

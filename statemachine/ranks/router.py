@@ -12,6 +12,8 @@ from kvpoll.statemachine.ranks.host import Host, Request, contacts, replica_name
 from kvpoll.statemachine.roles import Routed
 
 ROOM_BITS = 63
+"""The bits of a room that this router draws, as SGLang's does. A scenario may name any room up to ``ROOM_MAX``."""
+
 SIDES = ("prefill", "decode")
 
 
@@ -20,7 +22,8 @@ class Fleet(Protocol):
 
     prefill, decode: what every engine of that side looks like. load_balance: how prefill's controller picks a DP rank,
     by room, least requests, or least tokens. follows_room: does it dispatch by room mod dp? mla: does every tensor rank
-    of prefill hold the same KV? latency_s: how long it takes to learn that nobody listens.
+    of prefill hold the same KV? latency_s: how long it takes to learn that nobody listens. prefill_first: decode gets a
+    request when prefill has answered (vLLM), not at the same moment (SGLang).
     """
 
     prefill: EngineShape
@@ -29,6 +32,7 @@ class Fleet(Protocol):
     follows_room: bool
     mla: bool
     latency_s: float
+    prefill_first: bool
 
     def share(self, tokens: int) -> float:
         """How much of what the ranks of a request can serve at once a prompt takes (``share_of``)."""
@@ -41,8 +45,9 @@ class Fleet(Protocol):
 
 
 class Router:
-    """Dispatches every request to one prefill and one decode replica at the same moment.
+    """Dispatches every request to one prefill and one decode replica.
 
+    computing: requests that decode has not been sent yet. draining: engines that get no new requests.
     FORGETTABLE: what is cached, or counted for people, and decides nothing.
     """
 
@@ -52,6 +57,8 @@ class Router:
         self.host = host
         self.fleet = fleet
         self.active: dict[str, tuple[Request, Routed]] = {}
+        self.computing: set[str] = set()
+        self.draining: set[str] = set()
         self.attempts: dict[int, int] = {}
         self.override: Callable[[Request], int] | None = None
         self.reuse_room: Callable[[], int | None] | None = None
@@ -92,9 +99,22 @@ class Router:
         host.emit(Admitted(host.now, "R", rid, pair, *ranks, self._writers(request), fleet.share(input_tokens)))
         for hook in self.before_dispatch:
             hook(request)
-        for side in SIDES:
+        if fleet.prefill_first:
+            self.computing.add(rid)
+        for side in SIDES[:1] if fleet.prefill_first else SIDES:
             self._send(side, request, "Request", ("open", request))
         return request
+
+    def drain(self, engine: str) -> None:
+        """Send an engine no new requests, and order each of its replicas to drain, after those already sent."""
+        side, number = "prefill" if engine[0] == "P" else "decode", int(engine[1:])
+        for dp in range(getattr(self.fleet, side).sizes.dp):
+            self._send(side, Request("all", (0, 0), 0.0, 0, 0, number, dp, number, dp), "Drain", ("drain",))
+        self.draining.add(engine)
+
+    def engine_drained(self, engine: str) -> None:
+        """A drained engine has exited. No request was waiting for it."""
+        self.draining.discard(engine)
 
     def _use(self, named: int | None) -> tuple[int, int]:
         """The room of a request, and how often its number has been used before."""
@@ -139,8 +159,12 @@ class Router:
 
     def _send(self, side: str, request: Request, message: str, command: tuple[Any, ...]) -> None:
         """One message to an engine's controller; a dead engine refuses, a severed one loses it."""
-        leader = self._ranks(side, request)[0]
-        is_heard = self.fleet.command(self._engine(side, request), leader, request, message, command)
+        engine, leader = self._engine(side, request), self._ranks(side, request)[0]
+        if engine in self.draining and message == "Request":
+            self.host.emit(GivenUp(self.host.now, "R", request.pair, "endpoint_draining"))
+            self.host.after(0.0, self.leg_answered, request, side, "endpoint_draining")
+            return
+        is_heard = self.fleet.command(engine, leader, request, message, command)
         if not is_heard and message == "Request":
             self.host.after(self.fleet.latency_s, self.leg_answered, request, side, "connection_refused")
 
@@ -151,6 +175,9 @@ class Router:
 
     def leg_answered(self, request: Request, side: str, cause: str | None) -> None:
         """An engine answered a leg with its first token; or with an error, or the connection broke, for this cause."""
+        if side == "prefill" and cause is None and request.rid in self.computing:
+            self.computing.remove(request.rid)
+            self._send("decode", request, "Request", ("open", request))
         well = "DecodeAnswered" if side == "decode" else "PrefillAnswered"
         self._step(request, well if cause is None else "LegFailed", (side, cause))
 
@@ -165,6 +192,7 @@ class Router:
 
     def engine_crashed(self, name: str) -> None:
         """Connections to a dead engine are reset."""
+        self.draining.discard(name)
         for request, _ in list(self.active.values()):
             for side in SIDES:
                 if self._engine(side, request) == name:
@@ -181,6 +209,8 @@ class Router:
                 self._answer(request, state, argument == "ok")
             elif order == "CancelLeg":
                 self._cancel(request, argument, state.cause or "cancelled")
+        if request.rid not in self.active:
+            self.computing.discard(request.rid)
 
     def _answer(self, request: Request, state: Routed, ok: bool) -> None:
         host = self.host
@@ -201,6 +231,8 @@ class Router:
         self._cancel(request, side, cause)
 
     def _cancel(self, request: Request, side: str | None, cause: str) -> None:
-        for leg in SIDES:
+        """Abort the legs that are open. With prefill first that is only ever one of them."""
+        is_computing = request.rid in self.computing
+        for leg in SIDES if not self.fleet.prefill_first else SIDES[:1] if is_computing else SIDES[1:]:
             if side is None or leg == side:
                 self._send(leg, request, "Cancel", ("abort", request.rid, cause))

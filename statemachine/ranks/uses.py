@@ -72,13 +72,21 @@ class Uses:
         self._heard.pop(number, None)
 
     def meant(self, room: Room | None, message: str, told: Incarnation, use: Use) -> Incarnation:
-        """Ours of which decode speaks. told: the same by decode's count."""
+        """Map decode's attempt number (``told``) to the local one, and remember the mapping."""
         heard = self._heard.get(told.room, {})
         if use not in heard:
             attempt = told.attempt if room is None else self._attempt(room, message, use, heard)
             heard = {each: ours for each, ours in heard.items() if ours >= attempt - 1} | {use: attempt}
             self._heard[told.room] = heard
         return told if told.attempt == heard[use] else told._replace(attempt=heard[use])
+
+    def presumed(self, room: Room, told: Incarnation, use: Use) -> Incarnation:
+        """Like ``meant``, but remember nothing. An unknown use is taken for the one that still waits for decode."""
+        attempt = self._heard.get(told.room, {}).get(use)
+        if attempt is None:
+            is_waiting = told.room in self and room.local.poll == "Bootstrapping"
+            attempt = room.incarnation.attempt if is_waiting else told.attempt
+        return told._replace(attempt=attempt)
 
     def _attempt(self, room: Room, message: str, use: Use, heard: dict[Use, int]) -> int:
         """Which of ours a use of decode is that was not heard of before."""

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from kvpoll.commands.staging import Staging
+from kvpoll.staging.real_run import Staging
 from kvpoll.sim.run import Outcome, Run
 from kvpoll.sim.scenario import Scenario, find, load_scenario
 from kvpoll.spec.protocol import load

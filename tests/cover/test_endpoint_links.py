@@ -9,7 +9,7 @@ import pytest
 from endpoint_stage import LAYOUT, LIMIT_S, SOON, Stage, over, until
 
 from kvpoll.runtime import DecodeEndpoint, KVPoll, PrefillEndpoint, embedded
-from kvpoll.runtime.cluster.staged import Faults, Staged
+from kvpoll.staging.cluster.staged import Faults, Staged
 from kvpoll.runtime.control import messages as wire
 from kvpoll.runtime.control.plane import ControlPlane
 from kvpoll.runtime.own_host import own_secret

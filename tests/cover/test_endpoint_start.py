@@ -512,7 +512,7 @@ print(*sys.modules)
     assert "kvpoll.runtime.endpoint" in loaded, told.stderr
     rooms = {name.split(".")[1] for name in loaded if name.startswith("kvpoll.")}
     assert rooms == {"runtime", "spec", "statemachine"}
-    assert not loaded & {"kvpoll.runtime.cluster", "kvpoll.runtime.bootstrap.server", "kvpoll.runtime.live_watch"}
+    assert not loaded & {"kvpoll.staging.cluster", "kvpoll.runtime.bootstrap.server", "kvpoll.runtime.live_watch"}
     assert not loaded & {"aiohttp.web", "joblib", "matplotlib", "rich", "scipy", "simpy", "torch", "transitions"}
 
 

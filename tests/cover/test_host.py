@@ -13,7 +13,7 @@ import pytest
 from endpoint_stage import LAYOUT
 from memory_transport import Fabric, MemoryTransport
 
-from kvpoll.runtime.cluster.launcher import Launcher
+from kvpoll.staging.cluster.launcher import Launcher
 from kvpoll.runtime.control import messages as wire
 from kvpoll.runtime.control.messages import Envelope
 from kvpoll.runtime.host import Host, Memory

@@ -11,12 +11,15 @@ from kvpoll.moved import MODULES, PACKAGES
 
 OLD_PATHS = (*PACKAGES, *MODULES, "kvpoll.commands.staging")
 
+SIMULATOR = {".".join(module_of(path).split(".")[:3]) for path in SOURCES if path.parts[0] == "sim"}
+SIMULATOR -= {"kvpoll.sim", "kvpoll.sim.schedulers"}  # real processes run the simulated engines, without virtual time
+
 RULES = (
     # (importers, what they must not import, why)
     (("kvpoll.engines",), ("kvpoll.staging", "kvpoll.sim", "kvpoll.testing"), "production loads no test code"),
     (("kvpoll.engines", "kvpoll.staging", "kvpoll.testing"), ("kvpoll.commands", "kvpoll.cli"), "only the command line uses commands"),
     (("kvpoll.sim", "kvpoll.staging", "kvpoll.judge"), ("argparse", "rich"), "only commands parse and print"),
-    (("kvpoll.staging.cluster", "kvpoll.staging.servers"), ("kvpoll.sim", "kvpoll.judge"), "rank and server processes load no simulator"),
+    (("kvpoll.staging.cluster", "kvpoll.staging.servers"), (*SIMULATOR, "kvpoll.judge"), "rank and server processes load no simulator"),
     (("kvpoll.commands",), ("asyncio", "concurrent", "fcntl", "hashlib", "multiprocessing", "subprocess", "threading"), "commands only parse and print"),
     (("kvpoll",), OLD_PATHS, "this path is an alias for released programs"),
 )  # fmt: skip

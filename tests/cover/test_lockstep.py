@@ -13,7 +13,7 @@ from sim_stage import PROTOCOL, Played, Stage
 from kvpoll.sim.run import Run
 from kvpoll.sim.scenario import find, load_scenario
 from kvpoll.spec.trace import CollectiveEntered
-from kvpoll.statemachine.ranks.lockstep import Collectives, Turns
+from kvpoll.sim.schedulers.lockstep import Collectives, Turns
 
 HAPPY = load_scenario(find("happy"), PROTOCOL)
 

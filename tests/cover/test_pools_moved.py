@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from kvpoll.runtime.cluster.pattern import fill, read
+from kvpoll.staging.cluster.pattern import fill, read
 from kvpoll.runtime.pools.aux_row import AuxRow, pack, unpack
 from kvpoll.runtime.pools.layout import Layout
 from kvpoll.runtime.pools.plan import Copier, Published

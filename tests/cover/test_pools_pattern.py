@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvpoll.runtime.cluster.pattern import fill, is_corrupt, read
+from kvpoll.staging.cluster.pattern import fill, is_corrupt, read
 from kvpoll.runtime.pools.layout import Layout
 from kvpoll.runtime.pools.plan import Copier
 from kvpoll.runtime.pools.pool import KVPool

@@ -6,7 +6,7 @@ from sim_stage import A, Stage
 
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.ranks.host import Destination
-from kvpoll.statemachine.ranks.prefill import EARLY_MAX
+from kvpoll.statemachine.ranks.backlog import EARLY_MAX
 from kvpoll.statemachine.ranks.uses import Uses
 
 NEXT = Incarnation(A.room, 1, 0)

@@ -11,7 +11,7 @@ from kvpoll.sim.topology import Topology
 from kvpoll.spec.trace import Answered, Fenced, HealthReported, Released, Requested, Sent, Stepped
 from kvpoll.statemachine.ranks.engine import EngineShape
 from kvpoll.statemachine.ranks.host import Destination, Request
-from kvpoll.statemachine.ranks.prefill import Work
+from kvpoll.sim.schedulers.prefill import Work
 
 PAGES = 4
 

@@ -1,4 +1,4 @@
-"""Page pools run out, hand the newest free page out first, and count what is in quarantine as held."""
+"""Page pools run out, hand the newest free page out first, and remember what was written to each page."""
 
 from __future__ import annotations
 
@@ -6,14 +6,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 from sim_stage import A, B, Stage
 
+from kvpoll.sim.schedulers.memory import KVMemory
 from kvpoll.spec.trace import PageTag, Released, Reserved, Violated
 from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.statemachine.ranks.rank import Pool
 
 
-def pool(size: int) -> tuple[Stage, Pool]:
+def pool(size: int) -> tuple[Stage, KVMemory]:
     stage = Stage()
-    return stage, Pool(stage.world, "D0", "kv", size)
+    return stage, KVMemory(stage.world, "D0", size)
 
 
 def test_a_pool_runs_out_and_then_hands_out_nothing() -> None:
@@ -58,19 +58,6 @@ def test_pages_belong_to_an_attempt_whatever_the_epoch() -> None:
     assert A.pair in pages.held
     pages.release(A._replace(epoch=3))
     assert pages.held == {}
-
-
-def test_quarantined_pages_are_held_until_they_are_released() -> None:
-    stage, pages = pool(4)
-    pages.reserve(A, 3)
-    pages.quarantine(A)
-    pages.quarantine(B)
-    assert pages.quarantined == {A.pair}
-    assert pages.reserve(B, 2) is None
-    assert stage.of(Released) == []
-    pages.release(A)
-    assert pages.quarantined == set()
-    assert pages.reserve(B, 4) is not None
 
 
 def test_a_fault_makes_the_next_reservations_fail_and_says_so() -> None:

@@ -6,7 +6,7 @@ import pytest
 from sim_stage import A, B, Stage
 
 from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.statemachine.ranks.rank import Timers
+from kvpoll.statemachine.ranks.timers import Timers
 
 C = Incarnation(9, 0, 0)
 

@@ -10,8 +10,8 @@ import pytest
 from kvpoll.cli import main
 from kvpoll.commands import up, verbs
 from kvpoll.commands.plan import plan_of, prepare
-from kvpoll.commands.staging import staged
-from kvpoll.runtime.cluster.child import Child
+from kvpoll.commands.real import staged
+from kvpoll.staging.cluster.child import Child
 
 
 @pytest.fixture(autouse=True)

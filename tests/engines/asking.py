@@ -6,7 +6,7 @@ import asyncio
 import time
 from typing import Any
 
-from kvpoll.engines.servers.server import Pair, Refused, Server, Tokens
+from kvpoll.staging.servers.server import Pair, Refused, Server, Tokens
 
 
 def alone(pair: Pair, prompt: Tokens, count: int) -> Tokens:

@@ -16,7 +16,7 @@ os.environ["PYTHONPATH"] = str(Path(__file__).parent)  # servers with a mistake 
 
 @pytest.fixture(scope="session")
 def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    from kvpoll.engines.servers.model import make
+    from kvpoll.staging.servers.model import make
 
     folder = tmp_path_factory.mktemp("model")
     make(folder)

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from kvpoll.commands.engine import serving, stage
-from kvpoll.commands.incident import Result
+from kvpoll.staging.incident import Result
 from kvpoll.commands.plan import Plan, prepare
 from kvpoll.sim.scenario import names_available
 from kvpoll.spec.source import BadInput

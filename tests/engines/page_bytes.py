@@ -15,7 +15,7 @@ from typing import Any
 
 from asking import alone, answered
 
-from kvpoll.engines.servers.server import Pair, prompt
+from kvpoll.staging.servers.server import Pair, prompt
 from kvpoll.runtime.transfer import DecodeTransfer, PrefillTransfer, numbers
 
 FILE = "pages.jsonl"

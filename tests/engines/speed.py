@@ -25,8 +25,8 @@ from statistics import median
 from typing import Any
 
 from kvpoll.commands.engine import pair_class
-from kvpoll.engines.servers.model import make
-from kvpoll.engines.servers.server import Pair, Server, prompt
+from kvpoll.staging.servers.model import make
+from kvpoll.staging.servers.server import Pair, Server, prompt
 
 ROOMY = {
     "vllm": ["--max-model-len", "8192"],

@@ -15,11 +15,11 @@ from asking import alone, answered, is_free
 from page_bytes import SEEN, compare_pages
 
 from kvpoll.commands.engine import stage
-from kvpoll.commands.incident import RIGHT, Result
+from kvpoll.staging.incident import RIGHT, Result
 from kvpoll.commands.plan import Plan, prepare
-from kvpoll.engines.servers.model import make
-from kvpoll.engines.servers.server import prompt
-from kvpoll.engines.servers.vllm import VLLMPair as Pair
+from kvpoll.staging.servers.model import make
+from kvpoll.staging.servers.server import prompt
+from kvpoll.staging.servers.vllm import VLLMPair as Pair
 from kvpoll.spec.source import BadInput
 
 COUNT = 16

@@ -26,9 +26,9 @@ sys.path.insert(0, str(Path(__file__).parents[1] / "cover"))
 from slow_transports import SLOW
 
 from kvpoll.judge.merged import Tail, merged
-from kvpoll.runtime.cluster import pattern
-from kvpoll.runtime.cluster.config import Lengths, Plan
-from kvpoll.runtime.cluster.launcher import Engine, Launcher, Member
+from kvpoll.staging.cluster import pattern
+from kvpoll.staging.cluster.config import Lengths, Plan
+from kvpoll.staging.cluster.launcher import Engine, Launcher, Member
 from kvpoll.runtime.pools.layout import Layout
 from kvpoll.runtime.pools.pool import KVPool
 from kvpoll.runtime.transports.interface import Region

@@ -8,7 +8,7 @@ from typing import Final
 import pytest
 from real_cluster import protocol
 
-from kvpoll.commands.staging import Staging
+from kvpoll.staging.real_run import Staging
 from kvpoll.sim.scenario import find, load_scenario
 
 RACES: Final = ["sglang-24772", "sglang-25125"]

@@ -63,6 +63,7 @@ TARGETS = {
     "any_rank": RANKS["P"] + RANKS["D"],
     "router": ["R"],
     "link": PREFILL,
+    "everyone": ["*"],
 }
 
 

@@ -22,9 +22,9 @@ from kvpoll.spec.invariants import INVARIANTS
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import Source
 from kvpoll.statemachine.agreement import Decision
-from kvpoll.statemachine.ranks.decode import ReceiverRank
-from kvpoll.statemachine.ranks.prefill import PrefillRank, SenderRank
-from kvpoll.statemachine.ranks.rank import Pool
+from kvpoll.statemachine.ranks.pool import Pool
+from kvpoll.statemachine.ranks.receiver import Receiver
+from kvpoll.statemachine.ranks.sender import Sender
 from kvpoll.statemachine.ranks.router import Router
 from kvpoll.statemachine.words import GUARDS, UPDATES
 
@@ -218,7 +218,7 @@ def release_and_lose_one(self: Pool, incarnation: Any) -> None:
     self.free.pop()
 
 
-def release_twice(self: ReceiverRank, own: Any, about: Any, origin: Any) -> None:
+def release_twice(self: Receiver, own: Any, about: Any, origin: Any) -> None:
     REAL["release_pages"](self, own, about, origin)
     REAL["release_pages"](self, own, about, origin)
 
@@ -227,7 +227,7 @@ def reserve_seldom(self: Pool, incarnation: Any, count: int) -> Any:
     return None if count == 8 else REAL["reserve"](self, incarnation, count)
 
 
-def publish_unreserved(self: ReceiverRank, entry: Any, pages: Any, row: int) -> None:
+def publish_unreserved(self: Receiver, entry: Any, pages: Any) -> None:
     self.deliver("MetadataSent", entry.incarnation)
 
 
@@ -235,8 +235,8 @@ def drop_what_failed_here(profile: Any, ring: Any, queue: Any, failed: dict[str,
     return [*(Decision(rid, "drop") for rid in failed), *(each for each in ring.decisions if each.rid not in failed)]
 
 
-def post_the_whole_prompt(self: PrefillRank, entry: Any, chunk: int, first: int, pages: Any, last: bool) -> None:
-    REAL["post"](self, entry, chunk, 0, entry.pages, last)
+def post_the_whole_prompt(self: Sender, entry: Any, targets: Any, first: int, pages: Any, last: bool, aux: Any) -> None:
+    REAL["post"](self, entry, targets, 0, self.client.by_pair[entry.incarnation.pair].pages, last, aux)
 
 
 def contact_backwards(*given: Any) -> dict[str, int]:
@@ -260,11 +260,11 @@ def ring_the_first_only(self: Any, name: str, at: float) -> None:
         self._fire(first, name)
 
 
-def accuse_the_peer(self: ReceiverRank, own: Any, about: Any, origin: Any) -> None:
+def accuse_the_peer(self: Receiver, own: Any, about: Any, origin: Any) -> None:
     REAL["arm_deadline"](self, own, "waiting" if about == "admission" else about, origin)
 
 
-def announce_for_ever(self: SenderRank, own: Any, about: Any, origin: Any) -> None:
+def announce_for_ever(self: Sender, own: Any, about: Any, origin: Any) -> None:
     if about != "announced":
         REAL["arm_deadline"](self, own, about, origin)
 
@@ -311,7 +311,7 @@ MUTANTS = [Mutant(*row) for row in (
     ("S3", "the end of a failed write brings its room back", "writes fail",
      "update uncount_write", revive),
     ("S4", "nothing is remembered of a cleared room", "prefill gives up while decode's answer is on its way",
-     RANKS + "prefill.prefill_timers", forget_at_once),
+     RANKS + "sender.prefill_timers", forget_at_once),
     ("S5", "one prefill rank's Success completes the room", "one of two prefill ranks has a slow link",
      "guard response_completes", lambda state, detail, profile: detail[1] == "Success"),
     ("S5", "a stage without the first token fills the aux row", "two pipeline stages",
@@ -319,43 +319,43 @@ MUTANTS = [Mutant(*row) for row in (
     ("S6", "decode looks on the next DP rank", "two data-parallel replicas",
      "update resolve_by_room", lambda state, detail: state._replace(rank=(detail[2] + 1) % detail[0])),
     ("S7", "a stage drops what has failed with itself", "sglang-34572",
-     RANKS + "prefill.stage_decisions", drop_what_failed_here),
+     "sim.schedulers.prefill.stage_decisions", drop_what_failed_here),
     ("S8", "a page is lost with every release", "one request",
-     RANKS + "rank.Pool.release", release_and_lose_one),
+     RANKS + "pool.Pool.release", release_and_lose_one),
     ("S8", "pages are released twice", "writes fail",
-     RANKS + "decode.ReceiverRank.release_pages", release_twice),
+     RANKS + "receiver.Receiver.release_pages", release_twice),
     ("S9", "a failed leg is answered with success", "writes fail",
      RANKS + "router.Router._answer", answer_ok),
     ("S9", "messages do not say why", "decode has no memory for two minutes",
      RANKS + "rank.Rank.cause_of", nothing),
     ("S10", "metadata is sent before there is memory", "one request",
-     RANKS + "decode.ReceiverRank.publish", publish_unreserved),
+     RANKS + "receiver.Receiver._publish", publish_unreserved),
     ("S11", "the first chunk's write takes the whole prompt", "a prompt of two chunks",
-     RANKS + "prefill.PrefillRank.post", post_the_whole_prompt),
+     RANKS + "sender.Sender.post", post_the_whole_prompt),
     ("S12", "a newcomer takes a room that is alive", REUSED,
      "statemachine.machine.RoomMachine._take_foreign", take_the_room),
     ("L1", "no timer ever rings", "a write takes longer than any deadline",
-     RANKS + "rank.Timers.arm", nothing),
+     RANKS + "timers.Timers.arm", nothing),
     ("L2", "the router does not cancel decode's leg", "prefill gives up while decode waits for memory",
      RANKS + "router.Router._cancel", cancel_prefill),
     ("L4", "nobody registers again with a server that lost its memory", "the bootstrap server loses its memory",
      "sim.engines.watches_server", no),
     ("L5", "the reaper needs new work", "one request",
-     RANKS + "rank.Timers._ring", ring_the_first_only),
+     RANKS + "timers.Timers._ring", ring_the_first_only),
     ("L6", "the scheduler waits for HTTP", "the bootstrap server is slow",
      RANKS + "finder.waits_for_http", yes),
     ("L7", "decode's wait for its own memory counts as prefill's silence", "decode has no memory for two minutes",
-     RANKS + "decode.ReceiverRank.arm_deadline", accuse_the_peer),
+     RANKS + "receiver.Receiver.arm_deadline", accuse_the_peer),
     ("L8", "eight pages are never granted", "one request",
-     RANKS + "rank.Pool.reserve", reserve_seldom),
+     RANKS + "pool.Pool.reserve", reserve_seldom),
     ("R1", "a finished transfer keeps its source pages", "one request",
-     RANKS + "prefill.SenderRank.release_pages", nothing),
+     RANKS + "sender.Sender.release_pages", nothing),
     ("R2", "an announced room waits for its owner for ever", "prefill never hears of a request",
-     RANKS + "prefill.SenderRank.arm_deadline", announce_for_ever),
+     RANKS + "sender.Sender.arm_deadline", announce_for_ever),
     ("R3", "a server is asked again a hundred times a second", "a server is asked for a rank that it does not know",
      RANKS + "finder.Finder._arm_retry", ask_at_once),
     ("O1", "a request that leaves a queue is still counted", "one request",
-     RANKS + "rank.Scheduler.move", leave_untold),
+     "sim.schedulers.scheduler.Scheduler.move", leave_untold),
     ("O2", "health says that a thread answers", "the bootstrap server is late",
      "sim.engines.reports_healthy", yes),
 )]  # fmt: skip

@@ -37,8 +37,8 @@ from hostile import damaged, deliver, whole
 from soak_engine import REQUEST_BYTES, fate, serve, weight
 
 from kvpoll.judge.merged import LiveJudge
-from kvpoll.runtime.cluster.child import Child
-from kvpoll.runtime.cluster.launcher import free_port
+from kvpoll.staging.cluster.child import Child
+from kvpoll.staging.cluster.launcher import free_port
 from kvpoll.spec.invariants import PAUSE
 from kvpoll.spec.protocol import load
 from kvpoll.spec.trace import (

@@ -76,7 +76,7 @@ def begin(endpoint: Any, given: Mapping[str, Any]) -> None:
     if "metrics_port" in given:
         endpoint.serve_metrics(given["metrics_port"] + endpoint.settings.tp)
     if "stage" in given:
-        from kvpoll.runtime.cluster.staged import join
+        from kvpoll.staging.cluster.staged import join
 
         endpoint.do(join, endpoint.host, given["stage"])
 

@@ -35,6 +35,7 @@ from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, KVPool, Layo
 from kvpoll.runtime.pools.aux_row import ROW_BYTES
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
+from kvpoll.spec.vocabulary import ROOM_MAX
 
 logger = init_logger("vllm.kvpoll")
 
@@ -360,8 +361,8 @@ def _problem(params: dict[str, Any], is_prefill: bool) -> str | None:
     room, bootstrap = params.get("room"), params.get("bootstrap")
     if params.get(ORDERS[not is_prefill]):
         return f"{ORDERS[not is_prefill]} is for a {'decode' if is_prefill else 'prefill'} server"
-    if room is not None and (type(room) is not int or not 0 < room < 2**63):
-        return f"room is {str(room)[:40]!r}, no number from 1 to 2^63 - 1"
+    if room is not None and (type(room) is not int or not 0 < room <= ROOM_MAX):
+        return f"room is {str(room)[:40]!r}, no number from 1 to 2^64 - 1"
     if bootstrap is not None and (type(bootstrap) is not str or len(bootstrap) > ADDRESS_MAX):
         return f"bootstrap is {str(bootstrap)[:40]!r}, no HOST:PORT"
     if not is_prefill and params.get(ORDERS[False]) and None in (room, bootstrap):

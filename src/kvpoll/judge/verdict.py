@@ -73,7 +73,7 @@ def judge(
     """Read a trace to its end. Raises BadInput at a line that is no event; an interrupt ends it early."""
     verdict, stream = Verdict(profile.name), Stream()
     part = trace.header.get("part", False)
-    watch = Watch(stream, protocol.bounds, SEEN[part])
+    watch = Watch(stream, protocol.bounds_of(profile), SEEN[part])
     t = 0.0
 
     def violated(event: Violated) -> None:

@@ -217,7 +217,7 @@ class Staging(Run):
             prefill=prefill, decode=decode, folder=folder, seed=str(self.scenario.seed + int(self.seed)),
             lengths=Lengths(
                 topology.page_tokens, topology.chunk_tokens, topology.follows_room, topology.load_balance,
-                topology.dp_attention, topology.mla,
+                topology.dp_attention, topology.mla, topology.prefill_first,
             ),
             layout=replace(layout, layers=tuple(range(max(len(PAGE.layers), prefill.sizes.pp)))),
             speed=self.speed, transport=self.transport,
@@ -231,7 +231,7 @@ class Staging(Run):
         marks = dict(launcher.marks)
         if self.collect is not None:
             stream.subscribe_all(self.collect.append)
-        watch = Watch(stream, patient(launcher.protocol.bounds, self.speed))
+        watch = Watch(stream, patient(launcher.protocol.bounds_of(launcher.profile), self.speed))
         if self.trace is not None:
             more = {"real": True, "transport": self.transport, "speed": self.speed}
             Recorder(stream, self.header(arrivals) | more, self.trace)
@@ -265,6 +265,9 @@ class Staging(Run):
         if self.scenario.topology.prefill.sizes.cp > 1:
             told = "--real does not support context parallelism; use cp = 1"
             raise source.error(("topology", "prefill", "cp"), told)
+        if self.scenario.topology.scheduler != "batch" or not self.scenario.topology.counts_attempts:
+            told = "--real runs the batch scheduler, with attempt numbers; remove scheduler and counts_attempts"
+            raise source.error(("topology",), told)
         for index, fault in enumerate(faults):
             if (fault.trigger or {}).get("node", "")[:1] == "B":
                 told = "with --real a fault cannot be triggered by a bootstrap server event; use at_s"

@@ -23,7 +23,7 @@ class Supervised(Stage):
     def __init__(self, launcher: Launcher, *staged: Any) -> None:
         """``staged``: the other arguments of `Stage`."""
         super().__init__(launcher, *staged)
-        self.judge = LiveJudge(patient(launcher.protocol.bounds, 1.0))
+        self.judge = LiveJudge(patient(launcher.protocol.bounds_of(launcher.profile), 1.0))
 
     def interrupt(self, number: int, frame: Any) -> None:
         """Ctrl-C stops the load. A second one, one during startup, and SIGTERM stop everything at once."""

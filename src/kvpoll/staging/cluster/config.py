@@ -24,6 +24,7 @@ class Lengths:
     load_balance: str = "follow_bootstrap_room"
     dp_attention: bool = True
     mla: bool = False
+    prefill_first: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)

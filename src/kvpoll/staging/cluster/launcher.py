@@ -17,7 +17,6 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from random import Random
-from types import SimpleNamespace
 from typing import Any, Final
 
 from kvpoll.runtime.control import messages as wire
@@ -130,16 +129,12 @@ class Rank(Member):
     def __init__(self, launcher: Launcher, node: str, process: Child, place: dict[str, int]) -> None:
         super().__init__(launcher, node, process)
         self.place = place
-        self.by_pair = self
 
-    def get(self, pair: tuple[int, int]) -> Any:
-        """The request with this room; the process will look whether it has it."""
-        return SimpleNamespace(incarnation=pair, rejected=None)
-
-    def deliver(self, kind: str, pair: tuple[int, int], cause: str) -> None:
-        """This rank alone fails a request, as a worker error or a rank-local check does."""
-        self.launcher.emit(GivenUp(self.launcher.now, self.node, pair, cause))
-        self.order("abort_room", pair=pair, cause=cause)
+    def give_up(self, request: Request, cause: str) -> bool:
+        """Fail a request on this rank alone, as a worker error does. The process checks whether it has it."""
+        self.launcher.emit(GivenUp(self.launcher.now, self.node, request.pair, cause))
+        self.order("abort_room", pair=request.pair, cause=cause)
+        return True
 
 
 class Engine:
@@ -154,11 +149,12 @@ class Engine:
         self.up = False
         self.process = Child()
         sizes = self.shape.sizes
-        self.groups = {
-            (dp, pp): SimpleNamespace(ranks=[self._rank(dp, pp, tp) for tp in range(sizes.tp)])
+        groups = {
+            (dp, pp): [self._rank(dp, pp, tp) for tp in range(sizes.tp)]
             for dp in range(sizes.dp) for pp in range(sizes.pp)
         }  # fmt: skip
-        self.ranks = {rank.node: rank for group in self.groups.values() for rank in group.ranks}
+        self.groups = {place: tuple(rank.node for rank in ranks) for place, ranks in groups.items()}
+        self.ranks = self.workers = {rank.node: rank for ranks in groups.values() for rank in ranks}
 
     def _rank(self, dp: int, pp: int, tp: int) -> Rank:
         node = rank_name(self.name, self.shape.sizes, dp, pp, tp)
@@ -436,7 +432,7 @@ class Fleet:
         self.prefill, self.decode = launcher.plan.prefill, launcher.plan.decode
         lengths = launcher.plan.lengths
         self.load_balance, self.follows_room, self.mla = lengths.load_balance, lengths.follows_room, lengths.mla
-        self.latency_s = 0.0
+        self.latency_s, self.prefill_first = 0.0, lengths.prefill_first
         self.draw = launcher.random("rooms").getrandbits
 
     def share(self, tokens: int) -> float:

@@ -20,14 +20,16 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
+from kvpoll.runtime.pools.aux_row import read_row
 from kvpoll.runtime.pools.layout import Layout, Plane
 from kvpoll.runtime.pools.plan import Share, share
 from kvpoll.runtime.pools.pool import KVPool
+from kvpoll.sim.schedulers.memory import KVMemory, RowOwner
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import Contents, PageTag
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.staging.cluster.config import place
-from kvpoll.statemachine.ranks.rank import Pool
+from kvpoll.statemachine.ranks.finder import PeerRank
 
 Words = NDArray[np.uint64]
 
@@ -134,7 +136,7 @@ def _numbers(layout: Layout) -> Words:
     return even
 
 
-class PatternPool(Pool):
+class PatternPool(KVMemory):
     """The pages of a staged rank: filled with the pattern when they are computed, and read when they are committed. The
     simulator's pool remembers what was placed in a page; this one looks, so that S5 judges memory, not book-keeping.
 
@@ -143,17 +145,23 @@ class PatternPool(Pool):
     """
 
     def __init__(self, host: Any, node: str, memory: KVPool, sources: dict[str, Layout]) -> None:
-        super().__init__(host, node, "kv", memory.layout.pages)
+        super().__init__(host, node, memory.layout.pages)
         self.memory = memory
         self.sources = sources
         self.bytes_verified = 0
 
-    def computed(
-        self, incarnation: Incarnation, component: str, chunk: int, first: int, pages: tuple[int, ...]
-    ) -> None:
+    def computed(self, incarnation: Incarnation, source: str, chunk: int, first: int, pages: tuple[int, ...]) -> None:
         """The forward pass has filled these pages, the prompt's from ``first`` on."""
         for part, page in enumerate(pages, first):
-            fill(self.memory, page, PageTag(incarnation.pair, component, part, chunk))
+            fill(self.memory, page, PageTag(incarnation.pair, source, part, chunk))
+
+    def clear_row(self, row: int) -> None:
+        """Zero an aux row."""
+        self.memory.put_row(row, bytes(self.memory.layout.row_bytes))
+
+    def read_row(self, row: int, routes: tuple[PeerRank, ...]) -> RowOwner:
+        """What the bytes of an aux row say."""
+        return read_row(self.memory, row, routes) if row >= 0 else (None, None)
 
     def read(self, pages: tuple[int, ...], sources: tuple[str, ...]) -> Contents:
         """What the bytes of each page say of each source's share."""

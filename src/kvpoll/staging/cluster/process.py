@@ -1,5 +1,5 @@
 """The processes of the cluster: a bootstrap server that can be told to be slow or to fail, and the ranks of an engine,
-which run the schedulers of ``statemachine.ranks``, each on a real host of its own.
+which run the schedulers of ``sim.schedulers``, each on a real host of its own.
 """
 
 from __future__ import annotations
@@ -20,10 +20,14 @@ from kvpoll.runtime.bootstrap.server import BootstrapServer
 from kvpoll.runtime.control import messages as wire
 from kvpoll.runtime.control.messages import Envelope
 from kvpoll.runtime.control.plane import ControlPlane
-from kvpoll.runtime.host import Address, Host, Memory, coordinate, rank_info
+from kvpoll.runtime.host import Host, Memory, coordinate, rank_info
 from kvpoll.runtime.loop import Loop
 from kvpoll.runtime.own_host import own_secret, own_token
 from kvpoll.runtime.trace_file import TraceFile
+from kvpoll.sim.schedulers.decode import DecodeScheduler
+from kvpoll.sim.schedulers.lockstep import Group
+from kvpoll.sim.schedulers.prefill import PrefillScheduler
+from kvpoll.sim.schedulers.scheduler import Scheduler
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import NodeStarted, Surveyed
@@ -31,10 +35,8 @@ from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.staging.cluster.config import LAUNCHER, ProcessConfig, RankConfig
 from kvpoll.staging.cluster.pattern import PatternPool
 from kvpoll.staging.cluster.staged import Staged
-from kvpoll.statemachine.ranks.decode import DecodeRank
 from kvpoll.statemachine.ranks.host import Request
-from kvpoll.statemachine.ranks.lockstep import Group
-from kvpoll.statemachine.ranks.prefill import PrefillRank
+from kvpoll.statemachine.ranks.rank import Rank
 
 _log: Final = logging.getLogger("kvpoll.runtime")
 
@@ -125,28 +127,37 @@ def run_server(config: ProcessConfig, port: int) -> None:
 class SiblingHost(Host):
     """That of a rank whose siblings live in the same thread, by name."""
 
+    worker: Scheduler
+
     def __init__(self, siblings: dict[str, SiblingHost], launcher: str, *given: Any, **named: Any) -> None:
         super().__init__(*given, **named)
-        self.directory[LAUNCHER] = Address(launcher, 0)
+        self.launcher = launcher
         self.siblings = siblings
         siblings[self.node] = self
 
     def send(self, node: str, to: str, message: str, incarnation: Incarnation, *arguments: Any) -> None:
         """Send a control message to another rank."""
         if to in self.siblings:
-            self.loop.soon(self.siblings[to].rank.receive, message, incarnation, *arguments)
+            self.loop.soon(self.siblings[to].worker.receive, message, incarnation, *arguments)
         else:
             super().send(node, to, message, incarnation, *arguments)
+
+    def leg_answered(self, node: str, request: Request, side: Any, cause: str | None) -> None:
+        """Answer the router's leg."""
+        is_sent = self.plane.send(self.launcher, LAUNCHER, None, wire.Reply(request.rid, side, cause))
+        message = "FirstToken" if cause is None else "Error"
+        self.trace_sent(LAUNCHER, self.launcher, message, Incarnation(*request.pair, 0), is_sent)
 
 
 class Member:
     """A rank, its memory, its transport, and the launcher's commands. To the rank it is its engine, as seen from inside
-    (``Home`` of ``statemachine.ranks.engine``); what is true of the engine as a whole, the launcher puts together.
+    (``Home`` of ``sim.schedulers.worker``); what is true of the engine as a whole, the launcher puts together.
 
     siblings: the hosts of this process. groups: its groups, by replica and stage.
     """
 
-    host: Host
+    host: SiblingHost
+    counts_attempts = True
 
     def __init__(self, config: RankConfig, siblings: dict[str, SiblingHost], groups: dict[Any, Group]) -> None:
         self.config = config
@@ -155,6 +166,7 @@ class Member:
         plan, is_prefill = config.plan, config.engine[0] == "P"
         self.shape = plan.prefill if is_prefill else plan.decode
         self.dp_attention, self.follows_room = plan.lengths.dp_attention, plan.lengths.follows_room
+        self.prefill_first = plan.lengths.prefill_first
         layout, place = plan.layout_of(self.shape, config.pp, config.tp), coordinate(config.node)
         info = rank_info(station.plane, layout, self.shape.sizes, place, self.follows_room, self.dp_attention)
         SiblingHost(
@@ -169,16 +181,15 @@ class Member:
 
     # -- the rank
 
-    def _make_rank(self, groups: dict[Any, Group], host: Host) -> PrefillRank | DecodeRank:
+    def _make_rank(self, groups: dict[Any, Group], host: SiblingHost) -> Rank:
         config, self.host = self.config, host
         group = groups.setdefault((config.dp, config.pp), Group(self, config.dp, config.pp))
-        rank: PrefillRank | DecodeRank
         if host.info is not None:
-            rank = PrefillRank(self, group, config.node, config.pp, config.tp, 0)
+            host.worker = PrefillScheduler(self, group, config.node, config.tp, 0)
         else:
-            rank = DecodeRank(self, group, config.node, config.tp)
-        rank.kv = PatternPool(host, config.node, host.pool, config.plan.sources())
-        return rank
+            host.worker = DecodeScheduler(self, group, config.node, config.tp)
+        self.memory = host.worker.kv = PatternPool(host, config.node, host.pool, config.plan.sources())
+        return host.worker.rank
 
     def start(self) -> None:
         """Time has begun."""
@@ -194,26 +205,25 @@ class Member:
 
     def _order(self, order: str, content: Any) -> None:
         """A command that needs the rank."""
-        rank, host = self.host.rank, self.host
+        worker, host = self.host.worker, self.host
         if order == "work":
             kind, *rest = content["command"]
-            rank.commands.append((kind, msgspec.convert(rest[0], Request)) if kind == "open" else (kind, *rest))
-            rank.group.turns.wake()
+            worker.accept((kind, msgspec.convert(rest[0], Request)) if kind == "open" else (kind, *rest))
         elif order == "abort_room":
-            entry = rank.by_pair.get(tuple(content["pair"]))
+            entry = worker.rank.entries.get(tuple(content["pair"]))
             if entry is not None and entry.rejected is None:
                 host.mark(host.node, f"staged:{content['cause']}")
-                rank.deliver("AbortRequested", entry.incarnation, content["cause"])
+                worker.rank.abort(entry.incarnation.pair, content["cause"])
         elif order == "survey":
             host.after(0.0, self._survey)  # behind every timer that is due, however late this process is
 
     def _survey(self) -> None:
         """Say what is left on this rank, and of its writes."""
-        found: Surveyed = self.host.rank.survey()
+        found: Surveyed = self.host.worker.survey()
         self.host.emit(found._replace(tables=(*found.tables, ("writes", len(self.host.writes)))))
         self.station.tell_launcher("surveyed")
 
-    def pace(self, rank: Any) -> float:
+    def pace(self, node: str) -> float:
         """No rank is slowed down here."""
         return 1.0
 
@@ -222,9 +232,8 @@ class Member:
         self.station.tell_launcher("health", **self._standing())
 
     def _standing(self) -> dict[str, bool]:
-        rank = self.host.rank
-        registered = self.host.info is None or rank.registration.state == "Registered"
-        return {"registered": registered, "running": not rank.stopped and not rank.collectives.blocked}
+        worker = self.host.worker
+        return {"registered": worker.rank.can_serve(), "running": worker.is_running}
 
     def _stats(self) -> None:
         """Twice a second of wall time, how things stand; the launcher shows it."""
@@ -233,9 +242,10 @@ class Member:
         rank = host.rank
         self.station.tell_launcher(
             "stats", polls=Counter(room.local.poll for room in rank.rooms.values()), **self._standing(),
-            bytes=host.writes.bytes_done, verified=rank.kv.bytes_verified, failed=list(self.station.loop.failed)[-3:],
-            quarantined=sum(len(rank.kv.held[pair]) for pair in rank.kv.quarantined), free=len(rank.kv.free),
-            size=rank.kv.size,
+            bytes=host.writes.bytes_done, verified=self.memory.bytes_verified,
+            failed=list(self.station.loop.failed)[-3:],
+            quarantined=sum(map(len, rank.pages_in("Quarantined").values())), free=len(self.memory.free),
+            size=self.memory.size,
         )  # fmt: skip
 
 
@@ -260,7 +270,7 @@ def run_engine(configs: tuple[RankConfig, ...]) -> None:
     loop.run(receive)
 
 
-def _wait_to_begin(ranks: list[Member]) -> list[tuple[Host, Envelope, Any]]:
+def _wait_to_begin(ranks: list[Member]) -> list[tuple[SiblingHost, Envelope, Any]]:
     """Until the launcher tells the origin of time. Returns what has come meanwhile, since peers may begin sooner."""
     has_begun, early = False, []
     while not has_begun:

@@ -162,7 +162,7 @@ class Staged:
     def take(self, envelope: Envelope, message: Any) -> None:
         """A message arrives: perhaps never, perhaps later, perhaps twice. None overtakes another of its channel."""
         host, node = self.host, envelope.node
-        if isinstance(message, wire.Command):
+        if isinstance(message, wire.Command) and wire.hint_in(message) is None:
             self._take(envelope, message)
             return
         if self.is_cut(node):

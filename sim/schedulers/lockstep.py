@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from kvpoll.sim.schedulers.worker import Home
 from kvpoll.spec.trace import CollectiveEntered
-from kvpoll.statemachine.ranks.engine import Home
 from kvpoll.statemachine.ranks.host import Host, replica_names
 from kvpoll.statemachine.roles import Collective
 

@@ -1,0 +1,244 @@
+"""The decode scheduler of a simulated engine: preallocation, transfer and running queues, modelled on SGLang's."""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+from kvpoll.sim.schedulers.lockstep import Group
+from kvpoll.sim.schedulers.scheduler import NOTHING_TO_DO, Commands, Scheduler
+from kvpoll.sim.schedulers.worker import Home, Job, rank_config
+from kvpoll.spec.trace import Decided, Pair
+from kvpoll.statemachine.agreement import Memory, Report, decide_bootstrap, decide_decode, fits, given_up
+from kvpoll.statemachine.decisions import queues_at_arrival
+from kvpoll.statemachine.ranks.client import Entry
+from kvpoll.statemachine.ranks.host import Request
+from kvpoll.statemachine.ranks.receiver import Receiver
+
+
+class DecodeScheduler(Scheduler):
+    """The scheduler of one decode rank. waiting: the requests whose next step the ranks must agree on."""
+
+    rank: Receiver
+    QUEUES: ClassVar = ("Preallocation", "Transfer")
+    GAUGES: ClassVar = {
+        "Preallocation": "num_decode_prealloc_queue_reqs",
+        "Transfer": "num_decode_transfer_queue_reqs",
+        "Running": "num_running_reqs",
+    }
+
+    def __init__(self, engine: Home, group: Group, node: str, tp: int) -> None:
+        super().__init__(engine, node, group, group.turns, tp)
+        self.rank = Receiver(self.host, self, rank_config(engine, node, group.dp, 0, tp))
+        self.waiting: dict[str, Job] = {}
+        self._queues_at_arrival = queues_at_arrival(self.host.profile)
+        self._rest()
+
+    def kept(self) -> dict[str, int]:
+        return super().kept() | {"waiting": len(self.waiting)}
+
+    def report(self, job: Job) -> Report:
+        report = self.rank.report(job.entry)
+        return given_up(job.aborted, report) if job.aborted else report
+
+    # -- events of the rank
+
+    def memory_came_back(self) -> None:
+        self.turns.wake()
+
+    def polled(self, pair: Pair, poll: str, cause: str | None) -> None:
+        if poll not in NOTHING_TO_DO:
+            self.turns.wake()
+
+    def setup_finished(self, entry: Entry) -> None:
+        job = None if self._queues_at_arrival else self.by_pair.get(entry.incarnation.pair)
+        if job is not None and job.request.rid not in self.jobs:
+            self.enqueue(job)
+            self.turns.wake()
+
+    def committed(self, entry: Entry) -> None:
+        self.read_pages(self.rank, entry)
+
+    # -- the scheduler loop: rest, begin, exchange, turn, and again
+
+    def _rest(self) -> None:
+        """The loop stands still until a turn is wanted."""
+        if not self.rank.stopped:
+            self.turns.rest(self.index, self._wake)
+
+    def _wake(self) -> None:
+        """A turn begins at this rank's own next loop boundary."""
+        if not self.rank.stopped:
+            shape, is_busy = self.engine.shape, len(self.jobs) > len(self.waiting)
+            pause_s = (shape.iteration_s if is_busy else shape.idle_s) * self.engine.pace(self.node)
+            self.host.after(self.host.jitter(self.node, pause_s, 0.5, 1.5), self.begin_turn)
+
+    def begin_turn(self) -> None:
+        """Say what this rank has, unless the scheduler stands still in a call."""
+        if self.rank.stopped or self.rank.finder.blocks(self.begin_turn):
+            return
+        taken = len(self.jobs) - [job.state[0] for job in self.waiting.values()].count("Preallocation")
+        memory = Memory(len(self.kv.free), len(self.rank.aux.free), self.engine.shape.slots - taken)
+        self.agree({rid: self.report(job) for rid, job in self.waiting.items()}, memory)
+
+    def turn(self, commands: Commands, reports: dict[str, Report], memory: Memory) -> None:
+        self._obey(commands)
+        self._decide(reports)
+        self._admit(reports, memory)
+        self._rest()
+
+    def _obey(self, commands: Commands) -> None:
+        for command in commands:
+            if command[0] == "open":
+                self._open(command[1])
+            elif command[0] == "drain":
+                self.rank.drain()
+            elif command[0] == "generated":
+                self._generated(command[1])
+            elif command[0] == "sampled":
+                self._sampled(command[1])
+            elif command[1] in self.jobs:
+                self._abort(self.jobs[command[1]], command[2])
+            else:
+                self._abort_unqueued(command[1], command[2])
+
+    def _abort(self, job: Job, cause: str) -> None:
+        if job.state.state == "Running":
+            self._end_running(job, "DropAgreed")
+            self.report_failure(job.request, cause)  # which is no news to a client that has its first token
+        else:
+            job.aborted = job.aborted or cause
+            self.rank.abort(job.own.pair, cause)
+
+    def _abort_unqueued(self, rid: str, cause: str) -> None:
+        """The request has not joined the queue yet (decode_enqueue = after_resolution)."""
+        for job in [job for job in self.by_pair.values() if job.request.rid == rid]:
+            self.drop(job, cause)
+            del self.by_pair[job.own.pair]
+            self.report_failure(job.request, cause)
+
+    def _open(self, request: Request) -> None:
+        job = self.new_job(request)
+        if self._queues_at_arrival:
+            self.enqueue(job)
+        job.entry = self.rank.admit(job.own.pair, f"P{request.prefill}")
+        self.refuse_too_long(job)
+
+    def enqueue(self, job: Job) -> None:
+        """The request joins this rank's queue."""
+        self.jobs[job.request.rid] = job
+        self._move(job, "RequestArrived")
+
+    def _move(self, job: Job, fact: str) -> None:
+        is_gone = self.move(self.host.machines.decode_request, job, fact)
+        if job.state.state in self.QUEUES:
+            self.waiting[job.request.rid] = job
+        else:
+            self.waiting.pop(job.request.rid, None)
+        if is_gone:
+            self.jobs.pop(job.request.rid, None)
+            self.by_pair.pop(job.own.pair, None)
+
+    def _decide(self, reports: dict[str, Report]) -> None:
+        """Apply what the merged polls say: drop what failed, commit what succeeded."""
+        decided = [
+            decide_decode(rid, job.state.state, job.aborted, reports.get(rid)) for rid, job in self.waiting.items()
+        ]
+        decisions = [decision for decision in decided if decision is not None]
+        for decision in decisions:
+            self._tell_decision(decision.rid, decision.outcome)
+            job = self.jobs[decision.rid]
+            if decision.outcome == "drop":
+                self._drop(job, decision.cause or "failed")
+            else:
+                self._commit(job)
+
+    def _tell_decision(self, rid: str, outcome: str) -> None:
+        if self.collectives.size > 1:
+            self.host.emit(Decided(self.host.now, self.node, self.group.name, rid, outcome))
+
+    def _admit(self, reports: dict[str, Report], memory: Memory) -> None:
+        """Grant memory in order of arrival, by the tightest rank; the first that does not fit holds the rest."""
+        for rid, job in list(self.waiting.items()):
+            if job.state.state != "Preallocation":
+                continue
+            report = reports.get(rid)
+            if report is None or decide_bootstrap(rid, report) is None:
+                continue
+            needed = self.pages_of(job.request)
+            if not fits(needed, memory):
+                self.host.mark(self.node, "decode_memory_full")
+                break
+            memory = memory.less(needed)
+            self._tell_decision(rid, "admit")
+            self._grant(job, needed)
+            if self.rank.stopped:
+                break
+
+    def _grant(self, job: Job, needed: int) -> None:
+        self._move(job, "MemoryGranted")
+        if self.rank.poll(job.entry) != "WaitingForInput":
+            return  # failed since the ranks agreed; the next turn drops it everywhere
+        pages = self.kv.reserve(job.own, needed)
+        if pages is None:
+            self.host.mark(self.node, "allocation_failed")
+            self.rank.abort(job.own.pair, "allocation_failed")
+        else:
+            self.rank.publish(job.own.pair, pages)
+
+    def _drop(self, job: Job, cause: str) -> None:
+        self._move(job, "DropAgreed")
+        self.drop(job, cause)
+        self.report_failure(job.request, cause)
+
+    def report_failure(self, request: Request, cause: str) -> None:
+        """The leader tells the router."""
+        if self.index == 0:
+            self.host.leg_answered(self.node, request, "decode", cause)
+
+    def _commit(self, job: Job) -> None:
+        """The transfer is over: the request starts to decode from its pages."""
+        self.rank.commit(job.own.pair)
+        self._move(job, "TransferAgreed")
+        if self.index == 0:
+            step_s = self.engine.shape.iteration_s * self.engine.pace(self.node)
+            self.host.after(step_s, self._first_token, job.request, step_s)
+
+    def _first_token(self, request: Request, step_s: float) -> None:
+        """The first forward pass is over on the leader; it is a collective, so every rank has begun by then."""
+        if self.rank.stopped:
+            return
+        if self.collectives.size == 1:
+            self.host.leg_answered(self.node, request, "decode", None)
+        else:
+            self.commands.append(("sampled", request.rid))
+            self.turns.wake()
+        if request.output_tokens > 1:
+            self.host.after(step_s * (request.output_tokens - 1), self._last_token, request.rid)
+        else:
+            self._last_token(request.rid)
+
+    def _sampled(self, rid: str) -> None:
+        job = self.jobs.get(rid)
+        if self.index == 0 and job is not None and job.state.state == "Running":
+            self.host.leg_answered(self.node, job.request, "decode", None)
+
+    def _last_token(self, rid: str) -> None:
+        """The sampled token ends the request in the same iteration on every tensor rank."""
+        if self.rank.stopped:
+            return
+        if self.collectives.size == 1:
+            self._generated(rid)
+        else:
+            self.commands.append(("generated", rid))
+            self.turns.wake()
+
+    def _generated(self, rid: str) -> None:
+        job = self.jobs.get(rid)
+        if job is not None and job.state.state == "Running":
+            self._end_running(job, "GenerationFinished")
+
+    def _end_running(self, job: Job, fact: str) -> None:
+        """The pages belong to the request since its commit; they go back with its last token or its abort."""
+        self._move(job, fact)
+        self.finish(job)
+        self.turns.wake()

@@ -1,0 +1,273 @@
+"""An engine without batching, which makes each call of a request at a moment of its own.
+
+A call that is due (admit, publish, send, commit, release) is a deferred call of the host. The explorer therefore tries
+it before and after every other event, including after the request has failed. A call that is legal but not due (an
+early abort or release, a decline) is made by the fault ``engine_call``. There is one rank per replica.
+"""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Callable
+from typing import Any, ClassVar
+
+from kvpoll.sim.schedulers.worker import Home, Job, Worker, rank_config
+from kvpoll.spec.trace import GivenUp, Pair
+from kvpoll.spec.vocabulary import NOBODY, Incarnation
+from kvpoll.statemachine.agreement import FAILED, SUCCESS
+from kvpoll.statemachine.ranks.client import Entry
+from kvpoll.statemachine.ranks.host import Request
+from kvpoll.statemachine.ranks.receiver import DECLINED, Receiver
+from kvpoll.statemachine.ranks.sender import Sender
+
+
+class Call(Job):
+    """A request of a direct engine. ``node`` names it in an order: "P0 r0 send".
+
+    given: pages that the rank has not returned yet. sent: pages given to ``send`` so far.
+    """
+
+    def __init__(self, worker: DirectWorker, request: Request) -> None:
+        super().__init__(request, NOBODY)
+        self.worker = worker
+        self.node = f"{worker.node} {request.rid}"
+        self.given = self.sent = 0
+        self.is_admitted = self.is_released = self.is_answered = False
+
+    def due(self, call: Callable[[], None]) -> None:
+        """Make a call later."""
+        worker = self.worker
+        worker.host.after(worker.host.jitter(worker.node, worker.engine.shape.idle_s, 0.5, 1.5), call)
+
+    @property
+    def is_open(self) -> bool:
+        """May the engine still make calls for it?"""
+        return not self.is_released and not self.worker.rank.stopped
+
+    @abstractmethod
+    def admit(self) -> None:
+        """Admit the request."""
+
+    def begin(self) -> Pair:
+        """Give the request its incarnation."""
+        pair = self.worker.pair_of(self.request)
+        self.own, self.is_admitted = Incarnation(*pair, self.worker.rank.epoch), True
+        self.worker.by_pair[pair] = self
+        return pair
+
+    def abort(self, cause: str = "aborted") -> None:
+        """Abort the request, even if it has not been admitted yet; its release is then due."""
+        self.admit()
+        self.aborted = self.aborted or cause
+        self.worker.rank.abort(self.own.pair, cause)
+        self.due(self.release)
+
+    def release(self) -> None:
+        """Release the request, and report a failure to the router."""
+        if self.is_open:
+            worker, self.is_released = self.worker, True
+            poll, cause = worker.rank.report(self.entry)
+            worker.rank.release(self.own.pair)
+            cause = cause if poll in (FAILED, SUCCESS) else "released"
+            self.ended(cause)
+            worker.retire(self)
+
+    @abstractmethod
+    def ended(self, cause: str | None) -> None:
+        """The request was released; cause: why it had failed."""
+
+    def answer(self, side: str, cause: str | None) -> None:
+        """Answer the router's leg, once."""
+        if not self.is_answered:
+            self.is_answered = True
+            self.worker.host.leg_answered(self.worker.node, self.request, side, cause)
+
+    def allocate(self) -> bool:
+        """Allocate the prompt's pages, or wait in line for them."""
+        worker = self.worker
+        if not self.is_open or self.pages or self.aborted:
+            return False
+        self.pages = worker.kv.reserve(self.own, worker.pages_of(self.request)) or ()
+        if not self.pages and worker.pages_of(self.request) <= len(worker.kv.free):
+            worker.host.mark(worker.node, "allocation_failed")
+            self.abort("allocation_failed")
+        elif not self.pages:
+            worker.hungry.append(self)
+        return bool(self.pages)
+
+    @abstractmethod
+    def start(self) -> None:
+        """Allocate memory and use it."""
+
+
+class PrefillCall(Call):
+    """A request on prefill. The prompt is computed at any moment before or after its chunks are sent."""
+
+    worker: DirectPrefill
+
+    def admit(self) -> None:
+        if self.is_open and not self.is_admitted:
+            self.entry = self.worker.rank.admit(self.begin(), self.worker.engine.prefill_first)
+            if self.worker.engine.prefill_first:
+                self.start()
+
+    def start(self) -> None:
+        if self.allocate():
+            self.due(self.compute)
+            if not self.worker.engine.prefill_first:
+                self.due(self.send)
+
+    def compute(self) -> None:
+        """The forward pass ends."""
+        if self.is_open:
+            self.worker.compute(self, 0, self.pages)
+            if self.worker.engine.prefill_first:
+                self.worker.rank.computed(self.own.pair)
+                self.answer("prefill", self.worker.rank.report(self.entry).cause)
+
+    def is_computed(self) -> bool:
+        """May the pages be read?"""
+        return self.chunks > 0
+
+    def send(self) -> None:
+        """Send the next chunk."""
+        lengths = self.worker.host.topology
+        pages = self.pages[self.sent : self.sent + lengths.chunk_tokens // lengths.page_tokens]
+        if self.is_open and pages:
+            self.sent, self.given = self.sent + len(pages), self.given + len(pages)
+            self.worker.rank.send(self.own.pair, pages, self.sent == len(self.pages), None, self.is_computed)
+            if self.sent < len(self.pages):
+                self.due(self.send)
+
+    def ended(self, cause: str | None) -> None:
+        if cause is not None:
+            self.answer("prefill", cause)
+
+
+class DecodeCall(Call):
+    """A request on decode."""
+
+    worker: DirectDecode
+
+    def admit(self) -> None:
+        if self.is_open and not self.is_admitted:
+            self.entry = self.worker.rank.admit(self.begin(), f"P{self.request.prefill}")
+
+    def decline(self) -> None:
+        """Decline the request instead of admitting it."""
+        self.is_released = True
+        self.worker.rank.decline(self.begin(), f"P{self.request.prefill}")
+        self.ended(DECLINED)
+        self.worker.retire(self)
+
+    def start(self) -> None:
+        if self.allocate():
+            self.given = len(self.pages)
+            self.worker.rank.publish(self.own.pair, self.pages)
+
+    def commit(self) -> None:
+        """Decode the first token; the release is then due."""
+        if self.is_open and not self.aborted:
+            self.worker.rank.commit(self.own.pair)
+            self.answer("decode", None)
+            self.due(self.release)
+
+    def ended(self, cause: str | None) -> None:
+        self.answer("decode", cause or self.aborted or "released")
+
+
+class DirectWorker(Worker):
+    """One rank of a direct engine. hungry: the requests that wait for pages."""
+
+    CALL: ClassVar[type[Call]]
+    jobs: dict[str, Call]  # type: ignore[assignment]
+    by_pair: dict[Pair, Call]  # type: ignore[assignment]
+
+    def __init__(self, engine: Home, node: str) -> None:
+        super().__init__(engine, node)
+        self.hungry: list[Call] = []
+
+    def accept(self, command: tuple[Any, ...]) -> None:
+        if command[0] == "open":
+            call = self.jobs[command[1].rid] = self.CALL(self, command[1])
+            call.due(call.admit)
+        elif command[0] == "drain":
+            for call in list(self.jobs.values()):
+                call.admit()
+            self.rank.drain()
+        elif command[1] in self.jobs and self.jobs[command[1]].is_open:
+            self.jobs[command[1]].abort(command[2])
+
+    def legal_calls(self) -> list[str]:
+        """The calls that are legal now although they are not due, such as "release r0"."""
+        calls = []
+        for rid, call in self.jobs.items():
+            if call.is_open and call.is_admitted:
+                calls += [f"abort {rid}", f"release {rid}"]
+            elif call.is_open and isinstance(call, DecodeCall):
+                calls.append(f"decline {rid}")
+        return calls
+
+    def call(self, name: str) -> None:
+        """Make one of the ``legal_calls``."""
+        method, _, rid = name.partition(" ")
+        cause = {"abort": "aborted", "release": "released", "decline": DECLINED}[method]
+        self.host.emit(GivenUp(self.host.now, self.node, self.jobs[rid].request.pair, cause))
+        getattr(self.jobs[rid], method)()
+
+    def retire(self, call: Call) -> None:
+        """Forget a released request and reuse its pages, once the rank has returned them."""
+        if call.is_released and not call.given and self.jobs.pop(call.request.rid, None) is not None:
+            del self.by_pair[call.own.pair]
+            if call.pages:
+                self.kv.release(call.own)
+            hungry, self.hungry = self.hungry, []
+            for each in hungry:
+                if each.is_open:
+                    each.due(each.start)
+
+    def pages_freed(self, own: Incarnation, pages: tuple[int, ...], were_taken: bool) -> None:
+        call = self.by_pair.get(own.pair)
+        if call is not None:
+            call.given -= len(pages)
+            self.retire(call)
+
+
+class DirectPrefill(DirectWorker):
+    """The prefill side."""
+
+    CALL = PrefillCall
+    rank: Sender
+
+    def __init__(self, engine: Home, node: str, dp: int) -> None:
+        super().__init__(engine, node)
+        self.rank = Sender(self.host, self, rank_config(engine, node, dp, 0, 0))
+
+    def polled(self, pair: Pair, poll: str, cause: str | None) -> None:
+        call = self.by_pair.get(pair)
+        if isinstance(call, PrefillCall) and call.is_open:
+            if poll == "WaitingForInput":
+                call.due(call.send if self.engine.prefill_first else call.start)
+            elif poll in ("Success", "Failed"):
+                call.due(call.release)
+
+
+class DirectDecode(DirectWorker):
+    """The decode side."""
+
+    CALL = DecodeCall
+    rank: Receiver
+
+    def __init__(self, engine: Home, node: str, dp: int) -> None:
+        super().__init__(engine, node)
+        self.rank = Receiver(self.host, self, rank_config(engine, node, dp, 0, 0))
+
+    def polled(self, pair: Pair, poll: str, cause: str | None) -> None:
+        call = self.by_pair.get(pair)
+        if isinstance(call, DecodeCall) and call.is_open:
+            following = {"WaitingForInput": call.start, "Success": call.commit, "Failed": call.release}.get(poll)
+            if following is not None:
+                call.due(following)
+
+    def committed(self, entry: Entry) -> None:
+        self.read_pages(self.rank, entry)

@@ -1,0 +1,82 @@
+"""The KV memory of a simulated engine on one rank: its page allocator, and what each page holds."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from itertools import repeat
+from typing import NamedTuple
+
+from kvpoll.spec.trace import Contents, PageTag, Pair
+from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.statemachine.ranks.finder import PeerRank
+from kvpoll.statemachine.ranks.host import Host
+from kvpoll.statemachine.ranks.pool import Pool
+
+RowOwner = tuple[Pair | None, str | None]
+"""The request for which an aux row was filled, and the prefill rank that filled it."""
+
+
+class Placed(NamedTuple):
+    """What one write has put into these pages: the tag of the first, which is that of all."""
+
+    tag: PageTag
+    pages: tuple[int, ...]
+
+
+class KVMemory(Pool):
+    """contents: what each prefill rank has written last to each page, whoever owned it. That is how a stale or foreign
+    write shows as wrong data. fail_next: each entry makes one allocation fail, and is called when it does.
+    """
+
+    def __init__(self, host: Host, node: str, size: int) -> None:
+        super().__init__(host, node, "kv", size)
+        self.contents: dict[str, dict[int, Placed]] = {}
+        self.rows: dict[int, RowOwner] = {}
+        self.fail_next: list[Callable[[], None]] = []
+
+    def reserve(self, incarnation: Incarnation, count: int) -> tuple[int, ...] | None:
+        if self.fail_next:
+            self.fail_next.pop(0)()
+            return None
+        return super().reserve(incarnation, count)
+
+    def computed(self, incarnation: Incarnation, source: str, chunk: int, first: int, pages: tuple[int, ...]) -> None:
+        """The forward pass has filled these source pages. No-op: only real memory has bytes to write."""
+
+    def place(self, source: str, pair: Pair, chunk: int, first: int, pages: tuple[int, ...]) -> None:
+        """Bytes of a prompt arrive, from its page ``first`` on, whoever owns these pages now."""
+        placed = Placed(PageTag(pair, source, first, chunk, len(pages)), pages)
+        self.contents.setdefault(source, {}).update(zip(pages, repeat(placed)))
+
+    def place_row(self, row: int | None, pair: Pair, source: str) -> None:
+        """The last write of a prefill rank fills the aux row, if that rank was given one."""
+        if row is not None:
+            self.rows[row] = (pair, source)
+
+    def clear_row(self, row: int) -> None:
+        """Erase an aux row."""
+        self.rows.pop(row, None)
+
+    def read(self, pages: tuple[int, ...], sources: tuple[str, ...]) -> Contents:
+        """What these pages hold from each prefill rank that should have written its share of them."""
+        return {name: tuple(_told(self.contents.get(name, {}), pages)) for name in sources}
+
+    def read_row(self, row: int, routes: tuple[PeerRank, ...]) -> RowOwner:
+        """What an aux row holds. routes: the prefill ranks that may have filled it."""
+        return self.rows.get(row, (None, None))
+
+
+def _told(contents: dict[int, Placed], pages: tuple[int, ...]) -> Iterator[PageTag | None]:
+    """What these pages hold, in order: one tag for all that still are as one write has left them."""
+    place = 0
+    while place < len(pages):
+        placed = contents.get(pages[place])
+        if placed is None:
+            yield None
+            place += 1
+            continue
+        tag, theirs = placed
+        if pages[place : place + tag.length] != theirs or [*map(contents.get, theirs)].count(placed) < tag.length:
+            tag = tag._replace(part=tag.part + theirs.index(pages[place]), length=1)
+        yield tag
+        place += tag.length

@@ -1,0 +1,398 @@
+"""The prefill scheduler of a simulated engine: queues, batches, chunks and pipeline stages, modelled on SGLang's."""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Any, ClassVar, Final, NamedTuple
+
+from kvpoll.sim.schedulers.lockstep import Group
+from kvpoll.sim.schedulers.scheduler import NOTHING_TO_DO, Commands, Scheduler
+from kvpoll.sim.schedulers.worker import Home, Job, rank_config
+from kvpoll.spec.trace import CollectiveEntered, Decided, Pair
+from kvpoll.spec.vocabulary import NOBODY, Incarnation
+from kvpoll.statemachine.agreement import (
+    BOOTSTRAPPING,
+    UNKNOWN,
+    WAITING,
+    Decision,
+    Memory,
+    Report,
+    Ring,
+    decide_transfer,
+    merge_by_request,
+    stage0_decisions,
+    stage_decisions,
+    uses_ring,
+    watched_states,
+)
+from kvpoll.statemachine.decisions import awaits_prefill, stage0_decides_by_id
+from kvpoll.statemachine.ranks.host import Request
+from kvpoll.statemachine.ranks.rank import LIVE
+from kvpoll.statemachine.ranks.sender import Sender
+
+OF_STAGES: Final = {"StageStatus": "receive_stage_status", "Step": "receive_step", "Agreed": "receive_agreed"}
+"""Messages between the schedulers of pipeline stages, and their handlers."""
+
+
+class Work(NamedTuple):
+    """A piece of a batch: this many tokens of a request, starting here."""
+
+    rid: str
+    first: int
+    tokens: int
+    last: bool
+
+
+class Step(NamedTuple):
+    """What one stage hands to the next with each turn of the pipeline."""
+
+    commands: Commands
+    ring: Ring
+    batch: tuple[Work, ...]
+
+
+NOTHING = Step((), Ring(), ())
+
+TAKEN_BY_TURNS = ("Step",)
+"""Messages that a rank only queues: one turn takes in one of them."""
+
+REPLACED_BY_LATER = ("StageStatus",)
+"""Messages that say how something stands: a later one about the same makes an earlier one that is not read yet void."""
+
+
+class PrefillScheduler(Scheduler):
+    """The scheduler of one prefill rank. column: the ranks with its index in each pipeline stage."""
+
+    rank: Sender
+    GAUGES: ClassVar = {
+        "Bootstrap": "num_prefill_bootstrap_queue_reqs",
+        "Waiting": "num_queue_reqs",
+        "Inflight": "num_prefill_inflight_queue_reqs",
+    }
+    QUEUES: ClassVar = ("Bootstrap", "Transfer")
+
+    def __init__(self, engine: Home, group: Group, node: str, tp: int, cp: int) -> None:
+        pp, profile = group.pp, engine.host.profile
+        turns = group.turns if pp == 0 else group.stage_turns()
+        super().__init__(engine, node, group, turns, cp * engine.shape.sizes.tp + tp)
+        self.rank = Sender(self.host, self, rank_config(engine, node, group.dp, pp, tp, cp))
+        self.pp, self.column = pp, group.names[self.index :: group.collectives.size]
+        self.stages = len(self.column)
+        self.steps: deque[Step] = deque()
+        self.stage_reports: list[dict[str, Report]] = [{} for _ in range(self.stages)]
+        self.agreed: tuple[str, ...] = ()
+        self._uses_ring = uses_ring(profile, self.stages)
+        self._watched_states = watched_states(profile, self.stages)
+        self._is_leader = pp == 0 and self.index == 0
+        self._answers = self._is_leader and awaits_prefill(profile) and not engine.prefill_first
+        self._rest()
+
+    def kept(self) -> dict[str, int]:
+        reports = sum(map(len, self.stage_reports))
+        return super().kept() | {"stage_reports": reports, "steps": len(self.steps), "agreed": len(self.agreed)}
+
+    def receive(self, message: str, incarnation: Incarnation, *arguments: Any) -> None:
+        if message in OF_STAGES:
+            getattr(self, OF_STAGES[message])(incarnation, *arguments)
+        else:
+            self.rank.receive(message, incarnation, *arguments)
+
+    def report(self, job: Job) -> Report:
+        """With prefill first, a request is computed without waiting for decode."""
+        report = self.rank.report(job.entry)
+        return Report(WAITING) if self.engine.prefill_first and report.poll == BOOTSTRAPPING else report
+
+    # -- events of the rank
+
+    def memory_came_back(self) -> None:
+        if self.pp == 0:
+            self.turns.wake()
+
+    def polled(self, pair: Pair, poll: str, cause: str | None) -> None:
+        if poll == "Failed" and pair not in self.rank.held:  # its pages, if any, were never sent
+            self.pages_freed(Incarnation(*pair, self.rank.epoch), (), False)
+        elif poll == "WaitingForInput" and self.engine.prefill_first and pair in self.by_pair:
+            self.host.after(0.0, self._send_prompt, self.by_pair[pair])
+        if self.pp == 0:
+            if poll not in NOTHING_TO_DO:
+                self.turns.wake()
+        elif pair in self.by_pair:
+            self._replicate(self.by_pair[pair])
+
+    def _replicate(self, job: Job) -> None:
+        """Report the poll of a request on this stage to stage 0."""
+        job.entry = self.rank.entries[job.own.pair]  # its admission may not have returned yet
+        self.host.send(self.node, self.column[0], "StageStatus", job.own, self.pp, job.request.rid, self.report(job))
+
+    def receive_stage_status(self, incarnation: Incarnation, stage: int, rid: str, report: Report) -> None:
+        """A later stage's poll, replicated to stage 0."""
+        if rid in self.jobs:
+            self.stage_reports[stage][rid] = report
+            self.turns.wake()
+
+    # -- the scheduler loop: rest, begin, exchange, turn (or follow stage 0), compute, and again
+
+    def _rest(self) -> None:
+        """The loop stands still until a turn is wanted."""
+        if self.rank.stopped:
+            return
+        if self.pp == 0 or not self.steps:
+            self.turns.rest(self.index if self.pp == 0 else 0, self._wake)
+        else:
+            self._wake()
+
+    def _wake(self) -> None:
+        """A turn begins at this rank's own next loop boundary."""
+        if not self.rank.stopped:
+            pause_s = self.engine.shape.idle_s * self.engine.pace(self.node)
+            self.host.after(self.host.jitter(self.node, pause_s, 0.5, 1.5), self.begin_turn)
+
+    def begin_turn(self) -> None:
+        """Stage 0 says what it has; a later stage takes the next step of the stage before it."""
+        if self.rank.stopped:
+            return
+        if self.pp == 0:
+            reports = {rid: self.report(job) for rid, job in self.jobs.items()}
+            self.agree(merge_by_request([reports, *self.stage_reports[1:]]), Memory(self._free_pages(), 0, 0))
+        elif self.steps:
+            self._follow(self.steps.popleft())
+        else:
+            self._rest()
+
+    def _free_pages(self) -> int:
+        """Pages for requests that have not begun. Of those that have, every stage must have its pages back first."""
+        begun = sum(len(job.pages) for job in self.jobs.values()) if self.stages > 1 else 0
+        return min(len(self.kv.free), self.kv.size - begun)
+
+    def turn(self, commands: Commands, reports: dict[str, Report], memory: Memory) -> None:
+        """One turn of stage 0: what the ranks agree on is decided, handed on and computed."""
+        queue = self.queue("Bootstrap")
+        agreed, self.agreed = self.agreed, ()
+        bootstrap = stage0_decisions(reports, queue, agreed if self._uses_ring else None)
+        transfer = [d for rid in self._watched() if (d := decide_transfer(rid, reports.get(rid, UNKNOWN))) is not None]
+        said = self._said(queue, bootstrap, transfer, agreed) if self.stages > 1 else None
+        self._obey(commands)
+        self._apply([*bootstrap, *transfer])
+        batch = self._pick(memory.pages)
+        if said:
+            self._hand_on(Step(commands, said, batch))
+        if not batch:
+            if (bootstrap or transfer) and self.queue("Waiting"):
+                self.turns.again(self.index)  # what was decided may have made room
+            self._rest()
+            return
+        if self.stages > 1:
+            self._enter_pipe(batch, batch)
+        self._compute(batch)
+
+    def _said(
+        self, queue: list[str], bootstrap: list[Decision], transfer: list[Decision], agreed: tuple[str, ...]
+    ) -> Ring:
+        """What stage 0 says to the others of this turn."""
+        decisions = (*bootstrap, *transfer)
+        if stage0_decides_by_id(self.host.profile):
+            return Ring(decisions)
+        ready = tuple(rid for rid in queue if self.report(self.jobs[rid]).poll == WAITING)
+        return Ring(tuple(transfer) if self._uses_ring else decisions, tuple(queue), ready, agreed)
+
+    def queue(self, name: str) -> list[str]:
+        return self._watched() if name == "Transfer" else super().queue(name)
+
+    def _watched(self) -> list[str]:
+        """Requests past the bootstrap queue whose polls this profile still looks at."""
+        return [rid for rid, job in self.jobs.items() if job.state[0] in self._watched_states]
+
+    def _hand_on(self, step: Step) -> None:
+        """Give a step to the next stage; one that says nothing is left out where stages need not meet in every step."""
+        if step == NOTHING and stage0_decides_by_id(self.host.profile):
+            return
+        if self.pp + 1 < self.stages:
+            self.host.send(self.node, self.column[self.pp + 1], "Step", NOBODY, step)
+        elif self.pp > 0 and self._uses_ring:
+            self.host.send(self.node, self.column[0], "Agreed", NOBODY, step.ring.candidates)
+
+    def receive_step(self, incarnation: Incarnation, step: Step) -> None:
+        """The stage before has taken a turn."""
+        self.steps.append(step)
+        self.turns.wake()
+
+    def receive_agreed(self, incarnation: Incarnation, candidates: tuple[str, ...]) -> None:
+        """The ring is closed: these requests are ready on every stage."""
+        fresh = tuple(rid for rid in candidates if rid in self.jobs and self.jobs[rid].state.state == "Bootstrap")
+        if fresh:
+            self.agreed += tuple(rid for rid in fresh if rid not in self.agreed)
+            self.turns.wake()
+
+    def _follow(self, step: Step) -> None:
+        """One turn of a later stage: apply what stage 0 decided, compute the same batch."""
+        profile = self.host.profile
+        queue = self.queue("Bootstrap")
+        polls = {rid: self.report(self.jobs[rid]) for rid in queue}
+        failed = {rid: report.cause for rid, report in polls.items() if report.poll == 0}
+        decisions = stage_decisions(profile, step.ring, queue, failed)
+        if self._uses_ring:
+            decisions += [decision for decision in step.ring.decisions if decision.rid not in queue]
+        self._obey(step.commands)
+        self._apply(decisions)
+        ready = tuple(rid for rid in step.ring.candidates if rid in polls and polls[rid].poll == WAITING)
+        batch = step.batch
+        if not stage0_decides_by_id(profile):
+            batch = self._pick(len(self.kv.free))
+        self._hand_on(step._replace(ring=step.ring._replace(candidates=ready)))
+        if self._pipeline_agrees(step, batch) and step.batch:
+            self._compute(step.batch)
+        else:
+            self._rest()
+
+    def _enter_pipe(self, sent: tuple[Work, ...], batch: tuple[Work, ...]) -> None:
+        """This stage begins the forward pass that stage 0 has ``sent``, with the batch that it has itself."""
+        name = next((f"{work.rid}@{work.first}" for work in sent), "none")
+        shape = tuple([work.rid for work in batch])
+        group = f"{self.group.name}/pipe{self.index}"
+        self.host.emit(CollectiveEntered(self.host.now, self.node, group, name, "forward", shape, self.stages))
+
+    def _pipeline_agrees(self, step: Step, batch: tuple[Work, ...]) -> bool:
+        """Stage-to-stage receives match by order alone: a stage with another batch waits for ever."""
+        host = self.host
+        if batch or step.batch:
+            self._enter_pipe(step.batch, batch)
+        is_same = [work.rid for work in batch] == [work.rid for work in step.batch]
+        if is_same and all(work.rid in self.jobs for work in step.batch):
+            return True
+        host.mark(self.node, "pipeline_mismatch")
+        self.rank.stopped = True
+        self.engine.report_health()
+        return False
+
+    # -- queues
+
+    def _obey(self, commands: Commands) -> None:
+        for command in commands:
+            if command[0] == "open":
+                self._open(command[1])
+            elif command[0] == "drain":
+                self.rank.drain()
+            elif command[1] in self.jobs:
+                self.rank.abort(self.jobs[command[1]].own.pair, command[2])
+
+    def _open(self, request: Request) -> None:
+        job = self.jobs[request.rid] = self.new_job(request)
+        self._move(job, "RequestArrived")
+        job.entry = self.rank.admit(job.own.pair, self.engine.prefill_first)
+        if self.report(job).poll != BOOTSTRAPPING:  # it was ready, or over, before: no change of poll will tell
+            if self.pp == 0:
+                self.turns.wake()
+            else:
+                self._replicate(job)
+        self.refuse_too_long(job)
+
+    def _move(self, job: Job, fact: str) -> None:
+        if self.move(self.host.machines.prefill_request, job, fact):
+            del self.jobs[job.request.rid]
+            self.by_pair.pop(job.own.pair, None)
+            for reports in self.stage_reports:
+                reports.pop(job.request.rid, None)
+
+    def _apply(self, decisions: list[Decision]) -> None:
+        host = self.host
+        for rid, outcome, cause in decisions:
+            job = self.jobs.get(rid)
+            if job is None:
+                continue
+            if len(self.group.names) > 1:
+                host.emit(Decided(host.now, self.node, self.group.name, rid, outcome))
+            if outcome == "admit":
+                self._move(job, "AdmissionAgreed")
+            elif outcome == "drop":
+                self._drop(job, cause or "failed")
+            else:
+                self._move(job, "TransferAgreed")
+                self.finish(job)
+                if self._answers:
+                    host.leg_answered(self.node, job.request, "prefill", None)
+
+    def _drop(self, job: Job, cause: str) -> None:
+        has_answered = self.engine.prefill_first and job.state.state == "Inflight"
+        self._move(job, "DropAgreed")
+        self.drop(job, cause)
+        if self._is_leader and not has_answered:
+            self.host.leg_answered(self.node, job.request, "prefill", cause)
+
+    # -- computing and sending
+
+    def _pick(self, free_pages: int) -> tuple[Work, ...]:
+        """The next batch: first come, first served, up to chunk_tokens, as far as pages reach.
+
+        The first request that finds no pages holds back those that have not begun; one that has begun goes on, because
+        its pages are what the others wait for.
+        """
+        budget, batch, has_room = self.host.topology.chunk_tokens, [], True
+        page_tokens = self.host.topology.page_tokens
+        for rid, job in self.jobs.items():
+            if job.state.state != "Waiting":
+                continue
+            if budget < page_tokens:
+                break
+            if job.computed == 0:
+                needed = self.pages_of(job.request)
+                has_room = has_room and needed <= free_pages
+                if not has_room:
+                    continue
+                free_pages -= needed
+            remaining = job.request.input_tokens - job.computed
+            tokens = remaining if remaining <= budget else budget - budget % page_tokens
+            batch.append(Work(rid, job.computed, tokens, tokens == remaining))
+            budget -= tokens
+        return tuple(batch)
+
+    def _compute(self, batch: tuple[Work, ...]) -> None:
+        for work in batch:
+            if work.first == 0:
+                self._reserve(self.jobs[work.rid])
+        tokens = sum(work.tokens for work in batch)
+        self.host.after(tokens / self.engine.shape.tokens_per_s * self.engine.pace(self.node), self._send_batch, batch)
+
+    def _send_batch(self, batch: tuple[Work, ...]) -> None:
+        """The forward pass is over."""
+        if self.rank.stopped:
+            return
+        for work in batch:
+            job = self.jobs.get(work.rid)
+            if job is not None:
+                self._send_chunk(job, work)
+        if self.pp == 0 and self.queue("Waiting"):
+            self.turns.again(self.index)
+        self._rest()
+
+    def _reserve(self, job: Job) -> None:
+        """Allocate source pages for the whole prompt. A rank that cannot fails the request, and the group follows."""
+        poll = self.rank.poll(job.entry)
+        if poll not in LIVE or (poll == "Bootstrapping" and not self.engine.prefill_first):
+            return
+        pages = self.kv.reserve(job.own, self.pages_of(job.request))
+        if pages is None:
+            self.host.mark(self.node, "allocation_failed")
+            self.rank.abort(job.own.pair, "allocation_failed")
+        else:
+            job.pages = pages
+
+    def _send_chunk(self, job: Job, work: Work) -> None:
+        page_tokens = self.host.topology.page_tokens
+        job.computed = work.first + work.tokens
+        first = work.first // page_tokens
+        pages = job.pages[first : -(-job.computed // page_tokens)]
+        self.compute(job, first, pages)
+        if pages and not self.engine.prefill_first:
+            self.rank.send(job.own.pair, pages, work.last)
+        if work.last:
+            self._move(job, "ForwardFinished")
+        if work.last and self.engine.prefill_first:
+            self.rank.computed(job.own.pair)
+            self._send_prompt(job)
+            if self._is_leader:
+                self.host.leg_answered(self.node, job.request, "prefill", self.rank.report(job.entry).cause)
+
+    def _send_prompt(self, job: Job) -> None:
+        """With prefill first: send all pages once they are computed and decode has published, whichever is later."""
+        if job.state.state == "Inflight" and job.pages and self.rank.poll(job.entry) == "WaitingForInput":
+            self.rank.send(job.own.pair, job.pages, True)

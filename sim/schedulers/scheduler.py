@@ -1,0 +1,172 @@
+"""What the prefill and decode schedulers share: turns in lockstep, agreement on polls, and the release of pages."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections import deque
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any, ClassVar, Final
+
+from kvpoll.sim.schedulers.lockstep import Group, Turns
+from kvpoll.sim.schedulers.worker import Home, Job, Worker
+from kvpoll.spec.trace import Queued
+from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.statemachine.agreement import Ballot, Memory, Report, free_in_group, merge_by_request, tightest
+from kvpoll.statemachine.decisions import agrees_by_request_id
+from kvpoll.statemachine.machine import Machine
+from kvpoll.statemachine.ranks.host import Request
+
+NOTHING_TO_DO: Final = frozenset({"Absent", "Announced", "Bootstrapping", "Transferring", "Retired"})
+"""Polls on which no scheduler acts. A turn that would see only these is skipped."""
+
+Commands = tuple[tuple[Any, ...], ...]
+
+
+class Scheduler(Worker):
+    """A worker whose loop turns with those of its group. Rank 0 receives the router's commands and shares them.
+
+    dropped: failed requests whose pages wait until the group agrees that they are free. QUEUES: the queues that are
+    agreed on one after another where ranks vote by position. GAUGES: queue -> SGLang's metric for it.
+    """
+
+    QUEUES: ClassVar[tuple[str, ...]] = ()
+    GAUGES: ClassVar[Mapping[str, str]] = {}
+
+    def __init__(self, engine: Home, node: str, group: Group, turns: Turns, index: int) -> None:
+        super().__init__(engine, node)
+        self.group, self.collectives, self.turns, self.index = group, group.collectives, turns, index
+        self.commands: deque[tuple[Any, ...]] = deque()
+        self.dropped: dict[str, Incarnation] = {}
+        self._by_request_id = agrees_by_request_id(self.host.profile)
+        self._frees_in_group = self._by_request_id and group.collectives.size > 1 and group.pp == 0
+
+    def accept(self, command: tuple[Any, ...]) -> None:
+        self.commands.append(command)
+        self.group.turns.wake()
+
+    @property
+    def is_running(self) -> bool:
+        return not self.rank.stopped and not self.collectives.blocked
+
+    @property
+    def gauges(self) -> dict[str, int]:
+        states = [job.state.state for job in self.jobs.values()]
+        return {name: states.count(state) for state, name in self.GAUGES.items()}
+
+    def kept(self) -> dict[str, int]:
+        return super().kept() | {"commands": len(self.commands), "dropped": len(self.dropped)}
+
+    # -- agreement
+
+    def agree(self, mine: dict[str, Report], memory: Memory) -> None:
+        """Agree with the other ranks on commands, polls, free pages and the tightest memory; then take the turn."""
+        commands: Commands = ()
+        if self.commands:
+            commands = tuple(self.commands)
+            self.commands.clear()
+        if not self._by_request_id:
+            self._enter("requests", "fixed", commands, partial(self._vote, Ballot(mine, self.QUEUES), memory))
+        elif self.collectives.size == 1:
+            self.turn(commands, mine, memory)
+        else:
+            held = self.rank.held
+            free = tuple([rid for rid, own in self.dropped.items() if own[:2] not in held]) if self.dropped else ()
+            self._enter("step", "fixed", (commands, mine, memory, free), self._merge)
+
+    def _enter(self, kind: str, shape: Any, payload: Any, then: Callable[[list[Any]], None]) -> None:
+        self.collectives.enter(self.index, self.node, kind, shape, payload, then)
+
+    def _merge(self, payloads: list[Any]) -> None:
+        commands, reports, memories, free = zip(*payloads, strict=True)
+        for rid in list(self.dropped):
+            if free_in_group(self.host.profile, [rid in each for each in free]):
+                self._free(self.dropped.pop(rid))
+        self.turn(commands[0], merge_by_request(reports), tightest(memories))
+
+    def _vote(self, ballot: Ballot, memory: Memory, commands: list[Any]) -> None:
+        """Agree on the polls of one queue after another, by position; an empty queue is skipped."""
+        while ballot.queues:
+            name, *ballot.queues = ballot.queues
+            ballot.queue = [rid for rid in self.queue(name) if rid in ballot.mine]
+            if ballot.queue:
+                vector = ballot.vector()
+                self._enter(name.lower(), len(vector), vector, partial(self._count, ballot, memory, commands))
+                return
+        self.turn(commands[0], ballot.merged, memory)
+
+    def _count(self, ballot: Ballot, memory: Memory, commands: list[Any], vectors: list[Any]) -> None:
+        ballot.count(vectors)
+        self._vote(ballot, memory, commands)
+
+    @abstractmethod
+    def begin_turn(self) -> None:
+        """Collect this rank's polls for the next turn."""
+
+    @abstractmethod
+    def turn(self, commands: Commands, reports: dict[str, Report], memory: Memory) -> None:
+        """One turn of the loop, in which all ranks of the group decide the same."""
+
+    # -- requests
+
+    def new_job(self, request: Request) -> Job:
+        """Record a request that is about to be admitted."""
+        pair = self.pair_of(request)
+        job = self.by_pair[pair] = Job(request, Incarnation(*pair, self.rank.epoch))
+        return job
+
+    def queue(self, name: str) -> list[str]:
+        """The requests in a queue, in order."""
+        return [rid for rid, job in self.jobs.items() if job.state[0] == name]
+
+    def move(self, machine: Machine, job: Job, fact: str) -> bool:
+        """Step a request's queue machine and trace it. Returns True if the request has left the scheduler."""
+        before = job.state
+        after = job.state = machine.step(before, fact)[0]
+        if before == after:
+            return False
+        host, entered = self.host, self.GAUGES.get(after[0], "")
+        if host.wants(Queued):
+            host.emit(Queued(host.now, self.node, job.request.rid, self.GAUGES.get(before[0], ""), entered))
+        return not entered
+
+    def refuse_too_long(self, job: Job) -> None:
+        """Fail a prompt that can never fit, so that it does not block the requests behind it."""
+        if self.pages_of(job.request) > self.kv.size:
+            self.rank.abort(job.own.pair, "prompt_too_long")
+
+    def drop(self, job: Job, cause: str) -> None:
+        """The group has dropped a request."""
+        self.rank.abort(job.own.pair, cause)
+        self.rank.release(job.own.pair)
+        if self._frees_in_group:
+            self.dropped[job.request.rid] = job.own
+            self.turns.again(self.index)
+
+    def finish(self, job: Job) -> None:
+        """A request has succeeded on every rank of the group, so no rank holds its pages after this."""
+        self.rank.release(job.own.pair)
+        if self._frees_in_group:
+            self._free(job.own)
+
+    # -- pages
+
+    def pages_freed(self, own: Incarnation, pages: tuple[int, ...], were_taken: bool) -> None:
+        """The rank has returned pages. In a group they wait for the other ranks (``finish``, ``dropped``)."""
+        if self._frees_in_group:
+            if own in self.dropped.values():
+                self.turns.wake()
+        elif were_taken:
+            self.kv.release(own)
+            self.memory_came_back()
+        elif own[:2] not in self.rank.held:
+            self._free(own)
+
+    def _free(self, own: Incarnation) -> None:
+        if own[:2] in self.kv.held:
+            self.kv.release(own)
+            self.memory_came_back()
+
+    @abstractmethod
+    def memory_came_back(self) -> None:
+        """Pages are free again, so a request that waits for memory may fit."""

@@ -1,0 +1,177 @@
+"""What every simulated engine keeps for one rank: its requests, its KV memory, and the rank that it calls."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from typing import Any, Final, Protocol
+
+from kvpoll.sim.schedulers.memory import KVMemory
+from kvpoll.spec.trace import Committed, Computed, Pair, Surveyed
+from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.statemachine import roles
+from kvpoll.statemachine.ranks.client import Entry, RankConfig
+from kvpoll.statemachine.ranks.engine import EngineShape
+from kvpoll.statemachine.ranks.host import Host, Request
+from kvpoll.statemachine.ranks.rank import Rank
+from kvpoll.statemachine.ranks.receiver import Receiver
+
+UNQUEUED: Final = roles.Queued()
+
+
+class EngineHost(Host, Protocol):
+    """The host of a simulated engine, which also carries its answers to the router."""
+
+    def leg_answered(self, node: str, request: Request, side: str, cause: str | None) -> None:
+        """Answer the router's leg with its first token, or with the cause of its failure."""
+
+
+class Home(Protocol):
+    """The engine that a worker belongs to. Its ranks start and stop together.
+
+    dp_attention, follows_room: of a prefill engine, as in ``RankConfig``. prefill_first: the router sends a request to
+    decode when prefill has answered. counts_attempts: the engine passes the router's attempt numbers to its ranks.
+    """
+
+    name: str
+    epoch: int
+    shape: EngineShape
+    dp_attention: bool
+    follows_room: bool
+    prefill_first: bool
+    counts_attempts: bool
+
+    @property
+    def host(self) -> EngineHost:
+        """The host of its ranks."""
+
+    def pace(self, node: str) -> float:
+        """How much slower than nominal this rank runs now."""
+
+    def report_health(self) -> None:
+        """Trace what the engine's health endpoint reports."""
+
+
+def rank_config(engine: Home, node: str, dp: int, pp: int, tp: int, cp: int = 0) -> RankConfig:
+    """The configuration of one rank of an engine."""
+    shape = engine.shape
+    return RankConfig(
+        engine.name, node, engine.epoch, shape.sizes, shape.kv_pages, shape.rows, dp, pp, tp, cp,
+        follows_room=engine.follows_room, dp_attention=engine.dp_attention,
+    )  # fmt: skip
+
+
+class Job:
+    """A request in an engine.
+
+    own: its incarnation on this rank. entry: the rank's record, once admitted. state: its scheduler queue. pages: its
+    source pages. computed, chunks: the tokens that prefill has computed, and in how many chunks. aborted: why decode's
+    scheduler was told to give it up.
+    """
+
+    entry: Entry
+
+    def __init__(self, request: Request, own: Incarnation) -> None:
+        self.request = request
+        self.own = own
+        self.state = UNQUEUED
+        self.pages: tuple[int, ...] = ()
+        self.computed = self.chunks = 0
+        self.aborted: str | None = None
+
+
+class Worker(ABC):
+    """One rank's share of an engine, and its ``Client``. jobs: by request id. by_pair: by the rank's attempt."""
+
+    rank: Rank
+
+    def __init__(self, engine: Home, node: str) -> None:
+        self.engine = engine
+        self.host = engine.host
+        self.node = node
+        self.kv = KVMemory(self.host, node, engine.shape.kv_pages)
+        self.jobs: dict[str, Job] = {}
+        self.by_pair: dict[Pair, Job] = {}
+
+    @abstractmethod
+    def accept(self, command: tuple[Any, ...]) -> None:
+        """Take a command of the router: ("open", request), ("abort", request id, cause) or ("drain",)."""
+
+    def receive(self, message: str, incarnation: Incarnation, *arguments: Any) -> None:
+        """Pass a control message on to the rank."""
+        self.rank.receive(message, incarnation, *arguments)
+
+    def pair_of(self, request: Request) -> Pair:
+        """The (room, attempt) under which the rank admits a request."""
+        return self.rank.pair_of(request.pair[0], request.pair[1] if self.engine.counts_attempts else None)
+
+    def give_up(self, request: Request, cause: str) -> bool:
+        """Abort a request on this rank alone. Returns False if the rank does not have it."""
+        job = self.jobs.get(request.rid)
+        entry = None if job is None else self.rank.entries.get(job.own.pair)
+        if entry is not None and entry.rejected is None:
+            self.rank.abort(entry.incarnation.pair, cause)
+            return True
+        return False
+
+    def pages_of(self, request: Request) -> int:
+        """How many pages the prompt takes."""
+        return -(-request.input_tokens // self.host.topology.page_tokens)
+
+    def compute(self, job: Job, first: int, pages: tuple[int, ...]) -> None:
+        """A forward pass has filled these pages, the prompt's from ``first`` on."""
+        self.kv.computed(job.own, self.node, job.chunks, first, pages)
+        if self.host.wants(Computed):
+            self.host.emit(Computed(self.host.now, self.node, job.own, job.chunks, pages))
+        job.chunks += 1
+
+    def read_pages(self, rank: Receiver, entry: Entry) -> None:
+        """Trace what the pages and the aux row of a committed request really hold (S5)."""
+        own, host = entry.incarnation, self.host
+        if host.wants(Committed):
+            routes = rank.routes.get(rank.key(own), ())
+            writers = tuple([each.node for each in routes if not each.dummy])
+            contents, row = self.kv.read(entry.pages, writers), self.kv.read_row(entry.row, routes)
+            host.emit(Committed(host.now, self.node, own, writers, contents, *row))
+
+    # -- events of the rank that most engines ignore
+
+    def pages_taken(self, entry: Entry, pages: tuple[int, ...]) -> None:  # noqa: B027
+        """No-op: the allocator has traced them."""
+
+    def committed(self, entry: Entry) -> None:  # noqa: B027
+        """No-op on prefill."""
+
+    def setup_finished(self, entry: Entry) -> None:  # noqa: B027
+        """No-op, unless requests are queued after their lookup."""
+
+    def clear_row(self, row: int) -> None:
+        self.kv.clear_row(row)
+
+    def health_changed(self) -> None:
+        self.engine.report_health()
+
+    # -- what is observed of it
+
+    @property
+    def is_running(self) -> bool:
+        """Is its loop alive, and not stuck in a collective?"""
+        return not self.rank.stopped
+
+    @property
+    def is_drained(self) -> bool:
+        """Has it finished a drain?"""
+        return self.rank.is_drained and not self.jobs
+
+    @property
+    def gauges(self) -> dict[str, int]:
+        """The length of each scheduler queue, by its metric name."""
+        return {}
+
+    def kept(self) -> dict[str, int]:
+        """The size of every per-request table of the engine and its rank. All are 0 when idle (R1)."""
+        return self.rank.kept() | {"requests": len(self.jobs), "kv_pages": self.kv.size - len(self.kv.free)}
+
+    def survey(self) -> Surveyed:
+        """What is left on this rank, and what its gauges report."""
+        gauges = tuple((name, float(value)) for name, value in self.gauges.items())
+        return Surveyed(self.host.now, self.node, tuple(self.kept().items()), gauges, self.rank.timers.overdue())

@@ -1,0 +1,84 @@
+"""The engine's side of a rank: where the rank stands, its record of a request, and the events that it reports."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from typing import Any, NamedTuple, Protocol
+
+from kvpoll.spec.trace import Pair
+from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.statemachine.mapping import Sizes
+
+
+class RankConfig(NamedTuple):
+    """One rank of an engine.
+
+    engine, node: the names of the engine and of this rank. epoch: identifies this process instance. dp, pp, tp, cp:
+    the rank's indices within ``sizes``. pages, rows: the sizes of its KV and aux pools. layers: the layer ids that it
+    holds; empty where layers are not modelled. follows_room: prefill dispatches to DP rank ``room mod dp``.
+    """
+
+    engine: str
+    node: str
+    epoch: int
+    sizes: Sizes
+    pages: int
+    rows: int
+    dp: int = 0
+    pp: int = 0
+    tp: int = 0
+    cp: int = 0
+    layers: tuple[int, ...] = ()
+    follows_room: bool = True
+    dp_attention: bool = False
+
+
+Chunk = tuple[tuple[int, ...], bool, Any, Callable[[], bool] | None]
+"""The arguments of a ``Sender.send`` that waits: pages, last, aux, is_computed."""
+
+
+class Entry:
+    """A rank's record of one request, from ``admit`` to ``release``.
+
+    engine: the prefill engine that serves it. rejected: why no room was opened for it. is_parked: it waits for an
+    aborted request with the same room to end. pages: those published, or sent so far. row: its aux row on decode, or
+    -1. chunks: how many were sent. unsent: chunks that wait to be computed. progress: the number of completed chunks at
+    the last renewal check. is_computing: the engine reports that it is still computing the prompt.
+    """
+
+    def __init__(self, incarnation: Incarnation, engine: str, admitted_s: float) -> None:
+        self.incarnation = incarnation
+        self.engine = engine
+        self.admitted_s = admitted_s
+        self.rejected: str | None = None
+        self.pages: tuple[int, ...] = ()
+        self.row = -1
+        self.chunks = self.progress = 0
+        self.unsent: deque[Chunk] | None = None
+        self.is_parked = self.is_computing = self.is_committed = False
+
+
+class Client(Protocol):
+    """Receives the events of one rank, in the rank's thread. Implemented by endpoints and by simulated engines."""
+
+    def polled(self, pair: Pair, poll: str, cause: str | None) -> None:
+        """A room has changed its poll state, or a request was rejected ("Failed")."""
+
+    def pages_taken(self, entry: Entry, pages: tuple[int, ...]) -> None:
+        """The rank now holds these pages. It is about to publish them, or to write from them."""
+
+    def pages_freed(self, own: Incarnation, pages: tuple[int, ...], were_taken: bool) -> None:
+        """The rank returns pages. were_taken is false for pages that it refused because the request had failed."""
+
+    def clear_row(self, row: int) -> None:
+        """Erase an aux row that is about to be published."""
+
+    def committed(self, entry: Entry) -> None:
+        """The engine starts to decode from the pages of a request."""
+
+    def setup_finished(self, entry: Entry) -> None:
+        """The lookup of a request's prefill ranks has ended, successfully or not."""
+
+    def health_changed(self) -> None:
+        """``Rank.can_serve`` may have changed."""

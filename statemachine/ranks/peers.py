@@ -1,0 +1,224 @@
+"""The peer table: which process instances of the other side a rank knows, and what it may conclude about them.
+
+A peer is a (name, epoch), never a name alone. Two instances of one name can be alive at once: one drains, or is only
+paused, while its successor serves. The table keeps three conclusions apart:
+
+* *lost*: it does not answer. Its requests fail. It may come back, and it may still write.
+* *replaced*: another process has taken its place. It gets no new request. It may still write.
+* *ended*: it has said Goodbye, or its exit was observed. Only this lets pages go without its acknowledgement.
+
+Hosts report observations (``heard``, ``missed``, ``listed``, ``ended``). All three hosts use this one class.
+"""
+
+from __future__ import annotations
+
+from typing import Final, Protocol
+
+from kvpoll.statemachine.ranks.host import Host, Listing, PeerInstance, is_of
+
+FORMER_MAX: Final = 4096
+"""How many replaced or ended instances are remembered."""
+
+
+class Owner(Protocol):
+    """The rank that a peer table belongs to."""
+
+    node: str
+    host: Host
+
+    def suspect(self, name: str, epoch: int | None = None) -> None:
+        """An instance is lost."""
+
+    def declare_dead(self, name: str, epoch: int) -> None:
+        """An instance is replaced or has ended."""
+
+    def restored(self, name: str) -> None:
+        """Messages to a peer may have been lost, and can be sent again now."""
+
+    def rerouted(self, name: str) -> None:
+        """A peer has a successor."""
+
+    def concerns(self, name: str, epoch: int) -> bool:
+        """Does a room still need this instance?"""
+
+
+class PeerTable:
+    """The peers of one rank. watched: name -> epoch -> instance, the most recently met last."""
+
+    def __init__(self, rank: Owner) -> None:
+        self.rank = rank
+        self.watched: dict[str, dict[int, PeerInstance]] = {}
+        self._former: dict[tuple[str, int], PeerInstance] = {}
+        self._aliases: dict[str, tuple[str, ...]] = {}
+
+    def settle(self) -> None:
+        """Order the table by name, so that the explorer sees equal tables as equal."""
+        if len(self.watched) > 1:
+            self.watched = dict(sorted(self.watched.items()))
+
+    # -- questions
+
+    def find(self, name: str, epoch: int) -> PeerInstance | None:
+        """The instance, whether it is watched or remembered."""
+        instances = self.watched.get(name)
+        return (instances and instances.get(epoch)) or self._former.get((name, epoch))
+
+    def instances(self, name: str = "") -> list[PeerInstance]:
+        """The watched instances: all, or those of the engine or rank of that name."""
+        named = [each for known, each in self.watched.items() if not name or is_of(known, name)]
+        return [peer for instances in named for peer in instances.values()]
+
+    def names_of(self, own_name: str) -> tuple[str, ...]:
+        """This rank's names for a peer that calls itself ``own_name``."""
+        return self._aliases.get(own_name) or (own_name,)
+
+    def is_quiet(self, name: str, epoch: int) -> bool:
+        """Is it proven that this instance writes no more? Silence is no proof, and neither is a successor."""
+        peer = self.find(name, epoch)
+        return peer is not None and (peer.has_ended or self.rank.host.has_exited(peer, peer.is_replaced))
+
+    def recipients(self, name: str, epoch: int, with_successor: bool) -> list[int]:
+        """The epochs of the instances to which an abort for this instance is sent.
+
+        It goes to the instance itself while that may read it. If the instance is lost or replaced, the router may have
+        given the request to its successor, which would wait for it in vain.
+        """
+        instances = self.watched.get(name, {})
+        peer = instances.get(epoch)
+        if peer is not None and not peer.is_replaced and peer.state.state != "Lost":
+            return [epoch]
+        others = [each for each in instances.values() if each is not peer and not each.is_replaced]
+        is_listening = peer is not None and all(each.address != peer.address for each in others)
+        return [epoch] * is_listening + [each.epoch for each in others[-1:] if with_successor]
+
+    # -- observations
+
+    def meet(self, name: str, listing: Listing) -> PeerInstance:
+        """An instance has sent a request, or is listed by a bootstrap server. Watch it unless it is known."""
+        known = self.find(name, listing.epoch)
+        if known is not None:
+            return known
+        peer = PeerInstance(name, listing)
+        predecessors = list(self.watched.get(name, {}).values())
+        self.watched.setdefault(name, {})[peer.epoch] = peer
+        if name not in self._aliases.get(peer.own_name, ()) and (peer.own_name != name or name in self._aliases):
+            self._aliases[peer.own_name] = (*self._others_called(peer.own_name), name)
+        self.rank.host.watch_peer(self.rank.node, peer)
+        for former in predecessors:
+            self.rank.rerouted(name)
+            if former.state.state == "Lost":
+                self._replace(former)
+            elif former.address == peer.address and former.epoch < peer.epoch:
+                self._step(former, "ProbeAnswered", peer.epoch)
+        return peer
+
+    def _others_called(self, own_name: str) -> tuple[str, ...]:
+        return self._aliases.get(own_name) or (own_name,) * (own_name in self.watched)
+
+    def listed(self, name: str, listing: Listing) -> str:
+        """A bootstrap server lists this instance. Returns "usable", "stale" (wait for its successor), or "conflict".
+
+        A conflict is a new process that reuses the epoch of one that has ended: their messages cannot be told apart.
+        """
+        peer = self.meet(name, listing)
+        is_same = peer.address == (listing.address or name) and peer.own_name == (listing.own_name or name)
+        if not is_same or peer.answers_again:
+            return "conflict"
+        if peer.has_ended:
+            self.rank.host.probe_peer(self.rank.node, peer)
+        return "stale" if peer.is_replaced or peer.state.state == "Lost" else "usable"
+
+    def heard(self, name: str, epoch: int, address: str | None = None, is_fresh: bool = False) -> PeerInstance | None:
+        """A message has arrived from this instance, which listens at ``address``. Returns the instance if known.
+
+        is_fresh: a process that has ended cannot have sent it, as with a new request or the answer to a later probe.
+        """
+        peer = self.find(name, epoch)
+        if peer is None:
+            displaced = [each for each in self.watched.get(name, {}).values() if each.address == (address or name)]
+            if not displaced:
+                return None
+            peer = self.meet(name, Listing(epoch, address, displaced[0].own_name, displaced[0].layers))
+        peer.address = address or peer.address
+        if peer.has_ended:
+            peer.answers_again = peer.answers_again or is_fresh
+        elif peer.state.misses and not peer.is_replaced:
+            self._step(peer, "ProbeAnswered", epoch)
+            self.restored(name)
+        return peer
+
+    def missed(self, peer: PeerInstance, is_refused: bool) -> None:
+        """A heartbeat was not answered. is_refused: the connection is closed, which a mere pause does not cause."""
+        host = self.rank.host
+        others = [each for each in self.watched.get(peer.name, {}).values() if each is not peer]
+        is_displaced = any(each.address == peer.address and not each.state.misses for each in others)
+        was_lost = peer.state.state == "Lost"
+        self._step(peer, "ProbeMissed" if is_refused or is_displaced else "ProbeUnanswered", None)
+        if peer.state.state == "Lost" and not was_lost and any(not each.is_replaced for each in others):
+            self._replace(peer)
+        if peer.has_ended:
+            return
+        if host.has_exited(peer, peer.is_replaced):
+            self.ended(peer.name, peer.epoch)
+        elif peer.state.state == "Lost" and not self.rank.concerns(peer.name, peer.epoch):
+            self._forget(peer)
+
+    def ended(self, name: str, epoch: int) -> None:
+        """An instance of a rank, or all ranks of an engine, said Goodbye or were seen to exit."""
+        former = [each for (known, its), each in self._former.items() if its == epoch and is_of(known, name)]
+        for peer in (*self.instances(name), *former):
+            if peer.epoch == epoch and not peer.has_ended:
+                peer.has_ended = True
+                self._declare_dead(peer)
+                self._forget(peer)
+
+    def restored(self, name: str) -> None:
+        """Messages to or from a peer were lost, and the link works again."""
+        self.rank.host.mark(self.rank.node, "link_restored")
+        self.rank.host.log("link_restored", peer=name)
+        self.rank.restored(name)
+
+    # -- conclusions
+
+    def _step(self, peer: PeerInstance, fact: str, epoch: int | None) -> None:
+        host, before = self.rank.host, peer.state
+        peer.state, orders = host.machines.peer.step(before, fact, epoch)
+        for order, _ in orders:
+            if order == "DeclareSuspected" and not peer.is_replaced:
+                host.mark(self.rank.node, "peer_suspected")
+                host.log("peer_suspected", peer=peer.name)
+                self.rank.suspect(peer.name, peer.epoch)
+            elif order == "DeclareReplaced":
+                peer.state = before
+                self._replace(peer)
+
+    def _replace(self, peer: PeerInstance) -> None:
+        if peer.is_replaced:
+            return
+        had_missed = peer.state.misses > 0
+        peer.is_replaced = True
+        peer.has_ended = self.rank.host.has_exited(peer, True)
+        self._declare_dead(peer)
+        if peer.has_ended:
+            self._forget(peer)
+        if had_missed:
+            self.restored(peer.name)
+
+    def _declare_dead(self, peer: PeerInstance) -> None:
+        host, peer.is_replaced = self.rank.host, True
+        host.mark(self.rank.node, "peer_died")
+        host.log("peer_died", peer=peer.name, before_epoch=peer.epoch + 1)
+        self.rank.declare_dead(peer.name, peer.epoch)
+
+    def _forget(self, peer: PeerInstance) -> None:
+        """Stop watching an instance. One that was only lost is met again when it comes back."""
+        instances = self.watched.get(peer.name, {})
+        if instances.pop(peer.epoch, None) is not None and not instances:
+            del self.watched[peer.name]
+        if peer.is_replaced:
+            self._former[peer.name, peer.epoch] = peer
+        if len(self._former) > FORMER_MAX:
+            del self._former[next(iter(self._former))]
+        if len(self._aliases) > FORMER_MAX:
+            self._aliases = {own: names for own, names in self._aliases.items() if self.watched.keys() & names}
+        self.rank.host.unwatch_peer(self.rank.node, peer)

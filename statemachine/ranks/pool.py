@@ -1,0 +1,39 @@
+"""A pool of pages, from which a receiver allocates aux rows and a simulated engine its KV pages."""
+
+from __future__ import annotations
+
+from kvpoll.spec.trace import Pair, Released, Reserved
+from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.statemachine.ranks.host import Host
+
+
+class Pool:
+    """A free list of pages of one kind ("kv" or "aux"). It is LIFO, so a freed page is reused soon."""
+
+    def __init__(self, host: Host, node: str, kind: str, size: int) -> None:
+        self.host = host
+        self.node = node
+        self.kind = kind
+        self.size = size
+        self.free: list[int] = list(range(size))
+        self.held: dict[Pair, tuple[int, ...]] = {}
+
+    def reserve(self, incarnation: Incarnation, count: int) -> tuple[int, ...] | None:
+        """Allocate ``count`` pages for a request. Returns None if there are too few."""
+        cut = len(self.free) - count
+        if cut < 0:
+            return None
+        pages = self.held[incarnation[:2]] = tuple(self.free[cut:])
+        del self.free[cut:]
+        host = self.host
+        if host.wants(Reserved):
+            host.emit(Reserved(host.now, self.node, self.kind, incarnation, pages))
+        return pages
+
+    def release(self, incarnation: Incarnation) -> None:
+        """Free the pages of a request. A second release is traced too, so that S8 sees it."""
+        pages = self.held.pop(incarnation[:2], ())
+        self.free.extend(pages)
+        host = self.host
+        if host.wants(Released):
+            host.emit(Released(host.now, self.node, self.kind, incarnation, pages, len(self.free)))

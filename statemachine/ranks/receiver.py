@@ -1,0 +1,293 @@
+"""The decode side of the protocol: routes, published pages, aborts, and the proof that lets pages go."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable
+from typing import Any, ClassVar, Final
+
+from kvpoll.spec.trace import Addressed, Fenced, Pair
+from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.statemachine.decisions import fences
+from kvpoll.statemachine.machine import Room
+from kvpoll.statemachine.ranks.client import Client, Entry, RankConfig
+from kvpoll.statemachine.ranks.engine import decode_timers
+from kvpoll.statemachine.ranks.finder import Finder, PeerRank
+from kvpoll.statemachine.ranks.host import Destination, Host, engine_of, is_of
+from kvpoll.statemachine.ranks.pool import Pool
+from kvpoll.statemachine.ranks.rank import Rank
+
+WRITERS_MAY_WRITE: Final = ("Draining", "Quarantined")
+"""The leases of failed rooms whose pages are still exposed."""
+
+DECLINED: Final = "declined"
+"""The cause of a request that decode never started. It is not counted as a failure."""
+
+MISROUTED: Final = ("never_opened", "prefill_lost")
+"""Causes by which prefill reports that a request may have been meant for another instance."""
+
+
+class Receiver(Rank):
+    """One decode rank. The engine calls ``admit``, ``publish``, ``abort``, ``commit``, ``release``, ``decline`` and
+    ``drain``.
+
+    routes: the prefill ranks of each room. aux: the aux rows. rowless: published pages that wait for an aux row.
+    is_starved: all aux rows, or all pages, are quarantined.
+    """
+
+    role = "receiver"
+    ORDERS: ClassVar = {
+        **Rank.ORDERS,
+        "NotifyPrefill": "notify_prefill",
+        "SendMetadata": "send_metadata",
+        "QuarantinePages": "quarantine_pages",
+    }
+    MESSAGES: ClassVar = {
+        **Rank.MESSAGES,
+        "Status": "receive_status",
+        "AbortAck": "receive_ack",
+        "KeepAliveAck": "receive_keep_alive",
+    }
+
+    def __init__(self, host: Host, client: Client, config: RankConfig) -> None:
+        super().__init__(host, client, config, host.machines.receiver, decode_timers(host.profile))
+        self.aux = Pool(host, self.node, "aux", config.rows)
+        self.routes: dict[tuple[int, ...], tuple[PeerRank, ...]] = {}
+        self.rowless: deque[tuple[Entry, tuple[int, ...]]] = deque()
+        self.finder = Finder(self, self._found)
+        self._taken: set[int] = set()  # all pages in ``held``
+        self._fences = fences(host.profile)
+        self.is_starved = False
+
+    def kept(self) -> dict[str, int]:
+        rows = self.aux.size - len(self.aux.free)
+        return super().kept() | {"peers": len(self.routes), "searches": self.finder.searches(), "aux_rows": rows}
+
+    def can_serve(self) -> bool:
+        return not self.stopped and not self.is_starved
+
+    # -- calls of the engine
+
+    def admit(self, pair: Pair, engine: str) -> Entry:
+        """Start a request whose prompt runs on this prefill engine."""
+        return self._admit(pair, engine)
+
+    def _open(self, entry: Entry) -> None:
+        if self.deliver("RequestOpened", entry.incarnation) and entry.rejected is None:
+            self.finder.find(entry)
+
+    def decline(self, pair: Pair, engine: str) -> None:
+        """Report to prefill that this rank will not serve a request."""
+        self.admit(pair, engine)
+        self.abort(pair, DECLINED)
+        self.release(pair)
+
+    def publish(self, pair: Pair, pages: tuple[int, ...]) -> None:
+        """Send the destination pages to the prefill ranks, as soon as an aux row is free.
+
+        The rank holds the pages until ``Client.pages_freed``; those of a request that has failed come back at once.
+        """
+        entry = self.entries.get(pair)
+        if entry is None or self.poll(entry) != "WaitingForInput":
+            self.client.pages_freed(Incarnation(*pair, self.epoch), pages, False)
+        elif self.aux.size and (self.rowless or not self.aux.free):
+            self.rowless.append((entry, pages))
+            self._publish_waiting()
+        else:
+            self._publish(entry, pages)
+
+    def _publish_waiting(self) -> None:
+        while self.rowless and (self.aux.free or self.is_starved):
+            entry, pages = self.rowless.popleft()
+            if self.aux.free:
+                self._publish(entry, pages)
+            else:
+                self.client.pages_freed(entry.incarnation, pages, False)
+                self.fail(entry.incarnation, "memory_quarantined", "all aux rows are quarantined; see health()")
+
+    def _publish(self, entry: Entry, pages: tuple[int, ...]) -> None:
+        own = entry.incarnation
+        if not self._taken.isdisjoint(pages):
+            page = next(page for page in pages if page in self._taken)
+            room, attempt = next(pair for pair, theirs in self.held.items() if page in theirs)
+            self.client.pages_freed(own, pages, False)
+            told = f"page {page} is still held by room {room} attempt {attempt}: wait for its pages_free"
+            self.fail(own, "page_in_use", told)
+            return
+        entry.pages = self.held[own[:2]] = pages
+        self._taken.update(pages)
+        self.client.pages_taken(entry, pages)
+        for row in self.aux.reserve(own, min(1, self.aux.size)) or ():
+            entry.row = row
+            self.client.clear_row(row)
+        if self.deliver("PagesReserved", own) and self.deliver("MetadataSent", own):
+            self.send_metadata(own, None, None)
+
+    def commit(self, pair: Pair) -> None:
+        """The engine decodes from the pages, and keeps them until ``release``. No effect after an abort freed them."""
+        entry = self.entries.get(pair)
+        if entry is None or entry.is_committed or (entry.pages and pair not in self.held):
+            return
+        entry.is_committed = True
+        self.client.committed(entry)
+        self.deliver("Cleared", entry.incarnation)
+
+    def release(self, pair: Pair) -> None:
+        """The engine is done with a request and its pages. A Success that was not aborted counts as committed."""
+        entry = self.entries.get(pair)
+        if entry is None:
+            return
+        if not entry.is_committed and pair in self.held and self.poll(entry) == "Success":
+            self.commit(pair)
+        super().release(pair)
+        if entry.is_committed:
+            self.release_pages(entry.incarnation, None, None)
+
+    # -- messages from prefill
+
+    def receive_status(self, incarnation: Incarnation, index: int, outcome: str, cause: str | None) -> None:
+        """A prefill rank reports how its part of a room has ended."""
+        if cause in MISROUTED and (entry := self.entries.get(incarnation.pair)) is not None:
+            self.finder.drop(entry.engine)
+        self.deliver("StatusReceived", incarnation, (index, outcome, cause))
+
+    def receive_ack(self, incarnation: Incarnation, index: int, epoch: int) -> None:
+        """A prefill instance has no write of this room left. It cannot speak for another instance of its rank."""
+        routes = [each for each in self.routes.get(self.key(incarnation), ()) if each.bit == index]
+        if all(each.epoch == epoch or self.peers.is_quiet(each.node, each.epoch) for each in routes):
+            self.deliver("AbortAcknowledged", incarnation, index)
+
+    def receive_keep_alive(self, incarnation: Incarnation) -> None:
+        """A prefill rank still holds the request."""
+        self.deliver("KeepAliveReceived", incarnation)
+
+    def keep_alive(self, entry: Entry) -> None:
+        """Ask the prefill ranks whether they still hold a request, unless it waits for memory that is quarantined."""
+        own = entry.incarnation
+        for each in self.routes.get(self.key(own), ()) if entry.pages or not self.is_starved else ():
+            self.host.send(self.node, each.node, "KeepAlive", own._replace(epoch=each.epoch), self.node, own)
+
+    # -- actions
+
+    def _found(self, own: Incarnation, routes: tuple[PeerRank, ...]) -> None:
+        self.routes[self.key(own)] = routes
+        for each in routes:
+            self._index(each.node, own.room)
+
+    def forget(self, incarnation: Incarnation) -> None:
+        for each in self.routes.pop(self.key(incarnation), ()):
+            self._unindex(each.node, incarnation.room)
+
+    def poll_changed(self, own: Incarnation, poll: str, cause: str | None) -> None:
+        self.client.polled(own[:2], poll, cause)
+        if poll == "Failed" and self.rowless:
+            for waiting in [each for each in self.rowless if each[0].incarnation == own]:
+                self.rowless.remove(waiting)
+                self.client.pages_freed(own, waiting[1], False)
+
+    def send_metadata(self, own: Incarnation, about: Any, origin: Any) -> None:
+        """Action: send the pages of a request to each of its prefill ranks. The first of them fills the aux row."""
+        entry, host = self.entries.get(own[:2]), self.host
+        if entry is None or not entry.pages:
+            return
+        row: int | None = entry.row
+        siblings = self.finder.mapping(entry.engine).destinations_required
+        for each in self.routes.get(self.key(own), ()):
+            if host.wants(Addressed):
+                host.emit(Addressed(host.now, self.node, own, each.node, each.epoch, host.true_epoch(entry.engine)))
+            destination = Destination(self.node, own, self.config.tp, () if each.dummy else entry.pages, row, siblings)
+            row = None
+            host.send(self.node, each.node, "Metadata", Incarnation(own[0], own[1], each.epoch), destination)
+
+    def notify_prefill(self, own: Incarnation, about: Any, origin: Any) -> None:
+        """Action: send an abort to each prefill rank of the room. A repeat is not sent to a rank's successor."""
+        cause = self.cause_of(own)
+        for each in self.routes.get(self.key(own), ()):
+            for epoch in self.peers.recipients(each.node, each.epoch, with_successor=origin != "drain"):
+                theirs = Incarnation(own.room, own.attempt, epoch)
+                self.host.send(self.node, each.node, "Abort", theirs, self.config.tp, self.node, own, cause)
+
+    def release_pages(self, own: Incarnation, about: Any, origin: Any) -> None:
+        """Action: return the pages and the aux row. A host that places bytes itself refuses what is still in flight."""
+        if self._fences:
+            self.host.refuse(self.node, own)
+        pages = self.held.pop(own[:2], ())
+        self._taken.difference_update(pages)
+        self.client.pages_freed(own, pages, True)
+        self.aux.release(own)
+        if self.is_starved:
+            self._check_starvation()
+        if self.rowless:
+            self._publish_waiting()
+
+    def quarantine_pages(self, own: Incarnation, about: Any, origin: Any) -> None:
+        """Action: keep the pages out of use until their writers are proven quiet."""
+        self.host.mark(self.node, "pages_quarantined")
+        if not self.aux.free or sum(map(len, self.held.values())) >= self.config.pages:
+            self._check_starvation()
+            self._publish_waiting()
+
+    def _check_starvation(self) -> None:
+        """No request can finish while all aux rows, or all pages, are quarantined (O2)."""
+        stuck = self.pages_in("Quarantined")
+        is_starved = len(stuck) >= self.aux.size > 0 or sum(map(len, stuck.values())) >= self.config.pages
+        if is_starved != self.is_starved:
+            self.is_starved = is_starved
+            self.client.health_changed()
+
+    # -- timeouts
+
+    def arm_deadline(self, own: Incarnation, about: Any, origin: Any) -> None:
+        self.timers.arm(own, about)
+        if about == "drain" and self._fences:
+            self.host.after(self.host.profile.number("fence_after_s"), self._fence, own)
+
+    def _fence(self, own: Incarnation) -> None:
+        """The writers have had time to acknowledge. A host that can refuse their bytes now does, which is proof too."""
+        room = self.rooms.get(own.room)
+        if self.stopped or room is None or room.incarnation != own or room.local.lease not in WRITERS_MAY_WRITE:
+            return
+        ended = [each for each in self.others(room) if each.dummy and self.peers.is_quiet(each.node, each.epoch)]
+        if self.host.refuse(self.node, own):
+            self.host.emit(Fenced(self.host.now, self.node, own))
+            self.deliver("WritesRefused", own)
+        elif ended:  # they left while the room was live, and will not acknowledge
+            self.deliver("PeerDied", own, sum(1 << each.bit for each in ended))
+
+    def _deadline(self, incarnation: Incarnation, name: str) -> None:
+        entry = self.entries.get(incarnation.pair)
+        if name == "waiting" and entry is not None:  # the route may lead to a predecessor that is still running
+            self.finder.drop(entry.engine)
+        self.host.mark(self.node, f"deadline_{name}")
+        self.deliver("DeadlineReached", incarnation, name, name)
+
+    # -- conclusions of the peer table
+
+    def others(self, room: Room) -> Iterable[PeerRank]:
+        return self.routes.get(self.key(room.incarnation), ())
+
+    def concerns(self, name: str, epoch: int) -> bool:
+        """A failed room counts for as long as it is remembered: prefill may not have received the abort."""
+        rooms = self.rooms_of(name, epoch)
+        return any(room.local.poll != "Retired" or room.local.cause is not None for room in rooms)
+
+    def rerouted(self, name: str) -> None:
+        self.finder.drop(engine_of(name))
+
+    def suspect(self, name: str, epoch: int | None = None) -> None:
+        self.rerouted(name)
+        super().suspect(name, epoch)
+
+    def declare_dead(self, name: str, epoch: int) -> None:
+        """Fail the requests of this prefill instance. Their pages go only if its end is proven (S1).
+
+        A rank that writes nothing to this one (MLA) may drain and leave before the others' status has arrived.
+        """
+        self.rerouted(name)
+        is_quiet = self.peers.is_quiet(name, epoch)
+        for room in self.rooms_of(name, epoch):
+            lost = [each for each in self.others(room) if is_of(each.node, name) and each.epoch == epoch]
+            if not is_quiet:
+                self.deliver("PeerSuspected", room.incarnation)
+            elif room.local.poll == "Failed" or not all(each.dummy for each in lost):
+                self.deliver("PeerDied", room.incarnation, sum(1 << each.bit for each in lost))

@@ -1,0 +1,95 @@
+"""A prefill rank's calls to its bootstrap server: its own registration, and the DP rank of each request."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.statemachine import decisions
+from kvpoll.statemachine.ranks.rank import Rank
+from kvpoll.statemachine.roles import Registration
+
+
+class Registrar:
+    """Drives the registration machine of one sender. ``on_left`` is called when it has unregistered."""
+
+    def __init__(self, rank: Rank, on_left: Callable[[], None]) -> None:
+        self.rank = rank
+        self.registration = Registration()
+        self.untold: dict[Incarnation, int] = {}
+        self._on_left = on_left
+        self._tells_later = False
+
+    @property
+    def state(self) -> str:
+        """The state of the registration machine."""
+        return self.registration.state
+
+    def register(self, fact: str) -> None:
+        """Step the registration machine. A rank whose loop has stopped can still unregister."""
+        rank, host, before = self.rank, self.rank.host, self.state
+        if rank.timers.stopped or (rank.stopped and fact not in ("LeaveRequested", "UnregistrationAnswered")):
+            return
+        self.registration, orders = host.machines.registration.step(self.registration, fact)
+        engine, attempt = rank.config.engine, self.registration.attempt
+        for order, _ in orders:
+            if order == "SendRegistration":
+                detail = (rank.node, rank.epoch, math.prod(rank.config.sizes))
+                host.request(rank.node, engine, "PUT /route", detail, attempt - 1, self._registered)
+            elif order == "SendUnregistration":
+                host.request(rank.node, engine, "DELETE /route", (rank.node, rank.epoch), 0, self._unregistered)
+            elif order == "ArmRetry":
+                host.mark(rank.node, "registration_retried")
+                delay = decisions.register_delay(host.profile, attempt, self.state == "Exhausted")
+                host.later(host.jitter(rank.node, *delay), self.register, "RetryDue")
+        if self.state != before:
+            host.log(self.state.lower(), server=engine)
+            rank.client.health_changed()
+            if self.state == "Left":
+                self._on_left()
+
+    def forgotten(self) -> None:
+        """The server does not list this rank. That is news only if the rank had been registered."""
+        if self.state == "Registered":
+            self.register("ServerRestarted")
+
+    def _registered(self, status: int | str, body: Any) -> None:
+        self.register("RegistrationAccepted" if status == 200 else "RegistrationFailed")
+
+    def _unregistered(self, status: int | str, body: Any) -> None:
+        self.register("UnregistrationAnswered")
+
+    # -- which DP rank runs a request
+
+    def tell_dp_rank(self, own: Incarnation, dp: int, repeat: int = 0) -> None:
+        """Register the DP rank of a request: under its bare room if the sides count attempts by themselves."""
+        rank = self.rank
+        key = own.room if own.room in rank.uses else decisions.entry_key(rank.host.profile, own.pair)
+        answered = partial(self._dp_rank_told, own, dp)
+        rank.host.request(rank.node, rank.config.engine, "POST /register_dp_rank", (key, dp), repeat, answered)
+
+    def _dp_rank_told(self, own: Incarnation, dp: int, status: int | str, body: Any) -> None:
+        """Retry failed calls one at a time, however many there are (R3)."""
+        host = self.rank.host
+        if status == 200:
+            self._tell_next()
+        elif decisions.registers_until_heard(host.profile):
+            self.untold[own] = dp
+            if not self._tells_later:
+                self._tells_later = True
+                host.later(host.profile.number("topology_retry_s"), self._tell_later)
+
+    def _tell_later(self) -> None:
+        self._tells_later = False
+        self._tell_next()
+
+    def _tell_next(self) -> None:
+        while self.untold and not self.rank.stopped:
+            own = next(iter(self.untold))
+            dp, room = self.untold.pop(own), self.rank.rooms.get(own.room)
+            if room is not None and room.incarnation == own and room.local.poll == "Bootstrapping":  # decode may ask
+                self.tell_dp_rank(own, dp, 1)
+                return

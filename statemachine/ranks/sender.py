@@ -1,0 +1,386 @@
+"""The prefill side of the protocol: destinations, writes, status messages and drain."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable
+from typing import Any, ClassVar, Final
+
+from kvpoll.spec.trace import Pair
+from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.statemachine import decisions
+from kvpoll.statemachine.machine import Room
+from kvpoll.statemachine.ranks.backlog import Backlog
+from kvpoll.statemachine.ranks.client import Client, Entry, RankConfig
+from kvpoll.statemachine.ranks.engine import prefill_timers
+from kvpoll.statemachine.ranks.host import Destination, Host, Listing, unique_index
+from kvpoll.statemachine.ranks.rank import Rank
+from kvpoll.statemachine.ranks.registration import Registrar
+from kvpoll.statemachine.ranks.uses import unless_taken, use_of
+
+SENDING: Final = ("WaitingForInput", "Transferring")
+"""The polls in which pages are written."""
+
+READY_PAUSE_S: Final = 0.0005
+"""The interval at which a chunk is checked for being computed."""
+
+
+class Sender(Rank):
+    """One prefill rank. The engine calls ``admit``, ``send``, ``abort``, ``release`` and ``drain``.
+
+    destinations: what each decode rank has published for a room. askers: the decode ranks that have aborted it.
+    unique_index: the bit by which decode ranks count this rank.
+    """
+
+    role = "sender"
+    ORDERS: ClassVar = {
+        **Rank.ORDERS,
+        "NotifyDecode": "notify_decode",
+        "AnswerDecode": "answer_decode",
+        "AcknowledgeAbort": "acknowledge_abort",
+        "AnswerKeepAlive": "answer_keep_alive",
+    }
+    MESSAGES: ClassVar = {
+        **Rank.MESSAGES,
+        "Metadata": "receive_metadata",
+        "Abort": "receive_abort",
+        "KeepAlive": "receive_keep_alive",
+    }
+
+    def __init__(self, host: Host, client: Client, config: RankConfig) -> None:
+        super().__init__(host, client, config, host.machines.sender, prefill_timers(host.profile))
+        self.unique_index = unique_index(config.sizes, config.pp, config.tp, config.cp)
+        self.destinations: dict[tuple[int, ...], dict[int, Destination]] = {}
+        self.askers: dict[tuple[int, ...], dict[int, tuple[str, Incarnation]]] = {}
+        self.registrar = Registrar(self, self._part)
+        self.backlog = Backlog()
+        self._writes = 0
+        self._counts_pages = decisions.counts_pages(host.profile)
+        self._stops_writes = decisions.stops_writes(host.profile)
+
+    def kept(self) -> dict[str, int]:
+        return super().kept() | {
+            "destinations": len(self.destinations), "askers": len(self.askers), "early": self.backlog.early_count,
+            "untold": len(self.registrar.untold),
+        }  # fmt: skip
+
+    def can_serve(self) -> bool:
+        return self.registrar.state == "Registered" and not self.stopped
+
+    @property
+    def is_quiet(self) -> bool:
+        return not self._writes
+
+    # -- calls of the engine
+
+    def admit(self, pair: Pair, is_computing: bool = False) -> Entry:
+        """Start a request.
+
+        is_computing: the engine computes the prompt before decode gets the request. No timeout runs out until
+        ``computed``, except the overall limit.
+        """
+        entry = self._admit(pair, self.config.engine)
+        entry.is_computing = is_computing
+        return entry
+
+    def computed(self, pair: Pair) -> None:
+        """The prompt of a request that was admitted with ``is_computing`` is complete; the wait for decode starts."""
+        entry = self.entries.get(pair)
+        if entry is not None and entry.is_computing:
+            entry.is_computing = False
+            if self._renewal_s and entry.rejected is None:
+                self.deliver("ProgressMade", entry.incarnation)
+
+    def _open(self, entry: Entry) -> None:
+        """Open the room, then register or check the DP rank that runs the request."""
+        own, config, profile = entry.incarnation, self.config, self.host.profile
+        known = list(self.destinations.get(self.key(own), {}).values())
+        required = 0 if config.cp else max([each.siblings for each in known], default=1)
+        if self.backlog.announced:
+            self.backlog.refund(own.room)
+        if not self.deliver("RequestOpened", own, required):
+            return
+        for destination in known if entry.rejected is None else ():
+            self._check(own, destination)
+        if config.sizes.dp == 1:
+            return
+        dp = decisions.known_rank(profile, config.dp, config.dp_attention)
+        cause = decisions.conflict(profile, own.room, config.sizes.dp, config.follows_room, dp)
+        if cause is not None:
+            self.host.mark(self.node, "dp_conflict")
+            self.deliver("DpConflictFound", own, cause)
+        elif decisions.must_register(profile, config.sizes.dp, config.follows_room) and not self.unique_index:
+            self.registrar.tell_dp_rank(own, dp)
+
+    def wanted(self, pair: Pair) -> int:
+        """How many pages decode has published for a request."""
+        known = self.destinations.get(self.key(Incarnation(*pair, self.epoch)), {}).values()
+        return max([len(each.pages) for each in known], default=0)
+
+    def send(
+        self, pair: Pair, pages: tuple[int, ...], last: bool, aux: Any = None,
+        is_computed: Callable[[], bool] | None = None,
+    ) -> None:  # fmt: skip
+        """Write the next pages of a prompt, in order, each chunk once ``is_computed`` returns True.
+
+        The rank holds the pages until ``Client.pages_freed``; those of a request that has failed come back at once.
+        """
+        entry = self.entries.get(pair)
+        if entry is None:
+            self.client.pages_freed(Incarnation(*pair, self.epoch), pages, False)
+        elif entry.unsent:
+            entry.unsent.append((pages, last, aux, is_computed))
+        elif is_computed is None:
+            self._write(entry, pages, last, aux)
+        else:
+            entry.unsent = deque([(pages, last, aux, is_computed)])
+            self._send_computed(entry)
+
+    def _send_computed(self, entry: Entry) -> None:
+        while entry.unsent:
+            pages, last, aux, is_computed = entry.unsent[0]
+            try:
+                if is_computed is not None and self.poll(entry) in SENDING and not is_computed():
+                    self.host.after(READY_PAUSE_S, self._send_computed, entry)
+                    return
+            except BaseException as error:  # raised by the device, or by the engine's function
+                self.fail(entry.incarnation, "not_computed", f"{type(error).__name__}: {error}")
+            entry.unsent.popleft()
+            self._write(entry, pages, last, aux)
+        entry.unsent = None
+
+    def _write(self, entry: Entry, pages: tuple[int, ...], last: bool, aux: Any) -> None:
+        own, first = entry.incarnation, len(entry.pages)
+        targets = [each for each in self.destinations.get(self.key(own), {}).values() if each.pages]
+        if self.poll(entry) not in SENDING or not self._fits(own, targets, first + len(pages), last):
+            self.client.pages_freed(own, pages, False)
+            return
+        entry.pages = self.held[own[:2]] = entry.pages + pages
+        self.client.pages_taken(entry, pages)
+        if not entry.chunks:
+            self.deliver("PagesReserved", own)
+        entry.chunks += 1
+        self.post(entry, targets, first, pages, last, aux)
+
+    def _fits(self, own: Incarnation, targets: list[Destination], count: int, last: bool) -> bool:
+        """Fail a prompt whose length differs from what decode published: pages would stay unwritten (sglang#30233)."""
+        for destination in targets if self._counts_pages else ():
+            wanted = len(destination.pages)
+            if count > wanted or (last and count < wanted):
+                more = "" if last else " or more"
+                self.fail(own, "page_count_mismatch", f"prefill has {count} pages{more}, decode published {wanted}")
+                return False
+        return True
+
+    def post(
+        self, entry: Entry, targets: list[Destination], first: int, pages: tuple[int, ...], last: bool, aux: Any
+    ) -> None:
+        """Post one write per destination. The final write of a request is its last chunk to the last destination."""
+        own = entry.incarnation
+        if not targets:
+            self.deliver("WritePosted", own, last)
+            self.deliver("WriteCompleted", own)
+        for destination in targets:
+            if self.poll(entry) in SENDING and self.deliver("WritePosted", own, last and destination is targets[-1]):
+                self._writes += 1
+                self.host.post(self, own, destination, entry.chunks - 1, first, pages, last, aux)
+
+    def write_ended(self, incarnation: Incarnation, outcome: str) -> None:
+        """Take the host's report on a write: "completed"; or "failed", and later "settled" when no byte can move."""
+        self._writes -= outcome != "failed"
+        self.deliver(f"Write{outcome.capitalize()}", incarnation)
+
+    # -- messages from decode
+
+    def receive_metadata(self, told: Incarnation, destination: Destination) -> None:
+        """A decode rank has published its pages."""
+        node, theirs = destination[:2]
+        own = self._meant("Metadata", told, node, theirs, (destination,), destination.nbytes)
+        if own is None:
+            return
+        key, peer = self.key(own), self.peers.meet(node, Listing(theirs.epoch))
+        self.destinations.setdefault(key, {})[destination.bit] = destination
+        self.deliver("DestinationRegistered", own, (destination.bit, destination.siblings), destination)
+        room = self.rooms.get(own.room)
+        if room is None or self.key(room.incarnation) != key:
+            self.destinations.pop(key, None)
+            return
+        self._index(node, own.room)
+        if room.local.poll == "Announced":
+            self._announced(room, node, destination.nbytes)
+        elif own[:2] in self.entries:
+            self._check(own, destination, peer.is_replaced)
+
+    def receive_abort(self, told: Incarnation, index: int, node: str, theirs: Incarnation, cause: str | None) -> None:
+        """A decode rank has given up. The abort applies to this instance even if decode addressed its predecessor."""
+        own = self._meant("Abort", told._replace(epoch=self.epoch), node, theirs, (index, node, theirs, cause), 0)
+        if own is None:
+            return
+        key = self.key(own)
+        self.peers.meet(node, Listing(theirs.epoch))
+        self.askers.setdefault(key, {})[index] = (node, theirs)
+        self.deliver("PeerAborted", own, (index, cause or "aborted_by_decode"), (node, theirs))
+        room = self.rooms.get(own.room)
+        if room is None or self.key(room.incarnation) != key:
+            self.askers.pop(key, None)
+        elif room.local.poll == "Announced":
+            self._announced(room, node, 0)
+
+    def receive_keep_alive(self, told: Incarnation, node: str, theirs: Incarnation) -> None:
+        """A decode rank still holds a request. This creates no room, and does not decide which attempt is meant."""
+        room = self.rooms.get(told.room)
+        if room is not None and self._renewal_s:
+            own = self.uses.presumed(room, told, use_of(node, theirs))
+            if own == room.incarnation:
+                self.peers.meet(node, Listing(theirs.epoch))
+                self.deliver("KeepAliveReceived", own, None, (node, theirs))
+
+    def _meant(
+        self, message: str, told: Incarnation, node: str, theirs: Incarnation, arguments: tuple[Any, ...], nbytes: int
+    ) -> Incarnation | None:
+        """The local incarnation that a message of decode is about. None if it was refused, or has to wait."""
+        room = self.rooms.get(told.room)
+        if (room is None or not room.local.owned) and not self.backlog.has_room(node, nbytes):
+            self._refuse(message, node, theirs)
+            return None
+        own = told
+        if room is not None or told.epoch == self.epoch:
+            own = self.uses.meant(room, message, told, use_of(node, theirs))
+        for known in (self.destinations.get(own[:2]), self.askers.get(own[:2])):
+            if known:
+                own = unless_taken(own, node, theirs, known.values())
+        if room is None or own[1] <= room[0][1] or not self.machine.is_ahead(room, own):
+            return own
+        if self.backlog.defer(own.room, (message, own, *arguments)):
+            self.host.mark(self.node, "attempt_ahead")
+        return None
+
+    def _refuse(self, message: str, node: str, theirs: Incarnation) -> None:
+        """Answer a peer that has announced too many rooms, without keeping anything."""
+        self.host.dropped("too_many_rooms", f"{message} of {node} for room {theirs.room}")
+        self.peers.meet(node, Listing(theirs.epoch))
+        if message == "Metadata":
+            self.host.send(self.node, node, "Status Failed", theirs, self.unique_index, "Failed", "too_many_rooms")
+        else:
+            self.host.send(self.node, node, "AbortAck", theirs, self.unique_index, self.epoch)
+
+    def _announced(self, room: Room, node: str, nbytes: int) -> None:
+        self.backlog.charge(room.incarnation.room, node, nbytes)
+        if self.is_draining:
+            self._never_open(room)
+
+    def _check(self, own: Incarnation, destination: Destination, is_replaced: bool = False) -> None:
+        """Fail a request at once, not after its KV is computed, if this rank cannot write to its destination."""
+        if is_replaced:
+            told = f"{destination.node} epoch {destination.epoch} has ended; a restarted process needs a new epoch"
+            self.fail(own, "decode_lost", told)
+        elif destination.pages and (problem := self.host.problem(destination)) is not None:
+            self.fail(own, "layout_mismatch", problem)
+
+    def keep_alive(self, entry: Entry) -> None:
+        """Renew the timeout of a request that has made progress since the last check."""
+        own = entry.incarnation
+        destinations = sum(bool(each.pages) for each in self.destinations.get(self.key(own), {}).values())
+        completed = entry.chunks * destinations - self.rooms[own.room].local.outstanding
+        if entry.is_computing or completed > entry.progress:
+            entry.progress = completed
+            self.deliver("ProgressMade", own)
+
+    # -- actions
+
+    def poll_changed(self, own: Incarnation, poll: str, cause: str | None) -> None:
+        self.client.polled(own[:2], poll, cause)
+        if poll == "Failed" and self._stops_writes:
+            self.host.abandon(own)
+        elif self.backlog.early_count and poll in ("Retired", "Absent"):
+            for message in self.backlog.resume(own.room):
+                self.host.after(0.0, self.receive, *message)
+        if self.is_draining:
+            self._withdraw()
+
+    def forget(self, incarnation: Incarnation) -> None:
+        key, number = self.key(incarnation), incarnation.room
+        for destination in self.destinations.pop(key, {}).values():
+            self._unindex(destination.node, number)
+        self.askers.pop(key, None)
+        self.backlog.refund(number)
+        if number not in self.rooms:
+            self.uses.forget(number)
+
+    def _send_status(self, destination: Destination, outcome: str, own: Incarnation) -> None:
+        if destination.pages:
+            cause = None if outcome == "Success" else self.cause_of(own) or self._unknown(own)
+            told = (destination.incarnation, self.unique_index, outcome, cause)
+            self.host.send(self.node, destination.node, f"Status {outcome}", *told)
+
+    def _unknown(self, own: Incarnation) -> str:
+        """Why there is no such room: it was meant for another instance, another request has it, or it is long over."""
+        if own.epoch != self.epoch:
+            return "prefill_lost"
+        room = self.rooms.get(own.room)
+        return "room_in_use" if room is not None and room.incarnation.attempt > own.attempt else "room_lost"
+
+    def notify_decode(self, own: Incarnation, about: Any, origin: Any) -> None:
+        """Action: send the outcome to every decode rank that has published a destination."""
+        for destination in self.destinations.get(self.key(own), {}).values():
+            self._send_status(destination, about, own)
+
+    def answer_decode(self, own: Incarnation, about: Any, origin: Any) -> None:
+        """Action: send the outcome to the decode rank whose metadata has just arrived."""
+        if isinstance(origin, Destination):
+            self._send_status(origin, about[0], own)
+
+    def acknowledge_abort(self, own: Incarnation, about: Any, origin: Any) -> None:
+        """Action: report to decode that no write of this room is running and none will start."""
+        chosen = self.askers.get(self.key(own), {}).values() if about is None else [origin]
+        for node, theirs in chosen:
+            self.host.send(self.node, node, "AbortAck", theirs, self.unique_index, self.epoch)
+
+    def answer_keep_alive(self, own: Incarnation, about: Any, origin: Any) -> None:
+        """Action: report to the decode rank that asked that the request is still here."""
+        node, theirs = origin
+        self.host.send(self.node, node, "KeepAliveAck", theirs)
+
+    def release_pages(self, own: Incarnation, about: Any, origin: Any) -> None:
+        """Action: return the source pages, which no write reads any more."""
+        self.client.pages_freed(own, self.held.pop(own[:2], ()), True)
+
+    # -- drain
+
+    def drain(self) -> None:
+        """Reject new requests, and fail at once those that only decode knows of. Admitted requests finish."""
+        super().drain()
+        for room in list(self.rooms.values()):
+            self._never_open(room)
+        self._withdraw()
+
+    def _never_open(self, room: Room) -> None:
+        if room.local.poll == "Announced":
+            self.host.explain(room.incarnation, "this prefill drains")
+            self.timers.cancel(room.incarnation, "announced")
+            self._deadline(room.incarnation, "announced")
+
+    def _withdraw(self) -> None:
+        """Unregister, but not while decode may still have to look this rank up for an admitted request."""
+        if self.registrar.state == "Left":
+            self._part()
+        elif not any(entry.is_parked or self.poll(entry) == "Bootstrapping" for entry in self.entries.values()):
+            self.registrar.register("LeaveRequested")
+
+    def _part(self) -> None:
+        """Say Goodbye to each peer that has no request here any more, so that it looks for the successor."""
+        for peer in self.peers.instances():
+            if not peer.was_told_goodbye and not self.concerns(peer.name, peer.epoch):
+                peer.was_told_goodbye = True
+                self._send_goodbye(peer.name, peer.epoch)
+
+    # -- conclusions of the peer table
+
+    def others(self, room: Room) -> Iterable[Destination]:
+        return self.destinations.get(self.key(room.incarnation), {}).values()
+
+    def declare_dead(self, name: str, epoch: int) -> None:
+        """Fail the requests that write to this decode instance. One that wants no pages may have finished and left."""
+        for room in self.rooms_of(name, epoch):
+            if any(each.pages for each in self.others(room)):
+                self.deliver("PeerDied", room.incarnation)

@@ -1,0 +1,101 @@
+"""The timers of a rank on a host that has a clock: the simulator and the runtime."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable
+
+from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.statemachine.ranks.host import Host
+
+
+class Timers:
+    """Implements ``host.Timers``. All timers of one name have the same duration, so they expire in the order in which
+    they were armed, and each name needs only one pending call of the host (``_rings``).
+    """
+
+    def __init__(self, host: Host, durations_s: dict[str, float], fire: Callable[[Incarnation, str], None]) -> None:
+        self.host = host
+        self.durations_s = durations_s
+        self._fire = fire
+        self._due: dict[str, OrderedDict[Incarnation, float]] = {name: OrderedDict() for name in durations_s}
+        self._rings: dict[str, float] = {}
+        self._jumped = self._repeats = False
+        self.stopped = False
+
+    def arm(self, incarnation: Incarnation, name: str) -> None:
+        due, duration = self._due[name], self.durations_s[name]
+        at = self.host.now + duration
+        due.pop(incarnation, None)
+        is_late = self._jumped and bool(due) and at < due[next(reversed(due))]
+        due[incarnation] = at
+        if is_late:  # those armed before the wall clock was set back run longer
+            self._due[name] = OrderedDict(sorted(due.items(), key=lambda each: each[1]))
+        if name not in self._rings or at < self._rings[name]:
+            self._ring_at(at, name)
+
+    def renew(self, incarnation: Incarnation, name: str) -> bool:
+        is_running = incarnation in self._due[name]
+        if is_running:
+            self.arm(incarnation, name)
+        return is_running
+
+    def clock_s(self) -> float:
+        return self.host.now
+
+    def repeat(self, interval_s: float, function: Callable[[], bool]) -> None:
+        if not self._repeats:
+            self._repeats = True
+            self.host.after(interval_s, self._repeat, interval_s, function)
+
+    def _repeat(self, interval_s: float, function: Callable[[], bool]) -> None:
+        self._repeats = False
+        if not self.stopped and function():
+            self.repeat(interval_s, function)
+
+    def cancel(self, incarnation: Incarnation, name: str) -> None:
+        self._due[name].pop(incarnation, None)
+
+    def due_s(self, pair: tuple[int, int], name: str) -> float | None:
+        """When the named timer of this room rings, if it runs."""
+        return next((at for incarnation, at in self._due.get(name, {}).items() if incarnation.pair == pair), None)
+
+    def ring(self, pair: tuple[int, int], name: str) -> None:
+        """It rings now, whoever else is due."""
+        incarnation = next(each for each in self._due[name] if each.pair == pair)
+        del self._due[name][incarnation]
+        self._fire(incarnation, name)
+
+    def armed(self) -> int:
+        return sum(map(len, self._due.values()))
+
+    def overdue(self) -> int:
+        now = self.host.now
+        return sum(at < now - 1e-6 for due in self._due.values() for at in due.values())
+
+    def jump(self, offset_s: float) -> None:
+        """The wall clock moved: timers that run, and compare it, ring early (or late); later ones do not care."""
+        self._jumped = True
+        for name, due in self._due.items():
+            if due:
+                self._due[name] = OrderedDict((incarnation, at - offset_s) for incarnation, at in due.items())
+                self._ring_at(max(self.host.now, next(iter(self._due[name].values()))), name)
+
+    def _ring_at(self, at: float, name: str) -> None:
+        """The one call that is awaited for this name is now this one."""
+        self._rings[name] = at
+        self.host.after(max(0.0, at - self.host.now), self._ring, name, at)
+
+    def _ring(self, name: str, at: float) -> None:
+        if self.stopped or self._rings.get(name) != at:
+            return
+        now = self.host.now
+        self._rings[name] = now  # what a timer that rings arms anew is seldom the next one to ring
+        try:
+            while (due := self._due[name]) and due[incarnation := next(iter(due))] <= now + 1e-9:
+                del due[incarnation]
+                self._fire(incarnation, name)
+        finally:
+            self._rings.pop(name, None)
+            if due := self._due[name]:
+                self._ring_at(max(now, due[next(iter(due))]), name)
