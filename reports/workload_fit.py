@@ -283,7 +283,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         print(error, file=sys.stderr)
         return 2
     except ModuleNotFoundError as error:
-        print(f"{error.name} is not installed; pip install 'kvpoll[reports]'", file=sys.stderr)
+        print(f"{error.name} is not installed; pip install '/path/to/kvpoll[reports]'", file=sys.stderr)
         return 2
     return 0
 

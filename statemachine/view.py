@@ -125,7 +125,7 @@ def _library_machine() -> type[transitions.Machine]:
         import transitions
     except ImportError:
         raise ImportError(
-            "a view needs the library transitions, which is not installed: pip install 'kvpoll[transitions]'"
+            "a view needs transitions, which is not installed: pip install '/path/to/kvpoll[transitions]'"
         ) from None
     return transitions.Machine
 

@@ -52,7 +52,7 @@ def cause_and_mend(error: Exception, module: str, extra: str) -> str:
     """Why an import failed and what to do about it, in one line."""
     top = module.partition(".")[0]
     if isinstance(error, ModuleNotFoundError) and error.name in (top, module):
-        return f"{top} is not installed; pip install 'kvpoll[{extra}]'"
+        return f"{top} is not installed; pip install '/path/to/kvpoll[{extra}]'"
     said = " ".join(str(error).split())
     found = _SONAME.search(said)
     if found is None:

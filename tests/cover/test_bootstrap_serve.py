@@ -113,5 +113,5 @@ def test_without_its_packages_it_names_the_mend(
     assert verbs.perform(["serve"]) == BAD_INPUT
     assert (
         capsys.readouterr().err
-        == "kvpoll: `kvpoll serve` needs aiohttp, which is not installed: pip install 'kvpoll[sim]'\n"
+        == "kvpoll: `kvpoll serve` needs aiohttp, which is not installed: pip install '/path/to/kvpoll[sim]'\n"
     )

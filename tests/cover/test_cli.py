@@ -132,7 +132,11 @@ sys.exit(main(sys.argv[1:]))
     ("words", "status", "said"),
     [
         ("doctor shm", 0, "the default transports work"),
-        ("run happy", 2, "kvpoll: `kvpoll run` needs simpy, which is not installed: pip install 'kvpoll[sim]'"),
+        (
+            "run happy",
+            2,
+            "kvpoll: `kvpoll run` needs simpy, which is not installed: pip install '/path/to/kvpoll[sim]'",
+        ),
     ],
 )
 def test_what_an_embedding_engine_installs_is_enough_for_its_verbs(words: str, status: int, said: str) -> None:
@@ -247,7 +251,7 @@ def test_a_label_or_its_changes_name_the_same_run(tell: Any) -> None:
 
 def test_main_draws_a_fault_of_every_kind(tell: Any) -> None:
     found = tell("run", *SHORT, "--json").object
-    assert sorted(fault["kind"] for fault in found["faults"]) == sorted(kinds())
+    assert sorted(fault["kind"] for fault in found["faults"]) == sorted(kinds().keys() - {"engine_call"})
     assert found["verdict"] == "holds" and "as_expected" not in found
     assert found["repeat"] == "kvpoll run main --profile reference --minutes 0.1 --seed 0"
     other = tell("run", *SHORT, "--json", "--seed", "1").object

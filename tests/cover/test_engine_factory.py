@@ -59,7 +59,7 @@ def test_an_engine_that_is_not_installed_is_told_with_the_mend(
     options = {"allow_all_interfaces": True} if name == "mooncake" else {}
     with pytest.raises(BadInput) as caught:
         made(name, **options)
-    mend = f"{module} is not installed; pip install 'kvpoll[{name}]'"
+    mend = f"{module} is not installed; pip install '/path/to/kvpoll[{name}]'"
     assert str(caught.value) == f"the transport {name} cannot be used: {mend}"
 
 

@@ -623,7 +623,7 @@ def test_a_target_that_cannot_be_written_is_named_before_anything_is_drawn(
 def test_without_matplotlib_only_drawing_fails_and_says_what_to_install() -> None:
     code = "import sys; sys.modules['matplotlib'] = None; import kvpoll.reports as r; print('read'); r.draw"
     ran = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
-    assert ran.stdout == "read\n" and "pip install 'kvpoll[reports]'" in ran.stderr.splitlines()[-1]
+    assert ran.stdout == "read\n" and "pip install '/path/to/kvpoll[reports]'" in ran.stderr.splitlines()[-1]
 
 
 def test_a_figure_has_one_to_four_panels(tmp_path: Path, race: list[Panel]) -> None:

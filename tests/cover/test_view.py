@@ -226,7 +226,7 @@ def test_a_wrong_fact_is_named() -> None:
 
 def test_without_the_library_the_error_names_the_mend(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "transitions", None)
-    with pytest.raises(ImportError, match=r"pip install 'kvpoll\[transitions\]'"):
+    with pytest.raises(ImportError, match=r"pip install '/path/to/kvpoll\[transitions\]'"):
         as_transitions(SENDER, REFERENCE)
 
 

@@ -1,4 +1,4 @@
-"""The picture of ``kvpoll up`` in README.md: its table as a terminal shows it, a second after an engine was killed.
+"""The picture of ``kvpoll up`` in docs/testing.md: its table in a terminal, a second after an engine was killed.
 
 python -m kvpoll.commands.picture reports/figures
 """

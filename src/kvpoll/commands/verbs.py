@@ -81,7 +81,7 @@ def perform(words: list[str]) -> int:
     except Exception as error:
         if isinstance(error, ModuleNotFoundError) and (error.name or "kvpoll").partition(".")[0] != "kvpoll":
             told = f"`kvpoll {words[0]}` needs {error.name}, which is not installed"
-            return _complain(f"{told}: pip install 'kvpoll[sim]'", BAD_INPUT)
+            return _complain(f"{told}: pip install '/path/to/kvpoll[sim]'", BAD_INPUT)
         if isinstance(error, OSError) and error.errno in DISK_IS_FULL:
             return _complain(f"cannot write: {error.strerror}; free some disk space and retry", BAD_INPUT)
         if isinstance(error, UnicodeEncodeError) and error.encoding != "utf-8":
