@@ -67,10 +67,12 @@ def test_every_page_is_listed_in_its_index(index: str, folder: str) -> None:
     assert set((ROOT / folder).glob("*.md")) - listed - {ROOT / index} == set()
 
 
-def test_no_page_installs_kvpoll_from_a_package_index() -> None:
+def test_no_page_or_message_installs_kvpoll_from_a_package_index() -> None:
     by_name = re.compile(r"""pip install ['"]?kvpoll(?![\w\[\],-]* @|-)""")
     assert by_name.search("pip install 'kvpoll[sim]'") and not by_name.search('pip install "kvpoll[sim] @ git+ssh://x"')
-    assert [page for page in PAGES if by_name.search(read(page))] == []
+    packages = ("spec", "statemachine", "sim", "runtime", "reports", "src")
+    sources = [path for package in packages for path in (ROOT / package).rglob("*.py")]
+    assert [path for path in (*PAGES, *sources) if by_name.search(read(path))] == []
 
 
 # --- examples -------------------------------------------------------------------------------------
@@ -109,8 +111,13 @@ def test_the_headline_ratios_are_those_of_the_benchmark_page() -> None:
 
 # --- failure causes -------------------------------------------------------------------------------
 
-TAKES_A_CAUSE = {"abort", "give_up", "refuse", "move", "_fail", "_drop", "cancel", "_cancel", "leg_answered", "Report"}
+TAKES_A_CAUSE = {
+    "abort", "give_up", "refuse", "move", "_fail", "_drop", "_reject", "cancel", "_cancel", "leg_answered", "Report",
+}  # fmt: skip
 """Functions whose last argument is a failure cause."""
+
+EXPLAINS_A_CAUSE = {"fail"}
+"""Functions whose last two arguments are a failure cause and its details."""
 
 CARRIES_A_CAUSE = {"AbortRequested", "RouteUnavailable", "Status Failed", "leg_answered"}
 """Facts, messages and callbacks that make the last argument of any call a failure cause."""
@@ -129,6 +136,8 @@ def cause_expressions(tree: ast.AST) -> Iterator[ast.AST | None]:
     """The expressions that a module uses as failure causes."""
     for node in ast.walk(tree):
         match node:
+            case ast.Call(func=function, args=[*_, cause, _]) if name_of(function) in EXPLAINS_A_CAUSE:
+                yield cause
             case ast.Call(func=function, args=[*before, last]):
                 if name_of(function) in TAKES_A_CAUSE or CARRIES_A_CAUSE & set(map(name_of, before)):
                     yield last
@@ -170,9 +179,10 @@ def test_the_search_finds_a_new_cause() -> None:
 LATE: Final = "too_late"
 rank.deliver("AbortRequested", own, "one" if flag else f"two_{status}: details")
 transfer.abort(LATE)
+rank.fail(own, "three", "its details")
 print("not_a_cause")
 """
-    assert causes_in([source]) == {"one", "two_<status>", "too_late"}
+    assert causes_in([source]) == {"one", "two_<status>", "three", "too_late"}
 
 
 def test_troubleshooting_has_one_row_for_every_failure_cause() -> None:
