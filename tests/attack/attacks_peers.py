@@ -33,7 +33,7 @@ def d01_crashed_peers_fill_channels(channels=1024):
         plane = ControlPlane(f"decode-{number}", 1, host, secret=own_secret())
         abort = Abort(Incarnation(room, 0, prefill.epoch), 0, Incarnation(room, 0, 1))
         plane.send(prefill.host.plane.endpoint, prefill.node, None, abort)
-        until(lambda name=plane.node: name in prefill.host.directory, f"{plane.node} is heard")
+        until(lambda name=plane.node: name in prefill.rank.peers.watched, f"{plane.node} is heard")
         plane.close()
     time.sleep(3)  # all the time that prefill is given to get over it
     request(prefill, new_decode(), 2, [1, 2])
@@ -142,4 +142,4 @@ def d26_directory_grows():
         speaker.node = f"decode-{number}"
         until(lambda: speaker.send(plane.endpoint, decode.node, None, Pong(1)), "decode reads on")
     until(lambda: plane.received == 100_000, "all names are heard", 60)
-    assert len(decode.host.directory) < 10_000, f"{len(decode.host.directory)} names are remembered"
+    assert len(decode.rank.peers.watched) < 10_000, f"{len(decode.rank.peers.watched)} names are remembered"

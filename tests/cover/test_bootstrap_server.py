@@ -126,7 +126,7 @@ def test_under_sglangs_rule_it_is_ready_too_early_and_ready_still_tells_the_trut
         put(target, rank(0))
         put(target, rank(0))
         assert route(target).status_code == route(target, 0).status_code == 200
-        assert route(target, 1).status_code == 404
+        assert route(target, 1).status_code == 503
         assert ask(target, "GET", "/ready").json()["missing"] == ["dp0/pp0/cp0/tp1"]
         assert gauges(target)["kvpoll_bootstrap_ready"] == 0
 
@@ -188,7 +188,8 @@ def test_two_processes_cannot_be_the_same_life_of_a_rank() -> None:
         assert route(target, 0).json()["rank_port"] == 30000
 
 
-def test_a_rank_that_leaves_takes_readiness_with_it() -> None:
+def test_a_rank_that_leaves_is_not_listed_while_its_sibling_still_is() -> None:
+    """The sibling may still have admitted requests that decode has not looked up."""
     with server() as target:
         put(target, rank(0, process_epoch=3))
         put(target, rank(1, process_epoch=3))
@@ -196,7 +197,8 @@ def test_a_rank_that_leaves_takes_readiness_with_it() -> None:
         assert leave(target, 1).status_code == 409, "which life leaves must be said"
         assert route(target).status_code == 200
         assert leave(target, 1, 3).status_code == 200
-        assert route(target).status_code == route(target, 0).status_code == 503
+        assert route(target).status_code == route(target, 0).status_code == 200
+        assert route(target, 1).status_code == 503
         assert leave(target, 1, 3).status_code == 404
         assert put(target, rank(1, process_epoch=4)).status_code == 200
         assert route(target).status_code == 200

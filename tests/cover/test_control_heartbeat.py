@@ -5,33 +5,30 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from peer_stage import Observer
 
-from kvpoll.runtime.control.heartbeat import Heartbeats
-from kvpoll.spec.protocol import load
-from kvpoll.statemachine.roles import Machines, Peer
+from kvpoll.statemachine.ranks.host import Listing
+from kvpoll.statemachine.roles import Peer
 
-PROTOCOL = load()
+LOST = ("suspected", "P0", 0)
 
 
-class Watcher:
-    """One process that watches P0, asks every 2 s and gives up after 3 misses; peers answer as they are told."""
+class Watcher(Observer):
+    """Watches P0 every 2 s, and gives up after 3 refused probes or 15 silent ones. alive: who answers, as which epoch."""
 
-    def __init__(self, profile: str = "reference", **rules: Any) -> None:
-        chosen = PROTOCOL.profile(profile).with_values({"heartbeat_interval_s": 2, "heartbeat_max_failure": 3, **rules})
+    def __init__(self, profile: str = "reference") -> None:
         self.now = 100.0
         self.alive: dict[str, int] = {"P0": 0}
+        self.is_refused = True
         self.asked: list[tuple[float, str, int]] = []
-        self.said: list[tuple[Any, ...]] = []
-        self.beats = Heartbeats(
-            Machines(PROTOCOL, chosen), chosen, self.now, self._ping,
-            lambda node: self.said.append(("suspected", node)),
-            lambda node, epoch: self.said.append(("replaced", node, epoch)),
-            lambda node: self.said.append(("restored", node)),
+        super().__init__(
+            self.now, self._ping, lambda peer: self.is_refused, profile,
+            heartbeat_interval_s=2, heartbeat_max_failure=3, heartbeat_max_silent=15,
         )  # fmt: skip
-        self.beats.watch("P0")
+        self.peers.meet("P0", Listing(0))
 
-    def _ping(self, node: str, serial: int) -> None:
-        self.asked.append((self.now, node, serial))
+    def _ping(self, peer: Any, serial: int) -> None:
+        self.asked.append((self.now, peer.name, serial))
 
     def run(self, seconds: float, step_s: float | None = None) -> None:
         """A loop that ticks when it is wanted to (or every ``step_s``) and hears answers before it ticks."""
@@ -42,13 +39,8 @@ class Watcher:
             self.now = min(end, self.now + step_s if step_s else due)
             for _, node, _ in self.asked[:heard][-1:]:
                 if node in self.alive:
-                    self.beats.heard(node, self.alive[node])
+                    self.heard(node, self.alive[node])
             due = self.beats.tick(self.now)
-
-    def state(self, node: str = "P0") -> str:
-        state = self.beats.state_of(node)
-        assert state is not None
-        return state.state
 
 
 @pytest.fixture
@@ -71,10 +63,19 @@ def test_a_peer_is_suspected_after_the_last_miss_that_is_allowed(watcher: Watche
     watcher.run(1.5)
     assert watcher.said == []
     watcher.run(0.5)
-    assert (watcher.said, watcher.state()) == ([("suspected", "P0")], "Lost")
+    assert (watcher.said, watcher.state()) == ([LOST], "Lost")
     watcher.run(100)
-    assert watcher.said == [("suspected", "P0")]
+    assert watcher.said == [LOST]
     assert watcher.asked[-1][0] >= watcher.now - 2  # one that is lost is asked for ever: it may come back
+
+
+def test_a_peer_whose_connection_stays_open_gets_more_time(watcher: Watcher) -> None:
+    watcher.is_refused = False
+    del watcher.alive["P0"]
+    watcher.run(29.5)
+    assert watcher.said == []
+    watcher.run(0.5)
+    assert watcher.said == [LOST]
 
 
 def test_silence_says_nothing_of_a_successor(watcher: Watcher) -> None:
@@ -92,10 +93,10 @@ def test_a_peer_that_comes_back_in_the_same_life_is_restored(watcher: Watcher, s
     watcher.run(silence_s)
     said = list(watcher.said)
     assert watcher.state() == state
-    watcher.beats.heard("P0", 0)
+    watcher.heard("P0", 0)
     assert watcher.said == [*said, ("restored", "P0")]
-    assert watcher.beats.state_of("P0") == Peer("Alive", 0, 0)
-    watcher.beats.heard("P0", 0)
+    assert watcher.peers.find("P0", 0).state == Peer("Alive", 0, 0)
+    watcher.heard("P0", 0)
     assert watcher.said == [*said, ("restored", "P0")]
 
 
@@ -105,8 +106,8 @@ def test_a_new_life_replaces_the_former_one(watcher: Watcher) -> None:
     watcher.run(30)
     watcher.alive["P0"] = 3
     watcher.run(4)
-    assert watcher.said == [("suspected", "P0"), ("replaced", "P0", 3), ("restored", "P0")]
-    assert watcher.beats.state_of("P0") == Peer("Alive", 3, 0)
+    assert watcher.said == [LOST, ("replaced", "P0", 0), ("restored", "P0")]
+    assert watcher.peers.find("P0", 3).state == Peer("Alive", 3, 0)
 
 
 def test_a_restart_between_two_questions_is_seen_by_its_epoch(watcher: Watcher) -> None:
@@ -114,14 +115,14 @@ def test_a_restart_between_two_questions_is_seen_by_its_epoch(watcher: Watcher) 
     watcher.run(4)
     watcher.alive["P0"] = 1
     watcher.run(2)
-    assert watcher.said == [("replaced", "P0", 1)]
+    assert watcher.said == [("replaced", "P0", 0)]
 
 
 def test_a_life_that_is_known_beforehand_can_be_replaced_by_the_first_answer(watcher: Watcher) -> None:
     watcher.alive = {"P1": 8}
-    watcher.beats.watch("P1", epoch=7)
-    watcher.beats.heard("P1", 8)
-    assert watcher.said == [("replaced", "P1", 8)]
+    watcher.peers.meet("P1", Listing(7))
+    watcher.heard("P1", 8)
+    assert watcher.said == [("replaced", "P1", 7)]
 
 
 def test_a_letter_of_a_dead_life_is_no_sign_of_life(watcher: Watcher) -> None:
@@ -129,8 +130,10 @@ def test_a_letter_of_a_dead_life_is_no_sign_of_life(watcher: Watcher) -> None:
     watcher.run(4)
     del watcher.alive["P0"]
     watcher.run(30)
-    watcher.beats.heard("P0", 4)
-    assert (watcher.said, watcher.state()) == ([("suspected", "P0")], "Lost")
+    said = list(watcher.said)
+    watcher.heard("P0", 0)
+    assert (watcher.said, watcher.peers.find("P0", 5).state.state) == (said, "Lost")
+    assert said[-1] == ("suspected", "P0", 5)
 
 
 def test_under_sglang_a_new_epoch_proves_nothing() -> None:
@@ -147,15 +150,15 @@ def test_any_message_answers(watcher: Watcher) -> None:
     watcher.alive.clear()
     for _ in range(20):
         watcher.run(1)
-        watcher.beats.heard("P0", 0)
+        watcher.heard("P0", 0)
     assert (watcher.said, watcher.state()) == ([], "Alive")
 
 
 def test_only_those_who_are_watched_are_asked(watcher: Watcher) -> None:
-    watcher.beats.heard("P9", 0)
-    assert watcher.beats.state_of("P9") is None
-    watcher.beats.unwatch("P0")
-    watcher.beats.unwatch("P0")
+    watcher.heard("P9", 0)
+    (peer,) = watcher.peers.instances()
+    watcher.beats.unwatch(peer)
+    watcher.beats.unwatch(peer)
     assert watcher.beats.tick(watcher.now) > watcher.now
     watcher.run(20)
     assert (watcher.asked, watcher.said) == ([], [])
@@ -164,28 +167,30 @@ def test_only_those_who_are_watched_are_asked(watcher: Watcher) -> None:
 def test_watching_twice_forgets_nothing(watcher: Watcher) -> None:
     del watcher.alive["P0"]
     watcher.run(4)
-    watcher.beats.watch("P0", epoch=9)
+    watcher.beats.watch(watcher.peers.meet("P0", Listing(0)))
     assert watcher.state() == "Suspect"
+    watcher.run(2)
+    assert watcher.said == [LOST]
 
 
 def test_a_callback_may_unwatch_whom_it_hears_of() -> None:
     watcher = Watcher()
-    watcher.beats._on_suspected = watcher.beats.unwatch
-    watcher.beats.watch("P1")
+    watcher.concerns = lambda name, epoch: False
+    watcher.peers.meet("P1", Listing(0))
     watcher.alive.clear()
     watcher.run(60)
-    assert watcher.beats.state_of("P0") is watcher.beats.state_of("P1") is None
+    assert watcher.peers.instances() == []
     assert max(t for t, _, _ in watcher.asked) == 104.0  # before the third miss; nobody was asked after it
 
 
 def test_a_callback_may_unwatch_somebody_else() -> None:
     """P0 is suspected, and whoever hears of it gives up P1 too, which was to be judged in the same round."""
     watcher = Watcher()
-    watcher.beats._on_suspected = lambda node: watcher.beats.unwatch("P1")
-    watcher.beats.watch("P1")
+    watcher.suspect = lambda name, epoch: watcher.peers.ended("P1", 0)
+    watcher.peers.meet("P1", Listing(0))
     watcher.alive.clear()
     watcher.run(6)
-    assert (watcher.state("P0"), watcher.beats.state_of("P1")) == ("Lost", None)
+    assert (watcher.state("P0"), watcher.peers.instances("P1")) == ("Lost", [])
     assert [node for t, node, _ in watcher.asked if t == 106.0] == ["P0"]
 
 
@@ -204,7 +209,7 @@ def test_who_slept_does_not_blame_the_others(watcher: Watcher, slept_s: float) -
     watcher.now += slept_s
     watcher.beats.tick(watcher.now)
     assert len(watcher.asked) == asked + 2  # asked again, not counted
-    assert watcher.beats.state_of("P0") == Peer("Alive", 0, 0)
+    assert watcher.peers.find("P0", 0).state == Peer("Alive", 0, 0)
     assert watcher.beats.gaps == 1
     watcher.run(20)
     assert (watcher.said, watcher.state()) == ([], "Alive")
@@ -217,14 +222,14 @@ def test_who_slept_still_finds_the_dead(watcher: Watcher) -> None:
     watcher.run(5.9)
     assert watcher.said == []
     watcher.run(0.1)
-    assert watcher.said == [("suspected", "P0")]
+    assert watcher.said == [LOST]
 
 
 def test_a_loop_slower_than_the_interval_finds_the_dead_late_but_finds_them(watcher: Watcher) -> None:
     """A prefill step of seconds makes every tick look like a sleep; forgiving each would mean never to see."""
     del watcher.alive["P0"]
     watcher.run(60, step_s=2.5)
-    assert watcher.said == [("suspected", "P0")]
+    assert watcher.said == [LOST]
 
 
 def test_a_slow_loop_whose_peers_answer_suspects_nobody(watcher: Watcher) -> None:

@@ -128,7 +128,7 @@ def test_prefills_pages_are_read_by_several_transfers_at_once(stage: Stage) -> N
             assert target.wait(timeout_s=LIMIT_S) == source.wait(timeout_s=LIMIT_S) == KVPoll.Success
             assert same_bytes(own, (0, 1 + number % 2), (2 * number, 2 * number + 1))
         over(*(end for pair in pairs for end in pair))
-        assert own.prefill.rank.kv.in_use == 0 == own.decode.rank.kv.in_use
+        assert own.prefill.rank.held == {} == own.decode.rank.held
         assert own.prefill.violations == own.decode.violations == []
 
 
@@ -195,8 +195,7 @@ def test_the_engines_own_bytes_travel_with_the_last_page() -> None:
         assert target.wait(timeout_s=LIMIT_S) == KVPoll.Success
         said = target.aux()
         assert said is not None and (said.payload, said.cached_tokens) == (own, 3)
-        row = stage.decode.rank.row_of(target.pair)
-        assert row is not None
+        row = stage.decode.rank.entries[target.pair].row
         torn = bytearray(stage.decode.pool.get_row(row))
         torn[1000] ^= 1
         stage.decode.pool.put_row(row, bytes(torn))
@@ -288,14 +287,14 @@ def test_decode_is_quicker_with_the_next_attempt_than_prefill_with_clearing_the_
     assert gone.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput
     gone.publish([2])
     heir = stage.decode.admit(97, stage.address)
-    until(lambda: stage.prefill.rank._early_count == 1, "prefill having heard of attempt 1")
+    until(lambda: stage.prefill.rank.backlog.early_count == 1, "prefill having heard of attempt 1")
     over(source)
     again = stage.prefill.admit(96, attempt=1)
     assert again.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput
     again.send([2], last=True)
     assert gone.wait(timeout_s=LIMIT_S) == KVPoll.Success
     over(again, gone, heir)
-    assert stage.prefill.rank._early_count == 0
+    assert stage.prefill.rank.backlog.early_count == 0
 
 
 @pytest.mark.parametrize("side", ["prefill", "decode"])
@@ -336,7 +335,7 @@ def test_an_abort_at_every_poll_reaches_the_other_side_with_its_cause(stage: Sta
     if source.poll() == KVPoll.Failed:
         assert not source.send([40], last=True), "of a failed transfer nothing is taken"
     over(source, target)
-    assert stage.prefill.rank.kv.in_use == 0 == stage.decode.rank.kv.in_use
+    assert stage.prefill.rank.held == {} == stage.decode.rank.held
 
 
 def test_the_first_cause_stays(stage: Stage) -> None:
@@ -533,7 +532,7 @@ def test_a_defect_in_one_request_fails_that_request_only(stage: Stage, monkeypat
     def worse(pair: Any, *arguments: Any) -> None:
         raise RuntimeError("a defect of ours")
 
-    monkeypatch.setattr(stage.prefill.rank, "send_chunk", worse)
+    monkeypatch.setattr(stage.prefill.rank, "send", worse)
     source, target = stage.ready()
     source.send([0, 1], last=True)
     assert target.wait(timeout_s=LIMIT_S) == source.wait(timeout_s=LIMIT_S) == KVPoll.Failed
@@ -555,17 +554,17 @@ def test_strange_messages_change_nothing(stage: Stage) -> None:
     host = stage.decode.host
 
     def tell() -> None:
-        node = stage.prefill.node
+        (peer,) = stage.decode.rank.peers.instances()
         for number in range(50):
-            host.tell(node, wire.Status(Incarnation(number, 0, 1), 0, "Success", None), "Status", Incarnation(0, 0, 0))
-            host.tell(node, wire.AbortAck(Incarnation(number, 3, 1), 0), "AbortAck", Incarnation(0, 0, 0))
-            host.tell(
-                node,
+            for message in (
+                wire.Status(Incarnation(number, 0, 1), 0, "Success", None),
+                wire.AbortAck(Incarnation(number, 3, 1), 0),
                 wire.Abort(Incarnation(9000 + number, 0, 1), 0, Incarnation(1, 1, 1)),
-                "Abort",
-                Incarnation(0, 0, 0),
-            )
-        host.plane._channels[host.directory[node].endpoint].socket.send(b"\x00garbage")
+                wire.as_command(wire.KeepAlive(Incarnation(number, 0, 1), Incarnation(1, 1, 1))),
+                wire.as_command(wire.KeepAliveAck(Incarnation(number, 0, 1))),
+            ):
+                assert host.plane.send(peer.address, peer.own_name, None, message)
+        host.plane._channels[peer.address].socket.send(b"\x00garbage")
 
     stage.decode.do(tell)
     until(lambda: sum(stage.prefill.host.plane.dropped.values()) >= 1, "the garbage being dropped")
@@ -587,10 +586,14 @@ def test_deadlines_do_not_follow_the_wall_clock(stage: Stage, monkeypatch: pytes
 
 
 def test_the_deadline_that_was_asked_for_ends_a_request() -> None:
-    """Prefill never sends; its own deadline and decode's are each enough, and the cause says whose it was."""
+    """Prefill's loop hangs, so nothing renews decode's timeout. The cause says whose timeout it was."""
     with Stage(decode={"numbers": {"waiting_timeout_s": 2}}) as stage:
         source, target = stage.ready()
-        assert target.wait(timeout_s=LIMIT_S) == source.wait(timeout_s=LIMIT_S) == KVPoll.Failed
+        go = threading.Event()
+        stage.prefill.do(go.wait, LIMIT_S)
+        assert target.wait(timeout_s=LIMIT_S) == KVPoll.Failed
+        go.set()
+        assert source.wait(timeout_s=LIMIT_S) == KVPoll.Failed
         assert target.failure == source.failure == "waiting_timeout"
         over(source, target)
 

@@ -172,7 +172,7 @@ def test_close_ends_the_thread_although_a_request_cannot_be_given_up(monkeypatch
 
     endpoint = DecodeEndpoint(Settings(LAYOUT))
     transfer = endpoint.admit(1, "127.0.0.1:9")
-    monkeypatch.setattr(endpoint.rank, "give_up", raises)
+    monkeypatch.setattr(endpoint.rank, "abort", raises)
     monkeypatch.setattr(endpoint.host, "close", raises)
     endpoint.close()
     endpoint.close()

@@ -98,7 +98,7 @@ def test_a_rank_that_drains_leaves_its_siblings_the_requests_that_it_has_served(
             over(source)
             assert endpoint.drain(LIMIT_S)
             endpoint.close()
-            until(lambda gone=endpoint.node: gone not in decode.host.directory, "decode hearing the Goodbye")
+            until(lambda gone=endpoint.node: gone not in decode.rank.peers.watched, "decode hearing the Goodbye")
         assert target.wait(timeout_s=LIMIT_S) == KVPoll.Success, target.failure
         over(target)
         assert decode.violations == []

@@ -8,12 +8,13 @@ from typing import Any
 import pytest
 from endpoint_stage import LAYOUT, LIMIT_S, SOON, Stage, over, until
 
-from kvpoll.runtime import DecodeEndpoint, KVPoll, PrefillEndpoint, embedded
-from kvpoll.staging.cluster.staged import Faults, Staged
+from kvpoll.runtime import DecodeEndpoint, KVPoll, PrefillEndpoint
 from kvpoll.runtime.control import messages as wire
 from kvpoll.runtime.control.plane import ControlPlane
 from kvpoll.runtime.own_host import own_secret
 from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.staging.cluster.staged import Faults, Staged
+from kvpoll.statemachine.ranks import backlog
 
 LOST = 12
 """Heartbeats that are lost before the link is back; long before, decode has given prefill up."""
@@ -39,7 +40,7 @@ def test_prefill_hears_of_a_failure_that_came_while_the_link_was_cut() -> None:
         target.release()
         lost = stage.prefill.host.marks
         until(
-            lambda: lost.get("message_lost", 0) >= LOST or stage.prefill.node not in stage.decode.host.directory,
+            lambda: lost.get("message_lost", 0) >= LOST or stage.prefill.node not in stage.decode.rank.peers.watched,
             "silence",
         )
         assert source.poll() == KVPoll.Bootstrapping
@@ -190,10 +191,9 @@ def test_an_abort_that_comes_late_is_not_for_the_next_use_of_the_room() -> None:
         over(source, target)
 
 
-def test_a_room_number_comes_back_while_its_last_use_is_being_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_room_number_comes_back_while_its_last_use_is_being_given_up() -> None:
     """The router's next try was refused (room_in_use) while the abort was on its way. It waits for the answer."""
-    monkeypatch.setattr("kvpoll.runtime.endpoint.ENDING_S", LIMIT_S)
-    with Stage() as stage:
+    with Stage(numbers={"reuse_wait_s": LIMIT_S}) as stage:
         plane: Any = stage.decode.host.plane
         send, held = plane.send, []
         source, target = stage.ready(room=7)
@@ -233,7 +233,7 @@ def test_a_room_number_comes_back_to_a_busy_decode() -> None:
 
 def test_what_a_peer_announces_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     """One that knows the secret had left 118,000 rooms with prefill, and a list of a million pages for each."""
-    monkeypatch.setattr(embedded, "UNOPENED_MAX", 20)
+    monkeypatch.setattr(backlog, "UNOPENED_MAX", 20)
     with Stage() as stage, closing(ControlPlane("odd", 1, secret=own_secret())) as odd:
         prefill = stage.prefill
 
@@ -271,7 +271,7 @@ def test_the_silence_of_a_peer_concerns_its_own_rooms_only() -> None:
             assert rank.rooms_of("another") == []
             endpoint.do(setattr, loop, "origin", loop.origin - 1000)
             until(lambda rank=rank: not rank.rooms, "all being forgotten")
-            assert rank._by_peer._numbers == {}
+            assert rank._rooms_by_peer == {}
 
 
 def test_a_successor_at_another_port_hears_of_a_request_that_decode_took_to_the_dead() -> None:

@@ -228,7 +228,7 @@ def test_topologies_that_do_not_fit() -> None:
         prefill={"layout": two, "sizes": Sizes(tp=2), "epoch": 1},
         decode={"layout": three, "sizes": Sizes(tp=3), "tp": 2, "epoch": 1},
     ) as stage:
-        until(lambda: stage.prefill.rank.standing()[0], "the one rank being registered")
+        until(lambda: stage.prefill.rank.can_serve(), "the one rank being registered")
         other = PrefillEndpoint(
             settings(bootstrap=stage.address, layout=replace(two, tp_rank=1), sizes=Sizes(tp=2), tp=1, epoch=1)
         )
@@ -399,8 +399,8 @@ def test_requests_of_the_successor_do_not_wait_for_a_prefill_that_drains() -> No
             assert target.wait(timeout_s=LIMIT_S) == KVPoll.Success
             over(source, target, early, late)
             assert old.drain(LIMIT_S)
-            known = stage.decode.host.directory
-            until(lambda: old.node not in known or known[old.node].epoch > old.epoch, "decode having heard its goodbye")
+            known = stage.decode.rank.peers.find(old.node, old.epoch)
+            until(lambda: known.has_ended, "decode having heard its goodbye")
             stage.served()
         stage.served()
 

@@ -22,7 +22,7 @@ class Two(Stage):
         """Its pages 0 and 1, of which prefill has heard."""
         target = decode.admit(ROOM, self.address, attempt)
         assert target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) and target.publish([0, 1])
-        until(lambda: decode.node in self.prefill.host.directory, "prefill hearing of it")
+        until(lambda: decode.node in self.prefill.rank.peers.watched, "prefill hearing of it")
         return target
 
 
@@ -47,7 +47,7 @@ def test_an_attempt_is_of_who_came_first_and_the_other_one_is_refused(stage: Two
     for page in range(sent, 2):
         source.send([page], last=page == 1)
     assert target.wait(timeout_s=LIMIT_S) == KVPoll.Success and same_bytes(stage, (0, 1), (0, 1))
-    assert list(stage.prefill.rank._by_peer._numbers) == [stage.decode.node]
+    assert list(stage.prefill.rank._rooms_by_peer) == [stage.decode.node]
 
 
 @pytest.mark.parametrize("is_prefill_first", [False, True])

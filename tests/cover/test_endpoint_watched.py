@@ -17,9 +17,7 @@ from endpoint_stage import LAYOUT, LIMIT_S, SOON, Stage, over, until
 from memory_transport import Fabric, MemoryTransport
 
 from kvpoll.runtime import KVPoll, logs
-from kvpoll.runtime.control import messages as wire
 from kvpoll.spec.trace import read_trace
-from kvpoll.spec.vocabulary import Incarnation
 
 # -- logs
 
@@ -101,9 +99,8 @@ def test_a_suspected_peer_and_dropped_messages_are_said(lines: Any) -> None:
         until(lambda: said(lines(), "peer_suspected"), "suspicion")
         go.set()
         until(lambda: said(lines(), "link_restored"), "its end")
-        stage.decode.do(lambda: stage.decode.host.tell(stage.prefill.node, wire.Ping(1), "Ping", Incarnation(0, 0, 0)))
         node = stage.prefill.node
-        channel = stage.decode.host.directory[node].endpoint
+        channel = stage.decode.rank.peers.instances()[0].address
         stage.decode.do(lambda: stage.decode.host.plane._channels[channel].socket.send(b"garbage"))
         until(lambda: said(lines(), "messages_dropped"), "the drop")
         dropped = said(lines(), "messages_dropped")[0]
@@ -196,7 +193,7 @@ def test_an_hour_of_trouble_raises_no_false_alarm(tmp_path: Path) -> None:
         assert stage.prefill.violations == stage.decode.violations == []
         assert stage.prefill.health()["defects"] == stage.decode.health()["defects"] == []
         for endpoint in (stage.prefill, stage.decode):
-            assert not endpoint.transfers and endpoint.rank.kv.in_use == endpoint.health()["quarantined_pages"] == 0
+            assert not endpoint.transfers and len(endpoint.rank.held) == endpoint.health()["quarantined_pages"] == 0
         stage.served(room=5000)
 
 
@@ -303,7 +300,7 @@ def test_a_row_of_another_request_is_seen_at_commit(monkeypatch: pytest.MonkeyPa
         source, target = stage.ready((0, 1))
         source.send([0, 1], last=True)
         assert target.wait(timeout_s=LIMIT_S) == KVPoll.Success
-        stage.decode.pool.put_row(stage.decode.rank.row_of(target.pair) or 0, b"")
+        stage.decode.pool.put_row(stage.decode.rank.entries[target.pair].row, b"")
         assert target.aux() is None
         target.commit()
         until(lambda: stage.decode.violations, "the violation")

@@ -13,7 +13,6 @@ import pytest
 from endpoint_stage import LAYOUT
 from memory_transport import Fabric, MemoryTransport
 
-from kvpoll.staging.cluster.launcher import Launcher
 from kvpoll.runtime.control import messages as wire
 from kvpoll.runtime.control.messages import Envelope
 from kvpoll.runtime.host import Host, Memory
@@ -24,7 +23,9 @@ from kvpoll.runtime.writes import Reach
 from kvpoll.spec.protocol import load
 from kvpoll.spec.trace import Marked
 from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.statemachine.ranks.host import Destination
+from kvpoll.staging.cluster.launcher import Launcher
+from kvpoll.statemachine.ranks.host import Destination, Listing
+from kvpoll.statemachine.ranks.peers import PeerTable
 
 PROTOCOL = load()
 PROFILE = PROTOCOL.profile("reference").with_values({"heartbeat_interval_s": 0.2})
@@ -57,6 +58,10 @@ class Wire:
     def retire(self, endpoint: str) -> None:
         self.sent.append((endpoint, "retired"))
 
+    def is_refused(self, endpoint: str) -> bool:
+        return True
+
+    def drop(self, reason: str, what: str) -> None: ...
     def flush(self) -> None: ...
     def wake(self) -> None: ...
 
@@ -64,42 +69,41 @@ class Wire:
 class Rank:
     """Notes what it is told; an acknowledgement of room 13 is more than it can bear."""
 
-    MESSAGES = ("AbortAck",)
+    MESSAGES = ("Abort", "AbortAck")
 
-    def __init__(self) -> None:
+    node = "D0"
+
+    def __init__(self, host: Host) -> None:
+        self.host = host
+        self.peers = PeerTable(self)
         self.told: list[Any] = []
         self.busy_with: set[str] = set()
 
-    def concerns(self, node: str) -> bool:
+    def concerns(self, node: str, epoch: int) -> bool:
         return node in self.busy_with
 
     def receive(self, kind: str, incarnation: Incarnation, *more: Any) -> None:
         if incarnation.room == 13:
             raise LookupError("room 13")
-        self.told.append(incarnation.room)
+        if kind == "Goodbye":
+            self.peers.ended(*more)
+        elif kind == "AbortAck":
+            self.told.append(incarnation.room)
 
-    def suspect(self, engine: str) -> None:
-        self.told.append(f"{engine} is suspected")
+    def suspect(self, name: str, epoch: int) -> None:
+        self.told.append(f"{name} is suspected")
 
-    def declare_dead(self, name: str, alive_since: int, ended: int | None = None) -> None: ...
+    def declare_dead(self, name: str, epoch: int) -> None: ...
+    def rerouted(self, name: str) -> None: ...
 
-    def restored(self, engine: str) -> None:
-        self.told.append(f"{engine} is back")
+    def restored(self, name: str) -> None:
+        self.told.append(f"{name} is back")
 
 
 @pytest.fixture
 def host() -> Any:
     plane: Any = Wire()
-    made = Host(
-        PROTOCOL,
-        PROFILE,
-        plane,
-        Loop(plane),
-        SimpleNamespace(page_tokens=4, chunk_tokens=0),
-        {},
-        MEMORY,
-        lambda host: Rank(),
-    )
+    made = Host(PROTOCOL, PROFILE, plane, Loop(plane), SimpleNamespace(page_tokens=4, chunk_tokens=0), {}, MEMORY, Rank)
     made.start()
     yield made
     made.close()
@@ -140,24 +144,24 @@ def test_the_rank_that_fills_the_aux_row_may_do_so_though_the_others_are_told_of
     )
     own, page = Incarnation(1, 0, 1), LAYOUT.page_bytes
     for node, row in (("P0/tp0", 1), ("P0/tp1", None)):
+        host.rank.peers.meet(node, Listing(1))
         host.send("D0", node, "Metadata", own, Destination("D0", own, 0, (2, 3), row))
     assert allowed[own](np.array([2 * page, LAYOUT.row_offset(1)]), np.array([2 * page, LAYOUT.row_bytes]))
 
 
 def test_failure_detection_goes_on_after_a_tick_that_raised(host: Any) -> None:
-    host.plane.hear("P0", wire.AbortAck(Incarnation(1, 0, 1), 0))
-    host.watch("P0", 1)
+    host.rank.peers.meet("P0", Listing(1))
     turn(host)
 
-    def broken(node: str) -> None:
+    def broken(name: str, epoch: int) -> None:
         raise LookupError("once")
 
-    watcher, host._heartbeats._on_suspected = host._heartbeats._on_suspected, broken
+    host.rank.suspect = broken
     for _ in range(12):
         turn(host, 0.15)
     assert host.loop.failed["LookupError: once"] == 1
-    host._heartbeats._on_suspected = watcher
-    host.watch("P1/tp0", 1)
+    del host.rank.suspect
+    host.rank.peers.meet("P1", Listing(1))
     for _ in range(12):
         turn(host, 0.15)
     assert "P1 is suspected" in host.rank.told
@@ -171,22 +175,20 @@ def test_a_silent_peer_is_forgotten_once_no_room_waits_for_it(host: Any) -> None
     own = Incarnation(1, 0, 1)
     for node in ("busy", "idle"):
         host.plane.hear(node, wire.Abort(own, 0, own))
-        host.watch(node, 1)
     host.plane.hear("passer-by", wire.Ping(1), wire.Status(own, 0, "Failed"))
     for _ in range(12):
         turn(host, 0.15)
     assert host.rank.told == ["busy is suspected", "idle is suspected"]
-    assert list(host.directory) == list(host._heartbeats._watched) == ["busy"]
+    assert list(host.rank.peers.watched) == [peer.name for peer in host._heartbeats._watched] == ["busy"]
     assert ("tcp://127.0.0.1:1414", "retired") in host.plane.sent
     host.plane.hear("busy", wire.Goodbye())
     turn(host)
-    assert not host.directory and not host._heartbeats._watched
+    assert not host.rank.peers.watched and not host._heartbeats._watched
 
 
 def test_what_was_dropped_for_want_of_a_channel_is_said_again_when_there_is_one(host: Any) -> None:
     """No gap told of it: decode had its bytes, and waited for their Success until its deadline."""
     own = Incarnation(1, 0, 1)
-    host.watch("P0", 1)
     for has_channel, told in ((False, []), (True, ["P0 is back"])):
         host.plane.send = lambda *what, is_sent=has_channel: is_sent
         for _ in range(6):
@@ -199,7 +201,8 @@ def test_what_was_dropped_for_want_of_a_channel_is_said_again_when_there_is_one(
 def test_a_write_that_never_drains_is_over_with_its_owner_also_where_that_has_a_successor(host: Any) -> None:
     """Only the present life of a silent peer was looked after: source pages were kept for good after a quick restart."""
     own, stuck = Incarnation(1, 0, 1), Progress("failed", False, "broken off")
-    host.rank.write_ended = lambda own, outcome: host.rank.told.append(outcome)
+    host.writes.rank = SimpleNamespace(write_ended=lambda own, outcome: host.rank.told.append(outcome))
+    host.plane.hear("D", wire.Abort(own, 0, own))
     host.writes.transport = Mock(poll=lambda handle: stuck)
     host.writes.post(
         own, Destination("D", own, 0, (1,), None, memory=Reach(b"", LAYOUT.to_bytes(), 1)), 0, 0, (1,), True
@@ -207,9 +210,10 @@ def test_a_write_that_never_drains_is_over_with_its_owner_also_where_that_has_a_
     host.plane.hear("D", wire.Abort(own, 0, own), epoch=2)
     turn(host, 0.15)
     assert host.rank.told == ["failed"]
-    host._is_gone = lambda *life: life == ("D", 1)
-    turn(host, 0.15)
-    assert host.rank.told == ["failed", "settled"]
+    host.has_exited = lambda peer, fence: peer.epoch == 1
+    for _ in range(4):
+        turn(host, 0.15)
+    assert host.rank.told[:2] == ["failed", "settled"]
 
 
 def test_a_trace_ends_where_the_disk_is_full(tmp_path: Path) -> None:

@@ -47,13 +47,13 @@ class Stage:
         self.told: dict[int, list[str]] = {}
         loop = SimpleNamespace(soon=lambda *call: self.calls.append(call), post=lambda call: call())
         host: Any = SimpleNamespace(
-            now=0.0, node="P0", loop=loop, wants=lambda kind: False, note=lambda pair, reason: None,
-            rank=SimpleNamespace(
-                unique_index=0, write_ended=lambda own, outcome: self.told.setdefault(own.room, []).append(outcome)
-            ),
-        )  # fmt: skip
+            now=0.0, node="P0", loop=loop, wants=lambda kind: False, explain=lambda own, reason: None
+        )
         self.transport: Any = Still()
         self.writes = Writes(host, KVPool.on_host(LAYOUT), self.transport)
+        self.writes.rank = SimpleNamespace(
+            unique_index=0, write_ended=lambda own, outcome: self.told.setdefault(own.room, []).append(outcome)
+        )
 
     def send(self, node: str, room: int, row: int | None = 0) -> None:
         memory = Reach(b"", LAYOUT.to_bytes(), 1)

@@ -45,7 +45,7 @@ def test_ten_thousand_names_do_not_grow_the_table(planes: Any, strangers: Any) -
             stranger.letter(numbered(0), serial=number // 50 + 1, node="regular")
     read(plane, 10_200)
     assert len(plane._senders) == 100
-    assert "regular" in plane._senders
+    assert "regular" in dict(plane._senders.keys())
     assert plane._channels == {}
 
 
@@ -55,7 +55,7 @@ def test_whoever_was_silent_for_longest_is_forgotten_first(planes: Any, stranger
     for number, node in enumerate(("A", "B", "C", "A", "D"), start=1):
         stranger.letter(Goodbye(), serial=number if node != "A" else 1 + number // 4, node=node)
     read(plane, 5)
-    assert list(plane._senders) == ["C", "A", "D"]
+    assert [node for node, _ in plane._senders] == ["C", "A", "D"]
     stranger.letter(Goodbye(), serial=2, node="A")
     read(plane, 1)
     assert drops(plane) == {"duplicate": 1}

@@ -13,12 +13,11 @@ from typing import Any
 
 import pytest
 from control_stage import CALL_BOUND_S
+from peer_stage import Observer
 
-from kvpoll.runtime.control.heartbeat import Heartbeats
 from kvpoll.runtime.control.messages import Command, Goodbye, Missed, Ping, Pong, Reply
 from kvpoll.runtime.control.plane import CLOSE_BOUND_S, ControlPlane
-from kvpoll.spec.protocol import load
-from kvpoll.statemachine.roles import Machines
+from kvpoll.statemachine.ranks.host import Listing
 
 PATIENCE_S = 30.0
 
@@ -213,34 +212,24 @@ INTERVAL_S = 0.25
 MISSES = 8
 
 
-class Watch:
-    """A rank's loop with heartbeats: receive, tell the detector, tick."""
+class Watch(Observer):
+    """A rank's loop with heartbeats: receive, tell the peer table, tick."""
 
-    def __init__(self, plane: ControlPlane, *peers: Far) -> None:
-        protocol = load()
-        numbers = {"heartbeat_interval_s": INTERVAL_S, "heartbeat_max_failure": MISSES}
-        profile = protocol.profile("reference").with_values(numbers)
-        self.plane = plane
-        self.endpoints = {peer.node: peer.endpoint for peer in peers}
-        self.said: list[tuple[Any, ...]] = []
-        self.heard = 0
-        self.beats = Heartbeats(
-            Machines(protocol, profile), profile, time.monotonic(),
-            lambda node, serial: self.send(node, serial),
-            lambda node: self.said.append(("suspected", node)),
-            lambda node, epoch: self.said.append(("replaced", node, epoch)),
-            lambda node: self.said.append(("restored", node)),
+    def __init__(self, plane: ControlPlane, *peers: Far, silent: int = MISSES) -> None:
+        super().__init__(
+            time.monotonic(), lambda peer, serial: plane.send(peer.address, peer.name, None, Ping(serial)),
+            lambda peer: plane.is_refused(peer.address),
+            heartbeat_interval_s=INTERVAL_S, heartbeat_max_failure=MISSES, heartbeat_max_silent=silent,
         )  # fmt: skip
+        self.plane = plane
+        self.messages = 0
         for peer in peers:
-            self.beats.watch(peer.node, peer.epoch)
-
-    def send(self, node: str, serial: int) -> None:
-        self.plane.send(self.endpoints[node], node, None, Ping(serial))
+            self.peers.meet(peer.node, Listing(peer.epoch, peer.endpoint))
 
     def turn(self) -> None:
         for envelope, _ in self.plane.receive():
-            self.heard += 1
-            self.beats.heard(envelope.node, envelope.epoch)
+            self.messages += 1
+            self.heard(envelope.node, envelope.epoch, envelope.endpoint)
         due = self.beats.tick(time.monotonic())
         self.plane.wait(due - time.monotonic())
 
@@ -252,42 +241,45 @@ class Watch:
 
 
 def test_a_stopped_peer_is_suspected_never_replaced_and_restored_when_it_goes_on(near: ControlPlane, far: Any) -> None:
+    """Its connection stays open, so it gets more time than a killed one."""
     peer, other = far("P0"), far("P1")
-    watch = Watch(near, peer, other)
-    watch.until(lambda: watch.heard >= 4)
+    watch = Watch(near, peer, other, silent=MISSES + 4)
+    watch.until(lambda: watch.messages >= 4)
     peer.signal(signal.SIGSTOP)
-    watch.until(lambda: ("suspected", "P0") in watch.said)
+    watch.until(lambda: ("suspected", "P0", 0) in watch.said)
+    assert watch.peers.find("P0", 0).state.misses >= MISSES + 4
     peer.signal(signal.SIGCONT)
-    watch.until(lambda: ("restored", "P0") in watch.said[watch.said.index(("suspected", "P0")) :])
-    assert not [word for word in watch.said if word[0] == "replaced" or word == ("suspected", "P1")]
+    watch.until(lambda: ("restored", "P0") in watch.said[watch.said.index(("suspected", "P0", 0)) :])
+    assert not [word for word in watch.said if word[0] == "replaced" or word == ("suspected", "P1", 0)]
 
 
 def test_a_killed_peer_is_replaced_when_its_successor_answers(near: ControlPlane, far: Any) -> None:
+    """The closed connection gives it away: the limit for silence is never reached."""
     peer = far("P0", 6)
-    watch = Watch(near, peer)
-    watch.until(lambda: watch.heard >= 2)
+    watch = Watch(near, peer, silent=10_000)
+    watch.until(lambda: watch.messages >= 2)
     peer.kill()
-    watch.until(lambda: ("suspected", "P0") in watch.said)
+    watch.until(lambda: ("suspected", "P0", 6) in watch.said)
     far("P0", 7, peer.port)
     watch.until(lambda: watch.said[-1] == ("restored", "P0"))
-    assert [word for word in watch.said if word[0] == "replaced"] == [("replaced", "P0", 7)]
-    assert watch.said.index(("suspected", "P0")) < watch.said.index(("replaced", "P0", 7))
+    assert [word for word in watch.said if word[0] == "replaced"] == [("replaced", "P0", 6)]
+    assert watch.said.index(("suspected", "P0", 6)) < watch.said.index(("replaced", "P0", 6))
 
 
 def test_a_restart_faster_than_the_heartbeat_is_noticed(near: ControlPlane, far: Any) -> None:
     """SGLang's probe of the server saw nothing, and requests died one by one at their deadlines."""
     peer = far("P0", 0)
     watch = Watch(near, peer)
-    watch.until(lambda: watch.heard >= 2)
+    watch.until(lambda: watch.messages >= 2)
     peer.kill()
     far("P0", 1, peer.port)
-    watch.until(lambda: ("replaced", "P0", 1) in watch.said)
-    assert watch.beats.state_of("P0") == ("Alive", 1, 0)
+    watch.until(lambda: ("replaced", "P0", 0) in watch.said)
+    assert watch.peers.find("P0", 1).state == ("Alive", 1, 0)
 
 
 SLEEPER = """
 import sys, time
-sys.path.insert(0, sys.argv[1])
+sys.path[:0] = [sys.argv[1], sys.argv[1] + "/../cover"]
 from test_control_processes import Watch
 from kvpoll.runtime.control.plane import ControlPlane
 
@@ -296,12 +288,12 @@ class Peer:
 
 plane = ControlPlane("D0", 0)
 watch = Watch(plane, Peer)
-watch.until(lambda: watch.heard >= 3)
+watch.until(lambda: watch.messages >= 3)
 gaps = watch.beats.gaps
 print("watching", flush=True)
 watch.until(lambda: watch.beats.gaps > gaps)
-heard = watch.heard
-watch.until(lambda: watch.heard >= heard + 3)
+heard = watch.messages
+watch.until(lambda: watch.messages >= heard + 3)
 print([word for word in watch.said if word[0] != "restored"], flush=True)  # which one late answer is enough for
 plane.close()
 """

@@ -266,13 +266,13 @@ def test_a_prefill_that_was_replaced_may_only_be_stopped(server: BootstrapServer
         numbers = {**NUMBERS, "heartbeat_interval_s": 1.0}
         with DecodeEndpoint(Settings(LAYOUT, name="D", numbers=numbers, monitored=True)) as decode:
             transfer = struck(first, decode, server, 1)
-            former = decode.host.believed_epoch(None, server.address) or 0
+            former = decode.host.true_epoch(server.address)
             second = Child("prefill", own_address)
             assert transfer.wait(timeout_s=LIMIT_S) == KVPoll.Failed and transfer.failure == "prefill_lost"
             transfer.release()
             heir = decode.admit(2, server.address)
             second.ask("admit", 2)
-            until(lambda: (decode.host.believed_epoch(None, server.address) or 0) > former, "its next life")
+            until(lambda: decode.host.true_epoch(server.address) > former, "its next life")
             assert not transfer.wait_pages_free(1.5), "nor does that one's word, three times by now"
             assert second.ask("close")
             until(lambda: heir.poll() == KVPoll.Failed, "its goodbye")

@@ -55,7 +55,7 @@ def give_up(play: Play, request: Request, side: str) -> None:
     elif side in ("prefill", "decode"):
         play.launcher.router.cancel(request, side, f"{side}_abort")
     else:
-        play.engine("P0").ranks[side].deliver("AbortRequested", request.pair, "stage_abort")
+        play.engine("P0").ranks[side].give_up(request, "stage_abort")
 
 
 def test_an_abort_storm_over_two_engines_of_each_side(tmp_path: Path) -> None:

@@ -100,8 +100,8 @@ class Cluster:
         return {
             "ranks": json.dumps(self.server.table.topology().as_json()) + str(self.server.table._rows),
             "polls": [each.poll().name for each in (*self.waiting[:2], *self.kept[:2])],
-            "rooms": [sorted(end.rank.rooms) for end in ends], "pages": [dict(end.rank.kv.held) for end in ends],
-            "bytes": zlib.crc32(b"".join(memory)), "peers": [dict(end.host.directory) for end in ends],
+            "rooms": [sorted(end.rank.rooms) for end in ends], "pages": [dict(end.rank.held) for end in ends],
+            "bytes": zlib.crc32(b"".join(memory)), "peers": [[(peer.name, peer.epoch, peer.address) for peer in end.rank.peers.instances()] for end in ends],
             "health": [end.health() for end in ends],
         }  # fmt: skip
 
