@@ -1,7 +1,7 @@
-"""Identities that release 0.1.0 wrote into traces and seed stores, so that its files still replay and resume.
+"""Scenario titles that release 0.1.0 wrote into traces.
 
-A trace header holds the scenario's title and a digest of the whole scenario file. A seed store holds that digest and
-one of the simulator's source. Rewording a title or a message changes these without changing any run.
+A trace header holds the scenario's title and a digest of the whole scenario file. Rewording a title changes both
+without changing any run, so ``kvpoll replay`` must not report it as a changed scenario.
 """
 
 from __future__ import annotations
@@ -11,9 +11,6 @@ from typing import Final
 
 from kvpoll.sim.scenario import Scenario
 from kvpoll.spec.source import Source
-
-SIMULATOR_DIGESTS: Final = frozenset[str]()
-"""Source digests of released simulators whose runs are still today's."""
 
 TITLES: Final = {
     "bootstrap-late": "ranks that register before the bootstrap server listens, small enough to try every order",

@@ -1,4 +1,4 @@
-"""A seed store on disk: locking it, appending to it, and resuming one that a release wrote. Format: ``seed_store``."""
+"""A seed store on disk: locking it and appending to it. Format: ``seed_store``."""
 
 from __future__ import annotations
 
@@ -7,17 +7,15 @@ import fcntl
 import json
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
-from kvpoll.sim.campaign import CRASHED, Record, record_of
-from kvpoll.sim.plan import Prepared
-from kvpoll.sim.released import SIMULATOR_DIGESTS, as_recorded
-from kvpoll.sim.seed_store import Excuse, Section, read_store
+from kvpoll.sim.campaign import CRASHED, Record
+from kvpoll.sim.seed_store import Section, read_store
 from kvpoll.spec.source import BadInput
 
 
 def open_store(
-    name: str | None, identity: Mapping[str, Any], excuse: Excuse | None = None
+    name: str | None, identity: Mapping[str, Any]
 ) -> tuple[dict[int, Record], list[Section], Callable[[Mapping[str, Any]], Any]]:
     """Lock a store. Returns this run's results, the sections of other versions, and a function that appends a result.
 
@@ -40,33 +38,11 @@ def open_store(
             file.write(json.dumps(record, separators=(",", ":")).encode() + b"\n")
 
     text = Path(name).read_bytes()
-    store = read_store(text, name, identity, excuse)
+    store = read_store(text, name, identity)
     file.truncate(text.rfind(b"\n") + 1)  # a line that a crash has cut off
     if store.header is not None:
         add(store.header)
     return store.current.results, store.earlier, add
-
-
-RESULT_KEYS: Final = ("verdict", "violations", "faults", "requests", "succeeded", "failed_by_first_cause", "ttft_s")
-"""The parts of a seed's record that must repeat exactly."""
-
-
-def released_keys(prepared: Prepared, header: Record, sample: Record) -> set[str]:
-    """The header keys of a store that differ only because a release wrote it.
-
-    A release has another source digest even where it simulates the same runs. Its store is accepted if ``sample``, one
-    of its seeds, gives the same result now; an empty ``sample`` means that the store has no seeds.
-    """
-    if str(header.get("simulator")) not in SIMULATOR_DIGESTS:
-        return set()
-    scenario = as_recorded(prepared.scenario, str(header.get("scenario")).rpartition(" ")[2])
-    if header.get("scenario") != f"{scenario.name} {scenario.digest}":
-        return {"simulator"}
-    if sample:
-        again = json.loads(json.dumps(record_of(prepared, sample["seed"])))
-        if any(again[key] != sample.get(key) for key in RESULT_KEYS):
-            return {"scenario"}
-    return {"simulator", "scenario"}
 
 
 def opened(

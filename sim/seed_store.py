@@ -10,7 +10,7 @@ summed. They are never dropped either: after an upgrade the same command appends
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -21,9 +21,6 @@ FORMAT_VERSION: Final = 2
 
 _RESULT_KEYS: Final = frozenset({"seed", "verdict", "violations", "faults", "failed_by_first_cause", "repeat"})
 """What a summary reads of each seed."""
-
-Excuse = Callable[[dict[str, Any], dict[str, Any]], set[str]]
-"""Takes a section's identity and first result, and returns the keys whose difference does not affect results."""
 
 
 @dataclass
@@ -51,7 +48,7 @@ class SeedStore:
     header: dict[str, Any] | None
 
 
-def read_store(text: bytes, name: str, identity: Mapping[str, Any], excuse: Excuse | None = None) -> SeedStore:
+def read_store(text: bytes, name: str, identity: Mapping[str, Any]) -> SeedStore:
     """Parse the store ``name`` for a run with this identity. An unterminated last line, left by a crash, is ignored.
 
     Raises BadInput if the text is not a store, is damaged, has a newer format, or belongs to another command line.
@@ -74,25 +71,9 @@ def read_store(text: bytes, name: str, identity: Mapping[str, Any], excuse: Excu
         if _is_another_command(section, identity):
             different = ", ".join(section.differences(identity))
             raise BadInput(f"{name}:1: it holds seeds with another {different}; choose another --store")
-    current = _current(sections, identity, excuse)
+    current = next((each for each in sections if not each.differences(identity)), None) or Section(dict(identity))
     header = None if current is last else {FORMAT_KEY: FORMAT_VERSION, **current.identity}
     return SeedStore(current, [each for each in sections if each is not current], header)
-
-
-def _current(sections: list[Section], identity: Mapping[str, Any], excuse: Excuse | None) -> Section:
-    """The section with this identity, else one that differs only in excused keys, else a new one."""
-    for section in sections:
-        if not section.differences(identity):
-            return section
-    for section in sections:
-        different, first = set(section.differences(identity)), next(iter(section.results.values()), {})
-        if (
-            excuse is not None
-            and different <= {"simulator", "scenario"}
-            and different <= excuse(section.identity, first)
-        ):
-            return section
-    return Section(dict(identity))
 
 
 def _section_of(header: dict[str, Any], sections: list[Section], where: str) -> Section:

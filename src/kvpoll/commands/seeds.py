@@ -5,14 +5,13 @@ from __future__ import annotations
 import argparse
 import os
 from contextlib import closing
-from functools import partial
 
 from kvpoll.commands.screen import DEFECT, HOLDS, INTERRUPTED, VIOLATED, Screen, plural, seconds
 from kvpoll.commands.symptoms import SYMPTOMS, symptom
 from kvpoll.moved import forward
 from kvpoll.sim.campaign import CRASHED, Record, played, section_summary, summary
 from kvpoll.sim.plan import SWARM, Plan, Prepared, prepare
-from kvpoll.sim.seed_file import open_store, released_keys
+from kvpoll.sim.seed_file import open_store
 from kvpoll.sim.swarm import draw_swarm
 
 
@@ -21,7 +20,7 @@ def act(plan: Plan, arguments: argparse.Namespace, screen: Screen) -> int:
     prepared = prepare(plan)
     wanted = range(arguments.seed, arguments.seed + arguments.seeds)
     identity = prepared.identity
-    records, sections, add = open_store(arguments.store, identity, partial(released_keys, prepared))
+    records, sections, add = open_store(arguments.store, identity)
     earlier = [section_summary(section, identity) for section in sections if section.results]
     for each in [] if arguments.json else earlier:
         kept = f"{arguments.store} keeps {plural(each['seeds'], 'seed')} from another {', '.join(each['differs_in'])}"
