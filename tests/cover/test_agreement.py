@@ -7,6 +7,7 @@ from collections import Counter
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from sim_stage import Stage
 
 from kvpoll.spec.protocol import Profile, Value, load
 from kvpoll.statemachine import decisions
@@ -34,6 +35,7 @@ from kvpoll.statemachine.agreement import (
 )
 from kvpoll.statemachine.decisions import may_use, register_delay, reports_healthy
 from kvpoll.statemachine.mapping import Mapping, Sizes, map_ranks
+from kvpoll.statemachine.ranks.host import Listing
 
 REFERENCE = load().profile("reference")
 
@@ -325,8 +327,12 @@ def test_an_endpoint_of_a_process_that_is_known_to_be_over_is_refused(
     endpoint: int, believed: int | None, answer: bool
 ) -> None:
     """The server still lists the dead process; the failure detector has seen its successor."""
-    assert may_use(REFERENCE, endpoint, believed) is answer
-    assert may_use(rules(route_cache="by_address"), endpoint, believed)
+    peers = Stage().cluster().rank("D0").peers
+    for epoch in () if believed is None else range(believed + 1):
+        peers.meet("P0", Listing(epoch))
+    is_usable = peers.listed("P0", Listing(endpoint)) == "usable"
+    assert may_use(REFERENCE, is_usable) is answer
+    assert may_use(rules(route_cache="by_address"), is_usable)
 
 
 @pytest.mark.parametrize("alive", [True, False])

@@ -12,7 +12,7 @@ from sim_stage import PROTOCOL, Played, Stage, scenario, shape
 
 from kvpoll.sim import faults
 from kvpoll.sim.cluster import Cluster
-from kvpoll.sim.faults import EFFECTS, FAULTS_PATH, Fault, Injector, draw_faults, kinds
+from kvpoll.sim.faults import EFFECTS, FAULTS_PATH, Fault, Injector, draw_faults, drawable, kinds
 from kvpoll.sim.run import Run
 from kvpoll.sim.topology import Topology, rank_names
 from kvpoll.spec import trace
@@ -34,7 +34,9 @@ output_tokens = 40
 hostile_s = 12
 """
 
-TARGETS = {"server": "B0", "any_engine": "P0", "link": "P0", "router": "R", "prefill_engine": "P0"}
+DIRECT = '[topology]\nscheduler = "direct"\n' + TRAFFIC[TRAFFIC.index("[workload]") :]
+
+TARGETS = {"server": "B0", "any_engine": "P0", "link": "P0", "router": "R", "prefill_engine": "P0", "everyone": "*"}
 """What a kind is aimed at below, by what a seed would aim it at; all others at a prefill rank."""
 
 STRENGTHS = {
@@ -57,7 +59,7 @@ def fault_text(kind: faults.Kind, **more: Any) -> str:
 
 def test_every_kind_of_the_file_has_an_effect_and_every_effect_a_kind() -> None:
     assert {kind.effect for kind in kinds().values()} == EFFECTS.keys()
-    assert len(kinds()) == 27
+    assert len(kinds()) == 33
     for kind in kinds().values():
         assert kind.says and kind.draw
         drawn = kind.draw.keys() - {"target", "at_s", "for_s"}
@@ -81,7 +83,7 @@ def test_a_vocabulary_that_names_no_effect_is_refused(tmp_path: Path, monkeypatc
 def test_each_kind_begins_acts_ends_and_breaks_nothing(name: str) -> None:
     """Under the reference; one kind at a time, so that a violation names its culprit."""
     kind = kinds()[name]
-    run = Played(TRAFFIC + fault_text(kind))
+    run = Played(TRAFFIC + fault_text(kind) if kind in drawable(Topology()) else DIRECT + fault_text(kind))
     (began,), (ended,) = run.of(trace.FaultBegan), run.of(trace.FaultEnded)
     assert (began.kind, ended.kind, began.fault, ended.fault) == (name, name, f"{name}-0", f"{name}-0")
     assert (began.t, ended.t) == (BEGINS_S, BEGINS_S + LASTS_S)
@@ -340,13 +342,16 @@ def fields_of(hands: Hands) -> dict[str, Any]:
         "delays": list(world.network.delays), "paused": list(world.network.paused), "duplicating": list(world.network.duplicating),
         "faults": list(hands.cluster.transport.faults), "slow": list(hands.cluster.transport.slow),
         "slowdowns": [list(engine.slowdowns) for engine in hands.cluster.engines()],
-        "fail_next": [list(rank.kv.fail_next) for engine in hands.cluster.engines() for rank in engine.ranks.values()],
+        "fail_next": [list(each.kv.fail_next) for engine in hands.cluster.engines() for each in engine.workers.values()],
         "override": hands.cluster.router.override, "hooks": list(hands.cluster.router.before_dispatch),
-        "room": hands.cluster.router.reuse_room,
+        "room": hands.cluster.router.reuse_room, "survivors": dict(world.survivors),
     }  # fmt: skip
 
 
-LASTING = [name for name, kind in kinds().items() if kind.effect not in ("process_down", "jump_clock")]
+NOT_UNDONE = ("process_down", "jump_clock", "suspect_falsely", "drain")
+"""Effects that happen once, or that run to their own end."""
+
+LASTING = [name for name, kind in kinds().items() if kind.effect not in NOT_UNDONE]
 
 
 @pytest.mark.parametrize("name", LASTING)
@@ -486,7 +491,9 @@ def drawn(seed: int) -> list[Fault]:
 
 def test_a_seed_draws_one_fault_of_every_kind_and_always_the_same() -> None:
     assert drawn(1) == drawn(1) != drawn(2)
-    assert [fault.kind.name for fault in drawn(1)] == list(kinds())
+    assert [fault.kind.name for fault in drawn(1)] == [name for name in kinds() if name != "engine_call"]
+    direct = draw_faults(random.Random(1), Topology(scheduler="direct"), 100.0)
+    assert [fault.kind.name for fault in direct] == list(kinds())
 
 
 def test_drawn_faults_lie_in_their_ranges_and_name_nodes_that_exist() -> None:

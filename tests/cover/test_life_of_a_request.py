@@ -43,8 +43,9 @@ def test_a_request_takes_the_steps_of_the_page_in_its_order() -> None:
 
     def note(frame: FrameType, event: str, _: Any) -> None:
         path = Path(frame.f_code.co_filename)
-        if event == "call" and "statemachine" in path.parts:
-            file = "/".join(path.parts[path.parts.index("statemachine") + 1 :])
+        if event == "call" and ("statemachine" in path.parts or "schedulers" in path.parts):
+            is_scheduler = path.parent.name == "schedulers"
+            file = "/".join(path.parts[-3 if is_scheduler else path.parts.index("statemachine") + 1 :])
             called.setdefault((file, frame.f_code.co_qualname), len(called))
 
     former = sys.getprofile()

@@ -12,8 +12,8 @@ from sim_stage import PROTOCOL, Played, Stage
 
 from kvpoll.sim.run import Run
 from kvpoll.sim.scenario import find, load_scenario
-from kvpoll.spec.trace import CollectiveEntered
 from kvpoll.sim.schedulers.lockstep import Collectives, Turns
+from kvpoll.spec.trace import CollectiveEntered
 
 HAPPY = load_scenario(find("happy"), PROTOCOL)
 

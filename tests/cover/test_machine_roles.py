@@ -163,7 +163,7 @@ def test_a_rank_that_leaves_on_purpose_is_no_longer_listed() -> None:
         ("RankUnregistered", ("tp2", 0), Registry("Ready", both, 2), "AnswerUnknownRank"),
         ("RankRegistered", ("tp1", 1, 2), Registry("Ready", later, 3), "AnswerRoute"),
         ("RankUnregistered", ("tp1", 0), Registry("Ready", later, 3), "AnswerStale"),  # its predecessor's goodbye
-        ("RankUnregistered", ("tp1", 1), Registry("Partial", one, 2), "AnswerRoute"),
+        ("RankUnregistered", ("tp1", 1), Registry("Partial", one, 2, draining=True), "AnswerRoute"),
         ("RankUnregistered", ("tp0", 0), Registry(), "AnswerRoute"),
     )
 
@@ -303,12 +303,12 @@ def test_sglang_routers_wait_for_both_legs() -> None:
 
 HOUSE = Path(__file__).resolve().parents[2]
 CARRIERS = {
-    "sender": ["statemachine/ranks/prefill.py", "statemachine/ranks/rank.py"],
-    "receiver": ["statemachine/ranks/decode.py", "statemachine/ranks/rank.py"],
-    "registration": ["statemachine/ranks/prefill.py"],
+    "sender": ["statemachine/ranks/sender.py", "statemachine/ranks/rank.py"],
+    "receiver": ["statemachine/ranks/receiver.py", "statemachine/ranks/rank.py"],
+    "registration": ["statemachine/ranks/registration.py"],
     "registry": ["sim/bootstrap.py"],
-    "peer": ["sim/engines.py"],
-    "collective": ["statemachine/ranks/lockstep.py"],
+    "peer": ["statemachine/ranks/peers.py"],
+    "collective": ["sim/schedulers/lockstep.py"],
     "router": ["statemachine/ranks/router.py"],
 }
 """Who steps the machines of a role and knows its orders by name."""

@@ -5,8 +5,8 @@ from __future__ import annotations
 from sim_stage import A, Stage
 
 from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.statemachine.ranks.host import Destination
 from kvpoll.statemachine.ranks.backlog import EARLY_MAX
+from kvpoll.statemachine.ranks.host import Destination
 from kvpoll.statemachine.ranks.uses import Uses
 
 NEXT = Incarnation(A.room, 1, 0)
@@ -38,7 +38,7 @@ def test_what_a_stranger_says_of_attempts_to_come_is_bounded() -> None:
     rank.deliver("RequestOpened", A, 1)
     for attempt in range(1, EARLY_MAX + 10):
         publish(rank, Incarnation(A.room, attempt, 0))
-    assert sum(map(len, rank._early.values())) == EARLY_MAX
+    assert sum(map(len, rank.backlog.early.values())) == EARLY_MAX
 
 
 def test_under_bare_room_numbers_there_is_no_next_attempt() -> None:
@@ -61,6 +61,7 @@ def test_a_room_takes_the_ranks_of_one_group_each_place_once() -> None:
     stage = Stage()
     rank, refused = stage.cluster().rank("P0"), []
     stage.world.send = lambda node, to, message, *told: refused.append((to, told[-1]))
+    stage.world.watch_peer = lambda node, peer: None  # these engines are not in the simulated cluster
     rank.uses = Uses(60.0)
     rank.deliver("RequestOpened", A, 2)
     for node in ("a/dp0/tp0", "a/dp1/tp1", "c/dp0/tp0", "b/dp0/tp1", "a/dp0/tp0"):

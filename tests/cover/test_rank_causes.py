@@ -37,11 +37,15 @@ for_s = 5
 
 
 @pytest.mark.parametrize(
-    ("text", "rid", "cause"), [(BUSY, "r1", "admission_timeout"), (WRITES_FAIL, "r0", "transfer_error")]
+    ("text", "profile", "rid", "cause"),
+    [
+        (BUSY, "reference+deadlines-are-fixed", "r1", "admission_timeout"),
+        (WRITES_FAIL, "reference", "r0", "transfer_error"),
+    ],
 )
-def test_both_sides_and_the_client_name_the_first_cause(text: str, rid: str, cause: str) -> None:
+def test_both_sides_and_the_client_name_the_first_cause(text: str, profile: str, rid: str, cause: str) -> None:
     """Every client of an admission timeout was told ``aborted_by_decode``."""
-    run = Played(text)
+    run = Played(text, profile)
     (told,) = run.of(Resulted, rid=rid)
     failed = {step.node: step.cause for step in run.of(Stepped, poll_after="Failed")}
     assert (told.cause, failed) == (cause, {"P0": cause, "D0": cause})
@@ -78,15 +82,15 @@ def test_whoever_is_aborted_before_the_first_token_is_told() -> None:
     cluster.router.submit("r0", 512, 4)
     while not stage.of(Committed):
         stage.until(stage.world.now + 0.01)
-    decode = cluster.rank("D0")
-    decode._abort(decode.entries["r0"], "decode_abort")
+    decode = cluster.worker("D0")
+    decode._abort(decode.jobs["r0"], "decode_abort")
     stage.until(stage.world.now + 0.1)
     assert [(event.ok, event.cause) for event in stage.of(Resulted)] == [(False, "decode_abort")]
 
 
 def test_an_abort_that_was_early_is_remembered_with_its_cause() -> None:
     stage = Stage()
-    prefill = stage.cluster().rank("P0")
+    prefill = stage.cluster().worker("P0")
     prefill.receive("Abort", A, 0, "D0", A, "client_left")
     prefill._open(Request("r0", A.pair, 1.0, 512, 4, 0, 0, 0, 0))
     (failed,) = stage.of(Stepped, node="P0", poll_after="Failed")

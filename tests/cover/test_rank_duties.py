@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 from sim_stage import A, Stage, shape
 
+from kvpoll.sim.schedulers.prefill import Work
 from kvpoll.sim.topology import Topology
 from kvpoll.spec.trace import Answered, Fenced, HealthReported, Released, Requested, Sent, Stepped
 from kvpoll.statemachine.ranks.engine import EngineShape
 from kvpoll.statemachine.ranks.host import Destination, Request
-from kvpoll.sim.schedulers.prefill import Work
 
 PAGES = 4
 
@@ -33,12 +33,13 @@ class Scene(Stage):
         world.refuse = lambda node, own: bool(self.refused.append(own)) or refuses
         cluster = self.cluster_of = self.cluster()
         self.prefill: Any = cluster.rank("P0")
+        self.scheduler: Any = cluster.worker("P0")
         self.decode: Any = cluster.rank("D0")
         tokens = PAGES * self.world.topology.page_tokens
         self.request = Request("r0", A.pair, 1.0, tokens, 4, 0, 0, 0, 0)
 
     def open(self) -> None:
-        self.prefill._open(self.request)
+        self.scheduler._open(self.request)
 
     def publish(self, count: int = PAGES) -> None:
         """Decode's metadata arrives, with so many pages."""
@@ -51,7 +52,7 @@ class Scene(Stage):
 
     def expose(self) -> None:
         """Decode's pages are known to prefill; then the client leaves."""
-        self.decode._open(self.request)
+        self.cluster_of.worker("D0")._open(self.request)
         self.until(self.world.now + 0.5)
         assert self.decode.rooms[A.room].local.lease == "Exposed"
         self.world.network.severed.append(("P0", "D0"))
@@ -80,7 +81,7 @@ def test_what_decode_gives_up_no_life_of_prefill_waits_for() -> None:
     scene = Scene()
     scene.cluster_of.prefill[0].crash()
     scene.cluster_of.prefill[0].start()
-    scene.prefill = scene.cluster_of.rank("P0")
+    scene.prefill, scene.scheduler = scene.cluster_of.rank("P0"), scene.cluster_of.worker("P0")
     scene.open()
     assert scene.seen() == ("Bootstrapping", None)
     scene.prefill.receive("Abort", A, 0, "D0", A, "prefill_lost")
@@ -96,13 +97,13 @@ def test_what_gets_no_bytes_needs_no_memory() -> None:
 
 def compute(scene: Scene, *chunks: int) -> None:
     """Prefill computes the prompt in chunks of so many pages."""
-    entry = scene.prefill.entries["r0"]
-    entry.state = entry.state._replace(state="Waiting")
-    scene.prefill._reserve(entry)
+    job = scene.scheduler.jobs["r0"]
+    job.state = job.state._replace(state="Waiting")
+    scene.scheduler._reserve(job)
     first = 0
     for chunk in chunks:
         tokens = chunk * scene.world.topology.page_tokens
-        scene.prefill._send_chunk(entry, Work("r0", first, tokens, first + tokens == scene.request.input_tokens))
+        scene.scheduler._send_chunk(job, Work("r0", first, tokens, first + tokens == scene.request.input_tokens))
         first += tokens
 
 
@@ -192,14 +193,15 @@ def test_what_an_acknowledged_writer_had_sent_is_refused_all_the_same() -> None:
 def test_no_life_of_a_writer_proves_the_end_of_another() -> None:
     """One that was stopped and replaced wrote into pages that were free: when its successor had spoken, or had died."""
     scene = Scene()
-    world: Any = scene.world
-    world.has_ended = lambda node, epoch: False
     scene.expose()
-    scene.decode.declare_dead("P0", 1)
+    peers = scene.decode.peers
+    scene.world.survivors["P0"] = 0
+    peers.heard("P0", 1)
+    assert peers.find("P0", 0).is_replaced
     scene.decode.receive("AbortAck", A, 0, 1)
-    scene.decode.declare_dead("P0", 2, 1)
+    peers.ended("P0", 1)
     assert scene.of(Released, node="D0", pool="kv") == []
-    scene.decode.declare_dead("P0", 1, 0)
+    peers.ended("P0", 0)
     assert scene.of(Released, node="D0", pool="kv")
 
 
@@ -214,23 +216,22 @@ def test_where_pages_go_without_proof_nobody_asks_for_one(defect: str) -> None:
 # -- leaving
 
 
-def test_a_rank_leaves_and_its_requests_go_on() -> None:
+def test_a_draining_rank_unregisters_when_decode_has_found_it_and_its_requests_go_on() -> None:
     scene = Scene()
     scene.open()
-    told: list[float] = []
-    began_s = scene.world.now
-    scene.prefill.leave(lambda: told.append(scene.world.now))
-    scene.until(began_s + 0.5)
-    assert scene.prefill.registration.state == "Left" and len(told) == 1 and told[0] > began_s
-    (answer,) = scene.of(Answered, node="P0", route="DELETE /route")
-    assert answer.status == 200
+    scene.prefill.drain()
+    scene.until(scene.world.now + 0.5)
+    assert scene.prefill.registrar.state == "Registered", "decode still has to look it up"
     assert not scene.of(HealthReported, node="P0")[-1].healthy
     scene.publish()
     compute(scene, PAGES)
     scene.until(scene.world.now + 0.5)
     assert scene.seen() == ("Success", None)
-    scene.prefill.leave(lambda: told.append(scene.world.now))
-    assert len(told) == 2 and len(scene.of(Requested, route="DELETE /route")) == 1
+    assert scene.prefill.registrar.state == "Left" and scene.prefill.is_drained
+    (answer,) = scene.of(Answered, node="P0", route="DELETE /route")
+    assert answer.status == 200
+    scene.prefill.drain()
+    assert len(scene.of(Requested, route="DELETE /route")) == 1
 
 
 def test_a_rank_that_has_left_stays_away_when_the_server_is_restarted() -> None:
@@ -239,24 +240,24 @@ def test_a_rank_that_has_left_stays_away_when_the_server_is_restarted() -> None:
     cluster = scene.world.cluster
     server = cluster.server_of("P0")
     server.stop()
-    scene.prefill.leave()
+    scene.prefill.drain()
     scene.until(scene.world.now + 1.0)
-    assert scene.prefill.registration.state == "Left"
+    assert scene.prefill.registrar.state == "Left"
     server.start()
     scene.until(scene.world.now + 60.0)
-    assert scene.prefill.registration.state == "Left" and server.registry.ranks == ()
+    assert scene.prefill.registrar.state == "Left" and server.registry.ranks == ()
 
 
-def test_a_rank_whose_loop_has_ended_can_leave_and_one_whose_process_has_ended_has_nothing_to_wait_for() -> None:
+def test_a_rank_whose_loop_has_ended_can_unregister_and_one_whose_process_has_ended_sends_nothing() -> None:
     scene = Scene("sglang-0.5.23")
     scene.prefill.stop_loop("illegal fact")
-    told: list[str] = []
-    scene.prefill.leave(lambda: told.append("left"))
+    scene.prefill.drain()
     scene.until(scene.world.now + 1.0)
-    assert told == ["left"] and len(scene.of(Requested, route="DELETE /route")) == 1
-    scene.prefill.timers.stopped = True
-    scene.prefill.leave(lambda: told.append("over"))
-    assert told == ["left", "over"]
+    assert scene.prefill.registrar.state == "Left" and len(scene.of(Requested, route="DELETE /route")) == 1
+    ended = Scene("sglang-0.5.23")
+    ended.prefill.timers.stopped = True
+    ended.prefill.drain()
+    assert ended.prefill.is_drained and ended.of(Requested, route="DELETE /route") == []
 
 
 # -- a dead sibling
@@ -268,11 +269,11 @@ def test_a_dead_prefill_rank_is_told_to_its_living_siblings_in_the_same_moment()
     cluster: Any = stage.cluster()
     request = Request("r0", A.pair, 1.0, 2048, 4, 0, 0, 0, 0)
     for node in ("P0/pp0", "P0/pp1", "D0"):
-        cluster.rank(node)._open(request)
+        cluster.worker(node)._open(request)
     while len(stage.of(Stepped, role="sender", poll_after="WaitingForInput")) < 2:
         stage.until(stage.world.now + 0.0005)
     died_s = stage.world.now
-    cluster.rank("D0").declare_dead("P0/pp0", 1)
+    cluster.rank("D0").peers.ended("P0/pp0", 0)
     assert "P0/pp1" in {event.to for event in stage.of(Sent, node="D0", message="Abort", t=died_s)}
     stage.until(died_s + 0.1)
     (failed,) = stage.of(Stepped, node="P0/pp1", poll_after="Failed", poll_before="WaitingForInput")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from sim_stage import A, Played, Stage, shape
+from sim_stage import Played, Stage, shape
 
 from kvpoll.sim.topology import Topology
 from kvpoll.spec.trace import Resulted
@@ -27,7 +27,7 @@ def test_a_request_that_comes_after_its_metadata_is_not_forgotten(profile: str) 
     assert [event.ok for event in stage.of(Resulted)] == [True]
 
 
-def two_requests(side: str, first_tokens: int, more: str = "") -> Played:
+def two_requests(side: str, first_tokens: int, more: str = "", **values: str) -> Played:
     """One request behind another, where this side has 12 pages of 512 tokens."""
     return Played(f"""
 [topology.{side}]
@@ -38,7 +38,7 @@ requests = [
   {{ at_s = 1.0, input_tokens = {first_tokens}, output_tokens = 16 }},
   {{ at_s = 1.1, input_tokens = 4000, output_tokens = 16 }},
 ]
-{more}""")
+{more}""", **values)  # fmt: skip
 
 
 @pytest.mark.parametrize("side", ["prefill", "decode"])
@@ -77,6 +77,8 @@ def test_a_prefill_rank_that_waits_for_pages_is_idle() -> None:
     short, long = (two_requests("prefill", 4000, f"{late}{late_s}") for late_s in (5, 15))
     waited_s = [run.of(Resulted, rid="r1")[0].t - run.of(Resulted, rid="r0")[0].t for run in (short, long)]
     assert min(waited_s) > 0
+    assert long.outcome.events - short.outcome.events <= 6, "one round of keep-alives"
+    short, long = (two_requests("prefill", 4000, f"{late}{late_s}", deadlines="fixed") for late_s in (5, 15))
     assert short.outcome.events == long.outcome.events
 
 
@@ -88,10 +90,11 @@ def test_a_survey_sees_searches_and_what_came_too_early_or_could_not_be_told() -
     cluster = stage.cluster()
     cluster.servers[0].stop()
     request = cluster.router.submit("r0", 512, 4)
-    prefill = cluster.rank(f"P0/dp{request.prefill_dp}")
+    prefill = cluster.worker(f"P0/dp{request.prefill_dp}")
     stage.until(stage.world.now + 0.5)
-    prefill.receive("Abort", Incarnation(request.pair[0], request.pair[1] + 1, 0), 0, "D0", A, "client_left")
-    assert dict(cluster.rank("D0").survey().tables)["searches"] == 1
+    retry = Incarnation(request.pair[0], request.pair[1] + 1, 0)
+    prefill.receive("Abort", retry, 0, "D0", retry, "client_left")
+    assert dict(cluster.worker("D0").survey().tables)["searches"] == 1
     left = dict(prefill.survey().tables)
     assert (left["early"], left["untold"]) == (1, 1)
 
@@ -100,10 +103,12 @@ def test_nobody_is_declared_dead_who_lives() -> None:
     """Detectors of prefill began with decode's epoch at -1, and took the first answer for that of a second life."""
     stage = Stage()
     cluster = stage.cluster()
+    cluster.router.submit("r0", 512, 4)  # ranks watch only the peers that they have met
+    stage.until(2.0)
     stage.world.network.severed.append(("P0", "D0"))
     cluster.disturb("P0")
-    stage.until(10.0)
+    stage.until(40.0)
     stage.world.network.restore("P0", "D0")
-    stage.until(20.0)
+    stage.until(50.0)
     assert stage.world.marks["peer_suspected"] == 2
     assert "peer_died" not in stage.world.marks

@@ -259,7 +259,7 @@ ON_THE_LINE = [
     ("no tokens", "output_tokens = 16", "output_tokens = 0", "", "output_tokens must be above 0"),
     ("fault", '"message_delay"', '"message_dealy"', "",
      "unknown fault 'message_dealy' (did you mean 'message_delay'?)"),
-    ("fault type", '"message_delay"', "5", "", "unknown fault '5' (valid: abort_storm, allocation_failure, bootstrap_amnesia, bootstrap_crash, bootstrap_error, bootstrap_late, bootstrap_slow, client_abort, clock_offset, decode_abort, dp_override, message_delay, ...)"),
+    ("fault type", '"message_delay"', "5", "", "unknown fault '5' (valid: abort_storm, allocation_failure, bootstrap_amnesia, bootstrap_crash, bootstrap_error, bootstrap_late, bootstrap_slow, client_abort, clock_offset, decode_abort, dp_override, drain, ...)"),
     ("target", '"P0/dp1"', '"P0/dp2"', "", "unknown node 'P0/dp2' (did you mean 'P0/dp1'?)"),
     ("target type", '"P0/dp1"', "0", "", "`target` must be text, got 0"),
     ("fault time", "at_s = 1.5", "at_s = -1.5", "", "`at_s` must be a non-negative number, got -1.5"),
@@ -345,7 +345,7 @@ def test_requests_are_checked_one_by_one() -> None:
     half = "`input_tokens` must be a non-negative integer, got 8.5"
     assert told("input_tokens = 8000", "input_tokens = 8.5") == half
     assert told("output_tokens = 2 ", "output_tokens = 0 ") == "output_tokens must be above 0"
-    assert told("at_s = 0.5", "room = 9223372036854775808, at_s = 0.5") == "room must be below 2**63"
+    assert told("at_s = 0.5", "room = 18446744073709551616, at_s = 0.5") == "room must be below 2**64"
     assert told("at_s = 0.1", "at = 0.1") == "unknown key 'at' (did you mean 'at_s'?)"
     requests = REQUESTS[REQUESTS.index("requests = [") :]
     text = TEXT.replace(POISSON, REQUESTS.replace(requests, "requests = 3\n"))
@@ -621,7 +621,7 @@ def test_the_page_about_scenarios_has_every_key_and_its_default() -> None:
     assert parse(small + budget).budget["total"] == 1
     shape = {*vars(read.topology.prefill), *Sizes._fields} - {"sizes"}
     for told, known in (
-        (said, scenario.KEYS.keys() - {"faults"}), (said["topology"], vars(plain.topology).keys() - {"decode"}),
+        (said, scenario.KEYS.keys() - {"faults"}), (said["topology"], {*vars(plain.topology), "transport"} - {"decode"}),
         (said["topology"]["prefill"], shape), (said["timing"], vars(plain.timing)), (said["fault"][0], scenario.FAULT),
         (said["workload"]["requests"][0], scenario.REQUEST), (said["expect"][0], scenario.EXPECTATION),
     ):  # fmt: skip

@@ -20,6 +20,7 @@ from kvpoll.spec.trace import (
     Violated,
 )
 from kvpoll.statemachine.decisions import entry_key
+from kvpoll.statemachine.ranks.host import Listing
 
 HTTP_S = 0.002
 NODE = "P0"
@@ -77,6 +78,8 @@ def test_a_rank_that_leaves_is_not_listed(client: Client) -> None:
     client.put("P0/tp1", epoch=1)
     assert client.ask("DELETE /route", ("P0/tp1", 0)) == (409, None)
     assert client.ask("DELETE /route", ("P0/tp1", 1)) == (200, None)
+    assert client.ask("GET /route") == (200, {"P0/tp0": 0}), "its sibling may still have admitted requests"
+    assert client.ask("DELETE /route", ("P0/tp0", 0)) == (200, None)
     assert client.ask("GET /route") == (503, None)
 
 
@@ -377,8 +380,9 @@ def test_asking_again_for_a_route_that_was_refused_is_a_repeat() -> None:
     """R3 could not see these: a route of a former life was asked for every second, each time as if for the first."""
     stage = Stage()
     cluster = stage.cluster()
-    (detector,) = (each for each in cluster.decode[0].detectors if each.target == "P0")
-    detector.state = detector.state._replace(epoch=1)  # a life that the server has not heard of
+    peers = cluster.rank("D0").peers
+    peers.meet("P0", Listing(0))
+    peers.ended("P0", 0)  # the server has not heard of that
     cluster.router.submit("r0", 1000, 10)
     stage.until(4.5)
     assert stage.world.marks["stale_route_refused"] == 4

@@ -7,23 +7,24 @@ from typing import Any
 import pytest
 from sim_stage import Played, Stage, shape
 
-from kvpoll.sim.engines import Detector
 from kvpoll.sim.topology import Topology
 from kvpoll.spec.trace import Stepped
+from kvpoll.statemachine.ranks.host import Listing
 
 
 class Watched:
-    """One detector of P0 on decode rank D0, and what it said of it."""
+    """Decode rank D0 with a request on P0, its detector, and what its peer table concluded."""
 
     def __init__(self, **values: Any) -> None:
-        self.stage = Stage(heartbeat_interval_s=2, heartbeat_max_failure=3, **values)
+        self.stage = Stage(heartbeat_interval_s=2, heartbeat_max_failure=3, heartbeat_max_silent=8, **values)
         self.cluster = self.stage.cluster()
         self.said: list[tuple[str, int | None]] = []
-        rank = self.cluster.rank("D0")
-        rank.suspect = lambda engine: self.said.append(("suspected", None))
-        rank.declare_dead = lambda engine, epoch: self.said.append(("dead", epoch))
-        self.detector = Detector(rank, "P0", "P0")
-        rank.engine.detectors = [self.detector]
+        rank = self.rank = self.cluster.rank("D0")
+        rank.suspect = lambda name, epoch=None: self.said.append(("suspected", epoch))
+        rank.declare_dead = lambda name, epoch: self.said.append(("dead", epoch))
+        rank.concerns = lambda name, epoch: True
+        self.peer = rank.peers.meet("P0", Listing(0))
+        (self.detector,) = self.cluster.decode[0].detectors
 
     def after(self, seconds: float) -> None:
         self.stage.until(self.stage.world.now + seconds)
@@ -45,28 +46,30 @@ def test_a_disturbance_that_was_nothing_costs_one_probe(watched: Watched) -> Non
     watched.detector.disturb()
     assert watched.stage.world.scheduled_events() == before + 1
     assert watched.stage.cost(10_000) == 0
-    assert watched.detector.state.state == "Alive"
+    assert watched.peer.state.state == "Alive"
 
 
 def test_a_peer_is_suspected_after_the_last_miss_that_is_allowed(watched: Watched) -> None:
     watched.cluster.prefill[0].crash()
     watched.after(4.0)
-    assert (watched.said, watched.detector.state.state) == ([], "Suspect")
+    assert (watched.said, watched.peer.state.state) == ([], "Suspect")
     watched.after(2.0)
-    assert (watched.said, watched.detector.state.state) == ([("suspected", None)], "Lost")
+    assert (watched.said, watched.peer.state.state) == ([("suspected", 0)], "Lost")
     watched.after(100.0)
-    assert watched.said == [("suspected", None)]
+    assert watched.said == [("suspected", 0)]
 
 
 def test_a_peer_that_comes_back_in_the_same_life_is_alive_again(watched: Watched) -> None:
     """A partition: nobody died, so nobody is declared dead."""
     watched.stage.world.network.severed.append(("P0", "D0"))
     watched.cluster.disturb("P0")
-    watched.after(20.0)
-    assert watched.said == [("suspected", None)]
+    watched.after(14.0)
+    assert (watched.said, watched.peer.state.state) == ([], "Suspect"), "silence gets more misses than a refusal"
+    watched.after(2.0)
+    assert watched.said == [("suspected", 0)]
     watched.stage.world.network.severed.clear()
     watched.after(2.0)
-    assert (watched.said, watched.detector.state.state) == ([("suspected", None)], "Alive")
+    assert (watched.said, watched.peer.state.state) == ([("suspected", 0)], "Alive")
 
 
 def test_a_new_epoch_declares_the_former_life_dead(watched: Watched) -> None:
@@ -74,8 +77,8 @@ def test_a_new_epoch_declares_the_former_life_dead(watched: Watched) -> None:
     watched.after(20.0)
     watched.cluster.prefill[0].start()
     watched.after(2.0)
-    assert watched.said == [("suspected", None), ("dead", 1)]
-    assert (watched.detector.state.state, watched.detector.state.epoch) == ("Alive", 1)
+    assert watched.said == [("suspected", 0), ("dead", 0)]
+    assert [(peer.state.state, peer.epoch) for peer in watched.rank.peers.instances()] == [("Alive", 1)]
 
 
 def test_a_restart_between_two_probes_is_seen_by_its_epoch(watched: Watched) -> None:
@@ -83,7 +86,7 @@ def test_a_restart_between_two_probes_is_seen_by_its_epoch(watched: Watched) -> 
     watched.cluster.prefill[0].crash()
     watched.cluster.prefill[0].start()
     watched.after(2.0)
-    assert watched.said == [("dead", 1)]
+    assert watched.said == [("dead", 0)]
 
 
 def test_probes_of_the_bootstrap_server_see_neither() -> None:
@@ -92,7 +95,7 @@ def test_probes_of_the_bootstrap_server_see_neither() -> None:
     watched.cluster.prefill[0].crash()
     watched.cluster.prefill[0].start()
     watched.after(10.0)
-    assert watched.said == []
+    assert watched.said == [] and not {"peer_suspected", "peer_died"} & watched.stage.world.marks.keys()
 
 
 def test_a_dead_watcher_asks_nobody(watched: Watched) -> None:
@@ -106,6 +109,8 @@ def test_detectors_of_a_rank_probe_at_their_own_phase() -> None:
     """Otherwise twelve ranks would fail their rooms in the same microsecond, which no cluster does."""
     stage = Stage(Topology(prefill=shape(), decode=shape(tp=4)))
     cluster = stage.cluster()
+    for rank in cluster.decode[0].ranks.values():
+        rank.peers.meet("P0", Listing(0))
     cluster.prefill[0].crash()
     stage.until(30)
     suspected = [event.t for event in stage.events if getattr(event, "mark", "") == "peer_suspected"]
@@ -136,10 +141,10 @@ for_s = 0.5
 
 
 def test_the_death_of_writers_is_proof_that_they_are_quiet() -> None:
-    """Decode learns which of its writers died, as a mask, and their pages need not drain any more."""
+    """Decode learns of each writer's death, as a mask, and the pages are free after the last."""
     run = Played(LATE_WRITE)
-    (died,) = run.of(Stepped, node="D0", fact="PeerDied")
-    assert died.detail == 0b11
+    first, died = run.of(Stepped, node="D0", fact="PeerDied")
+    assert (first.detail, first.lease_after, died.detail) == (0b01, "Draining", 0b10)
     assert (died.poll_before, died.poll_after, died.lease_before, died.lease_after) == (
         "Failed", "Retired", "Draining", "Released",
     )  # fmt: skip

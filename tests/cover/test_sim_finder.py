@@ -157,9 +157,12 @@ def decode_rooms(story: Story) -> list[Any]:
     return list(rank.rooms.values())
 
 
-@pytest.mark.parametrize(("cause", "asks"), [("engine_crashed", False), ("client_left", False), ("test", True)])
-def test_what_the_router_has_seen_for_itself_it_tells_both_sides(cause: str, asks: bool) -> None:
-    """A search would end at prefill's next life, which would keep an abort of a request that never comes (R2)."""
+@pytest.mark.parametrize(("cause", "asks"), [("engine_crashed", False), ("client_left", True), ("test", True)])
+def test_a_failed_request_looks_for_prefill_unless_the_router_saw_an_engine_die(cause: str, asks: bool) -> None:
+    """That search would end at a restarted prefill, which would keep an abort of a request that never comes (R2).
+
+    If the client has left, only decode can tell prefill: with prefill first, the router has closed that leg.
+    """
     story = Story(profile=ALONE)
     request = story.plant.router.submit("r0", 1000, 4)
     story.until(3.0)

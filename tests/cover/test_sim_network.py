@@ -204,7 +204,7 @@ def test_chance_is_named_and_seeded() -> None:
 def test_each_rank_is_late_in_its_own_way() -> None:
     """Ranks that were refused at the same moment do not all come back at the same moment."""
     stage = Stage(Topology(prefill=EngineShape(sizes=Sizes(tp=4))))
-    delays_s = [stage.world.jitter(rank, 8.0, 0.75, 1.0) for rank in stage.cluster().prefill[0].ranks.values()]
+    delays_s = [stage.world.jitter(node, 8.0, 0.75, 1.0) for node in stage.cluster().prefill[0].ranks]
     assert len(set(delays_s)) == 4 and all(6.0 <= delay_s <= 8.0 for delay_s in delays_s)
 
 

@@ -49,7 +49,7 @@ class Cards:
         return fault
 
     def contents(self, node: str, pages: range) -> list[PageTag | None]:
-        found = self.cluster.rank(node).kv.read(tuple(pages), ("P0", "P1"))
+        found = self.cluster.worker(node).kv.read(tuple(pages), ("P0", "P1"))
         assert not any(found["P1"])
         return list(found["P0"])
 
@@ -74,14 +74,14 @@ def test_a_write_is_posted_lands_and_settles(cards: Cards) -> None:
     assert posted.write == landed.write == settled.write
     assert cards.outcomes == [(4, "P0", "completed")]
     assert cards.contents("D0", range(12, 16)) == [PageTag(A.pair, "P0", 2, 0, length=4)]
-    assert cards.cluster.rank("D0").row_owners[5] == (A.pair, "P0")
+    assert cards.cluster.worker("D0").kv.rows[5] == (A.pair, "P0")
 
 
 def test_the_row_travels_with_the_last_write_only(cards: Cards) -> None:
     cards.post("P0", "D0", 1, last=False)
     cards.stage.until(2)
     assert cards.stage.of(WritePosted)[0].row is None
-    assert cards.cluster.rank("D0").row_owners[5] is None
+    assert cards.cluster.worker("D0").kv.rows == {}
 
 
 def test_writes_queue_behind_each_other_on_a_card(cards: Cards) -> None:
@@ -120,7 +120,7 @@ def test_a_write_of_nothing_takes_the_time_of_a_page(cards: Cards) -> None:
     cards.post("P0", "D0", 0)
     cards.stage.until(2)
     assert cards.outcomes == [(1, "P0", "completed")]
-    assert cards.cluster.rank("D0").row_owners[5] == (A.pair, "P0")
+    assert cards.cluster.worker("D0").kv.rows[5] == (A.pair, "P0")
 
 
 @pytest.mark.parametrize("target", ["P0", "D0", "*"])
@@ -150,14 +150,14 @@ def test_a_partial_write_places_half_between_failing_and_settling(cards: Cards) 
     (landed,) = cards.stage.of(WriteLanded)
     assert landed.pages == (10, 11)
     assert round(landed.t - 1.0, 6) == 0.255
-    assert cards.cluster.rank("D0").row_owners[5] is None
+    assert cards.cluster.worker("D0").kv.rows == {}
 
 
 def test_a_late_write_lands_on_whoever_owns_the_pages_by_then(cards: Cards) -> None:
     cards.fault("write_late", "P0", share=1.0, late_s=3.0)
     cards.post("P0", "D0", 2)
     cards.stage.until(2)
-    cards.cluster.rank("D0").kv.place("P0", B.pair, 0, 0, (10,))
+    cards.cluster.worker("D0").kv.place("P0", B.pair, 0, 0, (10,))
     cards.stage.until(6)
     assert cards.outcomes == [(3002, "P0", "completed")]
     assert cards.contents("D0", range(10, 11)) == [PageTag(A.pair, "P0", 0, 0)]
@@ -227,6 +227,6 @@ def test_the_cards_of_a_dead_engine_are_idle(cards: Cards) -> None:
     cards.cluster.decode[0].crash()
     cards.cluster.decode[0].start()
     cards.cluster.transport.forget("P0")
-    cards.post("P0", "D0", 1)
+    cards.post("P0", "D0", 1, who=A._replace(epoch=1))
     cards.stage.until(1.1)
     assert cards.outcomes == [(1, "P0", "completed")]

@@ -11,7 +11,6 @@ from hypothesis import strategies as st
 from sim_stage import Stage, scenario, shape
 
 from kvpoll.cli import main
-from kvpoll.sim import swarm
 from kvpoll.sim.faults import MOMENTS, Fault, Injector, kinds
 from kvpoll.sim.swarm import NUMBERS, STRENGTHS, Pick, Swarm, draw_swarm
 from kvpoll.sim.topology import Topology, rank_names
@@ -57,7 +56,7 @@ def test_some_seeds_have_few_kinds_and_some_have_many() -> None:
 
 def test_every_kind_is_in_about_as_often_as_it_is_out() -> None:
     present = Counter(pick.kind for draw in DRAWS for pick in draw.picks)
-    assert present.keys() == kinds().keys()
+    assert present.keys() == kinds().keys() - {"engine_call"}, "which needs the direct scheduler"
     assert all(120 < number < 280 for number in present.values())
 
 
@@ -70,7 +69,7 @@ def test_two_kinds_are_often_seen_without_each_other() -> None:
 
 def test_a_kind_that_leaves_the_vocabulary_changes_no_draw_of_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
     rest = {name: kind for name, kind in kinds().items() if name != "abort_storm"}
-    monkeypatch.setattr(swarm, "kinds", lambda: rest)
+    monkeypatch.setattr("kvpoll.sim.faults.kinds", lambda: rest)
     for seed in range(50):
         if len(DRAWS[seed].picks) > 1:
             faults = tuple(fault for fault in DRAWS[seed].faults if fault.kind.name != "abort_storm")

@@ -19,7 +19,10 @@ from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput, Source
 
 PROTOCOL = load()
-QUICK = ("one-room-small", "notices", "shared-room-small", "two-rooms-small", "peer-restart-small", "dp-plain-replicas")
+QUICK = (
+    "one-room-small", "notices", "shared-room-small", "two-rooms-small", "peer-restart-small", "dp-plain-replicas",
+    "drain", "prefill-first", "any-call", "false-suspicion", "write-unsettled",
+)  # fmt: skip
 BROKEN = (("one-room-small", "before-sglang-24772"), ("shared-room-small", "sglang-0.5.23"))
 BROKEN_GROUP = ("tp-small", "before-sglang-24772")
 """Both ranks ask the bootstrap server: an order has to say whose request is answered."""
@@ -31,12 +34,21 @@ def explored(name: str, profile: str = "reference") -> Explored:
     return explore(load_scenario(find(name), PROTOCOL), PROTOCOL, PROTOCOL.profile(profile), limits)
 
 
-@pytest.mark.parametrize("name", QUICK)
+@pytest.mark.parametrize("name", [*QUICK, pytest.param("stale-resume", marks=pytest.mark.slow)])
 def test_the_reference_holds_in_every_order(name: str) -> None:
     found = explored(name)
     assert not found.stopped and {name: each.text for name, each in found.broken.items()} == {}
     assert set(found.unfired) <= {"clock_offset"}, "a fault that never strikes"
     assert len(found.unjudged) < 10
+
+
+def test_pages_stay_quarantined_where_the_transport_cannot_prove_that_a_writer_has_exited() -> None:
+    """The same scenario holds over shm. Over nixl the pages leak, and are never reused unsafely."""
+    text = find("peer-restart-small").read_text(encoding="utf-8") + '[topology]\ntransport = "nixl"\n'
+    scenario, reference = parse_scenario(Source("here.toml", text), PROTOCOL, "here"), PROTOCOL.profile("reference")
+    found = explore(scenario, PROTOCOL, reference)
+    assert not found.stopped and found.broken.keys() == {"R1"}
+    assert write(PROTOCOL, found, found.broken["R1"]) is not None, "the simulator leaks in the same order"
 
 
 def test_a_router_that_waits_for_both_legs_hears_of_the_one_that_ended_well() -> None:

@@ -24,8 +24,8 @@ from kvpoll.spec.source import Source
 from kvpoll.statemachine.agreement import Decision
 from kvpoll.statemachine.ranks.pool import Pool
 from kvpoll.statemachine.ranks.receiver import Receiver
-from kvpoll.statemachine.ranks.sender import Sender
 from kvpoll.statemachine.ranks.router import Router
+from kvpoll.statemachine.ranks.sender import Sender
 from kvpoll.statemachine.words import GUARDS, UPDATES
 
 # ---------------------------------------------------------------------------------------------------- scenarios
@@ -138,6 +138,13 @@ kind = "bootstrap_late"
 target = "B0"
 for_s = 20
 """,
+    "prefill drains before decode has looked it up": ONE + """
+[[fault]]
+kind = "drain"
+target = "P0"
+at_s = 1.0001
+for_s = 10
+""",
     "the bootstrap server is slow": ONE + """
 [[fault]]
 kind = "bootstrap_slow"
@@ -146,7 +153,8 @@ at_s = 0.5
 for_s = 5
 slow_s = 2
 """,
-    "decode has no memory for two minutes": TWO.replace("output_tokens = 200", "output_tokens = 9000"),
+    "decode has no memory for two minutes": TWO.replace("= 200", "= 4500") + "[timing]\nhostile_s = 160\n",
+    "decode has no memory for an hour": TWO.replace("= 200", "= 120_000") + "[timing]\nhostile_s = 4000\n",
     "prefill never hears of a request": ONE + """
 [timing]
 hostile_s = 200
@@ -260,6 +268,16 @@ def ring_the_first_only(self: Any, name: str, at: float) -> None:
         self._fire(first, name)
 
 
+def never_ring(self: Any, incarnation: Any, name: str) -> None:
+    self._repeats = True  # the periodic check, which enforces the overall limit, is never scheduled either
+
+
+def renew_for_ever(self: Any) -> bool:
+    for entry in self.entries.values():
+        entry.admitted_s = max(entry.admitted_s, self.timers.clock_s() - 60.0)
+    return bool(REAL["renew"](self))
+
+
 def accuse_the_peer(self: Receiver, own: Any, about: Any, origin: Any) -> None:
     REAL["arm_deadline"](self, own, "waiting" if about == "admission" else about, origin)
 
@@ -280,6 +298,10 @@ def leave_untold(self: Any, machine: Any, entry: Any, fact: str) -> bool:
 def ask_at_once(self: Any) -> None:
     if self._unanswered:
         self.host.after(0.01, self._ask_again)
+
+
+def unregister_at_once(self: Sender) -> None:
+    self.registrar.register("LeaveRequested")
 
 
 def forget_at_once(profile: Any) -> dict[str, float]:
@@ -326,7 +348,7 @@ MUTANTS = [Mutant(*row) for row in (
      RANKS + "receiver.Receiver.release_pages", release_twice),
     ("S9", "a failed leg is answered with success", "writes fail",
      RANKS + "router.Router._answer", answer_ok),
-    ("S9", "messages do not say why", "decode has no memory for two minutes",
+    ("S9", "messages do not say why", "decode has no memory for an hour",
      RANKS + "rank.Rank.cause_of", nothing),
     ("S10", "metadata is sent before there is memory", "one request",
      RANKS + "receiver.Receiver._publish", publish_unreserved),
@@ -335,7 +357,9 @@ MUTANTS = [Mutant(*row) for row in (
     ("S12", "a newcomer takes a room that is alive", REUSED,
      "statemachine.machine.RoomMachine._take_foreign", take_the_room),
     ("L1", "no timer ever rings", "a write takes longer than any deadline",
-     RANKS + "timers.Timers.arm", nothing),
+     RANKS + "timers.Timers.arm", never_ring),
+    ("L1", "timeouts are renewed without an overall limit", "decode has no memory for an hour",
+     RANKS + "rank.Rank._renew", renew_for_ever),
     ("L2", "the router does not cancel decode's leg", "prefill gives up while decode waits for memory",
      RANKS + "router.Router._cancel", cancel_prefill),
     ("L4", "nobody registers again with a server that lost its memory", "the bootstrap server loses its memory",
@@ -348,6 +372,8 @@ MUTANTS = [Mutant(*row) for row in (
      RANKS + "receiver.Receiver.arm_deadline", accuse_the_peer),
     ("L8", "eight pages are never granted", "one request",
      RANKS + "pool.Pool.reserve", reserve_seldom),
+    ("L8", "a draining sender unregisters at once", "prefill drains before decode has looked it up",
+     RANKS + "sender.Sender._withdraw", unregister_at_once),
     ("R1", "a finished transfer keeps its source pages", "one request",
      RANKS + "sender.Sender.release_pages", nothing),
     ("R2", "an announced room waits for its owner for ever", "prefill never hears of a request",

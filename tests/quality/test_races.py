@@ -156,7 +156,7 @@ def test_24772_before_the_receiver_is_revived_without_a_route() -> None:
     (stopped,) = run.of(trace.LoopStopped)
     assert (stopped.node, stopped.loop, stopped.t) == ("D0", "scheduler", illegal.t)
     assert run.of_pair(trace.Addressed, pair) == []
-    request = dict.fromkeys(("rooms", "requests", "by_pair", "aux_rows", "waiting"), 1) | {"kv_pages": 8}
+    request = dict.fromkeys(("rooms", "requests", "by_pair", "leases", "aux_rows", "waiting"), 1) | {"kv_pages": 8}
     assert run.left() == {"D0": request | {"commands": 4}}  # the loop that has ended never reads of the probes
     assert run.of(trace.Resulted) == []  # the client of r0 and every later one waits
 
@@ -271,7 +271,7 @@ def test_22901_before_decode_addresses_a_rank_that_has_no_request() -> None:
     ]
     assert not run.resulted("r1").ok
     assert run.resulted("r1").t - admitted.t > 300
-    assert run.left() == {addressed.peer: {"rooms": 1, "destinations": 1, "askers": 1}}
+    assert run.left() == {addressed.peer: {"rooms": 1, "rooms_by_peer": 1, "destinations": 1, "askers": 1}}
 
 
 @pytest.mark.parametrize("label", ["after-sglang-22901", "reference"])
