@@ -27,10 +27,12 @@ BROKEN = (("one-room-small", "before-sglang-24772"), ("shared-room-small", "sgla
 BROKEN_GROUP = ("tp-small", "before-sglang-24772")
 """Both ranks ask the bootstrap server: an order has to say whose request is answered."""
 
+STATES_MAX = {BROKEN_GROUP[0]: 6_000, "stale-resume": 1_500_000}
+
 
 @functools.lru_cache(maxsize=2)
 def explored(name: str, profile: str = "reference") -> Explored:
-    limits = Limits(states=6_000 if name == BROKEN_GROUP[0] else 100_000)
+    limits = Limits(states=STATES_MAX.get(name, 100_000))
     return explore(load_scenario(find(name), PROTOCOL), PROTOCOL, PROTOCOL.profile(profile), limits)
 
 
