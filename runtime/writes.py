@@ -150,10 +150,14 @@ class Writes:
             if is_of(write.destination.node, node) and write.destination.epoch == epoch:
                 self._drained(handle, write)
 
-    def forget(self, node: str) -> None:
-        """Nothing concerns this peer any more. What it may still be reading or placing stays, with its memory."""
-        if not any(write.destination.node == node for write in (*self._pending.values(), *self._unsettled.values())):
+    def forget(self, node: str, epoch: int) -> None:
+        """Nothing concerns this instance any more. What it may still be reading or placing stays, with its memory."""
+        writes = (*self._pending.values(), *self._unsettled.values())
+        busy = {write.destination.epoch for write in writes if write.destination.node == node}
+        if not busy:
             self.transport.let_go(node)
+        elif epoch not in busy and (disconnect := getattr(self.transport, "disconnect", None)) is not None:
+            disconnect(node, epoch)
 
     def post(
         self, own: Incarnation, destination: Destination, chunk: int, first: int, pages: tuple[int, ...], last: bool,

@@ -131,13 +131,13 @@ class Transport(Protocol):
     def connect(self, descriptor: bytes, node: str, epoch: int) -> Any:
         """The peer whose ``register`` returned this descriptor, as a handle for ``post``. Does not wait for it:
         a peer that cannot be reached fails the writes that are posted to it. The same descriptor gives the same peer.
-        A descriptor of a newer ``epoch`` of ``node`` retires the older peer: writes still queued for it fail.
+        Several epochs of one ``node`` may be in use at once: one drains while its successor serves.
         Raises TransportError when the descriptor is not one of this transport.
         """
 
     def let_go(self, node: str) -> None:
         """Let go of what the connection to an owner costs: it has gone, or nothing concerns it. It may be connected
-        again.
+        again. A transport may also have ``disconnect(node, epoch)``, which does this for one instance.
         """
 
     def post(self, peer: Any, copies: Copies, tag: Tag) -> int:

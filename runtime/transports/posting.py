@@ -115,13 +115,10 @@ class Hello(msgspec.Struct, array_like=True, frozen=True):
 MISHEARD: Final = "the hello was not understood: run the same kvpoll on both sides"
 
 
-def refusal_of(hello: Hello, secrets: Iterable[bytes], newest: dict[str, int]) -> str | None:
-    """Why an owner does not let this writer in, or None. newest: lives of the writers that were let in."""
+def refusal_of(hello: Hello, secrets: Iterable[bytes]) -> str | None:
+    """Why an owner does not let this writer in, or None. Epochs are not compared: a predecessor may be draining."""
     if not any(hmac.compare_digest(hello.secret, known) for known in secrets):
         return "the secret is wrong: fetch the owner's descriptor again"
-    if hello.epoch < newest.get(hello.node, hello.epoch):
-        return "a newer epoch of this node has already connected"
-    newest[hello.node] = hello.epoch
     return None
 
 

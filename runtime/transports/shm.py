@@ -107,7 +107,7 @@ class Listener:
         self.secret = secrets.token_bytes(SECRET_BYTES)
         self._files = list(files)
         self._on_death = on_death
-        self._newest: dict[str, int] = {}
+        self._fenced: set[tuple[str, int]] = set()
         self._admitting = threading.Lock()
         self._clients: dict[_Client, None] = {}  # in the order in which they came
         self._stopping = False
@@ -193,7 +193,7 @@ class Listener:
     def fence(self, node: str, epoch: int) -> bool:
         """Let this life of a writer in no more; has it none of this memory? From any thread."""
         with self._admitting:
-            self._newest[node] = max(epoch + 1, self._newest.get(node, 0))
+            self._fenced.add((node, epoch))
             return all(client.life != (node, epoch) for client in list(self._clients))
 
     def _refusal_of(self, connection: socket.socket, hello: Hello | None) -> str | None:
@@ -202,7 +202,9 @@ class Listener:
         _, user, _ = struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
         if user not in (0, os.geteuid()):
             return "the process belongs to another user"
-        return refusal_of(hello, (self.secret,), self._newest)
+        if (hello.node, hello.epoch) in self._fenced:
+            return "this process was replaced and is fenced; a restarted one needs a new epoch"
+        return refusal_of(hello, (self.secret,))
 
     def _let_go(self, selector: selectors.BaseSelector, client: _Client) -> None:
         selector.unregister(client.connection)
@@ -210,8 +212,7 @@ class Listener:
         self._clients.pop(client, None)
         if client.life is None or self._stopping:
             return
-        node, epoch = client.life
-        if client.said_bye and epoch >= self._newest.get(node, 0):
+        if client.said_bye and client.life not in self._fenced:
             return  # it may come again; one that was fenced may not, and this is the end that ``fence`` had waited for
         if any(other.life == client.life for other in self._clients):
             return  # it connected again before its old connection was seen to end

@@ -135,7 +135,6 @@ class Receiver:
         self.accepted: dict[Incarnation, Allows] = {}
         self.writers: dict[Incarnation, set[str]] = {}
         self._lanes: dict[Lane, Hello] = {}
-        self._newest: dict[str, int] = {}
         self._open: dict[Lane, None] = {}  # in the order in which they came
         self.closing = False
         try:
@@ -171,16 +170,15 @@ class Receiver:
     def admit(self, lane: Lane, hello: Hello) -> str | None:
         """Why this writer is not let in, or None. Its older connection is ended first: a welcome proves it quiet."""
         with self._lock:
-            refusal = refusal_of(hello, (self.secret_of(hello.node), self.cookie), self._newest)
+            refusal = refusal_of(hello, (self.secret_of(hello.node), self.cookie))
             if refusal is not None:
                 return refusal
             his = {other: said for other, said in self._lanes.items() if said.node == hello.node}
             if any(said.epoch == hello.epoch and said.writer != hello.writer for said in his.values()):
                 return "another engine of this name and epoch is writing: give each a name, or an epoch, of its own"
             self._lanes[lane] = hello
-        older = [
-            other for other, said in his.items() if said.epoch < hello.epoch or said.connection == hello.connection
-        ]
+        place = (hello.epoch, hello.connection)
+        older = [other for other, said in his.items() if (said.epoch, said.connection) == place]
         is_quiet = not self.closing and all(other.end(_RETIRE_LIMIT_S) for other in older)
         return None if is_quiet else "the owner is closing, or this writer's last connection"
 

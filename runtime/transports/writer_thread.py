@@ -265,11 +265,10 @@ class Peer:
 P = TypeVar("P", bound=Peer)
 
 
-class _Life(NamedTuple, Generic[P]):
-    """The present life of a node that this process writes to."""
+class _Instance(NamedTuple, Generic[P]):
+    """One process instance of an owner."""
 
     descriptor: bytes
-    epoch: int
     peer: P
 
 
@@ -289,7 +288,7 @@ class PostingTransport(Generic[P]):
         self.node, self.epoch, self.writes = node, epoch, PostedWrites(wake)
         self.regions: tuple[Region, ...] = ()
         self.space = Space([])
-        self._lives: dict[str, _Life[P]] = {}
+        self._instances: dict[tuple[str, int], _Instance[P]] = {}
         self._ended: list[P] = []
         self._closed = False
 
@@ -353,23 +352,20 @@ class PostingTransport(Generic[P]):
         return self.descriptor
 
     def connect(self, descriptor: bytes, node: str, epoch: int) -> P:
-        """The owner behind the descriptor; a newer epoch of its node retires the older peer. Raises TransportError."""
-        known = self._lives.get(node)
-        if known is not None and known[:2] == (descriptor, epoch):
+        """The owner behind the descriptor. Each epoch of a node is a peer of its own. Raises TransportError."""
+        known = self._instances.get((node, epoch))
+        if known is not None and known.descriptor == descriptor:
             return known.peer
         peer = self._reach(decode(self.name, descriptor, self.form, node, epoch))
-        if known is not None and known.epoch > epoch:
-            self._retire(peer, f"{node} epoch {epoch} is over: epoch {known.epoch} has come")
-            return peer
-        self._lives[node] = _Life(descriptor, epoch, peer)
+        self._instances[node, epoch] = _Instance(descriptor, peer)
         if known is not None:
-            self._retire(known.peer, f"{node} epoch {known.epoch} is over: epoch {epoch} has come")
+            self._retire(known.peer, f"{node} epoch {epoch} has sent another descriptor")
         return peer
 
     @property
     def peers(self) -> list[P]:
         """All that may be written to."""
-        return [life.peer for life in self._lives.values()]
+        return [each.peer for each in self._instances.values()]
 
     def accept(self, incarnation: Incarnation, allows: Allows) -> None:
         """Nothing: whoever has the owner's descriptor can write to all of its memory."""
@@ -383,10 +379,15 @@ class PostingTransport(Generic[P]):
         return not self.caps.one_sided
 
     def let_go(self, node: str) -> None:
-        """Let go of a node that nothing is written to any more; it may be connected again."""
-        life = self._lives.pop(node, None)
-        if life is not None:
-            self._retire(life.peer, f"{node} was disconnected")
+        """Disconnect from all instances of a node that nothing is written to any more; it may be connected again."""
+        for known in [known for known in self._instances if known[0] == node]:
+            self.disconnect(*known)
+
+    def disconnect(self, node: str, epoch: int) -> None:
+        """Disconnect from one instance of a node. Writes that are still queued for it fail."""
+        known = self._instances.pop((node, epoch), None)
+        if known is not None:
+            self._retire(known.peer, f"{node} was disconnected")
 
     def post(self, peer: P, copies: Copies, tag: Tag) -> int:
         """Start a write. A range outside the regions of either side fails it, drained, before any byte is moved."""

@@ -140,8 +140,9 @@ def test_an_admitted_writer_s_end_is_reported_once_and_a_bye_is_none(owner: Owne
         os.close(file)
     third.send(wire.BYE)
     third.close()
+    assert owner.transport.fence("prefill0", 1)
     with owner.knock(owner.hello(epoch=1)) as late:
-        assert "a newer epoch" in str(answered(late.recv(256))[0])
+        assert "is fenced" in str(answered(late.recv(256))[0])
     assert owner.deaths == [("prefill0", 1)]
 
 
@@ -261,15 +262,17 @@ def test_memory_that_cannot_be_used_is_named() -> None:
     made.close()
 
 
-def test_a_newer_life_retires_the_older_peer_without_feigning_a_death(owner: Owner) -> None:
+def test_disconnecting_an_instance_does_not_feign_a_death(owner: Owner) -> None:
     made = writer()
     assert write(made, owner, one(0, 8)).state == "done"
     older = made.connect(owner.descriptor, "decode0", 1)
     assert made.connect(owner.descriptor, "decode0", 1) is older
     made.connect(descriptors.encode("shm", msgspec.structs.replace(owner.body, epoch=2)), "decode0", 2)
+    assert write(made, owner, one(0, 8)).state == "done", "a predecessor may still be draining"
+    made.disconnect("decode0", 1)
     assert eventually(lambda: owner.transport._listener and not owner.transport._listener._clients)
     progress = made.poll(made.post(older, one(0, 8), Tag(ROOM, 2)))
-    assert progress.drained and "epoch 2 has come" in str(progress.reason)
+    assert progress.drained and "was disconnected" in str(progress.reason)
     made.close()
     assert owner.deaths == []
 

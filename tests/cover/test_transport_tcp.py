@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import select
 import socket
 import struct
 import threading
@@ -158,14 +159,10 @@ def test_a_wrong_cookie_is_refused(owner: Owner) -> None:
     assert serves(owner)
 
 
-def test_an_older_life_of_a_writer_is_refused_after_a_newer_one_and_loses_its_connection(owner: Owner) -> None:
-    older = owner.greeted(epoch=1)
-    newer = owner.greeted(epoch=2)
-    assert is_closed(older)
-    with owner.knock() as raw:
-        raw.sendall(wire.pack(descriptors.Hello("prefill0", 1, owner.cookie)))
-        assert "a newer epoch" in str(answer(raw).refusal)
-    newer.close()
+def test_epochs_of_a_writer_do_not_exclude_each_other(owner: Owner) -> None:
+    """A draining predecessor lost its connection, and a successor with an earlier clock was refused."""
+    with owner.greeted(epoch=2) as first, owner.greeted(epoch=3) as second, owner.greeted(epoch=1) as third:
+        assert select.select([first, second, third], [], [], 0)[0] == [], "none is closed"
 
 
 @pytest.mark.parametrize(
@@ -550,17 +547,17 @@ def test_memory_that_it_cannot_send_is_refused() -> None:
     made.close()
 
 
-def test_one_descriptor_is_one_peer_and_an_older_life_takes_no_writes(owner: Owner) -> None:
+def test_one_descriptor_is_one_peer_until_its_instance_is_disconnected(owner: Owner) -> None:
     writer = transport("prefill0")
     writer.register([allocate(NBYTES)])
     newer = descriptors.encode("tcp", msgspec.structs.replace(owner.body, epoch=2))
     peer = writer.connect(owner.descriptor, "decode0", 1)
+    successor = writer.connect(newer, "decode0", 2)
     assert writer.connect(owner.descriptor, "decode0", 1) is peer
-    writer.connect(newer, "decode0", 2)
-    again = writer.connect(owner.descriptor, "decode0", 1)
-    for retired in (peer, again):
-        progress = writer.poll(writer.post(retired, one(0, 8), Tag(ROOM, 1)))
-        assert progress.state == "failed" and progress.drained and "epoch 2 has come" in str(progress.reason)
+    writer.disconnect("decode0", 1)
+    progress = writer.poll(writer.post(peer, one(0, 8), Tag(ROOM, 1)))
+    assert progress.state == "failed" and progress.drained and "was disconnected" in str(progress.reason)
+    assert writer.peers == [successor]
     writer.close()
 
 

@@ -102,10 +102,10 @@ def test_a_write_that_never_began_is_given_up_with_its_request(stage: Stage) -> 
 
 def test_a_peer_is_let_go_when_nothing_is_written_to_it(stage: Stage) -> None:
     stage.send("slow", 1)
-    stage.writes.forget("slow")
+    stage.writes.forget("slow", 1)
     assert stage.transport.left == []
     stage.settle(Progress("failed", True, "its end"))
-    stage.writes.forget("slow")
+    stage.writes.forget("slow", 1)
     assert stage.transport.left == ["slow"] and stage.told[1] == ["failed", "settled"]
 
 
