@@ -11,11 +11,11 @@ from typing import Any
 
 import pytest
 
-from kvpoll.staging.real_run import Staging
 from kvpoll.sim.run import Outcome, Run
 from kvpoll.sim.scenario import Scenario, find, load_scenario
 from kvpoll.spec.protocol import load
 from kvpoll.spec.trace import Committed
+from kvpoll.staging.real_run import Staging
 
 PROTOCOL = load()
 SPEED = 10.0

@@ -8,7 +8,6 @@ from dataclasses import replace
 
 import pytest
 
-from kvpoll.staging.cluster.pattern import fill, read
 from kvpoll.runtime.pools.aux_row import AuxRow, pack, unpack
 from kvpoll.runtime.pools.layout import Layout
 from kvpoll.runtime.pools.plan import Copier, Published
@@ -18,6 +17,7 @@ from kvpoll.runtime.transports.interface import Copies, Tag, Transport
 from kvpoll.runtime.transports.shm_memory import allocate
 from kvpoll.spec.trace import PageTag
 from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.staging.cluster.pattern import fill, read
 
 LIMIT_S = 60.0
 INCARNATION = Incarnation(77, 2, 0)

@@ -20,10 +20,10 @@ from pathlib import Path
 from typing import Any
 
 from kvpoll.commands.engine import serving, stage
-from kvpoll.staging.incident import Result
 from kvpoll.commands.plan import Plan, prepare
 from kvpoll.sim.scenario import names_available
 from kvpoll.spec.source import BadInput
+from kvpoll.staging.incident import Result
 
 
 def measure(engine: str, connector: str, names: list[str], keep: Any) -> None:

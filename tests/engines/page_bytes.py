@@ -15,8 +15,8 @@ from typing import Any
 
 from asking import alone, answered
 
-from kvpoll.staging.servers.server import Pair, prompt
 from kvpoll.runtime.transfer import DecodeTransfer, PrefillTransfer, numbers
+from kvpoll.staging.servers.server import Pair, prompt
 
 FILE = "pages.jsonl"
 RIGHT, REVERSED, SWAPPED = range(3)

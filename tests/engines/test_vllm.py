@@ -15,12 +15,12 @@ from asking import alone, answered, is_free
 from page_bytes import SEEN, compare_pages
 
 from kvpoll.commands.engine import stage
-from kvpoll.staging.incident import RIGHT, Result
 from kvpoll.commands.plan import Plan, prepare
+from kvpoll.spec.source import BadInput
+from kvpoll.staging.incident import RIGHT, Result
 from kvpoll.staging.servers.model import make
 from kvpoll.staging.servers.server import prompt
 from kvpoll.staging.servers.vllm import VLLMPair as Pair
-from kvpoll.spec.source import BadInput
 
 COUNT = 16
 

@@ -26,9 +26,6 @@ sys.path.insert(0, str(Path(__file__).parents[1] / "cover"))
 from slow_transports import SLOW
 
 from kvpoll.judge.merged import Tail, merged
-from kvpoll.staging.cluster import pattern
-from kvpoll.staging.cluster.config import Lengths, Plan
-from kvpoll.staging.cluster.launcher import Engine, Launcher, Member
 from kvpoll.runtime.pools.layout import Layout
 from kvpoll.runtime.pools.pool import KVPool
 from kvpoll.runtime.transports.interface import Region
@@ -46,6 +43,9 @@ from kvpoll.spec.trace import (
     Resulted,
     Stepped,
 )
+from kvpoll.staging.cluster import pattern
+from kvpoll.staging.cluster.config import Lengths, Plan
+from kvpoll.staging.cluster.launcher import Engine, Launcher, Member
 from kvpoll.statemachine.ranks.engine import EngineShape
 from kvpoll.statemachine.ranks.host import Request
 

@@ -8,8 +8,8 @@ from typing import Final
 import pytest
 from real_cluster import protocol
 
-from kvpoll.staging.real_run import Staging
 from kvpoll.sim.scenario import find, load_scenario
+from kvpoll.staging.real_run import Staging
 
 RACES: Final = ["sglang-24772", "sglang-25125"]
 

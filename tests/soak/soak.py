@@ -37,8 +37,6 @@ from hostile import damaged, deliver, whole
 from soak_engine import REQUEST_BYTES, fate, serve, weight
 
 from kvpoll.judge.merged import LiveJudge
-from kvpoll.staging.cluster.child import Child
-from kvpoll.staging.cluster.launcher import free_port
 from kvpoll.spec.invariants import PAUSE
 from kvpoll.spec.protocol import load
 from kvpoll.spec.trace import (
@@ -53,6 +51,8 @@ from kvpoll.spec.trace import (
     Surveyed,
 )
 from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.staging.cluster.child import Child
+from kvpoll.staging.cluster.launcher import free_port
 
 ROUTER, OUTAGE, CUT = "R", "bootstrap_amnesia", "message_drop"
 WINDOW, REUSED_SHARE, PROBES = 96, 0.05, 16
