@@ -293,7 +293,9 @@ class Host:
             return wire.AbortAck(incarnation, arguments[0])
         if kind == "KeepAlive":
             return wire.as_command(wire.KeepAlive(incarnation, arguments[1]))
-        return wire.Goodbye("closed") if kind == "Goodbye" else wire.as_command(wire.KeepAliveAck(incarnation))
+        if kind == "KeepAliveAck":
+            return wire.as_command(wire.KeepAliveAck(incarnation))
+        return wire.Goodbye("closed") if kind == "Goodbye" else wire.as_command(wire.Leaving(incarnation))
 
     def why(self, pair: Pair, cause: str) -> str:
         """A failure cause, followed by the reason that was given for it."""
@@ -341,9 +343,9 @@ class Host:
                 peers.meet(name, Listing(epoch, envelope.endpoint))
             if kind is wire.Missed:
                 peers.restored(name)
-            elif kind is wire.Goodbye:
-                self.rank.receive("Goodbye", Incarnation(0, 0, self.epoch), name, epoch)
-        if kind is not wire.Goodbye and kind.__name__ in self.rank.MESSAGES:
+            elif kind is wire.Goodbye or (kind is wire.Leaving and "Leaving" in self.rank.MESSAGES):
+                self.rank.receive(kind.__name__, Incarnation(0, 0, self.epoch), name, epoch)
+        if kind is not wire.Goodbye and kind is not wire.Leaving and kind.__name__ in self.rank.MESSAGES:
             self._hand(names[-1], envelope, message)
 
     def _hand(self, node: str, envelope: Envelope, message: Any) -> None:
@@ -402,7 +404,7 @@ class Host:
             self.writes.end(peer.name, peer.epoch)
             if self.presumed is not None:
                 self.presumed.peer_ended()
-        self.writes.forget(peer.name)
+        self.writes.forget(peer.name, peer.epoch)
 
     def _hang_up(self, address: str) -> None:
         if all(peer.address != address for peer in self.rank.peers.instances()):

@@ -33,7 +33,7 @@ ROOMLESS_CAUSES: Final[frozenset[str]] = frozenset(
 
 MESSAGES: Final = (
     "Request", "Cancel", "FirstToken", "Error", "Metadata", "Abort", "AbortAck", "Status Success", "Status Failed",
-    "Drain", "KeepAlive", "KeepAliveAck", "Goodbye", "StageStatus", "Step", "Agreed",
+    "Drain", "KeepAlive", "KeepAliveAck", "Leaving", "Goodbye", "StageStatus", "Step", "Agreed",
 )  # fmt: skip
 """Control messages as traces name them."""
 

@@ -42,6 +42,7 @@ GUARDS: Final[dict[str, Callable[[Any, Any, Profile], Any]]] = {
     "was_last_write": lambda state, *_: state.last and state.outstanding == 1,
     "no_write_outstanding": lambda state, *_: state.outstanding == 0,
     "is_owned": lambda state, *_: state.owned,
+    "engine_is_busy": lambda state, detail, _: bool(detail),  # with earlier requests only; this one may be in its inbox
     # -- receivers
     "has_routes": lambda state, *_: state.contacted,
     "outcome_is_failed": lambda state, detail, _: detail[1] == "Failed",

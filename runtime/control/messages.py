@@ -173,6 +173,10 @@ class KeepAliveAck(_OfRoom, frozen=True):
     """Hint, prefill to decode: this request is still queued, computing or being sent."""
 
 
+class Leaving(_OfRoom, frozen=True):
+    """Hint, prefill to decode: this rank has unregistered, so look it up again for new requests. The room is 0."""
+
+
 Message = Metadata | Abort | Status | AbortAck | Ping | Pong | Goodbye | Command | Reply | Missed
 
 _encode: Final = msgspec.msgpack.Encoder().encode
@@ -203,10 +207,10 @@ def decode(frame: bytes) -> tuple[Envelope, tuple[Message, ...]]:
         raise MalformedMessage("malformed", str(error)) from None
 
 
-_HINTS: Final = {kind.__name__: msgspec.msgpack.Decoder(kind).decode for kind in (KeepAlive, KeepAliveAck)}
+_HINTS: Final = {kind.__name__: msgspec.msgpack.Decoder(kind).decode for kind in (KeepAlive, KeepAliveAck, Leaving)}
 
 
-def as_command(hint: KeepAlive | KeepAliveAck) -> Command:
+def as_command(hint: KeepAlive | KeepAliveAck | Leaving) -> Command:
     """Wrap a hint for sending."""
     return Command(type(hint).__name__, _encode(hint))
 

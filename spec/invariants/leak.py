@@ -27,13 +27,15 @@ class QuiesceZero(Monitor):
 class BoundedMaps(TimedMonitor):
     """R2. A room is *ownerless* on a node while it is Announced, or numbered without a RequestOpened. At most
     ``ownerless_rooms`` are so at once (reported where the bound is crossed, with the pair that crosses it),
-    and none for longer than ``ownerless_s`` (reported at the deadline, once for each room).
+    and none for longer than ``ownerless_s`` (reported at the deadline, once for each room). Renewals of its timeout
+    extend that, up to ``limit_s``.
     """
 
     invariant = "R2"
 
     def begin(self) -> None:
         self._ownerless: defaultdict[str, dict[int, tuple[Pair, float]]] = defaultdict(dict)
+        self._renewed: set[tuple[str, Pair, float]] = set()
 
     @staticmethod
     def heeds(step: Kind) -> bool:
@@ -50,6 +52,8 @@ class BoundedMaps(TimedMonitor):
             known = self._ownerless[event.node].get(event.incarnation.room)
             if known is not None and known[0] != event.incarnation.pair:
                 self._orphan(event)
+            elif known is not None and "RenewDeadline" in event.actions:
+                self._renewed.add((event.node, *known))
         elif after in GONE:
             self._ownerless[event.node].pop(event.incarnation.room, None)
         elif before in GONE:
@@ -64,7 +68,13 @@ class BoundedMaps(TimedMonitor):
 
     def lapse(self, deadline: float, expected: tuple[str, Pair, float]) -> None:
         node, pair, since = expected
-        if self._ownerless[node].get(pair[0]) == (pair, since):
+        is_renewed = expected in self._renewed and deadline - since < self.bounds.limit_s
+        self._renewed.discard(expected)
+        if self._ownerless[node].get(pair[0]) != (pair, since):
+            return
+        if is_renewed:
+            self.expect(deadline + self.bounds.ownerless_s, expected)
+        else:
             text = f"nobody opened the room within {self.bounds.ownerless_s:g} s, and it is still there"
             self.violate(deadline, node, pair, text)
 

@@ -290,7 +290,8 @@ class Served(Monitor):
             loads = [load for load in self._loads.values() if pair in load.shares]
             is_timeout = str(event.cause).partition(":")[0].endswith("_timeout")
             is_early = is_timeout and admitted_t is not None and event.t - admitted_t < self.bounds.limit_s
-            if loads and pair not in self._given_up and (is_early or not any(load.was_full for load in loads)):
+            is_unloaded = bool(loads) and not any(load.was_full for load in loads)
+            if pair not in self._given_up and (is_early or is_unloaded):
                 text = f"request {event.rid} failed ({event.cause}), and nothing had been done to it"
                 self.violate(event.t, event.node, pair, text)
             for load in loads:

@@ -13,12 +13,15 @@ UNOPENED_BYTES: Final = 16_384
 
 
 class Backlog:
-    """early: messages for the next attempt, by room number. announced: room number -> peer -> units it has used."""
+    """early: messages for the next attempt, by room number. announced: room number -> peer -> units it has used.
+    announced_s: when each of those rooms was first heard of.
+    """
 
     def __init__(self) -> None:
         self.early: dict[int, list[tuple[Any, ...]]] = {}
         self.early_count = 0
         self.announced: dict[int, dict[str, int]] = {}
+        self.announced_s: dict[int, float] = {}
         self._used: dict[str, int] = {}
 
     def settle(self) -> None:
@@ -45,14 +48,16 @@ class Backlog:
         """May this peer announce another room, with a message of this size?"""
         return self._used.get(peer, 0) + 1 + nbytes // UNOPENED_BYTES <= UNOPENED_MAX
 
-    def charge(self, number: int, peer: str, nbytes: int) -> None:
+    def charge(self, number: int, peer: str, nbytes: int, now_s: float) -> None:
         """Count a message about a room that is only announced against its sender."""
+        self.announced_s.setdefault(number, now_s)
         units, cost = self.announced.setdefault(number, {}), 1 + nbytes // UNOPENED_BYTES
         units[peer] = units.get(peer, 0) + cost
         self._used[peer] = self._used.get(peer, 0) + cost
 
     def refund(self, number: int) -> None:
         """A room was admitted or forgotten, so it no longer counts against those who announced it."""
+        self.announced_s.pop(number, None)
         for peer, cost in self.announced.pop(number, {}).items():
             self._used[peer] -= cost
             if not self._used[peer]:

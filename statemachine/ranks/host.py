@@ -84,7 +84,8 @@ class PeerInstance:
     name: what this rank calls it. own_name: what it calls itself in messages; an engine can be reached under several
     addresses. address: where it listens, opaque. layers: those that it has registered, if any. state: of the failure
     detector. is_replaced: it will serve nothing any more, though it may only be paused. has_ended: it is proven to
-    write no more. answers_again: a process with its epoch has answered after its end. was_told_goodbye: by this rank.
+    write no more. answers_again: a process with its epoch has answered after its end. last_notice: the
+    "Leaving" or "Goodbye" that this rank has sent it.
     """
 
     def __init__(self, name: str, listing: Listing) -> None:
@@ -94,7 +95,8 @@ class PeerInstance:
         self.address = listing.address or name
         self.layers = listing.layers
         self.state = Peer("Alive", listing.epoch)
-        self.is_replaced = self.has_ended = self.answers_again = self.was_told_goodbye = False
+        self.is_replaced = self.has_ended = self.answers_again = False
+        self.last_notice = ""
 
 
 class Writer(Protocol):

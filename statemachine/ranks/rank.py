@@ -13,7 +13,7 @@ from kvpoll.statemachine.agreement import BOOTSTRAPPING, FAILED, REPORTS, Report
 from kvpoll.statemachine.decisions import believes_in_attempts, illegal_fact_stops, renews_deadlines
 from kvpoll.statemachine.machine import IllegalFact, Room, RoomMachine
 from kvpoll.statemachine.ranks.client import Client, Entry, RankConfig
-from kvpoll.statemachine.ranks.host import Host, is_of
+from kvpoll.statemachine.ranks.host import Host, PeerInstance, is_of
 from kvpoll.statemachine.ranks.peers import PeerTable
 from kvpoll.statemachine.ranks.uses import Uses
 
@@ -157,10 +157,11 @@ class Rank(ABC):
     def say_goodbye(self) -> None:
         """Before the process exits: report to every peer that this rank writes no more, if that is true."""
         for peer in self.peers.instances() if self.is_draining and self.is_quiet else ():
-            self._send_goodbye(peer.name, peer.epoch)
+            self._notify(peer, "Goodbye")
 
-    def _send_goodbye(self, name: str, epoch: int) -> None:
-        self.host.send(self.node, name, "Goodbye", Incarnation(0, 0, epoch), self.node, self.epoch)
+    def _notify(self, peer: PeerInstance, message: str) -> None:
+        peer.last_notice = message
+        self.host.send(self.node, peer.name, message, Incarnation(0, 0, peer.epoch), self.node, self.epoch)
 
     # -- what the engine reads; any thread may
 

@@ -47,6 +47,7 @@ class Receiver(Rank):
         "Status": "receive_status",
         "AbortAck": "receive_ack",
         "KeepAliveAck": "receive_keep_alive",
+        "Leaving": "receive_leaving",
     }
 
     def __init__(self, host: Host, client: Client, config: RankConfig) -> None:
@@ -160,6 +161,10 @@ class Receiver(Rank):
     def receive_keep_alive(self, incarnation: Incarnation) -> None:
         """A prefill rank still holds the request."""
         self.deliver("KeepAliveReceived", incarnation)
+
+    def receive_leaving(self, incarnation: Incarnation, node: str, epoch: int) -> None:
+        """A prefill rank only finishes what it has. New requests belong to its successor."""
+        self.rerouted(node)
 
     def keep_alive(self, entry: Entry) -> None:
         """Ask the prefill ranks whether they still hold a request, unless it waits for memory that is quarantined."""

@@ -48,6 +48,7 @@ class Router:
     """Dispatches every request to one prefill and one decode replica.
 
     computing: requests that decode has not been sent yet. draining: engines that get no new requests.
+    held_drains: those of them that have not been told yet, because a request that is computing will still come.
     FORGETTABLE: what is cached, or counted for people, and decides nothing.
     """
 
@@ -59,6 +60,7 @@ class Router:
         self.active: dict[str, tuple[Request, Routed]] = {}
         self.computing: set[str] = set()
         self.draining: set[str] = set()
+        self.held_drains: set[str] = set()
         self.attempts: dict[int, int] = {}
         self.override: Callable[[Request], int] | None = None
         self.reuse_room: Callable[[], int | None] | None = None
@@ -101,16 +103,27 @@ class Router:
             hook(request)
         if fleet.prefill_first:
             self.computing.add(rid)
-        for side in SIDES[:1] if fleet.prefill_first else SIDES:
-            self._send(side, request, "Request", ("open", request))
+        for side in SIDES:
+            if self.draining and self._engine(side, request) in self.draining:
+                host.emit(GivenUp(host.now, "R", pair, "endpoint_draining"))
+                host.after(0.0, self.leg_answered, request, side, "endpoint_draining")
+            elif side == "prefill" or not fleet.prefill_first:
+                self._send(side, request, "Request", ("open", request))
         return request
 
     def drain(self, engine: str) -> None:
-        """Send an engine no new requests, and order each of its replicas to drain, after those already sent."""
-        side, number = "prefill" if engine[0] == "P" else "decode", int(engine[1:])
-        for dp in range(getattr(self.fleet, side).sizes.dp):
-            self._send(side, Request("all", (0, 0), 0.0, 0, 0, number, dp, number, dp), "Drain", ("drain",))
+        """Send an engine no new requests, and order its replicas to drain once they have all those admitted before."""
         self.draining.add(engine)
+        self.held_drains.add(engine)
+        self._order_drains()
+
+    def _order_drains(self) -> None:
+        expecting = {self._engine("decode", self.active[rid][0]) for rid in self.computing}
+        for engine in sorted(self.held_drains - expecting):
+            self.held_drains.remove(engine)
+            side, number = "prefill" if engine[0] == "P" else "decode", int(engine[1:])
+            for dp in range(getattr(self.fleet, side).sizes.dp):
+                self._send(side, Request("all", (0, 0), 0.0, 0, 0, number, dp, number, dp), "Drain", ("drain",))
 
     def engine_drained(self, engine: str) -> None:
         """A drained engine has exited. No request was waiting for it."""
@@ -160,10 +173,6 @@ class Router:
     def _send(self, side: str, request: Request, message: str, command: tuple[Any, ...]) -> None:
         """One message to an engine's controller; a dead engine refuses, a severed one loses it."""
         engine, leader = self._engine(side, request), self._ranks(side, request)[0]
-        if engine in self.draining and message == "Request":
-            self.host.emit(GivenUp(self.host.now, "R", request.pair, "endpoint_draining"))
-            self.host.after(0.0, self.leg_answered, request, side, "endpoint_draining")
-            return
         is_heard = self.fleet.command(engine, leader, request, message, command)
         if not is_heard and message == "Request":
             self.host.after(self.fleet.latency_s, self.leg_answered, request, side, "connection_refused")
@@ -193,6 +202,7 @@ class Router:
     def engine_crashed(self, name: str) -> None:
         """Connections to a dead engine are reset."""
         self.draining.discard(name)
+        self.held_drains.discard(name)
         for request, _ in list(self.active.values()):
             for side in SIDES:
                 if self._engine(side, request) == name:
@@ -211,6 +221,8 @@ class Router:
                 self._cancel(request, argument, state.cause or "cancelled")
         if request.rid not in self.active:
             self.computing.discard(request.rid)
+        if self.held_drains:
+            self._order_drains()
 
     def _answer(self, request: Request, state: Routed, ok: bool) -> None:
         host = self.host

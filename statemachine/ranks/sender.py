@@ -14,7 +14,7 @@ from kvpoll.statemachine.ranks.backlog import Backlog
 from kvpoll.statemachine.ranks.client import Client, Entry, RankConfig
 from kvpoll.statemachine.ranks.engine import prefill_timers
 from kvpoll.statemachine.ranks.host import Destination, Host, Listing, unique_index
-from kvpoll.statemachine.ranks.rank import Rank
+from kvpoll.statemachine.ranks.rank import LIVE, Rank
 from kvpoll.statemachine.ranks.registration import Registrar
 from kvpoll.statemachine.ranks.uses import unless_taken, use_of
 
@@ -233,7 +233,17 @@ class Sender(Rank):
             own = self.uses.presumed(room, told, use_of(node, theirs))
             if own == room.incarnation:
                 self.peers.meet(node, Listing(theirs.epoch))
-                self.deliver("KeepAliveReceived", own, None, (node, theirs))
+                self.deliver("KeepAliveReceived", own, self._is_busy_since(own.room), (node, theirs))
+
+    def _is_busy_since(self, number: int) -> bool:
+        """Has the engine worked on earlier requests, and admitted none, since this room was announced?
+
+        Then the request may be waiting in its inbox. An engine that is idle, or admits others, has lost it.
+        """
+        since_s, newest = self.backlog.announced_s.get(number), next(reversed(self.entries.values()), None)
+        if since_s is None or newest is None or newest.admitted_s > since_s:
+            return False
+        return any(self.poll(entry) in LIVE for entry in self.entries.values())
 
     def _meant(
         self, message: str, told: Incarnation, node: str, theirs: Incarnation, arguments: tuple[Any, ...], nbytes: int
@@ -265,7 +275,7 @@ class Sender(Rank):
             self.host.send(self.node, node, "AbortAck", theirs, self.unique_index, self.epoch)
 
     def _announced(self, room: Room, node: str, nbytes: int) -> None:
-        self.backlog.charge(room.incarnation.room, node, nbytes)
+        self.backlog.charge(room.incarnation.room, node, nbytes, self.timers.clock_s())
         if self.is_draining:
             self._never_open(room)
 
@@ -368,11 +378,11 @@ class Sender(Rank):
             self.registrar.register("LeaveRequested")
 
     def _part(self) -> None:
-        """Say Goodbye to each peer that has no request here any more, so that it looks for the successor."""
+        """Make every peer look for the successor: by Goodbye if it has no request here any more, else by Leaving."""
         for peer in self.peers.instances():
-            if not peer.was_told_goodbye and not self.concerns(peer.name, peer.epoch):
-                peer.was_told_goodbye = True
-                self._send_goodbye(peer.name, peer.epoch)
+            message = "Leaving" if self.concerns(peer.name, peer.epoch) else "Goodbye"
+            if peer.last_notice not in (message, "Goodbye"):
+                self._notify(peer, message)
 
     # -- conclusions of the peer table
 
