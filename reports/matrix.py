@@ -19,14 +19,17 @@ import tomllib
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor, as_completed
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from kvpoll import sim, spec, statemachine
+from kvpoll.reports import presets
 from kvpoll.sim.explorer.counterexample import write
 from kvpoll.sim.explorer.explore import UNENDED, Limits, explore
 from kvpoll.sim.run import Run
 from kvpoll.sim.scenario import find, load_scenario, names_available
+from kvpoll.sim.topology import TRANSPORTS
 from kvpoll.spec.invariants import INVARIANTS
 from kvpoll.spec.protocol import load
 from kvpoll.spec.trace import Requested, Stalled, Stepped, Surveyed
@@ -52,11 +55,12 @@ CANDIDATES: Final = Path(__file__).with_name("candidates.toml")
 
 
 class Task(NamedTuple):
-    """One scenario under one profile, explored or run."""
+    """One scenario under one profile, explored or run. transport: a preset that replaces the scenario's."""
 
     how: str
     scenario: str
     profile: str
+    transport: str = ""
 
 
 def tasks(names: Sequence[str], profiles: Iterable[str]) -> list[Task]:
@@ -65,6 +69,7 @@ def tasks(names: Sequence[str], profiles: Iterable[str]) -> list[Task]:
     todo += [("explored", name) for name in sorted(names, key=_size_of)]
     found = [Task(how, name, profile) for how, name in todo for profile in profiles]
     found += [Task("explored", each["model"], profile) for each in candidates() for profile in _profiles_of(each)]
+    found += [Task("explored", name, "reference", transport) for name, transport in presets.cases() if name in names]
     return list(dict.fromkeys(found))
 
 
@@ -82,6 +87,9 @@ def perform(task: Task) -> dict[str, Any]:
     """What came of one: steps (or seconds) until each broken invariant, and why others could not be judged."""
     protocol = load()
     scenario = load_scenario(find(task.scenario), protocol)
+    if task.transport:
+        proofs: Mapping[str, Any] = TRANSPORTS[task.transport]
+        scenario = replace(scenario, topology=replace(scenario.topology, **proofs))
     profile = protocol.with_defects(scenario.defects).profile(task.profile)
     if task.how == "run":
         events: list[Any] = []
@@ -114,7 +122,7 @@ def make(folder: Path, names: Sequence[str], jobs: int) -> dict[str, Any]:
     former = json.loads(path.read_text(encoding="utf-8")) if path.exists() else {}
     if former.get("code") == matrix["code"]:
         matrix |= {"seconds": former["seconds"], "found": former["found"]}
-    known = {Task(each["how"], each["scenario"], each["profile"]) for each in matrix["found"]}
+    known = {Task(*(each[name] for name in Task._fields)) for each in matrix["found"]}
     distinct = {digest: name for name, digest in reversed(digests.items())}
     todo = [task for task in tasks(names, distinct.values()) if task not in known]
     began = time.monotonic() - matrix["seconds"]
@@ -179,7 +187,7 @@ def page(matrix: Mapping[str, Any]) -> str:
     """The matrix for people."""
     by_profile: dict[str, list[Any]] = defaultdict(list)
     profiles = matrix["spec"]
-    for each in matrix["found"]:
+    for each in (each for each in matrix["found"] if not each.get("transport")):
         same = [name for name in profiles if profiles[name] == profiles.get(each["profile"])]
         for name in same or [each["profile"]]:
             by_profile[name].append(each)
@@ -214,6 +222,8 @@ def page(matrix: Mapping[str, Any]) -> str:
         "",
         f"{', '.join(CLOCKED)} need a clock, so they are checked only in timed simulations.",
         *(f"\n[{number}] {why}." for why, number in notes.items()),
+        "",
+        *presets.section([each for each in matrix["found"] if each.get("transport")]),
         "",
         "## Commands that reproduce the violations",
         "",

@@ -18,9 +18,16 @@ COMMITTED = json.loads(Path(matrix.__file__).with_name("matrix.json").read_text(
 def test_the_matrix_is_of_these_tables_and_the_reference_breaks_in_no_cell() -> None:
     protocol = load()
     assert COMMITTED["spec"] == {name: protocol.profile(name).digest for name in protocol.profiles}, "run make matrix"
-    of_reference = [each for each in COMMITTED["found"] if each["profile"] == "reference"]
+    of_reference = [each for each in COMMITTED["found"] if each["profile"] == "reference" and not each["transport"]]
     assert len(of_reference) > 10 and not any(each["broken"] for each in of_reference)
     assert matrix.page(COMMITTED) == Path(matrix.__file__).with_name("matrix.md").read_text(encoding="utf-8")
+
+
+def test_no_transport_costs_safety_and_only_one_without_proof_leaks_pages() -> None:
+    broken = {each["transport"]: set() for each in COMMITTED["found"] if each["transport"]}
+    for each in COMMITTED["found"]:
+        broken.get(each["transport"], set()).update(each["broken"])
+    assert broken == {"shm": set(), "tcp": set(), "nixl": {"R1"}}
 
 
 def test_every_invariant_that_a_defect_is_said_to_break_is_broken_where_it_is() -> None:
