@@ -100,7 +100,8 @@ class PrefillScheduler(Scheduler):
     def report(self, job: Job) -> Report:
         """With prefill first, a request is computed without waiting for decode."""
         report = self.rank.report(job.entry)
-        return Report(WAITING) if self.engine.prefill_first and report.poll == BOOTSTRAPPING else report
+        is_ready = self.engine.prefill_first and report.poll == BOOTSTRAPPING and not job.entry.is_parked
+        return Report(WAITING) if is_ready else report
 
     # -- events of the rank
 
@@ -114,7 +115,7 @@ class PrefillScheduler(Scheduler):
         elif poll == "WaitingForInput" and self.engine.prefill_first and pair in self.by_pair:
             self.host.after(0.0, self._send_prompt, self.by_pair[pair])
         if self.pp == 0:
-            if poll not in NOTHING_TO_DO:
+            if poll not in NOTHING_TO_DO or (poll == "Bootstrapping" and self.engine.prefill_first):
                 self.turns.wake()
         elif pair in self.by_pair:
             self._replicate(self.by_pair[pair])

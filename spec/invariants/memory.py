@@ -63,6 +63,7 @@ class PageLifetime(Monitor):
         self._fenced: Recent[tuple[str, Incarnation], None] = Recent()
         self._writes: dict[int, trace.WritePosted] = {}
         self._surviving: set[int] = set()
+        self._paused_t: dict[str, float] = {}
 
     def on_reserved(self, event: trace.Reserved) -> None:
         place, pair = (event.node, event.pool), event.incarnation[:2]
@@ -121,16 +122,21 @@ class PageLifetime(Monitor):
         self._surviving.discard(event.write)
 
     def on_fault_began(self, event: trace.FaultBegan) -> None:
-        """The writes of an engine that is only paused survive its replacement. They read the old process's memory."""
-        for number, write in self._writes.items() if event.kind == STALE_RESUME else ():
-            if engine_of(write.node) == engine_of(event.node):
-                self._surviving.add(number)
-                self._writes[number] = write._replace(source_pages=())
+        """The writes of an engine survive if it is stopped by this fault, that is, at this time."""
+        if event.kind == STALE_RESUME:
+            self._paused_t[engine_of(event.node)] = event.t
+
+    def on_node_started(self, event: trace.NodeStarted) -> None:
+        self._paused_t.pop(engine_of(event.node), None)
 
     def on_node_stopped(self, event: trace.NodeStopped) -> None:
         """Its memory is gone, and so is every write from it and to it."""
         node = event.node
         self._ended[node] = event.epoch
+        for number, write in self._writes.items() if self._paused_t.get(engine_of(node)) == event.t else ():
+            if write.node == node:  # it reads the old process's memory
+                self._surviving.add(number)
+                self._writes[number] = write._replace(source_pages=())
         self._writes = {
             number: write for number, write in self._writes.items()
             if node != write.target and (node != write.node or number in self._surviving)

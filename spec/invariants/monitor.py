@@ -64,6 +64,11 @@ class Bounds(NamedTuple):
     limit_s: float = 0.0
 
 
+def shows_prefill_first(fact: str, poll: str) -> bool:
+    """Does a prefill compute a prompt before decode has published? Then no router relays failures between the two."""
+    return fact == "ProgressMade" and poll == "Bootstrapping"
+
+
 def _handler_name(event_name: str) -> str:
     return "on_" + re.sub(r"(?<!^)(?=[A-Z])", "_", event_name).lower()
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 
 from kvpoll.spec import trace
-from kvpoll.spec.invariants.monitor import LIVE_POLLS, Kind, Recent, TimedMonitor
+from kvpoll.spec.invariants.monitor import LIVE_POLLS, Kind, Recent, TimedMonitor, shows_prefill_first
 from kvpoll.spec.trace import Pair, covers, engine_of
 
 
@@ -18,6 +18,9 @@ class Propagate(TimedMonitor):
     stops or starts. (Ranks of a pair: those it was admitted to, that hold it or that failed it; and the bootstrap
     server, while a decode rank has not found its prefill ranks there.) A stopped node owes nothing; a failure known
     only to stopped nodes cannot be told and obliges nobody (L1 remains).
+
+    With prefill first no router relays a failure, so the clock starts only when the sides can reach each other: for
+    prefill when decode has found it, for decode when it has published.
     """
 
     invariant = "L2"
@@ -29,6 +32,7 @@ class Propagate(TimedMonitor):
         self._owed: dict[tuple[Pair, str], float] = {}
         self._severing: dict[tuple[str, str], tuple[str, ...]] = {}
         self._searching: dict[Pair, set[str]] = {}
+        self._unrelayed: Recent[Pair, set[str]] = Recent()  # with the decode ranks that have published
 
     def on_admitted(self, event: trace.Admitted) -> None:
         """These are the ranks between which a failure has to travel."""
@@ -38,7 +42,7 @@ class Propagate(TimedMonitor):
     def heeds(step: Kind) -> bool:
         before, after = step[2:4]
         if before in LIVE_POLLS and after in LIVE_POLLS:
-            return step.role == "receiver" and before != after
+            return (step.role == "receiver" and before != after) or step.fact in ("ProgressMade", "MetadataSent")
         return before != after and (before in LIVE_POLLS or after in LIVE_POLLS or after == "Failed")
 
     def on_stepped(self, event: trace.Stepped) -> None:
@@ -46,13 +50,31 @@ class Propagate(TimedMonitor):
         if after in LIVE_POLLS:
             if before not in LIVE_POLLS:
                 self._open(event)
-            elif event.role == "receiver":
-                self._searching.get(event.incarnation[:2], set()).discard(event.node)
+            else:
+                self._progress(event)
             return
         if after == "Failed":
             self._fail(event)
         if before in LIVE_POLLS:
             self._let_go(event.incarnation[:2], event.node)
+
+    def _progress(self, event: trace.Stepped) -> None:
+        pair = event.incarnation[:2]
+        if event.role == "receiver" and event.poll_after != "Bootstrapping":
+            self._searching.get(pair, set()).discard(event.node)
+            if event.fact == "MetadataSent" and pair in self._unrelayed:
+                self._unrelayed[pair].add(event.node)
+                for owed in [each for each in self._owed if each[0] == pair]:
+                    self._owe(event.t, *owed)
+        elif shows_prefill_first(event.fact, event.poll_after) and pair not in self._unrelayed:
+            self._unrelayed.remember(pair, set())
+
+    def _is_out_of_reach(self, pair: Pair, node: str) -> bool:
+        if pair not in self._unrelayed:
+            return False
+        if self._holders.get(pair, {}).get(node) == "receiver":
+            return node not in self._unrelayed[pair]
+        return bool(self._searching.get(pair))
 
     def _open(self, event: trace.Stepped) -> None:
         pair = event.incarnation[:2]
@@ -96,7 +118,7 @@ class Propagate(TimedMonitor):
         if self._owed.get(expected) != deadline:
             return
         pair, node = expected
-        if any(self._touches(severs, pair) for severs in self._severing.values()):
+        if self._is_out_of_reach(pair, node) or any(self._touches(each, pair) for each in self._severing.values()):
             self._owed[expected] = math.inf
             return
         del self._owed[expected]

@@ -6,7 +6,7 @@ import math
 from typing import Final
 
 from kvpoll.spec import trace
-from kvpoll.spec.invariants.monitor import OPENING, REJECTION, Kind, Monitor, MortalMonitor, Recent
+from kvpoll.spec.invariants.monitor import OPENING, REJECTION, Kind, Monitor, MortalMonitor, Recent, shows_prefill_first
 from kvpoll.spec.trace import Pair
 
 ENDED: Final = ("Success", "Failed")
@@ -15,6 +15,9 @@ ENDED: Final = ("Success", "Failed")
 HEARSAY: Final = frozenset({"PeerAborted", "StatusReceived"})
 """Facts by which a rank hears that another one has failed. What it then says is no cause of its own."""
 
+REFUSALS: Final = ("prefill_lost", "room_in_use")
+"""Prefill's answers to a message for its predecessor, or for a room that is taken. No prefill room fails with them."""
+
 UNREACHABLE: Final = ("engine_crashed", "connection_refused")
 """What a request is told that meets a process which has died."""
 
@@ -22,20 +25,22 @@ UNREACHABLE: Final = ("engine_crashed", "connection_refused")
 class _Running:
     """What one admitted request has shown so far. failed: nodes. causes: what failed by itself, and when."""
 
-    __slots__ = ("admitted", "causes", "committed", "failed")
+    __slots__ = ("admitted", "causes", "committed", "failed", "is_relayed")
 
     def __init__(self, admitted: trace.Admitted) -> None:
         self.admitted = admitted
         self.committed: set[str] = set()
         self.failed: dict[str, str | None] = {}
         self.causes: list[tuple[float, str]] = []
+        self.is_relayed = True
 
 
 class TruthfulResult(MortalMonitor):
     """S9. Resulted ok: every decode rank of the admission has Committed, and no rank of the pair has turned
     Failed. Resulted not ok: the cause is the first one, or came within ``propagate_s`` of it, when its news could still
     be under way. Causes are: that somebody gave the request up, that a rank refused the room, that one stopped or was
-    down; and what a rank said that failed without having heard of a failure from the other side.
+    down; and what a rank said that failed without having heard of a failure from the other side. With prefill first,
+    any of these causes may be told: no router relays the first one, so its news has no time limit.
 
     Ranks that stopped since the admission are not judged; what they said as they failed still counts as a
     cause. What happens after the answer (a late abort) makes no answer untrue. Of a cause only what stands before a
@@ -61,19 +66,21 @@ class TruthfulResult(MortalMonitor):
     @staticmethod
     def heeds(step: Kind) -> bool:
         is_over = step.poll_after == "Failed" or (step.poll_after == "Retired" and step.poll_before not in ENDED)
-        return is_over if step.poll_before != step.poll_after else step.fact == OPENING
+        return is_over if step.poll_before != step.poll_after else step.fact in (OPENING, "ProgressMade")
 
     def on_stepped(self, event: trace.Stepped) -> None:
         if event.poll_after == "Failed" != event.poll_before:
             running = self._running.get(event.incarnation.pair)
             if running is not None:
                 running.failed.setdefault(event.node, event.cause)
-                if event.fact not in HEARSAY or not running.causes:
+                if event.fact not in HEARSAY or not running.causes or event.cause in REFUSALS:
                     running.causes.append((event.t, _head(event.cause)))
         elif event.poll_after == "Retired" != event.poll_before and event.poll_before not in ENDED and event.cause:
             self._blame(event.t, event.incarnation.pair, event.cause)  # over before its request came
         elif event.fact == OPENING and REJECTION in event.actions:
             self._blame(event.t, event.fact_incarnation.pair, "room_in_use")
+        elif shows_prefill_first(event.fact, event.poll_after) and event.incarnation.pair in self._running:
+            self._running[event.incarnation.pair].is_relayed = False
 
     def on_given_up(self, event: trace.GivenUp) -> None:
         self._blame(event.t, event.pair, event.cause)
@@ -112,7 +119,8 @@ class TruthfulResult(MortalMonitor):
             return f"the client was told {told!r}, but nothing had failed by itself"
         first_t, first = min(causes)
         # A process that stood still tells its own cause when it goes on.
-        heard_at = math.inf if self._pauses else max([first_t, *self._went_on_t.values()]) + self.bounds.propagate_s
+        is_untimed = self._pauses or not running.is_relayed
+        heard_at = math.inf if is_untimed else max([first_t, *self._went_on_t.values()]) + self.bounds.propagate_s
         if any(cause == _head(told) and t <= heard_at for t, cause in causes):
             return None
         return f"the client was told {told!r}, but the first cause was {first}"

@@ -23,6 +23,9 @@ LIVE: Final = frozenset({"Bootstrapping", "WaitingForInput", "Transferring"})
 RENEWALS_PER_TIMEOUT: Final = 6
 """Keep-alives per shortest timeout. A few may be lost or late without harm."""
 
+FORMER_ATTEMPTS: Final = 8
+"""How many earlier attempts at a room are remembered, for their failure cause."""
+
 KEYS: Final[dict[bool, Callable[[Incarnation], tuple[int, ...]]]] = {
     True: itemgetter(slice(0, 2)),
     False: itemgetter(slice(0, 1)),
@@ -45,7 +48,7 @@ class Counterpart(Protocol):
 class Rank(ABC):
     """The base of ``Sender`` and ``Receiver``. All methods belong to one thread, unless they say otherwise.
 
-    rooms: the state of each room number. former: its previous attempt, while the next one is known. entries: the
+    rooms: the state of each room number. former: its previous attempts, while the next one is known. entries: the
     requests between ``admit`` and ``release``. held: the engine's pages that each request holds. key(incarnation): the
     key of per-room tables. stopped: the rank's loop has ended; its process too, if the timers have stopped.
 
@@ -73,7 +76,7 @@ class Rank(ABC):
         self.key = KEYS[believes_in_attempts(profile)]
         self.machine = machine
         self.rooms: dict[int, Room] = {}
-        self.former: dict[int, Room] = {}
+        self.former: dict[int, tuple[Room, ...]] = {}
         self.entries: dict[Pair, Entry] = {}
         self.held: dict[Pair, tuple[int, ...]] = {}
         self.peers = PeerTable(self)
@@ -241,7 +244,7 @@ class Rank(ABC):
         if after is not room:
             if own[1] != former[1] and before.poll != "Absent":
                 self.forget(former)
-                self.former[number] = room
+                self.former[number] = (room, *self.former.get(number, ()))[:FORMER_ATTEMPTS]
             if local.poll == "Absent":
                 self.rooms.pop(number, None)
                 self.former.pop(number, None)
@@ -299,11 +302,11 @@ class Rank(ABC):
         self.deliver("AbortRequested", own, cause)
 
     def cause_of(self, incarnation: Incarnation) -> str | None:
-        """The first failure cause of a room, also of the previous attempt: the other side may ask for it late (S9)."""
+        """The first failure cause of a room, also of an earlier attempt: the other side may ask for it late (S9)."""
         entry = self.entries.get(incarnation.pair)
         if entry is not None and entry.rejected is not None:
             return entry.rejected
-        rooms = (self.rooms.get(incarnation[0]), self.former.get(incarnation[0]))
+        rooms = (self.rooms.get(incarnation[0]), *self.former.get(incarnation[0], ()))
         return next((r.local.cause for r in rooms if r and self.key(r.incarnation) == self.key(incarnation)), None)
 
     # -- timeouts

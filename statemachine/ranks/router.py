@@ -204,7 +204,7 @@ class Router:
         self.draining.discard(name)
         self.held_drains.discard(name)
         for request, _ in list(self.active.values()):
-            for side in SIDES:
+            for side in self._open_legs(request):
                 if self._engine(side, request) == name:
                     self.host.after(self.fleet.latency_s, self.leg_answered, request, side, "engine_crashed")
 
@@ -238,13 +238,18 @@ class Router:
         host.emit(Resulted(host.now, "R", request.rid, request.pair, ok, state.cause, ttft_s))
 
     def cancel(self, request: Request, side: str | None, cause: str) -> None:
-        """Somebody wants a leg aborted, or both."""
-        self.host.emit(GivenUp(self.host.now, "R", request.pair, cause))
-        self._cancel(request, side, cause)
+        """Somebody wants a leg aborted, or both. No effect on a leg that is not open."""
+        if side is None or side in self._open_legs(request):
+            self.host.emit(GivenUp(self.host.now, "R", request.pair, cause))
+            self._cancel(request, side, cause)
+            if request.rid in self.computing:  # prefill's answer may be on its way, and must not reach decode
+                self._step(request, "LegFailed", ("prefill", cause))
+
+    def _open_legs(self, request: Request) -> tuple[str, ...]:
+        """With prefill first only one leg is open at a time."""
+        return SIDES if not self.fleet.prefill_first else SIDES[:1] if request.rid in self.computing else SIDES[1:]
 
     def _cancel(self, request: Request, side: str | None, cause: str) -> None:
-        """Abort the legs that are open. With prefill first that is only ever one of them."""
-        is_computing = request.rid in self.computing
-        for leg in SIDES if not self.fleet.prefill_first else SIDES[:1] if is_computing else SIDES[1:]:
+        for leg in self._open_legs(request):
             if side is None or leg == side:
                 self._send(leg, request, "Cancel", ("abort", request.rid, cause))

@@ -10,7 +10,6 @@ from sim_stage import Stage
 
 from kvpoll.spec.trace import Committed
 from kvpoll.statemachine.ranks.host import Request
-from kvpoll.statemachine.ranks.uses import Uses
 
 ROOM = 7
 
@@ -30,10 +29,8 @@ class Router(Stage):
     def __init__(self, tries: list[Try]) -> None:
         super().__init__()
         cluster = self.cluster()
-        self.ranks: Any = {side: cluster.rank(f"{side}0") for side in "PD"}
-        self.uses = {side: Uses(1e6) for side in self.ranks}
-        self.ranks["P"].uses = self.uses["P"]
-        self.asked: dict[str, dict[int, int]] = {side: {} for side in self.ranks}
+        self.workers: Any = {side: cluster.worker(f"{side}0") for side in "PD"}
+        self.asked: dict[str, dict[int, int]] = {side: {} for side in self.workers}
         self.written: set[tuple[int, int]] = set()
         world: Any = self.world
         post = world.post
@@ -50,24 +47,25 @@ class Router(Stage):
             self.until(end_s)
 
     def ask(self, side: str, number: int, end_s: float) -> None:
-        """As an endpoint does it: a use whose last one is ending waits for that."""
-        rank, now = self.ranks[side], self.world.now
+        """A use whose last one is ending waits for that. The rank counts the uses."""
+        rank, now = self.workers[side].rank, self.world.now
         room = rank.rooms.get(ROOM)
         if now >= end_s:
             return
         if room is not None and room.local.owned and room.local.poll != "Retired":
             self.world.after(0.001, self.ask, side, number, end_s)
             return
-        attempt = self.uses[side].begin(ROOM, room, now)
+        _, attempt = rank.pair_of(ROOM, None)
+        self.workers[side].pair_of = lambda request: request.pair
         self.asked[side][attempt] = number
         request = Request(f"r{number}", (ROOM, attempt), now, 64, 1, 0, 0, 0, 0)
-        rank._open(request)
+        self.workers[side]._open(request)
+        self.workers[side].turns.wake()
         self.world.after(end_s - now, self.leave, rank, request.pair)
 
     def leave(self, rank: Any, pair: tuple[int, int]) -> None:
         """The client has gone, or has its answer from the other side."""
-        if pair in rank.by_pair:
-            rank.deliver("AbortRequested", rank.by_pair[pair].incarnation, "left")
+        rank.abort(pair, "left")
 
 
 LONG_S = 5.0

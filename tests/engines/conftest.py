@@ -10,8 +10,10 @@ from typing import Any
 
 import pytest
 
-collect_ignore = [f"test_{engine}.py" for engine in ("vllm", "sglang") if find_spec(engine) is None]
-os.environ["PYTHONPATH"] = str(Path(__file__).parent)  # servers with a mistake find it there
+collect_ignore_glob = ["test_vllm*.py"] if find_spec("vllm") is None else []
+collect_ignore = ["test_sglang.py"] if find_spec("sglang") is None else []
+# Servers import their injected faults from here, and kvpoll from where the tests do.
+os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [str(Path(__file__).parent), os.environ.get("PYTHONPATH")]))
 
 
 @pytest.fixture(scope="session")
