@@ -44,7 +44,10 @@ def test_the_interface_is_as_the_connector_knows_it() -> None:
     from kvpoll.engines.vllm import KvpollConnector
 
     assert not supports_hma(KvpollConnector)
-    more = {"get_block_ids_with_load_errors", "get_finished", "request_finished"}
+    more = {
+        "get_block_ids_with_load_errors", "get_finished", "request_finished", "on_new_request", "get_transfer_results",
+        "bind_gpu_block_pool", "build_connector_worker_meta", "update_connector_output", "has_pending_push_work",
+    }  # fmt: skip
     for name in KVConnectorBase_V1.__abstractmethods__ | more:
         theirs, ours = (inspect.signature(getattr(each, name)) for each in (KVConnectorBase_V1, KvpollConnector))
         assert list(theirs.parameters) == list(ours.parameters), name
@@ -99,12 +102,11 @@ def test_requests_at_once_share_the_beginning_of_their_prompts(pair: Pair) -> No
     assert is_free(pair.prefill) and is_free(pair.decode)
 
 
-def test_several_samples_and_a_request_that_decode_never_gets(pair: Pair) -> None:
+def test_several_samples_of_one_prompt(pair: Pair) -> None:
     asked = prompt(90, 2)
     answer = asyncio.run(pair.answer(asked, 8, n=2, temperature=1, top_k=1))  # greedy has one only
     assert [choice["token_ids"] for choice in answer["choices"]] == [alone(pair, asked, 8)] * 2
-    asyncio.run(pair.first(prompt(90, 3)))
-    assert is_free(pair.decode)
+    assert is_free(pair.prefill) and is_free(pair.decode)
 
 
 HERE, THERE = {"do_remote_prefill": True}, {"do_remote_decode": True}

@@ -2,14 +2,17 @@
 
 vLLM makes two objects of ``KvpollConnector``, in two processes. The one beside the scheduler writes down orders; the
 one in the worker owns the endpoint and carries them out. An order travels with the metadata of the next step, and what
-became of it comes back through ``get_finished`` and ``get_block_ids_with_load_errors``. Nothing of the protocol is
-decided here.
+became of it comes back through ``get_transfer_results``, ``get_block_ids_with_load_errors`` and ``Quarantine``. Nothing
+of the protocol is decided here.
+
+No timeout runs out while a request is healthy. Prefill admits it as computing, so its wait for decode starts when the
+prompt is complete. Decode admits it on arrival, so keep-alives flow while it waits for a slot or for blocks.
 
 Rules that no signature of vLLM shows:
 
 * whatever is raised in a worker ends the engine, so a transfer that cannot begin is one that has failed;
-* a request is reported as sent or received once, only if that was promised, and only when no byte of its blocks can
-  move any more; the blocks of a failed load are named at once, so that the client need not wait for that;
+* a request is reported as sent or received once, and only if that was promised; vLLM reuses its blocks when every TP
+  rank has reported it, so they must be free by then, or pinned (``Quarantine``);
 * ``get_finished`` is told of every request that has ended, aborted ones too; for a client that hangs up vLLM makes a
   second request with the same ``kv_transfer_params``, which it aborts at once.
 """
@@ -23,7 +26,13 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from vllm import version
-from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1, KVConnectorMetadata, KVConnectorRole
+from vllm.distributed.kv_transfer.kv_connector.v1.base import (
+    KVConnectorBase_V1,
+    KVConnectorMetadata,
+    KVConnectorRole,
+    KVConnectorTransferResults,
+    KVConnectorWorkerMetadata,
+)
 from vllm.distributed.parallel_state import get_tensor_model_parallel_rank, get_tensor_model_parallel_world_size
 from vllm.logger import init_logger
 from vllm.model_executor.models.utils import extract_layer_index
@@ -36,6 +45,7 @@ from kvpoll.runtime.pools.aux_row import ROW_BYTES
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.vocabulary import ROOM_MAX
+from kvpoll.statemachine.ranks.receiver import DECLINED
 
 logger = init_logger("vllm.kvpoll")
 
@@ -46,9 +56,14 @@ IDLE_S: Final = 0.002
 """While blocks wait for a hand-over vLLM steps without work; such a step waits so long for news instead of spinning."""
 
 KEPT: Final = {"admission_timeout_s": 45.0, "bootstrap_timeout_s": 60.0, "announced_timeout_s": 1.0}
-"""Shorter than elsewhere: here prefill's blocks are full while they wait for a decode that may never ask; and it has
-answered before decode does, so that a room which it does not know is over.
+"""Timeouts that are shorter than the runtime's. None of them limits computing or queueing.
+
+bootstrap: prefill holds computed blocks this long for a decode that may never get the request. admission: must be below
+that. announced: prefill admits a request before decode gets it, so a room that it does not know has ended.
 """
+
+CLIENT_LEFT: Final = "client_left"
+"""The cause of a load whose request vLLM has ended."""
 
 ORDERS: Final = {True: "do_remote_decode", False: "do_remote_prefill"}
 """What a request can ask of a prefill server, and of another one."""
@@ -67,16 +82,35 @@ DONE: Final = (RequestStatus.FINISHED_LENGTH_CAPPED, RequestStatus.FINISHED_STOP
 class Orders(KVConnectorMetadata):
     """From the scheduler to the worker, by vLLM's request id.
 
-    admit: rooms of prefill's requests. send: blocks whose KV is whole, and the prompt's digest. receive: room,
-    bootstrap address, blocks that decode lacks, and the digest. decline: room and bootstrap address of requests that
-    decode will never begin.
+    Prefill. admit: rooms of requests that are being computed. send: blocks whose KV is whole, and the prompt's digest.
+
+    Decode. expect: room and bootstrap address of requests that have arrived. Each is followed by one of the other two.
+    receive: blocks that decode lacks, and the digest. decline: requests that will load nothing.
     """
 
     admit: dict[str, int] = field(default_factory=dict)
     send: dict[str, tuple[list[int], bytes]] = field(default_factory=dict)
-    receive: dict[str, tuple[int, str, list[int], bytes]] = field(default_factory=dict)
-    decline: dict[str, tuple[int, str]] = field(default_factory=dict)
+    expect: dict[str, tuple[int, str]] = field(default_factory=dict)
+    receive: dict[str, tuple[list[int], bytes]] = field(default_factory=dict)
+    decline: list[str] = field(default_factory=list)
     has_forward: bool = True
+
+
+@dataclass
+class Quarantine(KVConnectorWorkerMetadata):
+    """From decode's workers to the scheduler: blocks of failed loads that prefill may still write.
+
+    vLLM recomputes a prompt only after its load is reported as finished, and that must not wait for a prefill that may
+    never answer. So each rank pins the blocks, with a reference of its own in vLLM's block pool, until they are free on
+    that rank. The request continues in other blocks.
+    """
+
+    pin: list[int] = field(default_factory=list)
+    unpin: list[int] = field(default_factory=list)
+
+    def aggregate(self, other: Any) -> Quarantine:
+        """Combine the reports of two ranks. A block appears once per rank."""
+        return Quarantine(self.pin + other.pin, self.unpin + other.unpin)
 
 
 class KvpollConnector(KVConnectorBase_V1):
@@ -96,6 +130,8 @@ class KvpollConnector(KVConnectorBase_V1):
         self.rooms: dict[str, int] = {}
         self.loading: dict[int, str] = {}
         self.known: dict[int, None] = {}
+        self.block_pool: Any = None
+        self.pins = 0
         self.server: BootstrapServer | None = None
         self.worker: PrefillWorker | DecodeWorker | None = None
         if role == KVConnectorRole.SCHEDULER and self.is_prefill:
@@ -122,12 +158,25 @@ class KvpollConnector(KVConnectorBase_V1):
             params = request.kv_transfer_params = {}
         return params
 
-    def get_num_new_matched_tokens(self, request: Any, num_computed_tokens: int) -> tuple[int | None, bool]:
+    def on_new_request(self, request: Any) -> None:
+        """Decode claims the room at once; the other hooks are not called while the request waits for a slot.
+
+        Of several samples of one prompt the first loads; the others find it cached, or compute it. So does a request
+        whose room was used before: prefill has forgotten it.
+        """
         params, rid = self._params(request), request.request_id
-        # Of several samples of one prompt the first loads; the others find it cached, or compute it.
-        if not params.get("do_remote_prefill") or self.loading.get(params["room"], rid) != rid:
-            return 0, False
-        if params["room"] in self.known:  # prefill has handed it over, and forgotten it
+        room = params.get("room") or 0
+        if params.get("do_remote_prefill") and room not in self.loading and room not in self.known:
+            self.loading[room] = rid
+            self.orders.expect[rid] = room, params["bootstrap"]
+
+    def _awaits_blocks(self, request: Any) -> bool:
+        """Has this request claimed a room, and neither started nor declined its load?"""
+        params = self._params(request)
+        return bool(params.get("do_remote_prefill")) and self.loading.get(params["room"]) == request.request_id
+
+    def get_num_new_matched_tokens(self, request: Any, num_computed_tokens: int) -> tuple[int | None, bool]:
+        if not self._awaits_blocks(request):
             return 0, False
         count = len(request.prompt_token_ids or ()) - num_computed_tokens
         return max(0, count), count > 0
@@ -140,15 +189,14 @@ class KvpollConnector(KVConnectorBase_V1):
                 secrets.randbits(62) + 1 if room is None or room in self.known else room
             )
             self._remember(room)
-        if params.get("do_remote_prefill"):
-            params["do_remote_prefill"] = False  # this is called again when the KV is there
-            room, bootstrap = params["room"], params["bootstrap"]
+        if self._awaits_blocks(request):
             if num_external_tokens > 0:
                 (new,) = blocks.get_unhashed_block_ids_all_groups()
-                self.orders.receive[rid] = (room, bootstrap, new, options.digest(request.prompt_token_ids))
-                self.loading[room] = rid
-            elif room not in self.loading and room not in self.known:
-                self.orders.decline[rid] = (room, bootstrap)
+                self.orders.receive[rid] = new, options.digest(request.prompt_token_ids)
+            else:
+                self.orders.decline.append(rid)
+        if params.get("do_remote_prefill"):
+            params["do_remote_prefill"] = False  # this is called again when the KV is there
 
     def _remember(self, room: int) -> None:
         """This number has been used here."""
@@ -164,8 +212,8 @@ class KvpollConnector(KVConnectorBase_V1):
     def request_finished(self, request: Any, block_ids: list[int]) -> tuple[bool, dict[str, Any] | None]:
         params, rid = self._params(request), request.request_id
         room = params.get("room") or 0
-        if params.get("do_remote_prefill") and room not in self.loading and room not in self.known:
-            self.orders.decline[rid] = (room, params["bootstrap"])
+        if self._awaits_blocks(request):
+            self.orders.decline.append(rid)
         if self.loading.get(room) == rid:
             del self.loading[room]
             self._remember(room)
@@ -176,6 +224,21 @@ class KvpollConnector(KVConnectorBase_V1):
         blocks = block_ids[:whole]  # what it has generated, decode generates again
         self.orders.send[rid] = blocks, options.digest(request.prompt_token_ids)
         return True, {"do_remote_prefill": True, "do_remote_decode": False, "room": own, "bootstrap": self.bootstrap}
+
+    def bind_gpu_block_pool(self, gpu_block_pool: Any) -> None:
+        self.block_pool = gpu_block_pool
+
+    def update_connector_output(self, connector_output: Any) -> None:
+        """Pin and unpin blocks. vLLM calls this before it frees the blocks of the loads that the same step finished."""
+        quarantine, pool = connector_output.kv_connector_worker_meta, self.block_pool
+        if quarantine is not None:
+            pool.touch([pool.blocks[number] for number in quarantine.pin])
+            pool.free_blocks([pool.blocks[number] for number in quarantine.unpin])
+            self.pins += len(quarantine.pin) - len(quarantine.unpin)
+
+    def has_pending_push_work(self) -> bool:
+        """Keep an idle engine stepping while blocks are pinned: workers can report only in a step."""
+        return self.pins > 0
 
     # -- in the worker
 
@@ -207,13 +270,27 @@ class KvpollConnector(KVConnectorBase_V1):
         if self.worker is None:
             return None, None
         done = self.worker.finished(finished_req_ids)
-        if not done and self.worker.live and not self._get_connector_metadata().has_forward:
+        if not done and self.worker.is_waiting and not self._get_connector_metadata().has_forward:
             self.worker.news.clear()
             self.worker.news.wait(IDLE_S)
             done = self.worker.finished(set())
         return (done, None) if self.is_prefill else (None, done)
 
+    def get_transfer_results(self, finished_req_ids: set[str]) -> KVConnectorTransferResults:
+        """Name failed loads by request too. Only then does vLLM give up all their blocks, and not recompute in them."""
+        results = super().get_transfer_results(finished_req_ids)
+        if isinstance(self.worker, DecodeWorker):
+            results.failed_recving, self.worker.failed = self.worker.failed, set()
+        return results
+
+    def build_connector_worker_meta(self) -> Quarantine | None:
+        if not isinstance(self.worker, DecodeWorker):
+            return None
+        quarantine, self.worker.quarantine = self.worker.quarantine, Quarantine()
+        return quarantine if quarantine.pin or quarantine.unpin else None
+
     def get_block_ids_with_load_errors(self) -> set[int]:
+        """vLLM acts on these without waiting for the other TP ranks."""
         if self.worker is None:
             return set()
         lost, self.worker.lost = self.worker.lost, set()
@@ -240,6 +317,11 @@ class Worker:
         self.news = threading.Event()
         self.lost: set[int] = set()
 
+    @property
+    def is_waiting(self) -> bool:
+        """Is a transfer open?"""
+        return bool(self.live)
+
     def heard(self, *of: Any) -> None:
         """Something has changed. In the endpoint's thread."""
         self.news.set()
@@ -259,10 +341,13 @@ class PrefillWorker(Worker):
 
     def carry_out(self, orders: Orders) -> None:
         for rid, room in orders.admit.items():
-            self.live[rid] = self.endpoint.admit(room, rid=rid, on_poll=self._polled, on_pages_free=self.heard)
+            self.live[rid] = self.endpoint.admit(
+                room, rid=rid, on_poll=self._polled, on_pages_free=self.heard, computing=True
+            )
         for rid, computed in orders.send.items():
             self.promised.add(rid)
             self.computed[rid] = computed
+            self.live[rid].computed()
             self._send(self.live[rid])
 
     def _polled(self, transfer: Any, poll: KVPoll) -> None:
@@ -295,52 +380,79 @@ class PrefillWorker(Worker):
 
 
 class DecodeWorker(Worker):
-    """Publishes the blocks that vLLM has allocated as soon as prefill is found."""
+    """Admits a request when it arrives, and publishes its blocks when vLLM has allocated them and prefill is found.
+
+    loads: blocks and prompt digest of each request that vLLM waits for. unpublished: their blocks, until one of the two
+    threads takes them. pinned: blocks of failed loads that are not free yet. failed, quarantine: for the next report.
+    """
 
     def __init__(self, settings: Settings) -> None:
         super().__init__()
         self.endpoint = DecodeEndpoint(settings)
-        self.blocks: dict[str, list[int]] = {}
-        self.prompts: dict[str, bytes] = {}
-        self.told: set[str] = set()
+        self.loads: dict[str, tuple[list[int], bytes]] = {}
+        self.unpublished: dict[str, list[int]] = {}
+        self.pinned: dict[Any, list[int]] = {}
+        self.failed: set[str] = set()
+        self.quarantine = Quarantine()
+
+    @property
+    def is_waiting(self) -> bool:
+        """Is a transfer open, or a block pinned?"""
+        return bool(self.live or self.pinned)
 
     def carry_out(self, orders: Orders) -> None:
-        for rid, (room, bootstrap, blocks, prompt) in orders.receive.items():
-            self.blocks[rid], self.prompts[rid] = blocks, prompt
+        for rid, (room, bootstrap) in orders.expect.items():
             self.live[rid] = self.endpoint.admit(
                 room, bootstrap, rid=rid, on_poll=self._polled, on_pages_free=self.heard
             )
-        for room, bootstrap in orders.decline.values():
-            self.endpoint.decline(room, bootstrap)
+        for rid, (blocks, prompt) in orders.receive.items():
+            self.loads[rid], self.unpublished[rid] = (blocks, prompt), blocks
+            self._publish(self.live[rid])
+        for rid in orders.decline:
+            transfer = self.live.pop(rid)
+            transfer.abort(DECLINED)
+            transfer.release()
 
     def _polled(self, transfer: Any, poll: KVPoll) -> None:
-        if poll == KVPoll.WaitingForInput:
-            transfer.publish(self.blocks[transfer.rid])
+        self._publish(transfer)
         self.heard()
 
+    def _publish(self, transfer: Any) -> None:
+        if transfer.poll() == KVPoll.WaitingForInput and (blocks := self.unpublished.pop(transfer.rid, None)):
+            transfer.publish(blocks)
+
     def finished(self, ended: set[str]) -> set[str]:
-        for rid in ended & self.live.keys():
-            self.live[rid].abort("client_left")
-            self.told.add(rid)  # vLLM has given the request up, and needs no name of its blocks
-        done = set()
-        for rid, transfer in list(self.live.items()):
-            poll = transfer.poll()
-            if poll not in (KVPoll.Success, KVPoll.Failed):
-                continue
-            if poll == KVPoll.Success and options.told(transfer, self.prompts[rid]) is None:
-                transfer.abort(options.OTHER_PROMPT)
-            if poll == KVPoll.Success and transfer.given_up_as is None:
-                transfer.commit()
-            elif rid not in self.told:
-                self.told.add(rid)
-                self.lost |= set(self.blocks[rid])
-                logger.warning("%s: its KV did not arrive: %s", rid, transfer.failure or transfer.given_up_as)
-            transfer.release()
-            if transfer.pages_free:
-                del self.live[rid], self.blocks[rid], self.prompts[rid]
-                self.told.discard(rid)
-                done.add(rid)
+        for rid in ended & self.loads.keys():
+            self.live[rid].abort(CLIENT_LEFT)
+        for transfer in [each for each in self.pinned if each.pages_free]:
+            self.quarantine.unpin += self.pinned.pop(transfer)
+        done = {rid for rid in self.loads if self._settle(rid)}
+        for rid in done:
+            del self.live[rid], self.loads[rid]
+            self.unpublished.pop(rid, None)
         return done
+
+    def _settle(self, rid: str) -> bool:
+        """Commit a load that has succeeded, or report one that has failed. Returns whether vLLM may continue."""
+        transfer, (blocks, prompt) = self.live[rid], self.loads[rid]
+        poll = transfer.poll()
+        if poll not in (KVPoll.Success, KVPoll.Failed):
+            return False
+        if poll == KVPoll.Success and options.told(transfer, prompt) is None:
+            transfer.abort(options.OTHER_PROMPT)
+        if poll == KVPoll.Success and transfer.given_up_as is None:
+            transfer.commit()
+            transfer.release()
+            return bool(transfer.pages_free)
+        transfer.release()
+        self.failed.add(rid)
+        if transfer.given_up_as != CLIENT_LEFT:
+            self.lost.update(blocks)
+            logger.warning("%s: its KV did not arrive: %s", rid, transfer.failure or transfer.given_up_as)
+        if not transfer.pages_free:
+            self.pinned[transfer] = blocks
+            self.quarantine.pin += blocks
+        return True
 
 
 def _check(vllm_config: Any, role: str, extra: dict[str, Any], kv_cache_config: Any) -> None:

@@ -80,7 +80,9 @@ class VLLM(Server):
 
 
 class VLLMPair(Pair):
-    """connector: one of CONNECTORS, or "module:class". options: of kvpoll's connector, on both sides."""
+    """connector: one of CONNECTORS, or "module:class". options: of kvpoll's connector, on both sides. policy:
+    vLLM's ``kv_load_failure_policy``. arguments: more for the engine, by "prefill" and "decode".
+    """
 
     CONNECTORS: ClassVar = ("kvpoll", "nixl")
     ROOMLESS: ClassVar = ("nixl",)
@@ -88,15 +90,18 @@ class VLLMPair(Pair):
     CAN_ABORT: ClassVar = False
 
     def __init__(
-        self, model: Path, folder: Path, connector: str = "kvpoll", options: Mapping[str, Any] | None = None
-    ) -> None:
+        self, model: Path, folder: Path, connector: str = "kvpoll", options: Mapping[str, Any] | None = None,
+        policy: str = "recompute", arguments: Mapping[str, Sequence[str]] | None = None,
+    ) -> None:  # fmt: skip
         super().__init__()
         self.model, self.folder, self.connector, self.options = model, folder, connector, options or {}
+        self.policy, self.arguments = policy, arguments or {}
         self.bootstrap = f"127.0.0.1:{free_port()}"
         self.prefill, self.decode = self.start("prefill"), self.start("decode")
 
     def start(self, name: str, *more: str) -> VLLM:
-        role = {"kv_role": ROLES[name], "kv_load_failure_policy": "recompute"}
+        role = {"kv_role": ROLES[name], "kv_load_failure_policy": self.policy}
+        more = (*self.arguments.get(name, ()), *more)
         if self.connector == "nixl":
             nixl = {"kv_connector": "NixlConnector", "kv_buffer_device": "cpu", **role}
             return VLLM(name, self.model, self.folder, nixl, more)
