@@ -105,7 +105,7 @@ serve-vllm: $(VLLM)/.installed
 	@$(VLLM)/bin/kvpoll run prefill-killed --engine vllm
 
 test-vllm: $(VLLM)/.installed
-	@$(VLLM)/bin/python -P -m pytest tests/engines/test_vllm.py $(ARGS)
+	@$(VLLM)/bin/python -P -m pytest tests/engines/test_vllm*.py $(ARGS)
 
 # SGLang has no CPU build, and its declared dependencies include gigabytes of GPU packages. It is installed without
 # them, and a requirements file lists what it needs on a CPU.
