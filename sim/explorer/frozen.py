@@ -99,7 +99,8 @@ def _make_empty(text: Text, objects: list[Any]) -> Any:
 
 
 def _sequence(value: Any, walk: _Freezing) -> Text:
-    return (_make_sequence, type(value), walk.texts(value))
+    is_plain = not _CHANGED[tuple(map(type, value))]
+    return (_make_sequence, type(value), tuple(value) if is_plain else walk.texts(value))
 
 
 def _make_sequence(text: Text, objects: list[Any]) -> Any:
@@ -108,7 +109,7 @@ def _make_sequence(text: Text, objects: list[Any]) -> Any:
 
 def _set(value: Any, walk: _Freezing) -> Text:
     """What is in a set cannot change, and is kept as it is."""
-    return (_make_set, type(value), tuple(sorted(value, key=repr)))
+    return (_make_set, type(value), tuple(sorted(value, key=repr) if len(value) > 1 else value))
 
 
 def _make_set(text: Text, objects: list[Any]) -> Any:
@@ -116,7 +117,19 @@ def _make_set(text: Text, objects: list[Any]) -> Any:
 
 
 def _mapping(value: Any, walk: _Freezing) -> Text:
+    if len(value) == 1:  # the common case
+        ((key, each),) = value.items()
+        how_key, how = _HOW[type(key)], _HOW[type(each)]
+        key = key if how_key is None else how_key(key, walk)
+        return (_make_single, type(value), key, each if how is None else how(each, walk))
     return (_make_mapping, type(value), *_pairs(value, walk))
+
+
+def _make_single(text: Text, objects: list[Any]) -> Any:
+    _, kind, key, each = text
+    key = key[0](key, objects) if type(key) is tuple else key
+    pair = {key: each[0](each, objects) if type(each) is tuple else each}
+    return pair if kind is dict else kind(pair)
 
 
 def _make_mapping(text: Text, objects: list[Any]) -> Any:
@@ -217,7 +230,10 @@ class _Objects:
         fields = vars(value) if not self.slots else {name: getattr(value, name) for name in self.slots}
         if self.forgettable:
             fields = fields | {name: type(fields[name])() for name in self.forgettable if name in fields}
-        walk.objects[place] = (self.kind, tuple(fields), walk.texts(fields.values()))
+        texts = [*fields.values()]  # as ``walk.texts``, without the call
+        for index, how, empty in _CHANGED[tuple(map(type, texts))]:
+            texts[index] = how(each, walk) if (each := texts[index]) or empty is None else empty
+        walk.objects[place] = (self.kind, tuple(fields), tuple(texts))
         return number
 
 
