@@ -149,4 +149,7 @@ def test_bad_input_is_one_line(monkeypatch: pytest.MonkeyPatch, capsys: pytest.C
     assert "there is no part 'step' (did you mean 'steps'?)" in capsys.readouterr().err
     monkeypatch.setattr("kvpoll.commands.bench.HOME", Path("/nowhere"))
     assert main(["bench"]) == 2
-    assert capsys.readouterr().err == "kvpoll: benchmarks live in a checkout of kvpoll: run `make bench` there\n"
+    assert (
+        capsys.readouterr().err
+        == "kvpoll: the benchmarks are not installed with kvpoll; run `make bench` in a checkout\n"
+    )
