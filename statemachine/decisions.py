@@ -6,15 +6,13 @@ Explorer, simulator and runtime ask the same question in the same words, so none
 
 from __future__ import annotations
 
+import typing
 from collections.abc import Callable, Hashable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.source import BadInput, nearest
 from kvpoll.spec.vocabulary import ROOMLESS_CAUSES
-
-if TYPE_CHECKING:
-    from kvpoll.statemachine.machine import Local
 
 KNOWN: Final[dict[str, set[str]]] = {}
 """Decision -> the answers that code tells from the others."""
@@ -112,7 +110,18 @@ def gives_up_endpoint(profile: Profile, useless: int) -> bool:
     return not asks_together(profile) or useless >= profile.number("topology_attempts")
 
 
-def still_looks(profile: Profile, room: Local) -> bool:
+class Searched(typing.Protocol):
+    """The fields of a room (``machine.Local``) that decide whether its prefill ranks are looked for."""
+
+    @property
+    def poll(self) -> str: ...
+    @property
+    def cause(self) -> str | None: ...
+    @property
+    def contacted(self) -> int: ...
+
+
+def still_looks(profile: Profile, room: Searched) -> bool:
     """Is it worth while to look for the prefill ranks of this room: to set it up, or to tell them that it has failed?
 
     A room that has failed is looked for until they are found, or until it is forgotten: at the end of its tombstone.

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from pathlib import PurePosixPath
+from graphlib import TopologicalSorter
+from pathlib import Path, PurePosixPath
 
 import pytest
 from test_house import SOURCES, assert_none, complaints_of, imports, module_of
@@ -45,6 +46,21 @@ def broken_rules(path: PurePosixPath, text: str) -> list[str]:
 def test_the_source_follows_the_rules() -> None:
     assert any(within(module_of(path), ("kvpoll.staging.cluster",)) for path in SOURCES)
     assert_none(complaints_of(broken_rules, SOURCES))
+
+
+def test_there_is_no_import_cycle() -> None:
+    """Imports inside functions and for type checking count too."""
+    root, paths = Path(__file__).parents[2], {module_of(path): path for path in SOURCES}
+
+    def module_with(name: str) -> str:
+        return name if name in paths or not name else module_with(name.rpartition(".")[0])
+
+    graph = {
+        module: {module_with(name) for _, name in imports(path, (root / path).read_text("utf-8"))} - {module, ""}
+        for module, path in paths.items()
+    }
+    assert "kvpoll.runtime.host" in graph["kvpoll.runtime.endpoint"]
+    TopologicalSorter(graph).prepare()  # raises CycleError
 
 
 def test_no_source_is_left_at_an_old_path() -> None:
