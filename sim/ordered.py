@@ -28,6 +28,7 @@ from kvpoll.sim.world import World
 from kvpoll.spec.invariants.monitor import DRAIN, STALE_RESUME
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import FaultBegan, Healed, covers, engine_of
+from kvpoll.statemachine.ranks.rank import Rank
 
 FIRST_ROOM: Final = 1001
 """The room of the first request that names none, unless another does."""
@@ -78,7 +79,8 @@ def name_of(function: Callable[..., Any]) -> str:
 def _is_over(function: Callable[..., Any]) -> bool:
     """Was this to be done by a process that has died?"""
     owner = getattr(getattr(function, "func", function), "__self__", None)
-    return bool(getattr(getattr(owner, "rank", owner), "over", False))
+    rank = getattr(owner, "rank", owner)
+    return isinstance(rank, Rank) and rank.timers.stopped
 
 
 def call_name(node: str, route: str, detail: Any) -> str:
@@ -206,7 +208,11 @@ class Order:
         self.world.pass_time(0.0)
 
     def _take_named(self, name: str) -> None:
-        self._take(self._find(name, lambda waits: name_of(waits.function) == name))
+        """Run the continuation of that name; with " #2" behind the name, the second of those that wait."""
+        plain, _, number = name.partition(" #")
+        named = [waits for waits in self.world.waiting if name_of(waits.function) == plain]
+        wanted = named[int(number) - 1 :][:1] if number.isdecimal() else named[:1]
+        self._take(self._find(name, lambda waits: waits in wanted))
 
     def _workers(self, process: str) -> list[Worker]:
         """The workers of an engine, or of a part of it."""

@@ -216,8 +216,11 @@ class Cluster:
         self.add(f"{name} forgets", "memory", name, partial(self._go_on, "last"), waits="last")
 
     def _go_on(self, when: str, state: State, lives: Lives) -> Iterator[Outcome]:
-        for number, name in enumerate(getattr(state, when)):
-            outcome = self.outcome(self.host.step(state, lives, acts.go_on, number, when), name)
+        names = getattr(state, when)
+        for number, name in enumerate(names):
+            earlier = names[:number].count(name)
+            label = f"{name} #{earlier + 1}" if earlier else name
+            outcome = self.outcome(self.host.step(state, lives, acts.go_on, number, when), label)
             yield self.with_news(outcome, lives, "")
 
     def _of_a_part(self, part: str) -> None:
