@@ -44,7 +44,8 @@ class Entry:
     engine: the prefill engine that serves it. rejected: why no room was opened for it. is_parked: it waits for an
     aborted request with the same room to end. pages: those published, or sent so far. row: its aux row on decode, or
     -1. chunks: how many were sent. unsent: chunks that wait to be computed. progress: the number of completed chunks at
-    the last renewal check. is_computing: the engine reports that it is still computing the prompt.
+    the last renewal check. is_computing: the engine reports that it is still computing the prompt. doubt: the cause
+    with which decode aborted the room before this request came, until decode confirms that it is a retry.
     """
 
     def __init__(self, incarnation: Incarnation, engine: str, admitted_s: float) -> None:
@@ -52,6 +53,7 @@ class Entry:
         self.engine = engine
         self.admitted_s = admitted_s
         self.rejected: str | None = None
+        self.doubt: str | None = None
         self.pages: tuple[int, ...] = ()
         self.row = -1
         self.chunks = self.progress = 0

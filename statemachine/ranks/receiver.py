@@ -178,6 +178,13 @@ class Receiver(Rank):
         self.routes[self.key(own)] = routes
         for each in routes:
             self._index(each.node, own.room)
+        if own.attempt and own.room in self.uses and self._renewal_s and (entry := self.entries.get(own[:2])):
+            self.host.later(self.host.profile.number("reuse_wait_s") / 2, self._confirm_retry, entry)
+
+    def _confirm_retry(self, entry: Entry) -> None:
+        """Tell prefill that a reused room is wanted, if the wait for memory keeps this rank from publishing."""
+        if not entry.pages and self.poll(entry) == "WaitingForInput" and not self.stopped:
+            self.keep_alive(entry)
 
     def forget(self, incarnation: Incarnation) -> None:
         for each in self.routes.pop(self.key(incarnation), ()):

@@ -97,6 +97,7 @@ class Sender(Rank):
         known = list(self.destinations.get(self.key(own), {}).values())
         required = 0 if config.cp else max([each.siblings for each in known], default=1)
         if self.backlog.announced:
+            self._doubt(entry)
             self.backlog.refund(own.room)
         if not self.deliver("RequestOpened", own, required):
             return
@@ -111,6 +112,22 @@ class Sender(Rank):
             self.deliver("DpConflictFound", own, cause)
         elif decisions.must_register(profile, config.sizes.dp, config.follows_room) and not self.unique_index:
             self.registrar.tell_dp_rank(own, dp)
+
+    def _doubt(self, entry: Entry) -> None:
+        """Decode has aborted this room before any request came, and the engine counts no attempts. This is either the
+        aborted request or a retry. It is a retry only if decode speaks of the room again within ``reuse_wait_s``.
+        """
+        room = self.rooms.get(entry.incarnation.room)
+        if room is not None and room.local.poll == "Announced" and room.incarnation.room in self.uses:
+            entry.doubt = room.local.cause if room.incarnation.attempt < entry.incarnation.attempt else None
+            if entry.doubt is not None:
+                self.host.later(self.host.profile.number("reuse_wait_s"), self._end_doubt, entry)
+
+    def _end_doubt(self, entry: Entry) -> None:
+        own = entry.incarnation
+        is_unheard = self.poll(entry) == "Bootstrapping" and self.key(own) not in self.destinations
+        if entry.doubt is not None and is_unheard and not entry.is_computing and not self.stopped:
+            self.fail(own, entry.doubt, "decode gave the request up before it reached prefill")
 
     def wanted(self, pair: Pair) -> int:
         """How many pages decode has published for a request."""
@@ -233,6 +250,8 @@ class Sender(Rank):
             own = self.uses.presumed(room, told, use_of(node, theirs))
             if own == room.incarnation:
                 self.peers.meet(node, Listing(theirs.epoch))
+                if (entry := self.entries.get(own[:2])) is not None:
+                    entry.doubt = None
                 self.deliver("KeepAliveReceived", own, self._is_busy_since(own.room), (node, theirs))
 
     def _is_busy_since(self, number: int) -> bool:

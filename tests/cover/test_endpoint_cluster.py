@@ -163,6 +163,27 @@ def take(stage, ends, step):
         ends[side].send([0]) if what == "sends" else ends[side].publish([0, 1])
 
 
+@pytest.mark.parametrize("is_retry", [False, True])
+def test_a_request_that_decode_has_already_aborted_fails_promptly_unless_it_is_a_retry(is_retry):
+    """Without attempt numbers prefill took it for a retry, and held it for the whole bootstrap timeout."""
+    with Stage() as stage:
+        first = stage.decode.admit(7, stage.address)
+        first.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S)
+        first.abort("client_left")
+        over(first)
+        until(lambda: 7 in stage.prefill.rank.rooms, "prefill hearing of it")
+        source = stage.prefill.admit(7)
+        if not is_retry:
+            assert source.wait(timeout_s=LIMIT_S) == KVPoll.Failed and source.failure.startswith("client_left")
+            return
+        target = stage.decode.admit(7, stage.address)
+        assert source.wait(timeout_s=2) == KVPoll.Bootstrapping, "decode waits for memory, and has said so"
+        target.publish([1])
+        assert source.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput
+        source.send([1], last=True)
+        assert target.wait(timeout_s=LIMIT_S) == KVPoll.Success
+
+
 def test_health_is_not_ok_while_every_aux_row_is_quarantined():
     """New requests waited for a row until their timeout, and health() said ok."""
     with Stage(layout=replace(LAYOUT, rows=1), numbers=SOON) as stage:
