@@ -124,7 +124,7 @@ serve-sglang: $(SGLANG)/.installed
 	@$(SGLANG)/bin/kvpoll run prefill-killed --engine sglang
 
 test-sglang: $(SGLANG)/.installed
-	@PYTHONWARNINGS=ignore $(SGLANG)/bin/python -P -m pytest tests/engines/test_sglang.py $(ARGS)
+	@PYTHONWARNINGS=ignore $(SGLANG)/bin/python -P -m pytest tests/engines/test_sglang*.py $(ARGS)
 
 # Mooncake and NIXL listen on all interfaces, so their tests run in a network namespace that has only loopback. Mooncake needs
 # libibverbs1 (Debian: with libnl-3-200 and libnl-route-3-200).
