@@ -20,6 +20,7 @@ def test_the_matrix_is_of_these_tables_and_the_reference_breaks_in_no_cell() -> 
     assert COMMITTED["spec"] == {name: protocol.profile(name).digest for name in protocol.profiles}, "run make matrix"
     of_reference = [each for each in COMMITTED["found"] if each["profile"] == "reference" and not each["transport"]]
     assert len(of_reference) > 10 and not any(each["broken"] for each in of_reference)
+    assert not [each for each in COMMITTED["found"] if each.get("not_played")], "every counterexample replays"
     assert matrix.page(COMMITTED) == Path(matrix.__file__).with_name("matrix.md").read_text(encoding="utf-8")
 
 
