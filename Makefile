@@ -50,7 +50,7 @@ help:
 	@echo 'make delays        quick and slow tests with random thread delays (DELAY_S=0.3, OF=engines)'
 	@echo 'make figures       draw every race before and after its fix, into reports/figures'
 	@echo 'make docs          generate docs/protocol.md, docs/diagrams and docs/commands.md'
-	@echo 'make matrix        check every invariant under every profile, into reports/matrix.md (4+ minutes)'
+	@echo 'make matrix        check every invariant under every profile, into reports/matrix.md (15+ minutes)'
 	@echo 'make mutants       check that each invariant catches a deliberate mistake'
 	@echo 'make tlc           check a pair of ranks with TLC and compare with the explorer (ARGS="sglang-0.5.23")'
 	@echo 'make clean         remove caches and build output (.venv stays; make test reinstalls into it)'

@@ -24,6 +24,8 @@ import torch
 import torch.distributed as dist
 
 from kvpoll.engines import sglang_hooks
+from kvpoll.spec.protocol import REFERENCE, load
+from kvpoll.statemachine.agreement import free_in_group
 
 
 class PageUser(Protocol):
@@ -50,6 +52,7 @@ class Quarantine:
 
     def __init__(self, group: dist.ProcessGroup) -> None:
         self._group = group
+        self._profile = load().profile(REFERENCE)
         self._users: WeakKeyDictionary[Any, PageUser] = WeakKeyDictionary()
         self._held: list[_Held] = []
 
@@ -99,7 +102,7 @@ class Quarantine:
         if (size := dist.get_world_size(self._group)) > 1:
             ranks = [torch.empty_like(own) for _ in range(size)]
             dist.all_gather(ranks, own, group=self._group)
-        return [all(flags) for flags in torch.stack(ranks, dim=1).bool().tolist()]
+        return [free_in_group(self._profile, flags) for flags in torch.stack(ranks, dim=1).bool().tolist()]
 
     def _is_fully_idle(
         self, is_idle: Callable[..., bool], scheduler: Any, for_health_check: bool = False, *rest: Any, **more: Any
