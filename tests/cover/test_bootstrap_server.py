@@ -126,7 +126,7 @@ def test_under_sglangs_rule_it_is_ready_too_early_and_ready_still_tells_the_trut
         put(target, rank(0))
         put(target, rank(0))
         assert route(target).status_code == route(target, 0).status_code == 200
-        assert route(target, 1).status_code == 503
+        assert route(target, 1).status_code == 404
         assert ask(target, "GET", "/ready").json()["missing"] == ["dp0/pp0/cp0/tp1"]
         assert gauges(target)["kvpoll_bootstrap_ready"] == 0
 

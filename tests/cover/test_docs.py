@@ -141,7 +141,10 @@ def cause_expressions(tree: ast.AST) -> Iterator[ast.AST | None]:
             case ast.Call(func=function, args=[*before, last]):
                 if name_of(function) in TAKES_A_CAUSE or CARRIES_A_CAUSE & set(map(name_of, before)):
                     yield last
-            case ast.BoolOp(op=ast.Or(), values=[first, *_, default]) if name_of(first) == "cause":
+            case ast.BoolOp(op=ast.Or(), values=[first, *_, default]) if name_of(getattr(first, "func", first)) in (
+                "cause",
+                "shared_cause",
+            ):
                 yield default
             case ast.FunctionDef(name=name) if name in RETURNS_A_CAUSE:
                 yield from (inner.value for inner in ast.walk(node) if isinstance(inner, ast.Return))

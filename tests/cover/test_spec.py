@@ -68,7 +68,7 @@ def test_a_pair_of_profiles_differs_from_sglang_in_its_defect_alone() -> None:
 
 def test_every_number_is_read_by_code() -> None:
     code = "".join(
-        path.read_text() for room in ("statemachine", "sim", "runtime") for path in (HOUSE / room).rglob("*.py")
+        path.read_text() for room in ("spec", "statemachine", "sim", "runtime") for path in (HOUSE / room).rglob("*.py")
     )
     timers = {f"{name}_timeout_s" for name in re.findall(r'"(\w+)"', code)}
     assert [name for name in load().numbers if f'"{name}"' not in code and name not in timers] == []
