@@ -216,24 +216,34 @@ class _Objects:
         self.slots = tuple(name for each in kind.__mro__ for name in getattr(each, "__slots__", ()))
         self.forgettable: Iterable[str] = getattr(kind, "FORGETTABLE", ())
         self.settle = getattr(kind, "settle", None)
+        self.names: tuple[str, ...] = ()
 
     def __call__(self, value: Any, walk: _Freezing) -> Text:
-        known = walk.known.get(id(value))
-        if known is not None:
-            return known
-        place = len(walk.objects)
-        number = walk.known[id(value)] = (_numbered, place)
+        known, objects = walk.known, walk.objects
+        number = known.get(id(value))
+        if number is not None:
+            return number
+        place = len(objects)
+        number = known[id(value)] = (_numbered, place)
         walk.met.append(value)
-        walk.objects.append(None)
+        objects.append(None)
         if self.settle is not None:
             self.settle(value)
-        fields = vars(value) if not self.slots else {name: getattr(value, name) for name in self.slots}
+        fields = value.__dict__ if not self.slots else {name: getattr(value, name) for name in self.slots}
         if self.forgettable:
             fields = fields | {name: type(fields[name])() for name in self.forgettable if name in fields}
         texts = [*fields.values()]  # as ``walk.texts``, without the call
         for index, how, empty in _CHANGED[tuple(map(type, texts))]:
-            texts[index] = how(each, walk) if (each := texts[index]) or empty is None else empty
-        walk.objects[place] = (self.kind, tuple(fields), tuple(texts))
+            each = texts[index]
+            if empty is None:
+                texts[index] = known.get(id(each)) or how(each, walk)
+            else:
+                texts[index] = how(each, walk) if each else empty
+        names = tuple(fields)
+        if names == self.names:  # one tuple for all objects of a class: less memory, and quicker to compare
+            names = self.names
+        self.names = names
+        objects[place] = (self.kind, names, tuple(texts))
         return number
 
 
@@ -297,11 +307,17 @@ def share(kinds: Iterable[type[Any]]) -> None:
 
 def _fill(objects: list[Any], root: Any, texts: Iterable[Text]) -> Any:
     """Give objects, which are there already, what they hold."""
-    for thing, (_, names, values) in zip(objects, texts, strict=True):
-        fields = zip(names, _again(values, objects), strict=True)
+    for thing, (_, names, held) in zip(objects, texts, strict=True):
+        values = [*held]  # as ``_again``, without a call for what is empty or only refers to an object
+        for place in _WRITTEN[tuple(map(type, held))]:
+            text = held[place]
+            make = text[0]
+            values[place] = (
+                text[1]() if make is _make_empty else objects[text[1]] if make is _numbered else make(text, objects)
+            )
         if hasattr(thing, "__dict__"):
-            thing.__dict__.update(fields)
+            thing.__dict__ = dict(zip(names, values, strict=True))
         else:
-            for name, value in fields:
+            for name, value in zip(names, values, strict=True):
                 setattr(thing, name, value)
     return _again((root,), objects)[0]
