@@ -443,6 +443,8 @@ class Host:
         return monotonic() > self._ended.get(life, math.inf) + PLACED_S
 
     def _saw_close(self, own_name: str, epoch: int) -> None:
+        for name in self.rank.peers.names_of(own_name):
+            self.rank.peers.closing(name, epoch)
         self.after(EXIT_GRACE_S * self.loop.speed, self.saw_end, own_name, epoch)
 
     def saw_end(self, name: str, epoch: int) -> None:

@@ -163,6 +163,13 @@ class PeerTable:
         elif peer.state.state == "Lost" and not self.rank.concerns(peer.name, peer.epoch):
             self._forget(peer)
 
+    def closing(self, name: str, epoch: int) -> None:
+        """An instance has exited, but its last messages may still arrive. It gets no new request; ``ended`` follows."""
+        peer = self.find(name, epoch)
+        if peer is not None:
+            peer.is_replaced = True
+            self.rank.rerouted(name)
+
     def ended(self, name: str, epoch: int) -> None:
         """An instance of a rank, or all ranks of an engine, said Goodbye or were seen to exit."""
         former = [each for (known, its), each in self._former.items() if its == epoch and is_of(known, name)]

@@ -84,6 +84,15 @@ def test_a_predecessor_that_drains_and_its_successor_are_both_usable():
     assert decode.peers.is_quiet("P0", 1) and not decode.peers.is_quiet("P0", 2)
 
 
+def test_an_instance_whose_exit_was_seen_gets_no_new_request_while_its_last_messages_arrive():
+    decode = Decode()
+    decode.look_up("P0", 1)
+    decode.peers.closing("P0", 1)
+    assert (decode.look_up("P0", 1), decode.said) == ("stale", [])
+    decode.peers.ended("P0", 1)
+    assert decode.said == [("replaced", "P0", 1)]
+
+
 def test_a_new_process_with_a_used_epoch_is_a_conflict():
     decode = Decode()
     decode.look_up("P0", 1)
