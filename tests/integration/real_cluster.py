@@ -60,6 +60,7 @@ QUICK: Final[dict[str, Any]] = {
     "bootstrap_timeout_s": 25, "waiting_timeout_s": 25, "admission_timeout_s": 12, "announced_timeout_s": 30,
     "tombstone_timeout_s": 35, "decode_tombstone_timeout_s": 5, "drain_timeout_s": 3, "register_slow_retry_s": 5,
     "heartbeat_interval_s": 4,
+    "heartbeat_max_silent": 2,
 }  # fmt: skip
 """The deadlines of ``reference`` in their order, but shorter. A peer is suspected after 8 to 12 s, which is a second
 of the wall at FAST: a process that waits so long for a core is rare even on a loaded machine.

@@ -22,10 +22,13 @@ kind = "{kind}"
 target = "P0"
 {more}
 [[expect]]
-profile = "reference"
+profile = "{profile}"
 marks = ["fault:{kind}"]
 causes = [{cause}]
 """
+PROFILE = "reference+heartbeat_max_silent=2"
+"""A silent peer is lost within the 11 s of the partition."""
+
 AT_COMPUTED = 'trigger = { event = "Computed", node = "P0" }'
 
 CASES = [
@@ -45,8 +48,8 @@ def test_a_fault_strikes_inside_a_process_as_it_does_in_the_simulator(
     kind: str, more: str, cause: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     path = tmp_path / "story.toml"
-    path.write_text(STORY.format(kind=kind, more=more, cause=cause))
+    path.write_text(STORY.format(kind=kind, more=more, cause=cause, profile=PROFILE))
     for how in ([], ["--real", "--transport", "tcp"]):
-        assert main(["run", str(path), *how]) == 0
+        assert main(["run", str(path), "--profile", PROFILE, *how]) == 0
         out = capsys.readouterr().out
         assert "exactly as story expects" in out, out
