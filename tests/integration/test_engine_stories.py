@@ -180,9 +180,10 @@ def test_a_killed_owner_fails_the_write_and_its_next_life_is_written_to(stage: S
     writer.ask("connect", descriptor=descriptor, node="decode0", epoch=1)
     assert await_end(writer, post(writer, LARGE, epoch=1))["state"] == "done"
     assert wrong_bytes(owner, LARGE) == 0
+    writer.ask("disconnect", node="decode0", epoch=0)
     over = writer.ask("poll", handle=post(writer, LARGE, epoch=0))
     assert (over["state"], over["drained"]) == ("failed", True)
-    assert "epoch 1 has come" in over["reason"]
+    assert "was disconnected" in over["reason"]
 
 
 def test_an_owner_that_was_never_there_fails_the_write(stage: Stage, engine: str) -> None:

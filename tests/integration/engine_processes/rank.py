@@ -64,6 +64,10 @@ class Rank:
         self.peers[key] = self.transport.connect(base64.b64decode(descriptor), node, epoch)
         return {"peer": key}
 
+    def disconnect(self, node: str, epoch: int) -> dict[str, Any]:
+        self.transport.disconnect(node, epoch)
+        return {}
+
     def post(self, peer: str, source: list[int], target: list[int], nbytes: list[int] | int) -> dict[str, Any]:
         lengths = np.full(len(source), nbytes) if isinstance(nbytes, int) else np.array(nbytes)
         copies = Copies(np.array(source, np.int64), np.array(target, np.int64), lengths.astype(np.int64))
