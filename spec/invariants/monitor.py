@@ -220,10 +220,9 @@ class MortalMonitor(Monitor):
         return self._stopped_at.get(node, -math.inf)
 
     def stood_still(self, node: str, since: float) -> bool:
-        """Has ``node`` been paused at or after ``since``?"""
-        return any(covers(name, node) for name, _ in self._pauses) or any(
-            t >= since and covers(name, node) for name, t in self._went_on_t.items()
-        )
+        """Has ``node``, or a rank of it, been paused at or after ``since``?"""
+        paused = [name for name, _ in self._pauses] + [name for name, t in self._went_on_t.items() if t >= since]
+        return any(covers(name, node) or covers(node, name) for name in paused)
 
     def excuse(self, node: str, since: float) -> bool:
         """Is ``node`` down, or has it died at or after ``since``?"""

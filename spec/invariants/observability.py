@@ -51,8 +51,8 @@ class HealthTruth(MortalMonitor, TimedMonitor):
     """O2. No engine says that it is healthy later than ``propagate_s`` after others have seen that no request can
     finish on it: a loop of one of its ranks stopped, its ranks met in a collective that can never complete, or its
     bootstrap server told decode that not all of its ranks are registered, and none has registered since. Nor does a
-    bootstrap server answer as if all were registered, and then not know one (404). An engine that stands still (a
-    fault of kind "pause") says nothing, and has ``propagate_s`` again when it goes on.
+    bootstrap server answer as if all were registered, and then not know one (404). An engine of which a rank is
+    paused says nothing, and has ``propagate_s`` again when it goes on.
     """
 
     invariant = "O2"

@@ -141,3 +141,27 @@ def test_a_room_has_64_bits() -> None:
     assert found.ok and found.pair == (2**64 - 1, 0)
     with pytest.raises(BadInput, match=r"below 2\*\*64"):
         scenario(text.format(2**64))
+
+
+def test_a_paused_rank_is_not_blamed_for_the_health_of_its_engine() -> None:
+    """It cannot register again or answer a health check, and O2 took its last answer for a false one."""
+    run = Played("""
+[topology.prefill]
+tp = 2
+[workload]
+kind = "requests"
+requests = [{ at_s = 1.0, input_tokens = 1, output_tokens = 1 }]
+[timing]
+hostile_s = 10
+[[fault]]
+kind = "bootstrap_amnesia"
+target = "B0"
+at_s = 0.1
+for_s = 0.1
+[[fault]]
+kind = "rank_pause"
+target = "P0/tp1"
+at_s = 0.1
+for_s = 8
+""")
+    assert (run.outcome.violations, run.outcome.unfired) == ({}, []) and result(run).ok
