@@ -37,12 +37,13 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from operator import index
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from kvpoll.runtime.addresses import is_loopback, parse_address
 from kvpoll.runtime.bootstrap.client import BootstrapClient, ask, checked_address
 from kvpoll.runtime.bootstrap.rows import Coordinate, RankInfo, Topology
 from kvpoll.runtime.control.plane import ControlPlane
@@ -50,11 +51,11 @@ from kvpoll.runtime.host import Host, Memory, rank_info
 from kvpoll.runtime.logs import Moments
 from kvpoll.runtime.loop import Loop
 from kvpoll.runtime.metrics import EndpointMetrics, serve
-from kvpoll.runtime.own_host import begin_life, is_loopback, next_epoch, own_secret, own_token
+from kvpoll.runtime.own_host import begin_life, next_epoch, own_secret, own_token
 from kvpoll.runtime.page_trace import PageTrace
 from kvpoll.runtime.pools.aux_row import read_row
 from kvpoll.runtime.pools.layout import Layout, mismatch
-from kvpoll.runtime.settings import Settings, check
+from kvpoll.runtime.settings import Settings, check, resolved
 from kvpoll.runtime.trace_file import TraceFile, began, unwritten
 from kvpoll.runtime.transfer import DecodeTransfer, KVPoll, PrefillTransfer, Transfer, TransferError
 from kvpoll.runtime.transports import listens
@@ -109,6 +110,7 @@ class Endpoint(ABC):
     rank: Sender | Receiver
 
     def __init__(self, settings: Settings) -> None:
+        settings = resolved(settings)
         check(settings, self.side)
         self.settings = settings
         self.protocol = load()
@@ -306,6 +308,9 @@ class Endpoint(ABC):
 
         engine: a bootstrap address, as ``admit`` was given it, or a decode engine's name. epoch: which life of it.
         """
+        if self.side == "decode":
+            with suppress(BadInput):  # the name of one rank is no address
+                engine = checked_address(engine)
         self.do(self.host.saw_end, engine, epoch)
 
     def drain(self, timeout_s: float) -> bool:
@@ -486,7 +491,7 @@ class PrefillEndpoint(Endpoint):
         The text alone is no identity: on every host of a fleet it may be "127.0.0.1:8998".
         """
         settings = self.settings
-        server = checked_address(settings.bootstrap).rpartition(":")[0].strip("[]")
+        server = parse_address(settings.bootstrap).host
         own = settings.advertise or settings.host
         if server == own or {server, own} <= {"localhost", "127.0.0.1", "::1"}:
             return settings.bootstrap
@@ -606,7 +611,7 @@ class DecodeEndpoint(Endpoint):
 
     def _open_towards(self, transfer: DecodeTransfer, begin: Callable[..., object], bootstrap: str) -> DecodeTransfer:
         try:
-            checked_address(bootstrap)
+            bootstrap = checked_address(bootstrap)
         except BadInput as error:
             transfer.refuse(f"bad_address: {error}")
             return transfer

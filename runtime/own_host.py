@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import fcntl
 import hashlib
-import ipaddress
 import logging
 import os
 import secrets
@@ -20,6 +19,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import IO, Final
 
+from kvpoll.runtime.addresses import is_loopback as is_loopback
 from kvpoll.spec.source import BadInput
 
 SECRET_BYTES: Final = 32
@@ -102,14 +102,6 @@ def _life(node: str, epoch: int) -> Path:
     folder.mkdir(mode=0o700, exist_ok=True)
     boot = Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii")
     return folder / f"{epoch:020}-{hashlib.blake2b(f'{boot}{node}'.encode(), digest_size=16).hexdigest()}"
-
-
-def is_loopback(host: str) -> bool:
-    """Can nobody but this host reach this address?"""
-    try:
-        return ipaddress.ip_address(host.strip("[]")).is_loopback
-    except ValueError:
-        return host == "localhost"
 
 
 def _kept(name: str, change: Callable[[bytes], bytes]) -> bytes:

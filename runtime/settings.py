@@ -3,16 +3,24 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
-from kvpoll.runtime.own_host import is_loopback
+from kvpoll.runtime.addresses import WILDCARDS, advertised, is_loopback, parse_address, parse_host, resolve
 from kvpoll.runtime.pools.aux_row import ROW_BYTES
 from kvpoll.runtime.pools.layout import Layout
 from kvpoll.runtime.pools.pool import KVPool
 from kvpoll.spec.source import BadInput
 from kvpoll.statemachine.mapping import Sizes
+
+
+class _Default(str):
+    """A default that equals its text, and can be told from the same text given on purpose."""
+
+
+DEFAULT_TRANSPORT: Final = _Default("shm")
+"""shm on loopback, and tcp where ``host`` can be reached from other machines."""
 
 
 @dataclass(frozen=True)
@@ -27,9 +35,10 @@ class Settings:
 
     profile: of the protocol; reference unless there is a reason. numbers: those of it that are set otherwise, such as
     waiting_timeout_s (`kvpoll list numbers`). host, port: where the control plane and the transport listen; 0 is any
-    free port. advertise: the address or name by which peers reach this rank, where it listens on all interfaces or
-    behind another address. transport, options: a name (``kvpoll doctor``
-    shows which work here) or a class that follows ``transports.interface``, and what it takes. epoch: this life of the
+    free port. advertise: the address or name by which peers reach this rank; by default ``host``, or for 0.0.0.0 and ::
+    this machine's address on the default route. Hosts and addresses may have any form of ``runtime.addresses``.
+    transport, options: a name (``kvpoll doctor`` shows which work here) or a class that follows
+    ``transports.interface``, and what it takes; by default shm on loopback, otherwise tcp. epoch: this life of the
     engine, larger after every restart, and the same for all its ranks; an engine of one rank may leave it out. secret:
     1 to 64 bytes that every rank of both sides has; nobody else is heard, or hears them. token: bearer token of the
     bootstrap server. Both may be left out on loopback, where this user's processes share them in a file (``own_host``).
@@ -52,7 +61,7 @@ class Settings:
     host: str = "127.0.0.1"
     port: int = 0
     advertise: str | None = None
-    transport: str | type = "shm"
+    transport: str | type = DEFAULT_TRANSPORT
     options: dict[str, Any] = field(default_factory=dict)
     epoch: int | None = None
     token: str | None = field(default=None, repr=False)
@@ -61,11 +70,35 @@ class Settings:
     trace: Path | str | None = None
 
 
+def resolved(settings: Settings) -> Settings:
+    """The settings with addresses in one form, a host that can be bound, and the transport chosen. Raises BadInput.
+
+    Names are resolved here, once: ZeroMQ cannot bind to a name, and would look one up for every connection.
+    """
+    server = parse_address(settings.bootstrap) if settings.bootstrap else None
+    host = resolve(parse_host(settings.host))
+    if settings.secret is None and not is_loopback(host):
+        raise BadInput(
+            f"host {settings.host} can be reached by others and there is no secret; make one with "
+            f"secrets.token_bytes(32) and give the same to every rank of both sides"
+        )
+    own = advertised(host, settings.advertise, server and server.host)
+    if server is not None and server.host in WILDCARDS:  # the address that it listens on: it runs on this machine
+        server = server._replace(host=own)
+    is_far = settings.transport is DEFAULT_TRANSPORT and not is_loopback(host)
+    bootstrap = str(server or "")
+    return replace(
+        settings, host=host, advertise=None if own == host else own, bootstrap=bootstrap,
+        name=bootstrap if server and settings.name == settings.bootstrap else settings.name,
+        transport="tcp" if is_far else settings.transport,
+    )  # fmt: skip
+
+
 def check(settings: Settings, side: str) -> None:
     """Raises BadInput for the first thing that cannot be: a place outside the sizes, a layout of another rank or of
     another pool. ``side`` is "prefill" or "decode".
     """
-    problem = _place(settings) or _memory(settings) or _name(settings, side) or _reach(settings)
+    problem = _place(settings) or _memory(settings) or _name(settings, side)
     if problem is not None:
         raise BadInput(f"{side} endpoint: {problem}")
 
@@ -110,13 +143,4 @@ def _name(settings: Settings, side: str) -> str | None:
     if "/" in settings.name or "/" in settings.bootstrap:
         name = settings.name or settings.bootstrap
         return f"the name {name!r} has a slash, and ranks are named below their engine; give one without"
-    return None
-
-
-def _reach(settings: Settings) -> str | None:
-    if settings.secret is None and not is_loopback(settings.host):
-        return (
-            f"host {settings.host} can be reached by others and there is no secret; make one with "
-            f"secrets.token_bytes(32) and give the same to every rank of both sides"
-        )
     return None

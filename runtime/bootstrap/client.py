@@ -14,15 +14,15 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import Future
 from contextlib import closing
-from functools import lru_cache, partial
+from functools import partial
 from typing import Any, Final, Literal, NamedTuple, Self
 
 import aiohttp
 import msgspec
 
+from kvpoll.runtime.addresses import parse_address
 from kvpoll.runtime.bootstrap.rows import EPOCH_HEADER, TOPOLOGY, Coordinate, Endpoint, RankInfo, Topology, one_line
 from kvpoll.spec.protocol import Profile
-from kvpoll.spec.source import BadInput
 
 ANSWER_BYTES_MAX: Final = 4 << 20
 NOT_AN_ANSWER: Final = 502
@@ -269,16 +269,9 @@ def _note(work: Future[None]) -> None:
         _log.error("the bootstrap client has stopped", exc_info=error)
 
 
-@lru_cache(4096)
 def checked_address(address: str) -> str:
     """HOST:PORT as it is connected to. Raises BadInput for what is no address."""
-    host, colon, port = address.removeprefix("http://").rstrip("/").rpartition(":")
-    is_plain = host.isascii() and not any(sign in host for sign in " /?#@\\\t\r\n")
-    if not colon or not host or not is_plain or not (port.isascii() and port.isdigit() and 0 < int(port) < 65536):
-        raise BadInput(f"{address!r}: is not the address of a bootstrap server; give HOST:PORT, such as 127.0.0.1:8998")
-    if ":" in host and not (host.startswith("[") and host.endswith("]")):
-        raise BadInput(f"{address!r}: an IPv6 address needs brackets, as in [::1]:8998")
-    return f"{host}:{int(port)}"
+    return str(parse_address(address))
 
 
 def _query(place: Coordinate) -> dict[str, Any]:

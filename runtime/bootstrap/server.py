@@ -28,6 +28,7 @@ from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
 from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, Counter, Gauge, generate_latest
 
+from kvpoll.runtime.addresses import Address, is_loopback, parse_host
 from kvpoll.runtime.bootstrap.rows import (
     EPOCH_HEADER,
     TOPOLOGY,
@@ -42,7 +43,7 @@ from kvpoll.runtime.bootstrap.rows import (
 from kvpoll.runtime.bootstrap.table import DpEntries, RankTable
 from kvpoll.runtime.forks import keep_port_from_children
 from kvpoll.runtime.logs import is_due
-from kvpoll.runtime.own_host import is_loopback, next_epoch, own_token
+from kvpoll.runtime.own_host import next_epoch, own_token
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import NodeStarted, NodeStopped
@@ -131,6 +132,7 @@ class BootstrapServer:
     ) -> None:
         if not 0 <= port <= 65535:
             raise BadInput(f"port {port} is not between 0 and 65535; 0 picks a free port")
+        host = parse_host(host)
         if token is None and not is_open and not is_loopback(host):
             raise BadInput(
                 f"host {host}: other hosts could register ranks; set a token: "
@@ -168,7 +170,7 @@ class BootstrapServer:
     @property
     def address(self) -> str:
         """``host:port``, as clients are told it."""
-        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+        return str(Address(self.host, self.port))
 
     def listen(self) -> None:
         """Take the port before ``start``; who connects by then is answered afterwards. Raises BadInput."""
@@ -216,7 +218,7 @@ class BootstrapServer:
     def _bind(self) -> socket.socket:
         """A listening socket, made before anything is started, so that a bad address leaves nothing behind."""
         try:
-            found = socket.getaddrinfo(self.host, self.port, type=socket.SOCK_STREAM) if self.host else []
+            found = socket.getaddrinfo(self.host, self.port, type=socket.SOCK_STREAM)
         except (OSError, ValueError):
             found = []
         if not found:
@@ -224,7 +226,7 @@ class BootstrapServer:
         # A name like localhost may stand for several addresses; peers that try only one try that of IPv4.
         family, *_, place = min(found, key=lambda each: each[0] != socket.AF_INET)
         try:
-            listener = socket.create_server(place, family=family, backlog=512)
+            listener = socket.create_server(place, family=family, backlog=512, dualstack_ipv6=self.host == "::")
         except OSError as error:
             cause = os.strerror(error.errno) if error.errno is not None else str(error)
             mend = "choose another port, or stop the process that uses it"

@@ -1,13 +1,5 @@
 """Which bytes of a prefill rank go where on a decode rank: the copies of a set of pages.
 
-A prefill rank's *share* of a decode rank's page is what both of them keep: the layers that both stages have, the heads
-that both TP ranks have, and all tokens. The shares of the prefill ranks that a decode rank contacts
-(statemachine/mapping.py) tile its pages: every byte has exactly one writer, so a wrong byte names its writer.
-
-Two cases need saying. MLA: TP ranks hold the same latent vectors; the first contacted one writes, the others have no
-share. Replicated heads (TP beyond the number of KV heads): contacted ranks with the same head divide the tokens of the
-page between them, where SGLang 0.5.23 lets each of them write all of it.
-
 A plan of 100,000 ranges is computed by arrays, without a Python loop over them. One of a few ranges is
 computed by such a loop, which has ended before numpy has begun.
 """
@@ -18,15 +10,15 @@ import functools
 from collections import Counter
 from collections.abc import Sequence
 from operator import index
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import numpy as np
 from numpy.typing import NDArray
 
 from kvpoll.runtime.pools.layout import Layout, Plane, mismatch
+from kvpoll.runtime.pools.share import Share, share
 from kvpoll.runtime.transports.interface import Copies, Offsets
 from kvpoll.spec.source import BadInput
-from kvpoll.statemachine.mapping import Sizes, map_ranks
 
 Pages = Sequence[int] | NDArray[np.integer]
 
@@ -35,39 +27,6 @@ Columns = Sequence[Any]
 
 FEW_RANGES: Final = 64
 """Up to so many ranges a loop is quicker than arrays."""
-
-
-class Share(NamedTuple):
-    """What one prefill rank fills of each page of one decode rank.
-
-    layers: global ids. source_head, target_head: where the slice begins among the heads that each rank keeps; heads:
-    its width. token, tokens: first token of the page and how many.
-    """
-
-    layers: tuple[int, ...]
-    source_head: int
-    target_head: int
-    heads: int
-    token: int
-    tokens: int
-
-
-@functools.lru_cache(maxsize=1024)
-def share(source: Layout, target: Layout) -> Share | None:
-    """The share of prefill rank ``source`` in decode rank ``target``, or None when it writes nothing there."""
-    mla = source.kind == "mla"
-    mapping = map_ranks(Sizes(tp=source.tp_size), Sizes(tp=target.tp_size), target.tp_rank, mla=mla)
-    writers = mapping.tp_ranks[:1] if mapping.has_dummies else mapping.tp_ranks
-    first = max(source.first_head, target.first_head)
-    heads = min(source.first_head + source.local_heads, target.first_head + target.local_heads) - first
-    if source.tp_rank not in writers:
-        return None
-    alike = [rank for rank in writers if source.first_head_of(rank) == source.first_head]
-    place = alike.index(source.tp_rank)
-    begin, end = (source.page_tokens * each // len(alike) for each in (place, place + 1))
-    if begin == end:
-        return None
-    return Share(source.layers, first - source.first_head, first - target.first_head, heads, begin, end - begin)
 
 
 class Copier:

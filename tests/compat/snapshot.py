@@ -152,7 +152,9 @@ def parameters(function: Any) -> list[str]:
         if each.kind is each.KEYWORD_ONLY and not any(name.startswith("*") for name in found):
             found.append("*")
         stars = {each.VAR_POSITIONAL: "*", each.VAR_KEYWORD: "**"}.get(each.kind, "")
-        default = repr(each.default) if type(each.default) in (bool, int, float, str) else "..."
+        default = (
+            repr(each.default) if type(each.default) in (bool, int, float) or isinstance(each.default, str) else "..."
+        )
         found.append(stars + each.name + ("" if each.default is each.empty else f"={default}"))
     return found
 

@@ -186,7 +186,7 @@ def test_fields_of_a_newer_server_are_passed_over() -> None:
 
 @pytest.mark.parametrize(
     "address",
-    ["", "8998", ":8998", "host", "host:", "host:0", "host:65536", "host:x", "a b:1", "::1:80", "u@h:1", "h/p:1"],
+    ["", "8998", ":8998", "host", "host:", "host:0", "host:65536", "host:x", "a b:1", "::1", "u@h:1", "h/p:1"],
 )
 def test_what_is_no_address_is_bad_input(address: str) -> None:
     with pytest.raises(BadInput, match=r"HOST:PORT|brackets"):

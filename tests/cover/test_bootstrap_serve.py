@@ -88,7 +88,7 @@ def test_a_taken_port_is_one_line(capsys: pytest.CaptureFixture[str]) -> None:
     [
         (("--host", "0.0.0.0"), "other hosts could register ranks; set a token"),
         (("--host", "192.0.2.1", "--open"), "cannot listen"),
-        (("--host", "no such host", "--open"), "is not an address or name of this machine"),
+        (("--host", "no such host", "--open"), "is not a host name or address"),
         (("--port", "70000"), "port 70000 is not between 0 and 65535"),
         (("--port", "http"), "must be an integer"),
         (("--profile", "referense"), "did you mean 'reference'?"),

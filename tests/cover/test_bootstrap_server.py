@@ -402,7 +402,7 @@ def test_a_taken_port_and_a_foreign_address_are_one_line_and_leave_nothing() -> 
         with pytest.raises(BadInput, match=rf"^127.0.0.1:{target.port}: cannot listen: .*; choose another port"):
             taken.start()
     for host in ("192.0.2.1", "no such host", "", "a" * 300):
-        with pytest.raises(BadInput, match=r"cannot listen|is not an address or name of this machine"):
+        with pytest.raises(BadInput, match=r"cannot listen|is not a host name or address"):
             BootstrapServer(PROTOCOL, REFERENCE, host, 0, "token").start()
     with pytest.raises(BadInput, match="is not between 0 and 65535"):
         BootstrapServer(PROTOCOL, REFERENCE, port=65536)

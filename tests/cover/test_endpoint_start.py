@@ -83,7 +83,7 @@ OTHER_POOL = KVPool.on_host(Layout((0,), pages=1, page_tokens=4, heads=2, head_d
         ({"port": 70_000}, "port 70000 does not exist"),
         ({"host": "192.0.2.1", "secret": b"x"}, "cannot listen here"),
         ({"host": "0.0.0.0"}, "can be reached by others and there is no secret"),
-        ({"host": "0.0.0.0", "secret": b"x"}, "no address to answer to"),
+        ({"advertise": "0.0.0.0"}, "no address that peers can connect to"),
         ({"layout": TWO}, "TP rank 1 of 2, the endpoint of TP rank 0 of 1"),
         ({"layout": TWO, "tp": 1}, "tp rank 1 does not exist where the tp size is 1"),
         ({"sizes": Sizes(dp=0)}, "dp size 0"),
@@ -116,7 +116,7 @@ def test_what_cannot_be_is_one_line_and_leaves_nothing(side: str, given: dict[st
         ({}, "bootstrap server is not given"),
         ({"bootstrap": "nowhere"}, "nowhere"),
         ({"bootstrap": "127.0.0.1:99999"}, "99999"),
-        ({"bootstrap": "http://127.0.0.1:8998"}, "has a slash"),
+        ({"bootstrap": "http://127.0.0.1:8998/route"}, "give HOST:PORT"),
         ({"bootstrap": "127.0.0.1:9", "name": "mine"}, "named by its bootstrap address"),
     ],
 )

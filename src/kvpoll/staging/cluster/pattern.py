@@ -22,8 +22,8 @@ from numpy.typing import NDArray
 
 from kvpoll.runtime.pools.aux_row import read_row
 from kvpoll.runtime.pools.layout import Layout, Plane
-from kvpoll.runtime.pools.plan import Share, share
 from kvpoll.runtime.pools.pool import KVPool
+from kvpoll.runtime.pools.share import Share, share
 from kvpoll.sim.schedulers.memory import KVMemory, RowOwner
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import Contents, PageTag
