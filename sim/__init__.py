@@ -1,1 +1,58 @@
-"""A testbed of virtual time: a SimPy cluster that drives the machines of ``statemachine/`` under faults."""
+"""The simulator and the explorer as a library. docs/library.md has examples.
+
+    from kvpoll import sim
+
+    result = sim.run("sglang-24772", profile="before-sglang-24772")
+    print(result.holds, result.violations, result.repeat)
+
+Names are imported on first use, because real rank processes import ``kvpoll.sim.schedulers`` and need no simulator.
+"""
+
+import sys
+from importlib import import_module
+from types import ModuleType
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from kvpoll.sim.api import Options, explore, run, shrink
+    from kvpoll.sim.findings import Counterexample, ExploreResult, RunResult, ShrinkResult, Violation
+    from kvpoll.sim.run import Outcome, Run
+    from kvpoll.sim.scenario import Scenario, find, load_scenario, names_available
+
+__all__ = [
+    "Counterexample", "ExploreResult", "Options", "Outcome", "Run", "RunResult", "Scenario", "ShrinkResult",
+    "Violation", "explore", "find", "load_scenario", "names_available", "run", "shrink",
+]  # fmt: skip
+
+_HOMES = {
+    **dict.fromkeys(("Options", "explore", "run", "shrink"), "api"),
+    **dict.fromkeys(("Counterexample", "ExploreResult", "RunResult", "ShrinkResult", "Violation"), "findings"),
+    **dict.fromkeys(("Outcome", "Run"), "run"),
+    **dict.fromkeys(("Scenario", "find", "load_scenario", "names_available"), "scenario"),
+}
+_ALSO_MODULES = ("run", "shrink")
+
+
+class _Package(ModuleType):
+    """Keeps the import of the modules ``run`` and ``shrink`` from replacing the functions of the same names."""
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        if not (name in _ALSO_MODULES and isinstance(value, ModuleType)):
+            super().__setattr__(name, value)
+
+
+def __getattr__(name: str) -> Any:
+    if name not in _HOMES:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    found = globals()[name] = getattr(import_module(f"{__name__}.{_HOMES[name]}"), name)
+    if name in _ALSO_MODULES:  # released programs may write kvpoll.sim.run.Run
+        module = vars(import_module(f"{__name__}.{name}"))
+        vars(found).update({key: value for key, value in module.items() if not key.startswith("_")})
+    return found
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})
+
+
+sys.modules[__name__].__class__ = _Package

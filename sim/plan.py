@@ -7,6 +7,8 @@ every file that it names; after that the input cannot cause an error.
 from __future__ import annotations
 
 import hashlib
+import itertools
+import math
 import random
 import shlex
 from collections.abc import Iterable, Sequence
@@ -15,12 +17,15 @@ from pathlib import Path
 from typing import Any
 
 from kvpoll.sim.faults import Fault, draw_faults
+from kvpoll.sim.own_invariants import load_invariants, reference_to
 from kvpoll.sim.run import Run
-from kvpoll.sim.scenario import Expectation, Scenario, find, knowing, load_scenario
+from kvpoll.sim.scenario import Expectation, Scenario, find, knowing, parse_scenario
 from kvpoll.sim.swarm import draw_swarm
-from kvpoll.sim.workload import Arrival, read_mooncake
+from kvpoll.sim.workload import Arrival, Played, WorkloadFile
+from kvpoll.sim.workload_formats import TIME_UNITS
+from kvpoll.spec.invariants import Invariant
 from kvpoll.spec.protocol import Profile, Protocol, labelled, load
-from kvpoll.spec.source import BadInput
+from kvpoll.spec.source import BadInput, Source, nearest
 
 HOUSE = Path(__file__).resolve().parents[1]
 """Where every room is below its name: a checkout, or the installed package."""
@@ -43,8 +48,9 @@ def shown(path: Path) -> str:
 class Plan:
     """One run but for its seed, as given: a scenario by name or path, and a profile.
 
-    changes: "name=value" each. defects: by name or path. trace: path of a workload in the Mooncake format. minutes:
-    length of the hostile phase. faults: one of FAULT_MODES, or SWARM. None means the default, or what the file says.
+    changes: "name=value" each. defects: by name or path. trace: path of a workload file, whose times are in
+    time_unit. minutes: length of the hostile phase. faults: one of FAULT_MODES, or SWARM. checks: the user's own
+    invariants, "FILE.py:NAME" each. None means the default, or what the file says.
     """
 
     scenario: str = MAIN
@@ -54,19 +60,31 @@ class Plan:
     trace: str | None = None
     minutes: float | None = None
     faults: str | None = None
+    time_unit: str | None = None
+    checks: Sequence[str] = ()
 
     @property
     def fault_mode(self) -> str:
         """Where the faults come from: drawn for `main`, from the file for every other scenario."""
         return self.faults or ("all" if self.scenario == MAIN else "scenario")
 
+    @property
+    def words(self) -> list[str]:
+        """The scenario and the options that `kvpoll run` and `kvpoll explore` share."""
+        options = {
+            "--profile": filter(None, [self.profile]), "--defect": self.defects, "--set": self.changes,
+            "--check": self.checks,
+        }  # fmt: skip
+        return [
+            self.scenario,
+            *(word for option, given in options.items() for each in given for word in (option, each)),
+        ]
+
     def line(self, seed: int, *more: str) -> str:
         """The command that repeats this run exactly; defaults are left out, profile and seed never."""
-        words = ["kvpoll", "run", self.scenario]
-        options = {"--profile": filter(None, [self.profile]), "--defect": self.defects, "--set": self.changes}
-        words += [word for option, given in options.items() for each in given for word in (option, each)]
-        if self.trace is not None:
-            words += ["--trace", self.trace]
+        words = ["kvpoll", "run", *self.words]
+        for option, value in (("--trace", self.trace), ("--time-unit", self.time_unit)):
+            words += [] if value is None else [option, value]
         if self.minutes is not None:
             words += ["--minutes", f"{self.minutes:g}"]
         if self.fault_mode != Plan(self.scenario).fault_mode:
@@ -76,7 +94,10 @@ class Plan:
 
 @dataclass(frozen=True)
 class Prepared:
-    """A plan whose files have been read. ``expectation``: what the scenario says of this run, if so."""
+    """A plan whose files have been read. ``expectation``: what the scenario says of this run, if so.
+
+    ``played``: the requests of a workload file, whether the plan or the scenario names it.
+    """
 
     plan: Plan
     protocol: Protocol
@@ -84,6 +105,7 @@ class Prepared:
     profile: Profile
     expectation: Expectation | None
     arrivals: list[Arrival] | None
+    played: Played | None = None
 
     def run(self, seed: int, **more: Any) -> Run:
         """The run of one seed; ``more`` are further fields of Run (trace, record, collect, progress)."""
@@ -91,6 +113,19 @@ class Prepared:
         faults = self.faults(seed)
         given = {"arrivals": self.arrivals, "faults": faults, **more}
         return Run(self.protocol, self.scenario, self.profile, seed, line, **given)
+
+    def require_requests(self, seeds: Iterable[int]) -> None:
+        """Raises BadInput if the workload is too large, or if none of these seeds would play any of it."""
+        scenario, timing = self.scenario, self.scenario.timing
+        if self.played is not None or scenario.order or scenario.requests == ():
+            return
+        end_s = timing.hostile_s + timing.grace_s + timing.quiet_s
+        for seed in itertools.islice(seeds, 1000):
+            arrivals = scenario.workload(random.Random(f"{scenario.seed + seed}/workload"), timing.hostile_s)
+            if arrivals and arrivals[0].t < end_s:
+                return
+        told = f"no request of the workload arrives in {timing.hostile_s:g} s, so the run would check nothing"
+        raise scenario.source.error(("workload",), f"{told}; raise the duration (--minutes) or the rate")
 
     def faults(self, seed: int) -> tuple[Fault, ...]:
         """The fault schedule of one seed."""
@@ -124,7 +159,11 @@ class Prepared:
             "hostile_s": self.scenario.timing.hostile_s,
             "faults": self.plan.fault_mode,
             "workload": workload,
-        }
+        } | ({"checks": self._own_invariants()} if self.plan.checks else {})
+
+    def _own_invariants(self) -> list[str]:
+        own = [each for each in self.protocol.invariants.values() if each.origin]
+        return sorted(f"{each.id} {_digest(Path(str(each.origin)).read_bytes())}" for each in own)
 
 
 def simulator_digest(house: Path = HOUSE) -> str:
@@ -137,19 +176,45 @@ def _digest(text: bytes) -> str:
     return hashlib.sha256(text).hexdigest()[:12]
 
 
-def prepare(plan: Plan) -> Prepared:
-    """Read and check all that a plan names. Raises BadInput."""
-    protocol = load()
+def prepare(plan: Plan, invariants: Sequence[Invariant] = (), text: str | None = None) -> Prepared:
+    """Read and check all that a plan names. Raises BadInput.
+
+    invariants: further ones to check. text: that of the scenario, if its file is not written yet.
+    """
+    _check_options(plan)
+    protocol = load().with_invariants(
+        [*(each for check in plan.checks for each in load_invariants(check)), *invariants]
+    )
+    plan = replace(plan, checks=[*plan.checks, *map(reference_to, invariants)]) if invariants else plan
     path = find(plan.scenario)
-    scenario = load_scenario(path, protocol)
+    scenario = parse_scenario(Source(path, text), protocol, path.stem)
     if plan.minutes is not None:
         timing = replace(scenario.timing, hostile_s=plan.minutes * 60)
         scenario = replace(scenario, timing=timing)
     plan = replace(plan, profile=plan.profile or scenario.profile)
     protocol = protocol.with_defects(scenario.defects)
     profile = chosen_profile(protocol, str(plan.profile), plan.defects, plan.changes, path.parent)
-    arrivals = None if plan.trace is None else read_mooncake(Path(plan.trace), scenario.timing.hostile_s)
-    return Prepared(plan, protocol, scenario, profile, _expectation(plan, scenario, profile), arrivals)
+    file = scenario.workload if plan.trace is None else WorkloadFile(plan.trace)
+    played = None
+    if isinstance(file, WorkloadFile):
+        file.time_unit = plan.time_unit or file.time_unit
+        played = file.played(scenario.timing.hostile_s)
+    elif plan.time_unit is not None:
+        raise BadInput("--time-unit requires --trace FILE")
+    arrivals = played.arrivals if played is not None and plan.trace is not None else None
+    return Prepared(plan, protocol, scenario, profile, _expectation(plan, scenario, profile), arrivals, played)
+
+
+def _check_options(plan: Plan) -> None:
+    """The command line has checked these already; a program has not."""
+    for name, given, valid in (
+        ("faults", plan.faults, (*FAULT_MODES, SWARM)),
+        ("time_unit", plan.time_unit, TIME_UNITS),
+    ):
+        if given is not None and given not in valid:
+            raise BadInput(f"unknown {name} {given!r}{nearest(given, valid)}")
+    if plan.minutes is not None and not 0 < plan.minutes < math.inf:
+        raise BadInput(f"minutes must be a number above 0, got {plan.minutes!r}")
 
 
 def chosen_profile(

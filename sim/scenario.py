@@ -22,9 +22,9 @@ from kvpoll.sim.faults import FOR_EVER_S, Fault, Kind, draw_fault, kinds
 from kvpoll.sim.ordered import is_known
 from kvpoll.sim.topology import CHOICES, TRANSPORTS, Topology
 from kvpoll.sim.triggers import check_trigger
-from kvpoll.sim.workload import Arrival, fixed, poisson, read_mooncake, synthetic
+from kvpoll.sim.workload import Arrival, WorkloadFile, fixed, poisson, synthetic
+from kvpoll.sim.workload_formats import TIME_UNITS, TOKENS_MAX
 from kvpoll.spec.defects import Defect
-from kvpoll.spec.invariants import INVARIANTS
 from kvpoll.spec.protocol import REFERENCE, Profile, Protocol, labelled
 from kvpoll.spec.source import BadInput, Place, Source, nearest
 from kvpoll.spec.vocabulary import ROOM_MAX
@@ -342,7 +342,10 @@ def _expectation(source: Source, place: Place, entry: Mapping[str, Any], protoco
         profile = protocol.sound(protocol.changed(profile, entry.get("defects", ()), values))
     for key in ("shows", "follows"):
         others = (ANY,) if key == "follows" else ()
-        source.require_known((*place, key), entry.get(key, ()), (*INVARIANTS, *others), "invariant")
+        for name in entry.get(key, ()):
+            if name not in protocol.invariants and re.fullmatch(r"[A-Za-z_]\w{3,}", name):
+                raise source.error((*place, key), f"unknown invariant {name!r}; add yours with --check FILE.py:{name}")
+        source.require_known((*place, key), entry.get(key, ()), (*protocol.invariants, *others), "invariant")
     shows, follows = tuple(entry.get("shows", ())), tuple(entry.get("follows", ()))
     return Expectation(profile, shows, shows + follows, tuple(entry.get("marks", ())), tuple(entry.get("causes", ())))
 
@@ -353,7 +356,8 @@ WORKLOADS: Final[dict[str, dict[str, type]]] = {
     "requests": {"requests": tuple},
     "poisson": {"rate_per_s": float, "input_tokens": int, "output_tokens": int, "until_s": float},
     "synthetic": {},
-    "mooncake": {"path": str},
+    "file": {"path": str, "time_unit": str},
+    "mooncake": {"path": str, "time_unit": str},  # the released name of "file"
 }
 REQUEST: Final = {"at_s": float, "input_tokens": int, "output_tokens": int, "leaves_at_s": float, "room": int}
 
@@ -362,19 +366,31 @@ def _workload(source: Source, entry: Mapping[str, Any]) -> Callable[[random.Rand
     place = ("workload",)
     kind = _kind(source, place, entry, WORKLOADS, "workload")
     forms = {"kind": str, **WORKLOADS[kind]}
-    source.require_forms(place, entry, forms, forms.keys() - {"until_s"}, f"workload {kind!r}")
+    source.require_forms(place, entry, forms, forms.keys() - {"until_s", "time_unit"}, f"workload {kind!r}")
     _require_above_0(source, place, entry, ())
+    _require_token_limit(source, place, entry)
     if kind == "requests":
         return _listed(source, entry["requests"])
     if kind == "synthetic":
         return synthetic
-    if kind == "mooncake":
+    if "path" in entry:
         if not Path(entry["path"]).is_file():
-            raise source.error((*place, "path"), f"path {entry['path']!r} is not a file; give a Mooncake-format trace")
-        return lambda rng, until_s: read_mooncake(Path(entry["path"]), until_s)
+            raise source.error((*place, "path"), f"path {entry['path']!r} is not a file; give a workload file")
+        source.require_known((*place, "time_unit"), [entry.get("time_unit", "s")], TIME_UNITS, "time unit")
+        return WorkloadFile(entry["path"], entry.get("time_unit"))
     lengths, rate = fixed(entry["input_tokens"], entry["output_tokens"]), entry["rate_per_s"]
-    limit = entry.get("until_s", math.inf)
-    return lambda rng, until_s: poisson(rng, rate, min(until_s, limit), lengths)
+
+    def draw(rng: random.Random, until_s: float) -> list[Arrival]:
+        with source.blames((*place, "rate_per_s")):
+            return poisson(rng, rate, min(until_s, entry.get("until_s", math.inf)), lengths)
+
+    return draw
+
+
+def _require_token_limit(source: Source, place: Place, entry: Mapping[str, Any]) -> None:
+    for name in ("input_tokens", "output_tokens"):
+        if entry.get(name, 0) > TOKENS_MAX:
+            raise source.error((*place, name), f"{name} is {entry[name]:,}; at most {TOKENS_MAX:,} are simulated")
 
 
 def _listed(source: Source, entries: list[Mapping[str, Any]]) -> Callable[[random.Random, float], list[Arrival]]:
@@ -384,6 +400,7 @@ def _listed(source: Source, entries: list[Mapping[str, Any]]) -> Callable[[rando
         place = ("workload", "requests", index)
         source.require_forms(place, entry, REQUEST, ("at_s", "input_tokens", "output_tokens"), "a request")
         _require_above_0(source, place, entry, ("at_s", "leaves_at_s"))
+        _require_token_limit(source, place, entry)
         if entry.get("room", 0) > ROOM_MAX:
             raise source.error((*place, "room"), "room must be below 2**64")
         if entry.get("leaves_at_s", math.inf) < entry["at_s"]:

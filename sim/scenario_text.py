@@ -44,7 +44,7 @@ def document_of(run: Run) -> Document:
         "workload": {"kind": "requests", "requests": list(map(_request, arrivals))},
         "timing": _changed(scenario.timing),
         "faults": dict(scenario.budget) if scenario.order else {},
-        "fault": list(map(_fault, scenario.faults if run.faults is None else run.faults)),
+        "fault": list(map(fault_entry, scenario.faults if run.faults is None else run.faults)),
         "defect": {defect.name: dict(defect.entry) for defect in run.profile.defects if not defect.is_shipped},
     }
     return {key: value for key, value in document.items() if value}
@@ -69,8 +69,8 @@ def _request(arrival: Arrival) -> dict[str, Any]:
     return {key: value for key, value in entry.items() if value is not None}
 
 
-def _fault(fault: Fault) -> dict[str, Any]:
-    """A fault names every parameter, so that another default some day does not change it."""
+def fault_entry(fault: Fault) -> dict[str, Any]:
+    """A fault as a ``[[fault]]`` table. It names every parameter, so that a new default does not change it."""
     entry: dict[str, Any] = {"kind": fault.kind.name, "target": fault.target}
     if fault.trigger is not None:
         entry["trigger"] = dict(fault.trigger)

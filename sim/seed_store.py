@@ -31,8 +31,8 @@ class Section:
     results: dict[int, dict[str, Any]] = field(default_factory=dict)
 
     def differences(self, identity: Mapping[str, Any]) -> list[str]:
-        """The keys of ``identity`` for which this section has another value."""
-        return [key for key, value in identity.items() if self.identity.get(key) != value]
+        """The keys for which this section and ``identity`` have different values."""
+        return [key for key in {**identity, **self.identity} if self.identity.get(key) != identity.get(key)]
 
 
 @dataclass

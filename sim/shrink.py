@@ -21,7 +21,6 @@ from typing import Any, Final
 from kvpoll.sim.run import Enough, Progress, Run
 from kvpoll.sim.scenario import Scenario, Timing
 from kvpoll.sim.scenario_text import Document, document_of, read, write
-from kvpoll.spec.invariants import INVARIANTS
 from kvpoll.spec.invariants.monitor import GONE
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import Admitted, Delivered, Stepped, Stream, Violated
@@ -43,7 +42,7 @@ class Judge:
         """
         self.protocol, self.profile = run.protocol, run.profile
         self.document = document_of(run)
-        self._heeded = INVARIANTS if wanted is None else (wanted,)
+        self._heeded = run.protocol.invariants if wanted is None else (wanted,)
         seen = self._look(self.document, progress=run.progress)
         if seen is None:
             what = f"{wanted} holds" if wanted else "every invariant holds"

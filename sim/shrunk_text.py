@@ -7,7 +7,6 @@ from collections.abc import Iterable
 from kvpoll.sim.run import Run
 from kvpoll.sim.scenario_text import Document, expected_of, read, write
 from kvpoll.sim.shrink import Judge
-from kvpoll.spec.invariants import INVARIANTS
 from kvpoll.spec.protocol import REFERENCE
 
 
@@ -17,7 +16,7 @@ def shrunk_text(judge: Judge, document: Document, remarks: Iterable[str]) -> tup
     The file gets an expectation for the reference only if every invariant holds and every fault fires under it.
     """
     violated, profile, protocol = judge.seen, judge.profile, judge.protocol
-    scenario, invariant = read(document, protocol), INVARIANTS[violated.invariant]
+    scenario, invariant = read(document, protocol), protocol.invariants[violated.invariant]
     expected = [expected_of(Run(protocol, scenario, profile)(), invariant.id)]
     reference = Run(protocol, scenario, protocol.profile(REFERENCE))()
     holds = reference.holds and not reference.unfired and not reference.interrupted

@@ -1,27 +1,28 @@
 """Who asks, when, and for how much: the arrivals that a simulated deployment has to serve.
 
 A workload is a list of `Arrival` in order of time. It comes from one of three places: a Poisson process
-(`poisson`), a model fitted to a recorded hour (`synthetic`), or a recorded trace in the Mooncake format
-(`read_mooncake`). All randomness comes from the `random.Random` that
+(`poisson`), a model fitted to a recorded hour (`synthetic`), or a recorded workload in a public format
+(`WorkloadFile`). All randomness comes from the `random.Random` that
 the caller passes, drawn in order of time: the same seed gives the same list, and a longer run of the same
 seed begins with the shorter one.
 
-What it does not say: which prompts share a prefix. A trace's ``hash_ids`` are checked and then dropped, since
+What it does not say: which prompts share a prefix. A trace's ``hash_ids`` are ignored, since
 the transfer protocol moves pages whatever they hold.
 """
 
 from __future__ import annotations
 
-import json
+import functools
 import math
 import random
 from bisect import bisect_right
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
-from kvpoll.spec.source import BadInput, Source, nearest
+from kvpoll.sim.workload_formats import DATES, TIME_UNITS, Requests, read_requests
+from kvpoll.spec.source import BadInput, Source
 
 WORKLOADS: Final = Path(__file__).parent / "workloads"
 """Folder of the fitted models, one ``<name>.toml`` each."""
@@ -29,8 +30,8 @@ WORKLOADS: Final = Path(__file__).parent / "workloads"
 BLOCK_TOKENS: Final = 512
 """Tokens that one entry of a Mooncake trace's ``hash_ids`` stands for; the last block may be partly full."""
 
-MOONCAKE: Final = {"timestamp": 0, "input_length": 1, "output_length": 1, "hash_ids": None}
-"""The keys of a line, and the least that each can be."""
+REQUESTS_MAX: Final = 1_000_000
+"""The most requests that one run simulates: about eighty times the recorded hour."""
 
 
 class Arrival(NamedTuple):
@@ -95,7 +96,14 @@ def fixed(input_tokens: int, output_tokens: int) -> Lengths:
 
 def poisson(rng: random.Random, rate_per_s: float, duration_s: float, lengths: Lengths) -> list[Arrival]:
     """Independent arrivals at a constant rate above 0, all before ``duration_s``."""
+    _require_limit(rate_per_s * duration_s, f"{rate_per_s:g} requests a second for {duration_s:g} s")
     return [lengths.arrival(rng, t) for t in _times(rng, rate_per_s, 0.0, duration_s)]
+
+
+def _require_limit(requests: float, what: str) -> None:
+    if requests > REQUESTS_MAX:
+        told = f"a run simulates at most {REQUESTS_MAX:,}; lower the rate or the duration"
+        raise BadInput(f"{what} are {requests:,.0f} requests, and {told}")
 
 
 def _times(rng: random.Random, rate_per_s: float, start_s: float, end_s: float) -> Iterator[float]:
@@ -136,6 +144,7 @@ def synthetic(rng: random.Random, duration_s: float) -> list[Arrival]:
 
 def from_model(rng: random.Random, model: Model, duration_s: float) -> list[Arrival]:
     """Arrivals before ``duration_s`` drawn from ``model``."""
+    _require_limit(model.mean_rate_per_s(duration_s) * duration_s, f"{duration_s:g} s of the synthetic workload")
     arrivals: list[Arrival] = []
     start_s = 0.0
     while start_s < duration_s:
@@ -163,47 +172,77 @@ def read_model(path: Path) -> Model:
 # ---------------------------------------------------------------------------------------- recorded traces
 
 
-def read_mooncake(path: Path | str, until_s: float = math.inf) -> list[Arrival]:
-    """The arrivals of a Mooncake trace: JSON lines of timestamp (ms), input_length, output_length, hash_ids.
+class Played(NamedTuple):
+    """The part of a workload file that a run plays.
 
-    ``until_s``: read no further than the first arrival at or after it. Strict, because a damaged trace would
-    otherwise pass for a light load: BadInput names the first line that is truncated, lacks a key, has an
-    unknown one, holds something other than whole numbers in range, or goes back in time.
+    rows: all that the file has. from_first_row: time counts from the earliest row, not from 0. without_output: rows
+    with 0 output tokens, which are played with one. without_prompt: rows with 0 prompt tokens, which are skipped.
     """
-    try:
-        lines = Path(path).read_bytes().splitlines()
-    except OSError as error:
-        raise BadInput(f"{path}: cannot be read: {error.strerror}; check the path") from None
-    arrivals: list[Arrival] = []
-    for number, line in enumerate(lines, start=1):
-        try:
-            row = json.loads(line)
-        except (ValueError, RecursionError):
-            row = None
-        if problem := _problem(row, arrivals[-1].t if arrivals else 0.0):
-            raise BadInput(f"{path}:{number}: {problem}")
-        arrival = Arrival(row["timestamp"] / 1000, row["input_length"], row["output_length"])
-        if arrival.t >= until_s:
-            return arrivals
-        arrivals.append(arrival)
-    if not arrivals:
-        raise BadInput(f"{path}:1: the file is empty; give a trace with one request a line")
-    return arrivals
+
+    arrivals: list[Arrival]
+    path: str
+    format: str
+    container: str
+    time_unit: str
+    rows: int
+    from_first_row: bool
+    without_output: int
+    without_prompt: int
+
+    def as_json(self) -> dict[str, object]:
+        """The fields, with the number of played rows in place of the arrivals."""
+        return {**dict(zip(self._fields[1:], self[1:], strict=True)), "rows_played": len(self.arrivals)}
+
+    def __str__(self) -> str:
+        unit = "times as dates" if self.time_unit == DATES else f"times in {self.time_unit}"
+        parts = [f"{self.format} format, {self.container}, {unit}{' from the first row' * self.from_first_row}"]
+        parts.append(f"{len(self.arrivals):,} of {self.rows:,} rows played")
+        for count, what in (
+            (self.without_output, "with 0 output tokens played with 1"),
+            (self.without_prompt, "with 0 prompt tokens skipped"),
+            (self.rows - len(self.arrivals) - self.without_prompt, "after the end of the run (see --minutes)"),
+        ):
+            parts += [f"{count:,} {what}"] if count else []
+        return f"workload {self.path}: {'; '.join(parts)}"
 
 
-def _problem(row: Any, before_s: float) -> str | None:
-    """What is wrong with a line, after one of that time."""
-    if not isinstance(row, dict):
-        return "not a whole JSON object; is the line truncated? Fetch the trace again, or delete the line"
-    if row.keys() != MOONCAKE.keys():
-        unknown = next((f"unknown key {key!r}{nearest(key, MOONCAKE)}" for key in row if key not in MOONCAKE), "")
-        return unknown or f"a line needs the keys {', '.join(MOONCAKE)}"
-    for key, least in MOONCAKE.items():
-        if least is not None and (type(row[key]) is not int or not least <= row[key] < 1 << 53):
-            return f"{key} must be a whole number from {least} on, got {str(row[key])[:40]}"
-    blocks, needed = row["hash_ids"], -(-row["input_length"] // BLOCK_TOKENS)
-    if not isinstance(blocks, list) or len(blocks) != needed or any(type(each) is not int for each in blocks):
-        return f"hash_ids must be {needed} whole numbers, one for every {BLOCK_TOKENS} tokens begun"
-    if row["timestamp"] / 1000 < before_s:
-        return f"timestamp {row['timestamp']} is before that of the line above; sort by timestamp"
-    return None
+class WorkloadFile:
+    """A recorded workload in one of the formats of ``workload_formats``. The file is read once, when first needed."""
+
+    def __init__(self, path: Path | str, time_unit: str | None = None) -> None:
+        self.path, self.time_unit = Path(path), time_unit
+
+    @functools.cached_property
+    def _requests(self) -> Requests:
+        return read_requests(self.path, self.time_unit)
+
+    def __call__(self, rng: random.Random, until_s: float) -> list[Arrival]:
+        return self.played(until_s).arrivals
+
+    def played(self, until_s: float = math.inf) -> Played:
+        """The requests of the first ``until_s`` seconds, in order of time. Raises BadInput, also if there is none.
+
+        Time counts from the earliest row if times are absolute, or if the run would otherwise end before that row.
+        """
+        rows = self._requests
+        per_s, first = TIME_UNITS.get(rows.unit, 1), min(rows.times)
+        from_first_row = rows.is_absolute or first / per_s >= until_s
+        origin = first if from_first_row else 0.0
+        inside = [place for place, time in enumerate(rows.times) if (time - origin) / per_s < until_s]
+        _require_limit(len(inside), f"{self.path}: the rows of the first {until_s:g} s")
+        places = sorted((place for place in inside if rows.inputs[place]), key=rows.times.__getitem__)
+        if not places:
+            raise BadInput(f"{self.path}: no row of the first {until_s:g} s has a prompt, so nothing would be played")
+        arrivals = [
+            Arrival(round((rows.times[place] - origin) / per_s, 6), rows.inputs[place], max(rows.outputs[place], 1))
+            for place in places
+        ]
+        return Played(
+            arrivals, str(self.path), rows.format, rows.container, rows.unit, len(rows.times), from_first_row,
+            sum(not rows.outputs[place] for place in places), len(inside) - len(places),
+        )  # fmt: skip
+
+
+def read_mooncake(path: Path | str, until_s: float = math.inf) -> list[Arrival]:
+    """The arrivals of a workload file before ``until_s``. Despite its name it reads every format. Raises BadInput."""
+    return WorkloadFile(path).played(until_s).arrivals

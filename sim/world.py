@@ -19,7 +19,7 @@ from simpy.events import NORMAL
 
 from kvpoll.sim.simulated import Simulated
 from kvpoll.sim.topology import Topology
-from kvpoll.spec.invariants import INVARIANTS, Watch
+from kvpoll.spec.invariants import Watch
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.trace import Delivered, Lost, Marked, Sent, Stream, covers, engine_of
 from kvpoll.spec.vocabulary import Incarnation
@@ -109,7 +109,8 @@ class World(Simulated):
         self.wants = stream.wants
         self.emit = stream.emit  # to invariants and recorder
         self.bounds = protocol.bounds_of(profile)
-        self.watch = Watch(stream, self.bounds, INVARIANTS.keys() - topology.unjudged if check else ())
+        checked = protocol.invariants.keys() - topology.unjudged if check else ()
+        self.watch = Watch(stream, self.bounds, checked, protocol.invariants)
         self.machines = Machines(protocol, profile, self.watch.heeds)
         self.network = Network(self)
         self.marks: dict[str, int] = {}

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from kvpoll.spec.defects import SHIPPED, Defect, patched, read_defect
-from kvpoll.spec.invariants import INVARIANTS, Bounds
+from kvpoll.spec.invariants import INVARIANTS, Bounds, Invariant
 from kvpoll.spec.rows import WORDS
 from kvpoll.spec.source import BadInput, Place, Source, nearest
 from kvpoll.spec.tables import Role, read_role
@@ -130,7 +130,7 @@ class Profile:
 class Protocol:
     """Everything that ``protocol.toml``, ``defects/`` and ``profiles.toml`` say.
 
-    limits: invariant -> what must hold between numbers, or it breaks.
+    limits: invariant -> what must hold between numbers, or it breaks. invariants: those that runs check.
     """
 
     actions: Mapping[str, str]
@@ -140,6 +140,7 @@ class Protocol:
     bounds: Bounds
     defects: Mapping[str, Defect]
     profiles: Mapping[str, Profile]
+    invariants: Mapping[str, Invariant] = field(default_factory=lambda: INVARIANTS, repr=False)
 
     def profile(self, label: str) -> Profile:
         """The profile of that name, with the changes that the label adds. Raises BadInput."""
@@ -183,6 +184,14 @@ class Protocol:
                 told = f"defect {defect.name!r} is already defined ({known[defect.name].file})"
                 raise BadInput(f"{defect.places['title']}: {told}")
         return dataclasses.replace(self, defects=known)
+
+    def with_invariants(self, invariants: Iterable[Invariant]) -> Protocol:
+        """This protocol with further invariants for runs to check. Raises BadInput for an id that is taken."""
+        known = dict(self.invariants)
+        for invariant in invariants:
+            if known.setdefault(invariant.id, invariant) is not invariant:
+                raise BadInput(f"two invariants are named {invariant.id!r}; rename yours")
+        return dataclasses.replace(self, invariants=known)
 
     def with_files(self, files: Iterable[str]) -> Protocol:
         """This protocol with the defects of these files, "FILE#NAME" where a file holds more. Raises BadInput."""

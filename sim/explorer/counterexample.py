@@ -11,7 +11,6 @@ from kvpoll.sim.run import Run
 from kvpoll.sim.scenario import Scenario
 from kvpoll.sim.scenario_text import document_of, expected_of
 from kvpoll.sim.scenario_text import write as text_of
-from kvpoll.spec.invariants import INVARIANTS
 from kvpoll.spec.protocol import Protocol
 
 
@@ -39,7 +38,7 @@ def ordered(explored: Explored, broken: Broken) -> Scenario:
 
 def write(protocol: Protocol, explored: Explored, broken: Broken, repeat: str = "") -> str | None:
     """The text of a scenario in which the invariant breaks, or None if it does not when the simulator plays it."""
-    run, invariant = Run(protocol, ordered(explored, broken), explored.profile), INVARIANTS[broken.invariant]
+    run, invariant = Run(protocol, ordered(explored, broken), explored.profile), protocol.invariants[broken.invariant]
     try:
         outcome = run()
     except Missing:

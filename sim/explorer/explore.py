@@ -15,7 +15,7 @@ from kvpoll.sim.explorer.reductions import ALL
 from kvpoll.sim.explorer.search import Broken, Progress, Search
 from kvpoll.sim.ordered import asks_of
 from kvpoll.sim.scenario import Scenario
-from kvpoll.spec.invariants import INVARIANTS
+from kvpoll.spec.invariants import Invariant
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.trace import Admitted, FaultBegan, FaultEnded, Healed, NodeStarted, NodeStopped, Stepped
 
@@ -84,13 +84,14 @@ def explore(
         raise scenario.source.error(("workload", "kind"), told)
     asks = asks_of(scenario.requests, scenario.timing.probes)
     cluster = Cluster(protocol, profile, scenario.topology, asks, dict(scenario.budget), reductions)
-    judged = judges(protocol.bounds_of(profile), tuple(INVARIANTS.keys() - scenario.topology.unjudged))
+    known = protocol.invariants
+    judged = judges(protocol.bounds_of(profile), tuple(known.keys() - scenario.topology.unjudged), known)
     search = Search(cluster.system(scenario.name, add_faults), judged, limits.liveness, limits.memory_bytes)
     search.run(lambda now: progress(now, search), max_states=limits.states, max_steps=limits.steps)
     is_whole = limits.liveness and not search.stopped
     broken = search.found | (broken_promises(search) if is_whole else {})
     marks = search.marks()
-    unjudged = _unjudged(search, is_whole) | dict.fromkeys(scenario.topology.unjudged, UNCOUNTED)
+    unjudged = _unjudged(search, is_whole, known) | dict.fromkeys(scenario.topology.unjudged, UNCOUNTED)
     fired = {"total", *AT_START, *ALWAYS_TRIED, *(mark.removeprefix("fault ") for mark in marks)}
     return Explored(
         scenario, profile, search.visited.count, search.edge_count, search.depth, search.seconds, search.bytes(),
@@ -98,12 +99,12 @@ def explore(
     )  # fmt: skip
 
 
-def _unjudged(search: Search, is_whole: bool) -> dict[str, str]:
+def _unjudged(search: Search, is_whole: bool, known: Mapping[str, Invariant]) -> dict[str, str]:
     """Invariants of which nothing can be said here, and why."""
     heard = {type(event) for group in search.groups for event in group.witnessed()}
     heard |= {type(event) for event in search.system.start}
     reasons: dict[str, str] = {}
-    for name, invariant in INVARIANTS.items():
+    for name, invariant in known.items():
         if invariant.monitor is None:
             reasons[name] = f"not judged yet: it waits for {invariant.waits_for}"
             continue

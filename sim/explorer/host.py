@@ -236,7 +236,7 @@ class Host(Simulated):
 
     def __init__(self, protocol: Protocol, profile: Profile, topology: Topology) -> None:
         self.protocol, self.profile, self.topology = protocol, profile, topology
-        self.machines = Machines(protocol, profile, Watch(Stream(), protocol.bounds).heeds)
+        self.machines = Machines(protocol, profile, Watch(Stream(), protocol.bounds, known=protocol.invariants).heeds)
         self.stream, self.even = Stream(), Even()
         self.world = self
         self.prefill = [Neighbour(f"P{number}", f"B{number}") for number in range(topology.prefill.count)]

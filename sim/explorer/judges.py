@@ -13,12 +13,12 @@ invariant (``properties.py``).
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
 from kvpoll.sim.explorer.frozen import Frozen
 from kvpoll.sim.explorer.system import Cell
-from kvpoll.spec.invariants import INVARIANTS, Bounds, Monitor
+from kvpoll.spec.invariants import INVARIANTS, Bounds, Invariant, Monitor
 from kvpoll.spec.trace import Violated
 
 NOT_JUDGED: Final = {
@@ -96,11 +96,13 @@ class Judge:
         return judged
 
 
-def judges(bounds: Bounds, only: tuple[str, ...] | None = None) -> list[Judge]:
+def judges(
+    bounds: Bounds, only: tuple[str, ...] | None = None, known: Mapping[str, Invariant] = INVARIANTS
+) -> list[Judge]:
     """A judge for every invariant that can be judged without a clock, or for those named."""
     return [
         Judge(invariant.monitor, bounds)
-        for name, invariant in INVARIANTS.items()
+        for name, invariant in known.items()
         if invariant.monitor is not None and name not in NOT_JUDGED and (only is None or name in only)
     ]
 

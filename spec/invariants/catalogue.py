@@ -23,7 +23,7 @@ class Invariant:
     """One thing that must hold.
 
     monitor: the class that judges it. waits_for: where there is none, what the protocol would have to do
-    before the invariant could break; else None.
+    before the invariant could break; else None. origin: the file that defines a user's own invariant.
     """
 
     id: str
@@ -32,6 +32,7 @@ class Invariant:
     monitor: type[Monitor] | None
     sentence: str
     waits_for: str | None = None
+    origin: str | None = None
 
 
 INVARIANTS: Final[dict[str, Invariant]] = {

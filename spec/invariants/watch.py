@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final
 
 from kvpoll.spec.invariants.catalogue import INVARIANTS, Invariant
@@ -30,8 +30,11 @@ class Watch:
     recorded violations are in order of time, even those found at a deadline.
     """
 
-    def __init__(self, stream: Stream, bounds: Bounds, only: Iterable[str] | None = None) -> None:
-        """Subscribe the monitors of all invariants, or of ``only``. Raises InvariantError for a wrong id."""
+    def __init__(
+        self, stream: Stream, bounds: Bounds, only: Iterable[str] | None = None,
+        known: Mapping[str, Invariant] = INVARIANTS,
+    ) -> None:  # fmt: skip
+        """Subscribe the monitors of all ``known`` invariants, or of ``only``. Raises InvariantError for a wrong id."""
         self.violations: list[Violated] = []
         self.counts: dict[str, int] = {}
         self.first: dict[str, Violated] = {}
@@ -43,7 +46,7 @@ class Watch:
         self.due = math.inf
         self._known: dict[str, set[tuple[Pair | None, str]]] = {}
         self._held: list[Violated] | None = None
-        for invariant in _chosen(only):
+        for invariant in _chosen(only, known):
             if invariant.monitor is not None:
                 self._place(invariant.id, invariant.monitor(bounds, self._take, self._wake))
         if self._steppers:
@@ -112,13 +115,13 @@ class Watch:
             self._stream.emit(violated)
 
 
-def _chosen(only: Iterable[str] | None) -> list[Invariant]:
+def _chosen(only: Iterable[str] | None, known: Mapping[str, Invariant]) -> list[Invariant]:
     if only is None:
-        return list(INVARIANTS.values())
+        return list(known.values())
     wanted = set(only)
-    for name in sorted(wanted - INVARIANTS.keys()):
-        raise InvariantError(f"{name!r} is not an invariant{nearest(name.upper(), INVARIANTS)}")
-    return [invariant for invariant in INVARIANTS.values() if invariant.id in wanted]
+    for name in sorted(wanted - known.keys()):
+        raise InvariantError(f"{name!r} is not an invariant{nearest(name.upper(), known)}")
+    return [invariant for invariant in known.values() if invariant.id in wanted]
 
 
 def judge(events: Iterable[Any], bounds: Bounds, only: Iterable[str] | None = None) -> Watch:

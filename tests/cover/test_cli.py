@@ -429,14 +429,10 @@ def test_a_bad_scenario_is_refused(tell: Any, old: str, new: str, message: str) 
     [
         (
             REQUEST.format(0) + REQUEST.format(2000)[:40],
-            "2: not a whole JSON object; is the line truncated? Fetch the trace again, or delete the line",
+            "2: not a whole JSON object; is the line truncated? Fetch the file again, or delete the line",
         ),
-        (
-            REQUEST.format(2000) + REQUEST.format(1000),
-            "2: timestamp 1000 is before that of the line above; sort by timestamp",
-        ),
-        (REQUEST.format(-1), "1: timestamp must be a whole number from 0 on, got -1"),
-        ("", "1: the file is empty; give a trace with one request a line"),
+        (REQUEST.format(-1), "1: the time must be a number from 0 on, or a date like 2024-05-10 09:00:01.5, got '-1'"),
+        ("", "1: the file is empty; give a workload with one request a row"),
     ],
 )
 def test_a_bad_workload_is_refused(tell: Any, text: str, message: str) -> None:

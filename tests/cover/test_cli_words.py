@@ -13,8 +13,8 @@ import pytest
 from kvpoll.cli import main
 from kvpoll.commands import demo, reference, reproduce
 from kvpoll.commands.screen import Screen
-from kvpoll.commands.symptoms import SYMPTOMS
 from kvpoll.commands.verbs import EXAMPLES, VERBS, parser_of, read
+from kvpoll.sim.symptoms import SYMPTOMS
 from kvpoll.spec.invariants import INVARIANTS
 
 RACE = "sglang-24772 --profile before-sglang-24772"

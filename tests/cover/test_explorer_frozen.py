@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import sys
 from typing import Any
 
 import pytest
@@ -68,7 +69,7 @@ def test_a_run_whose_processes_are_frozen_and_thawed_at_random_points_is_the_sam
 
     plain = trace()
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("kvpoll.sim.run.Cluster", Renewed)
+        patch.setattr(sys.modules["kvpoll.sim.run"], "Cluster", Renewed)
         patch.setattr(Renewed, "moments", tuple(1 + rng.random() * rng.choice((0.05, 1, 30)) for _ in range(20)))
         before = Renewed.counted
         assert trace() == plain

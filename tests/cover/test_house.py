@@ -56,7 +56,7 @@ HOMES = {
     "pytest": ("src/kvpoll/testing/**",),
     "sglang": ("src/kvpoll/engines/**", "src/kvpoll/staging/servers/**"),
     "vllm": ("src/kvpoll/engines/**", "src/kvpoll/staging/servers/**"),
-    "hypothesis": (),  # for tests only
+    "hypothesis": ("src/kvpoll/testing/strategies.py",),
 }
 """Third-party package -> the only files that may import it; others are free outside the pure rooms."""
 
@@ -365,7 +365,7 @@ PURE = "has no clock, randomness, threads or I/O"
         ("src/kvpoll/judge/a.py", "from kvpoll.commands import screen", "judge may import only"),
         ("statemachine/a.py", "from kvpoll import judge", "statemachine may import only spec, statemachine"),
         ("src/kvpoll/cli.py", "import matplotlib.pyplot", "matplotlib may be imported only in reports/**"),
-        ("src/kvpoll/cli.py", "import hypothesis", "hypothesis may be imported only in tests"),
+        ("src/kvpoll/cli.py", "import hypothesis", "hypothesis may be imported only in src/kvpoll/testing/"),
     ],
 )
 def test_a_bad_arrow_is_named(path: str, text: str, complaint: str) -> None:

@@ -1,4 +1,4 @@
-"""Arrivals: the recorded hour is read strictly, the fitted one resembles it, and a seed says everything."""
+"""Arrivals: the recorded hour is read, the fitted one resembles it, and a seed says everything."""
 
 from __future__ import annotations
 
@@ -6,82 +6,21 @@ import json
 import random
 from pathlib import Path
 from statistics import fmean
-from typing import Any
 
 import pytest
 
 from kvpoll.reports import workload_fit
 from kvpoll.sim import workload
 from kvpoll.sim.workload import Arrival, Lengths, Table
-from kvpoll.spec.source import BadInput
 
 PROJECT = Path(__file__).resolve().parents[2]
 TRACE = PROJECT.parent / "shared" / "traces" / "mooncake_conversation.jsonl"
 needs_trace = pytest.mark.skipif(not TRACE.exists(), reason="the recorded hour does not lie beside the project")
 
 
-def row(timestamp: int = 0, **changes: Any) -> str:
-    """One good trace line of 600 input tokens (two blocks), with changes; None removes the key."""
-    entries = {"timestamp": timestamp, "input_length": 600, "output_length": 5, "hash_ids": [0, 1], **changes}
-    return json.dumps({key: value for key, value in entries.items() if value is not None})
-
-
-def complaint(tmp_path: Path, *lines: str | bytes) -> str:
-    """What read_mooncake says of a file with these lines, less the folder."""
-    path = tmp_path / "trace.jsonl"
-    path.write_bytes(b"\n".join(line if isinstance(line, bytes) else line.encode() for line in lines))
-    with pytest.raises(BadInput) as caught:
-        workload.read_mooncake(path)
-    message = str(caught.value)
-    assert "\n" not in message
-    return message.removeprefix(f"{tmp_path}/")
-
-
-# ------------------------------------------------------------------------------------- recorded traces
-
-
-def test_a_trace_is_read_in_order_and_in_seconds(tmp_path: Path) -> None:
-    path = tmp_path / "trace.jsonl"
-    path.write_text("\n".join([row(0), row(0, output_length=1), row(2999, input_length=512, hash_ids=[7])]))
-    assert workload.read_mooncake(path) == [Arrival(0.0, 600, 5), Arrival(0.0, 600, 1), Arrival(2.999, 512, 5)]
-
-
-def test_until_s_stops_before_the_first_later_arrival_and_reads_no_further(tmp_path: Path) -> None:
-    path = tmp_path / "trace.jsonl"
-    path.write_text("\n".join([row(0), row(2999), row(3000), "damaged"]))
-    assert [arrival.t for arrival in workload.read_mooncake(path, until_s=3.0)] == [0.0, 2.999]
-
-
-TRUNCATED = "not a whole JSON object; is the line truncated? Fetch the trace again, or delete the line"
-
-
-@pytest.mark.parametrize(
-    ("line", "problem"),
-    [
-        (row(3000)[:40], TRUNCATED),
-        (b'{"timestamp": "\xff"}', TRUNCATED),
-        ("[" * 100_000, TRUNCATED),
-        ("", TRUNCATED),
-        (row(output_length=None), "a line needs the keys timestamp, input_length, output_length, hash_ids"),
-        (row(input_length=None, input_len=600), "unknown key 'input_len' (did you mean 'input_length'?)"),
-        (row(timestamp=0.5), "timestamp must be a whole number from 0 on, got 0.5"),
-        (row(output_length=True), "output_length must be a whole number from 1 on, got True"),
-        (row(timestamp=2**53), "timestamp must be a whole number from 0 on, got 9007199254740992"),
-        (row(input_length=-600), "input_length must be a whole number from 1 on, got -600"),
-        (row(hash_ids=[0, 1.0]), "hash_ids must be 2 whole numbers, one for every 512 tokens begun"),
-        (row(hash_ids=[0]), "hash_ids must be 2 whole numbers, one for every 512 tokens begun"),
-        (row(2999), "timestamp 2999 is before that of the line above; sort by timestamp"),
-    ],
-)
-def test_a_damaged_line_is_named_with_cause_and_mend(tmp_path: Path, line: str | bytes, problem: str) -> None:
-    assert complaint(tmp_path, row(0), row(3000), line, row(9000)) == f"trace.jsonl:3: {problem}"
-
-
-def test_a_trace_that_is_cut_off_empty_or_away_is_not_a_lighter_load(tmp_path: Path) -> None:
-    assert complaint(tmp_path, row(0), row(3000)[:-1]) == f"trace.jsonl:2: {TRUNCATED}"
-    assert complaint(tmp_path) == "trace.jsonl:1: the file is empty; give a trace with one request a line"
-    with pytest.raises(BadInput, match="cannot be read: No such file or directory; check the path"):
-        workload.read_mooncake(tmp_path / "nowhere.jsonl")
+def row(timestamp: int = 0, **changes: int) -> str:
+    """One line of a Mooncake trace."""
+    return json.dumps({"timestamp": timestamp, "input_length": 600, "output_length": 5, **changes})
 
 
 # ------------------------------------------------------------------------------------- random arrivals

@@ -10,12 +10,12 @@ from kvpoll.commands import reproduce, run
 from kvpoll.commands.options import add_seed, add_verbose
 from kvpoll.commands.plan import plan_of
 from kvpoll.commands.screen import INTERRUPTED, Screen, plural
-from kvpoll.commands.symptoms import symptom
 from kvpoll.commands.verbs import read
 from kvpoll.sim.plan import prepare
 from kvpoll.sim.races import Row
 from kvpoll.sim.results import as_object, in_order
 from kvpoll.sim.run import Outcome
+from kvpoll.sim.symptoms import symptom
 
 RUN: Final = ("run",)
 

@@ -3,32 +3,29 @@
 from __future__ import annotations
 
 import argparse
-import shlex
 import signal
 from pathlib import Path
 from typing import Any, Final
 
+from kvpoll import sim
 from kvpoll.commands.options import (
     PROFILE_HELP,
     add_changes,
+    add_checks,
     add_profile,
     counted,
     folder_to_write,
     lasting,
-    open_to_write,
-    repeated,
 )
 from kvpoll.commands.plan import plan_of
 from kvpoll.commands.screen import DEFECT, HOLDS, INTERRUPTED, VIOLATED, Screen, plural
-from kvpoll.commands.symptoms import symptom
-from kvpoll.sim.explorer.counterexample import order_of, write
-from kvpoll.sim.explorer.explore import Explored, Limits, explore
-from kvpoll.sim.explorer.search import Broken, Progress, Search
-from kvpoll.sim.plan import Prepared, prepare, shown
-from kvpoll.spec.invariants import INVARIANTS
+from kvpoll.sim.api import SMALL
+from kvpoll.sim.explorer.counterexample import order_of
+from kvpoll.sim.explorer.explore import Explored, Limits
+from kvpoll.sim.explorer.search import Broken, Progress
+from kvpoll.sim.plan import prepare
+from kvpoll.sim.symptoms import symptom
 from kvpoll.staging.signals import hearing
-
-SMALL: Final = "one-room-small"
 
 
 def add(parser: argparse.ArgumentParser) -> None:
@@ -37,6 +34,7 @@ def add(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("scenario", nargs="?", default=SMALL, metavar="SCENARIO", help=says)
     add_profile(parser, None, PROFILE_HELP)
     add_changes(parser)
+    add_checks(parser)
     limits = Limits()
     parser.add_argument(
         "--states",
@@ -54,7 +52,6 @@ def add(parser: argparse.ArgumentParser) -> None:
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
     """Explore, write what breaks, and say how far it came."""
     prepared, folder = prepare(plan_of(arguments)), folder_to_write(Path(arguments.out))
-    limits = Limits(arguments.states, int(arguments.memory * 2**30))
     stop: list[int] = []
 
     def interrupt(number: int, frame: Any) -> None:
@@ -65,23 +62,21 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
 
     with screen.status(f"exploring {prepared.scenario.name}") as tell, hearing(interrupt, signal.SIGINT):
 
-        def progress(now: Progress, search: Search) -> None:
-            search.stop = bool(stop)
+        def progress(now: Progress) -> bool:
             tell(
                 f"{prepared.scenario.name}: {now.states:,} states in {now.seconds:,.0f} s, {now.frontier:,} to expand, "
                 f"depth {now.depth}; Ctrl-C stops with partial results"
             )
+            return bool(stop)
 
-        explored = explore(prepared.scenario, prepared.protocol, prepared.profile, limits, progress)
-    arguments.profile = prepared.plan.profile
-    given = repeated(arguments, "scenario", "profile", "defects", "changes", "states", "memory")
-    line = shlex.join(["kvpoll", "explore", *given])
-    found = {name: _write(prepared, explored, broken, folder) for name, broken in _broken(explored)}
+        result = sim.explore(prepared, states=arguments.states, memory_gib=arguments.memory, progress=progress)
+    explored, line = result.explored, result.repeat
+    found = {each.invariant: result.save(each.invariant, folder) for each in result.violations}
     written = {name: path for name, path in found.items() if path is not None}
     if arguments.json:
         screen.json({**as_object(explored, written), "repeat": line})
     else:
-        _show(prepared, explored, written, screen)
+        _show(result, written, screen)
         screen.say(line)
     if len(written) < len(found):
         return DEFECT
@@ -90,18 +85,6 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
 
 def _broken(explored: Explored) -> list[tuple[str, Broken]]:
     return sorted(explored.broken.items(), key=lambda item: item[1].depth)
-
-
-def _write(prepared: Prepared, explored: Explored, broken: Broken, folder: Path) -> Path | None:
-    """One counterexample as a scenario, after the simulator has played it; None if it holds there."""
-    profile = explored.profile.name.partition(" ")[0]
-    path = folder / f"{prepared.scenario.name}-{profile}-{broken.invariant}.toml"
-    text = write(prepared.protocol, explored, broken, f"  kvpoll run {shown(path)}")
-    if text is None:
-        return None
-    with open_to_write(path) as file:
-        file.write(text)
-    return path
 
 
 def as_object(explored: Explored, written: dict[str, Path]) -> dict[str, Any]:
@@ -125,8 +108,9 @@ STOPPED: Final = {
 }
 
 
-def _show(prepared: Prepared, explored: Explored, written: dict[str, Path], screen: Screen) -> None:
-    scenario = prepared.scenario
+def _show(result: sim.ExploreResult, written: dict[str, Path], screen: Screen) -> None:
+    prepared, explored = result.prepared, result.explored
+    scenario, known = prepared.scenario, prepared.protocol.invariants
     screen.prose(f"{scenario.name}: {scenario.title}")
     kinds = ", ".join(f"{kind} {count}" for kind, count in scenario.budget.items() if kind != "total")
     total = scenario.budget.get("total", 0)
@@ -138,12 +122,12 @@ def _show(prepared: Prepared, explored: Explored, written: dict[str, Path], scre
         screen.say(STOPPED[explored.stopped], "bold")
     if explored.unfired and not explored.stopped:
         screen.prose(f"faults that can never fire here: {', '.join(explored.unfired)}")
-    judged = len(INVARIANTS) - len(explored.unjudged)
+    judged = len(known) - len(explored.unjudged)
     screen.say()
     if explored.unjudged:
         screen.say("not checked:")
     for name, why in explored.unjudged.items():
-        screen.wrap(f"{name:<4} {INVARIANTS[name].name}: {why}", 2, 7)
+        screen.wrap(f"{name:<4} {known[name].name}: {why}", 2, 7)
     screen.say()
     if explored.holds:
         where = "in the explored states" if explored.stopped else "in any interleaving"
@@ -154,12 +138,12 @@ def _show(prepared: Prepared, explored: Explored, written: dict[str, Path], scre
         doubt = (
             "" if name in written else " - NOT CONFIRMED: the simulator does not reproduce it; this is a bug in kvpoll"
         )
-        screen.wrap(f"- {symptom(name)}", 0, 2)
+        screen.wrap(f"- {symptom(name, known)}", 0, 2)
         screen.say(f"    after {plural(broken.depth, 'step')}: {broken.text}{doubt}")
     first = _broken(explored)[0][1]
-    screen.say(f"\nshortest counterexample, {first.invariant} {INVARIANTS[first.invariant].name}:")
+    screen.say(f"\nshortest counterexample, {first.invariant} {known[first.invariant].name}:")
     for line in order_of(first.prefix):
         screen.say(f"  {line}")
     screen.say("\nto replay each counterexample:")
     for path in reversed(written.values()):
-        screen.say(f"kvpoll run {shown(path)}")
+        screen.say(result.command(path))

@@ -8,10 +8,10 @@ from typing import Any, Final
 
 from kvpoll.commands.options import add_changes, add_profile
 from kvpoll.commands.screen import HOLDS, Screen
-from kvpoll.commands.symptoms import with_names
 from kvpoll.sim.faults import kinds
 from kvpoll.sim.plan import chosen_profile
 from kvpoll.sim.scenario import find, load_scenario, names_available
+from kvpoll.sim.symptoms import with_names
 from kvpoll.spec.invariants import INVARIANTS
 from kvpoll.spec.protocol import Profile, Protocol, load
 from kvpoll.spec.source import BadInput, nearest

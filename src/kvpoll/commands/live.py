@@ -20,10 +20,10 @@ from kvpoll.commands import run
 from kvpoll.commands.options import open_to_write
 from kvpoll.commands.real import staged
 from kvpoll.commands.screen import Screen
-from kvpoll.commands.symptoms import symptom
 from kvpoll.moved import forward
 from kvpoll.sim.plan import Prepared
 from kvpoll.sim.results import as_object, by_count
+from kvpoll.sim.symptoms import symptom
 from kvpoll.spec.invariants import PAUSE
 from kvpoll.spec.trace import FaultBegan, FaultEnded, NodeStopped
 from kvpoll.spec.vocabulary import POLL_NUMBERS

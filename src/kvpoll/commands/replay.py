@@ -8,7 +8,7 @@ import shlex
 from pathlib import Path
 from typing import Final
 
-from kvpoll.commands.options import Parser
+from kvpoll.commands.options import Parser, add_checks
 from kvpoll.commands.plan import plan_of
 from kvpoll.commands.run import add_arguments
 from kvpoll.commands.screen import HOLDS, INTERRUPTED, VIOLATED, Screen
@@ -28,13 +28,14 @@ MEANINGS: Final = {
 def add(parser: argparse.ArgumentParser) -> None:
     """Its options."""
     parser.add_argument("trace", metavar="TRACE", help="a trace written by `kvpoll run --record`")
+    add_checks(parser)
 
 
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
     """Say whether the repeat is identical, or show the first line that differs."""
     name = arguments.trace
     line = recorded_line(Path(name))
-    given = parse_line(line, f"{name}:1")
+    given = parse_recorded(line, name, arguments.checks)
     run = prepare(plan_of(given)).run(given.seed)
     with screen.progress("replaying", " simulated s") as run.progress:
         outcome, number, difference = replay(run, Path(name))
@@ -64,6 +65,16 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
 def _shown(line: str | None) -> str:
     line = "(end of trace)" if line is None else line.rstrip("\n")
     return line if len(line) <= SHOWN else line[:SHOWN] + " ..."
+
+
+def parse_recorded(line: str, trace: str, allowed: list[str]) -> argparse.Namespace:
+    """The options in the header of a trace. A trace is data, so it runs only Python files that the user names too."""
+    given = parse_line(line, f"{trace}:1")
+    if sorted(given.checks) != sorted(allowed):
+        wanted = shlex.join(word for check in given.checks for word in ("--check", check))
+        fix = f"if you trust that code, pass {wanted}" if wanted else "leave out --check"
+        raise BadInput(f"{trace}:1: the run was recorded with {'' if wanted else 'no '}invariants of its own; {fix}")
+    return given
 
 
 def parse_line(line: str, where: str) -> argparse.Namespace:

@@ -10,11 +10,11 @@ from typing import Any
 from kvpoll.commands.options import add_profile, add_real, add_seed, add_verbose, check_company, repeated
 from kvpoll.commands.run import run_of
 from kvpoll.commands.screen import HOLDS, INTERRUPTED, VIOLATED, Screen, plural, seconds
-from kvpoll.commands.symptoms import symptom, with_names
 from kvpoll.commands.verdict import show_violations
 from kvpoll.moved import forward
 from kvpoll.sim.races import Row, choose
 from kvpoll.sim.results import as_object, in_order
+from kvpoll.sim.symptoms import symptom, with_names
 from kvpoll.spec.source import BadInput
 
 

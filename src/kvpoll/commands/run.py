@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
+from kvpoll import sim
 from kvpoll.commands import seeds
 from kvpoll.commands.options import (
     PROFILE_HELP,
     add_changes,
+    add_checks,
     add_engine,
     add_profile,
     add_real,
@@ -21,15 +24,15 @@ from kvpoll.commands.options import (
     open_to_write,
 )
 from kvpoll.commands.plan import plan_of
-from kvpoll.commands.screen import HOLDS, INTERRUPTED, VIOLATED, Screen, plural
-from kvpoll.commands.symptoms import with_names
+from kvpoll.commands.screen import HOLDS, INTERRUPTED, VIOLATED, Advance, Screen, plural
 from kvpoll.commands.verdict import show_answers, show_violations
 from kvpoll.sim.faults import FOR_EVER_S, Fault
 from kvpoll.sim.plan import FAULT_MODES, MAIN, SWARM, Prepared, prepare
-from kvpoll.sim.results import as_object, by_count, by_time, deviations
+from kvpoll.sim.results import by_count, by_time, deviations
 from kvpoll.sim.run import Outcome
-from kvpoll.sim.scenario import Expectation
 from kvpoll.sim.swarm import draw_swarm
+from kvpoll.sim.symptoms import with_names
+from kvpoll.sim.workload_formats import TIME_UNITS
 from kvpoll.spec.source import BadInput
 
 
@@ -52,8 +55,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     add_profile(parser, None, PROFILE_HELP)
     add_changes(parser)
+    add_checks(parser)
     add_seed(parser)
-    parser.add_argument("--trace", metavar="FILE", help="take the requests from this Mooncake-format trace")
+    says = "take the requests from this workload file (Mooncake, Azure, BurstGPT, ...; CSV or JSON, may be gzipped)"
+    parser.add_argument("--trace", metavar="FILE", help=says)
+    says = "unit of the times in the workload file (default: detected)"
+    parser.add_argument("--time-unit", choices=tuple(TIME_UNITS), help=says)
     parser.add_argument(
         "--minutes",
         metavar="N",
@@ -77,18 +84,26 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
         if arguments.record is not None or arguments.real or arguments.engine:
             raise BadInput("--seeds cannot be combined with --record, --real or --engine")
         return seeds.act(plan, arguments, screen)
-    prepared = prepare(plan)
+    if plan.checks and (arguments.real or arguments.engine):
+        raise BadInput("--check works in the simulator only; leave out --real and --engine")
+    with screen.status("reading the input"):
+        prepared = prepare(plan)
+    prepared.require_requests([arguments.seed])
     if arguments.engine is not None:
         from kvpoll.commands import engine
 
         return engine.act(prepared, arguments, screen)
     record = None if arguments.record is None else Path(arguments.record)
-    outcome = play(run_of(prepared, arguments), record, screen)
-    if arguments.json:
-        screen.json(as_object(outcome, prepared.expectation))
+    if arguments.real:
+        result = sim.RunResult(prepared, play(run_of(prepared, arguments), record, screen))
     else:
-        show(prepared, outcome, record, screen)
-    return status(outcome)
+        with _recording(f"{prepared.scenario.name}, seed {arguments.seed}", record, screen) as (file, progress):
+            result = sim.run(prepared, seed=arguments.seed, record=file, progress=progress)
+    if arguments.json:
+        screen.json(result.as_json())
+    else:
+        show(prepared, result.outcome, record, screen)
+    return status(result.outcome)
 
 
 def run_of(prepared: Prepared, arguments: argparse.Namespace) -> Any:
@@ -102,11 +117,17 @@ def run_of(prepared: Prepared, arguments: argparse.Namespace) -> Any:
 
 def play(run: Any, record: Path | None, screen: Screen) -> Outcome:
     """Run one seed, with progress on a terminal. A trace is readable even when the run was interrupted."""
-    with contextlib.ExitStack() as stack:
-        run.trace = None if record is None else stack.enter_context(open_to_write(record))
-        run.progress = stack.enter_context(screen.progress(f"{run.scenario.name}, seed {run.seed}", " simulated s"))
+    with _recording(f"{run.scenario.name}, seed {run.seed}", record, screen) as (run.trace, run.progress):
         outcome: Outcome = run()
         return outcome
+
+
+@contextlib.contextmanager
+def _recording(label: str, record: Path | None, screen: Screen) -> Iterator[tuple[IO[str] | None, Advance]]:
+    """The open trace file, if one is wanted, and the progress callback of one run."""
+    with contextlib.ExitStack() as stack:
+        file = None if record is None else stack.enter_context(open_to_write(record))
+        yield file, stack.enter_context(screen.progress(label, " simulated s"))
 
 
 def status(outcome: Outcome) -> int:
@@ -123,6 +144,8 @@ def show(prepared: Prepared, outcome: Outcome, record: Path | None, screen: Scre
     screen.prose(f"{scenario.name}: {scenario.title}")
     lasts = f"{scenario.timing.hostile_s:g} s of requests and faults"
     screen.say(f"{prepared.says}, seed {outcome.seed}, {lasts}")
+    if prepared.played is not None:
+        screen.prose(str(prepared.played))
     if prepared.plan.fault_mode == SWARM:
         screen.prose(draw_swarm(outcome.seed, scenario).line)
     screen.say()
@@ -134,7 +157,7 @@ def show(prepared: Prepared, outcome: Outcome, record: Path | None, screen: Scre
         screen.say(f"trace written to {record}, digest {outcome.digest}; `kvpoll replay {record}` repeats it")
     elif record is not None:
         screen.say(f"trace of all processes written to {record}; `kvpoll validate {record}` checks it")
-    _show_verdict(outcome, prepared.expectation, screen)
+    _show_verdict(outcome, prepared, screen)
     screen.say(outcome.line)
 
 
@@ -184,14 +207,15 @@ def _show_marks(outcome: Outcome, screen: Screen) -> None:
     screen.say()
 
 
-def _show_verdict(outcome: Outcome, said: Expectation | None, screen: Screen) -> None:
+def _show_verdict(outcome: Outcome, prepared: Prepared, screen: Screen) -> None:
+    said = prepared.expectation
     if outcome.interrupted:
         screen.say(f"interrupted after {outcome.simulated_s:,.1f} simulated s; the results are partial", "bold")
     if outcome.holds:
         screen.say("holds: no invariant broke", "green")
     else:
         screen.say(f"breaks: {plural(len(outcome.violations), 'invariant')}", "red")
-        show_violations(outcome.violations, outcome.counts, screen)
+        show_violations(outcome.violations, outcome.counts, screen, known=prepared.protocol.invariants)
     if said is not None and not outcome.interrupted:
         surprises = deviations(outcome, said)
         told = f"NOT as expected: {'; '.join(surprises)}" if surprises else f"exactly as {outcome.scenario} expects"

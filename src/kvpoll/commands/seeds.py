@@ -7,18 +7,21 @@ import os
 from contextlib import closing
 
 from kvpoll.commands.screen import DEFECT, HOLDS, INTERRUPTED, VIOLATED, Screen, plural, seconds
-from kvpoll.commands.symptoms import SYMPTOMS, symptom
 from kvpoll.moved import forward
 from kvpoll.sim.campaign import CRASHED, Record, played, section_summary, summary
 from kvpoll.sim.plan import SWARM, Plan, Prepared, prepare
 from kvpoll.sim.seed_file import open_store
 from kvpoll.sim.swarm import draw_swarm
+from kvpoll.sim.symptoms import SYMPTOMS, symptom
 
 
 def act(plan: Plan, arguments: argparse.Namespace, screen: Screen) -> int:
     """Run the seeds that are missing, tell of each as it ends, then of all."""
     prepared = prepare(plan)
     wanted = range(arguments.seed, arguments.seed + arguments.seeds)
+    prepared.require_requests(wanted)
+    if prepared.played is not None and not arguments.json:
+        screen.prose(str(prepared.played))
     identity = prepared.identity
     records, sections, add = open_store(arguments.store, identity)
     earlier = [section_summary(section, identity) for section in sections if section.results]
@@ -82,7 +85,7 @@ def _tell(record: Record, prepared: Prepared, screen: Screen) -> None:
     told = f"seed {seed:<6} {verdict:<7} {record['requests']:>6,} requests {failed:>5,} failed  {broken}"
     screen.say(told.rstrip(), "red" if broken else None)
     for first in record["violations"][:1]:
-        screen.say(f"  first: {symptom(first['invariant'])}")
+        screen.say(f"  first: {symptom(first['invariant'], prepared.protocol.invariants)}")
         screen.say(f"    at {seconds(first['t'])}, {first['node']}: {first['text']}")
         if prepared.plan.fault_mode == SWARM:
             screen.say(f"  {draw_swarm(seed, prepared.scenario).line}")

@@ -8,10 +8,10 @@ from typing import Any, Final
 
 from kvpoll.commands.options import add_defects, add_profile
 from kvpoll.commands.screen import HOLDS, INTERRUPTED, VIOLATED, Screen, plural
-from kvpoll.commands.symptoms import with_names
 from kvpoll.judge import Trace, Traces, Verdict, judge
 from kvpoll.sim.plan import chosen_profile
 from kvpoll.sim.results import violation_objects
+from kvpoll.sim.symptoms import with_names
 from kvpoll.spec.invariants import INVARIANTS
 from kvpoll.spec.protocol import REFERENCE, Profile, Protocol, load
 from kvpoll.spec.source import BadInput

@@ -5,16 +5,23 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from kvpoll.commands.screen import Screen, plural, seconds
-from kvpoll.commands.symptoms import in_words
 from kvpoll.moved import forward
 from kvpoll.sim.results import by_count, by_first_violation, percentiles
+from kvpoll.sim.symptoms import in_words
+from kvpoll.spec.invariants import INVARIANTS, Invariant
 from kvpoll.spec.trace import Violated
 
 
-def show_violations(first: Mapping[str, Violated], counts: Mapping[str, int], screen: Screen, indent: int = 0) -> None:
+def show_violations(
+    first: Mapping[str, Violated],
+    counts: Mapping[str, int],
+    screen: Screen,
+    indent: int = 0,
+    known: Mapping[str, Invariant] = INVARIANTS,
+) -> None:
     """Print each broken invariant in words, with the evidence of its first violation below it."""
     for name, found in by_first_violation(first):
-        screen.wrap(f"{name:<4}{in_words(name)} ({plural(counts.get(name, 1), 'time')})", indent, indent + 4)
+        screen.wrap(f"{name:<3} {in_words(name, known)} ({plural(counts.get(name, 1), 'time')})", indent, indent + 4)
         screen.say(f"{' ' * indent}    first at {seconds(found.t)}, {found.node}: {found.text}")
 
 

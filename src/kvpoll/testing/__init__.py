@@ -1,16 +1,30 @@
-"""Tests that kvpoll offers to others: point them at your own transport.
+"""Tools for your own tests. docs/library.md has examples.
 
-    from kvpoll.testing import TransportConformance
+``assert_holds`` and ``invariant`` go with ``kvpoll.sim``. ``kvpoll.testing.strategies`` generates scenarios with
+Hypothesis, and ``kvpoll.testing.plugin`` makes pytest collect scenario files. ``TransportConformance`` is the test
+suite for a byte transport.
 
-    class TestMine(TransportConformance):
-        def make(self, node, epoch, wake, on_death):
-            return MyTransport(node, epoch, wake, on_death)
-
-and run ``pytest`` on that file. See ``TransportConformance`` for what else a class may say.
+Names are imported on first use, because each needs other optional packages.
 """
 
-from __future__ import annotations
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
 
-from kvpoll.testing.conformance import TransportConformance
+if TYPE_CHECKING:
+    from kvpoll.sim.own_invariants import invariant
+    from kvpoll.testing.assertions import InvariantViolated, assert_holds
+    from kvpoll.testing.conformance import TransportConformance
 
-__all__ = ["TransportConformance"]
+__all__ = ["InvariantViolated", "TransportConformance", "assert_holds", "invariant"]
+
+_HOMES = {
+    "invariant": "sim.own_invariants",
+    **dict.fromkeys(("InvariantViolated", "assert_holds"), "testing.assertions"),
+    "TransportConformance": "testing.conformance",
+}
+
+
+def __getattr__(name: str) -> Any:
+    if name not in _HOMES:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return getattr(import_module(f"kvpoll.{_HOMES[name]}"), name)

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from typing import Final
 
-from kvpoll.spec.invariants import INVARIANTS
+from kvpoll.spec.invariants import INVARIANTS, Invariant
 
 SYMPTOMS: Final = {
     "S1": "a KV page was reused while a write to it could still be in flight",
@@ -37,14 +38,15 @@ SYMPTOMS: Final = {
 """Invariant id -> a clause that is true of every violation that its monitor reports."""
 
 
-def in_words(invariant: str) -> str:
-    """What went wrong when this invariant broke."""
-    return SYMPTOMS.get(invariant) or f"{INVARIANTS[invariant].name} broke"
+def in_words(invariant: str, known: Mapping[str, Invariant] = INVARIANTS) -> str:
+    """What went wrong when this invariant broke. ``known`` supplies the sentences of a user's own invariants."""
+    own = f"it is not true that: {known[invariant].sentence.rstrip('.')}" if invariant in known else "it was violated"
+    return SYMPTOMS.get(invariant, own)
 
 
-def symptom(invariant: str) -> str:
+def symptom(invariant: str, known: Mapping[str, Invariant] = INVARIANTS) -> str:
     """What went wrong, followed by the id: "a request hung past its time limit (L1)"."""
-    return f"{in_words(invariant)} ({invariant})"
+    return f"{in_words(invariant, known)} ({invariant})"
 
 
 def with_names(text: str) -> str:

@@ -1,0 +1,151 @@
+"""``run``, ``explore`` and ``shrink``: the public functions of ``kvpoll.sim``, on which the command line is built."""
+
+from __future__ import annotations
+
+import hashlib
+import math
+import os
+import shlex
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import IO, Any, TypedDict, Unpack
+
+from kvpoll.sim.explorer.counterexample import order_of
+from kvpoll.sim.explorer.explore import Limits
+from kvpoll.sim.explorer.explore import explore as search
+from kvpoll.sim.explorer.search import Progress as SearchProgress
+from kvpoll.sim.explorer.search import Search
+from kvpoll.sim.findings import SAVED, Counterexample, ExploreResult, RunResult, ShrinkResult, Violation
+from kvpoll.sim.plan import MAIN, Plan, Prepared, prepare, shown
+from kvpoll.sim.run import Progress
+from kvpoll.sim.scenario_text import write
+from kvpoll.sim.shrink import Judge, Tell, size_of
+from kvpoll.sim.shrink import shrink as minimize
+from kvpoll.spec.invariants import Invariant
+from kvpoll.spec.source import BadInput, nearest
+
+ScenarioLike = str | os.PathLike[str] | Mapping[str, Any] | Prepared
+"""The name of a bundled scenario, the path of a scenario file, or the content of one as a dictionary."""
+
+SMALL = "one-room-small"
+
+
+class Options(TypedDict, total=False):
+    """The keyword arguments that ``run``, ``explore`` and ``shrink`` share."""
+
+    profile: str
+    """The protocol variant (``--profile``). Default: the scenario's, or ``reference``."""
+    defects: Sequence[str | os.PathLike[str]]
+    """Defects to add to the profile, by name or path (``--defect``)."""
+    values: Mapping[str, str | float]
+    """Decisions, timeouts and limits to override (``--set``)."""
+    invariants: Sequence[Invariant]
+    """Your own invariants, checked beside the built-in ones (``--check``)."""
+    workload: str | os.PathLike[str]
+    """A workload file to take the requests from (``--trace``). Not for ``explore``, nor are the following."""
+    time_unit: str
+    """The unit of that file's times: "s", "ms", "us" or "ns" (``--time-unit``)."""
+    minutes: float
+    """The duration of traffic and faults (``--minutes``)."""
+    faults: str
+    """Where faults come from: "scenario", "all", "swarm" or "none" (``--faults``, ``--swarm``)."""
+
+
+def run(
+    scenario: ScenarioLike = MAIN, *, seed: int = 0, record: IO[str] | None = None, events: list[Any] | None = None,
+    progress: Progress | None = None, **options: Unpack[Options],
+) -> RunResult:  # fmt: skip
+    """Simulate one seed of a scenario and check the invariants. Raises BadInput for input that cannot be run.
+
+    record: an open text file that receives the trace. events: a list that receives its events. progress: called with
+    the simulated seconds so far and in all. Ctrl-C ends the run early, with ``interrupted`` set in the result.
+    """
+    prepared = _prepared(scenario, options)
+    prepared.require_requests([seed])
+    return RunResult(prepared, prepared.run(seed, trace=record, collect=events, progress=progress)())
+
+
+def explore(
+    scenario: ScenarioLike = SMALL, *, states: int = Limits.states, memory_gib: float = Limits.memory_bytes / 2**30,
+    progress: Callable[[SearchProgress], bool | None] | None = None, **options: Unpack[Options],
+) -> ExploreResult:  # fmt: skip
+    """Check every interleaving of a small scenario, up to a number of states and an amount of memory.
+
+    ``progress`` is called during the search and stops it by returning True. Raises BadInput.
+    """
+    for name in options.keys() & {"workload", "time_unit", "minutes", "faults"}:
+        raise TypeError(f"explore() takes no {name!r}: it uses the scenario's listed requests and fault budget")
+    prepared = _prepared(scenario, options)
+
+    def tell(now: SearchProgress, running: Search) -> None:
+        running.stop = progress is not None and bool(progress(now))
+
+    limits, known = Limits(states, int(memory_gib * 2**30)), prepared.protocol.invariants
+    explored = search(prepared.scenario, prepared.protocol, prepared.profile, limits, tell)
+    found = tuple(
+        Counterexample(Violation.of(known, broken.invariant, broken.text), order_of(broken.prefix))
+        for broken in sorted(explored.broken.values(), key=lambda broken: broken.depth)
+    )
+    words = ["kvpoll", "explore", *prepared.plan.words]
+    words += [] if states == Limits.states else ["--states", str(states)]
+    words += [] if limits.memory_bytes == Limits.memory_bytes else ["--memory", f"{memory_gib:g}"]
+    return ExploreResult(prepared, explored, found, shlex.join(words))
+
+
+def shrink(
+    failure: RunResult | ScenarioLike, *, seed: int = 0, invariant: str | None = None, budget_s: float = math.inf,
+    progress: Tell | None = None, **options: Unpack[Options],
+) -> ShrinkResult:  # fmt: skip
+    """Minimize a failing run: a result of ``run``, or the arguments for one. Raises BadInput if it does not fail.
+
+    invariant: the one that must stay violated; default: the first to break. budget_s: return the smallest run so far
+    after this time. progress: called with what is being tried, the runs so far, and the smallest scenario so far.
+    """
+    if isinstance(failure, RunResult):
+        seed, failure = int(failure.outcome.seed), failure.prepared
+    prepared, tell = _prepared(failure, options), progress or (lambda what, tried, best: None)
+    known = prepared.protocol.invariants
+    if invariant is not None and invariant not in known:
+        raise BadInput(f"--invariant: unknown invariant {invariant!r}{nearest(invariant.upper(), known)}")
+    original = prepared.run(seed)
+    judge = Judge(original, invariant)
+    before = size_of(judge.document, judge)
+    shrunk = minimize(judge, tell, budget_s)
+    return ShrinkResult(prepared, original.line, judge, shrunk, before, size_of(shrunk.document, judge))
+
+
+def _prepared(scenario: ScenarioLike, options: Options) -> Prepared:
+    for name in sorted(options.keys() - Options.__annotations__.keys()):
+        raise TypeError(f"unexpected keyword argument {name!r}{nearest(name, Options.__annotations__)}")
+    if isinstance(scenario, Prepared):
+        if options:
+            raise TypeError(f"{', '.join(options)} cannot be changed here; pass them to run()")
+        return scenario
+    invariants, defects = options.get("invariants", ()), options.get("defects", ())
+    if isinstance(invariants, Invariant) or not all(isinstance(each, Invariant) for each in invariants):
+        raise TypeError("invariants must be a list of functions or classes decorated with @kvpoll.testing.invariant")
+    name, text = _named(scenario)
+    plan = Plan(
+        name,
+        options.get("profile"),
+        [f"{key}={value}" for key, value in options.get("values", {}).items()],
+        [defects] if isinstance(defects, str) else [os.fspath(each) for each in defects],
+        os.fspath(options["workload"]) if "workload" in options else None,
+        options.get("minutes"),
+        options.get("faults"),
+        options.get("time_unit"),
+    )
+    return prepare(plan, invariants, text)
+
+
+def _named(scenario: str | os.PathLike[str] | Mapping[str, Any]) -> tuple[str, str | None]:
+    """The scenario's name in a command and, for a dictionary, the text of the file that the command will need."""
+    if isinstance(scenario, str):
+        return scenario, None
+    if not isinstance(scenario, Mapping):
+        return shown(Path(scenario)), None
+    try:
+        text = write({"title": "a scenario made in Python", **scenario})
+    except TypeError as error:
+        raise BadInput(f"the scenario holds a value that a TOML file cannot: {error}") from None
+    return shown(SAVED / f"scenario-{hashlib.sha256(text.encode()).hexdigest()[:8]}.toml"), text

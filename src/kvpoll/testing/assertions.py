@@ -1,0 +1,69 @@
+"""``assert_holds``, and the message with which a test fails: the invariant, the shortest steps, and a command."""
+
+from __future__ import annotations
+
+import hashlib
+import sys
+from collections.abc import Sequence
+from typing import Final
+
+from kvpoll import sim
+from kvpoll.sim.findings import SAVED
+
+SHRINK_S: Final = 30.0
+STEPS_SHOWN: Final = 40
+
+
+class InvariantViolated(AssertionError):
+    """A run or an exploration violated an invariant."""
+
+
+def assert_holds(result: sim.RunResult | sim.ExploreResult, *, shrink_s: float = SHRINK_S) -> None:
+    """Raise InvariantViolated unless every invariant held. A failing run is first shrunk for up to ``shrink_s``.
+
+    An exploration that stopped at a limit proves nothing, and raises AssertionError.
+    """
+    __tracebackhide__ = True
+    if isinstance(result, sim.RunResult) and result.interrupted:
+        raise KeyboardInterrupt
+    if not result.holds:
+        raise InvariantViolated(str(result.violations[0]) if _is_searching() else explain(result, shrink_s=shrink_s))
+    if isinstance(result, sim.ExploreResult) and not result.complete:
+        told = f"the search stopped after {result.states:,} states without a verdict"
+        raise AssertionError(
+            f"{told}; raise `states` or `memory_gib`, or explore a smaller scenario\n  {result.repeat}"
+        )
+
+
+def explain(result: sim.RunResult | sim.ExploreResult, invariant: str | None = None, shrink_s: float = SHRINK_S) -> str:
+    """The report of a violation: that of ``invariant``, or the first. Writes the shortest scenario to ``.kvpoll/``."""
+    name = invariant or result.violations[0].invariant
+    if isinstance(result, sim.ExploreResult):
+        [found] = (each for each in result.counterexamples if each.violation.invariant == name)
+        violation, steps, title = found.violation, found.steps, "shortest steps"
+        path = result.save(name)
+        command = None if path is None else result.command(path)
+    else:
+        shrunk = sim.shrink(result, invariant=name, budget_s=shrink_s)
+        violation, steps = shrunk.violation, shrunk.steps
+        title = "shortest steps" if shrunk.complete else f"shortest steps found in {shrink_s:g} s"
+        digest = hashlib.sha256(result.repeat.encode()).hexdigest()[:8]
+        path = SAVED / f"{result.prepared.scenario.name}-{name}-{digest}.toml"
+        shrunk.save(path)
+        command = shrunk.command(path)
+    lines = [str(violation), f"{title}:", *(f"  {step}" for step in _last(steps))]
+    others = [each.invariant for each in result.violations if each.invariant != name]
+    lines += [f"also violated: {', '.join(others)}"] if others else []
+    lines += ["to repeat these steps:", f"  {command}"] if command else []
+    return "\n".join([*lines, "to repeat all of it:", f"  {result.repeat}"])
+
+
+def _last(steps: Sequence[str]) -> list[str]:
+    hidden = len(steps) - STEPS_SHOWN
+    return [f"({hidden:,} earlier steps)", *steps[hidden:]] if hidden > 0 else list(steps)
+
+
+def _is_searching() -> bool:
+    """Whether Hypothesis is still looking for its smallest example. Only the one that it reports is worth a report."""
+    control = sys.modules.get("hypothesis.control")
+    return control is not None and control.currently_in_test_context() and not control.current_build_context().is_final

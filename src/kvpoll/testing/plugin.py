@@ -1,0 +1,92 @@
+"""The pytest plugin that collects scenario files as tests. Enable it with ``-p kvpoll.testing.plugin``.
+
+A file gives one test for each ``[[expect]]`` entry and seed. Without an entry, every invariant must hold.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from kvpoll import sim
+from kvpoll.sim.own_invariants import load_invariants
+from kvpoll.sim.scenario import ANY
+from kvpoll.spec.invariants import Invariant
+from kvpoll.spec.protocol import load
+from kvpoll.spec.source import BadInput
+from kvpoll.testing.assertions import explain
+
+_INVARIANTS = pytest.StashKey[list[Invariant]]()
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    """The settings of the plugin."""
+    says = "glob patterns of kvpoll scenario files"
+    parser.addini("kvpoll_scenarios", says, type="args", default=["scenarios/*.toml", "*.kvpoll.toml"])
+    parser.addini("kvpoll_invariants", "your own invariants to check, FILE.py or FILE.py:NAME each", type="args")
+    says = "run each kvpoll scenario with N seeds (default: 1)"
+    parser.addoption("--kvpoll-seeds", metavar="N", type=int, default=1, help=says)
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Load the user's invariants once."""
+    config.addinivalue_line("markers", "kvpoll: a test that was collected from a kvpoll scenario file")
+    if config.getoption("kvpoll_seeds") < 1:
+        raise pytest.UsageError("--kvpoll-seeds must be 1 or more")
+    try:
+        references = [str(config.rootpath / each) for each in config.getini("kvpoll_invariants")]
+        config.stash[_INVARIANTS] = [each for reference in references for each in load_invariants(reference)]
+    except BadInput as error:
+        raise pytest.UsageError(f"kvpoll_invariants: {str(error).removeprefix('--check ')}") from None
+
+
+def pytest_collect_file(file_path: Path, parent: pytest.Collector) -> ScenarioFile | None:
+    """Collect the files that match ``kvpoll_scenarios``, except those that the plugin wrote itself."""
+    is_wanted = any(map(file_path.match, parent.config.getini("kvpoll_scenarios")))
+    return ScenarioFile.from_parent(parent, path=file_path) if is_wanted and ".kvpoll" not in file_path.parts else None
+
+
+class ScenarioFile(pytest.File):
+    """One scenario file."""
+
+    def collect(self) -> Iterator[ScenarioTest]:
+        try:
+            scenario = sim.load_scenario(self.path, load().with_invariants(self.config.stash[_INVARIANTS]))
+        except BadInput as error:
+            raise self.CollectError(str(error)) from None
+        seeds = range(self.config.getoption("kvpoll_seeds"))
+        for profile in [each.profile.name for each in scenario.expectations] or [scenario.profile]:
+            for seed in seeds:
+                name = profile if len(seeds) == 1 else f"{profile}-seed{seed}"
+                yield ScenarioTest.from_parent(self, name=name, profile=profile, seed=seed)
+
+
+class ScenarioTest(pytest.Item):
+    """One run of a scenario file."""
+
+    def __init__(self, *, profile: str, seed: int, **node: Any) -> None:
+        super().__init__(**node)
+        self.profile, self.seed = profile, seed
+        self.add_marker("kvpoll")
+
+    def runtest(self) -> None:
+        path, own = Path(os.path.relpath(self.path)), self.config.stash[_INVARIANTS]
+        try:
+            result = sim.run(path, profile=self.profile, seed=self.seed, invariants=own)
+        except BadInput as error:
+            raise pytest.fail.Exception(str(error), pytrace=False) from None
+        if result.interrupted:
+            raise KeyboardInterrupt
+        expected = result.prepared.expectation.violates if result.prepared.expectation else ()
+        surprises = [each.invariant for each in result.violations if not {each.invariant, ANY} & {*expected}]
+        if surprises:
+            pytest.fail(explain(result, surprises[0]), pytrace=False)
+        if result.deviations:
+            pytest.fail("\n".join([*result.deviations, "to repeat it:", f"  {result.repeat}"]), pytrace=False)
+
+    def reportinfo(self) -> tuple[Path, int, str]:
+        return self.path, 0, f"{self.path.name} under {self.name}"

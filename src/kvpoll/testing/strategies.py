@@ -1,0 +1,97 @@
+"""Hypothesis strategies for scenarios and their parts. Each value is what a scenario file would hold at that place.
+
+Examples shrink towards one prefill rank, one decode rank, one short request and no fault.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
+
+from hypothesis import strategies as st
+
+from kvpoll.sim.faults import draw_fault, drawable
+from kvpoll.sim.faults import kinds as all_kinds
+from kvpoll.sim.scenario_text import Document, fault_entry, read
+from kvpoll.sim.topology import CHOICES, TRANSPORTS, Topology
+from kvpoll.spec.protocol import load
+from kvpoll.spec.source import BadInput, nearest
+
+__all__ = ["faults", "scenarios", "topologies", "workloads"]
+
+DURATION_S: Final = 10.0
+
+
+def topologies(
+    *, max_tp: int = 2, max_dp: int = 2, max_pp: int = 2, max_engines: int = 1
+) -> st.SearchStrategy[Document]:
+    """``[topology]`` tables: parallel sizes, the transport and the load balancer. TP sizes are powers of two."""
+    sizes = {
+        "count": st.integers(1, max_engines),
+        "dp": st.integers(1, max_dp),
+        "tp": st.sampled_from([2**power for power in range(max_tp.bit_length())]),
+    }
+    parts: dict[str, st.SearchStrategy[Any]] = {
+        "prefill": st.fixed_dictionaries({**sizes, "pp": st.integers(1, max_pp)}),
+        "decode": st.fixed_dictionaries(sizes),
+        "transport": st.sampled_from(list(TRANSPORTS)),
+        "load_balance": st.sampled_from(CHOICES["load_balance"]),
+    }
+    return st.fixed_dictionaries(parts)
+
+
+def workloads(
+    *, max_requests: int = 8, max_input_tokens: int = 20_000, max_output_tokens: int = 64,
+    duration_s: float = DURATION_S,
+) -> st.SearchStrategy[Document]:  # fmt: skip
+    """``[workload]`` tables with at least one listed request, all before ``duration_s``."""
+    request = st.fixed_dictionaries({
+        "at_s": st.integers(0, max(int(duration_s * 1000) - 1, 0)).map(lambda ms: ms / 1000),
+        "input_tokens": st.integers(1, max_input_tokens),
+        "output_tokens": st.integers(1, max_output_tokens),
+    })  # fmt: skip
+    requests = st.lists(request, min_size=1, max_size=max_requests)
+    return requests.map(lambda drawn: {"kind": "requests", "requests": drawn})
+
+
+def faults(
+    topology: Mapping[str, Any] | None = None, *, kinds: Iterable[str] | None = None, min_faults: int = 0,
+    max_faults: int = 3, duration_s: float = DURATION_S,
+) -> st.SearchStrategy[list[Document]]:  # fmt: skip
+    """``[[fault]]`` lists for a topology. ``kinds`` are names from `kvpoll list faults`; default: all that apply."""
+    cluster = _cluster(topology or {})
+    possible = {kind.name: kind for kind in drawable(cluster)}
+    names = list(possible if kinds is None else kinds)
+    for name in names:
+        if name not in possible:
+            told = "cannot occur in this topology" if name in all_kinds() else f"is unknown{nearest(name, possible)}"
+            raise BadInput(f"the fault {name!r} {told}")
+
+    def entry(name: str, seed: int) -> Document:
+        return fault_entry(draw_fault(random.Random(seed), possible[name], cluster, duration_s))
+
+    fault = st.builds(entry, st.sampled_from(names), st.integers(0, 2**32))
+    return st.lists(fault, min_size=min_faults, max_size=max_faults)
+
+
+@st.composite
+def scenarios(
+    draw: st.DrawFn, *, topology: st.SearchStrategy[Document] | None = None,
+    workload: st.SearchStrategy[Document] | None = None, kinds: Iterable[str] | None = None, max_faults: int = 3,
+    duration_s: float = DURATION_S,
+) -> Document:  # fmt: skip
+    """Whole scenarios, for ``kvpoll.sim.run``. ``topology`` and ``workload`` replace the default strategies."""
+    cluster = draw(topologies() if topology is None else topology)
+    return {
+        "topology": cluster,
+        "workload": draw(workloads(duration_s=duration_s) if workload is None else workload),
+        "fault": draw(faults(cluster, kinds=kinds, max_faults=max_faults, duration_s=duration_s)),
+        "timing": {"hostile_s": duration_s},
+        "seed": draw(st.integers(0, 2**16)),
+    }
+
+
+def _cluster(topology: Mapping[str, Any]) -> Topology:
+    document = {"title": "", "topology": dict(topology), "workload": {"kind": "requests", "requests": []}}
+    return read(document, load()).topology
