@@ -1,17 +1,22 @@
-"""One request as values: which states, arrows, faults and marks its trace holds, and on which lanes.
+"""Selects from a `Timeline` what the figure shows of one request: states, arrows, faults and marks, in seconds.
 
-Nothing is drawn here, and nothing is judged: what is violated is what the trace says is violated.
+Nothing is drawn or checked here.
 """
 
 from __future__ import annotations
 
-import re
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
 from kvpoll.reports import style
 from kvpoll.reports.style import Warp, clock, warp
+from kvpoll.reports.timeline import ROLES as ROLES
+from kvpoll.reports.timeline import Timeline
+from kvpoll.reports.timeline import lane_order as lane_order
+from kvpoll.reports.timeline import pair_of as pair_of
+from kvpoll.reports.timeline import pick_focus as pick_focus
 from kvpoll.spec import trace
 from kvpoll.spec.trace import Pair
 
@@ -72,7 +77,10 @@ class Beat(NamedTuple):
 
 
 class Story(NamedTuple):
-    """All that one panel draws. violations: Violated events of the pair, and of nobody in particular."""
+    """All that one panel draws. violations: Violated events of the pair, and of nobody in particular.
+
+    roles: of each lane, such as "prefill".
+    """
 
     pair: Pair | None
     begin_s: float
@@ -85,6 +93,7 @@ class Story(NamedTuple):
     beats: list[Beat]
     violations: list[Any]
     healed_s: float | None
+    roles: Mapping[str, str] = MappingProxyType({})
 
     @property
     def anchors(self) -> list[float]:
@@ -105,53 +114,14 @@ REQUESTS_LIMIT: Final = 24
 """HTTP requests drawn one by one; beyond that, a heartbeat is shown by its first and last try."""
 
 
-def pair_of(event: Any) -> Pair | None:
-    """The (room, attempt) that an event concerns, or None."""
-    incarnation = getattr(event, "incarnation", None)
-    return incarnation.pair if incarnation is not None else getattr(event, "pair", None)
-
-
-def pick_focus(events: Iterable[Any]) -> Pair | None:
-    """The pair of the first violation that has one, else of the first request, else None."""
-    first = None
-    for event in events:
-        pair = pair_of(event)
-        if isinstance(event, trace.Violated) and pair is not None:
-            return pair
-        first = first or pair
-    return first
-
-
 def bars(events: Sequence[Any], pair: Pair) -> list[Bar]:
-    """Poll and lease states of ``pair`` on every rank, each with the time it lasted, in order of their end.
+    """Poll and lease states of ``pair`` on every rank, each with the time it lasted, in order of their end."""
+    return _bars(Timeline(events), pair)
 
-    A state open at the end of the trace lasts until the last event; a process that stops takes its states
-    along. A state that was there before the first step seen began with the trace.
-    """
-    begin_s, end_s = (events[0].t, events[-1].t) if events else (0.0, 0.0)
-    current: dict[tuple[str, str], tuple[str, float]] = {}
-    done: list[Bar] = []
 
-    def close(key: tuple[str, str], t: float) -> None:
-        state, since = current.pop(key)
-        done.append(Bar(*key, state, since, t))
-
-    for event in events:
-        if isinstance(event, trace.NodeStopped):
-            for key in [key for key in current if trace.is_of(key[0], event.node)]:
-                close(key, event.t)
-        if not isinstance(event, trace.Stepped) or event.incarnation.pair != pair:
-            continue
-        for machine in ("poll", "lease"):
-            key = (event.node, machine)
-            before, after = getattr(event, f"{machine}_before"), getattr(event, f"{machine}_after")
-            current.setdefault(key, (before, begin_s))
-            if after != current[key][0]:
-                close(key, event.t)
-                current[key] = (after, event.t)
-    for key in list(current):
-        close(key, end_s)
-    return [bar for bar in done if look_of(bar) is not None]
+def _bars(timeline: Timeline, pair: Pair) -> list[Bar]:
+    events, spans = timeline.events, (span for span in timeline.spans if span.pair == pair)
+    return [Bar(span.node, span.machine, span.state, events[span.begin].t, events[span.end].t) for span in spans]
 
 
 def look_of(bar: Bar) -> style.Look | None:
@@ -162,117 +132,27 @@ def look_of(bar: Bar) -> style.Look | None:
 def arrows(events: Sequence[Any], pair: Pair) -> list[Arrow]:
     """Messages, HTTP requests and writes that concern ``pair``, in order of departure.
 
-    Messages are matched by serial (a duplicate arrives twice), writes by number, HTTP answers by (node,
-    server, route) in order. HTTP requests name no pair: all of them are returned.
+    HTTP requests name no pair: all of them are returned.
     """
-    end_s = events[-1].t if events else 0.0
-    found = [*_messages(events, pair, end_s), *_requests(events, end_s), *_writes(events, pair, end_s)]
-    return sorted(found, key=lambda arrow: (arrow.begin_s, arrow.end_s))
+    return sorted(_arrows(Timeline(events), pair), key=_departure)
 
 
-def _messages(events: Sequence[Any], pair: Pair, end_s: float) -> Iterator[Arrow]:
-    sent: dict[int, Any] = {}
-    ended: set[int] = set()
-    for event in events:
-        if isinstance(event, trace.Sent) and event.incarnation.room == pair[0]:
-            sent[event.serial] = event
-        elif isinstance(event, trace.Delivered | trace.Lost) and event.serial in sent:
-            outcome = "arrived" if isinstance(event, trace.Delivered) else "lost"
-            ended.add(event.serial)
-            yield _message(sent[event.serial], pair, event.t, outcome)
-    for serial, event in sent.items():
-        if serial not in ended:
-            yield _message(event, pair, end_s, "pending")
+def _departure(arrow: Arrow) -> tuple[float, float]:
+    return arrow.begin_s, arrow.end_s
 
 
-def _message(sent: Any, pair: Pair, end_s: float, outcome: str) -> Arrow:
-    own = sent.incarnation.pair == pair
-    label = sent.message if own else f"{sent.message} (attempt {sent.incarnation.attempt})"
-    return Arrow("message", label, sent.node, sent.to, sent.t, end_s, outcome, own)
-
-
-def _requests(events: Sequence[Any], end_s: float) -> Iterator[Arrow]:
-    waiting: dict[tuple[str, str, str], list[Any]] = defaultdict(list)
-    for event in events:
-        if isinstance(event, trace.Requested):
-            waiting[event.node, event.server, event.route].append(event)
-        elif isinstance(event, trace.Answered) and waiting[event.node, event.server, event.route]:
-            asked = waiting[event.node, event.server, event.route].pop(0)
-            outcome = "lost" if isinstance(event.status, str) else "arrived"
-            if isinstance(event.status, int) and event.status >= 400:
-                outcome = "failed"
-            label = f"{event.route} {event.status}"
-            yield Arrow("request", label, event.node, event.server, asked.t, event.t, outcome)
-    for (node, server, route), left in waiting.items():
-        for asked in left:
-            yield Arrow("request", f"{route} unanswered", node, server, asked.t, end_s, "pending")
-
-
-def _writes(events: Sequence[Any], pair: Pair, end_s: float) -> Iterator[Arrow]:
-    ends: dict[int, tuple[float, str]] = {}
-    landed: set[int] = set()
-    for event in events:
-        if isinstance(event, trace.WriteLanded):
-            ends[event.write] = (event.t, "arrived")
-            landed.add(event.write)
-        elif isinstance(event, trace.WriteSettled) and (not event.ok or event.write not in landed):
-            ends[event.write] = (event.t, "arrived" if event.ok else "failed")
-    holds = _holds(events, pair, end_s)
-    for event in events:
-        if isinstance(event, trace.WritePosted):
-            end, outcome = ends.get(event.write, (end_s, "pending"))
-            if event.incarnation.pair == pair:
-                label = f"chunk {event.chunk}, last" if event.last else f"chunk {event.chunk}"
-                yield Arrow("write", label, event.node, event.target, event.t, end, outcome)
-            elif _trespasses(event, end, holds):
-                room = event.incarnation.room
-                label = f"write of room {room}" if room != pair[0] else f"write of attempt {event.incarnation.attempt}"
-                yield Arrow("write", label, event.node, event.target, event.t, end, outcome, own=False)
-
-
-class _Hold(NamedTuple):
-    node: str
-    pages: frozenset[int]
-    begin_s: float
-    end_s: float
-
-
-def _holds(events: Sequence[Any], pair: Pair, end_s: float) -> list[_Hold]:
-    """When which KV pages belonged to the pair: from Reserved to the Released that gave them all back."""
-    open_: dict[str, _Hold] = {}
-    closed: list[_Hold] = []
-    for event in events:
-        if not isinstance(event, trace.Reserved | trace.Released):
+def _arrows(timeline: Timeline, pair: Pair) -> Iterator[Arrow]:
+    foreign = {link for link, owner in timeline.trespasses if owner == pair}
+    for link in timeline.links:
+        (room, attempt), label = link.pair or pair, link.label
+        if link in foreign:
+            label = f"write of room {room}" if room != pair[0] else f"write of attempt {attempt}"
+        elif link.kind == "message" and room == pair[0] and attempt != pair[1]:
+            label = f"{label} (attempt {attempt})"
+        elif (room, attempt) != pair:
             continue
-        if event.pool != "kv" or event.incarnation.pair != pair:
-            continue
-        if isinstance(event, trace.Reserved):
-            earlier = open_.get(event.node, _Hold(event.node, frozenset(), event.t, end_s))
-            open_[event.node] = earlier._replace(pages=earlier.pages | set(event.pages))
-        elif event.node in open_ and open_[event.node].pages <= set(event.pages):
-            closed.append(open_.pop(event.node)._replace(end_s=event.t))
-    return [*closed, *open_.values()]
-
-
-def _trespasses(posted: Any, end_s: float, holds: Iterable[_Hold]) -> bool:
-    """Was this foreign write under way on pages that the pair held (S1)?"""
-    return any(
-        hold.node == posted.target
-        and not hold.pages.isdisjoint(posted.target_pages)
-        and posted.t <= hold.end_s
-        and end_s >= hold.begin_s
-        for hold in holds
-    )
-
-
-ROLES: Final = {"R": "router", "B": "bootstrap", "P": "prefill", "D": "decode"}
-
-
-def lane_order(node: str) -> tuple[int, tuple[int | str, ...]]:
-    """Sort key of lanes: router, bootstrap servers, prefill ranks, decode ranks; numbers as numbers."""
-    rank = "RBPD".find(node[:1]) if node else -1
-    pieces = re.split(r"(\d+)", node)
-    return (rank if rank >= 0 else 4, tuple(int(p) if p.isdigit() else p for p in pieces))
+        times = timeline.events[link.begin].t, timeline.events[link.end].t
+        yield Arrow(link.kind, label, link.source, link.target, *times, link.outcome, (room, attempt) == pair)
 
 
 def lanes(events: Sequence[Any], pair: Pair) -> tuple[str, ...]:
@@ -280,6 +160,11 @@ def lanes(events: Sequence[Any], pair: Pair) -> tuple[str, ...]:
 
     So do the bootstrap servers that they called, and whoever wrote into the request's pages (S1).
     """
+    return _lanes(Timeline(events), pair)
+
+
+def _lanes(timeline: Timeline, pair: Pair) -> tuple[str, ...]:
+    events = timeline.events
     nodes: set[str] = set()
     for event in events:
         if pair_of(event) != pair or isinstance(event, trace.Violated):
@@ -289,12 +174,12 @@ def lanes(events: Sequence[Any], pair: Pair) -> tuple[str, ...]:
             nodes.update(event.prefill, event.decode)
         nodes.update(getattr(event, name) for name in ("to", "sender", "target", "peer") if hasattr(event, name))
     nodes.update(e.server for e in events if isinstance(e, trace.Requested) and e.node in nodes)
-    nodes.update(arrow.source for arrow in _writes(events, pair, events[-1].t if events else 0.0))
+    nodes.update(link.source for link, owner in timeline.trespasses if owner == pair)
     engines = {node.split("/")[0][1:] for node in nodes}
     nodes.update(
         e.node for e in events if isinstance(e, trace.FaultBegan) and e.node.startswith("B") and e.node[1:] in engines
     )
-    return tuple(sorted(nodes, key=lane_order))
+    return tuple(sorted(nodes, key=lambda node: lane_order(node, timeline.roles.get(node, ""))))
 
 
 def _everybody(events: Sequence[Any]) -> tuple[str, ...]:
@@ -309,22 +194,25 @@ def story(events: Sequence[Any], focus: Pair | None = None) -> Story:
     pair = focus if focus is not None else pick_focus(events)
     if not events:
         return Story(pair, 0.0, 1.0, (), [], [], [], [], [], [], None)
-    taking_part = lanes(events, pair) if pair is not None else _everybody(events)
+    timeline = Timeline(events)
+    taking_part = _lanes(timeline, pair) if pair is not None else _everybody(events)
     pair = pair or NOBODY
-    drawn = [arrow for arrow in arrows(events, pair) if arrow.source in taking_part and arrow.target in taking_part]
+    drawn = sorted(_arrows(timeline, pair), key=_departure)
+    drawn = [arrow for arrow in drawn if arrow.source in taking_part and arrow.target in taking_part]
     violations = [e for e in events if isinstance(e, trace.Violated) and e.pair in (pair, None)]
     begin_s, end_s = _window(events, pair, drawn, violations)
     drawn = _thinned([arrow for arrow in drawn if arrow.begin_s <= end_s and arrow.end_s >= begin_s])
     clipped = [arrow._replace(end_s=min(arrow.end_s, end_s)) for arrow in drawn]
     return Story(
         pair, begin_s, end_s, taking_part,
-        [bar._replace(end_s=min(bar.end_s, end_s)) for bar in bars(events, pair) if bar.begin_s <= end_s],
+        [bar._replace(end_s=min(bar.end_s, end_s)) for bar in _bars(timeline, pair) if bar.begin_s <= end_s],
         clipped,
-        _faults(events, taking_part, begin_s, end_s),
+        _faults(timeline, taking_part, begin_s, end_s),
         _marks(events, pair, taking_part, begin_s, end_s),
-        _beats(events, taking_part, begin_s, end_s),
+        _beats(timeline, taking_part, begin_s, end_s),
         violations,
         next((e.t for e in events if isinstance(e, trace.Healed) and begin_s <= e.t <= end_s), None),
+        {lane: timeline.roles.get(lane) or ROLES.get(lane[:1], "") for lane in taking_part},
     )  # fmt: skip
 
 
@@ -352,19 +240,14 @@ def _thinned(drawn: list[Arrow]) -> list[Arrow]:
     return [arrow for arrow in drawn if arrow.kind != "request" or id(arrow) in kept]
 
 
-def _faults(events: Sequence[Any], taking_part: Sequence[str], begin_s: float, end_s: float) -> list[Fault]:
-    ended = {(e.node, e.fault): e.t for e in events if isinstance(e, trace.FaultEnded)}
+def _faults(timeline: Timeline, taking_part: Sequence[str], begin_s: float, end_s: float) -> list[Fault]:
     found = []
-    for event in events:
-        if not isinstance(event, trace.FaultBegan) or event.t > end_s:
-            continue
-        until_s = min(ended.get((event.node, event.fault), end_s), end_s)
-        struck = tuple(n for n in taking_part if trace.is_of(n, event.node))
-        if not struck and not re.match(r"[RBPD]\d*(/|$)", event.node):
-            struck = tuple(taking_part)  # a fault of the network as a whole, not of a node
-        severed = tuple(n for n in taking_part if any(trace.is_of(n, cut) for cut in event.severs))
-        if until_s >= begin_s and struck:
-            found.append(Fault(event.kind, event.node, struck, severed, max(event.t, begin_s), until_s))
+    for outage in timeline.outages:
+        since_s, until_s = timeline.events[outage.begin].t, timeline.events[outage.end].t
+        struck = tuple(lane for lane in taking_part if lane in outage.struck or lane == outage.node)
+        severed = tuple(lane for lane in taking_part if lane in outage.severed)
+        if since_s <= end_s and until_s >= begin_s and struck:
+            found.append(Fault(outage.kind, outage.node, struck, severed, max(since_s, begin_s), min(until_s, end_s)))
     return found
 
 
@@ -403,15 +286,11 @@ def _mark(event: Any, pair: Pair, rids: set[str]) -> tuple[str, str] | None:
     return None
 
 
-def _beats(events: Sequence[Any], taking_part: Sequence[str], begin_s: float, end_s: float) -> list[Beat]:
-    entered = [e for e in events if isinstance(e, trace.CollectiveEntered) and e.node in taking_part]
-    forms: dict[tuple[str, int | str], set[str]] = defaultdict(set)
-    for event in entered:
-        forms[event.group, event.sequence].add(repr((event.kind, event.shape)))
+def _beats(timeline: Timeline, taking_part: Sequence[str], begin_s: float, end_s: float) -> list[Beat]:
     return [
-        Beat(event.node, event.t, len(forms[event.group, event.sequence]) == 1)
-        for event in entered
-        if begin_s <= event.t <= end_s
+        Beat(event.node, event.t, index not in timeline.mismatches)
+        for index, event in enumerate(timeline.events)
+        if isinstance(event, trace.CollectiveEntered) and event.node in taking_part and begin_s <= event.t <= end_s
     ]
 
 

@@ -25,7 +25,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from kvpoll.reports import style
-from kvpoll.reports.reading import ROLES, Arrow, Fault, Story, axes_of, findings, lane_order, look_of, story
+from kvpoll.reports.reading import Arrow, Fault, Story, axes_of, findings, lane_order, look_of, story
 from kvpoll.reports.style import LINE, MARGIN, SWATCH, Box, Picture, Places, Segment, Sheet, Warp, centred, clock, flow
 from kvpoll.spec.trace import Pair
 
@@ -125,43 +125,48 @@ class _Legend:
         self.leases: set[str] = set()
         self.arrows: set[str] = set()
         self.marks: set[str] = set()
+        self.has_cuts = False
         self.numbers: dict[str, tuple[int, str]] = {}
 
     def number(self, label: str, colour: str) -> int:
         return self.numbers.setdefault(label, (len(self.numbers) + 1, colour))[0]
 
 
-def draw(panels: Sequence[Panel], out: Path, title: str, extra: Sequence[ExtraRow] | None = None) -> Path:
+def draw(
+    panels: Sequence[Panel], out: Path, title: str, extra: Sequence[ExtraRow] | None = None, by_order: bool = False
+) -> Path:
     """Draw the panels side by side with common lanes into ``out`` (.png, .svg or .pdf) and return its path.
 
     extra: each callable is one more row of ordinary axes, called once a panel with (axes, panel); see
     ``gauges.gauge_row``. The file holds no date and no version, so the same traces give the same bytes.
+    by_order: space the instants evenly, whatever time lies between them.
     Raises ValueError (one line) for no panels, more than four, or a target that cannot be written.
     """
     out = style.check_target(out)
     if not 1 <= len(panels) <= 4:
         raise ValueError(f"{out}: a space-time figure has 1 to 4 panels side by side, not {len(panels)}")
     with style.dressed():
-        style.save(compose(panels, title, extra or ()), out)
+        style.save(compose(panels, title, extra or (), by_order), out)
     return out
 
 
-def compose(panels: Sequence[Panel], title: str, extra: Sequence[ExtraRow] = ()) -> Figure:
+def compose(panels: Sequence[Panel], title: str, extra: Sequence[ExtraRow] = (), by_order: bool = False) -> Figure:
     """The figure that ``draw`` saves, for callers that want it unsaved. Call inside ``style.dressed()``."""
     sheet, legend = Sheet(), _Legend()
     stories = [story(panel.events, panel.focus) for panel in panels]
-    names = sorted({lane for told in stories for lane in told.lanes}, key=lane_order)
-    label_width = max([_lane_label_width(name) for name in names], default=0.0)
+    roles = {lane: role for told in stories for lane, role in told.roles.items()}
+    names = sorted(roles, key=lambda lane: lane_order(lane, roles[lane]))
+    axes = [style.evenly(told.anchors) for told in stories] if by_order else axes_of(stories)
+    label_width = max([_lane_label_width(name, roles[name]) for name in names], default=0.0)
     left = MARGIN + label_width + 6
     width = (sheet.width - MARGIN - left - _GUTTER * (len(panels) - 1)) / len(panels)
     columns = [left + place * (width + _GUTTER) for place in range(len(panels))]
     y = _title(sheet, title)
     top = max(_heading(sheet, panel, x, y, width) for panel, x in zip(panels, columns, strict=True))
     frames = [
-        _Frame(sheet, told, time, names, (x, top, width))
-        for told, time, x in zip(stories, axes_of(stories), columns, strict=True)
+        _Frame(sheet, told, time, names, (x, top, width)) for told, time, x in zip(stories, axes, columns, strict=True)
     ]
-    _lane_labels(frames[0], label_width)
+    _lane_labels(frames[0], roles, label_width)
     sheet.text(MARGIN + label_width, frames[0].floor + 9.5, "t (s)", style.QUIET, ha="right")
     for frame in frames:
         _panel(frame, legend)
@@ -193,16 +198,15 @@ def _heading(sheet: Sheet, panel: Panel, x: float, y: float, width: float) -> fl
     return y + 2
 
 
-def _lane_label_width(name: str) -> float:
-    role = ROLES.get(name[:1], "")
+def _lane_label_width(name: str, role: str) -> float:
     return max(style.text_width_pt(name, style.TEXT_PT, "bold"), style.text_width_pt(role))
 
 
-def _lane_labels(frame: _Frame, width: float) -> None:
+def _lane_labels(frame: _Frame, roles: dict[str, str], width: float) -> None:
     for name in frame.lane_names:
         x, y = MARGIN + width, frame.y(name)
         frame.sheet.text(x, y - 4.5, name, size_pt=style.TEXT_PT, weight="bold", ha="right")
-        frame.sheet.text(x, y + 6, ROLES.get(name[:1], ""), style.QUIET, ha="right")
+        frame.sheet.text(x, y + 6, roles[name], style.QUIET, ha="right")
 
 
 def _panel(frame: _Frame, legend: _Legend) -> None:
@@ -220,6 +224,7 @@ def _panel(frame: _Frame, legend: _Legend) -> None:
     for arrow, path in frame.segments:
         _arrow(frame, arrow, path)
         legend.arrows.add(arrow.kind)
+    legend.has_cuts |= bool(frame.time.breaks)
 
 
 def _ground(frame: _Frame) -> None:
@@ -364,7 +369,7 @@ def _uncut(frame: _Frame, begin: float, end: float) -> list[tuple[float, float]]
 
 def _marks_on(frame: _Frame, legend: _Legend) -> None:
     for mark in frame.told.marks:
-        look = _MARKS[mark.kind]
+        look = _MARKS.get(mark.kind, _MARKS["admitted"])
         x, y = frame.x(mark.at_s), frame.y(mark.node) - (_BAR + 5 if look.above else 0)
         frame.sheet.mark(x, y, look.marker, look.colour, look.size_pt)
         frame.places.claim(centred(x, y, look.size_pt + 1, look.size_pt + 1))
@@ -426,6 +431,7 @@ def _fault_name(frame: _Frame, fault: Fault, x0: float, y: float) -> None:
     rows = (y - _PITCH / 2 + 7, y + _PITCH / 2 - 6, y - _BAR - 6)
     boxes = [(x, row - 5, x + width, row + 5) for row in rows for x in (x0 + 1, x0 + 8, x0 - width - 1, x0 + 20)]
     boxes += [(x0 + step * 6, row - 5, x0 + step * 6 + width, row + 5) for row in rows for step in range(-20, 20)]
+    boxes = [box for box in boxes if box[2] >= x0 - 6]  # further left it would seem to name something else
     box = frame.places.best(boxes, crossings=99)
     if box is not None:
         frame.sheet.text(box[0] + 1.5, (box[1] + box[3]) / 2, words, "#8F3D00", style="italic", zorder=6)
@@ -555,7 +561,7 @@ def _number_arrow(frame: _Frame, places: Places, arrow: Arrow, path: Segment, le
 def _findings(frame: _Frame) -> float:
     y = frame.floor + 26
     broken = findings(frame.told)
-    for text in broken or ["no violation in this trace"]:
+    for text in broken or ["no violation for this request"]:
         colour = style.ALARM if broken else "#00664B"
         for line in style.wrapped(text, frame.width, indent="    "):
             frame.sheet.text(frame.left, y, line, colour)
@@ -617,7 +623,7 @@ def _themes(sheet: Sheet, legend: _Legend) -> list[tuple[str, list[Item]]]:
     return [
         ("poll (thick bar)", [(s, _swatch(sheet, style.poll_look(s), _BAR - 1.5)) for s in polls]),
         ("lease (thin bar)", [(s, _swatch(sheet, style.lease_look(s), 2.2)) for s in leases]),
-        ("drawn as", [*drawn, ("idle time cut short", _cut_sample(sheet))]),
+        ("drawn as", [*drawn, ("idle time cut short", _cut_sample(sheet))] if legend.has_cuts else drawn),
         ("numbers", [(label, _number(sheet, number, colour)) for number, label, colour in numbered]),
     ]
 

@@ -1,8 +1,6 @@
 """Paper, ink and time axis of kvpoll's figures: all that knows how to draw and nothing of requests.
 
-Colours are the eight of Okabe and Ito ("Color Universal Design", 2008), which readers with any of the common
-colour deficiencies can tell apart; each poll state also has a short name, and states without an owner have a
-hatch, so that no figure depends on colour alone. A figure is 11 inches wide at 150 dots per inch and is
+The colours come from ``palette``. A figure is 11 inches wide at 150 dots per inch and is
 read at 900 pixels in a README, where 8 point type is about 9 pixels high: no text is smaller than that. A
 ``Sheet`` is measured in points, ``Places`` knows what room on it is taken, ``warp`` makes the time axis, and
 ``save`` writes files that are byte-identical when nothing has changed.
@@ -29,22 +27,27 @@ from matplotlib.font_manager import FontProperties
 from matplotlib.patches import Circle, FancyArrowPatch, FancyBboxPatch, Rectangle
 from matplotlib.textpath import TextPath
 
-BLACK: Final = "#000000"
-ORANGE: Final = "#E69F00"
-SKY: Final = "#56B4E9"
-GREEN: Final = "#009E73"
-YELLOW: Final = "#F0E442"
-BLUE: Final = "#0072B2"
-VERMILLION: Final = "#D55E00"
-PURPLE: Final = "#CC79A7"
-
-INK: Final = "#1F2328"
-QUIET: Final = "#59636E"
-RULE: Final = "#D1D9E0"
-PAPER: Final = "#FFFFFF"
-BAND: Final = "#F6F8FA"
-ALARM: Final = "#A40E26"
-NEUTRAL: Final = "#9AA4AF"
+from kvpoll.reports.palette import ALARM as ALARM
+from kvpoll.reports.palette import BAND as BAND
+from kvpoll.reports.palette import BLACK as BLACK
+from kvpoll.reports.palette import BLUE as BLUE
+from kvpoll.reports.palette import GREEN as GREEN
+from kvpoll.reports.palette import INK as INK
+from kvpoll.reports.palette import LEASE_LOOKS as LEASE_LOOKS
+from kvpoll.reports.palette import NEUTRAL as NEUTRAL
+from kvpoll.reports.palette import ORANGE as ORANGE
+from kvpoll.reports.palette import PAPER as PAPER
+from kvpoll.reports.palette import POLL_LOOKS as POLL_LOOKS
+from kvpoll.reports.palette import PURPLE as PURPLE
+from kvpoll.reports.palette import QUIET as QUIET
+from kvpoll.reports.palette import RULE as RULE
+from kvpoll.reports.palette import SKY as SKY
+from kvpoll.reports.palette import VERMILLION as VERMILLION
+from kvpoll.reports.palette import YELLOW as YELLOW
+from kvpoll.reports.palette import Look as Look
+from kvpoll.reports.palette import lease_look as lease_look
+from kvpoll.reports.palette import neutral_look as neutral_look
+from kvpoll.reports.palette import poll_look as poll_look
 
 WIDTH_IN: Final = 11.0
 DOTS_PER_INCH: Final = 150
@@ -54,40 +57,6 @@ TEXT_PT: Final = 8.5
 HEADING_PT: Final = 10.5
 TITLE_PT: Final = 13.0
 
-
-class Look(NamedTuple):
-    """How one state is painted: fill, matplotlib hatch (or ""), colour of text on it, and a short name."""
-
-    fill: str
-    hatch: str
-    text: str
-    short: str
-
-
-POLL_LOOKS: Final[dict[str, Look | None]] = {
-    "Absent": None,
-    "Announced": Look("#E7EBEF", "....", INK, "Ann"),
-    "Bootstrapping": Look(YELLOW, "", INK, "Boot"),
-    "WaitingForInput": Look(SKY, "", INK, "WFI"),
-    "Transferring": Look(BLUE, "", PAPER, "Xfer"),
-    "Success": Look(GREEN, "", PAPER, "OK"),
-    "Failed": Look(VERMILLION, "", PAPER, "Fail"),
-    "Retired": Look("#DDE2E7", "////", INK, "Ret"),
-}
-"""One look per poll state; None is drawn as nothing at all."""
-
-LEASE_LOOKS: Final[dict[str, Look | None]] = {
-    "Absent": None,
-    "Unreserved": None,
-    "Reserved": Look(SKY, "", INK, "Resv"),
-    "Exposed": Look(ORANGE, "", INK, "Expo"),
-    "Draining": Look(PURPLE, "", INK, "Drain"),
-    "Quarantined": Look(BLACK, "", PAPER, "Quar"),
-    "Reused": Look(VERMILLION, "", PAPER, "Reus"),
-    "Settled": Look(GREEN, "", PAPER, "Sett"),
-    "Released": Look("#DDE2E7", "", INK, "Rel"),
-}
-"""Known lease states. A name that is not here is painted neutral, hatched, and named in the legend."""
 
 SERIES: Final = (SKY, ORANGE, GREEN, PURPLE, YELLOW, VERMILLION, BLUE, "#FFFFFF")
 """Line colours on a dark dashboard, in order of use."""
@@ -118,22 +87,6 @@ _METADATA: Final[dict[str, dict[str, None]]] = {
     ".svg": {"Date": None, "Creator": None},
     ".pdf": {"CreationDate": None, "Creator": None, "Producer": None},
 }
-
-
-def poll_look(state: str) -> Look | None:
-    """The look of a poll state; neutral for a name that this palette does not know; None for Absent."""
-    return POLL_LOOKS[state] if state in POLL_LOOKS else neutral_look(state)
-
-
-def lease_look(state: str) -> Look | None:
-    """The look of a lease state; neutral for an unknown name; None where no memory is held."""
-    return LEASE_LOOKS[state] if state in LEASE_LOOKS else neutral_look(state)
-
-
-def neutral_look(state: str) -> Look:
-    """A grey look for a state without a colour of its own; hatches tell two such states apart."""
-    hatches = ("xxxx", "\\\\\\\\", "----", "||||", "++++")
-    return Look("#C4CBD2", hatches[sum(map(ord, state)) % len(hatches)], INK, state[:4])
 
 
 @contextmanager
@@ -409,6 +362,14 @@ def warp(times: Iterable[float]) -> Warp:
         places.append(places[-1] + width)
     breaks = tuple(pair for pair, cut in zip(pairwise(knots), idle, strict=True) if cut)
     return Warp(tuple(knots), tuple(place / places[-1] for place in places), breaks)
+
+
+def evenly(times: Iterable[float]) -> Warp:
+    """An axis on which the distinct ``times`` (seconds, any order) are equally far apart, however long the gaps are."""
+    knots = sorted(set(times))
+    if len(knots) < 2:
+        return warp(knots)
+    return Warp(tuple(knots), tuple(place / (len(knots) - 1) for place in range(len(knots))), ())
 
 
 def _width(gap: float) -> float:

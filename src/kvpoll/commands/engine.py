@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import shlex
+import shutil
 import signal
 import tempfile
 from dataclasses import asdict
@@ -12,6 +14,7 @@ from statistics import median
 from typing import Final
 
 from kvpoll.commands.screen import HOLDS, VIOLATED, Screen, seconds
+from kvpoll.commands.verdict import show_view_command
 from kvpoll.moved import forward
 from kvpoll.sim.plan import Prepared
 from kvpoll.sim.scenario import Scenario
@@ -42,13 +45,27 @@ def act(prepared: Prepared, arguments: argparse.Namespace, screen: Screen) -> in
         pair, inside = stack.enter_context(serving(engine, connector, folder, tell))
         tell(f"{scenario.name}: sending requests, injecting faults, then checking memory")
         stage(pair, prepared, arguments.seed, result, inside)
+        kept = _keep_traces(folder) if result.problems and not arguments.json else None
     line = prepared.plan.line(arguments.seed, "--engine", engine, "--connector", connector)
     if arguments.json:
         screen.json({**asdict(result), "problems": result.problems, "repeat": line})
     else:
         show(scenario, result, screen)
+        if kept is not None:
+            show_view_command(shlex.join(["kvpoll", "validate", kept]), screen)
         screen.say(line)
     return VIOLATED if result.problems else HOLDS
+
+
+def _keep_traces(folder: Path) -> str | None:
+    """Copy the endpoints' traces to a new temporary folder that outlives the run; None if there are none."""
+    traces = sorted(folder.glob("*.jsonl"))
+    if not traces:
+        return None
+    kept = tempfile.mkdtemp(prefix="kvpoll-traces-")
+    for trace in traces:
+        shutil.copy(trace, kept)
+    return kept
 
 
 def show(scenario: Scenario, result: Result, screen: Screen) -> None:

@@ -19,6 +19,7 @@ from kvpoll.commands.options import (
 )
 from kvpoll.commands.plan import plan_of
 from kvpoll.commands.screen import DEFECT, HOLDS, INTERRUPTED, VIOLATED, Screen, plural
+from kvpoll.commands.verdict import show_view_command
 from kvpoll.sim.api import SMALL
 from kvpoll.sim.explorer.counterexample import order_of
 from kvpoll.sim.explorer.explore import Explored, Limits
@@ -144,6 +145,8 @@ def _show(result: sim.ExploreResult, written: dict[str, Path], screen: Screen) -
     screen.say(f"\nshortest counterexample, {first.invariant} {known[first.invariant].name}:")
     for line in order_of(first.prefix):
         screen.say(f"  {line}")
+    if first.invariant in written:
+        show_view_command(result.command(written[first.invariant]), screen)
     screen.say("\nto replay each counterexample:")
     for path in reversed(written.values()):
         screen.say(result.command(path))

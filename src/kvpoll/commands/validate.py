@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from kvpoll.commands.options import add_defects, add_profile
 from kvpoll.commands.screen import HOLDS, INTERRUPTED, VIOLATED, Screen, plural
+from kvpoll.commands.verdict import show_view_command
 from kvpoll.judge import Trace, Traces, Verdict, judge
 from kvpoll.sim.plan import chosen_profile
 from kvpoll.sim.results import violation_objects
@@ -40,6 +41,8 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
         screen.json(as_object(trace, verdict, line))
     else:
         show(trace, verdict, screen)
+        if not verdict.holds:
+            show_view_command(line, screen)
         screen.say(line)
     return INTERRUPTED if verdict.interrupted else HOLDS if verdict.holds else VIOLATED
 

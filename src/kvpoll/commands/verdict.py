@@ -25,6 +25,11 @@ def show_violations(
         screen.say(f"{' ' * indent}    first at {seconds(found.t)}, {found.node}: {found.text}")
 
 
+def show_view_command(command: str, screen: Screen) -> None:
+    """Print the `kvpoll view` command with the same arguments as this `kvpoll run` or `kvpoll validate` command."""
+    screen.say(f"to see it: kvpoll view {command.split(' ', 2)[2]}")
+
+
 def show_answers(causes: dict[str, int], ttft_s: Sequence[float], screen: Screen) -> None:
     """Why requests failed, and how soon the others had their first token."""
     if causes:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import functools
 import operator
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple
 
 from kvpoll.spec.protocol import Profile, Protocol
@@ -48,11 +48,14 @@ class Finding(NamedTuple):
 class RoomJudge:
     """Judges the steps of all nodes of one trace. Memory is bounded by the rooms that live at once."""
 
-    def __init__(self, protocol: Protocol, profile: Profile) -> None:
+    def __init__(
+        self, protocol: Protocol, profile: Profile, machine: Callable[[str, Profile], RoomMachine] = RoomMachine
+    ) -> None:
         self.protocol = protocol
         self.steps = 0
+        self.explained = 0
         self.older = 0
-        self._machines = {role: RoomMachine(role, profile) for role in ("sender", "receiver")}
+        self._machines = {role: machine(role, profile) for role in ("sender", "receiver")}
         self._rooms: dict[str, dict[int, Room | None]] = {}
         self._epochs: dict[str, int] = {}
         self._started: set[str] = set()
@@ -84,6 +87,7 @@ class RoomJudge:
                 self.older += 1
             elif after is None:
                 found = self._finding(event, room)
+            self.explained += after is not None
             rooms[number] = after
         if event.poll_after == "Absent":
             del rooms[number]

@@ -68,10 +68,15 @@ class Verdict:
 
 def judge(
     trace: Trace | Traces, protocol: Protocol, profile: Profile,
-    progress: Callable[[int, int], None] = lambda done, whole: None,
+    progress: Callable[[int, int], None] = lambda done, whole: None, collect: Callable[[Any], None] | None = None,
 ) -> Verdict:  # fmt: skip
-    """Read a trace to its end. Raises BadInput at a line that is no event; an interrupt ends it early."""
+    """Read a trace to its end. Raises BadInput at a line that is no event; an interrupt ends it early.
+
+    collect: receives every event, and each violation that is found, in order.
+    """
     verdict, stream = Verdict(profile.name), Stream()
+    if collect is not None:
+        stream.subscribe_all(collect)
     part = trace.header.get("part", False)
     watch = Watch(stream, protocol.bounds_of(profile), SEEN[part])
     t = 0.0

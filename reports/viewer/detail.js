@@ -1,0 +1,47 @@
+// Explains the selected event: the table rows that it took, what it changed, and who owns the rank's pages.
+
+const OWNERS_MAX = 12;
+
+/** A new element. Strings among the children become text nodes, never markup. */
+function element(tag, className, ...children) {
+  const made = document.createElement(tag);
+  if (className) made.className = className;
+  made.append(...children);
+  return made;
+}
+
+function describe(run, event, invariants) {
+  const request = run.requests[event.request];
+  const where = [`${event.t.toFixed(6)} s`, `event ${event.index + 1} of ${run.events.length}`];
+  if (request) where.push(request.name.startsWith("room ") ? request.name : `${request.name}, room ${request.room}`);
+  const list = element("dl");
+  const add = (heading, ...values) => values.length && list.append(element("dt", "", heading), element("dd", "", ...values));
+  const [facts, rows] = event.detail, {invariant, label, type} = event.note, [lane] = event.node.lanes;
+  const step = invariant && run.defectiveStepBefore(event);
+  if (invariant && event.index !== run.first) add("Seen", label.replace(/^.*?: /, ""));
+  if (Object.hasOwn(invariants, invariant)) add("Must hold", invariants[invariant]);
+  if (step) add(`Earlier, on ${step.node.name}`, ...step.detail[1].filter(row => canBreak(row, event)).map(tableRow));
+  add("Row taken", ...rows.map(tableRow));
+  if (!step) for (const [name, value] of facts) add(name, value);
+  if (event.node.lanes.length === 1) {
+    const states = ["poll", "lease"].map(machine => run.stateAt(event.request, lane, machine, event.index));
+    if (type !== "Stepped" && states[0]) add("State here", states.filter(Boolean).join(", lease "));
+    add("Page owners", ...owners(run, event));
+  }
+  const heading = `${event.node.name}: ${invariant ? `${invariant} violated` : label}`;
+  return [element("h3", "", heading), element("div", "where", where.join(" · ")), list];
+}
+
+function tableRow([text, why, place, defect]) {
+  const source = defect ? `Added by defect ${defect}` : [place, why].filter(Boolean).join(": ");
+  return element("div", defect ? "table-row defect" : "table-row", element("code", "", text), element("div", "source", source));
+}
+
+/** One line for each request that owns pages on the event's rank just after it, the event's own request first. */
+function owners(run, event) {
+  const held = (run.holdsOn.get(event.node.lanes[0]) ?? []).filter(hold => hold.begin <= event.index && event.index < hold.end);
+  const groups = [...groupBy(held, hold => hold.request)].sort(([a], [b]) => (b === event.request) - (a === event.request));
+  const lines = groups.slice(0, OWNERS_MAX).map(([request, holds]) => `${run.requests[request].name}: ${holds.map(hold => hold.pages).join("; ")}`);
+  if (groups.length > OWNERS_MAX) lines.push(`and ${groups.length - OWNERS_MAX} more requests`);
+  return lines.map(line => element("div", "", line));
+}

@@ -1,0 +1,125 @@
+// One run as page.py packed it: its events, the subset that the filters select, and the matching events of another run.
+
+const ALL = -1;
+const SETUP_MAX = 40; // events without a request that are shown before the selected request begins
+
+/** The number of leading items of an ascending array that are below `value`. */
+function countBelow(sorted, value) {
+  let low = 0, high = sorted.length;
+  while (low < high) {
+    const middle = (low + high) >> 1;
+    if (sorted[middle] < value) low = middle + 1; else high = middle;
+  }
+  return low;
+}
+
+function groupBy(items, keyOf) {
+  const groups = new Map();
+  for (const item of items) {
+    const key = keyOf(item);
+    if (groups.has(key)) groups.get(key).push(item); else groups.set(key, [item]);
+  }
+  return groups;
+}
+
+/** Was this table row added by a defect that can break the violated invariant? One that lists none may break any. */
+function canBreak([, , , defect, breaks], violation) {
+  return Boolean(defect) && (!breaks.length || breaks.includes(violation.note.invariant));
+}
+
+class Run {
+  constructor(data) {
+    Object.assign(this, {name: data.name, notices: data.notices, first: data.first, headline: data.headline, focus: data.focus});
+    this.lanes = data.lanes.map(([name, role]) => ({name, role}));
+    this.requests = data.requests.map(([name, room, attempt, related]) => ({name, room, attempt, related}));
+    const nodes = data.nodes.map(([name, lanes]) => ({name, lanes}));
+    const notes = data.notes.map(([type, label, tone, invariant]) => ({type, label, tone, invariant}));
+    const {gap, node, request, note, detail} = data.events;
+    let micros = 0;
+    this.events = gap.map((step, index) => ({
+      index, t: (micros += step) / 1e6, node: nodes[node[index]], request: request[index], note: notes[note[index]],
+      detail: data.details[detail[index]], twin: null,
+    }));
+    const lasting = (begin, length) => ({begin, end: begin + length});
+    const spans = data.spans.map(([lane, request, machine, state, ...when]) => ({lane, request, machine, state, ...lasting(...when)}));
+    const holds = data.holds.map(([lane, request, pages, ...when]) => ({lane, request, pages, ...lasting(...when)}));
+    this.spansOf = groupBy(spans, span => span.request);
+    this.holdsOf = groupBy(holds, hold => hold.request);
+    this.holdsOn = groupBy(holds, hold => hold.lane);
+    this.links = data.links.map(([kind, source, target, begin, length, outcome]) => ({kind, source, target, outcome, ...lasting(begin, length)}));
+    this.faults = data.faults.map(([lanes, ...when]) => ({lanes, ...lasting(...when)}));
+    this.downtimes = this.findDowntimes();
+  }
+
+  /** The stretches in which a lane's process is not running. */
+  findDowntimes() {
+    const found = [], open = new Map();
+    for (const {index, node, note} of this.events) {
+      for (const lane of node.lanes) {
+        if (note.type === "NodeStopped" && !open.has(lane)) {
+          open.set(lane, {lane, begin: index, end: this.events.length});
+          found.push(open.get(lane));
+        } else if (note.type === "NodeStarted" && open.has(lane)) {
+          open.get(lane).end = index;
+          open.delete(lane);
+        }
+      }
+    }
+    return found;
+  }
+
+  /** The events and lanes that pass the filters. A request brings its related requests and the faults around it. */
+  select({request, hiddenLanes, routine}) {
+    const own = this.requests.findIndex(each => each.name === request);
+    const requests = own < 0 ? [] : [own, ...this.requests[own].related];
+    let events = this.events, lanes = this.lanes.map((_, lane) => lane);
+    if (request !== null) {
+      const wanted = new Set(requests), mine = events.filter(event => wanted.has(event.request));
+      const involved = new Set(mine.flatMap(event => event.node.lanes));
+      for (const link of this.links) {
+        const concerns = link.kind === "request" ? involved.has(link.source) : wanted.has(events[link.begin].request);
+        if (concerns) involved.add(link.source).add(link.target);
+      }
+      const isNear = event => !event.node.lanes.length || event.node.lanes.some(lane => involved.has(lane));
+      const begin = mine[0]?.index ?? Infinity, end = mine.findLast(event => event.note.tone !== "routine")?.index ?? -1;
+      const setup = events.filter(event => event.index < begin && event.request === ALL && event.note.tone !== "routine" && isNear(event));
+      const from = setup.length <= SETUP_MAX ? 0 : begin;
+      const isContext = ({index, note}) => note.tone === "violation" || note.tone === "fault" || (from <= index && index <= end);
+      events = mine.length ? events.filter(event => event.request === ALL ? isNear(event) && isContext(event) : wanted.has(event.request)) : [];
+      lanes = lanes.filter(lane => involved.has(lane));
+    }
+    const isShown = lane => !hiddenLanes.has(this.lanes[lane].name);
+    events = events.filter(({node, note}) => (routine || note.tone !== "routine") && (!node.lanes.length || node.lanes.some(isShown)));
+    return {events, lanes: lanes.filter(isShown), requests};
+  }
+
+  /** The state of a request's machine on a lane just after an event, or undefined. */
+  stateAt(request, lane, machine, index) {
+    const lasts = span => index < span.end || span.end === this.events.length - 1;
+    const fits = span => span.lane === lane && span.machine === machine && span.begin <= index && lasts(span);
+    return this.spansOf.get(request)?.findLast(fits)?.state;
+  }
+
+  /** The latest step before a violation that took a row to blame for it, in the same request or a related one. */
+  defectiveStepBefore(event) {
+    const own = event.index === this.first ? this.focus : event.request;
+    const requests = own === ALL ? [] : [own, ...this.requests[own].related];
+    const isDefective = ({index, request, detail: [, rows]}) => index < event.index && requests.includes(request) && rows.some(row => canBreak(row, event));
+    return this.events.findLast(isDefective);
+  }
+}
+
+/** Links each event to its twin in the other run: the same occurrence of the same thing, on the same node. */
+function matchRuns(one, other) {
+  const keyIn = run => ({node, note, request}) => {
+    const what = ["Reserved", "Released", "WriteLanded"].includes(note.type) ? note.label.replace(/ \d.*/, "") : note.label;
+    return [node.name, run.requests[request]?.name, what].join("\n");
+  };
+  const theirs = groupBy(other.events, keyIn(other));
+  for (const [key, events] of groupBy(one.events, keyIn(one))) {
+    theirs.get(key)?.slice(0, events.length).forEach((twin, nth) => {
+      twin.twin = events[nth];
+      events[nth].twin = twin;
+    });
+  }
+}

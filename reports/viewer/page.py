@@ -1,0 +1,234 @@
+"""Packs one or two runs, the scripts and the style sheet into a single HTML file.
+
+Text from a trace reaches the page in two ways only: inside the gzipped, base64-encoded data, which the scripts put into
+text nodes, and HTML-escaped in the title and the summary. The content security policy allows the page's own script and
+no network access.
+"""
+
+from __future__ import annotations
+
+import base64
+import gzip
+import hashlib
+import json
+import re
+from collections import defaultdict
+from collections.abc import Hashable, Mapping, Sequence
+from dataclasses import dataclass, field
+from html import escape
+from pathlib import Path
+from string import Template
+from typing import Any, Final
+
+from kvpoll.reports import palette
+from kvpoll.reports.timeline import Timeline
+from kvpoll.reports.viewer import wording
+from kvpoll.sim.symptoms import symptom
+from kvpoll.spec import trace
+from kvpoll.spec.invariants import INVARIANTS, Invariant
+from kvpoll.spec.protocol import Profile
+from kvpoll.spec.rows import IGNORED, Row
+from kvpoll.spec.tables import Key
+from kvpoll.spec.trace import Pair
+
+ASSETS: Final = Path(__file__).parent
+SCRIPTS: Final = ("model.js", "lanes.js", "detail.js", "pane.js", "main.js")
+
+FAULTS: Final = (trace.FaultBegan, trace.FaultEnded, trace.NodeStopped, trace.Healed)
+TROUBLE: Final = (trace.IllegalFactRaised, trace.LoopStopped, trace.Lost, trace.GivenUp)
+ROUTINE: Final = (
+    trace.CollectiveEntered, trace.Queued, trace.HealthReported, trace.Marked, trace.Stalled, trace.Computed,
+    trace.Addressed, trace.Surveyed,
+)  # fmt: skip
+
+
+@dataclass(frozen=True)
+class Shown:
+    """One run on the page.
+
+    name: its heading, usually the profile's name. profile: None if it is not known. notices: what the reader must know,
+    such as a truncation. rows, unexplained: by event index, the table rows that a step took, or why there are none.
+    """
+
+    name: str
+    timeline: Timeline
+    profile: Profile | None = None
+    notices: Sequence[str] = ()
+    rows: Mapping[int, Sequence[tuple[Key, Row]]] = field(default_factory=dict)
+    unexplained: Mapping[int, str] = field(default_factory=dict)
+    invariants: Mapping[str, Invariant] = field(default_factory=lambda: INVARIANTS)
+
+    def headline(self) -> tuple[int | None, str]:
+        """The index of the first violation, else of the first unexplained step, else None; and a sentence about it."""
+        events = self.timeline.events
+        for index, event in enumerate(events):
+            if isinstance(event, trace.Violated):
+                what = symptom(event.invariant, self.invariants)
+                return (index, f"{what[0].upper()}{what[1:]} on {event.node}: {self.named(event.text)}.")
+        for index, why in self.unexplained.items():
+            return index, f"{self.name} does not explain {events[index].fact} on {events[index].node}: {why}."
+        results = [event.ok for event in events if isinstance(event, trace.Resulted)]
+        served = f"; {sum(results):,} of {len(results):,} requests succeed" if results else ""
+        return None, f"No invariant is violated{served}."
+
+    def named(self, text: str) -> str:
+        """The text with request names in place of "room 7 (attempt 0)", as on the rest of the page."""
+        names = self.timeline.names
+        return re.sub(r"room (\d+) \(attempt (\d+)\)", lambda at: names.get((int(at[1]), int(at[2])), at[0]), text)
+
+
+def html(
+    runs: Sequence[Shown], title: str, *, story: str = "", command: str = "", request: str | None = None,
+    by_order: bool = True,
+) -> str:  # fmt: skip
+    """The whole page. The same runs give the same text.
+
+    command: what makes this page again. request: the name of the request to open with, if not the run's own focus.
+    """
+    data = {
+        "title": title, "story": " ".join(story.split()), "command": command, "request": request, "byOrder": by_order,
+        "invariants": {name: each.sentence for name, each in runs[0].invariants.items()},
+        "looks": _looks(runs), "runs": [_run(shown) for shown in runs],
+    }  # fmt: skip
+    packed = gzip.compress(json.dumps(data, separators=(",", ":")).encode(), compresslevel=6, mtime=0)
+    script = "\n".join(['"use strict";', *map(_asset, SCRIPTS)])
+    summary = [f"{shown.name}: {line}" for shown in runs for line in (shown.headline()[1], *shown.notices)]
+    return Template(_asset("page.html")).substitute(
+        title=escape(title),
+        summary="".join(f"<p>{escape(line)}</p>" for line in summary),
+        style=_asset("page.css"),
+        script=script,
+        script_hash=base64.b64encode(hashlib.sha256(script.encode()).digest()).decode(),
+        data=base64.b64encode(packed).decode(),
+    )
+
+
+def _asset(name: str) -> str:
+    return (ASSETS / name).read_text(encoding="utf-8")
+
+
+def _looks(runs: Sequence[Shown]) -> list[list[str]]:
+    """[machine, state, fill, text colour, short name] of each state that occurs, in the palette's order."""
+    seen = dict.fromkeys((span.machine, span.state) for shown in runs for span in shown.timeline.spans)
+    found = []
+    for machine, looks in (("poll", palette.POLL_LOOKS), ("lease", palette.LEASE_LOOKS)):
+        for state in dict.fromkeys([*looks, *(state for _, state in seen)]):
+            if (machine, state) in seen:
+                look = looks.get(state) or palette.neutral_look(state)
+                found.append([machine, state, look.fill, look.text, look.short])
+    return found
+
+
+class _Table(dict[Hashable, int]):
+    """Numbers distinct values in order of first use, so that each is stored once."""
+
+    def __missing__(self, value: Hashable) -> int:
+        self[value] = len(self)
+        return self[value]
+
+
+def _run(shown: Shown) -> dict[str, Any]:
+    """One run as model.js reads it. Lanes and requests are referred to by index; -1 is none."""
+    timeline = shown.timeline
+    events = timeline.events
+    lane = {name: index for index, name in enumerate(timeline.roles)}
+    request: dict[Pair | None, int] = {None: -1, **{pair: index for index, pair in enumerate(timeline.names)}}
+    nodes, notes, details = _Table(), _Table(), _Table()
+    micros = [round(event.t * 1e6) for event in events]
+    columns = {
+        "gap": [after - before for before, after in zip([0, *micros], micros, strict=False)],
+        "node": [nodes[event.node] for event in events],
+        "request": [request[pair] for pair in timeline.pairs],
+        "note": [notes[_note(shown, index)] for index in range(len(events))],
+        "detail": [details[_detail(shown, index)] for index in range(len(events))],
+    }
+    first, sentence = shown.headline()
+    return {
+        "name": shown.name, "notices": list(shown.notices), "first": first, "headline": sentence,
+        "focus": request.get(timeline.focus, -1), "lanes": list(timeline.roles.items()),
+        "requests": _requests(timeline, request),
+        "nodes": [[node, [lane[name] for name in timeline.lanes_of(str(node))]] for node in nodes],
+        "events": columns, "notes": list(notes), "details": list(details),
+        "spans": [
+            [lane[span.node], request[span.pair], span.machine, span.state, span.begin, span.end - span.begin]
+            for span in timeline.spans if span.node in lane
+        ],
+        "links": [
+            [link.kind, lane[link.source], lane[link.target], link.begin, link.end - link.begin, link.outcome]
+            for link in timeline.links if link.source in lane and link.target in lane
+        ],
+        "holds": [
+            [lane[hold.node], request[hold.pair], wording.pages_of(hold.pool, hold.pages), hold.begin,
+             hold.end + hold.is_open - hold.begin]
+            for hold in timeline.holds if hold.node in lane
+        ],
+        "faults": [
+            [sorted(lane[name] for name in {*each.struck, *each.severed}), each.begin, each.end - each.begin]
+            for each in timeline.outages
+        ],
+    }  # fmt: skip
+
+
+def _requests(timeline: Timeline, request: Mapping[Pair | None, int]) -> list[list[Any]]:
+    """[name, room, attempt, related requests]. Requests are related by a room, or by a write into the other's pages.
+
+    The room is text, because JavaScript's numbers have only 53 bits.
+    """
+    rooms: dict[int, list[Pair]] = defaultdict(list)
+    related: dict[Pair | None, list[Pair | None]] = defaultdict(list)
+    for pair in timeline.names:
+        rooms[pair[0]].append(pair)
+    for link, owner in timeline.trespasses:
+        related[owner].append(link.pair)
+        related[link.pair].append(owner)
+    found = []
+    for pair, name in timeline.names.items():
+        attempts = [other for other in rooms[pair[0]] if abs(other[1] - pair[1]) == 1]
+        found.append([name, str(pair[0]), pair[1], sorted({request[other] for other in (*related[pair], *attempts)})])
+    return found
+
+
+def _note(shown: Shown, index: int) -> tuple[str, str, str, str]:
+    """(event type, label, tone, invariant id) of an event."""
+    event = shown.timeline.events[index]
+    return type(event).__name__, shown.named(wording.label(event)), _tone(shown, index), getattr(event, "invariant", "")
+
+
+def _tone(shown: Shown, index: int) -> str:
+    """How an event is drawn. The page hides "routine" events until they are asked for."""
+    event, timeline = shown.timeline.events[index], shown.timeline
+    if isinstance(event, trace.Violated) or index in shown.unexplained:
+        return "violation"
+    if isinstance(event, FAULTS):
+        return "fault"
+    if isinstance(event, TROUBLE) or index in timeline.mismatches or not getattr(event, "ok", True):
+        return "trouble"
+    is_chatter = isinstance(event, trace.Sent | trace.Delivered) and timeline.pairs[index] is None
+    if is_chatter or isinstance(event, ROUTINE) or (isinstance(event, trace.NodeStarted) and event.t == 0):
+        return "routine"
+    return "step" if isinstance(event, trace.Stepped) else "plain"
+
+
+def _detail(shown: Shown, index: int) -> Hashable:
+    """(facts as heading and value, table rows) of an event."""
+    event = shown.timeline.events[index]
+    facts, rows = wording.facts(event), shown.rows.get(index)
+    if index in shown.unexplained:
+        facts = {"Not explained": shown.unexplained[index], **facts}
+    elif isinstance(event, trace.Stepped) and not rows:
+        unknown = "unknown: the step could not be replayed"
+        facts["Table row"] = unknown if rows is None else "none: the event is for another attempt or epoch"
+    elif isinstance(event, trace.Violated) and shown.profile:
+        suspects = [f"{each.name}: {each.title}" for each in shown.profile.defects if event.invariant in each.breaks]
+        facts = {"Defects that can break it": "\n".join(suspects)} if suspects else {}
+    effective = [(key, row) for key, row in rows or () if row.end != IGNORED] or rows or ()
+    return tuple(facts.items()), tuple(_row(shown.profile, event, key, row) for key, row in effective)
+
+
+def _row(profile: Profile | None, event: Any, key: Key, row: Row) -> Hashable:
+    """(the row as in its file, its comment, file name and line, the defect that added it, what that defect breaks)."""
+    is_pair = profile is not None and key[1] in profile.roles[event.role].leases
+    text = f"{key[0]} with {key[1]}{row}" if is_pair else f"{key[1]}: {key[0]}{row}"
+    defect = next((each for each in profile.defects if each.name == row.defect), None) if profile else None
+    about = (f"{defect.name}: {defect.title}", defect.breaks) if defect else ("", ())
+    return text, row.why, Path(row.place).name, *about

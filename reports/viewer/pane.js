@@ -1,0 +1,189 @@
+// Shows one run and scrolls through it. Only the rows in sight exist in the document, so long runs stay fast.
+
+const ROW_HEIGHT = 20, LABEL_HEIGHT = 14, MARGIN = 16;
+const PAUSE_S = 1; // a rule is drawn where at least this much time passes between two rows
+const NAME_LENGTH_MAX = 16; // longer node names are left to the lane's head
+const SHEET_HEIGHT_MAX = 16e6; // browsers cannot lay out much taller elements
+
+class Pane {
+  /** `onSelect` is called when the user picks an event in this pane. */
+  constructor(run, looks, invariants, onSelect) {
+    Object.assign(this, {run, looks, invariants, onSelect, zoom: ROW_HEIGHT, events: [], lanes: [], row: 0, request: run.focus});
+    this.root = document.getElementById("pane").content.firstElementChild.cloneNode(true);
+    for (const part of ["scroller", "heads", "sheet", "rows", "detail", "headline"]) this[part] = this.root.querySelector(`.${part}`);
+    this.root.classList.toggle("broken", run.first !== null);
+    this.root.querySelector("h2").textContent = run.name;
+    this.root.querySelector(".notices").append(...run.notices.map(notice => element("li", "", notice)));
+    Object.assign(this.headline, {textContent: run.headline, disabled: run.first === null});
+    this.scroller.setAttribute("aria-label", `Events of ${run.name}`);
+    this.scroller.addEventListener("scroll", () => this.draw());
+    this.sheet.addEventListener("click", click => this.click(click));
+    new ResizeObserver(() => this.layOut(true)).observe(this.scroller);
+  }
+
+  get selected() {
+    return this.events[this.row];
+  }
+
+  get height() {
+    return this.scroller.clientHeight - this.heads.offsetHeight;
+  }
+
+  /** Applies the filters and the spacing, and keeps the selection on the same event or the next one. */
+  filter(filters, isComparing) {
+    const index = this.selected?.index ?? 0;
+    Object.assign(this, this.run.select(filters), {isComparing, byOrder: filters.byOrder});
+    const {events} = this, start = events[0]?.t, duration = events.at(-1)?.t - start;
+    this.indexes = events.map(event => event.index);
+    this.places = events.map((event, row) => this.byOrder || !duration ? row : (event.t - start) / duration * (events.length - 1));
+    const shown = new Set(this.indexes), lanes = new Set(this.lanes);
+    this.links = this.run.links.filter(link => shown.has(link.begin) && lanes.has(link.source) && lanes.has(link.target));
+    this.row = Math.max(0, Math.min(countBelow(this.indexes, index), events.length - 1));
+    this.setZoom(this.zoom);
+  }
+
+  /** The requests whose states are drawn: the filtered one and one related to it, else the selected event's. */
+  barRequests() {
+    return this.requests.length ? this.requests.slice(0, 2) : [this.request];
+  }
+
+  hasBars(lane) {
+    return !["router", "bootstrap"].includes(this.run.lanes[lane].role);
+  }
+
+  rowY(row) {
+    return MARGIN + this.places[row] * this.zoom;
+  }
+
+  rowAt(y) {
+    return countBelow(this.places, (y - MARGIN) / this.zoom);
+  }
+
+  /** Where an event is. One that is filtered out lies between its visible neighbours. */
+  eventY(index) {
+    const row = countBelow(this.indexes, index);
+    if (this.indexes[row] === index) return this.rowY(row);
+    if (row === this.events.length) return this.rowY(row - 1) + MARGIN;
+    return row ? (this.rowY(row - 1) + this.rowY(row)) / 2 : 0;
+  }
+
+  /** Sets the pixels per event, between fitting the whole run and the largest useful size. */
+  setZoom(zoom) {
+    const gaps = Math.max(1, this.events.length - 1), fitting = Math.max(1, this.height - 2 * MARGIN) / gaps;
+    const most = Math.min(this.byOrder ? 2 * ROW_HEIGHT : Infinity, SHEET_HEIGHT_MAX / gaps);
+    this.zoom = Math.min(most, Math.max(zoom, Math.min(fitting, ROW_HEIGHT)));
+    this.layOut(true);
+  }
+
+  layOut(centre) {
+    if (!this.places || this.root.hidden) return;
+    const width = this.scroller.clientWidth, count = this.lanes.length;
+    const least = this.requests.length > 1 ? 2 * BARS_WIDTH + 12 : BARS_WIDTH + 10;
+    this.timeWidth = width < 520 ? 0 : 66;
+    this.laneWidth = Math.floor(Math.max(least, Math.min(104, (width - this.timeWidth) * 0.38 / count)));
+    const sheetWidth = `${Math.max(width, this.timeWidth + count * this.laneWidth + 200)}px`;
+    this.heads.style.width = this.sheet.style.width = sheetWidth;
+    this.sheet.style.height = `${this.events.length ? this.rowY(this.events.length - 1) + MARGIN : 0}px`;
+    this.show(this.row, centre);
+  }
+
+  /** Selects a row and scrolls it into sight. */
+  show(row, centre = false) {
+    this.row = Math.max(0, Math.min(row, this.events.length - 1));
+    if (this.selected && this.selected.request !== ALL) this.request = this.selected.request;
+    this.drawHeads();
+    this.detail.replaceChildren(...(this.selected ? describe(this.run, this.selected, this.invariants) : []));
+    const y = this.rowY(this.row), {scrollTop} = this.scroller, slack = Math.min(2 * ROW_HEIGHT, this.height / 3);
+    if (centre || y < scrollTop - ROW_HEIGHT || y > scrollTop + this.height + ROW_HEIGHT) this.scroller.scrollTop = y - this.height * 0.7;
+    else this.scroller.scrollTop = Math.max(Math.min(scrollTop, y - slack), y + slack - this.height);
+    this.draw();
+  }
+
+  /** Selects what corresponds to the other pane's selection: its twin, or the place where the two runs part. */
+  follow(other) {
+    let row = other.row;
+    while (row >= 0 && !other.events[row]?.twin) row--;
+    if (row < 0) return this.show(0);
+    let own = countBelow(this.indexes, other.events[row].twin.index);
+    for (; row < other.row && this.events[own + 1] && !this.events[own + 1].twin; row++) {
+      if (!other.events[row + 1].note.invariant) own++;
+    }
+    this.show(own);
+    this.scroller.scrollTop = this.rowY(this.row) - (other.rowY(other.row) - other.scroller.scrollTop);
+    this.draw();
+  }
+
+  click(click) {
+    if (!this.events.length) return;
+    const y = click.clientY - this.sheet.getBoundingClientRect().top;
+    this.show(Number(click.target.closest(".row")?.dataset.row ?? this.rowAt(y)));
+    this.onSelect(this);
+  }
+
+  /** The lane names, each with the request's poll and lease at the selected event. */
+  drawHeads() {
+    const shown = this.barRequests(), request = shown.includes(this.request) ? this.request : shown[0];
+    const sized = (head, width) => Object.assign(head.style, {width: `${width}px`}) && head;
+    const chip = (lane, machine) => {
+      const state = this.selected && this.run.stateAt(request, lane, machine, this.selected.index);
+      const look = this.looks.get(`${machine} ${state}`), made = element("div", `chip ${machine}`);
+      if (!look) return made;
+      Object.assign(made, {textContent: state.length * 5.6 < this.laneWidth - 4 ? state : look.short, title: `${machine}: ${state}`});
+      Object.assign(made.style, {background: look.fill, color: look.text});
+      return made;
+    };
+    const heads = this.lanes.map(lane => {
+      const {name, role} = this.run.lanes[lane];
+      const parts = name.split(/(?=[/:])/).flatMap(part => [part, element("wbr")]);
+      const word = role === "bootstrap" && this.laneWidth < 50 ? "boot" : role;
+      const head = element("div", "head lane", element("b", "", ...parts), element("small", "", word), chip(lane, "poll"), chip(lane, "lease"));
+      return sized(Object.assign(head, {title: `${name} (${role})`}), this.laneWidth);
+    });
+    const [first, second] = shown.map(each => this.run.requests[each]?.name), name = this.run.requests[request]?.name;
+    const sides = second ? [element("div", "", `bars: ${second} left, ${first} right`)] : [];
+    const caption = name ? [...sides, element("div", "chip", `poll of ${name}`), element("div", "chip", `lease of ${name}`)] : [];
+    const time = sized(element("div", "head", element("small", "", "time (s)")), this.timeWidth);
+    this.heads.replaceChildren(...(this.timeWidth ? [time] : []), ...heads, element("div", "head caption", ...caption));
+  }
+
+  draw() {
+    const canvas = this.sheet.querySelector("canvas"), top = this.scroller.scrollTop;
+    canvas.hidden = !this.events.length;
+    if (canvas.hidden) return this.rows.replaceChildren(element("div", "empty", "No event matches the filters."));
+    const height = Math.max(0, Math.min(this.height, this.sheet.offsetHeight - top));
+    new LanePainter(this, canvas, top, height).paint();
+    this.rows.replaceChildren(...this.labelledRows(top, top + height).map(row => this.rowElement(row)));
+  }
+
+  /** The rows in sight whose labels do not overlap. The selection comes first, then violations, then faults. */
+  labelledRows(top, bottom) {
+    const from = this.rowAt(top - ROW_HEIGHT), to = this.rowAt(bottom + ROW_HEIGHT), chosen = [], taken = new Uint8Array(bottom - top + 6 * ROW_HEIGHT);
+    const take = row => {
+      const y = Math.round(this.rowY(row) - top) + 3 * ROW_HEIGHT;
+      if (taken[y]) return;
+      taken.fill(1, y - LABEL_HEIGHT + 1, y + LABEL_HEIGHT);
+      chosen.push(row);
+    };
+    if (from <= this.row && this.row < to) take(this.row);
+    for (const tone of ["violation", "fault", null]) {
+      for (let row = from; row < to; row++) if (!tone || this.events[row].note.tone === tone) take(row);
+    }
+    return chosen.sort((a, b) => a - b);
+  }
+
+  rowElement(row) {
+    const {t, note, node, request, twin} = this.events[row];
+    const height = this.byOrder ? Math.max(LABEL_HEIGHT, Math.min(this.zoom, ROW_HEIGHT)) : LABEL_HEIGHT;
+    const time = element("time", "", this.timeWidth ? t.toFixed(t < 1000 ? 4 : 1) : "");
+    Object.assign(time.style, {width: `${this.timeWidth}px`, marginRight: `${this.lanes.length * this.laneWidth}px`});
+    const tag = request !== ALL && this.requests.length !== 1 ? [element("span", "tag", this.run.requests[request].name)] : [];
+    const only = element("span", "only", this.isComparing && !twin ? "+" : "");
+    const who = this.timeWidth && node.name.length <= NAME_LENGTH_MAX ? [element("b", "who", node.name)] : [];
+    const isLater = this.byOrder && t - this.events[row - 1]?.t >= PAUSE_S;
+    const made = element("div", `row ${note.tone}${isLater ? " later" : ""}`, time, only, ...who, ...tag, element("span", "label", note.label));
+    Object.assign(made, {title: `${node.name}: ${note.label}`, role: "option", ariaSelected: String(row === this.row)});
+    Object.assign(made.style, {top: `${this.rowY(row) - height / 2}px`, height: `${height}px`});
+    made.dataset.row = row;
+    return made;
+  }
+}

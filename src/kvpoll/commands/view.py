@@ -1,0 +1,141 @@
+"""``kvpoll view``: a run as an interactive HTML page, a figure, or a Perfetto trace."""
+
+from __future__ import annotations
+
+import argparse
+import shlex
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Final
+
+from kvpoll.commands import view_input
+from kvpoll.commands.options import open_to_write, repeated
+from kvpoll.commands.run import add_arguments
+from kvpoll.commands.screen import HOLDS, Screen
+from kvpoll.commands.view_input import Subject
+from kvpoll.reports.viewer import html
+from kvpoll.sim.plan import SWARM
+from kvpoll.spec.source import BadInput, nearest
+
+FIGURES: Final = (".png", ".svg", ".pdf")
+
+
+def add(parser: argparse.ArgumentParser) -> None:
+    """The options of ``kvpoll run`` that decide what happens, and those of the output."""
+    add_arguments(parser)
+    inputs, profile = (action for action in parser._actions if action.dest in ("scenario", "profile"))
+    inputs.dest, inputs.metavar, inputs.nargs, inputs.required = "inputs", "INPUT", "+", True
+    inputs.help = "a race, scenario or counterexample; or recorded traces of one machine, as files, a folder or -"
+    profile.help = "profile to show (default: the trace's or scenario's; for a race, one that has the bug)"
+    says = "the file to write: an .html page, or a .png, .svg or .pdf figure (default: NAME.html)"
+    parser.add_argument("--out", metavar="FILE", help=says)
+    parser.add_argument("--perfetto", metavar="FILE", help="write a Perfetto trace; without --out, write nothing else")
+    says = "show this profile beside the first (default for a race without --profile: one that holds)"
+    parser.add_argument("--compare", metavar="PROFILE", help=says)
+    says = "the request to show, by id or room number (default: that of the first violation)"
+    parser.add_argument("--request", metavar="ID", help=says)
+    says = "space the events evenly by their order (default), or by time"
+    parser.add_argument("--spacing", choices=("order", "time"), default="order", help=says)
+    parser.set_defaults(seed=None)
+    parser.epilog = "Exit status: 0 if the files were written, whether or not the run violates an invariant."
+
+
+def act(arguments: argparse.Namespace, screen: Screen) -> int:
+    """Simulate or read the runs, write the files, and print what they show."""
+    traces = view_input.trace_files(arguments.inputs)
+    _check_targets(arguments, [*traces, *arguments.inputs])
+    subject = view_input.recorded(traces, arguments, screen) if traces else view_input.simulated(arguments, screen)
+    request, line = _request(subject, arguments.request), _line(arguments)
+    by_order, written = arguments.spacing == "order", []
+    if arguments.out or not arguments.perfetto:
+        out = Path(arguments.out or f"{subject.name}.html")
+        with screen.status(f"writing {out}"):
+            if out.suffix in FIGURES:
+                _draw(subject, out, request, by_order)
+            else:
+                page = html(
+                    subject.runs, subject.title, story=subject.story, command=line, request=request, by_order=by_order
+                )
+                with open_to_write(out) as file:
+                    file.write(page)
+        written.append(out)
+    if arguments.perfetto:
+        with screen.status(f"writing {arguments.perfetto}"):
+            written.append(_export(subject, Path(arguments.perfetto)))
+    _report(subject, written, line, arguments.json, screen)
+    return HOLDS
+
+
+def _check_targets(arguments: argparse.Namespace, inputs: list[str]) -> None:
+    """Refuse, before any work, a file that cannot be made or that would replace an input. Raises BadInput."""
+    suffix = Path(arguments.out).suffix if arguments.out else ".html"
+    if suffix not in (".html", ".htm", *FIGURES):
+        raise BadInput(f"--out {arguments.out}: the name must end in .html, .png, .svg or .pdf")
+    for package, is_needed in (("matplotlib", suffix in FIGURES), ("perfetto", arguments.perfetto)):
+        if is_needed and find_spec(package) is None:
+            raise BadInput(f"this output needs {package}, which is missing: pip install '/path/to/kvpoll[reports]'")
+    taken = {Path(name).resolve() for name in inputs}
+    for target in filter(None, (arguments.out, arguments.perfetto)):
+        if Path(target).resolve() in taken:
+            raise BadInput(f"{target}: is already an input or output of this command; choose another name")
+        taken.add(Path(target).resolve())
+
+
+def _request(subject: Subject, given: str | None) -> str | None:
+    """The name of the request that --request means. Raises BadInput."""
+    if given is None:
+        return None
+    names = subject.runs[0].timeline.names
+    for pair, name in names.items():
+        if given in (name, str(pair[0])):
+            return name
+    raise BadInput(f"--request: the run has no request {given!r}{nearest(given, list(names.values())[:1000])}")
+
+
+def _draw(subject: Subject, out: Path, request: str | None, by_order: bool) -> None:
+    from kvpoll.reports.spacetime import Panel, draw
+
+    first = subject.runs[0].timeline
+    request = request or (first.names.get(first.focus) if first.focus else None)
+    panels = []
+    for shown in subject.runs:
+        pair = next((pair for pair, name in shown.timeline.names.items() if name == request), None)
+        subtitle = " ".join([f"Shows {request}." if pair else "", *shown.notices])
+        panels.append(Panel(shown.name, subtitle, list(shown.timeline.events), pair))
+    open_to_write(out).close()
+    draw(panels, out, subject.title, by_order=by_order)
+
+
+def _export(subject: Subject, out: Path) -> Path:
+    from kvpoll.reports.perfetto import export
+
+    data = export({shown.name: shown.timeline for shown in subject.runs})
+    open_to_write(out).close()
+    out.write_bytes(data)
+    return out
+
+
+def _line(arguments: argparse.Namespace) -> str:
+    outputs = ("help", "json", "out", "perfetto", "faults")
+    options = [action.dest for action in arguments.parser._actions if action.dest not in outputs]
+    faults = {None: [], SWARM: ["--swarm"]}.get(arguments.faults, ["--faults", arguments.faults])
+    return shlex.join(["kvpoll", "view", *repeated(arguments, *options), *faults])
+
+
+def _report(subject: Subject, written: list[Path], line: str, as_json: bool, screen: Screen) -> None:
+    if as_json:
+        runs = [
+            {"profile": shown.name, "events": len(shown.timeline.events), "summary": shown.headline()[1],
+             "notices": list(shown.notices)}
+            for shown in subject.runs
+        ]  # fmt: skip
+        screen.json({"written": list(map(str, written)), "runs": runs, "repeat": line})
+        return
+    for shown in subject.runs:
+        first, sentence = shown.headline()
+        screen.wrap(f"{shown.name}: {sentence}", 0, 2, "green" if first is None else "red")
+        for notice in shown.notices:
+            screen.wrap(f"note: {notice}", 2, 4)
+    for path in written:
+        screen.say(f"wrote {path} ({path.stat().st_size / 1000:,.0f} kB)")
+    screen.say(line)

@@ -1,0 +1,198 @@
+"""The page of ``kvpoll view``, used in a real Chromium with no network."""
+
+import json
+import re
+import shutil
+from itertools import pairwise
+from pathlib import Path
+
+import pytest
+
+from kvpoll.cli import main
+
+playwright = pytest.importorskip("playwright.sync_api")
+expect = playwright.expect
+
+RELEASED = Path(__file__).parents[1] / "compat" / "fe572e7" / "files"
+MARKUP = "</script><img src=x onerror=alert(1)><!-- $data & \u2028 \u65e5\u672c"
+SELECTED = ".row[aria-selected=true] .label"
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def browser():
+    if shutil.which("chromium") is None:
+        pytest.skip("install Debian's chromium to test the page")
+    with playwright.sync_playwright() as driver:
+        yield driver.chromium.launch(executable_path=shutil.which("chromium"))
+
+
+@pytest.fixture
+def view(browser, tmp_path):
+    """Runs the command and opens its page. No page may raise, log an error, open a dialog or fetch anything."""
+    problems, contexts = [], []
+
+    def opened(*words, width=1280, scheme="light"):
+        out = tmp_path / f"page{len(contexts)}.html"
+        assert main(["view", *map(str, words), "--out", str(out)]) == 0
+        contexts.append(
+            browser.new_context(viewport={"width": width, "height": 800}, color_scheme=scheme, offline=True)
+        )
+        page = contexts[-1].new_page()
+        for event in ("pageerror", "console", "dialog"):
+            page.on(event, lambda problem: problems.append(problem))
+        page.on("request", lambda request: request.url.startswith(out.as_uri()) or problems.append(request.url))
+        page.goto(out.as_uri())
+        page.wait_for_selector(".row, .empty")
+        return page
+
+    yield opened
+    for context in contexts:
+        context.close()
+    assert problems == []
+
+
+def panes(page):
+    return page.locator(".pane").all()
+
+
+def press(page, *keys):
+    for key in keys:
+        page.keyboard.press(key)
+
+
+def pixels(pane, colour):
+    """How many pixels of the pane's lanes have this colour."""
+    count = """(canvas, rgb) => {
+        const copy = new OffscreenCanvas(canvas.width, canvas.height).getContext("2d");
+        copy.drawImage(canvas, 0, 0);
+        const {data} = copy.getImageData(0, 0, canvas.width, canvas.height);
+        return data.filter((_, at) => at % 4 == 0 && rgb.every((value, channel) => data[at + channel] == value)).length;
+    }"""
+    return pane.locator("canvas").evaluate(count, list(bytes.fromhex(colour)))
+
+
+def test_a_race_opens_at_its_violation_and_steps_through_table_rows(view):
+    page = view("sglang-24772")
+    before, _ = panes(page)
+    expect(before.locator(".headline")).to_contain_text(
+        "final state (S3) on D0: SetupFinished moved the room from Failed back"
+    )
+    expect(before.locator(SELECTED)).to_contain_text("S3 violated")
+    expect(before.locator(SELECTED)).to_be_in_viewport()
+    expect(before.locator(".lane b")).to_have_text(["R", "B0", "P0", "D0"])
+    expect(before.locator(".table-row")).to_contain_text("Added by defect set-up-overwrites-failed")
+    assert min(pixels(before, "F0E442"), pixels(before, "D55E00"), pixels(before, "56B4E9")) > 50  # the three states
+
+    press(page, "ArrowUp")
+    expect(before.locator(".table-row code")).to_have_text("SetupFinished: Failed -> WaitingForInput")
+    press(page, "ArrowLeft")
+    expect(before.locator(".detail")).to_contain_text("PollBootstrapping → Failed")
+    expect(before.locator(".lane .poll").last).to_have_attribute("title", "poll: Failed")
+    press(page, "ArrowDown", "ArrowRight", "ArrowDown")
+    expect(before.locator(".detail")).to_contain_text("Page ownersr0: KV pages 4088-4095")
+    press(page, "n")
+    expect(before.locator(SELECTED)).to_contain_text("S10 violated")
+
+    page.wait_for_url("**#run=1&event=4*")
+    page.reload()
+    expect(before.locator(SELECTED)).to_contain_text("S10 violated")
+
+
+def test_two_profiles_stand_side_by_side_and_move_together(view):
+    page = view("sglang-24772", width=800, scheme="dark")
+    before, after = panes(page)
+    assert before.bounding_box()["x"] + before.bounding_box()["width"] <= after.bounding_box()["x"] < 410
+    assert page.evaluate("document.documentElement.scrollWidth") == 800
+    expect(after.locator(".headline")).to_have_text("No invariant is violated; 4 of 5 requests succeed.")
+    expect(after.locator(SELECTED)).to_have_text("Cleared: Failed → Absent")  # where the runs part
+    expect(after.locator(".row[aria-selected=true] .only")).to_have_text("+")
+
+    after.get_by_text("GET /route: refused").click()
+    press(page, "ArrowDown")
+    for pane in (before, after):
+        expect(pane.locator(SELECTED)).to_have_text("RouteUnavailable: Bootstrapping → Failed")
+        expect(pane.locator(".row[aria-selected=true] .only")).to_have_text("")
+    page.uncheck("#compare")
+    expect(before).to_be_hidden()
+
+    expect(page.locator("body")).to_have_css("background-color", "rgb(20, 24, 29)")
+    page.click("#theme")
+    expect(page.locator("body")).to_have_css("background-color", "rgb(255, 255, 255)")
+
+
+def test_filters_zoom_and_spacing(view):
+    page = view("sglang-24772", "--profile", "reference")
+    expect(page.locator("#compare")).to_be_hidden()
+
+    def height():
+        return page.locator(".sheet").bounding_box()["height"]
+
+    one_request = height()
+    page.select_option("#request", label="all")
+    assert height() > 4 * one_request
+    page.select_option("#request", label="probe1")
+    expect(page.locator(".caption")).to_contain_text("poll of probe1")
+    expect(page.get_by_text("client gets an error")).to_have_count(0)
+
+    page.click("#ranks summary")
+    page.uncheck("#ranks input[value=P0]")
+    expect(page.locator(".lane b")).to_have_text(["R", "B0", "D0"])
+    assert set(page.locator(".who").all_inner_texts()) <= {"R", "B0", "D0"}
+    page.check("#ranks input[value=P0]")
+    hidden = height()
+    page.check("#routine")
+    usual = height()
+    assert usual > hidden
+
+    page.click("#zoom-in")
+    assert height() == pytest.approx(1.5 * usual, rel=0.05)
+    page.click("#zoom-fit")
+    assert height() <= page.locator(".scroller").bounding_box()["height"]
+
+    def gaps():
+        tops = page.locator(".row").evaluate_all("rows => rows.map(row => row.offsetTop)")
+        return {after - before for before, after in pairwise(tops)}
+
+    page.select_option("#spacing", "time")
+    assert len(gaps()) > 1
+    page.select_option("#spacing", "order")
+    assert gaps() == {20}
+
+
+def test_a_late_write_is_shown_with_both_requests(view):
+    page = view(RELEASED / "counterexample-late-write.toml")
+    expect(page.locator(".headline")).to_contain_text("kv page 1 went to r1 while write 1 of P0 for r0 was not settled")
+    assert set(page.locator(".tag").all_inner_texts()) == {"r0", "r1"}
+    expect(page.locator(".table-row code")).to_have_text("Failed with Exposed -> Released: ReleasePages")
+
+
+def test_text_stays_text_and_a_truncated_trace_shows_what_it_has(view, tmp_path):
+    header, *lines = (RELEASED / "endpoint-decode.jsonl").read_text().splitlines()
+    text = "\n".join([json.dumps({**json.loads(header), "title": MARKUP}), *lines[:12]])
+    trace = tmp_path / "cut.jsonl"
+    trace.write_text(text.replace('"decode0"', json.dumps(MARKUP)).replace("GET /route", json.dumps(MARKUP)[1:-1])[:-9])
+    page = view(trace)
+    assert page.locator("h1").text_content() == f"cut.jsonl: {MARKUP}"
+    assert MARKUP in page.locator(".lane b").all_text_contents()
+    assert f"{MARKUP}: 200" in page.locator(".label").all_text_contents()
+    expect(page.locator(".notices")).to_contain_text("truncated")
+    expect(page.locator(".notices")).to_contain_text("cut.jsonl:13")
+    expect(page.locator("img")).to_have_count(0)
+
+    trace.write_text(header + "\n")
+    expect(view(trace).locator(".empty")).to_be_visible()
+
+
+def test_a_hundred_thousand_events_keep_the_document_small(view):
+    page = view("main", "--minutes", "2.5", "--faults", "none")
+    page.select_option("#request", label="all")
+    page.check("#routine")
+    press(page, "End")
+    number, total = re.search(r"event (\d+) of (\d+)", page.locator(".where").inner_text()).groups()
+    assert int(number) == int(total) > 100_000
+    expect(page.locator(SELECTED)).to_be_in_viewport()
+    for key in ("PageUp", "0", "Home"):
+        press(page, key)
+        assert 10 < page.locator(".row").count() < 60
