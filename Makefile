@@ -194,7 +194,7 @@ $(DEMO_STAMP): $(BUILT_FROM) $(VENV)/pyvenv.cfg
 	$(INSTALL)
 	@touch '$@'
 
-$(FULL_STAMP): EXTRAS := sim,reports,transitions,test,lint
+$(FULL_STAMP): EXTRAS := sim,reports,transitions,ray,test,lint
 $(FULL_STAMP): $(BUILT_FROM) $(VENV)/pyvenv.cfg
 	$(INSTALL_TORCH)
 	$(INSTALL)

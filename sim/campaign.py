@@ -59,12 +59,16 @@ def _begin(prepared: Prepared) -> None:
 
 
 def _one(seed: int) -> Record:
-    """Run one seed in a worker."""
+    return record_or_crash(_prepared, seed)
+
+
+def record_or_crash(prepared: Prepared, seed: int) -> Record:
+    """Run one seed in a worker. A crash of the simulator is a result too, so that the other seeds go on."""
     try:
-        return record_of(_prepared, seed)
+        return record_of(prepared, seed)
     except Exception as error:
         text = " ".join(f"{type(error).__name__}: {error}".split())
-        return {"seed": seed, "verdict": CRASHED, "text": text, "repeat": _prepared.plan.line(seed)}
+        return {"seed": seed, "verdict": CRASHED, "text": text, "repeat": prepared.plan.line(seed)}
 
 
 def summary(records: Sequence[Record]) -> Record:

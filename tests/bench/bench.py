@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
+from campaigns import campaigns
 from engines import engines
 from exploring import exploring
 from handshakes import costs, handshakes, watching
@@ -34,6 +35,7 @@ PARTS: Final[dict[str, Callable[[Rounds], Iterator[Row]]]] = {
     "steps": steps,
     "simulation": simulation,
     "exploring": exploring,
+    "campaigns": campaigns,
     "transfers": transfers,
     "handshakes": handshakes,
     "watching": watching,

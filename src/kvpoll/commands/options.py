@@ -17,6 +17,7 @@ NEEDS: Final = {
     "transport": ("real", "requires --real"),
     "connector": ("engine", "requires --engine"),
     "jobs": ("seeds", "requires --seeds N"),
+    "backend": ("seeds", "requires --seeds N"),
     "store": ("seeds", "requires --seeds N"),
 }
 """Options that say nothing without another one."""

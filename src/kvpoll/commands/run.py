@@ -44,6 +44,8 @@ def add(parser: argparse.ArgumentParser) -> None:
     many.add_argument("--seeds", metavar="N", type=counted, help="run N seeds in parallel, starting at --seed")
     many.add_argument("--jobs", metavar="N", type=counted, help="number of worker processes (default: one per core)")
     many.add_argument("--store", metavar="FILE", help="save finished seeds in this file and resume from it")
+    says = "where seeds run: local processes (default), or the Ray cluster in RAY_ADDRESS or on this machine"
+    many.add_argument("--backend", choices=("local", "ray"), help=says)
     add_real(parser)
     add_engine(parser)
 

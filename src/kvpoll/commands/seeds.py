@@ -10,6 +10,7 @@ from kvpoll.commands.screen import DEFECT, HOLDS, INTERRUPTED, VIOLATED, Screen,
 from kvpoll.moved import forward
 from kvpoll.sim.campaign import CRASHED, Record, played, section_summary, summary
 from kvpoll.sim.plan import SWARM, Plan, Prepared, prepare
+from kvpoll.sim.ray_campaign import played_on_ray
 from kvpoll.sim.seed_file import open_store
 from kvpoll.sim.swarm import draw_swarm
 from kvpoll.sim.symptoms import SYMPTOMS, symptom
@@ -32,9 +33,11 @@ def act(plan: Plan, arguments: argparse.Namespace, screen: Screen) -> int:
     if len(missing) < len(wanted) and not arguments.json:
         screen.say(f"{plural(len(wanted) - len(missing), 'seed')} already in {arguments.store}")
     jobs = min(arguments.jobs or os.cpu_count() or 1, len(missing))
+    is_on_ray = arguments.backend == "ray"
+    results = played_on_ray(prepared, missing, arguments.jobs) if is_on_ray else played(prepared, missing, jobs)
     interrupted = False
     try:
-        with closing(played(prepared, missing, jobs)) as ended, screen.progress(plan.scenario, " seeds") as advance:
+        with closing(results) as ended, screen.progress(plan.scenario, " seeds") as advance:
             for record in ended:
                 records[record["seed"]] = record
                 add(record)
@@ -55,7 +58,8 @@ def _conclude(
     found = summary(done)
     status = INTERRUPTED if interrupted else DEFECT if found["crashed"] else VIOLATED if found["broken"] else HOLDS
     store = [] if arguments.store is None else ["--store", arguments.store]
-    line = plan.line(arguments.seed, "--seeds", str(arguments.seeds), *store)
+    backend = ["--backend", "ray"] if arguments.backend == "ray" else []
+    line = plan.line(arguments.seed, "--seeds", str(arguments.seeds), *store, *backend)
     if status in (VIOLATED, DEFECT):
         line = next(record["repeat"] for record in done if record["verdict"] != "holds")
     if arguments.json:

@@ -1,0 +1,71 @@
+"""Runs campaigns on a real two-node Ray cluster and prints what happened as JSON. Start it in a network namespace."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+from ray.cluster_utils import Cluster
+
+from kvpoll.sim.campaign import record_of
+from kvpoll.sim.plan import Plan, prepare
+
+SPY = """
+import os, time
+from pathlib import Path
+from kvpoll.spec.trace import Healed
+from kvpoll.testing import invariant
+
+@invariant("Holds. It shows the test which worker runs a seed, and keeps the seed there until the test lets it go.")
+def spy(event: Healed):
+    import ray
+    if ray.is_initialized():
+        Path(FOLDER, f"{ray.get_runtime_context().get_node_id()}.{os.getpid()}.running").touch()
+        while not Path(FOLDER, "go").exists():
+            time.sleep(0.02)
+"""
+SEEDS = 8
+
+
+def workers(count):
+    """(node, pid) of the workers that have been inside a seed, once there are so many."""
+    limit = time.monotonic() + 120
+    while len(found := list(Path().glob("*.running"))) < count:
+        assert time.monotonic() < limit, found
+        time.sleep(0.02)
+    return {(path.name.split(".")[0], int(path.name.split(".")[1])) for path in found}
+
+
+def campaign(cluster, second):
+    """One worker is killed in the middle of a seed, and then the whole second node."""
+    words = ["run", "happy", "--swarm", "--check", "spy.py", "--seeds", str(SEEDS), "--backend", "ray", "--json"]
+    command = [sys.executable, "-P", "-m", "kvpoll", *words]
+    driver = subprocess.Popen(command, stdout=subprocess.PIPE, env=os.environ | {"RAY_ADDRESS": cluster.address})
+    try:
+        first = workers(2)
+        os.kill(next(pid for node, pid in first if node != second.node_id), signal.SIGKILL)
+        workers(3)
+        cluster.remove_node(second, allow_graceful=False)
+        Path("go").touch()
+        printed = driver.communicate(timeout=200)[0]
+        assert printed.startswith(b"{"), printed[:1000]
+        return len({node for node, _ in first}), json.loads(printed)["runs"]
+    finally:
+        driver.kill()
+
+
+if __name__ == "__main__":
+    Path("spy.py").write_text(f"FOLDER = {str(Path.cwd())!r}{SPY}")
+    prepared = prepare(Plan("happy", faults="swarm", checks=["spy.py"]))
+    local = [record_of(prepared, seed) for seed in range(SEEDS)]
+    node = {"num_cpus": 1, "object_store_memory": 80 << 20}
+    quick = {"health_check_initial_delay_ms": 0, "health_check_period_ms": 500}
+    cluster = Cluster(True, head_node_args={**node, "include_dashboard": False, "_system_config": quick})
+    try:
+        nodes, on_ray = campaign(cluster, cluster.add_node(**node))
+    finally:
+        cluster.shutdown()
+    print(json.dumps({"nodes": nodes, "local": local, "ray": on_ray}))

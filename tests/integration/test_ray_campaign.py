@@ -1,0 +1,65 @@
+"""Campaigns on real Ray clusters. Each runs in a network namespace that has only loopback, with usage statistics off."""
+
+import json
+import os
+import re
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from kvpoll.cli import main
+
+ALONE = ["unshare", "-rn", "sh", "-ec", 'ip link set lo up; exec "$@"', "-"]
+TIMED = dict.fromkeys(("wall_s", "events_per_s", "simulated_per_real"))
+
+PRIVATE = """
+import subprocess
+from kvpoll.sim.plan import Plan, prepare
+from kvpoll.sim import ray_campaign
+from kvpoll.spec.source import BadInput
+
+with ray_campaign.connected(1):
+    print([each["verdict"] for each in ray_campaign.played_on_ray(prepare(Plan("happy")), [0, 1])])
+    print(subprocess.check_output(["ss", "-Hltn"], text=True))
+    ray_campaign.simulator_digest = lambda: "another version"
+    try:
+        list(ray_campaign.played_on_ray(prepare(Plan("happy")), [0]))
+    except BadInput as error:
+        print(error)
+"""
+
+
+def python_alone(*words, cwd, **environment):
+    pytest.importorskip("ray")
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith("RAY_")}
+    with tempfile.TemporaryDirectory(prefix="ray") as short:  # the path of a Unix socket has at most 107 bytes
+        settings = inherited | {"HOME": short, "RAY_TMPDIR": short, "RAY_USAGE_STATS_ENABLED": "0", **environment}
+        command = [*ALONE, sys.executable, "-P", *words]
+        done = subprocess.run(command, cwd=cwd, env=settings, capture_output=True, text=True, timeout=600)
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+@pytest.mark.slow
+def test_two_nodes_give_the_local_results_although_a_worker_and_a_node_are_killed(tmp_path):
+    program = Path(__file__).with_name("ray_cluster.py")
+    found = json.loads(python_alone(program, cwd=tmp_path, RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER="0").splitlines()[-1])
+    assert found["nodes"] == 2 and len(found["local"]) == 8
+    assert [each | TIMED for each in found["ray"]] == [each | TIMED for each in found["local"]]
+
+
+@pytest.mark.slow
+def test_a_private_cluster_listens_on_loopback_only_and_refuses_another_simulator(tmp_path):
+    printed = python_alone("-c", PRIVATE, cwd=tmp_path)
+    assert "['holds', 'holds']" in printed and "a Ray node has another version of kvpoll" in printed
+    hosts = set(re.findall(r"^LISTEN +\d+ +\d+ +(\S+):\d+", printed, re.MULTILINE))
+    assert hosts and hosts <= {"127.0.0.1", "[::ffff:127.0.0.1]", "[::1]"}
+
+
+def test_without_ray_the_error_names_the_extra(monkeypatch, capsys):
+    monkeypatch.setattr("kvpoll.sim.ray_campaign.find_spec", lambda name: None)
+    assert main(["run", "happy", "--seeds", "1", "--backend", "ray"]) == 2
+    assert "kvpoll[ray]" in capsys.readouterr().err
