@@ -39,6 +39,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from operator import index
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -63,6 +64,7 @@ from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import Committed, Computed, NodeStarted, Pair, Reserved, Stream, Violated
 from kvpoll.spec.vocabulary import ROOM_MAX, Incarnation
+from kvpoll.statemachine.mapping import Sizes, map_ranks
 from kvpoll.statemachine.ranks.client import Entry, RankConfig
 from kvpoll.statemachine.ranks.host import rank_name
 from kvpoll.statemachine.ranks.receiver import DECLINED, Receiver
@@ -474,6 +476,10 @@ class Endpoint(ABC):
         own = replace(self.settings.layout, more=(), offsets=(), stride=0)
         theirs: dict[str, Any] = {"page_tokens": topology.page_size or 0, "dtype": topology.kv_cache_dtype or own.dtype}
         try:
+            map_ranks(Sizes(pp=topology.pp_size), Sizes(pp=self.settings.sizes.pp), 0)
+        except ValueError as error:
+            return str(error)
+        try:
             return mismatch(replace(own, tp_rank=0, tp_size=topology.attn_tp_size, **theirs), own)
         except BadInput as error:
             return str(error)
@@ -532,17 +538,19 @@ class PrefillEndpoint(Endpoint):
         on_pages_free: Callable[[PrefillTransfer], None] | None = None,
         *,
         computing: bool = False,
+        prefill_dp: int | None = None,
     ) -> PrefillTransfer:
         """A request was routed here. room: the number both sides were given, from 1 to 2^64 - 1. It may come again once
         this use of it is over; an engine that counts the uses may say which one this is (attempt), on both sides. The
         callbacks are those of ``Transfer``. computing: decode gets the request only after the prompt is computed, as
-        in vLLM; the wait for decode then starts with ``transfer.computed()``.
+        in vLLM; the wait for decode then starts with ``transfer.computed()``. prefill_dp: the DP rank that the
+        router has named to both sides; the request fails ("dp_conflict") if this is another one.
 
         Never raises: a transfer that cannot begin is Failed, and ``failure`` says why ("room_in_use", "bad_room",
         "endpoint_draining", "endpoint_closed").
         """
         transfer = PrefillTransfer(self, self.rank, rid, self._pair(room, attempt), on_poll, on_pages_free)
-        return self._open(transfer, self.rank.admit, computing)
+        return self._open(transfer, self.rank.admit, computing, prefill_dp)
 
     def wait_registered(self, timeout_s: float) -> None:
         """Block until the bootstrap server lists this rank. Raises BadInput, naming the server, when it does not in
@@ -589,9 +597,9 @@ class DecodeEndpoint(Endpoint):
             return f"{cause}: {self.host.misfits.get(entry.engine)}"
         return super()._prepare(transfer, poll, cause)
 
-    def _admit(self, pair: Pair, bootstrap: str) -> None:
+    def _admit(self, pair: Pair, bootstrap: str, prefill_dp: int | None) -> None:
         self.host.watch_server(bootstrap)
-        self.rank.admit(pair, bootstrap)
+        self.rank.admit(pair, bootstrap, prefill_dp)
 
     def admit(
         self,
@@ -601,13 +609,18 @@ class DecodeEndpoint(Endpoint):
         rid: str | None = None,
         on_poll: Callable[[DecodeTransfer, KVPoll], None] | None = None,
         on_pages_free: Callable[[DecodeTransfer], None] | None = None,
+        *,
+        prefill_dp: int | None = None,
     ) -> DecodeTransfer:
         """A request was routed here, and its prefill to the engine whose bootstrap server this is ("host:port").
+
+        prefill_dp: the prefill DP rank, if the router has named it to both sides. Otherwise it is derived from the
+        room, or asked of the bootstrap server.
 
         Never raises, as ``PrefillEndpoint.admit``; an address that is none is "bad_address".
         """
         transfer = DecodeTransfer(self, self.rank, rid, self._pair(room, attempt), on_poll, on_pages_free)
-        return self._open_towards(transfer, self._admit, str(bootstrap))
+        return self._open_towards(transfer, partial(self._admit, prefill_dp=prefill_dp), str(bootstrap))
 
     def _open_towards(self, transfer: DecodeTransfer, begin: Callable[..., object], bootstrap: str) -> DecodeTransfer:
         try:

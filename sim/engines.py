@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from kvpoll.sim.detectors import Detector, ServerDetector
 from kvpoll.sim.schedulers.decode import DecodeScheduler
 from kvpoll.sim.schedulers.direct import DirectDecode, DirectPrefill
-from kvpoll.sim.schedulers.lockstep import Group
+from kvpoll.sim.schedulers.lockstep import Group, separate_stages
 from kvpoll.sim.schedulers.prefill import PrefillScheduler
 from kvpoll.sim.schedulers.worker import Worker
 from kvpoll.sim.simulated import Simulated
@@ -34,14 +34,14 @@ class Place(NamedTuple):
     pp: int
 
 
-def places_of(sizes: Sizes) -> list[Place]:
+def places_of(sizes: Sizes, engine: str = "P") -> list[Place]:
     """Where the ranks of an engine that take their turns together stand."""
-    return [Place(dp, pp) for dp in range(sizes.dp) for pp in range(sizes.pp)]
+    return [Place(dp, pp) for dp in range(sizes.dp) for pp in range(separate_stages(engine, sizes))]
 
 
 def process_name(engine: str, sizes: Sizes, dp: int, pp: int) -> str:
     """What the ranks of one replica and stage are called together: ``P0/pp1``, or ``P0`` where there are no others."""
-    return rank_name(engine, sizes._replace(tp=1, cp=1), dp, pp, 0)
+    return rank_name(engine, sizes._replace(pp=separate_stages(engine, sizes), tp=1, cp=1), dp, pp, 0)
 
 
 class Tempo(NamedTuple):
@@ -96,7 +96,7 @@ class Engine(ABC):
         host.alive[self.name] = True
         host.epochs[self.name] = self.epoch
         self.workers = {}
-        for dp, pp in [self.part] if self.part else places_of(self.shape.sizes):
+        for dp, pp in [self.part] if self.part else places_of(self.shape.sizes, self.name):
             group = Group(self, dp, pp)
             self.groups[dp, pp] = group.own
             self.tempos |= {node: self._draw_tempo(node) for node in group.own}
@@ -228,7 +228,7 @@ class DecodeEngine(Engine):
     def make_worker(self, group: Group, node: str, cp: int, tp: int) -> Worker:
         if self.host.topology.scheduler == "direct":
             return DirectDecode(self, node, group.dp)
-        return DecodeScheduler(self, group, node, tp)
+        return DecodeScheduler(self, group, node, group.own.index(node))
 
     def ready(self) -> None:
         host = self.host

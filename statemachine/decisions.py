@@ -157,14 +157,21 @@ def known_rank(profile: Profile, replica: int, dp_attention: bool) -> int:
     return 0 if _is_attention_rank(profile) and not dp_attention else replica
 
 
-def conflict(profile: Profile, room: int, dp_size: int, follows_room: bool, rank: int) -> str | None:
-    """Why decode will not find a request that runs on ``rank``, or None (sglang#22901)."""
-    if dp_size <= 1 or must_register(profile, dp_size, follows_room) or not _checks_dp_rank(profile):
+def conflict(
+    profile: Profile, room: int, dp_size: int, follows_room: bool, rank: int, named: int | None = None
+) -> str | None:
+    """Why decode will not find a request that runs on ``rank``, or None (sglang#22901).
+
+    named: the rank that the router has named to both sides, if it has.
+    """
+    is_looked_up = named is None and must_register(profile, dp_size, follows_room)
+    if dp_size <= 1 or is_looked_up or not _checks_dp_rank(profile):
         return None
-    derived = room % dp_size
+    derived = room % dp_size if named is None else named
     if derived == rank:
         return None
-    return f"dp_conflict: runs on dp {rank}, decode will look on dp {derived}; route by room or set dp_lookup = query"
+    remedy = "route by room or set dp_lookup = query" if named is None else "route it to the rank that it names"
+    return f"dp_conflict: runs on dp {rank}, decode will look on dp {derived}; {remedy}"
 
 
 def must_register(profile: Profile, dp_size: int, follows_room: bool) -> bool:

@@ -1,8 +1,8 @@
 """Who talks to whom: which prefill ranks one decode rank contacts, and how many answers each side counts.
 
 Pure arithmetic over parallel sizes: what SGLang 0.5.23 computes in ``CommonKVManager._resolve_rank_mapping``, once per
-decode rank and prefill address, where no KV is sharded over ranks and decode has one stage. Both sides must know alike
-whether it is MLA: prefill decides by itself which of its ranks are dummies, and a decode rank that expects one more
+decode rank and prefill address, where no KV is sharded over ranks. Both sides must know alike whether it is
+MLA: prefill decides by itself which of its ranks are dummies, and a decode rank that expects one more
 answer than there are senders waits for its deadline.
 """
 
@@ -28,32 +28,38 @@ class Mapping(NamedTuple):
     destinations_required: decode ranks that write metadata for a room to each of those prefill ranks.
     responses_required: distinct prefill ranks whose Success completes the room, over all stages.
     has_dummies: ranks after the first get dummy metadata and answer nothing (MLA with Dtp < Ptp).
+    stage: the only prefill stage to contact, where decode is a pipeline too; None for all of them.
     """
 
     tp_ranks: tuple[int, ...]
     destinations_required: int
     responses_required: int
     has_dummies: bool = False
+    stage: int | None = None
 
 
-def map_ranks(prefill: Sizes, decode: Sizes, decode_tp: int, mla: bool = False) -> Mapping:
-    """The mapping of the decode rank with TP index ``decode_tp``. All stages send, and of
-    context-parallel ranks the first.
+def map_ranks(prefill: Sizes, decode: Sizes, decode_tp: int, mla: bool = False, decode_pp: int = 0) -> Mapping:
+    """The mapping of the decode rank with TP index ``decode_tp`` in stage ``decode_pp``. A decode pipeline receives
+    stage by stage; otherwise all prefill stages send. Of context-parallel ranks the first one sends.
 
     mla: every TP rank of an engine holds the same latent KV, so one writer is enough.
 
-    Raises ValueError when the sizes cannot be mapped: decode CP and PP must be 1, and one TP size divides the other.
+    Raises ValueError when the sizes cannot be mapped: decode CP must be 1, decode PP must be 1 or prefill's, and one TP
+    size must divide the other.
     """
     small, large = sorted((prefill.tp, decode.tp))
-    if decode.cp != 1 or decode.pp != 1:
-        raise ValueError("decode CP and PP must be 1")
+    if decode.cp != 1:
+        raise ValueError("decode CP must be 1")
+    if decode.pp not in (1, prefill.pp):
+        raise ValueError(f"prefill PP {prefill.pp} and decode PP {decode.pp}: decode's must be 1 or equal to prefill's")
     if large % small:
         raise ValueError(f"prefill TP {prefill.tp} and decode TP {decode.tp}: one must divide the other")
     ratio, rank = large // small, decode_tp % decode.tp
+    stage, stages = (None, prefill.pp) if decode.pp == 1 else (decode_pp, 1)
     if decode.tp >= prefill.tp:
-        return Mapping((rank // ratio,), ratio, prefill.pp)
+        return Mapping((rank // ratio,), ratio, stages, stage=stage)
     senders = tuple(range(rank * ratio, (rank + 1) * ratio))
-    return Mapping(senders, 1, (1 if mla else ratio) * prefill.pp, mla)
+    return Mapping(senders, 1, (1 if mla else ratio) * stages, mla, stage)
 
 
 def unwritten_layers(decode: Iterable[int], stages: Iterable[Collection[int]]) -> str | None:

@@ -40,6 +40,7 @@ LAYERS_MAX: Final = 4096
 COUNT_MAX: Final = 2**31 - 1  # pages travel as int32 in every engine
 BYTES_MAX: Final = 2**60
 MODEL_CHARS_MAX: Final = 256
+TRAITS_MAX: Final = 32
 MAGIC: Final = b"KVL"
 VERSION: Final = 2
 
@@ -66,7 +67,8 @@ class Layout:
     neighbouring ranks keep copies of one head. rows, row_bytes: aux rows, one for each request under way, or
     none where nothing is told beside the KV; beyond 64 bytes there is room for a payload of the engine. offsets,
     stride, rows_at: see above; ``KVPool.adopt`` finds them. model, weights: what else must be the same where KV is
-    computed and where it is used, in words for people; compared where both sides say it.
+    computed and where it is used, in words for people; compared where both sides say it. traits: more
+    such settings, as (name, value); each is compared where both sides name it.
 
     Raises BadInput when the numbers contradict each other.
     """
@@ -89,6 +91,7 @@ class Layout:
     rows_at: int = 0
     model: str = ""
     weights: str = ""
+    traits: tuple[tuple[str, str], ...] = ()
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "layers", tuple(map(int, self.layers)))  # also of a list, a range, an array
@@ -249,6 +252,8 @@ def _contradiction(layout: Layout) -> str | None:
         return "offsets and stride are outside of any memory, or pages overlap"
     if max(len(layout.model), len(layout.weights)) > MODEL_CHARS_MAX:
         return f"model and weights are said in {MODEL_CHARS_MAX} characters at most"
+    if len(layout.traits) > TRAITS_MAX or any(len(text) > MODEL_CHARS_MAX for each in layout.traits for text in each):
+        return f"a layout has at most {TRAITS_MAX} traits, with names and values of up to {MODEL_CHARS_MAX} characters"
     if any(each.more or each.tp_size != layout.tp_size or each.tp_rank != layout.tp_rank for each in layout.more):
         return "further groups are of the same TP rank, and have none of their own"
     planes = [plane for group in (layout, *layout.more) for plane in group.planes]
@@ -275,6 +280,10 @@ def mismatch(prefill: Layout, decode: Layout) -> str | None:
 
     Dtypes are compared by name, as SGLang compares them: of equal size is not enough.
     """
+    traits = dict(decode.traits)
+    for name, value in prefill.traits:
+        if traits.get(name, value) != value:
+            return f"{name} differs: prefill has {value}, decode has {traits[name]}; use the same on both sides"
     if len(prefill.more) != len(decode.more):
         return (
             f"groups of caches differ: prefill has {1 + len(prefill.more)}, decode has {1 + len(decode.more)}; "
@@ -296,5 +305,5 @@ def mismatch(prefill: Layout, decode: Layout) -> str | None:
         return f"TP size differs: prefill has {prefill.tp_size}, decode has {decode.tp_size}; one must divide the other"
     lacking = ", ".join(str(layer) for layer in prefill.layers if layer not in decode.layers)
     if lacking:
-        return f"layers differ: decode lacks {lacking} of this prefill rank; a decode rank has those of all stages"
+        return f"layers differ: decode lacks {lacking} of this prefill rank; give decode one stage, or prefill's split"
     return None

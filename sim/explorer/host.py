@@ -244,7 +244,7 @@ class Host(Simulated):
         self.parts = {
             process_name(each.name, shape.sizes, *place): (each.name, place)
             for engines, shape in ((self.prefill, topology.prefill), (self.decode, topology.decode))
-            for each in engines for place in places_of(shape.sizes)
+            for each in engines for place in places_of(shape.sizes, each.name)
         }  # fmt: skip
         self.ranks = topology.ranks
         self.process_of = {rank: next(part for part in self.parts if is_of(rank, part)) for rank in self.ranks}

@@ -26,9 +26,10 @@ class DecodeScheduler(Scheduler):
         "Running": "num_running_reqs",
     }
 
-    def __init__(self, engine: Home, group: Group, node: str, tp: int) -> None:
-        super().__init__(engine, node, group, group.turns, tp)
-        self.rank = Receiver(self.host, self, rank_config(engine, node, group.dp, 0, tp))
+    def __init__(self, engine: Home, group: Group, node: str, index: int) -> None:
+        super().__init__(engine, node, group, group.turns, index)
+        pp, tp = divmod(index, engine.shape.sizes.tp)
+        self.rank = Receiver(self.host, self, rank_config(engine, node, group.dp, pp, tp))
         self.waiting: dict[str, Job] = {}
         self._queues_at_arrival = queues_at_arrival(self.host.profile)
         self._rest()

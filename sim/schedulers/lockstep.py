@@ -12,6 +12,7 @@ from typing import Any
 
 from kvpoll.sim.schedulers.worker import Home
 from kvpoll.spec.trace import CollectiveEntered
+from kvpoll.statemachine.mapping import Sizes
 from kvpoll.statemachine.ranks.host import Host, replica_names
 from kvpoll.statemachine.roles import Collective
 
@@ -107,15 +108,20 @@ class Turns:
         begin()
 
 
+def separate_stages(engine: str, sizes: Sizes) -> int:
+    """How many groups a replica has. Prefill's stages take their own turns; decode's all follow one shared verdict."""
+    return sizes.pp if engine[0] == "P" else 1
+
+
 class Group:
-    """The ranks that take their turns together: those of one pipeline stage, or of a decode replica.
+    """The ranks that take their turns together: those of one prefill stage, or of a decode replica.
 
     name, dp, names: of their replica, and of all its ranks, stage by stage.
     """
 
     def __init__(self, engine: Home, dp: int, pp: int) -> None:
         sizes = engine.shape.sizes
-        width = sizes.cp * sizes.tp
+        width = sizes.cp * sizes.tp * sizes.pp // separate_stages(engine.name, sizes)
         self.dp, self.pp = dp, pp
         self.name = f"{engine.name}/dp{dp}"
         self.names = replica_names(engine.name, sizes, dp)

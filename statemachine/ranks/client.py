@@ -46,12 +46,14 @@ class Entry:
     -1. chunks: how many were sent. unsent: chunks that wait to be computed. progress: the number of completed chunks at
     the last renewal check. is_computing: the engine reports that it is still computing the prompt. doubt: the cause
     with which decode aborted the room before this request came, until decode confirms that it is a retry.
+    prefill_dp: the prefill DP rank that the router has named to both sides, if it has.
     """
 
-    def __init__(self, incarnation: Incarnation, engine: str, admitted_s: float) -> None:
+    def __init__(self, incarnation: Incarnation, engine: str, admitted_s: float, prefill_dp: int | None = None) -> None:
         self.incarnation = incarnation
         self.engine = engine
         self.admitted_s = admitted_s
+        self.prefill_dp = prefill_dp
         self.rejected: str | None = None
         self.doubt: str | None = None
         self.pages: tuple[int, ...] = ()

@@ -88,7 +88,7 @@ class Finder:
         plan, config = self.host.plan(engine), self.rank.config
         known = self._mappings.get(plan)
         if known is None:
-            known = self._mappings[plan] = map_ranks(plan.sizes, config.sizes, config.tp, plan.mla)
+            known = self._mappings[plan] = map_ranks(plan.sizes, config.sizes, config.tp, plan.mla, config.pp)
         return known
 
     def drop(self, engine: str) -> None:
@@ -151,7 +151,14 @@ class Finder:
         plan = self.host.plan(engine)
         dp_ranks, follows = plan.sizes.dp, plan.follows_room
         for entry in entries:
-            facts = (dp_ranks, follows, entry.incarnation.room % dp_ranks)
+            chosen = entry.prefill_dp if dp_ranks > 1 else None
+            if chosen is not None and not 0 <= chosen < dp_ranks:
+                self.host.explain(entry.incarnation, f"the request names dp {chosen}, and prefill has {dp_ranks} ranks")
+                self._fail(entry, "dp_conflict")
+                continue
+            facts = (
+                (dp_ranks, follows, entry.incarnation.room % dp_ranks) if chosen is None else (dp_ranks, True, chosen)
+            )
             state, orders = self.host.machines.resolution.step(Resolution(), "TopologyLearned", facts)
             if orders:
                 asking[entry] = state

@@ -271,13 +271,11 @@ def replica_names(engine: str, sizes: Sizes, dp: int) -> tuple[str, ...]:
 
 def contacts(engine: str, sizes: Sizes, dp: int, mapping: Mapping, with_dummies: bool = True) -> dict[str, int]:
     """The prefill ranks that a decode rank contacts, by name, and their bits. The first one fills the aux row: it is of
-    the last pipeline stage, which has the first token.
+    the last contacted pipeline stage, which has the first token.
     """
     tp_ranks = mapping.tp_ranks[:1] if mapping.has_dummies and not with_dummies else mapping.tp_ranks
-    return {
-        rank_name(engine, sizes, dp, pp, tp): unique_index(sizes, pp, tp)
-        for pp in reversed(range(sizes.pp)) for tp in tp_ranks
-    }  # fmt: skip
+    stages = reversed(range(sizes.pp)) if mapping.stage is None else (mapping.stage,)
+    return {rank_name(engine, sizes, dp, pp, tp): unique_index(sizes, pp, tp) for pp in stages for tp in tp_ranks}
 
 
 def unique_index(sizes: Sizes, pp: int, tp: int, cp: int = 0) -> int:

@@ -105,9 +105,9 @@ class Rank(ABC):
         self.uses.counted(room)
         return room, attempt
 
-    def _admit(self, pair: Pair, engine: str) -> Entry:
+    def _admit(self, pair: Pair, engine: str, prefill_dp: int | None = None) -> Entry:
         """Record a request. A retry that finds its room being aborted waits a moment: the peer has to answer first."""
-        entry = self.entries[pair] = Entry(Incarnation(*pair, self.epoch), engine, self.timers.clock_s())
+        entry = self.entries[pair] = Entry(Incarnation(*pair, self.epoch), engine, self.timers.clock_s(), prefill_dp)
         room = self.rooms.get(pair[0])
         if self.is_draining:
             self._reject(entry, "endpoint_draining")

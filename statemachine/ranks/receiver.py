@@ -69,9 +69,9 @@ class Receiver(Rank):
 
     # -- calls of the engine
 
-    def admit(self, pair: Pair, engine: str) -> Entry:
-        """Start a request whose prompt runs on this prefill engine."""
-        return self._admit(pair, engine)
+    def admit(self, pair: Pair, engine: str, prefill_dp: int | None = None) -> Entry:
+        """Start a request whose prompt runs on this prefill engine, and on this DP rank if the router has named one."""
+        return self._admit(pair, engine, prefill_dp)
 
     def _open(self, entry: Entry) -> None:
         if self.deliver("RequestOpened", entry.incarnation) and entry.rejected is None:

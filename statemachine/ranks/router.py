@@ -164,7 +164,7 @@ class Router:
         known = self._writers_of.get((engine, dp))
         if known is None:
             prefill, decode, mla = self.fleet.prefill.sizes, self.fleet.decode.sizes, self.fleet.mla
-            mappings = [map_ranks(prefill, decode, tp, mla) for tp in range(decode.tp)]
+            mappings = [map_ranks(prefill, decode, tp, mla, pp) for pp in range(decode.pp) for tp in range(decode.tp)]
             known = self._writers_of[engine, dp] = tuple(
                 [tuple(contacts(engine, prefill, dp, mapping, with_dummies=False)) for mapping in mappings]
             )

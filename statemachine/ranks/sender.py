@@ -73,13 +73,13 @@ class Sender(Rank):
 
     # -- calls of the engine
 
-    def admit(self, pair: Pair, is_computing: bool = False) -> Entry:
+    def admit(self, pair: Pair, is_computing: bool = False, prefill_dp: int | None = None) -> Entry:
         """Start a request.
 
         is_computing: the engine computes the prompt before decode gets the request. No timeout runs out until
-        ``computed``, except the overall limit.
+        ``computed``, except the overall limit. prefill_dp: the DP rank that the router has named to both sides.
         """
-        entry = self._admit(pair, self.config.engine)
+        entry = self._admit(pair, self.config.engine, prefill_dp)
         entry.is_computing = is_computing
         return entry
 
@@ -106,7 +106,7 @@ class Sender(Rank):
         if config.sizes.dp == 1:
             return
         dp = decisions.known_rank(profile, config.dp, config.dp_attention)
-        cause = decisions.conflict(profile, own.room, config.sizes.dp, config.follows_room, dp)
+        cause = decisions.conflict(profile, own.room, config.sizes.dp, config.follows_room, dp, entry.prefill_dp)
         if cause is not None:
             self.host.mark(self.node, "dp_conflict")
             self.deliver("DpConflictFound", own, cause)

@@ -253,8 +253,8 @@ def test_both_sides_count_alike(tp: tuple[int, int], pp: int, mla: bool) -> None
 @pytest.mark.parametrize(
     "prefill, decode, problem",
     [
-        (Sizes(), Sizes(cp=2), "decode CP and PP must be 1"),
-        (Sizes(pp=2), Sizes(pp=2), "decode CP and PP must be 1"),
+        (Sizes(), Sizes(cp=2), "decode CP must be 1"),
+        (Sizes(pp=4), Sizes(pp=2), "prefill PP 4 and decode PP 2: decode's must be 1 or equal to prefill's"),
         (Sizes(tp=3), Sizes(tp=2), "prefill TP 3 and decode TP 2: one must divide the other"),
         (Sizes(tp=2), Sizes(tp=3), "prefill TP 2 and decode TP 3: one must divide the other"),
     ],

@@ -265,6 +265,8 @@ class Staging(Run):
         if self.scenario.topology.prefill.sizes.cp > 1:
             told = "--real does not support context parallelism; use cp = 1"
             raise source.error(("topology", "prefill", "cp"), told)
+        if self.scenario.topology.decode.sizes.pp > 1:
+            raise source.error(("topology", "decode", "pp"), "--real does not support decode pipelines; use pp = 1")
         if self.scenario.topology.scheduler != "batch" or not self.scenario.topology.counts_attempts:
             told = "--real runs the batch scheduler, with attempt numbers; remove scheduler and counts_attempts"
             raise source.error(("topology",), told)
