@@ -250,7 +250,7 @@ ON_THE_LINE = [
     ("half a probe", "probes = 2", "probes = 2.5", "", "`probes` must be a non-negative integer, got 2.5"),
     ("workload", '"poisson"', '"poison"', "", "unknown workload 'poison' (did you mean 'poisson'?)"),
     ("workload type", '"poisson"', "[1]", "",
-     "unknown workload '[1]' (valid: mooncake, poisson, requests, synthetic)"),
+     "unknown workload '[1]' (valid: file, mooncake, poisson, requests, synthetic)"),
     ("workload key", "rate_per_s =", "rates_per_s =", "", "unknown key 'rates_per_s' (did you mean 'rate_per_s'?)"),
     ("rate", "rate_per_s = 4", "rate_per_s = -4", "", "`rate_per_s` must be a non-negative number, got -4"),
     ("no rate", "rate_per_s = 4", "rate_per_s = 0", "", "rate_per_s must be above 0"),
@@ -357,7 +357,7 @@ def test_requests_are_checked_one_by_one() -> None:
 def test_a_workload_that_cannot_be_drawn_is_refused_before_it_runs() -> None:
     text = TEXT.replace(POISSON, 'kind = "mooncake"\npath = "no/such/trace"\n')
     line = whole(text, 'path = "no/such/trace"')
-    assert refused(text) == f"here.toml:{line}: path 'no/such/trace' is not a file; give a Mooncake-format trace"
+    assert refused(text) == f"here.toml:{line}: path 'no/such/trace' is not a file; give a workload file"
     text = TEXT.replace(POISSON, 'kind = "mooncake"\npath = 3\n')
     assert refused(text) == f"here.toml:{whole(text, 'path = 3')}: `path` must be text, got 3"
 
