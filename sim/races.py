@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from kvpoll.sim.plan import Plan, Prepared, prepare
 from kvpoll.sim.results import deviations
@@ -11,6 +11,9 @@ from kvpoll.sim.run import Outcome
 from kvpoll.sim.scenario import Expectation, find, load_scenario, names_available
 from kvpoll.spec.protocol import Protocol, load
 from kvpoll.spec.source import BadInput, nearest
+
+FIELD: Final = "field"
+"""The folder of the races that only ``kvpoll reproduce --all`` runs. The demo and the matrix leave them out."""
 
 
 class Row(NamedTuple):
@@ -28,8 +31,13 @@ class Row(NamedTuple):
         return deviations(self.outcome, self.said)
 
 
+def race_names(protocol: Protocol) -> list[str]:
+    """Every scenario that reproduces a known race: those of the demo, then those of further public reports."""
+    return [*_races(protocol), *names_available(FIELD)]
+
+
 def choose(names: Sequence[str], profile: str | None) -> list[Prepared]:
-    """One prepared run for each expectation of these scenarios; without names, of all that have a race."""
+    """One prepared run for each expectation of these scenarios; without names, of the demo's races."""
     protocol = load()
     given = [] if list(names) == ["all"] else names
     chosen = [plan for name in given or _races(protocol) for plan in _plans(name, protocol)]

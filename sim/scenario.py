@@ -81,7 +81,8 @@ class Scenario:
     profile: what it is played under when nobody says otherwise. defects: those that the file brings.
     seed: added to the seed of a run, so that a file can name the chance it needs. requests: those that are listed.
     budget: how many faults of which kind may come, and TOTAL of all: every order of them is explored, one is drawn for
-    a run. order: what happens, step by step (``sim/ordered.py``).
+    a run. order: what happens, step by step (``sim/ordered.py``). analogue: how the scenario differs from its
+    upstream report, if it shares only the symptom.
     """
 
     title: str
@@ -101,6 +102,7 @@ class Scenario:
     requests: tuple[Arrival, ...] | None = None
     budget: Mapping[str, int] = field(default_factory=dict)
     order: tuple[str, ...] = ()
+    analogue: str = ""
 
     @property
     def digest(self) -> str:
@@ -134,7 +136,8 @@ def find(name: str) -> Path:
 
 def names_available(kind: str = "") -> list[str]:
     """The scenarios that come with kvpoll: races, "small" ones of which every order can be explored, "engines",
-    incidents that can be staged on the servers of a real engine, or "up", clusters to watch.
+    incidents that can be staged on the servers of a real engine, "up", clusters to watch, or "field", the races of
+    public reports beyond those of the demo.
     """
     return sorted(path.stem for path in (SCENARIOS / kind).glob("*.toml"))
 
@@ -169,6 +172,7 @@ def parse_scenario(source: Source, protocol: Protocol, name: str) -> Scenario:
         story=data.get("story", "").strip(),
         upstream=data.get("upstream"),
         race=data.get("race"),
+        analogue=data.get("analogue", ""),
         topology=topology,
         timing=Timing(**timing),
         workload=workload,
@@ -186,6 +190,7 @@ def parse_scenario(source: Source, protocol: Protocol, name: str) -> Scenario:
 KEYS: Final = {
     "title": str, "story": str, "upstream": str, "race": str, "profile": str, "seed": int, "topology": dict,
     "workload": dict, "timing": dict, "faults": dict, "order": list, "fault": tuple, "expect": tuple, "defect": dict,
+    "analogue": str,
 }  # fmt: skip
 FAULT: Final = {"kind": str, "target": str, "at_s": float, "for_s": float, "trigger": dict}
 EXPECTATION: Final = {

@@ -8,8 +8,10 @@ from typing import Any, Final
 
 from kvpoll.commands.options import add_changes, add_profile
 from kvpoll.commands.screen import HOLDS, Screen
+from kvpoll.sim.catalogue import known_races, link, not_modelled
 from kvpoll.sim.faults import kinds
 from kvpoll.sim.plan import chosen_profile
+from kvpoll.sim.races import FIELD
 from kvpoll.sim.scenario import find, load_scenario, names_available
 from kvpoll.sim.symptoms import with_names
 from kvpoll.spec.invariants import INVARIANTS
@@ -18,7 +20,7 @@ from kvpoll.spec.source import BadInput, nearest
 
 SECTIONS: Final = ("scenarios", "profiles", "defects", "decisions", "numbers", "invariants", "faults")
 
-MADE_FOR: Final = {"": "run", "small": "explore", "engines": "run --engine", "up": "up"}
+MADE_FOR: Final = {"": "run", "small": "explore", "engines": "run --engine", "up": "up", FIELD: "reproduce"}
 """Kinds of scenarios, and what takes them first of all."""
 
 
@@ -31,7 +33,8 @@ HEADINGS: Final = {
 
 def add(parser: argparse.ArgumentParser) -> None:
     """Its options."""
-    parser.add_argument("sections", nargs="*", metavar="SECTION", help=f"any of {', '.join(SECTIONS)} (default: all)")
+    says = f"any of {', '.join(SECTIONS)} (default: all of these); or `races`, and words to search them for"
+    parser.add_argument("sections", nargs="*", metavar="SECTION", help=says)
     add_profile(parser, "reference", "profile whose defects, decisions and timeouts are shown (default: reference)")
     add_changes(parser)
     parser.epilog = "`numbers` lists the timeouts and limits. `decisions` lists the behaviours that --set can switch."
@@ -39,9 +42,13 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
     """Print the sections that were asked for."""
+    if arguments.sections[:1] == ["races"]:
+        return _races(arguments.sections[1:], arguments.json, screen)
     for name in arguments.sections:
+        if name == "races":
+            raise BadInput("`races` cannot follow another section; run `kvpoll list races [WORD ...]`")
         if name not in SECTIONS:
-            raise BadInput(f"unknown section {name!r}{nearest(name, SECTIONS)}")
+            raise BadInput(f"unknown section {name!r}{nearest(name, (*SECTIONS, 'races'))}")
     protocol = load()
     profile = chosen_profile(protocol, arguments.profile, arguments.defects, arguments.changes)
     protocol = protocol.with_defects(profile.defects)
@@ -57,6 +64,30 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
         screen.table([HEADINGS.get(key, key) for key in section[0]], rows)
         screen.say()
     screen.say(shlex.join(["kvpoll", "list", *arguments.sections, "--profile", profile.name]))
+    return HOLDS
+
+
+def _races(words: list[str], as_json: bool, screen: Screen) -> int:
+    """Print the known races that match all words, and the matching reports that have no scenario."""
+    races = known_races(load())
+    found = [race for race in races if race.matches(words)]
+    texts = ((each, " ".join(each.values()).casefold()) for each in not_modelled())
+    missing = [each for each, text in texts if all(word.casefold() in text for word in words)]
+    if as_json:
+        entries = [{**race._asdict(), "link": link(race.upstream), "command": race.command} for race in found]
+        screen.json({"races": entries, "not_modelled": missing})
+        return HOLDS
+    for race in found:
+        screen.wrap(f"{race.name}: {race.symptom} ({', '.join(race.invariants)})", 0, 4, "bold")
+        if words:
+            screen.wrap(race.cause + (f" An analogue: {race.analogue}." if race.analogue else ""), 4, 4)
+            screen.say(f"    {link(race.upstream)}\n    {race.command}\n")
+    for each in missing:
+        screen.wrap(f"not modelled yet: {each['symptom']} ({link(each['upstream'])})", 0, 4)
+    if words:
+        screen.say(f"{len(found)} of {len(races)} races match {shlex.join(words)}")
+    else:
+        screen.say(f"\n{len(races)} races; add a word to search them and see causes: kvpoll list races abort")
     return HOLDS
 
 

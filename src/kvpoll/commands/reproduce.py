@@ -12,9 +12,10 @@ from kvpoll.commands.run import run_of
 from kvpoll.commands.screen import HOLDS, INTERRUPTED, VIOLATED, Screen, plural, seconds
 from kvpoll.commands.verdict import show_violations
 from kvpoll.moved import forward
-from kvpoll.sim.races import Row, choose
+from kvpoll.sim.races import Row, choose, race_names
 from kvpoll.sim.results import as_object, in_order
 from kvpoll.sim.symptoms import symptom, with_names
+from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
 
 
@@ -22,8 +23,9 @@ def add(parser: argparse.ArgumentParser) -> None:
     """Its options."""
     parser.epilog = "Exit status: 0 if every run matches its scenario's expectation, 1 otherwise."
     parser.add_argument(
-        "names", nargs="*", metavar="NAME", help="scenarios, by name or path (default: all known races)"
+        "names", nargs="*", metavar="NAME", help="scenarios, by name or path (default: the races of `kvpoll demo`)"
     )
+    parser.add_argument("--all", action="store_true", help="run every race of `kvpoll list races`")
     add_profile(parser, None, "run only this profile")
     add_seed(parser)
     add_verbose(parser, "also show a table of all runs, and every broken invariant with its evidence")
@@ -55,7 +57,9 @@ def status(rows: Sequence[Row]) -> int:
 def play(arguments: argparse.Namespace, screen: Screen) -> list[Row]:
     """Run them one after the other. An interrupt ends with the run that it hit, marked as interrupted."""
     runs = []
-    for prepared in choose(arguments.names, arguments.profile):
+    if arguments.all and arguments.names:
+        raise BadInput("--all cannot be combined with scenario names; leave out one or the other")
+    for prepared in choose(race_names(load()) if arguments.all else arguments.names, arguments.profile):
         try:
             runs.append((prepared, run_of(prepared, arguments)))
         except BadInput:
@@ -171,7 +175,7 @@ def as_row(row: Row) -> dict[str, Any]:
 
 
 def _line(arguments: argparse.Namespace) -> str:
-    given = repeated(arguments, "names", "profile", "real", "speed", "transport", "seed")
+    given = repeated(arguments, "names", "all", "profile", "real", "speed", "transport", "seed")
     return shlex.join(["kvpoll", "reproduce", *given])
 
 

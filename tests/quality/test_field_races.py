@@ -1,0 +1,44 @@
+"""Every race of a public report breaks what its file says under its defect, and holds under the reference."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from kvpoll.cli import main
+from kvpoll.reports import race_list
+from kvpoll.sim.races import FIELD, choose
+from kvpoll.sim.results import deviations
+from kvpoll.sim.scenario import names_available
+
+
+@pytest.mark.parametrize("name", names_available(FIELD))
+def test_a_race_breaks_under_its_defect_and_holds_under_the_reference(name):
+    runs = {each.profile.name: (each.run(0)(), each.expectation) for each in choose([name], None)}
+    assert {label: deviations(*run) for label, run in runs.items()} == {label: [] for label in runs}
+    assert runs["reference"][0].holds and any(said.shows for _, said in runs.values())
+
+
+def test_the_page_of_races_is_current():
+    page = (Path(__file__).parents[2] / "docs" / "races.md").read_text(encoding="utf-8")
+    assert page == race_list.refreshed(page), "run make docs"
+
+
+@pytest.mark.parametrize(
+    ("words", "found", "not_found"),
+    [
+        (["ABORT", "write"], "sglang-24527", "sglang-25125"),
+        (["s1"], "sglang-38961", "sglang-24223"),
+        (["sglang#21477"], "memory-late", "slow-server"),
+    ],
+)
+def test_races_are_found_by_words_invariants_and_reports(words, found, not_found, capsys):
+    assert main(["list", "races", *words, "--json"]) == 0
+    races = {race["name"]: race for race in json.loads(capsys.readouterr().out)["races"]}
+    assert races[found]["command"] == f"kvpoll reproduce {found}" and not_found not in races
+
+
+def test_reproduce_all_takes_in_the_field_races(capsys):
+    assert main(["reproduce", "--all", "--profile", "reference+router-waits-for-both-legs", "--json"]) == 0
+    assert [row["scenario"] for row in json.loads(capsys.readouterr().out)["rows"]] == ["sglang-28651", "sglang-36033"]
+    assert main(["reproduce", "--all", "happy"]) == 2
