@@ -48,8 +48,8 @@ help:
 	@echo 'make attack        rerun the attacks that once broke the runtime (ARGS="d12 d21" selects)'
 	@echo 'make soak          100,000 requests through real processes under faults (ARGS="--requests 5000")'
 	@echo 'make delays        quick and slow tests with random thread delays (DELAY_S=0.3, OF=engines)'
-	@echo 'make figures       draw every race before and after its fix, into reports/figures'
-	@echo 'make docs          generate docs/protocol.md, docs/diagrams and docs/commands.md'
+	@echo 'make figures       draw every race before and after its fix, into reports/figures (needs chromium)'
+	@echo 'make docs          generate docs/protocol.md, docs/diagrams, docs/commands.md and the table of docs/races.md'
 	@echo 'make matrix        check every invariant under every profile, into reports/matrix.md (15+ minutes)'
 	@echo 'make mutants       check that each invariant catches a deliberate mistake'
 	@echo 'make tlc           check a pair of ranks with TLC and compare with the explorer (ARGS="sglang-0.5.23")'
@@ -76,10 +76,13 @@ delays: $(FULL_STAMP)
 figures: $(FULL_STAMP)
 	@$(RUN) kvpoll.reports.races reports/figures
 	@$(RUN) kvpoll.commands.picture reports/figures
+	@$(RUN) kvpoll view sglang-24772 --out out/race.html
+	@$(RUN) kvpoll.reports.viewer.screenshot out/race.html reports/figures/view.png
 
 docs: $(FULL_STAMP)
 	@$(RUN) kvpoll.reports.diagrams
 	@$(RUN) kvpoll.commands.reference docs/commands.md
+	@$(RUN) kvpoll.reports.race_list docs/races.md
 
 matrix: $(FULL_STAMP)
 	@$(RUN) kvpoll.reports.matrix reports $(ARGS)

@@ -1,6 +1,7 @@
 // Paints the visible part of a pane's lanes on its canvas: faults, states, page ownership, arrows and event marks.
 
 const POLL_WIDTH = 13, LEASE_WIDTH = 5, HOLD_WIDTH = 2;
+const ARROWS_PER_PIXEL = 8; // an overview draws a sample of the arrows that arrived, and all others
 const BARS_WIDTH = POLL_WIDTH + LEASE_WIDTH + HOLD_WIDTH + 4;
 
 class LanePainter {
@@ -15,13 +16,14 @@ class LanePainter {
     const style = getComputedStyle(canvas), names = ["paper", "ink", "quiet", "rule", "accent", "alarm", "fault", "fault-band", "http"];
     this.colour = Object.fromEntries(names.map(name => [name, style.getPropertyValue(`--${name}`)]));
     this.columns = new Map(pane.lanes.map((lane, column) => [lane, column]));
-    this.painted = new Set();
+    this.lastMarkY = this.run.lanes.map(() => ({}));
   }
 
   paint() {
     this.lifelines();
     this.pane.barRequests().forEach((request, slot) => this.bars(request, slot));
-    for (const link of this.pane.links) this.arrow(link);
+    const {links, zoom} = this.pane, stride = Math.ceil(1 / zoom / ARROWS_PER_PIXEL);
+    links.forEach((link, nth) => (nth % stride === 0 || link.outcome !== "arrived") && this.arrow(link));
     const {events} = this.pane;
     for (let row = this.pane.rowAt(this.top - 10); row < events.length && this.pane.rowY(row) < this.bottom + 10; row++) {
       for (const lane of events[row].node.lanes) this.mark(events[row], lane, this.pane.rowY(row) - this.top);
@@ -36,15 +38,10 @@ class LanePainter {
 
   /** The visible part of something that lasts, as [y, height] on the canvas, or null. */
   extent({begin, end}, least = 2) {
-    const from = this.pane.eventY(begin), to = Math.max(this.pane.eventY(end), from + least);
+    const {pane} = this, from = pane.placeY(pane.placeOf(begin)), to = Math.max(pane.placeY(pane.placeOf(end)), from + least);
     if (to < this.top || from > this.bottom) return null;
     const y = Math.max(from - this.top, -2);
     return [y, Math.min(to, this.bottom + 2) - this.top - y];
-  }
-
-  /** False if the same thing was painted at the same pixels before, which keeps a zoomed-out run fast. */
-  isNew(key) {
-    return this.painted.size < this.painted.add(key).size;
   }
 
   lifelines() {
@@ -102,15 +99,13 @@ class LanePainter {
 
   arrow(link) {
     const {pen, colour, pane} = this, isPending = link.outcome === "pending";
-    const y0 = pane.eventY(link.begin) - this.top, y1 = isPending ? y0 + 12 : pane.eventY(link.end) - this.top;
+    const y0 = pane.placeY(link.from) - this.top, y1 = isPending ? y0 + 12 : pane.placeY(link.to) - this.top;
     if (y1 < -10 || y0 > this.bottom - this.top + 10) return;
-    const cell = pane.zoom < 1 ? 4 : 1; // in an overview, one arrow stands for all alike ones within 16 pixels
-    if (!this.isNew(`${link.kind} ${link.source} ${link.target} ${link.outcome} ${y0 >> cell} ${y1 >> cell}`)) return;
     const x0 = this.x(link.source), x1 = this.x(link.target), isWrite = link.kind === "write";
     const isSelected = pane.selected.index === link.begin || (!isPending && pane.selected.index === link.end);
     pen.strokeStyle = pen.fillStyle = {message: colour.ink, request: colour.http, write: colour.accent}[link.kind];
     pen.lineWidth = (isWrite ? 3.5 : 1) + (isSelected ? 1.2 : 0);
-    pen.globalAlpha = isSelected ? 1 : pane.zoom < 1 ? 0.06 : pane.zoom < 4 ? 0.3 : isWrite ? 0.6 : 0.8;
+    pen.globalAlpha = isSelected ? 1 : pane.zoom < 1 ? 0.1 : pane.zoom < 4 ? 0.3 : isWrite ? 0.6 : 0.8;
     pen.setLineDash(link.kind === "request" ? [4, 3] : []);
     const stopsShort = isPending || link.outcome === "lost";
     const turn = [stopsShort ? x0 + (x1 - x0) * 0.8 : x1, link.kind === "request" ? (y0 + y1) / 2 : y1];
@@ -147,7 +142,8 @@ class LanePainter {
   }
 
   mark({note}, lane, y) {
-    if (!this.columns.has(lane) || !this.isNew(`${lane} ${note.tone} ${y >> 1}`)) return;
+    if (!this.columns.has(lane) || y - this.lastMarkY[lane][note.tone] < 3) return; // it would cover its like
+    this.lastMarkY[lane][note.tone] = y;
     const {pen, colour} = this, x = this.x(lane);
     if (note.type === "NodeStopped") return this.cross(x, y, colour.ink);
     pen.fillStyle = {violation: colour.alarm, trouble: colour.alarm, fault: colour.fault, step: colour.ink}[note.tone] ?? colour.quiet;

@@ -69,7 +69,8 @@ class Shown:
             return index, f"{self.name} does not explain {events[index].fact} on {events[index].node}: {why}."
         results = [event.ok for event in events if isinstance(event, trace.Resulted)]
         served = f"; {sum(results):,} of {len(results):,} requests succeed" if results else ""
-        return None, f"No invariant is violated{served}."
+        where = f" in these {len(events):,} events" if self.notices else ""
+        return None, f"No invariant is violated{where}{served}."
 
     def named(self, text: str) -> str:
         """The text with request names in place of "room 7 (attempt 0)", as on the rest of the page."""

@@ -37,7 +37,8 @@ class Pane {
     this.indexes = events.map(event => event.index);
     this.places = events.map((event, row) => this.byOrder || !duration ? row : (event.t - start) / duration * (events.length - 1));
     const shown = new Set(this.indexes), lanes = new Set(this.lanes);
-    this.links = this.run.links.filter(link => shown.has(link.begin) && lanes.has(link.source) && lanes.has(link.target));
+    this.links = this.run.links.filter(link => shown.has(link.begin) && lanes.has(link.source) && lanes.has(link.target))
+      .map(link => ({...link, from: this.placeOf(link.begin), to: this.placeOf(link.end)}));
     this.row = Math.max(0, Math.min(countBelow(this.indexes, index), events.length - 1));
     this.setZoom(this.zoom);
   }
@@ -59,12 +60,15 @@ class Pane {
     return countBelow(this.places, (y - MARGIN) / this.zoom);
   }
 
-  /** Where an event is. One that is filtered out lies between its visible neighbours. */
-  eventY(index) {
-    const row = countBelow(this.indexes, index);
-    if (this.indexes[row] === index) return this.rowY(row);
-    if (row === this.events.length) return this.rowY(row - 1) + MARGIN;
-    return row ? (this.rowY(row - 1) + this.rowY(row)) / 2 : 0;
+  /** Where an event is, before zooming. One that is filtered out lies between its visible neighbours. */
+  placeOf(index) {
+    const row = countBelow(this.indexes, index), {places} = this;
+    if (this.indexes[row] === index) return places[row];
+    return ((places[row - 1] ?? -Infinity) + (places[row] ?? Infinity)) / 2;
+  }
+
+  placeY(place) {
+    return Math.max(0, Math.min(MARGIN + place * this.zoom, 2 * MARGIN + this.places.at(-1) * this.zoom));
   }
 
   /** Sets the pixels per event, between fitting the whole run and the largest useful size. */

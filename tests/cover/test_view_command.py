@@ -123,6 +123,7 @@ def test_bad_input_gets_one_line_and_writes_nothing(words, error, capsys):
 @pytest.mark.parametrize(
     "words",
     [
+        ["run", *BUGGY],
         ["validate", "race.jsonl"],
         ["explore", "one-room-small", "--defect", "set-up-overwrites-failed", "--states", "3000"],
     ],

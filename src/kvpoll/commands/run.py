@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import shlex
 from collections.abc import Iterator
 from pathlib import Path
 from typing import IO, Any
@@ -25,7 +26,7 @@ from kvpoll.commands.options import (
 )
 from kvpoll.commands.plan import plan_of
 from kvpoll.commands.screen import HOLDS, INTERRUPTED, VIOLATED, Advance, Screen, plural
-from kvpoll.commands.verdict import show_answers, show_violations
+from kvpoll.commands.verdict import show_answers, show_view_command, show_violations
 from kvpoll.sim.faults import FOR_EVER_S, Fault
 from kvpoll.sim.plan import FAULT_MODES, MAIN, SWARM, Prepared, prepare
 from kvpoll.sim.results import by_count, by_time, deviations
@@ -160,7 +161,19 @@ def show(prepared: Prepared, outcome: Outcome, record: Path | None, screen: Scre
     elif record is not None:
         screen.say(f"trace of all processes written to {record}; `kvpoll validate {record}` checks it")
     _show_verdict(outcome, prepared, screen)
+    if not outcome.holds:
+        _show_how_to_view(prepared, outcome, record, screen)
     screen.say(outcome.line)
+
+
+def _show_how_to_view(prepared: Prepared, outcome: Outcome, record: Path | None, screen: Screen) -> None:
+    """A simulation can be viewed by repeating it; a run on real processes only from its trace."""
+    if outcome.line == prepared.plan.line(int(outcome.seed)):
+        show_view_command(outcome.line, screen)
+    elif record is not None:
+        show_view_command(shlex.join(["kvpoll", "validate", str(record)]), screen)
+    else:
+        screen.say("to see it: add --record FILE, then run `kvpoll view FILE`")
 
 
 def _show_faults(outcome: Outcome, screen: Screen) -> None:
