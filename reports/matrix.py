@@ -7,6 +7,7 @@ the simulator before it is written down.
 
 from __future__ import annotations
 
+import functools
 import gc
 import hashlib
 import json
@@ -83,7 +84,7 @@ def _is_reference(task: Task) -> bool:
     return task.profile.startswith("reference")
 
 
-def perform(task: Task) -> dict[str, Any]:
+def perform(task: Task, states: int = STATES) -> dict[str, Any]:
     """What came of one: steps (or seconds) until each broken invariant, and why others could not be judged."""
     protocol = load()
     scenario = load_scenario(find(task.scenario), protocol)
@@ -97,7 +98,7 @@ def perform(task: Task) -> dict[str, Any]:
         broken = {name: round(violated.t, 3) for name, violated in outcome.violations.items()}
         judged = [name for name, (_, is_judged) in CLOCKED.items() if any(map(is_judged, events))]
         return {**task._asdict(), "broken": broken, "judged": judged}
-    limits = Limits(steps=STEPS_OF_REFERENCE) if _is_reference(task) else Limits(STATES)
+    limits = Limits(steps=STEPS_OF_REFERENCE) if _is_reference(task) else Limits(states)
     explored = explore(scenario, protocol, profile, limits)
     gc.collect()
     dreamt = [name for name, each in explored.broken.items() if write(protocol, explored, each) is None]
@@ -110,6 +111,18 @@ def perform(task: Task) -> dict[str, Any]:
         "not_played": dreamt,
         "unjudged": dict(explored.unjudged),
     }
+
+
+def perform_all(
+    todo: Sequence[Task], jobs: int, states: int, advance: Callable[[int, int], None]
+) -> list[dict[str, Any]]:
+    """The results of some tasks, in their order. ``advance`` is called with how many are done, and of how many."""
+    found = []
+    with multiprocessing.get_context("fork").Pool(jobs) as pool:
+        for result in pool.imap(functools.partial(perform, states=states), todo):
+            found.append(result)
+            advance(len(found), len(todo))
+    return found
 
 
 def make(folder: Path, names: Sequence[str], jobs: int) -> dict[str, Any]:

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 
+from kvpoll.compat.runtime import profile_with_rules
 from kvpoll.runtime.addresses import WILDCARDS, advertised, is_loopback, parse_address, parse_host, resolve
 from kvpoll.runtime.pools.aux_row import ROW_BYTES
 from kvpoll.runtime.pools.layout import Layout
@@ -44,6 +45,8 @@ class Settings:
     bootstrap server. Both may be left out on loopback, where this user's processes share them in a file (``own_host``).
     monitored: check the invariants on what this rank does, as it does it. trace: what happens is written here, or to
     another file beside it where one is.
+
+    From release 324105f: rules become part of ``profile``. destinations has no effect, since decode reports it.
     """
 
     layout: Layout
@@ -68,6 +71,12 @@ class Settings:
     secret: bytes | None = field(default=None, repr=False)
     monitored: bool = False
     trace: Path | str | None = None
+    rules: dict[str, Any] = field(default_factory=dict)
+    destinations: int = 1
+
+    def __post_init__(self) -> None:
+        if self.rules:
+            object.__setattr__(self, "profile", profile_with_rules(self.profile, self.rules))
 
 
 def resolved(settings: Settings) -> Settings:

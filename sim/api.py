@@ -67,10 +67,13 @@ def run(
 
 def explore(
     scenario: ScenarioLike = SMALL, *, states: int = Limits.states, memory_gib: float = Limits.memory_bytes / 2**30,
+    only: Sequence[str] = (), depth: int | None = None, first: bool = False, liveness: bool = True,
     progress: Callable[[SearchProgress], bool | None] | None = None, **options: Unpack[Options],
 ) -> ExploreResult:  # fmt: skip
     """Check every interleaving of a small scenario, up to a number of states and an amount of memory.
 
+    only: check just these invariants. depth: stop after so many steps. first: stop at the first depth at which anything
+    breaks. liveness: False saves the memory of the state graph, and checks safety only.
     ``progress`` is called during the search and stops it by returning True. Raises BadInput.
     """
     for name in options.keys() & {"workload", "time_unit", "minutes", "faults"}:
@@ -80,7 +83,10 @@ def explore(
     def tell(now: SearchProgress, running: Search) -> None:
         running.stop = progress is not None and bool(progress(now))
 
-    limits, known = Limits(states, int(memory_gib * 2**30)), prepared.protocol.invariants
+    known = prepared.protocol.invariants
+    for name in only:
+        _require_invariant(name, known)
+    limits = Limits(states, math.inf, int(memory_gib * 2**30), liveness, depth or math.inf, first, tuple(only) or None)
     explored = search(prepared.scenario, prepared.protocol, prepared.profile, limits, tell)
     found = tuple(
         Counterexample(Violation.of(known, broken.invariant, broken.text), order_of(broken.prefix))
@@ -89,6 +95,8 @@ def explore(
     words = ["kvpoll", "explore", *prepared.plan.words]
     words += [] if states == Limits.states else ["--states", str(states)]
     words += [] if limits.memory_bytes == Limits.memory_bytes else ["--memory", f"{memory_gib:g}"]
+    words += [word for name in only for word in ("--invariant", name)] + ["--max-depth", str(depth)] * bool(depth)
+    words += ["--first"] * first + ["--no-liveness"] * (not liveness)
     return ExploreResult(prepared, explored, found, shlex.join(words))
 
 
@@ -104,14 +112,18 @@ def shrink(
     if isinstance(failure, RunResult):
         seed, failure = int(failure.outcome.seed), failure.prepared
     prepared, tell = _prepared(failure, options), progress or (lambda what, tried, best: None)
-    known = prepared.protocol.invariants
-    if invariant is not None and invariant not in known:
-        raise BadInput(f"--invariant: unknown invariant {invariant!r}{nearest(invariant.upper(), known)}")
+    if invariant is not None:
+        _require_invariant(invariant, prepared.protocol.invariants)
     original = prepared.run(seed)
     judge = Judge(original, invariant)
     before = size_of(judge.document, judge)
     shrunk = minimize(judge, tell, budget_s)
     return ShrinkResult(prepared, original.line, judge, shrunk, before, size_of(shrunk.document, judge))
+
+
+def _require_invariant(name: str, known: Mapping[str, Invariant]) -> None:
+    if name not in known:
+        raise BadInput(f"--invariant: unknown invariant {name!r}{nearest(name.upper(), known)}")
 
 
 def _prepared(scenario: ScenarioLike, options: Options) -> Prepared:

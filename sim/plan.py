@@ -109,6 +109,10 @@ class Prepared:
 
     def run(self, seed: int, **more: Any) -> Run:
         """The run of one seed; ``more`` are further fields of Run (trace, record, collect, progress)."""
+        if self.scenario.has_moves:
+            told = "the moves of [schedule] belong to the hand-written models of release 324105f, which are gone"
+            fix = f"`kvpoll explore {shlex.quote(self.plan.scenario)}` finds this counterexample again and writes it"
+            raise self.scenario.source.error(("schedule",), f"{told}; {fix} as a scenario that runs")
         line = self.plan.line(seed)
         faults = self.faults(seed)
         given = {"arrivals": self.arrivals, "faults": faults, **more}
@@ -191,7 +195,7 @@ def prepare(plan: Plan, invariants: Sequence[Invariant] = (), text: str | None =
     if plan.minutes is not None:
         timing = replace(scenario.timing, hostile_s=plan.minutes * 60)
         scenario = replace(scenario, timing=timing)
-    plan = replace(plan, profile=plan.profile or scenario.profile)
+    plan = replace(plan, profile=scenario.profile_named(plan.profile or scenario.profile))
     protocol = protocol.with_defects(scenario.defects)
     profile = chosen_profile(protocol, str(plan.profile), plan.defects, plan.changes, path.parent)
     file = scenario.workload if plan.trace is None else WorkloadFile(plan.trace)

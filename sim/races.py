@@ -43,7 +43,8 @@ def choose(names: Sequence[str], profile: str | None) -> list[Prepared]:
     chosen = [plan for name in given or _races(protocol) for plan in _plans(name, protocol)]
     if profile is not None:
         known = {str(plan.profile) for plan in chosen}
-        chosen = [plan for plan in chosen if plan.profile == profile]
+        scenarios = {plan.scenario: load_scenario(find(plan.scenario), protocol) for plan in chosen}
+        chosen = [plan for plan in chosen if plan.profile == scenarios[plan.scenario].profile_named(profile)]
         if not chosen:
             raise BadInput(
                 f"--profile: none of these scenarios has an expectation for {profile!r}{nearest(profile, known)}"

@@ -6,6 +6,7 @@ cause and the nearest valid name.
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 import hashlib
 import math
@@ -18,11 +19,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
+from kvpoll.compat.scenarios import upgraded
 from kvpoll.sim.faults import FOR_EVER_S, Fault, Kind, draw_fault, kinds
 from kvpoll.sim.ordered import is_known
 from kvpoll.sim.topology import CHOICES, TRANSPORTS, Topology
 from kvpoll.sim.triggers import check_trigger
-from kvpoll.sim.workload import Arrival, WorkloadFile, fixed, poisson, synthetic
+from kvpoll.sim.workload import Arrival, WorkloadFile, bursts, fixed, poisson, synthetic
 from kvpoll.sim.workload_formats import TIME_UNITS, TOKENS_MAX
 from kvpoll.spec.defects import Defect
 from kvpoll.spec.protocol import REFERENCE, Profile, Protocol, labelled
@@ -50,6 +52,7 @@ class Expectation:
 
     In a file `shows` lists what the race is about and `follows` what else breaks in its wake; both together are
     ``violates``. Neither means that every invariant holds; `follows = ["*"]`, that anything else may break too.
+    label: a name under which --profile finds it.
     """
 
     profile: Profile
@@ -57,6 +60,7 @@ class Expectation:
     violates: tuple[str, ...]
     marks: tuple[str, ...]
     causes: tuple[str, ...]
+    label: str = ""
 
 
 @dataclass(frozen=True)
@@ -82,7 +86,8 @@ class Scenario:
     seed: added to the seed of a run, so that a file can name the chance it needs. requests: those that are listed.
     budget: how many faults of which kind may come, and TOTAL of all: every order of them is explored, one is drawn for
     a run. order: what happens, step by step (``sim/ordered.py``). analogue: how the scenario differs from its
-    upstream report, if it shares only the symptom.
+    upstream report, if it shares only the symptom. has_moves: the file is a counterexample of release 324105f, whose
+    moves only that release's models could play.
     """
 
     title: str
@@ -102,6 +107,7 @@ class Scenario:
     requests: tuple[Arrival, ...] | None = None
     budget: Mapping[str, int] = field(default_factory=dict)
     order: tuple[str, ...] = ()
+    has_moves: bool = False
     analogue: str = ""
 
     @property
@@ -117,6 +123,11 @@ class Scenario:
         left = [kind for kind, count in sorted(self.budget.items()) if kind != TOTAL for _ in range(count)]
         drawn = rng.sample(left, min(self.budget[TOTAL], len(left)))
         return tuple(draw_fault(rng, known[kind], self.topology, self.timing.hostile_s) for kind in drawn)
+
+    def profile_named(self, name: str) -> str:
+        """The profile that --profile means: that of the expectation with this label, or else ``name`` itself."""
+        is_plain = any(said.profile.name == name for said in self.expectations)
+        return next((said.profile.name for said in self.expectations if said.label == name and not is_plain), name)
 
     def expectation(self, profile: str) -> Expectation | None:
         """What the file says of the profile of that name."""
@@ -149,7 +160,8 @@ def load_scenario(path: Path, protocol: Protocol) -> Scenario:
 
 def parse_scenario(source: Source, protocol: Protocol, name: str) -> Scenario:
     """Check a parsed scenario. Raises BadInput at the offending line."""
-    data = source.data
+    has_moves, source = "schedule" in source.data, copy.copy(source)
+    data = source.data = upgraded(source, SCENARIOS / "small")
     source.require_forms((), data, KEYS, ("title", "workload"), "a scenario")
     topology, timing = _topology(source), data.get("timing", {})
     source.require_forms(("timing",), timing, _scalars(Timing))
@@ -184,6 +196,7 @@ def parse_scenario(source: Source, protocol: Protocol, name: str) -> Scenario:
         requests=tuple(workload(random.Random(0), math.inf)) if is_listed else None,
         budget=_budget(source, faults, topology, len(data["workload"]["requests"]) if is_listed else 2),
         order=_order(source, topology),
+        has_moves=has_moves,
     )
 
 
@@ -195,7 +208,7 @@ KEYS: Final = {
 FAULT: Final = {"kind": str, "target": str, "at_s": float, "for_s": float, "trigger": dict}
 EXPECTATION: Final = {
     "profile": str, "defects": list, "decisions": dict, "numbers": dict, "shows": list, "follows": list, "marks": list,
-    "causes": list,
+    "causes": list, "label": str,
 }  # fmt: skip
 
 
@@ -352,7 +365,8 @@ def _expectation(source: Source, place: Place, entry: Mapping[str, Any], protoco
                 raise source.error((*place, key), f"unknown invariant {name!r}; add yours with --check FILE.py:{name}")
         source.require_known((*place, key), entry.get(key, ()), (*protocol.invariants, *others), "invariant")
     shows, follows = tuple(entry.get("shows", ())), tuple(entry.get("follows", ()))
-    return Expectation(profile, shows, shows + follows, tuple(entry.get("marks", ())), tuple(entry.get("causes", ())))
+    marks, causes = tuple(entry.get("marks", ())), tuple(entry.get("causes", ()))
+    return Expectation(profile, shows, shows + follows, marks, causes, entry.get("label", ""))
 
 
 # ---------------------------------------------------------------------------------------------------- workloads
@@ -360,10 +374,14 @@ def _expectation(source: Source, place: Place, entry: Mapping[str, Any], protoco
 WORKLOADS: Final[dict[str, dict[str, type]]] = {
     "requests": {"requests": tuple},
     "poisson": {"rate_per_s": float, "input_tokens": int, "output_tokens": int, "until_s": float},
+    "bursts": {
+        "rate_per_s": float, "burst_rate_per_s": float, "burst_s": float, "period_s": float, "input_tokens": int,
+        "output_tokens": int, "until_s": float,
+    },
     "synthetic": {},
     "file": {"path": str, "time_unit": str},
     "mooncake": {"path": str, "time_unit": str},  # the released name of "file"
-}
+}  # fmt: skip
 REQUEST: Final = {"at_s": float, "input_tokens": int, "output_tokens": int, "leaves_at_s": float, "room": int}
 
 
@@ -372,7 +390,7 @@ def _workload(source: Source, entry: Mapping[str, Any]) -> Callable[[random.Rand
     kind = _kind(source, place, entry, WORKLOADS, "workload")
     forms = {"kind": str, **WORKLOADS[kind]}
     source.require_forms(place, entry, forms, forms.keys() - {"until_s", "time_unit"}, f"workload {kind!r}")
-    _require_above_0(source, place, entry, ())
+    _require_above_0(source, place, entry, ("rate_per_s",) if kind == "bursts" else ())
     _require_token_limit(source, place, entry)
     if kind == "requests":
         return _listed(source, entry["requests"])
@@ -384,10 +402,15 @@ def _workload(source: Source, entry: Mapping[str, Any]) -> Callable[[random.Rand
         source.require_known((*place, "time_unit"), [entry.get("time_unit", "s")], TIME_UNITS, "time unit")
         return WorkloadFile(entry["path"], entry.get("time_unit"))
     lengths, rate = fixed(entry["input_tokens"], entry["output_tokens"]), entry["rate_per_s"]
+    if kind == "bursts" and entry["period_s"] <= entry["burst_s"]:
+        raise source.error((*place, "period_s"), f"period_s must be above burst_s ({entry['burst_s']!r})")
 
     def draw(rng: random.Random, until_s: float) -> list[Arrival]:
+        until_s = min(until_s, entry.get("until_s", math.inf))
         with source.blames((*place, "rate_per_s")):
-            return poisson(rng, rate, min(until_s, entry.get("until_s", math.inf)), lengths)
+            if kind == "poisson":
+                return poisson(rng, rate, until_s, lengths)
+            return bursts(rng, rate, entry["burst_rate_per_s"], entry["burst_s"], entry["period_s"], until_s, lengths)
 
     return draw
 

@@ -23,6 +23,20 @@ def open_store(
     """
     if name is None:
         return {}, [], lambda record: None
+    text, write = append_to(name)
+
+    def add(record: Mapping[str, Any]) -> None:
+        if record.get("verdict") != CRASHED:
+            write(record)
+
+    store = read_store(text, name, identity)
+    if store.header is not None:
+        add(store.header)
+    return store.current.results, store.earlier, add
+
+
+def append_to(name: str) -> tuple[bytes, Callable[[Mapping[str, Any]], None]]:
+    """Lock a file of JSON lines. Returns its content and a function that appends a line. Raises BadInput."""
     try:
         Path(name).parent.mkdir(parents=True, exist_ok=True)
         if Path(name).exists() and not Path(name).is_file():  # a device may never end
@@ -32,17 +46,15 @@ def open_store(
     except OSError as error:
         told = "another kvpoll is writing to it" if isinstance(error, BlockingIOError) else error.strerror
         raise BadInput(f"{name}: cannot be used as a store: {told}; choose another --store") from None
-
-    def add(record: Mapping[str, Any]) -> None:
-        if record.get("verdict") != CRASHED:
-            file.write(json.dumps(record, separators=(",", ":")).encode() + b"\n")
-
     text = Path(name).read_bytes()
-    store = read_store(text, name, identity)
-    file.truncate(text.rfind(b"\n") + 1)  # a line that a crash has cut off
-    if store.header is not None:
-        add(store.header)
-    return store.current.results, store.earlier, add
+    cut_off = [text.rfind(b"\n") + 1]
+
+    def write(record: Mapping[str, Any]) -> None:
+        if cut_off:  # a line that a crash has cut off is dropped only once the caller has accepted the file
+            file.truncate(cut_off.pop())
+        file.write(json.dumps(record, separators=(",", ":")).encode() + b"\n")
+
+    return text, write
 
 
 def opened(

@@ -100,6 +100,24 @@ def poisson(rng: random.Random, rate_per_s: float, duration_s: float, lengths: L
     return [lengths.arrival(rng, t) for t in _times(rng, rate_per_s, 0.0, duration_s)]
 
 
+def bursts(
+    rng: random.Random, quiet_rate_per_s: float, burst_rate_per_s: float, burst_s: float, period_s: float,
+    duration_s: float, lengths: Lengths,
+) -> list[Arrival]:  # fmt: skip
+    """Poisson arrivals whose rate is higher for the last ``burst_s`` of every period. The quiet rate may be 0."""
+    periods, windows = duration_s / period_s, ((quiet_rate_per_s, period_s - burst_s), (burst_rate_per_s, burst_s))
+    expected = periods * sum(rate_per_s * window_s for rate_per_s, window_s in windows)
+    _require_limit(max(expected, periods), f"bursts every {period_s:g} s for {duration_s:g} s")
+    arrivals: list[Arrival] = []
+    start_s = 0.0
+    while start_s < duration_s:
+        for rate_per_s, window_s in windows:
+            times = _times(rng, rate_per_s, start_s, min(start_s + window_s, duration_s)) if rate_per_s else ()
+            arrivals += [lengths.arrival(rng, t) for t in times]
+            start_s += window_s
+    return arrivals
+
+
 def _require_limit(requests: float, what: str) -> None:
     if requests > REQUESTS_MAX:
         told = f"a run simulates at most {REQUESTS_MAX:,}; lower the rate or the duration"

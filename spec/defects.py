@@ -8,7 +8,8 @@
 
 A row with ``-`` must stand in the tables and is taken out. A row with ``+`` stands where the row before it was taken
 out, else before all others of its cell; one without guards replaces what the protocol says there. ``decisions`` and
-``numbers`` are chosen otherwise; ``states`` and ``leases`` of a role are those that only the defect knows.
+``numbers`` are chosen otherwise; ``states`` and ``leases`` of a role are those that only the defect knows, and so
+are the failure causes in ``causes``.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from kvpoll.spec.tables import PAIRS, Key, Role, check_line, closed, ignoring, k
 
 SHIPPED: Final = Path(__file__).with_name("defects")
 
-_KEYS = {"title": str, "source": str, "breaks": list, "decisions": dict, "numbers": dict}
+_KEYS = {"title": str, "source": str, "breaks": list, "causes": list, "decisions": dict, "numbers": dict}
 
 
 @dataclass(frozen=True)

@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
+from kvpoll.compat.rules import RULES, rules_among
 from kvpoll.spec.defects import SHIPPED, Defect, patched, read_defect
 from kvpoll.spec.invariants import INVARIANTS, Bounds, Invariant
 from kvpoll.spec.rows import WORDS
@@ -142,6 +143,11 @@ class Protocol:
     profiles: Mapping[str, Profile]
     invariants: Mapping[str, Invariant] = field(default_factory=lambda: INVARIANTS, repr=False)
 
+    @property
+    def roles(self) -> Mapping[str, Role]:
+        """The tables of the reference, by role."""
+        return self.profiles[REFERENCE].roles
+
     def profile(self, label: str) -> Profile:
         """The profile of that name, with the changes that the label adds. Raises BadInput."""
         name, _, more = label.partition("+")
@@ -157,8 +163,24 @@ class Protocol:
         """A profile with more defects in it, and with other decisions and numbers. Raises BadInput."""
         known = {defect.name for defect in profile.defects}
         profile = profile.with_defects(self.defect(name) for name in defects if name not in known)
-        read = {key: self.value(key, given) for key, given in (values or {}).items()}
+        rules = rules_among(values or {})
+        for rule, value in rules.items():
+            profile = self._with_rule(profile, rule, value)
+        read = {key: self.value(key, given) for key, given in (values or {}).items() if key not in rules}
         return profile.with_values({key: value for key, value in read.items() if profile.values[key] != value})
+
+    def _with_rule(self, profile: Profile, rule: str, value: str) -> Profile:
+        """A profile with a rule of release 324105f set, which adds one defect or takes one out. Raises BadInput."""
+        if value not in RULES[rule]:
+            raise BadInput(f"{rule} cannot be {value!r}{nearest(value, RULES[rule])}")
+        wanted = RULES[rule][value]
+        defects = [each for each in profile.defects if each.name == wanted or each.name not in RULES[rule].values()]
+        defects += [self.defect(wanted)] if wanted and wanted not in (each.name for each in defects) else []
+        if tuple(defects) == profile.defects:
+            return profile
+        built = self.profiles[REFERENCE].with_defects(defects).with_values(profile.chosen)
+        parts = {name: getattr(built, name) for name in ("defects", "chosen", "values", "roles")}
+        return dataclasses.replace(profile, name=labelled(profile.name, [f"{rule}={value}"]), **parts)
 
     def bounds_of(self, profile: Profile) -> Bounds:
         """The bounds of the invariants for a run: longer by as much as it has raised the timeouts of its profile."""
@@ -214,6 +236,7 @@ class Protocol:
             rows += [line.row for shipped in self.defects.values() for _, line in shipped.lines.get(role, ())]
             for kind, words in WORDS.items():
                 known = {word for row in rows for word in words(row)}
+                known |= set(defect.entry.get("causes", ()) if kind == "cause" else ())
                 for _, line in lines:
                     source.require_known(line.place, words(line.row), known, f"{kind} of a {role}")
 

@@ -20,8 +20,12 @@ from typing import IO, Any, ClassVar, Final, Literal, NamedTuple, Self, Union
 
 import msgspec
 
+from kvpoll.compat.traces import BEGINNINGS, Upgrader
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.vocabulary import Incarnation
+
+TraceError = BadInput
+"""The name that release 324105f gave the errors of this module."""
 
 Pair = tuple[int, int]
 """(room, attempt): what both sides of one request have in common."""
@@ -458,11 +462,26 @@ def read_trace(file: IO[str], name: str) -> tuple[dict[str, Any], Iterator[Any]]
     return read_header(file.readline(), f"{name}:1"), _events(file, name)
 
 
+def decoder() -> Callable[[Any], list[Any]]:
+    """A function from the next line of one trace, of any release, to its events. It may raise ValueError."""
+    upgraded = Upgrader()
+
+    def events_of(line: Any) -> list[Any]:
+        if line[:5] in BEGINNINGS:
+            return list(map(DECODER.decode, upgraded(line)))
+        return [DECODER.decode(line)]
+
+    return events_of
+
+
 def _events(lines: Iterable[str], name: str) -> Iterator[Any]:
-    last = -math.inf
+    last, events_of = -math.inf, decoder()
     for number, line in enumerate(lines, start=2):
-        if line.strip():
-            event = decode(line, f"{name}:{number}")
+        try:
+            events = events_of(line) if line.strip() else []
+        except (ValueError, RecursionError) as error:
+            raise BadInput(f"{name}:{number}: {error}") from None
+        for event in events:
             if event.t < last:
                 raise BadInput(f"{name}:{number}: time {event.t} is before {last}; events must be sorted by time")
             last = event.t

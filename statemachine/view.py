@@ -94,16 +94,21 @@ class View:
 
 
 def as_transitions(
-    role: str, profile: Profile, model: Any = None, machine_class: Callable[..., transitions.Machine] | None = None
+    role: str,
+    profile: Profile,
+    model: Any = None,
+    machine_class: Callable[..., transitions.Machine] | None = None,
+    **callbacks: Callable[..., Any],
 ) -> View:
     """One machine of ``role`` under ``profile`` as a ``transitions`` machine.
 
     model: object to carry the triggers; its methods ``on_enter_<State>`` are called, as the library promises.
     machine_class: what builds the library's machine, for example its GraphMachine.
+    callbacks: ``on_enter_<State>``, ``on_exit_<State>``, ``before_state_change`` or ``after_state_change``.
     Facts offered by a callback are taken after the current one. Raises ImportError when the library is missing.
     """
     machine_class = machine_class or _library_machine()
-    view = View(role, profile, Model() if model is None else model)
+    view = View(getattr(role, "name", role), profile, Model() if model is None else model)
     view.model.view = view
     table = view.table.role
     view.machine = machine_class(
@@ -117,6 +122,14 @@ def as_transitions(
         prepare_event=view.take,
         on_exception=view.recover,
     )
+    hooks = [f"on_{when}_{state}" for when in ("enter", "exit") for state in table.states]
+    for name, callback in callbacks.items():
+        if name in ("before_state_change", "after_state_change"):
+            getattr(view.machine, name).append(callback)
+        elif name in hooks:
+            getattr(view.machine, name)(callback)
+        else:
+            raise BadInput(f"unknown callback {name!r}{nearest(name, hooks)}")
     return view
 
 

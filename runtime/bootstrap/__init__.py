@@ -4,3 +4,5 @@
 speaks to it and to SGLang's own server; ``client.Caller`` lets a scheduler use the client without ever waiting for
 HTTP. An engine that only calls a server does not load one.
 """
+
+from kvpoll.compat.runtime import bootstrap_name as __getattr__  # noqa: F401

@@ -21,7 +21,7 @@ import threading
 import time
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
 from aiohttp import web
@@ -70,6 +70,15 @@ HANDLERS_LIMIT_S: Final = 1.0
 logger = logging.getLogger(__name__)
 S = TypeVar("S")
 _Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+
+
+class Limits(NamedTuple):
+    """What a server accepts at most: ranks of the engine, stored DP ranks, bytes of a request, rooms in a query."""
+
+    ranks: int = RANKS_MAX
+    dp_entries: int = ENTRIES_MAX
+    body_bytes: int = BODY_BYTES_MAX
+    query_rooms: int | None = None
 
 
 class _Seldom(logging.Filter):
@@ -129,7 +138,9 @@ class BootstrapServer:
         emit: Callable[[Any], None] | None = None,
         now: Callable[[], float] = time.monotonic,
         node: str = "bootstrap",
+        limits: Limits | None = None,
     ) -> None:
+        self.limits = limits = limits or Limits()
         if not 0 <= port <= 65535:
             raise BadInput(f"port {port} is not between 0 and 65535; 0 picks a free port")
         host = parse_host(host)
@@ -146,7 +157,7 @@ class BootstrapServer:
         self.node = node
         self.epoch = epoch
         self.table = RankTable(protocol, profile)
-        self.entries = DpEntries(Machines(protocol, profile).dp_entry, profile, ENTRIES_MAX, clock)
+        self.entries = DpEntries(Machines(protocol, profile).dp_entry, profile, limits.dp_entries, clock)
         self.metrics = CollectorRegistry()
         self._requests = Counter(
             "kvpoll_bootstrap_requests", "HTTP requests by route and status.", ["route", "code"], registry=self.metrics
@@ -241,7 +252,7 @@ class BootstrapServer:
         self._loop.set_exception_handler(_note)
         self._stop = asyncio.Event()
         self.epoch = epoch = next_epoch() if self.epoch is None else self.epoch
-        app = web.Application(middlewares=[self._guard], client_max_size=BODY_BYTES_MAX)
+        app = web.Application(middlewares=[self._guard], client_max_size=self.limits.body_bytes)
         app.add_routes(
             [
                 web.get("/health", self._health),
@@ -338,7 +349,7 @@ class BootstrapServer:
         except ConnectionError:
             raise Refused(400, "cut_off", "the connection ended before the body did") from None
         except web.HTTPRequestEntityTooLarge:
-            raise Refused(413, "too_large", f"the body is larger than {BODY_BYTES_MAX} bytes") from None
+            raise Refused(413, "too_large", f"the body is larger than {self.limits.body_bytes} bytes") from None
 
     def _require_token(self, request: web.Request) -> None:
         if self._token is None:
@@ -385,8 +396,8 @@ class BootstrapServer:
         self._require_token(request)
         info = await self._read(request, Registration)
         count = info.topology.rank_count
-        if count > RANKS_MAX:
-            raise Refused(400, "malformed", f"an engine of {count} ranks; a server takes {RANKS_MAX} at most")
+        if count > self.limits.ranks:
+            raise Refused(400, "malformed", f"an engine of {count} ranks; a server takes {self.limits.ranks} at most")
         self.table.register(info)
         return web.Response(text="OK")
 
@@ -404,6 +415,8 @@ class BootstrapServer:
 
     async def _query_dp_ranks(self, request: web.Request) -> web.Response:
         query = await self._read(request, RoomQuery)
+        if self.limits.query_rooms is not None and len(query.asked) > self.limits.query_rooms:
+            raise Refused(413, "too_large", f"a query may name {self.limits.query_rooms} rooms at most")
         known = {pair: rank for pair in query.asked if (rank := self.entries.rank(pair, query.epoch)) is not None}
         return web.json_response({_shown(pair): rank for pair, rank in known.items()})
 

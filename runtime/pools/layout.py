@@ -23,6 +23,7 @@ from typing import Any, Final, Literal, NamedTuple
 
 import msgspec
 
+from kvpoll.compat.runtime import ReleasedLayout
 from kvpoll.spec.source import BadInput, nearest
 
 ELEMENT_BYTES: Final = {
@@ -57,7 +58,7 @@ class Plane(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Layout:
+class Layout(ReleasedLayout):
     """The KV memory of one rank.
 
     layers: global ids of the layers that this PP stage holds, ascending. pages: pages of each plane. page_tokens:

@@ -21,6 +21,7 @@ from typing import Any, Final, Literal, NamedTuple, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
+from kvpoll.compat.runtime import caps_fields
 from kvpoll.spec.vocabulary import Incarnation
 
 Offsets = NDArray[np.int64]
@@ -86,18 +87,30 @@ PENDING: Final = Progress("pending", False)
 DONE: Final = Progress("done", True)
 
 
-class Caps(NamedTuple):
+class _Caps(NamedTuple):
+    one_sided: bool
+    proves_death: bool
+    memory: frozenset[str]
+
+
+class Caps(_Caps):
     """What a transport can do.
 
     one_sided: the writer itself puts the bytes into the owner's memory, so only its word or its proven death tells
     that it is quiet. Else the owner's process places them, and can refuse at once (``revoke`` returns True).
     proves_death: ``on_death`` reports a writer's end as the operating system saw it, and its ``close``. memory:
     kinds of region it takes. A post may have any number of ranges: the transport cuts long ones itself.
+
+    The further arguments are those of release 324105f, and have no effect.
     """
 
-    one_sided: bool
-    proves_death: bool
-    memory: frozenset[str]
+    __slots__ = ()
+
+    def __new__(
+        cls, one_sided: bool, proves_death: bool, memory: frozenset[str], *released: Any, cancel: str = "",
+        copies_max: int | None = None,
+    ) -> Caps:  # fmt: skip
+        return super().__new__(cls, *caps_fields(one_sided, proves_death, memory, released))
 
 
 Allows = Callable[[Offsets, Offsets], bool]

@@ -34,20 +34,24 @@ NEEDS: Final[Mapping[str, type[Any]]] = {"S10": Stepped, "L2": Stepped, "L4": He
 @dataclass(frozen=True)
 class Limits:
     """How far to go. steps: different ones of single processes, which take most of the time. liveness: also judge what
-    must come true, which needs every edge and a search that ends.
+    must come true, which needs every edge and a search that ends. first: stop at the first depth at which
+    anything breaks. only: the invariants to check; None is all.
     """
 
     states: int = 2_000_000
     steps: float = math.inf
     memory_bytes: int = 8 << 30
     liveness: bool = True
+    depth: float = math.inf
+    first: bool = False
+    only: tuple[str, ...] | None = None
 
 
 @dataclass(frozen=True)
 class Explored:
     """What came of it. broken: the shortest behaviour that breaks each invariant. unjudged: invariant -> why not.
 
-    unfired: kinds of faults that never could strike. stopped: why the search did not end ("limit", "memory",
+    unfired: kinds of faults that never could strike. stopped: why the search did not end ("limit", "depth", "memory",
     "interrupted", or "").
     """
 
@@ -85,13 +89,15 @@ def explore(
     asks = asks_of(scenario.requests, scenario.timing.probes)
     cluster = Cluster(protocol, profile, scenario.topology, asks, dict(scenario.budget), reductions)
     known = protocol.invariants
-    judged = judges(protocol.bounds_of(profile), tuple(known.keys() - scenario.topology.unjudged), known)
+    wanted = known.keys() & (limits.only or known)
+    judged = judges(protocol.bounds_of(profile), tuple(wanted - set(scenario.topology.unjudged)), known)
     search = Search(cluster.system(scenario.name, add_faults), judged, limits.liveness, limits.memory_bytes)
-    search.run(lambda now: progress(now, search), max_states=limits.states, max_steps=limits.steps)
+    search.run(lambda now: progress(now, search), limits.states, limits.steps, limits.depth, limits.first)
     is_whole = limits.liveness and not search.stopped
-    broken = search.found | (broken_promises(search) if is_whole else {})
+    broken = search.found | (broken_promises(search, limits.only) if is_whole else {})
     marks = search.marks()
     unjudged = _unjudged(search, is_whole, known) | dict.fromkeys(scenario.topology.unjudged, UNCOUNTED)
+    unjudged |= {name: "it was not asked for" for name in known if name not in wanted}
     fired = {"total", *AT_START, *ALWAYS_TRIED, *(mark.removeprefix("fault ") for mark in marks)}
     return Explored(
         scenario, profile, search.visited.count, search.edge_count, search.depth, search.seconds, search.bytes(),

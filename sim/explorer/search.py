@@ -160,13 +160,16 @@ class Search:
     @collecting_rarely()
     def run(
         self, progress: Callable[[Progress], None] = lambda progress: None, max_states: float = math.inf,
-        max_steps: float = math.inf,
+        max_steps: float = math.inf, max_depth: float = math.inf, until_first: bool = False,
     ) -> None:  # fmt: skip
         """Explore level by level until nothing is left, a limit is reached, memory is full, or ``stop`` is set."""
         self.stopped, began = "", time.monotonic() - self.seconds
         while len(self._frontier) and not self.stopped:
             if self.visited.count >= max_states or sum(len(group.outcomes) for group in self.groups) >= max_steps:
                 self.stopped = "limit"
+                break
+            if self.depth >= max_depth or (until_first and self.found):
+                self.stopped = "depth"
                 break
             self._level(lambda left: progress(self._progress(began, left)))
             if len(self._frontier) and (self.stop or self.bytes() > self.memory_bytes):

@@ -7,6 +7,7 @@ Packages: ``kvpoll.spec`` (what must hold), ``kvpoll.statemachine`` (the protoco
 
 import sys
 from importlib.machinery import ModuleSpec
+from typing import Any
 
 __version__ = "0.1.0"
 
@@ -24,3 +25,9 @@ class _MovedModules:
 
 
 sys.meta_path.append(_MovedModules)
+
+
+def __getattr__(name: str) -> Any:
+    from kvpoll.compat.names import find
+
+    return find(name)

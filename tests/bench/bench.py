@@ -27,7 +27,7 @@ from simulation import simulation
 from steps import steps
 from transfers import transfers
 
-from kvpoll.commands.options import counted
+from kvpoll.commands.options import counted, open_to_write
 from kvpoll.commands.screen import HOLDS, Screen, plural
 from kvpoll.spec.source import BadInput, nearest
 
@@ -62,6 +62,7 @@ def add(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("--trace", metavar="FILE", help="simulate this recorded workload, in the Mooncake format")
     parser.add_argument("--save", action="store_true", help="save the results in reports/ and docs/benchmarks.md")
+    parser.add_argument("--out", metavar="FILE", help="also write the results to this file, as JSON")
 
 
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
@@ -70,7 +71,7 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
         if name not in PARTS:
             raise BadInput(f"there is no part {name!r}{nearest(name, PARTS)}")
     found: dict[str, Part] = {}
-    for name in arguments.parts or PARTS:
+    for name in dict.fromkeys(arguments.parts) or PARTS:
         with screen.status(f"measuring {name}") as tell:
             rows = list(PARTS[name](Rounds(arguments.rounds, arguments.trace, tell)))
         found[name] = {"on": machine(), "rounds": arguments.rounds, "rows": rows}
@@ -82,6 +83,9 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
         screen.json(found)
     else:
         screen.say(" ".join(["kvpoll", "bench", *arguments.parts, "--rounds", str(arguments.rounds)]))
+    if arguments.out:
+        with open_to_write(Path(arguments.out)) as file:
+            json.dump(found, file)
     if arguments.save:
         save(found)
     return HOLDS

@@ -17,7 +17,9 @@ PROGRAMS = sorted(HERE.glob("*/programs/*.py"))
 CONFORMANCE = [path for path in PROGRAMS if "TransportConformance" in path.read_text(encoding="utf-8")]
 README_ADDRESS = "127.0.0.1:8998"
 
-RACES = {"fe572e7/programs/toy_engine.py": ("GIVEN_UP = 104", "GIVEN_UP = None")}
+RACES = {
+    f"{release}/programs/toy_engine.py": ("GIVEN_UP = 104", "GIVEN_UP = None") for release in ("324105f", "fe572e7")
+}
 """Edits that avoid a race which a program already had in its release.
 
 The toy engine fails if decode's abort reaches prefill before prefill has admitted the request. `failures.py` covers aborts.
@@ -33,6 +35,7 @@ PRINTS = {
         "prefill 101: Success",
     ],
 }
+PRINTS |= {name.replace("fe572e7", "324105f"): lines for name, lines in PRINTS.items()}
 
 
 def name_of(path: Path) -> str:

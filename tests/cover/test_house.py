@@ -45,16 +45,22 @@ HOMES = {
     "mpl_toolkits": ("reports/**",),
     "rich": ("src/kvpoll/**",),
     "transitions": (TRANSITIONS_VIEW,),
-    "torch": ("runtime/**", "src/kvpoll/testing/**", "src/kvpoll/engines/**", "src/kvpoll/staging/servers/**"),
+    "torch": (
+        "runtime/**",
+        "src/kvpoll/compat/runtime.py",
+        "src/kvpoll/testing/**",
+        "src/kvpoll/engines/**",
+        "src/kvpoll/staging/servers/**",
+    ),
     "requests": ("src/kvpoll/engines/**", "src/kvpoll/staging/servers/**"),
     "zmq": ("runtime/**",),
     "msgspec": ("runtime/**", "spec/trace.py", "src/kvpoll/staging/cluster/**"),
     "aiohttp": ("runtime/**", "src/kvpoll/engines/**", "src/kvpoll/staging/**"),
-    "prometheus_client": ("runtime/**",),
+    "prometheus_client": ("runtime/**", "src/kvpoll/staging/cluster_metrics.py"),
     "mooncake": ("runtime/transports/**",),
     "nixl_cu12": ("runtime/transports/**",),
     "pytest": ("src/kvpoll/testing/**",),
-    "sglang": ("src/kvpoll/engines/**", "src/kvpoll/staging/servers/**"),
+    "sglang": ("src/kvpoll/testing/sglang_rank.py", "src/kvpoll/engines/**", "src/kvpoll/staging/servers/**"),
     "vllm": ("src/kvpoll/engines/**", "src/kvpoll/staging/servers/**"),
     "hypothesis": ("src/kvpoll/testing/strategies.py",),
 }
@@ -134,7 +140,13 @@ def bad_arrows(path: PurePosixPath, text: str) -> list[str]:
     return complaints
 
 
+TRANSLATIONS = tuple(f"kvpoll.compat.{name}." for name in ("rules", "runtime", "scenarios", "traces"))
+"""Translations of the first release's data, which the reader of that data calls wherever it is."""
+
+
 def kvpoll_reason(path: PurePosixPath, name: str) -> str:
+    if name.startswith(TRANSLATIONS):
+        return ""
     here = room_of(path)
     second = name.split(".")[1] if "." in name else FACE
     there = second if second in (*ROOMS, JUDGE) else FACE

@@ -250,7 +250,7 @@ ON_THE_LINE = [
     ("half a probe", "probes = 2", "probes = 2.5", "", "`probes` must be a non-negative integer, got 2.5"),
     ("workload", '"poisson"', '"poison"', "", "unknown workload 'poison' (did you mean 'poisson'?)"),
     ("workload type", '"poisson"', "[1]", "",
-     "unknown workload '[1]' (valid: file, mooncake, poisson, requests, synthetic)"),
+     "unknown workload '[1]' (valid: bursts, file, mooncake, poisson, requests, synthetic)"),
     ("workload key", "rate_per_s =", "rates_per_s =", "", "unknown key 'rates_per_s' (did you mean 'rate_per_s'?)"),
     ("rate", "rate_per_s = 4", "rate_per_s = -4", "", "`rate_per_s` must be a non-negative number, got -4"),
     ("no rate", "rate_per_s = 4", "rate_per_s = 0", "", "rate_per_s must be above 0"),

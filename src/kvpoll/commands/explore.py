@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import signal
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -24,8 +25,9 @@ from kvpoll.sim.api import SMALL
 from kvpoll.sim.explorer.counterexample import order_of
 from kvpoll.sim.explorer.explore import Explored, Limits
 from kvpoll.sim.explorer.search import Broken, Progress
-from kvpoll.sim.plan import prepare
+from kvpoll.sim.plan import Prepared, prepare
 from kvpoll.sim.symptoms import symptom
+from kvpoll.spec.source import BadInput, nearest
 from kvpoll.staging.signals import hearing
 
 
@@ -33,6 +35,7 @@ def add(parser: argparse.ArgumentParser) -> None:
     """Its options."""
     says = f"name or path of a scenario with a few listed requests (default: {SMALL}); see `kvpoll list scenarios`"
     parser.add_argument("scenario", nargs="?", default=SMALL, metavar="SCENARIO", help=says)
+    parser.add_argument("more", nargs="*", metavar="SCENARIO", help="further scenarios, explored one after the other")
     add_profile(parser, None, PROFILE_HELP)
     add_changes(parser)
     add_checks(parser)
@@ -48,11 +51,31 @@ def add(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--memory", metavar="GIB", type=lasting, default=gib, help=f"memory limit (default: {gib:g})")
     says = "folder for the counterexamples, one scenario file each (default: the current folder)"
     parser.add_argument("--out", metavar="FOLDER", default=".", help=says)
+    says = "check only this invariant (repeatable)"
+    parser.add_argument("--invariant", metavar="ID", action="append", default=[], dest="only", help=says)
+    parser.add_argument("--show", metavar="ID", help="print the steps of this counterexample (default: the shortest)")
+    parser.add_argument("--max-depth", metavar="N", type=counted, help="stop after N steps")
+    parser.add_argument("--first", action="store_true", help="stop at the first depth at which an invariant breaks")
+    says = "also check what must eventually happen, which keeps the state graph in memory (default: yes)"
+    parser.add_argument("--liveness", action=argparse.BooleanOptionalAction, default=True, help=says)
 
 
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
+    """Explore each scenario. The exit status is that of the worst."""
+    plans = [replace(plan_of(arguments), scenario=name) for name in (arguments.scenario, *arguments.more)]
+    worst = HOLDS
+    for prepared in list(map(prepare, plans)):
+        if arguments.show not in (None, *prepared.protocol.invariants):
+            raise BadInput(
+                f"--show: unknown invariant {arguments.show!r}{nearest(arguments.show, prepared.protocol.invariants)}"
+            )
+        worst = worst if worst == INTERRUPTED else max(worst, _explore(prepared, arguments, screen))
+    return worst
+
+
+def _explore(prepared: Prepared, arguments: argparse.Namespace, screen: Screen) -> int:
     """Explore, write what breaks, and say how far it came."""
-    prepared, folder = prepare(plan_of(arguments)), folder_to_write(Path(arguments.out))
+    folder = folder_to_write(Path(arguments.out))
     stop: list[int] = []
 
     def interrupt(number: int, frame: Any) -> None:
@@ -70,14 +93,23 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
             )
             return bool(stop)
 
-        result = sim.explore(prepared, states=arguments.states, memory_gib=arguments.memory, progress=progress)
+        result = sim.explore(
+            prepared,
+            states=arguments.states,
+            memory_gib=arguments.memory,
+            only=arguments.only,
+            depth=arguments.max_depth,
+            first=arguments.first,
+            liveness=arguments.liveness,
+            progress=progress,
+        )
     explored, line = result.explored, result.repeat
     found = {each.invariant: result.save(each.invariant, folder) for each in result.violations}
     written = {name: path for name, path in found.items() if path is not None}
     if arguments.json:
         screen.json({**as_object(explored, written), "repeat": line})
     else:
-        _show(result, written, screen)
+        _show(result, written, arguments.show, screen)
         screen.say(line)
     if len(written) < len(found):
         return DEFECT
@@ -95,6 +127,8 @@ def as_object(explored: Explored, written: dict[str, Path]) -> dict[str, Any]:
         for name, broken in _broken(explored)
     }
     return {
+        "model": explored.scenario.name, "verdict": "holds" if explored.holds else "breaks",
+        "complete": not explored.stopped, "bytes": explored.bytes,
         "scenario": explored.scenario.name, "profile": explored.profile.name, "states": explored.states,
         "edges": explored.edges, "depth": explored.depth, "seconds": round(explored.seconds, 3),
         "stopped": explored.stopped or None, "broken": found, "unjudged": dict(explored.unjudged),
@@ -105,11 +139,12 @@ def as_object(explored: Explored, written: dict[str, Path]) -> dict[str, Any]:
 STOPPED: Final = {
     "interrupted": "interrupted: the results are partial, and the next run starts from the beginning",
     "limit": "state limit reached: the results are partial; raise --states to go further",
+    "depth": "stopped early, as asked: the results are partial",
     "memory": "memory limit reached: the results are partial; raise --memory to go further",
 }
 
 
-def _show(result: sim.ExploreResult, written: dict[str, Path], screen: Screen) -> None:
+def _show(result: sim.ExploreResult, written: dict[str, Path], wanted: str | None, screen: Screen) -> None:
     prepared, explored = result.prepared, result.explored
     scenario, known = prepared.scenario, prepared.protocol.invariants
     screen.prose(f"{scenario.name}: {scenario.title}")
@@ -141,7 +176,7 @@ def _show(result: sim.ExploreResult, written: dict[str, Path], screen: Screen) -
         )
         screen.wrap(f"- {symptom(name, known)}", 0, 2)
         screen.say(f"    after {plural(broken.depth, 'step')}: {broken.text}{doubt}")
-    first = _broken(explored)[0][1]
+    first = explored.broken.get(str(wanted)) or _broken(explored)[0][1]
     screen.say(f"\nshortest counterexample, {first.invariant} {known[first.invariant].name}:")
     for line in order_of(first.prefix):
         screen.say(f"  {line}")

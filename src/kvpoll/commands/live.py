@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import argparse
+import io
+import re
 import sys
 import time
 from collections.abc import Callable
-from contextlib import nullcontext
-from functools import partial
+from contextlib import ExitStack, nullcontext
 from pathlib import Path
 from typing import Any, Final
 
-from rich.console import Group, RenderableType
+from rich.console import Console, Group, RenderableType
 from rich.live import Live
 from rich.table import Table
 from rich.text import Text
@@ -28,6 +29,7 @@ from kvpoll.spec.invariants import PAUSE
 from kvpoll.spec.trace import FaultBegan, FaultEnded, NodeStopped
 from kvpoll.spec.vocabulary import POLL_NUMBERS
 from kvpoll.staging.cluster.launcher import Launcher, Member
+from kvpoll.staging.cluster_metrics import ClusterMetrics
 from kvpoll.staging.supervised import Supervised
 
 REFRESH_S, LINE_S = 0.25, 3.0
@@ -55,6 +57,7 @@ class Watched(Supervised):
         self.live = live
         self._tell = tell
         self._looked_s = 0.0
+        self.observers: list[Callable[[Watched], None]] = []
         for kind in (FaultBegan, FaultEnded, NodeStopped):
             launcher.stream.subscribe(kind, self._happened)
 
@@ -69,6 +72,8 @@ class Watched(Supervised):
         self._tell(f"{max(self.launcher.now, 0.0):8.1f} s  {text}")
 
     def _look(self) -> None:
+        for observe in self.observers:
+            observe(self)
         if time.monotonic() - self._looked_s < (LINE_S if self.live is None else REFRESH_S):
             return
         self._looked_s = time.monotonic()
@@ -124,15 +129,52 @@ def watch(prepared: Prepared, arguments: argparse.Namespace, line: str, screen: 
     staging = staged(prepared, arguments)
     staging.line = line
     live = None if screen.out is None or arguments.json else Live(console=screen.out, auto_refresh=False)
-    staging.stage = partial(Watched, (lambda text: None) if arguments.json else screen.say, live)
     record = None if arguments.record is None else Path(arguments.record)
-    with nullcontext() if record is None else open_to_write(record) as staging.trace, live or nullcontext():
-        outcome = staging()
+    with ExitStack() as stack:
+        observers = _observers(prepared, arguments, stack)
+
+        def stage(*staged: Any) -> Watched:
+            watched = Watched((lambda text: None) if arguments.json else screen.say, live, *staged)
+            watched.observers = observers
+            return watched
+
+        staging.stage = stage
+        with nullcontext() if record is None else open_to_write(record) as staging.trace, live or nullcontext():
+            outcome = staging()
     if arguments.json:
         screen.json(as_object(outcome, prepared.expectation))
     else:
         run.show(prepared, outcome, record, screen)
     return run.status(outcome)
+
+
+def _observers(prepared: Prepared, arguments: argparse.Namespace, stack: ExitStack) -> list[Callable[[Watched], None]]:
+    """What --metrics and --picture need to see of the running cluster. Raises BadInput."""
+    observers: list[Callable[[Watched], None]] = []
+    if getattr(arguments, "metrics", None) is not None:
+        metrics = ClusterMetrics()
+        port = stack.enter_context(metrics.serving(arguments.metrics))
+        print(f"metrics at http://127.0.0.1:{port}/metrics", file=sys.stderr, flush=True)
+        observers.append(lambda watched: metrics.update(watched.launcher))
+    if getattr(arguments, "picture", None) is not None:
+        file = stack.enter_context(open_to_write(Path(arguments.picture)))
+        kills_s = [fault.at_s + 1.0 for fault in prepared.scenario.faults if fault.id.startswith("kill")]
+        moment_s = max(kills_s, default=prepared.scenario.timing.hostile_s)
+
+        def photograph(watched: Watched) -> None:
+            if not file.tell() and (watched.launcher.now >= moment_s or watched.is_ending):
+                file.write(as_svg(watched.picture()))
+
+        observers.append(photograph)
+    return observers
+
+
+def as_svg(picture: RenderableType) -> str:
+    """The table as it looks in a terminal. The SVG fetches no font."""
+    console = Console(record=True, width=100, file=io.StringIO(), force_terminal=True, legacy_windows=False)
+    console.print(picture)
+    drawn = console.export_svg(title="kvpoll up", unique_id="kvpoll-up")
+    return re.sub(r"@font-face \{.*?\}", "", drawn, flags=re.DOTALL)
 
 
 __getattr__ = forward(__name__)

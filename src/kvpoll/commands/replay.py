@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import json
 import shlex
+import tempfile
 from pathlib import Path
 from typing import Final
 
@@ -12,6 +13,7 @@ from kvpoll.commands.options import Parser, add_checks
 from kvpoll.commands.plan import plan_of
 from kvpoll.commands.run import add_arguments
 from kvpoll.commands.screen import HOLDS, INTERRUPTED, VIOLATED, Screen
+from kvpoll.compat.flags import rewritten
 from kvpoll.sim.plan import prepare
 from kvpoll.sim.replay import recorded_line, replay
 from kvpoll.spec.source import BadInput
@@ -27,15 +29,31 @@ MEANINGS: Final = {
 
 def add(parser: argparse.ArgumentParser) -> None:
     """Its options."""
-    parser.add_argument("trace", metavar="TRACE", help="a trace written by `kvpoll run --record`")
+    parser.add_argument(
+        "trace",
+        metavar="TRACE",
+        help="a trace written by `kvpoll run --record`, or a quoted `kvpoll run ...` command, which is run twice",
+    )
     add_checks(parser)
 
 
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
     """Say whether the repeat is identical, or show the first line that differs."""
     name = arguments.trace
-    line = recorded_line(Path(name))
-    given = parse_recorded(line, name, arguments.checks)
+    if name.split()[:2] != ["kvpoll", "run"]:
+        given = parse_recorded(recorded_line(Path(name)), name, arguments.checks)
+        return _compare(given, name, arguments, screen)
+    given = parse_line(name, "replay")
+    with tempfile.NamedTemporaryFile("w", encoding="utf-8", prefix="first-run-", suffix=".jsonl") as file:
+        with screen.progress("running", " simulated s") as progress:
+            if prepare(plan_of(given)).run(given.seed, trace=file, progress=progress)().interrupted:
+                raise KeyboardInterrupt
+        file.flush()
+        return _compare(given, file.name, arguments, screen)
+
+
+def _compare(given: argparse.Namespace, name: str, arguments: argparse.Namespace, screen: Screen) -> int:
+    """Run with the ``given`` options, and compare with the trace ``name``."""
     run = prepare(plan_of(given)).run(given.seed)
     with screen.progress("replaying", " simulated s") as run.progress:
         outcome, number, difference = replay(run, Path(name))
@@ -85,6 +103,6 @@ def parse_line(line: str, where: str) -> argparse.Namespace:
         words = shlex.split(line)
         if words[:2] != ["kvpoll", "run"]:
             raise BadInput("it does not begin with `kvpoll run`")
-        return parser.parse_args(words[2:])
+        return parser.parse_args(rewritten("shrink", words[2:]))
     except ValueError as error:  # BadInput is one; shlex raises another for an open quote
         raise BadInput(f"{where}: cannot repeat {line!r}: {error}") from None

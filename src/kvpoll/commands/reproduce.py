@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import argparse
+import re
 import shlex
 from collections.abc import Sequence
+from contextlib import nullcontext
+from pathlib import Path
 from typing import Any
 
-from kvpoll.commands.options import add_profile, add_real, add_seed, add_verbose, check_company, repeated
+from kvpoll.commands.options import add_profile, add_real, add_seed, add_verbose, check_company, open_to_write, repeated
 from kvpoll.commands.run import run_of
 from kvpoll.commands.screen import HOLDS, INTERRUPTED, VIOLATED, Screen, plural, seconds
 from kvpoll.commands.verdict import show_violations
@@ -29,6 +32,7 @@ def add(parser: argparse.ArgumentParser) -> None:
     add_profile(parser, None, "run only this profile")
     add_seed(parser)
     add_verbose(parser, "also show a table of all runs, and every broken invariant with its evidence")
+    parser.add_argument("--trace-dir", metavar="DIR", help="write the trace of every run into this folder")
     add_real(parser)
 
 
@@ -71,8 +75,10 @@ def play(arguments: argparse.Namespace, screen: Screen) -> list[Row]:
             advance(number, len(runs))
             assert prepared.expectation is not None
             simulated = sorted(prepared.run(arguments.seed)().violations) if arguments.real else None
-            outcome = run()
-            scenario = prepared.scenario
+            scenario, folder = prepared.scenario, getattr(arguments, "trace_dir", None)
+            name = re.sub(r"[^\w.+=-]+", "-", f"{scenario.name}-{prepared.profile.name}")
+            with nullcontext() if folder is None else open_to_write(Path(folder, f"{name}.jsonl")) as run.trace:
+                outcome = run()
             rows.append(Row(scenario.race or scenario.name, prepared.expectation, outcome, simulated, scenario.title))
             if outcome.interrupted:
                 break
@@ -171,7 +177,12 @@ def _cells(row: Row) -> dict[str, str]:
 def as_row(row: Row) -> dict[str, Any]:
     """One row as a JSON object."""
     simulated = {} if row.simulated is None else {"simulated": row.simulated}
-    return {"race": row.race, "label": row.said.profile.name, **simulated, **as_object(row.outcome, row.said)}
+    return {
+        "race": row.race,
+        "label": row.said.label or row.said.profile.name,
+        **simulated,
+        **as_object(row.outcome, row.said),
+    }
 
 
 def _line(arguments: argparse.Namespace) -> str:

@@ -7,6 +7,7 @@ import os
 from contextlib import closing
 
 from kvpoll.commands.screen import DEFECT, HOLDS, INTERRUPTED, VIOLATED, Screen, plural, seconds
+from kvpoll.compat.stores import open_released_store
 from kvpoll.moved import forward
 from kvpoll.sim.campaign import CRASHED, Record, played, section_summary, summary
 from kvpoll.sim.plan import SWARM, Plan, Prepared, prepare
@@ -24,10 +25,10 @@ def act(plan: Plan, arguments: argparse.Namespace, screen: Screen) -> int:
     if prepared.played is not None and not arguments.json:
         screen.prose(str(prepared.played))
     identity = prepared.identity
-    records, sections, add = open_store(arguments.store, identity)
+    records, sections, add = open_released_store(arguments.store, prepared) or open_store(arguments.store, identity)
     earlier = [section_summary(section, identity) for section in sections if section.results]
     for each in [] if arguments.json else earlier:
-        kept = f"{arguments.store} keeps {plural(each['seeds'], 'seed')} from another {', '.join(each['differs_in'])}"
+        kept = f"{arguments.store} keeps {plural(each['seeds'], 'seed')} from another {_differences(each)}"
         screen.say(f"{kept} ({each['broken']:,} violated an invariant); they are not counted here")
     missing = [seed for seed in wanted if seed not in records]
     if len(missing) < len(wanted) and not arguments.json:
@@ -41,13 +42,17 @@ def act(plan: Plan, arguments: argparse.Namespace, screen: Screen) -> int:
             for record in ended:
                 records[record["seed"]] = record
                 add(record)
-                if not arguments.json:
+                if not arguments.json and (record["verdict"] != "holds" or getattr(arguments, "verbose", True)):
                     _tell(record, prepared, screen)
                 advance(sum(seed in records for seed in wanted), len(wanted))
     except KeyboardInterrupt:
         interrupted = True
     done = [records[seed] for seed in wanted if seed in records]
     return _conclude(prepared.plan, arguments, done, earlier, interrupted, screen)
+
+
+def _differences(section: Record) -> str:
+    return "run or simulator" if "run" in section["identity"] else ", ".join(section["differs_in"])
 
 
 def _conclude(
@@ -66,7 +71,7 @@ def _conclude(
         found |= {"wanted": arguments.seeds, "interrupted": interrupted, "runs": done, "repeat": line}
         screen.json(found | ({"earlier": earlier} if earlier else {}))
         return status
-    _show(found, screen)
+    show_summary(found, screen)
     if interrupted:
         then = "to resume" if store else "to start again (add --store FILE to be able to resume)"
         screen.say(f"interrupted after {len(done):,} of {plural(arguments.seeds, 'seed')}; {then}:", "bold")
@@ -102,7 +107,8 @@ def _described(row: Record) -> Record:
     return counts | {"what_went_wrong": SYMPTOMS.get(row["invariant"], "-"), "repeat": row["repeat"]}
 
 
-def _show(found: Record, screen: Screen) -> None:
+def show_summary(found: Record, screen: Screen) -> None:
+    """Print the tables of a campaign's summary."""
     for part in ("by_fault", "by_first_cause", "by_invariant"):
         rows = found[part]
         if part == "by_invariant":

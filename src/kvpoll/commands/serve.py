@@ -6,11 +6,18 @@ import argparse
 import signal
 from pathlib import Path
 
-from kvpoll.commands.options import add_profile, whole
+from kvpoll.commands.options import add_profile, counted, whole
 from kvpoll.commands.screen import HOLDS, Screen
-from kvpoll.runtime.bootstrap.server import PORT, BootstrapServer
+from kvpoll.runtime.bootstrap.server import PORT, BootstrapServer, Limits
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
+
+LIMITS = {
+    "ranks": "most ranks of the engine",
+    "dp_entries": "most rooms whose DP rank is stored at a time",
+    "body_bytes": "most bytes of one request",
+    "query_rooms": "most rooms in one query for DP ranks",
+}
 
 
 def add(parser: argparse.ArgumentParser) -> None:
@@ -27,6 +34,12 @@ def add(parser: argparse.ArgumentParser) -> None:
     )  # fmt: skip
     who.add_argument("--open", action="store_true", help="allow unauthenticated registration, as SGLang's ranks need")
     add_profile(parser, "reference", "protocol variant to run (default: reference)")
+    for name, says in LIMITS.items():
+        default = Limits._field_defaults[name]
+        says += " (default: as many as fit into a request)" if default is None else f" (default: {default:,})"
+        parser.add_argument(
+            f"--max-{name.replace('_', '-')}", metavar="N", type=counted, default=default, dest=name, help=says
+        )
 
 
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
@@ -34,7 +47,10 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
     protocol, ends = load(), {signal.SIGINT, signal.SIGTERM}
     profile = protocol.profile(arguments.profile)
     token = None if arguments.token_file is None else _read_token(arguments.token_file)
-    server = BootstrapServer(protocol, profile, arguments.host, arguments.port, token, is_open=arguments.open)
+    limits = Limits(**{name: vars(arguments)[name] for name in LIMITS})
+    server = BootstrapServer(
+        protocol, profile, arguments.host, arguments.port, token, is_open=arguments.open, limits=limits
+    )
     server.listen()
     signal.pthread_sigmask(signal.SIG_BLOCK, ends)  # and so in the server's thread
     with server:

@@ -7,7 +7,7 @@ import shlex
 from dataclasses import replace
 from typing import Any, Final
 
-from kvpoll.commands.options import PROFILE_HELP, add_changes, add_profile, add_seed, lasting, repeated
+from kvpoll.commands.options import PROFILE_HELP, add_changes, add_profile, add_seed, lasting, repeated, whole
 from kvpoll.commands.plan import plan_of
 from kvpoll.commands.screen import Screen
 from kvpoll.sim.faults import Fault, kinds
@@ -50,6 +50,10 @@ def add(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--minutes", metavar="N", type=lasting, help="duration of the load (default: the scenario's)")
     parser.add_argument("--transport", choices=("shm", "tcp"), help="KV transport (default: shm)")
     parser.add_argument("--record", metavar="FILE", help="write the merged trace, for `kvpoll validate`")
+    says = "serve Prometheus metrics on this loopback port; 0 picks a free one"
+    parser.add_argument("--metrics", metavar="PORT", type=whole, help=says)
+    says = "write the table as SVG, one second after the last kill or else at the end of the load"
+    parser.add_argument("--picture", metavar="FILE", help=says)
     deeds = parser.add_argument_group("fault injection")
     for word, told in (
         ("kill", "SIGKILL the process and its whole engine, and restart it after --for (default: 2 s)"),

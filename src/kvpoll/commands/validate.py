@@ -6,7 +6,7 @@ import argparse
 import shlex
 from typing import Any, Final
 
-from kvpoll.commands.options import add_defects, add_profile
+from kvpoll.commands.options import add_defects, add_profile, counted
 from kvpoll.commands.screen import HOLDS, INTERRUPTED, VIOLATED, Screen, plural
 from kvpoll.commands.verdict import show_view_command
 from kvpoll.judge import Trace, Traces, Verdict, judge
@@ -15,7 +15,7 @@ from kvpoll.sim.results import violation_objects
 from kvpoll.sim.symptoms import with_names
 from kvpoll.spec.invariants import INVARIANTS
 from kvpoll.spec.protocol import REFERENCE, Profile, Protocol, load
-from kvpoll.spec.source import BadInput
+from kvpoll.spec.source import BadInput, nearest
 
 SHOWN: Final = 4
 """So many profiles are named that would explain an event; --json has all."""
@@ -23,27 +23,47 @@ SHOWN: Final = 4
 
 def add(parser: argparse.ArgumentParser) -> None:
     """Its options."""
-    says = "a trace file (may be .gz), - for standard input, or several endpoint traces from one machine"
+    says = "a trace of kvpoll or SGLang (may be .gz), - for standard input, or several endpoint traces of one machine"
     parser.add_argument("traces", metavar="TRACE", nargs="+", help=says)
     add_profile(parser, None, "profile to check against (default: the one in the trace header)")
     add_defects(parser)
+    says = "require this kind of trace (default: detect it)"
+    parser.add_argument("--format", choices=("auto", "kvpoll", "sglang"), default="auto", help=says)
+    which = parser.add_mutually_exclusive_group()
+    says = "check only this invariant (repeatable)"
+    which.add_argument("--invariant", metavar="ID", action="append", dest="only", help=says)
+    says = "check only that the profile explains the trace"
+    which.add_argument("--no-invariants", action="store_const", const=[], dest="only", help=says)
+    says = "the trace leaves out steps that change no state: check only the invariants"
+    parser.add_argument("--news-only", action="store_true", help=says)
+    says = "the trace covers only some ranks: skip the invariants that compare ranks"
+    parser.add_argument("--part", action="store_true", help=says)
+    parser.add_argument("--max-violations", metavar="N", type=counted, help="stop after N findings")
 
 
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
     """Read the trace once and tell what was found."""
     traces, protocol = [Trace(path) for path in arguments.traces], load()
     trace = traces[0] if len(traces) == 1 else Traces(traces)
+    if arguments.format not in ("auto", trace.format):
+        raise BadInput(f"{trace.name}:1: this is a trace of {trace.format}; leave out --format {arguments.format}")
+    for name in arguments.only or ():
+        if name not in INVARIANTS:
+            raise BadInput(f"--invariant: unknown invariant {name!r}{nearest(name.upper(), INVARIANTS)}")
+    trace.header |= ({"part": True} if arguments.part else {}) | ({"steps": "news"} if arguments.news_only else {})
     profile = _profile(protocol, trace, arguments)
     with screen.progress(f"validating {trace.name}", " bytes") as advance:
-        verdict = judge(trace, protocol, profile, advance)
+        verdict = judge(trace, protocol, profile, advance, None, arguments.only, arguments.max_violations)
     line = shlex.join(["kvpoll", "validate", *arguments.traces, "--profile", profile.name])
+    scope = ["--no-invariants"] if arguments.only == [] else [f"--invariant {name}" for name in arguments.only or ()]
+    whole = " ".join([line, *scope, *["--part"] * arguments.part, *["--news-only"] * arguments.news_only])
     if arguments.json:
-        screen.json(as_object(trace, verdict, line))
+        screen.json(as_object(trace, verdict, whole))
     else:
         show(trace, verdict, screen)
         if not verdict.holds:
             show_view_command(line, screen)
-        screen.say(line)
+        screen.say(whole)
     return INTERRUPTED if verdict.interrupted else HOLDS if verdict.holds else VIOLATED
 
 
@@ -92,6 +112,7 @@ def as_object(trace: Trace | Traces, verdict: Verdict, line: str) -> dict[str, A
         for each in violation_objects(first, verdict.counts)
     ]
     return {
+        "format": trace.format,
         "trace": trace.name, "profile": verdict.profile, "verdict": "holds" if verdict.holds else "breaks",
         "interrupted": verdict.interrupted, "lines": verdict.lines, "steps": verdict.steps,
         "unexplained": verdict.unexplained,

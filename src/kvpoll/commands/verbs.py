@@ -16,12 +16,13 @@ import sys
 import traceback
 from collections.abc import Sequence
 from importlib import import_module
-from typing import Final
+from typing import Any, Final
 
 from kvpoll import __version__
 from kvpoll.commands.encoding import escape_unprintable
 from kvpoll.commands.options import Paragraphs, Parser
 from kvpoll.commands.screen import BAD_INPUT, DEFECT, HOLDS, INTERRUPTED, VIOLATED, Screen
+from kvpoll.compat.flags import rewritten
 from kvpoll.spec.source import BadInput, nearest
 
 VERBS: Final = {
@@ -39,6 +40,17 @@ VERBS: Final = {
     "doctor": "Test each transport on this machine and report what is missing and how to fix it.",
     "bench": "Benchmark kvpoll against comparable tools on this machine (needs a checkout).",
 }
+
+RELEASED_VERBS: Final = {
+    "campaign": "Run many seeds with swarm faults into a SQLite store; like `kvpoll run --seeds N --swarm`.",
+    "check": "Check a pair of ranks with TLC and with the explorer, and compare their verdicts.",
+    "convert": "Write a model, scenario or spec file of release 324105f in today's formats.",
+    "diagram": "Print the state machine of a role in Mermaid.",
+    "matrix": "Explore every small scenario under every profile.",
+    "mutants": "Make deliberate mistakes in the protocol code; an invariant must catch each.",
+    "report": "Draw every known race before and after its fix.",
+}
+"""Subcommands for users of release 324105f, in ``kvpoll.compat``. The main help leaves them out."""
 
 EXAMPLES: Final = {
     "demo": ("kvpoll demo",),
@@ -121,25 +133,34 @@ def _top() -> Parser:
 
 def parser_of(verb: str) -> Parser:
     """The parser of one subcommand. Raises BadInput for an unknown one, with the nearest valid name."""
-    if verb not in VERBS:
+    if verb not in VERBS and verb not in RELEASED_VERBS:
         raise BadInput(f"unknown subcommand {verb!r}{nearest(verb, VERBS)}")
-    module = import_module(f"kvpoll.commands.{verb}")
-    parser = Parser(prog=f"kvpoll {verb}", description=VERBS[verb], formatter_class=Paragraphs)
+    module = _implementation(verb)
+    parser = Parser(prog=f"kvpoll {verb}", description=(VERBS | RELEASED_VERBS)[verb], formatter_class=Paragraphs)
     parser.add_argument("--json", action="store_true", help="print one JSON object on standard output")
     parser.set_defaults(act=module.act, parser=parser)
     module.add(parser)
     parser.notes = parser.epilog or ""
-    examples = "\n".join(f"  {line}" for line in EXAMPLES[verb])
+    examples = "\n".join(f"  {line}" for line in EXAMPLES.get(verb, ()))
     statuses = "" if "Exit status" in parser.notes else EPILOG
-    parser.epilog = "\n\n".join(filter(None, [parser.notes, f"example:\n{examples}", statuses]))
+    parser.epilog = "\n\n".join(filter(None, [parser.notes, examples and f"example:\n{examples}", statuses]))
     return parser
+
+
+def _implementation(verb: str) -> Any:
+    """What has the ``add`` and ``act`` of a subcommand."""
+    if verb in VERBS:
+        return import_module(f"kvpoll.commands.{verb}")
+    if verb in ("campaign", "convert"):
+        return import_module(f"kvpoll.compat.{verb}")
+    return getattr(import_module("kvpoll.compat.verbs"), verb)
 
 
 def read(words: Sequence[str]) -> argparse.Namespace:
     """Parse one command line that starts with its subcommand. Raises BadInput."""
     verb, *rest = words
     parser = parser_of(verb)
-    arguments, unknown = parser.parse_known_args(rest)
+    arguments, unknown = parser.parse_known_args(rewritten(verb, rest))
     if unknown:
         given = unknown[0].partition("=")[0]
         if not given.startswith("-"):

@@ -112,7 +112,7 @@ class Traces:
                 raise BadInput(
                     f"{trace.name}:1: was recorded on another machine, with another clock; validate it alone"
                 )
-        self.header = {**traces[0].header, "part": "both"}
+        self.header, self.format = {**traces[0].header, "part": "both"}, "kvpoll"
         self.name, self.line, self.lines = traces[0].name, 1, 0
         self.size = sum(trace.size for trace in traces)
 

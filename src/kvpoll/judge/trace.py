@@ -7,6 +7,7 @@ what a line may hold is said by the classes of ``spec/trace.py`` alone.
 from __future__ import annotations
 
 import gzip
+import itertools
 import json
 import sys
 import zlib
@@ -14,8 +15,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
+from kvpoll.judge.sglang import PROFILE
+from kvpoll.judge.sglang_trace import read_line
 from kvpoll.spec.source import BadInput
-from kvpoll.spec.trace import DECODER
+from kvpoll.spec.trace import decoder
 
 LINE_MAX: Final = 64 * 2**20
 """A line is cut at so many bytes, so that no input can take all memory."""
@@ -24,7 +27,8 @@ LINE_MAX: Final = 64 * 2**20
 class Trace:
     """An open trace; iterating over it gives its events in order. Raises BadInput, here and then.
 
-    header: what it says of itself. line: that of the latest event, from 1.
+    format: "kvpoll", or "sglang" for an instrumented SGLang, which has no header. header: what it says of itself.
+    line: that of the latest event, from 1.
     """
 
     def __init__(self, path: str) -> None:
@@ -32,6 +36,7 @@ class Trace:
         self.name = "standard input" if path == "-" else path
         self.line = 0
         self.size = 0
+        self.format = "kvpoll"
         self._file: Any = sys.stdin.buffer
         if path != "-":
             try:
@@ -53,12 +58,16 @@ class Trace:
             raise BadInput(f"{told}; the file may be truncated") from None
 
     def _first(self) -> dict[str, Any]:
+        line = next((line for line in self._lines if line.strip()), b"")
         try:
-            found = json.loads(next(self._lines, b""))
+            found = json.loads(line)
         except (ValueError, RecursionError):
             found = None
         if isinstance(found, dict) and found.get("kvpoll_trace") == 1:
             return found
+        if isinstance(found, dict) and found.keys() >= {"seq", "ev"}:
+            self.format, self._lines = "sglang", itertools.chain([line], self._lines)
+            return {"profile": PROFILE}
         raise BadInput(f'{self.name}:1: a kvpoll trace starts with a header line {{"kvpoll_trace": 1, ...}}')
 
     @property
@@ -71,15 +80,28 @@ class Trace:
         return int(self._file.tell()) if self.size else 0
 
     def __iter__(self) -> Iterator[Any]:
-        last = float("-inf")
+        return self._sglang_events() if self.format == "sglang" else self._events()
+
+    def _events(self) -> Iterator[Any]:
+        last, events_of = float("-inf"), decoder()
         for line in self._lines:
             try:
-                event = DECODER.decode(line)
+                events = events_of(line)
             except (ValueError, RecursionError) as error:
                 if line.isspace():
                     continue
                 raise BadInput(f"{self.name}:{self.line}: {error}") from None
-            if not event.t >= last:
-                raise BadInput(f"{self.name}:{self.line}: {event.t} comes after {last}; events must be sorted by time")
-            last = event.t
+            t = events[0].t
+            if not t >= last:
+                raise BadInput(f"{self.name}:{self.line}: {t} comes after {last}; events must be sorted by time")
+            last = t
+            yield from events
+
+    def _sglang_events(self) -> Iterator[Any]:
+        last = -1
+        for line in (line for line in self._lines if line.strip()):
+            event = read_line(line, f"{self.name}:{self.line}")
+            if event.seq <= last:
+                raise BadInput(f"{self.name}:{self.line}: seq {event.seq} comes after {last}; sort the lines by seq")
+            last = event.seq
             yield event

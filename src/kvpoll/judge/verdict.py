@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
 from kvpoll.judge.merged import Traces
 from kvpoll.judge.rooms import Finding, RoomJudge
+from kvpoll.judge.sglang import SglangJudge
 from kvpoll.judge.trace import Trace
-from kvpoll.spec.invariants import Watch
+from kvpoll.spec.invariants import INVARIANTS, Watch
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.trace import Stream, Violated
 
@@ -69,46 +70,100 @@ class Verdict:
 def judge(
     trace: Trace | Traces, protocol: Protocol, profile: Profile,
     progress: Callable[[int, int], None] = lambda done, whole: None, collect: Callable[[Any], None] | None = None,
+    only: Collection[str] | None = None, findings_max: int | None = None,
 ) -> Verdict:  # fmt: skip
     """Read a trace to its end. Raises BadInput at a line that is no event; an interrupt ends it early.
 
-    collect: receives every event, and each violation that is found, in order.
+    collect: receives every event, and each violation that is found, in order. only: the invariants to check; None is
+    all. findings_max: stop after so many unexplained events and violated invariants.
     """
     verdict, stream = Verdict(profile.name), Stream()
     if collect is not None:
         stream.subscribe_all(collect)
     part = trace.header.get("part", False)
-    watch = Watch(stream, protocol.bounds_of(profile), SEEN[part])
-    t = 0.0
+    checked = set(INVARIANTS if only is None else only) & set(SEEN[part] or only or INVARIANTS)
+    watch = Watch(stream, protocol.bounds_of(profile), checked)
 
     def violated(event: Violated) -> None:
-        verdict.broken.setdefault(event.invariant, Broken(trace.line, event, trace.name))
+        if event.invariant in checked:
+            verdict.broken.setdefault(event.invariant, Broken(trace.line, event, trace.name))
 
     stream.subscribe(Violated, violated)
-    judged = RoomJudge(protocol, profile)
+    reader = (_OfSglang if trace.format == "sglang" else _OfKvpoll)(trace, protocol, profile, watch, stream)
     try:
         for event in trace:
-            t = event.t
-            if t > watch.due:
-                watch.advance(t)
-            if type(event) is not Violated:  # what a recorded run said of itself is no evidence
-                stream.emit(event)
-            found = judged(event)
+            found = reader.take(event)
             if found is not None:
                 verdict.unexplained += 1
                 if verdict.first is None:
                     verdict.first, verdict.line, verdict.trace = found, trace.line, trace.name
+            if findings_max and verdict.unexplained + len(verdict.broken) >= findings_max:
+                verdict.notes.append(f"stopped at line {trace.line:,}, after as many findings as were asked for")
+                break
             if not trace.lines % TICK:
                 progress(trace.read(), trace.size)
-        watch.finish(t)
+        else:
+            watch.finish(reader.t)
     except KeyboardInterrupt:
         verdict.interrupted = True
         verdict.notes.append(f"interrupted at line {trace.line:,}")
-    verdict.lines, verdict.steps, verdict.counts = trace.lines, judged.steps, dict(watch.counts)
-    if judged.older:
-        verdict.notes.append(f"{judged.older:,} rooms are older than the trace; their steps were not checked")
+    verdict.lines, verdict.steps = trace.lines, reader.judged.steps
+    verdict.counts = dict.fromkeys(verdict.broken, 1) | watch.counts
+    verdict.notes += reader.notes()
     if part:
         verdict.notes.append(UNSEEN[part])
     if trace.header.get("spec", profile.digest) != profile.digest:
         verdict.notes.append("the trace was recorded with different state machines, decisions or timeouts")
     return verdict
+
+
+class _OfKvpoll:
+    """Hands the events of a kvpoll trace to the monitors, and replays its steps."""
+
+    def __init__(
+        self, trace: Trace | Traces, protocol: Protocol, profile: Profile, watch: Watch, stream: Stream
+    ) -> None:
+        self.judged, self.t = RoomJudge(protocol, profile), 0.0
+        self._watch, self._emit = watch, stream.emit
+        self._has_gaps = trace.header.get("steps") == "news"
+        self._not_machines = trace.header.get("not_machines") or ()
+
+    def take(self, event: Any) -> Finding | None:
+        t = self.t = event.t
+        if t > self._watch.due:
+            self._watch.advance(t)
+        if type(event) is not Violated:  # what a recorded run said of itself is no evidence
+            self._emit(event)
+        return None if self._has_gaps or event.node in self._not_machines else self.judged(event)
+
+    def notes(self) -> list[str]:
+        if self._has_gaps:
+            return ["the trace leaves out steps, so only the invariants were checked"]
+        older = self.judged.older
+        return [f"{older:,} rooms are older than the trace; their steps were not checked"] if older else []
+
+
+class _OfSglang:
+    """Finds the steps that explain the lines of an instrumented SGLang, and hands those to the monitors."""
+
+    def __init__(
+        self, trace: Trace | Traces, protocol: Protocol, profile: Profile, watch: Watch, stream: Stream
+    ) -> None:
+        self.judged, self.t = SglangJudge(protocol, profile, self._emit), 0.0
+        self._trace, self._watch, self._stream = trace, watch, stream
+
+    def _emit(self, event: Any) -> None:
+        self._watch.advance(event.t)
+        self._stream.emit(event)
+
+    def take(self, event: Any) -> Finding | None:
+        found = self.judged.offer(self._trace.line, event)
+        self.t = self.judged.seconds
+        return found[0] if found else None
+
+    def notes(self) -> list[str]:
+        judged = self.judged
+        notes = [f"{kind} are not in the trace, and were taken on trust" for kind in sorted(judged.trusting)]
+        notes += [f"{judged.missing:,} events are missing from the trace (seq has gaps)"] if judged.missing else []
+        left = [f"room {room} on {node} ({poll})" for node, room, poll in judged.left_open()]
+        return notes + ([f"{len(left):,} rooms are still in a status table: {', '.join(left[:5])}"] if left else [])

@@ -15,13 +15,22 @@ if TYPE_CHECKING:
     from kvpoll.testing.assertions import InvariantViolated, assert_holds
     from kvpoll.testing.conformance import TransportConformance
 
-__all__ = ["InvariantViolated", "TransportConformance", "assert_holds", "invariant"]
+__all__ = [
+    "InvariantViolated",
+    "NotConforming",
+    "TransportConformance",
+    "assert_holds",
+    "invariant",
+]
 
 _HOMES = {
     "invariant": "sim.own_invariants",
     **dict.fromkeys(("InvariantViolated", "assert_holds"), "testing.assertions"),
     "TransportConformance": "testing.conformance",
 }
+
+NotConforming = AssertionError
+"""What a failed conformance check raises. Release 324105f had a class of its own for it."""
 
 
 def __getattr__(name: str) -> Any:

@@ -162,7 +162,8 @@ class Party:
 
     def accept(self, incarnation: Incarnation) -> None:
         """All memory is published for this incarnation."""
-        self._made.accept(incarnation, lambda target, nbytes: True)
+        if hasattr(self._made, "accept"):  # a transport written for release 324105f accepts everything
+            self._made.accept(incarnation, lambda target, nbytes: True)
 
     def revoke(self, incarnation: Incarnation) -> bool:
         """Revoke, and fill all memory with blanks at once if that was a fence: its pages now belong to someone else."""

@@ -245,7 +245,7 @@ class Member:
             bytes=host.writes.bytes_done, verified=self.memory.bytes_verified,
             failed=list(self.station.loop.failed)[-3:],
             quarantined=sum(map(len, rank.pages_in("Quarantined").values())), free=len(self.memory.free),
-            size=self.memory.size,
+            size=self.memory.size, queues=host.worker.gauges,
         )  # fmt: skip
 
 

@@ -1,0 +1,104 @@
+"""Rewrites the flags and arguments of 324105f that today's subcommands spell differently. They stay out of --help."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from importlib import import_module
+from pathlib import Path
+from typing import Final
+
+from kvpoll.commands.options import Parser, folder_to_write
+from kvpoll.compat.saved import saved
+from kvpoll.spec.source import BadInput
+
+RENAMED: Final = {"explore": {"--max-states": "--states"}}
+
+ARGUMENTS: Final = {
+    "list": {"models": ["scenarios"], "rules": ["decisions", "numbers"]},
+    "bench": {
+        "step": ["steps"], "room": ["steps"], "explore": ["exploring"],
+        "runtime": ["transfers", "handshakes", "watching", "costs"],
+    },
+}  # fmt: skip
+
+TAKE_DEFECTS: Final = ("run", "campaign", "shrink", "explore", "validate", "list", "up", "diagram", "check")
+TAKE_SPEC: Final = (*TAKE_DEFECTS, "reproduce", "serve")
+
+
+def rewritten(verb: str, words: Sequence[str]) -> list[str]:
+    """The words after a subcommand, as today's parser takes them. Raises BadInput."""
+    rest = [_renamed(verb, word) for word in words]
+    if verb in TAKE_SPEC:
+        rest = _spec(verb, rest)
+    if verb == "up":
+        rest = import_module("kvpoll.compat.up").rewritten(rest)
+    rest = {"run": _run, "explore": _explore, "bench": _bench}.get(verb, list)(rest)
+    return [new for word in rest for new in ARGUMENTS.get(verb, {}).get(word, [word])]
+
+
+def _renamed(verb: str, word: str) -> str:
+    flag, equals, value = word.partition("=")
+    return RENAMED.get(verb, {}).get(flag, flag) + equals + value
+
+
+def _take(verb: str, words: list[str], flag: str) -> tuple[list[str], list[str]]:
+    """The values of a flag, and the other words."""
+    parser = Parser(prog=f"kvpoll {verb}", add_help=False)
+    parser.add_argument(flag, action="append", default=[], dest="values")
+    taken, rest = parser.parse_known_args(words)
+    return taken.values, rest
+
+
+def _spec(verb: str, words: list[str]) -> list[str]:
+    """--spec FILE becomes the profile label, and the defect file, that express the file's edits."""
+    paths, rest = _take(verb, words, "--spec")
+    if not paths:
+        return words
+    spec = import_module("kvpoll.compat.spec_files").SpecFile(paths[-1])
+    if spec.changes_bounds:
+        fix = "use `kvpoll.load(FILE)` in Python, or state your bound as an invariant of your own (--check)"
+        raise spec.source.error(("bounds",), f"the command line cannot change the bounds of invariants; {fix}")
+    if all(converted == (name, "") for name, converted in spec.profiles.items()):
+        return rest
+    names, rest = _take(verb, rest, "--profile")
+    name, _, changes = (names[-1] if names else "reference").partition("+")
+    label, defect = spec.profile(name)
+    if verb == "reproduce" or len(names) > 1 or (verb == "validate" and not names) or (defect and verb == "serve"):
+        fix = "`kvpoll convert` prints the options that replace it, and `kvpoll run` takes --spec with one --profile"
+        raise BadInput(f"--spec {paths[-1]}: an edited spec does not work with this command line; {fix}")
+    label += f"{',' if '+' in label else '+'}{changes}" if changes else ""
+    return [*rest, "--profile", label, *(["--defect", saved("spec", defect)] if defect else [])]
+
+
+def _run(words: list[str]) -> list[str]:
+    """--out DIR kept the results of --seeds, or the traces of --real."""
+    folders, rest = _take("run", words, "--out")
+    if not folders:
+        return words
+    flags = {word.partition("=")[0] for word in rest}
+    if not flags & {"--seeds", "--real"}:
+        raise BadInput("--out requires --seeds N or --real; for the trace of one run, use --record FILE")
+    folder = folder_to_write(Path(folders[-1]))
+    if "--seeds" in flags:
+        (folder / "results.jsonl").touch()
+        return [*rest, "--store", str(folder)]
+    return rest if "--record" in flags else [*rest, "--record", str(folder / "trace.jsonl")]
+
+
+def _explore(words: list[str]) -> list[str]:
+    """The search has one thread and no symmetry reduction, so --workers and --no-symmetry change nothing."""
+    if _take("explore", words, "--checkpoint")[0]:
+        told = "a checkpoint holds states of the hand-written models, which are gone, so a search cannot be resumed"
+        raise BadInput(f"--checkpoint: {told}; run it again with a higher --states or --memory. Your file is untouched")
+    return [word for word in _take("explore", words, "--workers")[1] if word != "--no-symmetry"]
+
+
+def _bench(words: list[str]) -> list[str]:
+    parts, rest = _take("bench", words, "--only")
+    if "--docs" in rest:
+        place = rest.index("--docs")
+        has_file = place + 1 < len(rest) and rest[place + 1].endswith(".md")
+        if has_file and Path(rest[place + 1]).parts[-2:] != ("docs", "benchmarks.md"):
+            raise BadInput("--docs rewrites docs/benchmarks.md only; use --out FILE to keep the figures elsewhere")
+        rest[place : place + 1 + has_file] = ["--save"]
+    return [*parts, *rest]

@@ -1,0 +1,35 @@
+"""The names that ``import kvpoll`` offered in 324105f. ``kvpoll/__init__.py`` looks them up here on first use."""
+
+from __future__ import annotations
+
+from importlib import import_module
+from pathlib import Path
+from typing import Any, Final
+
+HOMES: Final = {
+    **dict.fromkeys(("POLL_NUMBERS", "Action", "Fact", "Incarnation"), "spec.vocabulary"),
+    **dict.fromkeys(("Profile", "Protocol"), "spec.protocol"),
+    **dict.fromkeys(("INVARIANTS", "Watch"), "spec.invariants"),
+    **dict.fromkeys(("ABSENT", "IllegalFact", "Machines"), "statemachine"),
+    **dict.fromkeys(("Outcome", "Run", "Scenario", "load_scenario"), "sim"),
+    "BadInput": "spec.source",
+    "read_trace": "spec.trace",
+}
+
+
+def find(name: str) -> Any:
+    """One of those names. ``judge`` is a package today, which can be called as the function was."""
+    if name == "__all__":
+        return [*HOMES, "judge", "load", "__version__"]
+    if name in HOMES:
+        return getattr(import_module(f"kvpoll.{HOMES[name]}"), name)
+    if name in ("judge", "load"):
+        return load if name == "load" else import_module("kvpoll.judge")
+    raise AttributeError(f"module 'kvpoll' has no attribute {name!r}")
+
+
+def load(path: Path | str | None = None) -> Any:
+    """The protocol that comes with kvpoll, or today's with the edits of a spec file of 324105f."""
+    if path is None:
+        return import_module("kvpoll.spec.protocol").load()
+    return import_module("kvpoll.compat.spec_files").SpecFile(path).protocol()

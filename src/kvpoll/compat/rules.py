@@ -1,0 +1,49 @@
+"""The rules of 324105f that are defects today: ``--set``, ``rules`` in a scenario, and ``Settings(rules=)``.
+
+All other rules kept their names and values, as decisions and numbers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+RULES: Final[dict[str, dict[str, str | None]]] = {
+    "clear_leaves": {"tombstone": None, "nothing": "cleared-rooms-are-forgotten"},
+    "decode_bootstrap_deadline": {"armed": None, "none": "no-deadline-before-metadata"},
+    "decode_failure_notice": {"looks_on": None, "known_ranks": "prefill-found-late-is-not-told"},
+    "dp_rank_notion": {"effective": None, "attention": "plain-replicas-are-rank-0"},
+    "duplicate_room": {"rejected": None, "shared": "two-requests-share-a-room"},
+    "early_abort": {"remembered": None, "forgotten": "early-abort-is-forgotten"},
+    "early_destination": {"held": None, "opens_room": "early-metadata-opens-the-room"},
+    "endpoint_patience": {"as_topology": None, "none": "endpoint-is-asked-for-once"},
+    "liveness_probe": {"rank_epoch": None, "server_health": "only-the-server-is-probed"},
+    "page_count": {"agreed": None, "unchecked": "page-count-is-unchecked"},
+    "prefill_failure_notice": {"always": None, "transfer_errors_only": "prefill-failures-stay-on-prefill"},
+    "prefill_transfer_deadline": {"armed": None, "none": "no-deadline-for-the-transfer"},
+    "ready_means": {"distinct_ranks": None, "count_of_puts": "ready-after-enough-puts"},
+    "register_exhausted": {"unhealthy_keep_trying": None, "continue_unregistered": "serves-unregistered"},
+    "registration_watch": {"epoch": None, "none": "server-restart-is-unnoticed"},
+    "release_requires_quiescence": {
+        "proof": None, "proof_or_timeout": "pages-reused-after-timeout", "never": "pages-reused-at-once",
+    },
+    "resend_on_reconnect": {"yes": None, "no": "lost-messages-stay-lost"},
+    "router_join": {"first_failure_cancels": None, "waits_for_both": "router-waits-for-both-legs"},
+    "setup_failure": {"final": None, "overwritten": "set-up-overwrites-failed"},
+    "source_release": {"proof": None, "at_once": "source-pages-reused-at-once"},
+    "success_is_final": {"yes": None, "no": "abort-undoes-success"},
+    "topology_patience": {"own": None, "shared": "topology-attempts-are-shared"},
+}  # fmt: skip
+"""Rule -> value -> the defect that the value stands for; None for the reference's value."""
+
+STILL_DECISIONS: Final = {"liveness_probe": ("rank_epoch", "server_health"), "page_count": ("agreed",)}
+"""Rules whose names are decisions today, and those of their values that are not."""
+
+
+def rules_among(values: Mapping[str, object]) -> dict[str, str]:
+    """The entries that only 324105f's vocabulary explains."""
+    return {
+        name: str(value)
+        for name, value in values.items()
+        if name in RULES and value in STILL_DECISIONS.get(name, (value,))
+    }

@@ -1,0 +1,16 @@
+"""Files that stand in for a flag of 324105f. They are kept, because the command that repeats a run names them."""
+
+from __future__ import annotations
+
+import hashlib
+from pathlib import Path
+
+from kvpoll.commands.options import open_to_write
+
+
+def saved(stem: str, text: str) -> str:
+    """Write a generated TOML file below ``.kvpoll/``, named after its content. Returns its path."""
+    path = Path(".kvpoll") / f"{stem}-{hashlib.sha256(text.encode()).hexdigest()[:8]}.toml"
+    with open_to_write(path) as file:
+        file.write(text)
+    return str(path)

@@ -1,0 +1,80 @@
+"""Trace events of 324105f in today's form. Both formats have the same header, so each line is told by its form."""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict
+from collections.abc import Iterator
+from typing import Any, Final
+
+Fields = dict[str, Any]
+
+BEGINNINGS: Final = ('{"t":', b'{"t":')
+"""How that release began the line of an event. Later ones begin with "event"."""
+
+UNABLE: Final = "no request can finish"
+"""The mark that stands for ``able = false`` in a health report. Today's monitor concludes that from other events."""
+
+ADDED_CAUSES: Final = {"PeerAborted": "aborted_by_decode", "StatusReceived": "failed_by_prefill"}
+"""Facts that carry the peer's cause today, and the fixed cause that they had."""
+
+
+class Upgrader:
+    """Translates the lines of one trace, in order. It remembers what today's events repeat from earlier ones."""
+
+    def __init__(self) -> None:
+        self._computed: defaultdict[tuple[Any, ...], set[int]] = defaultdict(set)
+        self._groups: defaultdict[str, set[str]] = defaultdict(set)
+        self._aborted_early: set[tuple[Any, ...]] = set()
+
+    def __call__(self, line: str | bytes) -> list[str]:
+        """The lines that say the same today. Raises ValueError for a line that is not an event."""
+        try:
+            return [json.dumps(event) for event in self._events(json.loads(line))]
+        except (KeyError, TypeError, AttributeError, IndexError) as error:
+            raise ValueError(f"a field of this event is missing or has another type ({error})") from None
+
+    def _events(self, event: Fields) -> Iterator[Fields]:
+        here = {"t": event["t"], "node": event["node"]}
+        match event["event"]:
+            case "HealthReported" if not event.pop("able", True):
+                yield here | {"event": "Marked", "mark": UNABLE}
+            case "Queued" if "queue" in event:
+                queue, entered = event.pop("queue"), event.pop("delta") > 0
+                event |= {"left": "" if entered else queue, "entered": queue if entered else ""}
+            case "Computed" if "pages" not in event:  # which pages they were shows when they are written
+                self._computed[_owner(event)].add(event["chunk"])
+                event["pages"] = []
+            case "WritePosted" if event["chunk"] in self._computed.get(_owner(event), ()):
+                same = {key: event[key] for key in ("incarnation", "chunk")}
+                yield here | same | {"event": "Computed", "pages": event["source_pages"]}
+            case "Released":
+                self._computed.pop(_owner(event), None)
+            case "CollectiveEntered" if "ranks" not in event:
+                self._groups[event["group"]].add(event["node"])
+                event["ranks"] = max(2, len(self._groups[event["group"]]))
+            case "Committed" if isinstance(event["contents"], list):
+                pages = event["contents"]
+                event["contents"] = {rank: [page.get(rank) for page in pages] for rank in event["components"]}
+            case "Stepped":
+                self._add_causes(event)
+            case "Resulted" if event["cause"] == "client_left":
+                yield here | {"event": "GivenUp", "pair": event["pair"], "cause": event["cause"]}
+        yield event
+
+    def _add_causes(self, step: Fields) -> None:
+        """Messages carry a cause today, and a room that is aborted before it is opened keeps that cause."""
+        if step["fact"] in ADDED_CAUSES:
+            detail = step["detail"] if isinstance(step["detail"], list) else [step["detail"]]
+            if len(detail) == (1 if step["fact"] == "PeerAborted" else 2):
+                step["detail"] = [*detail, ADDED_CAUSES[step["fact"]]]
+        if (step["fact"], step["poll_before"], step["poll_after"]) == ("PeerAborted", "Absent", "Announced"):
+            self._aborted_early.add(_owner(step))
+        if step["poll_after"] == "Absent":
+            self._aborted_early.discard(_owner(step))
+        elif _owner(step) in self._aborted_early and step["cause"] in (None, "never_opened"):
+            step["cause"] = ADDED_CAUSES["PeerAborted"]
+
+
+def _owner(event: Fields) -> tuple[Any, ...]:
+    return event["node"], *event["incarnation"][:2]

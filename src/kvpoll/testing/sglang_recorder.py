@@ -1,0 +1,105 @@
+"""Records what SGLang's own KV managers do, as a trace that ``kvpoll validate`` reads. SGLang needs no change.
+
+``kvpoll.judge.sglang_trace`` describes the format. Processes of one machine may record into the same file.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import inspect
+import json
+import os
+import threading
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Final
+
+from kvpoll.spec.vocabulary import POLL_NUMBERS
+
+POLLS: Final[dict[Any, str]] = {number: name for name, number in POLL_NUMBERS.items()}
+METHODS: Final = (
+    "add_transfer_request", "conclude_transfer", "apply_prefill_status", "record_failure", "_send_abort_ack",
+    "note_abort_ack", "_handle_node_failure",
+)  # fmt: skip
+ARGUMENTS: Final = ("bootstrap_room", "room", "status", "failure_reason", "prefill_rank", "is_last_chunk")
+LINE_BYTES_MAX: Final = 1 << 13
+
+
+def recording(manager: type, node: str, path: Path | str) -> type:
+    """A subclass of a ``CommonKVManager`` class that appends its events to a file. node: "P0", "P1", "D0", ..."""
+    if node[:1] not in ("P", "D"):
+        raise ValueError(f"node must start with P (prefill) or D (decode), got {node!r}")
+    log = _Log(path, node)
+
+    def set_attribute(self: Any, name: str, value: Any) -> None:
+        """The table and the socket are instrumented as the constructor makes them, before its threads use them."""
+        if name == "server_socket":
+            value.recv_multipart = _logged_receive(value.recv_multipart, log)
+        object.__setattr__(self, name, _StatusTable(value, log) if name == "request_status" else value)
+
+    methods = {name: _logged(getattr(manager, name), name, log) for name in METHODS if hasattr(manager, name)}
+    return type(manager.__name__, (manager,), {**methods, "__setattr__": set_attribute})
+
+
+def _logged_receive(receive: Callable[..., Any], log: _Log) -> Callable[..., Any]:
+    def received(*arguments: Any, **options: Any) -> Any:
+        frames = receive(*arguments, **options)
+        texts = [f"<{len(each)}B>" if len(each) > 24 else each.decode("latin-1") for each in frames[:9]]
+        log.write("recv", frames=texts)
+        return frames
+
+    return received
+
+
+class _Log:
+    """Appends numbered lines under a file lock, which gives all threads and processes one order."""
+
+    def __init__(self, path: Path | str, node: str) -> None:
+        self._file, self._node = os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o644), node
+        self.lock = threading.RLock()
+
+    def write(self, kind: str, **fields: Any) -> None:
+        with self.lock:
+            fcntl.flock(self._file, fcntl.LOCK_EX)
+            try:
+                start = max(os.fstat(self._file).st_size - LINE_BYTES_MAX, 0)
+                last = os.pread(self._file, LINE_BYTES_MAX, start).splitlines()[-1:]
+                seq = json.loads(last[0])["seq"] + 1 if last else 0
+                head = {"seq": seq, "t": time.monotonic(), "thr": threading.current_thread().name, "node": self._node}
+                os.write(self._file, json.dumps({**head, "ev": kind, **fields}, default=int).encode() + b"\n")
+            finally:
+                fcntl.flock(self._file, fcntl.LOCK_UN)
+
+
+class _StatusTable(dict[int, int]):
+    """The manager's room -> poll table. A change is logged before any other thread can see it."""
+
+    def __init__(self, entries: dict[int, int], log: _Log) -> None:
+        super().__init__(entries)
+        self._log = log
+
+    def __setitem__(self, room: int, poll: int) -> None:
+        with self._log.lock:
+            self._log.write("status", room=room, frm=POLLS.get(self.get(room)), to=POLLS[poll])
+            super().__setitem__(room, poll)
+
+    def pop(self, room: int, *default: Any) -> Any:
+        with self._log.lock:
+            if room in self:
+                self._log.write("status", room=room, frm=POLLS[self[room]], to=None)
+            return super().pop(room, *default)
+
+
+def _logged(method: Callable[..., Any], name: str, log: _Log) -> Callable[..., Any]:
+    signature = inspect.signature(method)
+
+    def call(*arguments: Any, **options: Any) -> Any:
+        given = signature.bind(*arguments, **options).arguments
+        fields = {
+            key: value[:500] if isinstance(value, str) else value for key, value in given.items() if key in ARGUMENTS
+        }
+        log.write(name, **fields | ({"status": POLLS[fields["status"]]} if "status" in fields else {}))
+        return method(*arguments, **options)
+
+    return call
