@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
 from functools import partial
 from random import Random
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from kvpoll.runtime.bootstrap.client import Act, BootstrapClient, Caller
 from kvpoll.runtime.bootstrap.client import Reply as HttpReply
@@ -23,16 +23,14 @@ from kvpoll.runtime.control.heartbeat import Heartbeats
 from kvpoll.runtime.control.messages import Envelope, Message, pack_pages, shortened, unpack_pages
 from kvpoll.runtime.control.plane import ControlPlane
 from kvpoll.runtime.loop import Loop
+from kvpoll.runtime.memory import Memory as Memory
+from kvpoll.runtime.memory import open_memory
 from kvpoll.runtime.own_host import has_ended
 from kvpoll.runtime.pools.layout import Layout
-from kvpoll.runtime.pools.plan import Published
-from kvpoll.runtime.pools.pool import KVPool, zeros
+from kvpoll.runtime.pools.published import Published
 from kvpoll.runtime.server_watch import ServerWatch
-from kvpoll.runtime.transports import allocate, make
-from kvpoll.runtime.transports.interface import Transport, TransportError
 from kvpoll.runtime.writes import Reach, Writes
 from kvpoll.spec.protocol import Profile, Protocol
-from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import Answered, Delivered, Lost, Marked, Pair, Requested, Sent, Stream
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.decisions import MISMATCH, probes_ranks, watches_server
@@ -59,6 +57,9 @@ EXIT_GRACE_S: Final = 0.1
 LINGER_S: Final = 2.0
 """How long a channel stays open that was made for a single message to a process that has ended."""
 
+SHARED_FRAME_BYTES: Final = 4096
+"""A message with a longer page list ends its frame, so that a burst of long prompts stays below the frame limit."""
+
 REASONS_MAX: Final = 4096
 
 ASKS: Final = (wire.Metadata, wire.Abort, wire.KeepAlive)
@@ -67,17 +68,6 @@ ASKS: Final = (wire.Metadata, wire.Abort, wire.KeepAlive)
 K = TypeVar("K")
 V = TypeVar("V")
 _log = logging.getLogger("kvpoll.runtime")
-
-
-class Memory(NamedTuple):
-    """A rank's pages: how they lie, which transport moves them and its options, and the engine's own pool if it has
-    one.
-    """
-
-    layout: Layout
-    transport: str | type
-    options: Mapping[str, Any]
-    pool: KVPool | None = None
 
 
 def rank_info(
@@ -154,40 +144,21 @@ class Host:
         self._plans: dict[str, Plan] = {}
         self._ended: dict[tuple[str, int], float] = {}
         self._unsent: set[PeerInstance] = set()  # to whom something was dropped; without a channel no gap tells of it
-        self._behind: KVPool | None = None
         self._heartbeats = Heartbeats(profile.number("heartbeat_interval_s"), loop.now, self._ping, self._missed)
         with ExitStack() as undo:
-            self.transport, self.pool = self._open(memory, undo)
+            self.transport, self.pool, self._behind, self.probe_at = open_memory(
+                memory, self.node, self.epoch, info is not None, lambda: self.writes.wake(),
+                lambda node, epoch: loop.post(self._saw_close, node, epoch),
+            )  # fmt: skip
+            undo.callback(self.transport.close)
             self._layout = self.pool.layout.to_bytes()
-            self.writes = Writes(self, self.pool, self.transport, info is not None and info.pp_size == 1)
+            self.writes: Writes = Writes(self, self.pool, self.transport, info is not None and info.pp_size == 1)
             self.problem = self.writes.problem
             self.rank = make_rank(self)
             if isinstance(self.rank, Sender):
                 self.writes.rank = self.rank
             self._caller = Caller(loop.post, lambda address: BootstrapClient(address, timely, token))
             undo.pop_all()
-
-    def _open(self, memory: Memory, undo: ExitStack) -> tuple[Transport, KVPool]:
-        """The transport, and the pool in memory that it can share."""
-        name, layout = memory.transport, memory.layout
-        try:
-            transport = make(
-                name, self.node, self.epoch, lambda: self.writes.wake(),
-                lambda node, epoch: self.loop.post(self._saw_close, node, epoch), **memory.options,
-            )  # fmt: skip
-            undo.callback(transport.close)
-            pool = memory.pool or KVPool.on_host(layout, allocate(name, layout.total_bytes))
-            is_written_to = self.info is None and hasattr(transport, "allocate")  # by others, who map it
-            is_hidden = is_written_to and any(region.file is None for region in pool.regions())
-            if pool.kind not in transport.caps.memory or is_hidden:
-                self._behind, nbytes = pool, sum(region.nbytes for region in pool.regions())
-                pool = KVPool(pool.layout, [allocate(name, nbytes) or zeros(nbytes)])
-                told = "%s: %s does not reach this %s memory: KV goes through a copy of it on the host, %d MiB"
-                _log.warning(told, self.node, name, self._behind.kind, nbytes >> 20)
-            transport.register(pool.regions())
-        except (TransportError, OSError) as error:
-            raise BadInput(f"{name}: {error}") from None
-        return transport, pool
 
     def start(self) -> None:
         """Begin to speak to others: register, and probe."""
@@ -255,7 +226,8 @@ class Host:
         peer, is_sent = self.rank.peers.find(to, incarnation[2]), False
         if peer is not None and (not peer.has_ended or peer.answers_again):
             written = self._written(peer, message.partition(" ")[0], incarnation, arguments)
-            may_wait = not self.stream.recording  # a trace says of each message whether it was sent
+            is_long = type(written) is wire.Metadata and len(written.pages) > SHARED_FRAME_BYTES
+            may_wait = not (self.stream.recording or is_long)  # a trace says of each message whether it was sent
             is_sent = self.plane.send(peer.address, peer.own_name, None, written, may_wait)
             if peer.has_ended:
                 self.after(LINGER_S, self._hang_up, peer.address)
@@ -358,7 +330,7 @@ class Host:
             # More pages than this rank has cannot be sent; one more is enough to see that.
             pages = unpack_pages(message.pages[: 4 * (self.pool.layout.page_count + 1)])
             memory = Reach(message.descriptor, message.layout, envelope.epoch)
-            nbytes = 40 * len(pages) + len(message.descriptor) + len(message.layout)
+            nbytes = (40 if type(pages) is tuple else 4) * len(pages) + len(message.descriptor) + len(message.layout)
             place = (message.index, pages, None if message.row < 0 else message.row, message.required)
             self.rank.receive(kind, incarnation, Destination(node, _of(message, envelope), *place, memory, nbytes))
         elif kind == "Status":

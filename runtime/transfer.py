@@ -15,6 +15,7 @@ import contextlib
 import logging
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Sequence
 from enum import IntEnum
 from operator import index
@@ -357,7 +358,7 @@ class DecodeTransfer(Transfer):
         if not given:
             raise TransferError(f"publish: no pages of {self.rid}; what decode has in its cache needs no transfer")
         if len(set(given)) < len(given):
-            twice = next(page for page in given if given.count(page) > 1)
+            [(twice, _)] = Counter(given).most_common(1)
             raise TransferError(f"publish: page {twice} is given twice; every page of a prompt is another one")
         with self._giving:
             if self._is_published:

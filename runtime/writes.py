@@ -12,12 +12,15 @@ from collections import Counter, deque
 from functools import lru_cache
 from typing import Any, Final, NamedTuple, Protocol
 
+import numpy as np
+
 from kvpoll.runtime.loop import Loop
 from kvpoll.runtime.pools.aux_row import AuxRow, pack
 from kvpoll.runtime.pools.layout import Layout, mismatch
 from kvpoll.runtime.pools.plan import Copier
 from kvpoll.runtime.pools.pool import KVPool
-from kvpoll.runtime.transports.interface import Copies, Progress, Tag, Transport, TransportError
+from kvpoll.runtime.transports.interface import Progress, Tag, Transport, TransportError
+from kvpoll.runtime.transports.writer_thread import PostingTransport
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import WriteLanded, WritePosted, WriteSettled
 from kvpoll.spec.vocabulary import Incarnation
@@ -182,7 +185,7 @@ class Writes:
         if host.wants(WritePosted):
             target_row = destination.row if last else None
             theirs, to = destination.incarnation, destination.node
-            host.emit(WritePosted(host.now, host.node, serial, theirs, to, chunk, last, pages, targets, target_row))
+            host.emit(WritePosted(host.now, host.node, serial, theirs, to, chunk, last, pages, (*targets,), target_row))
         try:
             peer, ranges = self._ranges(own, destination, pages, targets, row, first + len(pages), aux)
             handle = self.transport.post(peer, ranges, Tag(destination.incarnation, serial))
@@ -205,11 +208,12 @@ class Writes:
         if len(groups) == 1:
             return destination.pages[first : first + len(pages)]
         sent, found = self.rank.entries[own.pair].pages[:first], []
-        theirs = Layout.from_bytes(destination.memory.layout).groups
+        published, *given = (np.asarray(each, np.int64) for each in (destination.pages, sent, pages))
+        theirs = self._copier(destination.memory.layout).target.groups
         for (here, ours), (there, other) in zip(groups, theirs, strict=True):
-            wanted = [page for page in destination.pages if there <= page < there + other.pages]
-            done, now = (sum(here <= page < here + ours.pages for page in given) for given in (sent, pages))
-            found += wanted[done : done + now]
+            wanted = published[(published >= there) & (published < there + other.pages)]
+            done, now = (np.count_nonzero((each >= here) & (each < here + ours.pages)) for each in given)
+            found += wanted[done : done + now].tolist()
         return tuple(found)
 
     def _refused(self, own: Incarnation, serial: int | None = None) -> None:
@@ -223,17 +227,18 @@ class Writes:
     def _ranges(
         self, own: Incarnation, destination: Destination, pages: tuple[int, ...], targets: tuple[int, ...],
         row: int | None, sent: int, aux: AuxRow | None,
-    ) -> tuple[Any, Copies]:  # fmt: skip
+    ) -> tuple[Any, Any]:  # fmt: skip
         reach: Reach = destination.memory
         known = self._copier(reach.layout)
+        plan = known.plan if isinstance(self.transport, PostingTransport) else known.copies
         peer = self.transport.connect(reach.descriptor, destination.node, reach.epoch)
         if row is None or destination.row is None:
-            return peer, known.copies(pages, targets)
+            return peer, plan(pages, targets)
         (room, attempt, _), told = destination.incarnation, aux or _NOTHING_SAID
         tokens = told.first_token, told.prompt_tokens, told.cached_tokens
         whole = AuxRow(room, attempt, *tokens, sent, self.rank.unique_index, told.payload)
         self.pool.put_row(row, pack(whole, self.pool.layout.row_bytes))
-        return peer, known.copies(pages, targets, (row, destination.row))
+        return peer, plan(pages, targets, (row, destination.row))
 
     # -- what became of them
 
@@ -269,7 +274,7 @@ class Writes:
         self.bytes_done += write.nbytes
         self._free(write.row, destination.node)
         if host.wants(WriteLanded):
-            host.emit(WriteLanded(host.now, destination.node, write.serial, destination.incarnation, write.pages))
+            host.emit(WriteLanded(host.now, destination.node, write.serial, destination.incarnation, (*write.pages,)))
         self._settle(write.serial, True)
         self.rank.write_ended(write.own, "completed")
 

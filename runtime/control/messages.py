@@ -18,8 +18,10 @@ kind, so that releases can be mixed during an upgrade.
 from __future__ import annotations
 
 import struct
+import sys
+from array import array
 from collections.abc import Sequence
-from typing import Annotated, Final, Literal
+from typing import Annotated, Any, Final, Literal
 
 import msgspec
 from msgspec import Meta
@@ -29,8 +31,11 @@ from kvpoll.spec.vocabulary import Incarnation
 VERSION: Final = 5
 _OURS: Final = b"KVP" + bytes([VERSION])
 
-MESSAGE_BYTES_MAX: Final = 8 << 20
-"""Longest frame that is sent or read: the pages of a prompt of a million tokens at one token a page are 4 MiB."""
+MESSAGE_BYTES_MAX: Final = 64 << 20
+"""Longest frame that is sent or read: a prompt of 16 million pages, at 4 bytes a page."""
+
+TUPLE_PAGES_MAX: Final = 256
+"""Longer page lists are kept as arrays, which take a tenth of the memory."""
 
 CAUSE_CHARS_MAX: Final = 1024
 NAME_CHARS_MAX: Final = 128
@@ -233,6 +238,8 @@ def pack_pages(numbers: Sequence[int]) -> bytes:
     return struct.pack(f"<{len(numbers)}i", *numbers)
 
 
-def unpack_pages(pages: bytes) -> tuple[int, ...]:
-    """The page numbers in ``Metadata.pages``. A peer's numbers may be negative."""
+def unpack_pages(pages: bytes) -> Any:
+    """The page numbers in ``Metadata.pages``, as a tuple or an array. A peer's numbers may be negative."""
+    if len(pages) > 4 * TUPLE_PAGES_MAX and len(pages) % 4 == 0 and sys.byteorder == "little":
+        return array("i", pages)
     return struct.unpack(f"<{len(pages) // 4}i", pages)

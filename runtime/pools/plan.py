@@ -1,32 +1,33 @@
 """Which bytes of a prefill rank go where on a decode rank: the copies of a set of pages.
 
-A plan of 100,000 ranges is computed by arrays, without a Python loop over them. One of a few ranges is
-computed by such a loop, which has ended before numpy has begun.
+A plan for a few pages lists its ranges, computed by a loop that has ended before numpy has begun. A longer one is
+compact (``transports/compact.py``): it costs a few milliseconds per 100,000 pages, whatever the number of layers.
 """
 
 from __future__ import annotations
 
-import functools
-from collections import Counter
 from collections.abc import Sequence
 from operator import index
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
 from numpy.typing import NDArray
 
 from kvpoll.runtime.pools.layout import Layout, Plane, mismatch
+from kvpoll.runtime.pools.published import Published as Published
 from kvpoll.runtime.pools.share import Share, share
+from kvpoll.runtime.transports.compact import CompactCopies, Grid, Lattice
 from kvpoll.runtime.transports.interface import Copies, Offsets
+from kvpoll.runtime.transports.ranges import Integers
 from kvpoll.spec.source import BadInput
 
 Pages = Sequence[int] | NDArray[np.integer]
 
-Columns = Sequence[Any]
-"""Source, target and length of ranges: three lists, or three arrays."""
-
 FEW_RANGES: Final = 64
 """Up to so many ranges a loop is quicker than arrays."""
+
+LISTED_RANGES: Final = 2048
+"""Up to so many ranges are listed, so that shm can place a small write without waking a thread."""
 
 
 class Copier:
@@ -53,29 +54,34 @@ class Copier:
         Raises BadInput when a page or row is outside its pool, a target page is named twice, or the two lists have
         different lengths.
         """
-        if len(self._groups) == 1:
-            columns = self._groups[0][2].columns(source_pages, target_pages)
-        else:
-            columns = self._by_group(source_pages, target_pages)
-        source, target, nbytes = columns
+        found = self.plan(source_pages, target_pages, rows)
+        return found.expanded() if isinstance(found, CompactCopies) else found
+
+    def plan(
+        self, source_pages: Pages, target_pages: Pages, rows: tuple[int, int] | None = None
+    ) -> Copies | CompactCopies:
+        """The same as ``copies``, but compact where there are many ranges."""
+        source, target, nbytes = [], [], []
         if rows is not None:
-            source = _and(source, self.source.row_offset(rows[0]))
-            target = _and(target, self.target.row_offset(rows[1]))
-            nbytes = _and(nbytes, self.source.row_bytes)
-        return Copies(np.asarray(source), np.asarray(target), np.asarray(nbytes))
+            source, target = [self.source.row_offset(rows[0])], [self.target.row_offset(rows[1])]
+            nbytes = [self.source.row_bytes]
+        first = self._groups[0][2]
+        if len(self._groups) == 1 and 0 < len(source_pages) * first.ranges_per_page <= FEW_RANGES:
+            ours, theirs = first.few(source_pages, target_pages)
+            source, target, nbytes = ours + source, theirs + target, [first.nbytes] * len(ours) + nbytes
+            return Copies(np.array(source), np.array(target), np.array(nbytes))
+        row = Copies(*(np.array(column, np.int64) for column in (source, target, nbytes)))
+        compact = CompactCopies(self._grids(source_pages, target_pages), row)
+        return compact if sum(grid.ranges for grid in compact.grids) > LISTED_RANGES else compact.expanded()
 
-    def _by_group(self, source_pages: Pages, target_pages: Pages) -> Columns:
-        """The same of several groups of caches. Each page goes to one of its own group."""
-        parts = []
-        for here, there, group in self._groups:
-            ours = [page - here for page in source_pages if here <= page < here + group.source.pages]
-            theirs = [page - there for page in target_pages if there <= page < there + group.target.pages]
-            parts.append([np.asarray(column, np.int64) for column in group.columns(ours, theirs)])
-        return tuple(np.concatenate(column) for column in zip(*parts, strict=True))
-
-
-def _and(column: Any, last: int) -> Any:
-    return [*column, last] if isinstance(column, list) else np.concatenate((column, (last,)))
+    def _grids(self, source_pages: Pages, target_pages: Pages) -> list[Grid]:
+        """One grid for each group of caches. Each page goes to one of its own group."""
+        ours = _numbers("prefill", source_pages, self.source.page_count)
+        theirs = _numbers("decode", target_pages, self.target.page_count)
+        return [
+            group.grid(_within(ours, here, group.source.pages), _within(theirs, there, group.target.pages))
+            for here, there, group in self._groups
+        ]
 
 
 class _GroupCopier:
@@ -85,80 +91,63 @@ class _GroupCopier:
         self.source, self.target = source, target
         part = share(source, target)
         nothing = np.empty(0, dtype=np.int64)
-        ours, theirs, self._nbytes = (nothing, nothing, 0) if part is None else _pieces(source, target, part)
+        ours, theirs, self.nbytes = (nothing, nothing, 0) if part is None else _pieces(source, target, part)
         planes = [nothing if part is None else _planes(layout, part) for layout in (source, target)]
-        self._sides = _Side("prefill", source, planes[0], ours), _Side("decode", target, planes[1], theirs)
+        self._ours = Lattice(planes[0], nothing, source.page_stride, ours)
+        self._theirs = Lattice(planes[1], nothing, target.page_stride, theirs)
+        self.ranges_per_page = len(planes[0]) * len(ours)
+        page_0 = np.zeros(int(self.ranges_per_page <= FEW_RANGES), np.int64)
+        self._of_page_0 = [side._replace(pages=page_0).starts().tolist() for side in (self._ours, self._theirs)]
 
-    def columns(self, source_pages: Pages, target_pages: Pages) -> Columns:
-        """Source, target and length of the ranges. Raises BadInput."""
-        ours, theirs = self._sides
-        here, there = ours.checked(source_pages), theirs.checked(target_pages)
-        if len(here) != len(there):
-            raise BadInput(f"pages: {len(here)} of prefill for {len(there)} of decode; each page needs its destination")
-        if len(set(there)) < len(there):
-            [(twice, _)] = Counter(there).most_common(1)
-            raise BadInput(f"pages: decode's page {twice} is named twice; each page holds one page of the prompt")
-        count = len(here) * ours.of_page.size
-        if 0 < count <= FEW_RANGES:
-            return ours.few(here), theirs.few(there), [self._nbytes] * count
-        return ours.many(here), theirs.many(there), np.full(count, self._nbytes)
+    def grid(self, source_pages: Integers, target_pages: Integers) -> Grid:
+        """The ranges of pages that are inside their pools. Raises BadInput."""
+        ordered = np.sort(target_pages)
+        _check_pairs(len(source_pages), len(ordered), ordered[1:][ordered[1:] == ordered[:-1]].tolist())
+        return Grid(self._ours._replace(pages=source_pages), self._theirs._replace(pages=target_pages), self.nbytes)
 
-
-class _Side:
-    """Where ranges begin in one of the two pools. of_page: those of page 0, int64 [planes, 1, pieces]."""
-
-    def __init__(self, name: str, layout: Layout, planes: Offsets, pieces: Offsets) -> None:
-        self._name, self._pages, self._stride = name, layout.pages, layout.page_stride
-        self.of_page = planes[:, None, None] + pieces
-        self._few: list[int] = self.of_page.ravel()[:FEW_RANGES].tolist()
-
-    def checked(self, pages: Pages) -> list[int]:
-        """Page numbers, all inside the pool. Raises BadInput."""
-        try:
-            numbers = [*map(index, pages)]
-        except TypeError:
-            raise BadInput(f"pages: {self._name}'s page numbers must be a list of whole numbers") from None
-        for page in numbers:
-            if not 0 <= page < self._pages:
-                raise BadInput(f"pages: {self._name}'s page {page} is outside its pool of {self._pages} pages")
-        return numbers
-
-    def few(self, pages: list[int]) -> list[int]:
-        """By a loop."""
-        stride = self._stride
-        return [page * stride + at for at in self._few for page in pages]
-
-    def many(self, pages: list[int]) -> Offsets:
-        """By arrays."""
-        return (self.of_page + np.array(pages, np.int64)[:, None] * self._stride).ravel()
+    def few(self, source_pages: Pages, target_pages: Pages) -> tuple[list[int], list[int]]:
+        """Where the ranges of a few pages begin on both sides, by a loop. Raises BadInput."""
+        here = _listed("prefill", source_pages, self.source.pages)
+        there = _listed("decode", target_pages, self.target.pages)
+        twice = [page for page in there if there.count(page) > 1] if len(set(there)) < len(there) else []
+        _check_pairs(len(here), len(there), twice)
+        ours, theirs = self._ours.stride, self._theirs.stride
+        return (
+            [page * ours + at for at in self._of_page_0[0] for page in here],
+            [page * theirs + at for at in self._of_page_0[1] for page in there],
+        )
 
 
-class Published:
-    """What a decode rank lets prefill write: these pages of every plane, and this aux row, where the layout has any."""
+def _check_pairs(sources: int, targets: int, twice: list[int]) -> None:
+    if sources != targets:
+        raise BadInput(f"pages: {sources} of prefill for {targets} of decode; each page needs its destination")
+    if twice:
+        raise BadInput(f"pages: decode's page {twice[0]} is named twice; each page holds one page of the prompt")
 
-    def __init__(self, layout: Layout, pages: Pages, row: int) -> None:
-        self._layout, self._pages, self._row = layout, np.asarray(pages, dtype=np.int64), row
 
-    @functools.cached_property
-    def _stretches(self) -> tuple[Offsets, Offsets]:
-        """Where each stretch of memory begins and ends that may be written. What lies side by side is one."""
-        layout, begins, ends = self._layout, [np.empty(0, np.int64)], [np.empty(0, np.int64)]
-        for first, group in layout.groups:
-            own = self._pages[(self._pages >= first) & (self._pages < first + group.pages)] - first
-            begins.append((np.array(group.starts)[:, None] + own * group.page_stride).ravel())
-            ends.append(begins[-1] + group.page_bytes)
-        if layout.rows:
-            begins.append(np.array([layout.row_offset(self._row)]))
-            ends.append(begins[-1] + layout.row_bytes)
-        begin, end = np.sort(np.concatenate(begins)), np.sort(np.concatenate(ends))
-        is_apart = begin[1:] > end[:-1]
-        return begin[np.append(True, is_apart)], end[np.append(is_apart, True)]
+def _listed(side: str, pages: Pages, count: int) -> list[int]:
+    """Page numbers as a list, all inside a pool of ``count`` pages. Raises BadInput."""
+    try:
+        numbers = [*map(index, pages)]
+    except TypeError:
+        raise BadInput(f"pages: {side}'s page numbers must be a list of whole numbers") from None
+    for page in numbers:
+        if not 0 <= page < count:
+            raise BadInput(f"pages: {side}'s page {page} is outside its pool of {count} pages")
+    return numbers
 
-    def __call__(self, target: Offsets, nbytes: Offsets) -> bool:
-        """Do all of these ranges lie in it? What lies side by side may come as one: pages, planes, and the row."""
-        begins, ends = self._stretches
-        place = np.searchsorted(begins, target, side="right") - 1
-        return bool((place >= 0).all() and (target + nbytes <= ends[place]).all())
+
+def _numbers(side: str, pages: Pages, count: int) -> Integers:
+    """The same as an array, without a loop unless something is wrong."""
+    found = np.asarray(pages)
+    if found.ndim == 1 and found.dtype.kind in "iu" and len(found) and 0 <= found.min() <= found.max() < count:
+        return found.astype(np.int64)
+    return np.array(_listed(side, pages, count), np.int64)
+
+
+def _within(pages: Integers, first: int, count: int) -> Integers:
+    """The pages of one group, counted from its first."""
+    return pages[(pages >= first) & (pages < first + count)] - first
 
 
 def _planes(layout: Layout, part: Share) -> Offsets:

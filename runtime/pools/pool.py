@@ -46,7 +46,7 @@ class KVPool:
         }  # fmt: skip
         at = layout.row_offset(0) if layout.rows else 0
         rows = self._table(at, layout.rows, layout.row_bytes, layout.row_bytes).reshape(-1)
-        self._rows = memoryview(rows) if self.kind == "host" else rows  # for 64 bytes numpy takes too long to begin
+        self._rows = rows.data if isinstance(rows, np.ndarray) else rows  # numpy is slow for 64 bytes
 
     def _table(self, start: int, count: int, stride: int, nbytes: int) -> Any:
         """Pieces of memory, uint8 [count, nbytes]: a numpy array, or a tensor on CUDA."""
@@ -54,7 +54,7 @@ class KVPool:
         block, at = self._blocks[place], start - int(self._starts[place])
         if count and at + (count - 1) * stride + nbytes > self._regions[place].nbytes:
             raise BadInput(f"KV pool: {count} pages or rows from offset {start} on reach beyond their region")
-        if self.kind == "cuda":
+        if self._regions[place].kind == "cuda":
             return block.as_strided((count, nbytes), (stride, 1), at)
         return np.lib.stride_tricks.as_strided(block[at:], (count, nbytes), (stride, 1))
 
@@ -86,8 +86,8 @@ class KVPool:
         tensors: for each (layer, part) of all groups one of the layout's dtype. Either contiguous, of just that size
         (SGLang's are [tokens, heads, head_dim]), or [pages, ...] with whole pages, however far apart they are: vLLM's,
         in physical order. within: the memory in which the engine has placed them, where it can be shared by file
-        (``transports.shm.allocate``); left out, it is that of the tensors' own storages. The aux rows get memory of
-        their own. Raises BadInput naming the first tensor that does not fit.
+        (``transports.shm.allocate``); left out, it is that of the tensors' own storages. The aux rows get host memory
+        of their own. Raises BadInput naming the first tensor that does not fit.
         """
         groups = [group for _, group in layout.groups]
         planes = {plane: group for group in groups for plane in group.planes}
@@ -114,12 +114,20 @@ class KVPool:
             placed.append(replace(group, offsets=offsets, stride=strides[group.planes[0]]))
         rows_at = sum(region.nbytes for region in regions)
         if layout.rows:
-            regions.append(_row_memory(layout.aux_bytes, regions[0]))
+            regions.append(allocate(layout.aux_bytes))
         return cls(replace(placed[0], more=tuple(placed[1:]), rows_at=rows_at), regions)
 
     def regions(self) -> tuple[Region, ...]:
         """The memory, for ``Transport.register``. Laid end to end it has the offsets of the layout."""
         return self._regions
+
+    def all_on_device(self) -> KVPool:
+        """The same pages with the aux rows on their GPU, for a transport that takes no host memory."""
+        *pages, rows = self._regions
+        if self.kind == "host" or rows.kind == "cuda":
+            return self
+        moved = _torch().zeros(rows.nbytes, dtype=_torch().uint8, device=pages[0].keep.device)
+        return KVPool(self.layout, [*pages, Region(moved.data_ptr(), rows.nbytes, "cuda", moved)])
 
     def get(self, layer: int, part: str, page: int) -> Bytes:
         """The bytes of one page of one plane, uint8 [page_bytes]: a view on the host, a copy from CUDA."""
@@ -138,20 +146,27 @@ class KVPool:
             for plane in group.planes if own else ():
                 table, new = self._planes[plane], self._like(to_host(other._planes[plane][own]))
                 table[own] = new if self.kind == "host" else new.to(table.device)
+        self._finish_copies()
+
+    def _finish_copies(self) -> None:
+        """Wait for this thread's copies on the GPU: the engine and the transport read on other streams."""
+        if self.kind == "cuda":
+            _torch().cuda.current_stream(self._regions[0].keep.device).synchronize()
 
     def get_row(self, row: int) -> bytes:
         """The bytes of an aux row, copied."""
-        return bytes(self._row(row) if self.kind == "host" else to_host(self._row(row)))
+        return bytes(self._row(row) if isinstance(self._rows, memoryview) else to_host(self._row(row)))
 
     def put_row(self, row: int, data: bytes) -> None:
         """Overwrite an aux row; what ``data`` leaves of it becomes zero. Raises BadInput when data is longer."""
         if len(data) > self.layout.row_bytes:
             raise BadInput(f"KV pool: {len(data)} bytes do not fit into an aux row of {self.layout.row_bytes}")
         padded = data.ljust(self.layout.row_bytes, b"\0")
-        if self.kind == "host":
+        if isinstance(self._rows, memoryview):
             self._row(row)[:] = padded
         else:
             self._row(row)[:] = self._like(np.frombuffer(padded, dtype=np.uint8))
+            self._finish_copies()
 
     def tensors(self) -> dict[Plane, torch.Tensor]:
         """Every plane as a torch tensor [pages, *layout.page_shape] of the layout's dtype, sharing the memory.
@@ -246,14 +261,6 @@ def _offset(address: int, regions: list[Region]) -> int:
             return at + address - region.address
         at += region.nbytes
     raise BadInput("KV pool: a tensor lies in none of the regions that were given")
-
-
-def _row_memory(nbytes: int, beside: Region) -> Region:
-    """Memory for aux rows on the same device; on the host such as another process can map."""
-    if beside.kind == "cuda":
-        rows = _torch().zeros(nbytes, dtype=_torch().uint8, device=beside.keep.device)
-        return Region(rows.data_ptr(), nbytes, "cuda", rows)
-    return allocate(nbytes)
 
 
 def to_host(data: Any) -> Bytes:

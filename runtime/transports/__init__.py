@@ -6,6 +6,7 @@ not installed costs nothing.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from importlib import import_module
 from typing import Any, Final
 
@@ -30,13 +31,18 @@ def make(kind: str | type, node: str, epoch: int, wake: Wake, on_death: Death, *
     Raises BadInput for a name that there is none of, an option that the transport does not have, and an engine that is
     not installed or cannot be imported; TransportError when it cannot start.
     """
+    transport: Transport = checked(kind, options)(node, epoch, wake, on_death, **options)
+    return transport
+
+
+def checked(kind: str | type, options: Iterable[str]) -> Any:
+    """The class of a transport. Raises BadInput for an unknown name, and for an option that it does not have."""
     made = _class(kind)
     known = _options(made)
     for option in options:
         if option not in known:
             raise BadInput(f"the transport {made.name} has no option {option!r}{nearest(option, known)}")
-    transport: Transport = made(node, epoch, wake, on_death, **options)
-    return transport
+    return made
 
 
 def allocate(kind: str | type, nbytes: int) -> Region | None:

@@ -1,8 +1,9 @@
-"""What ``cuda_ipc`` asks of the GPU below it: share memory, copy, say when that is over; all of it through torch."""
+"""What transports ask of a GPU, through torch: share memory, and copy on a stream of their own until it is done."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -21,6 +22,13 @@ class Mapped(NamedTuple):
     nbytes: int
     keep: Any
     tensor: Any = None
+
+
+class Staged(NamedTuple):
+    """Two uint8 tensors of one size: pinned host memory, and scratch memory on the GPU."""
+
+    pinned: Any
+    scratch: Any
 
 
 class CudaExport(msgspec.Struct, array_like=True):
@@ -69,18 +77,19 @@ class CudaDevice:
         return self.torch.empty(0, dtype=self.torch.uint8, device=device).set_(storage, offset, (nbytes,))
 
     def own(self, regions: Sequence[Region]) -> list[Mapped]:
-        """The regions as uint8 tensors over the storages that they keep."""
+        """The regions on the GPU as uint8 tensors over the storages that they keep; host regions have no tensor."""
         found = []
         for place, region in enumerate(regions):
             tensor = region.keep
+            if region.kind == "host":
+                found.append(Mapped(region.address, region.nbytes, tensor))
+                continue
             if not (isinstance(tensor, self.torch.Tensor) and tensor.device == self.device):
-                raise TransportError(
-                    f"cuda_ipc: region {place} must keep the tensor on {self.device} whose memory it is"
-                )
+                raise TransportError(f"region {place} must keep the tensor on {self.device} whose memory it is")
             storage = tensor.untyped_storage()
             offset = region.address - storage.data_ptr()
             if offset < 0 or offset + region.nbytes > storage.nbytes():
-                raise TransportError(f"cuda_ipc: region {place} reaches beyond the storage of the tensor that it keeps")
+                raise TransportError(f"region {place} reaches beyond the storage of the tensor that it keeps")
             whole = self._bytes(storage, self.device, offset, region.nbytes)
             found.append(Mapped(region.address, region.nbytes, tensor, whole))
         return found
@@ -115,22 +124,61 @@ class CudaDevice:
         tensor = self._bytes(storage, self.torch.device("cuda", index), given.region_offset, given.region_bytes)
         return Mapped(tensor.data_ptr(), given.region_bytes, storage, tensor)
 
+    def buffers(self, nbytes: int) -> Staged:
+        """The memory of one bounce buffer."""
+        with self._until_done():
+            scratch = self.torch.empty(nbytes, dtype=self.torch.uint8, device=self.device)
+            return Staged(self.torch.empty(nbytes, dtype=self.torch.uint8, device="cpu", pin_memory=True), scratch)
+
     def copy(self, ranges: Plan, sources: Sequence[Mapped], targets: Sequence[Mapped]) -> None:
-        """Copy on the transport's own stream. Whether it succeeds or fails, when it returns nothing moves any more."""
-        torch = self.torch
-        with torch.cuda.device(self.device), torch.cuda.stream(self.stream):
+        """Copy between regions on GPUs."""
+        with self._until_done():
+            copy_ranges(ranges, [each.tensor for each in sources], [each.tensor for each in targets])
+
+    def download(self, ranges: Plan, sources: Sequence[Mapped], staged: Staged) -> None:
+        """Copy to ascending offsets of the pinned memory, in one piece. What lies between them is overwritten."""
+        span = slice(int(ranges.target[0]), int(ranges.target[-1] + ranges.nbytes[-1]))
+        ranges = ranges._replace(target=ranges.target + staged.scratch.data_ptr())
+        with self._until_done():
+            copy_ranges(ranges, [each.tensor for each in sources], [staged.scratch])
+            staged.pinned[span].copy_(staged.scratch[span], non_blocking=True)
+
+    def upload(self, ranges: Plan, staged: Staged, targets: Sequence[Mapped]) -> None:
+        """Copy from ascending offsets of the pinned memory, in one piece."""
+        span = slice(int(ranges.source[0]), int(ranges.source[-1] + ranges.nbytes[-1]))
+        ranges = ranges._replace(source=ranges.source + staged.scratch.data_ptr())
+        with self._until_done():
+            staged.scratch[span].copy_(staged.pinned[span], non_blocking=True)
+            copy_ranges(ranges, [staged.scratch], [each.tensor for each in targets])
+
+    @contextmanager
+    def _until_done(self) -> Iterator[None]:
+        """Work on the transport's own stream. Whether it succeeds or fails, nothing moves any more afterwards."""
+        cuda = self.torch.cuda
+        with cuda.device(self.device), cuda.stream(self.stream):
             try:
-                copy_ranges(ranges, [each.tensor for each in sources], [each.tensor for each in targets])
+                yield
             finally:
-                event = torch.cuda.Event(blocking=True)  # a busy loop would starve an engine's own threads
+                event = cuda.Event(blocking=True)  # a busy loop would starve an engine's own threads
                 event.record(self.stream)
                 event.synchronize()
+
+
+def index_of(regions: Sequence[Region]) -> int | None:
+    """The number of the GPU that holds these regions, from their tensors. None if they keep none."""
+    devices = (getattr(region.keep, "device", None) for region in regions if region.kind == "cuda")
+    return next((int(device.index or 0) for device in devices if device is not None), None)
+
+
+def device_of(regions: Sequence[Region]) -> CudaDevice | None:
+    """The GPU that holds these regions; None for host memory."""
+    return CudaDevice(index_of(regions)) if any(region.kind == "cuda" for region in regions) else None
 
 
 ROWS_MAX: Final = 64
 """Into so many rows a range may be cut on average."""
 
-GATHERED_BYTES: Final = 64 << 20
+GATHERED_BYTES: Final = 8 << 20
 """So much GPU memory a copy may need for itself."""
 
 

@@ -18,10 +18,11 @@ from typing import Any, Final
 
 import msgspec
 
-from kvpoll.runtime.transports.cuda_device import CudaDevice, Mapped
+from kvpoll.runtime.transports.cuda_device import CudaDevice, Mapped, index_of
 from kvpoll.runtime.transports.interface import Caps, Copies, Death, Region, Wake
+from kvpoll.runtime.transports.payload import Payload
 from kvpoll.runtime.transports.posting import Hello, one_line
-from kvpoll.runtime.transports.ranges import Integers, Plan, Space, cut, plan_of
+from kvpoll.runtime.transports.ranges import Integers, Plan, Planned, Space, cut, plan_of
 from kvpoll.runtime.transports.tcp import TcpPeer, TcpTransport
 from kvpoll.runtime.transports.tcp_owner import REVOKED, Descriptor, Frame, Lane, Receiver, pack
 from kvpoll.spec.vocabulary import Incarnation
@@ -62,27 +63,30 @@ class CopyingLane(Lane):
 class CudaIpcPeer(TcpPeer):
     """An owner that is told where the bytes are."""
 
-    def frames(self, plan: Plan) -> Iterator[Plan]:
+    def frames(self, plan: Planned) -> Iterator[Plan]:
         return cut(plan, RANGES_MAX, plan.total)
 
-    def frame(self, part: Plan, room: Incarnation, number: int) -> list[Any]:
+    def frame(self, part: Plan, room: Incarnation, number: int) -> list[Payload]:
         space: Space = self._source
         source = space.offsets_of(part.source, part.source_region)
         ranges = (part.target.tobytes(), part.nbytes.tobytes(), source.tobytes())
-        return [memoryview(pack(Frame(number, room, *ranges)))]
+        return [Payload.of(pack(Frame(number, room, *ranges)))]
 
 
 class CudaIpcTransport(TcpTransport):
-    """One process's side. device: number of the GPU, None for the current one, or what works like a ``CudaDevice``."""
+    """One process's side. device: number of the GPU, None for that of the memory, or a ``CudaDevice``."""
 
     name = "cuda_ipc"
 
     def __init__(self, node: str, epoch: int, wake: Wake, on_death: Death, *, device: Any = None) -> None:
         super().__init__(node, epoch, wake, on_death)
         self.device: CudaDevice = CudaDevice(device) if device is None or isinstance(device, int) else device
+        self._follows_memory = device is None
         self.caps = Caps(one_sided=False, proves_death=False, memory=frozenset({self.device.kind}))
 
     def _export(self, regions: Sequence[Region]) -> Descriptor:
+        if self._follows_memory and index_of(regions) != self.device.index:
+            self.device = CudaDevice(index_of(regions))
         own = self.device.own(regions)
         exports = [self.device.export(*each) for each in zip(regions, own, strict=True)]
         self._memory = msgspec.msgpack.encode(exports)

@@ -5,8 +5,9 @@ An adapter says how memory becomes known (``_export``), how to speak to one peer
 
 An engine's own account of a write is not enough: ``rc != 0``, an exception, a time-out and a cancel all mean "failed,
 and bytes may still land". So a write is held by each part that the engine was given and has not finished; one that the
-engine broke off holds its write for ever. How long a write may take, the protocol says: engines have floors (5 s),
-defaults (30 s) or no limit at all, so an abort counts at once, also while an engine holds the thread.
+engine broke off holds its write until the owner has fenced it (``generations.py``). How long a write may take, the
+protocol says: engines have floors (5 s), defaults (30 s) or no limit at all, so an abort counts at once, also while an
+engine holds the thread.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from types import ModuleType
 from typing import Any, Final
 
 from kvpoll.runtime.transports.interface import Death, Wake
-from kvpoll.runtime.transports.ranges import Plan, Space, cut
+from kvpoll.runtime.transports.ranges import Planned, Space, cut
 from kvpoll.runtime.transports.writer_thread import Peer, PostingTransport
 from kvpoll.spec.source import BadInput
 
@@ -102,7 +103,7 @@ class EngineTransport(PostingTransport[EnginePeer]):
     def _shut(self) -> None:
         """End the engine; nothing is with it any more."""
 
-    def _cut(self, ranges: Plan) -> Iterator[Any]:
+    def _cut(self, ranges: Planned) -> Iterator[Any]:
         return cut(ranges, self.part_ranges, self.part_bytes)
 
     # --- what every transport says of itself ------------------------------------------------------

@@ -1,20 +1,21 @@
-"""Many ranges of host memory copied in one call (docs/decisions/0014-one-call-copies.md).
+"""Many ranges of host memory copied, sent or received in one call (docs/decisions/0014-one-call-copies.md).
 
 Who gives the interpreter's lock away waits 5 ms for it where another thread computes, as an engine's scheduler does. So
 a short copy keeps the lock, and a long one gives it away once. That takes ``_memcpy.c``; where pip had no compiler for
-it, all copies keep the lock.
+it, all copies keep the lock, and a socket takes it back after each system call.
 """
 
 from __future__ import annotations
 
 import ctypes
+import socket
 from importlib import import_module
 from typing import Any, Final
 
 import numpy as np
 
 from kvpoll.runtime.transports.interface import Copies
-from kvpoll.runtime.transports.ranges import BadRange, Space, plan_of
+from kvpoll.runtime.transports.ranges import BadRange, Integers, Space, plan_of
 
 try:
     compiled: Any = import_module("kvpoll.runtime.transports._memcpy")
@@ -25,6 +26,11 @@ _INT64: Final = np.dtype(np.int64)
 _memmove: Final = ctypes.PYFUNCTYPE(None, ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t)(
     ("memmove", ctypes.PyDLL(None))
 )
+
+ADDRESSES: Final = Space([1 << 62])
+"""The space in which offsets are addresses, for ranges that were checked before."""
+
+_IOV_MAX: Final = 1024
 
 
 def copy(copies: Copies, source: Space, target: Space, is_long: bool) -> bool:
@@ -41,3 +47,29 @@ def copy(copies: Copies, source: Space, target: Space, is_long: bool) -> bool:
     for each in zip(plan.target.tolist(), plan.source.tolist(), plan.nbytes.tolist(), strict=True):
         _memmove(*each)
     return True
+
+
+def stream(
+    connection: socket.socket, sends: bool, addresses: Integers, nbytes: Integers, done: int, stop: bytearray
+) -> int:
+    """Send or receive checked ranges over a non-blocking socket, from byte ``done`` on. Returns the new ``done``.
+
+    It returns early when nothing has moved for 20 ms, and within a millisecond or two of another thread setting
+    ``stop[0]``. Raises OSError, also when the connection has ended.
+    """
+    if hasattr(compiled, "stream"):  # not in a build from older source
+        return int(compiled.stream(connection.fileno(), sends, addresses.tobytes(), nbytes.tobytes(), done, stop))
+    ends = np.cumsum(nbytes)
+    while done < ends[-1] and not stop[0]:
+        first = int(np.searchsorted(ends, done, side="right"))
+        rows = zip(*(column[first : first + _IOV_MAX].tolist() for column in (addresses, nbytes)), strict=True)
+        views = [memoryview((ctypes.c_ubyte * length).from_address(address)).cast("B") for address, length in rows]
+        views[0] = views[0][done - int(ends[first] - nbytes[first]) :]
+        try:
+            moved = connection.sendmsg(views) if sends else connection.recvmsg_into(views)[0]
+        except BlockingIOError:
+            break
+        if not moved:
+            raise ConnectionResetError("the connection has ended")
+        done += moved
+    return done

@@ -9,8 +9,8 @@ What was measured and what is done about it:
 - It has no cancel: an abort takes effect between batches, and the write is drained when the running one returns 0.
 - It takes a local address that is not registered: ranges are checked here.
 - Its handshake and data ports are open on every interface, whatever it is told, and the data port takes writes into
-  registered memory from whoever connects. So it starts only where every interface that is up is a loopback one, which a
-  network namespace of its own provides without any privilege.
+  registered memory from whoever connects. So beside a network it starts only with ``allow_all_interfaces``.
+- Destroying the engine stops a write in flight, which is its fence. GPU memory has not been tried.
 """
 
 from __future__ import annotations
@@ -21,11 +21,15 @@ import os
 import socket
 import struct
 import sys
-from collections.abc import Sequence
-from typing import Final
+import weakref
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
 
-from kvpoll.runtime.transports.engine import EnginePeer, EngineTransport, load_engine
-from kvpoll.runtime.transports.interface import Caps, Death, Region, Tag, TransportError, Wake
+from kvpoll.runtime.addresses import advertised, resolve
+from kvpoll.runtime.transports.cuda_device import index_of
+from kvpoll.runtime.transports.engine import load_engine
+from kvpoll.runtime.transports.generations import AgentTransport
+from kvpoll.runtime.transports.interface import Caps, Death, Region, TransportError, Wake
 from kvpoll.runtime.transports.posting import Body, Places
 from kvpoll.runtime.transports.ranges import Plan
 from kvpoll.runtime.transports.writer_thread import Broken
@@ -82,75 +86,121 @@ SETTINGS: Final = {
 """Read by the engine when it is made; a value that the environment already has is left alone."""
 
 
-class Descriptor(Body):
-    """session: host:port of the owner's handshake. regions: [(address, nbytes)]."""
+BATCH_RANGES: Final = 1024
+MAPPING: Final = ("MC_FORCE_MNNVL", "MC_INTRANODE_NVLINK", "MC_CXL_DEV_PATH")
+"""Settings with which a writer maps the owner's memory, so that no fence holds."""
+
+
+class Descriptor(Body, omit_defaults=True):
+    """session: host:port of the owner's handshake. regions: [(address, nbytes)]. For the rest see ``generations``."""
 
     session: str
     regions: Places
+    generation: int = 0
+    scratch: int = 0
 
 
-class Batches(EnginePeer):
-    """Batches to one session. The engine lets go of the interpreter's lock while it works."""
+class MooncakeAgent:
+    """One transfer engine. It releases the GIL while it writes."""
 
-    def begin(self, part: Plan, tag: Tag) -> None:
-        """Write a batch and wait for it. Raises Broken unless the engine says that all of it is placed."""
-        status = self.transport.engine.batch_transfer_sync_write(
-            self.body.session, part.source.tolist(), part.target.tolist(), part.nbytes.tolist()
-        )
-        if status != 0:
-            raise Broken(f"mooncake returned {status} for {len(part.nbytes)} ranges to {self.body.session}")
-
-
-class MooncakeTransport(EngineTransport):
-    """One process's engine.
-
-    host: the address that peers are given. protocol, device: as ``TransferEngine.initialize`` takes them.
-    allow_all_interfaces: start although the engine's ports are open to other machines.
-    """
-
-    name = "mooncake"
-    caps = Caps(one_sided=True, proves_death=False, memory=frozenset({"host"}))
-    form = Descriptor
-    peer = Batches
-
-    def __init__(
-        self,
-        node: str,
-        epoch: int,
-        wake: Wake,
-        on_death: Death,
-        *,
-        host: str = "127.0.0.1",
-        protocol: str = "tcp",
-        device: str = "",
-        allow_all_interfaces: bool = False,
-    ) -> None:
-        super().__init__(node, epoch, wake, on_death)
-        if not allow_all_interfaces:
-            refuse_open_interfaces()
-        for setting, value in {**SETTINGS, "MC_TCP_BIND_ADDRESS": host}.items():
-            os.environ.setdefault(setting, value)
-        self.engine = load_engine("mooncake.engine", "mooncake").TransferEngine()
-        status = self.engine.initialize(host, "P2PHANDSHAKE", protocol, device)
+    def __init__(self, host: str, protocol: str, device: str) -> None:
+        self._engine = load_engine("mooncake.engine", "mooncake").TransferEngine()
+        name = f"[{host}]" if ":" in host else host
+        status = self._engine.initialize(name, "P2PHANDSHAKE", protocol, device)
         if status != 0:
             raise TransportError(
                 f"mooncake does not start on {host} over {protocol}: status {status}; check the address and the device"
             )
-        self.session = f"{host}:{self.engine.get_rpc_port()}"
+        self._session = f"{name}:{self._engine.get_rpc_port()}"
+        self._registered: list[int] = []
+        self._native = weakref.ref(self._engine)
 
-    def _export(self, regions: Sequence[Region]) -> Descriptor:
+    def register(self, regions: Sequence[Region]) -> None:
+        """Mooncake finds out by itself which GPU an address is on."""
         for place, region in enumerate(regions):
-            status = self.engine.register_memory(region.address, region.nbytes)
+            status = self._engine.register_memory(region.address, region.nbytes)
             if status != 0:
-                for done in regions[:place]:
-                    self.engine.unregister_memory(done.address)
-                raise TransportError(f"mooncake does not register region {place} ({region.nbytes} bytes): {status}")
-        known = [(region.address, region.nbytes) for region in regions]
-        return Descriptor(self.node, self.epoch, self.session, known)
+                advice = "; GPU memory needs a CUDA build of Mooncake" if region.kind == "cuda" else ""
+                told = f"mooncake does not register region {place} ({region.nbytes} bytes): {status}"
+                raise TransportError(told + advice)
+            self._registered.append(region.address)
 
-    def _shut(self) -> None:
-        for region in self.regions:
-            self.engine.unregister_memory(region.address)
+    def describe(self, regions: Sequence[Region], **common: Any) -> Descriptor:
+        return Descriptor(session=self._session, regions=[(each.address, each.nbytes) for each in regions], **common)
+
+    def write(self, body: Descriptor, part: Plan) -> None:
+        """Write in batches, and wait for each. Raises Broken unless the engine reports that all of it is placed."""
+        for first in range(0, len(part.nbytes), BATCH_RANGES):
+            batch = [column[first : first + BATCH_RANGES].tolist() for column in part[:3]]
+            status = self._engine.batch_transfer_sync_write(body.session, *batch)
+            if status != 0:
+                raise Broken(f"mooncake returned {status} for {len(batch[0])} ranges to {body.session}")
+
+    def landed(self, ticket: None) -> bool:
+        """True: ``write`` has waited."""
+        return True
+
+    def disconnect(self, body: Descriptor) -> None:
+        """No-op: Mooncake reconnects by itself."""
+
+    def close(self) -> None:
+        """Its destructor joins the threads that place bytes, and deregistering revokes the RDMA keys."""
+        while self._registered:
+            self._engine.unregister_memory(self._registered.pop())
+        self._engine = None
+        if self._native() is not None:
+            raise TransportError("mooncake: the engine is still referenced, so it was not destroyed")
+
+
+class MooncakeTransport(AgentTransport):
+    """One process's side of Mooncake.
+
+    host, advertise: the address that peers are given is ``advertise``, or else ``host``. protocol, device: as
+    ``TransferEngine.initialize`` takes them; device may be a table from GPU number to its NICs. allow_all_interfaces:
+    start although the engine's ports are open to other machines. fence: whether replacing the engine stops late writes;
+    by default for host memory over tcp and rdma.
+    """
+
+    name = "mooncake"
+    caps = Caps(one_sided=True, proves_death=False, memory=frozenset({"host", "cuda"}))
+    form = Descriptor
+    part_ranges = BATCH_RANGES
+
+    def __init__(
+        self, node: str, epoch: int, wake: Wake, on_death: Death, *, host: str = "127.0.0.1", protocol: str = "tcp",
+        device: str | Mapping[Any, str] = "", allow_all_interfaces: bool = False, advertise: str | None = None,
+        fence: bool | None = None,
+    ) -> None:  # fmt: skip
+        super().__init__(node, epoch, wake, on_death)
+        if not allow_all_interfaces:
+            refuse_open_interfaces()
+        self._host, self._protocol, self._fence = resolve(advertised(host, advertise)), protocol, fence
+        self._devices, self._device = device, ""
+        ipv6 = {"MC_USE_IPV6": "1"} if ":" in self._host else {}
+        for setting, value in (SETTINGS | ipv6).items():
+            os.environ.setdefault(setting, value)
+        load_engine("mooncake.engine", "mooncake")
+
+    def _export(self, regions: Sequence[Region], generation: int = 0) -> Body:
+        if not generation:
+            self._device = nics_of(self._devices, index_of(regions) or 0)
+            self.start_agent()
+        return super()._export(regions, generation)
+
+    def _make_agent(self) -> MooncakeAgent:
+        return MooncakeAgent(self._host, self._protocol, self._device)
+
+    def _fence_holds(self, regions: Sequence[Region]) -> bool:
+        is_plain = self._protocol in ("tcp", "rdma") and os.environ.keys().isdisjoint(MAPPING)
+        return is_plain and all(each.kind == "host" for each in regions) if self._fence is None else self._fence
+
+
+def nics_of(device: str | Mapping[Any, str], gpu: int) -> str:
+    """The NICs of one GPU. Raises TransportError if a table has none for it."""
+    found = device if isinstance(device, str) else device.get(gpu, device.get(str(gpu)))
+    if found is None:
+        raise TransportError(f"mooncake: the option device names no NIC for GPU {gpu}; add it, or give one string")
+    return found
 
 
 def refuse_open_interfaces() -> None:
@@ -165,5 +215,5 @@ def refuse_open_interfaces() -> None:
     if names:
         raise TransportError(
             f"mooncake listens on every interface, {', '.join(names)} included, and accepts writes from anyone who "
-            f"connects; {MEND}, or set allow_all_interfaces=True"
+            f"connects; on a trusted network set the option allow_all_interfaces=True, or {MEND}"
         )

@@ -1,171 +1,242 @@
-"""NIXL with its UCX backend: one-sided writes into the memory of another process.
+"""NIXL: one-sided writes into the memory of another process, by default through its UCX backend.
 
-What was measured and what is done about it:
+What was measured, and what follows from it:
 
-- ``release_xfer_handle`` succeeds and the bytes go on landing: a handle is released only after "DONE".
-- A transfer to a stopped owner stays "PROC" for ever, without a time-out: it fails when it is aborted, and is
-  still looked at, because a "DONE" that comes late is the proof that it has drained.
-- ``transfer`` may raise, or copy everything before it returns (shm): it is called by the peer's own thread.
-- Without its progress thread a target that is busy in Python receives nothing: the thread is always on.
-- Lists that are prepared once for all pages of a pool were no faster than one for each write, pages of 4 or 64 KiB.
-- UCX listens on every device unless told: ``UCX_NET_DEVICES`` is lo and ``UCX_TLS`` tcp, where not set already.
+- ``release_xfer_handle`` succeeds while bytes keep landing, so a handle is released only after "DONE".
+- A transfer to a paused owner stays "PROC" without a timeout. It fails when it is aborted, and is still polled, because
+  a late "DONE" proves that it has drained.
+- ``transfer`` may raise, or copy everything before it returns, so the peer's own thread calls it.
+- Without its progress thread, a target that is busy in Python receives nothing, so the thread is always on.
+- Lists that are prepared once for all pages of a pool were no faster than one for each write.
+- Deregistering memory does not stop a write in flight. Destroying the agent does, unless the writer reaches the memory
+  by itself (``BYPASSES``).
 
-Tried with host memory only. CUDA memory is passed on as VRAM; it needs ``UCX_TLS=cuda_ipc,cuda_copy,tcp`` or the like.
+UCX chooses its own devices and transports. GPU memory is registered as VRAM; that has not run on a GPU.
 """
 
 from __future__ import annotations
 
 import contextlib
+import importlib.util
 import logging
 import os
 import secrets
 import threading
+import weakref
 from collections.abc import Callable, Sequence
+from pathlib import Path
+from types import ModuleType
 from typing import Any, Final, Literal
 
 import numpy as np
 
-from kvpoll.runtime.transports.engine import EnginePeer, EngineTransport, load_engine
-from kvpoll.runtime.transports.interface import Caps, Death, Region, Tag, TransportError, Wake
+from kvpoll.runtime.addresses import is_loopback
+from kvpoll.runtime.transports.cuda_device import index_of
+from kvpoll.runtime.transports.engine import load_engine
+from kvpoll.runtime.transports.generations import SCRATCH, AgentTransport
+from kvpoll.runtime.transports.interface import Caps, Death, Region, TransportError, Wake
 from kvpoll.runtime.transports.posting import Body, Places, one_line
 from kvpoll.runtime.transports.ranges import Plan
 from kvpoll.runtime.transports.writer_thread import Broken, Refused
 
+Kind = Literal["host", "cuda"]
 MEMORY: Final = {"host": "DRAM", "cuda": "VRAM"}
+MODULES: Final = ("nixl", "nixl_cu13", "nixl_cu12")
+"""The package that engines import, which picks the build for their CUDA; then the builds themselves."""
+
+BYPASSES: Final = {
+    "cma": ("sm", "shm"), "knem": ("sm", "shm"), "xpmem": ("sm", "shm", "mm"), "cuda_ipc": ("cuda",),
+    "rocm_ipc": ("rocm",),
+}  # fmt: skip
+"""UCX transports by which a writer reaches memory without the owner's agent, and the aliases that include each."""
+
+PROGRESS_PAUSE_US: Final = 1000
+"""How long the progress thread may sleep without an event. NIXL's Python API sets 0, which keeps a core busy."""
 
 
-class Descriptor(Body):
+class Descriptor(Body, omit_defaults=True):
     """agent: the name that its metadata carries. metadata: of ``get_agent_metadata``. regions: [(address, nbytes)].
 
-    kind: "host" or "cuda", of all regions; device: their device number (0 for host).
+    kind: of the KV memory; device: its device number (0 for host). on_host: the regions that are host memory beside a
+    GPU's. generation, scratch: see ``generations.py``.
     """
 
     agent: str
     metadata: bytes
     regions: Places
-    kind: Literal["host", "cuda"]
+    kind: Kind
     device: int
+    on_host: tuple[int, ...] = ()
+    generation: int = 0
+    scratch: int = 0
 
 
-class Transfers(EnginePeer):
-    """Transfers to one remote agent."""
+class NixlAgent:
+    """One NIXL agent. It has no locks of its own, so threads take turns."""
 
-    remote = ""
+    def __init__(
+        self, api: ModuleType, name: str, backend: str, parameters: dict[str, str], device: int | None
+    ) -> None:
+        self.name, self._device = name, device
+        self._lock = threading.Lock()
+        self._registered: list[Any] = []
+        self._kinds: dict[int, Kind] = {SCRATCH: "host"}
+        self._remotes: set[str] = set()
+        self._agent = api.nixl_agent(name, api.nixl_agent_config(enable_prog_thread=True, backends=[]))
+        with contextlib.suppress(AttributeError, TypeError):  # other bindings keep the busy thread
+            config = api.nixlBind.nixlAgentConfig()
+            config.useProgThread, config.pthrDelay = True, PROGRESS_PAUSE_US
+            self._agent.agent = api.nixlBind.nixlAgent(name, config)
+        self._agent.create_backend(backend, parameters)
+        self._native = weakref.ref(self._agent.agent)
 
-    def begin(self, part: Plan, tag: Tag) -> Any:
-        """Make a transfer and post it. Raises Refused when it cannot be made, Broken when posting goes wrong."""
-        with self.transport.agent_lock:
+    def register(self, regions: Sequence[Region]) -> None:
+        if self._device is None:
+            self._device = index_of(regions) or 0
+        try:
+            with self._lock:
+                for kind in {region.kind for region in regions}:
+                    rows = [
+                        (each.address, each.nbytes, self._number(kind), "") for each in regions if each.kind == kind
+                    ]
+                    self._registered.append(self._agent.register_memory(rows, MEMORY[kind]))
+        except Exception as error:
+            raise TransportError(f"nixl does not register the memory: {one_line(error)}") from None
+
+    def describe(self, regions: Sequence[Region], **common: Any) -> Descriptor:
+        self._kinds |= {place: region.kind for place, region in enumerate(regions)}
+        kind: Kind = "cuda" if "cuda" in self._kinds.values() else "host"
+        on_host = tuple(place for place, region in enumerate(regions) if region.kind != kind)
+        with self._lock:
+            metadata = self._agent.get_agent_metadata()
+        places = [(region.address, region.nbytes) for region in regions]
+        return Descriptor(
+            agent=self.name, metadata=metadata, regions=places, kind=kind, device=self._number(kind), on_host=on_host,
+            **common,
+        )  # fmt: skip
+
+    def _number(self, kind: Kind) -> int:
+        return (self._device or 0) if kind == "cuda" else 0
+
+    def write(self, body: Descriptor, part: Plan) -> Any:
+        ours, region = self._kinds[int(part.source_region[0])], int(part.target_region[0])
+        theirs = "host" if region == SCRATCH or region in body.on_host else body.kind
+        with self._lock:
             try:
-                handle = self._make(part)
+                if body.agent not in self._remotes:
+                    self._agent.add_remote_agent(body.metadata)
+                    self._remotes.add(body.agent)
+                local = self._ranges(part.source, part.nbytes, self._number(ours), ours)
+                remote = self._ranges(part.target, part.nbytes, body.device if theirs == "cuda" else 0, theirs)
+                ticket = body.agent, self._agent.initialize_xfer("WRITE", local, remote, body.agent)
             except Exception as error:  # nothing was posted
                 raise Refused(f"nixl: {one_line(error)}") from None
-            self._state(self.transport.agent.transfer, handle)
-        return handle
+            self._state(self._agent.transfer, ticket)
+        return ticket
+
+    def _ranges(self, addresses: Any, nbytes: Any, device: int, kind: Kind) -> Any:
+        rows = np.empty((len(addresses), 3), np.uint64)
+        rows[:, 0], rows[:, 1], rows[:, 2] = addresses, nbytes, device
+        return self._agent.get_xfer_descs(rows, MEMORY[kind])
 
     def landed(self, ticket: Any) -> bool:
-        """DONE, and only that. Raises Broken."""
-        agent = self.transport.agent
-        with self.transport.agent_lock:
-            is_done = self._state(agent.check_xfer_state, ticket) == "DONE"
+        with self._lock:
+            is_done = self._state(self._agent.check_xfer_state, ticket) == "DONE"
             if is_done:
-                agent.release_xfer_handle(ticket)
+                self._agent.release_xfer_handle(ticket[1])
         return is_done
 
-    def _state(self, asked: Callable[[Any], str], handle: Any) -> str:
-        """What NIXL says of a transfer. Raises Broken for ERR, and for what NIXL raises (the owner is gone)."""
+    def _state(self, asked: Callable[[Any], str], ticket: Any) -> str:
+        """The state of a transfer. Raises Broken for ERR, and for what NIXL raises when the owner is gone."""
         try:
-            state, why = asked(handle), "the transfer ended with ERR"
+            state, why = asked(ticket[1]), "the transfer ended with ERR"
         except Exception as error:
             state, why = "ERR", one_line(error)
         if state == "ERR":
-            _LOST.append(handle)
             raise Broken(f"nixl: {why}")
         return state
 
+    def disconnect(self, body: Descriptor) -> None:
+        with self._lock, contextlib.suppress(Exception):  # NIXL removes one whose connection broke by itself
+            self._remotes.remove(body.agent)
+            self._agent.remove_remote_agent(body.agent)
+
     def close(self) -> None:
-        """Forget the remote agent."""
-        with self.transport.agent_lock, contextlib.suppress(Exception):
-            self.transport.agent.remove_remote_agent(self.remote)
-
-    def _make(self, part: Plan) -> Any:
-        agent = self.transport.agent
-        if not self.remote:
-            added = agent.add_remote_agent(self.body.metadata)
-            self.remote = added.decode() if isinstance(added, bytes) else str(added)
-        local = agent.get_xfer_descs(_rows(part.source, part.nbytes, self.transport.device), self.transport.memory)
-        remote = agent.get_xfer_descs(_rows(part.target, part.nbytes, self.body.device), MEMORY[self.body.kind])
-        return agent.initialize_xfer("WRITE", local, remote, self.remote)
+        with self._lock:
+            while self._registered:
+                self._agent.deregister_memory(self._registered.pop())
+            if self._agent is not None:
+                self._agent.agent = self._agent = None
+        if self._native() is not None:
+            raise TransportError("nixl: the agent is still referenced, so it was not destroyed")
 
 
-class NixlTransport(EngineTransport):
-    """One process's agent.
+class NixlTransport(AgentTransport):
+    """One process's side of NIXL.
 
-    module: the package of the NIXL build. device: number of the CUDA device, if the memory is there.
+    module: the NIXL package; by default the one that is installed. device: number of the GPU; by default that of the
+    memory. backend, parameters: as ``create_backend`` takes them. host: on a loopback address, UCX listens only there.
+    fence: whether replacing the agent stops late writes; by default where no transport of ``BYPASSES`` can be in use.
     """
 
     name = "nixl"
     caps = Caps(one_sided=True, proves_death=False, memory=frozenset({"host", "cuda"}))
     form = Descriptor
-    peer = Transfers
     part_ranges = 4096
     depth = 2
 
     def __init__(
-        self, node: str, epoch: int, wake: Wake, on_death: Death, *, module: str = "nixl_cu12", device: int = 0
-    ) -> None:
+        self, node: str, epoch: int, wake: Wake, on_death: Death, *, module: str | None = None,
+        device: int | None = None, backend: str = "UCX", parameters: dict[str, str] | None = None,
+        host: str = "127.0.0.1", fence: bool | None = None,
+    ) -> None:  # fmt: skip
         super().__init__(node, epoch, wake, on_death)
-        os.environ.setdefault("UCX_NET_DEVICES", "lo")
-        os.environ.setdefault("UCX_TLS", "tcp")
         os.environ.setdefault("NIXL_LOG_LEVEL", "ERROR")
-        api = load_engine(f"{module}._api", "nixl")
-        logging.getLogger(f"{module}._api").setLevel(logging.WARNING)
-        # Names must differ between the lives of a node, or an old life's metadata would be taken for the new one's.
-        self.agent_name = f"{node}#{epoch}#{secrets.token_hex(4)}"
+        module = module or next(filter(_is_installed, MODULES), MODULES[0])
+        self._api = load_engine(f"{module}._api", "nixl")
+        logging.getLogger(self._api.__name__).setLevel(logging.WARNING)
+        self._device, self._backend, self._parameters = device, backend, dict(parameters or {})
+        self._is_local, self._fence = is_loopback(host), fence
+
+    def _export(self, regions: Sequence[Region], generation: int = 0) -> Body:
+        if not generation:
+            self._choose_transports(all(region.kind == "host" for region in regions))
+            self.start_agent()
+        return super()._export(regions, generation)
+
+    def _choose_transports(self, is_host_memory: bool) -> None:
+        """For host memory, leave out cma, which would defeat the fence. UCX's environment variables take precedence."""
+        if self._backend == "UCX" and is_host_memory and "engine_config" not in self._parameters:
+            self._parameters["engine_config"] = "TLS=tcp,NET_DEVICES=lo" if self._is_local else "TLS=^cma"
+
+    def _make_agent(self) -> NixlAgent:
+        # Names must differ between agents, or an old one's metadata would be taken for the new one's.
+        name = f"{self.node}#{self.epoch}#{secrets.token_hex(4)}"
         try:
-            settings = api.nixl_agent_config(enable_prog_thread=True, backends=["UCX"])
-            self.agent = api.nixl_agent(self.agent_name, settings)
+            return NixlAgent(self._api, name, self._backend, self._parameters, self._device)
         except Exception as error:  # NIXL's exceptions share no class
-            raise TransportError(
-                f"nixl does not start over {os.environ['UCX_TLS']} on {os.environ['UCX_NET_DEVICES']}: {error}; "
-                "check UCX_TLS and UCX_NET_DEVICES"
-            ) from None
-        self.agent_lock = threading.Lock()
-        """The agent is made without locks of its own; peers' threads take turns."""
-        self.memory = "DRAM"
-        self.device = device
-        self._registered: Any = None
+            told = f"nixl does not start with its backend {self._backend}: {one_line(error)}"
+            raise TransportError(f"{told}; check UCX_TLS and UCX_NET_DEVICES") from None
 
-    def _export(self, regions: Sequence[Region]) -> Descriptor:
-        kinds = {region.kind for region in regions}
-        if len(kinds) > 1:
-            raise TransportError("nixl: all regions must be of one kind, host or cuda")
-        kind = kinds.pop()
-        self.memory = MEMORY[kind]
-        self.device = self.device if kind == "cuda" else 0
-        rows = [(region.address, region.nbytes, self.device, "") for region in regions]
-        try:
-            with self.agent_lock:
-                self._registered = self.agent.register_memory(rows, self.memory)
-                metadata = self.agent.get_agent_metadata()
-        except Exception as error:
-            raise TransportError(f"nixl does not register the memory: {one_line(error)}") from None
-        known = [(region.address, region.nbytes) for region in regions]
-        return Descriptor(self.node, self.epoch, self.agent_name, metadata, known, kind, self.device)
-
-    def _shut(self) -> None:
-        with self.agent_lock:
-            if self._registered is not None:
-                self.agent.deregister_memory(self._registered)
-            del self.agent
+    def _fence_holds(self, regions: Sequence[Region]) -> bool:
+        if self._fence is not None or self._backend != "UCX":
+            return bool(self._fence)
+        given = dict(each.partition("=")[::2] for each in self._parameters.get("engine_config", "").split(","))
+        return not bypasses(os.environ.get("UCX_TLS") or given.get("TLS", "all"), regions)
 
 
-_LOST: list[Any] = []
-"""Handles of transfers that NIXL gave up: never released, because a release is a cancel that cancels nothing, and the
-bytes are read from memory that the handle describes."""
+def bypasses(selection: str, regions: Sequence[Region]) -> list[str]:
+    """The transports of ``BYPASSES`` that this value of UCX_TLS allows and that could reach this memory."""
+    names = {each.strip().removeprefix("\\") for each in selection.removeprefix("^").split(",")}
+    possible = ["cma", *(name for name in ("knem", "xpmem") if Path("/dev", name).exists())]
+    if any(region.kind == "cuda" for region in regions):
+        possible += ["cuda_ipc", *(["rocm_ipc"] if Path("/dev/kfd").exists() else [])]
+    is_named = {name: not names.isdisjoint({name, "all", *BYPASSES[name]}) for name in possible}
+    return [name for name in possible if is_named[name] != selection.startswith("^")]
 
 
-def _rows(addresses: Any, nbytes: Any, device: int) -> Any:
-    """NIXL's descriptors: uint64 [n, 3] of address, length, device."""
-    rows = np.empty((len(addresses), 3), np.uint64)
-    rows[:, 0], rows[:, 1], rows[:, 2] = addresses, nbytes, device
-    return rows
+def _is_installed(module: str) -> bool:
+    try:
+        return importlib.util.find_spec(module) is not None
+    except ValueError:
+        return False

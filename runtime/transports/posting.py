@@ -17,7 +17,7 @@ from typing import Annotated, Final, Literal, TypeVar
 import msgspec
 
 from kvpoll.runtime.transports.interface import DONE, PENDING, Progress, Tag, TransportError, Wake
-from kvpoll.runtime.transports.ranges import Plan
+from kvpoll.runtime.transports.ranges import Plan, Planned
 
 LOG: Final = logging.getLogger(__name__)
 VERSION: Final = 3
@@ -84,6 +84,11 @@ def decode(transport: str, descriptor: bytes, form: type[Form], node: str, epoch
     return body
 
 
+def is_descriptor_of(transport: str, descriptor: bytes) -> bool:
+    """Is this a descriptor of that transport, in this version?"""
+    return descriptor.startswith(_mark(transport))
+
+
 def _mark(transport: str) -> bytes:
     return f"kvpoll-transport/{VERSION} {transport} ".encode()
 
@@ -145,7 +150,7 @@ class Write:
     """
 
     tag: Tag
-    plan: Plan | None = None
+    plan: Planned | None = None
     parts: Iterator[Plan] | None = None
     handle: int = 0
     progress: Progress = PENDING

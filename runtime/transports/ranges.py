@@ -10,7 +10,7 @@ nobody registered, and sends whatever lies there.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import Literal, NamedTuple
+from typing import NamedTuple, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -42,7 +42,7 @@ class Space:
         """Length of the offset space in bytes."""
         return int(self.sizes.sum())
 
-    def regions_of(self, side: Literal["source", "target"], offsets: Offsets, nbytes: Integers) -> Integers:
+    def regions_of(self, side: str, offsets: Offsets, nbytes: Integers) -> Integers:
         """Place of the region of each range, int64[n]. Raises BadRange for one that no region holds whole."""
         if len(self.sizes) == 0:
             raise BadRange(f"the {side} has registered no memory")
@@ -70,6 +70,21 @@ class Space:
         return addresses - (self.addresses - self.starts)[regions]
 
 
+class Planned(Protocol):
+    """The checked ranges of a write: a ``Plan``, or a ``compact.CompactPlan``."""
+
+    @property
+    def total(self) -> int:
+        """Bytes of all ranges together."""
+
+    @property
+    def target_region(self) -> Integers:
+        """The places of the regions that are written to, with repeats."""
+
+    def pieces(self) -> Iterator[Plan]:
+        """All ranges, in pieces that are not empty."""
+
+
 class Plan(NamedTuple):
     """Ranges at addresses: five int64 arrays of one length n.
 
@@ -92,6 +107,10 @@ class Plan(NamedTuple):
     def pick(self, which: slice | Integers) -> Plan:
         """These ranges only, in this order."""
         return Plan(*(column[which] for column in self))
+
+    def pieces(self) -> Iterator[Plan]:
+        """Itself, unless it is empty."""
+        return iter([self] if len(self.nbytes) else [])
 
 
 def plan_of(copies: Copies, source: Space, target: Space, merged: bool = True) -> Plan:
@@ -132,9 +151,9 @@ def merge(ranges: Plan) -> Plan:
 
 def split(ranges: Plan, bytes_max: int) -> Plan:
     """No range longer than ``bytes_max``: longer ones are divided."""
-    pieces = -(-ranges.nbytes // bytes_max)
-    if len(pieces) == 0 or pieces.max() == 1:
+    if len(ranges.nbytes) == 0 or ranges.nbytes.max() <= bytes_max:
         return ranges
+    pieces = -(-ranges.nbytes // bytes_max)
     repeated = ranges.pick(np.repeat(np.arange(len(pieces)), pieces))
     number = np.arange(len(repeated.nbytes)) - np.repeat(np.cumsum(pieces) - pieces, pieces)
     skipped = number * bytes_max
@@ -145,9 +164,13 @@ def split(ranges: Plan, bytes_max: int) -> Plan:
     )
 
 
-def cut(ranges: Plan, ranges_max: int, bytes_max: int) -> Iterator[Plan]:
+def cut(ranges: Planned, ranges_max: int, bytes_max: int) -> Iterator[Plan]:
     """Parts of at most ``ranges_max`` ranges and ``bytes_max`` bytes, long ranges divided. No part is empty."""
-    pieces = split(ranges, bytes_max)
+    for piece in ranges.pieces():
+        yield from _cut(split(piece, bytes_max), ranges_max, bytes_max)
+
+
+def _cut(pieces: Plan, ranges_max: int, bytes_max: int) -> Iterator[Plan]:
     ends = np.cumsum(pieces.nbytes)
     first = 0
     while first < len(ends):

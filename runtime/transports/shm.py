@@ -36,6 +36,7 @@ import msgspec
 import numpy as np
 
 from kvpoll.runtime.forks import keep_from_children
+from kvpoll.runtime.transports.compact import CompactCopies
 from kvpoll.runtime.transports.interface import Caps, Copies, Death, Region, Tag, TransportError, Wake
 from kvpoll.runtime.transports.memcpy import copy
 from kvpoll.runtime.transports.posting import (
@@ -49,7 +50,7 @@ from kvpoll.runtime.transports.posting import (
     heard,
     refusal_of,
 )
-from kvpoll.runtime.transports.ranges import Plan, Space, cut
+from kvpoll.runtime.transports.ranges import BadRange, Plan, Planned, Space, cut
 from kvpoll.runtime.transports.shm_memory import Mapping, allocate, as_array, as_tensor, seal
 from kvpoll.runtime.transports.writer_thread import Peer, PostingTransport, Refused, accept
 
@@ -234,7 +235,7 @@ _ANSWER_LIMIT_S: Final = 30.0
 """An owner that is paused answers late. Its loss is detected by heartbeats, which then abort the write."""
 
 
-def pieces(plan: Plan) -> Iterator[Plan]:
+def pieces(plan: Planned) -> Iterator[Plan]:
     """What is copied at once."""
     return cut(plan, PIECE_RANGES, PIECE_BYTES)
 
@@ -286,11 +287,16 @@ class ShmPeer(Peer):
         self._pool: _Pool | None = None
         self._placing = threading.Lock()
 
-    def place_at_once(self, copies: Copies) -> bool:
+    def check(self, plan: Planned) -> None:
+        if not np.asarray(self.descriptor.shared)[plan.target_region].all():
+            owner = self.descriptor.node
+            raise BadRange(f"a region of {owner} is not shared memory: its owner allocates it with shm.allocate")
+
+    def place_at_once(self, copies: Copies | CompactCopies) -> bool:
         """Place a small write that has nobody before it here and now, because to wake the thread takes longer than to
         copy it. False, and nothing is placed, when it is not small, has to wait, or there is a reason not to write it.
         """
-        if len(copies.nbytes) > AT_ONCE_RANGES or self._queue or self._current:
+        if isinstance(copies, CompactCopies) or len(copies.nbytes) > AT_ONCE_RANGES or self._queue or self._current:
             return False
         if copies.total > AT_ONCE_BYTES:
             return False
@@ -350,7 +356,7 @@ class ShmPeer(Peer):
                 raise TransportError("its queue of connections is full") from None
             if isinstance(error, ConnectionRefusedError | FileNotFoundError):
                 raise TransportError(
-                    "nothing is listening there: it has exited, or runs in another namespace"
+                    "nothing is listening there: it has exited, or runs on another host (then use the transport tcp)"
                 ) from None
             raise
         finally:
@@ -415,19 +421,11 @@ class ShmTransport(PostingTransport[ShmPeer]):
         """The connection itself is made by the first write."""
         return ShmPeer(body, self.space, self.writes, self.node, self.epoch)
 
-    def post(self, peer: ShmPeer, copies: Copies, tag: Tag) -> int:
+    def post(self, peer: ShmPeer, copies: Copies | CompactCopies, tag: Tag) -> int:
         """As ``PostingTransport.post``; a small write may be over when this returns."""
         if not self._closed and peer.place_at_once(copies):
             return self.writes.add_ended(tag, tells=False)
         return super().post(peer, copies, tag)
-
-    def _start(self, peer: ShmPeer, tag: Tag, plan: Plan) -> int:
-        if not np.asarray(peer.descriptor.shared)[plan.target_region].all():
-            owner = peer.descriptor.node
-            return self.writes.add_ended(
-                tag, f"a region of {owner} is not shared memory: its owner allocates it with shm.allocate"
-            )
-        return super()._start(peer, tag, plan)
 
     def fence(self, node: str, epoch: int) -> bool:
         """Whether this life of a writer has none of this memory; see ``Listener.fence``."""

@@ -2,7 +2,7 @@
 
 Because the owner places every byte, it can refuse at once: ``revoke`` fences, whatever the writer does or does not
 do. The payload is neither encrypted nor signed; the cookie of the descriptor keeps strangers out, not eavesdroppers.
-Listens on loopback unless told otherwise.
+Listens on loopback unless told otherwise. GPU memory passes through bounce buffers (``payload.py``).
 
 A write is done by the owner's answer. When a connection ends without it, its writes have failed, and have drained:
 this process reads and sends nothing of them any more. What the network, a proxy or the owner's kernel still holds is no
@@ -11,12 +11,12 @@ concern of the writer. No end of a connection tells that, so the owner refuses i
 
 from __future__ import annotations
 
-import ctypes
 import errno
 import math
 import os
 import select
 import socket
+import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache, partial
@@ -24,16 +24,20 @@ from typing import Any, Final
 
 import msgspec
 
+from kvpoll.runtime.addresses import WILDCARDS, parse_host, resolve
 from kvpoll.runtime.forks import keep_from_children
 from kvpoll.runtime.transports import tcp_owner as wire
+from kvpoll.runtime.transports.bounce import Bounces
 from kvpoll.runtime.transports.interface import Allows, Caps, Death, Region, Tag, TransportError, Wake
+from kvpoll.runtime.transports.payload import Payload
 from kvpoll.runtime.transports.posting import Hello, PostedWrites, Write, encode
-from kvpoll.runtime.transports.ranges import Plan, Space, cut
+from kvpoll.runtime.transports.ranges import Plan, Planned, Space, cut
 from kvpoll.runtime.transports.writer_thread import Peer, PostingTransport, Refused
 from kvpoll.spec.vocabulary import Incarnation
 
 FRAME_BYTES: Final = 16 << 20
-RANGES_MAX: Final = 1024
+LONG_FRAME_BYTES: Final = 64 << 20
+RANGES_MAX: Final = 1 << 15
 _CONNECT_LIMIT_S: Final = wire.STALL_S
 _ABORT_LIMIT_S: Final = 1.0
 """So long an owner that stands still may take to answer when all that is under way to it was aborted."""
@@ -42,16 +46,18 @@ FRAMES_MAX: Final = 1024
 """That wait for an answer."""
 
 
-class Source:
-    """The memory that is written from: one view, which begins at the address ``low``. It spans whatever lies between
-    the regions too; plans are checked, so only registered bytes are touched.
-    """
+class _Parts:
+    """The frames of one write, which two threads take in turns."""
 
-    def __init__(self, regions: Sequence[Region]) -> None:
-        self._keep = list(regions)
-        self.low = min(region.address for region in regions)
-        span = max(region.address + region.nbytes for region in regions) - self.low
-        self.view = memoryview((ctypes.c_ubyte * span).from_address(self.low)).cast("B")
+    def __init__(self, frames: Iterator[Plan]) -> None:
+        self._frames, self._lock = frames, threading.Lock()
+
+    def __iter__(self) -> _Parts:
+        return self
+
+    def __next__(self) -> Plan:
+        with self._lock:
+            return next(self._frames)
 
 
 class _Lost(Exception):
@@ -64,6 +70,7 @@ class TcpPeer(Peer):
     def __init__(self, owner: wire.Descriptor, hello: Hello, source: Any, writes: PostedWrites) -> None:
         super().__init__(f"kvpoll-tcp-to-{owner.node}", str(owner), writes, Space(owner.sizes), self.frames, FRAMES_MAX)
         self._descriptor, self._hello, self._source = owner, hello, source
+        self._stop = bytearray(1)  # set to interrupt a send, so that the thread looks at its limits
         # Only the thread touches what follows.
         self._connection: socket.socket | None = None
         self._sent = 0
@@ -74,16 +81,18 @@ class TcpPeer(Peer):
         self._heard = bytearray()
         self._progress_s = 0.0
 
-    def frames(self, plan: Plan) -> Iterator[Plan]:
-        """What goes into a frame each."""
-        return cut(plan, RANGES_MAX, FRAME_BYTES)
+    def frames(self, plan: Planned) -> Iterator[Plan]:
+        """What goes into a frame each. A long write has longer frames: each costs some waits for the GIL."""
+        return cut(plan, RANGES_MAX, min(max(FRAME_BYTES, plan.total // 4), LONG_FRAME_BYTES))
 
-    def frame(self, part: Plan, room: Incarnation, number: int) -> list[Any]:
+    def frame(self, part: Plan, room: Incarnation, number: int) -> list[Payload]:
         """A frame, and the pages that follow it."""
-        begins = (part.source - self._source.low).tolist()
-        ends = (part.source - self._source.low + part.nbytes).tolist()
-        pages = [self._source.view[begin:end] for begin, end in zip(begins, ends, strict=True)]
-        return [memoryview(wire.pack(wire.Frame(number, room, part.target.tobytes(), part.nbytes.tobytes()))), *pages]
+        head = Payload.of(wire.pack(wire.Frame(number, room, part.target.tobytes(), part.nbytes.tobytes())))
+        return [head, Payload(part.source, part.nbytes, part.source_region, self._source)]
+
+    def end(self, reason: str, linger_s: float = math.inf) -> None:
+        super().end(reason, linger_s)
+        self._stop[0] = 1
 
     # --- the thread --------------------------------------------------------------------------------
 
@@ -100,9 +109,9 @@ class TcpPeer(Peer):
         self._sent += 1
         self._answers[self._sent] = None
         out = self.frame(part, tag.incarnation, self._sent)
-        most, self._progress_s = wire.views_per_call(len(part.nbytes), part.total), time.monotonic()
+        self._progress_s = time.monotonic()
         while out:
-            self._turn(out, most)
+            self._turn(out)
         return self._sent
 
     def landed(self, ticket: int) -> bool:
@@ -126,10 +135,10 @@ class TcpPeer(Peer):
         self._look()
 
     def _rest(self) -> None:
-        self._turn([], 0)
+        self._turn([])
 
-    def _turn(self, out: list[Any], most: int) -> None:
-        """Hear or send once, ``most`` pieces of ``out``, or wait until one of them is possible."""
+    def _turn(self, out: list[Payload]) -> None:
+        """Receive answers and send some of ``out``, or wait until one of the two is possible."""
         connection, is_busy = self._connection, bool(out or self._flying)
         left_s = max(0.0, self._until_s - time.monotonic())
         ready = self._wait(
@@ -143,11 +152,11 @@ class TcpPeer(Peer):
                     if answer.number in self._answers:
                         self._answers[answer.number] = answer
             while out and ready & select.POLLOUT:
-                sent = connection.sendmsg(out[:most])
-                while sent and sent >= len(out[0]):
-                    sent -= len(out.pop(0))
-                if sent:
-                    out[0] = out[0][sent:]
+                self._stop[0] = 0
+                out[0].move(connection, True, self._stop)
+                if out[0].left:
+                    break
+                del out[0]
         except BlockingIOError:
             pass
         except (OSError, _Lost) as error:
@@ -189,10 +198,11 @@ class TcpPeer(Peer):
         """Connect and greet, or raise."""
         address = self._descriptor
         until_s = time.monotonic() + _CONNECT_LIMIT_S
-        connection = keep_from_children(socket.socket(socket.AF_INET6 if ":" in address.host else socket.AF_INET))
+        host = resolve(address.host)
+        connection = keep_from_children(socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET))
         try:
             wire.tune(connection)
-            failed = connection.connect_ex((address.host, address.port))
+            failed = connection.connect_ex((host, address.port))
             if failed == errno.EINPROGRESS:
                 self._await(connection, select.POLLOUT, until_s)
                 failed = connection.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
@@ -223,13 +233,13 @@ class TwoConnections(TcpPeer):
     The second is made by the first such write.
     """
 
-    def __init__(self, owner: wire.Descriptor, hello: Hello, source: Source, writes: PostedWrites) -> None:
+    def __init__(self, owner: wire.Descriptor, hello: Hello, source: Bounces, writes: PostedWrites) -> None:
         super().__init__(owner, hello, source, writes)
         self._second = TcpPeer(owner, msgspec.structs.replace(hello, connection=1), source, writes)
 
     def submit(self, write: Write) -> None:
         if write.plan is not None and write.plan.total > FRAME_BYTES:
-            write.parts = iter(list(self.frames(write.plan)))  # two threads cannot share a generator
+            write.parts = _Parts(self.frames(write.plan))
             self._second.submit(write)
         super().submit(write)
 
@@ -246,11 +256,10 @@ class TwoConnections(TcpPeer):
         return super().join(limit_s) & self._second.join(until_s - time.monotonic())
 
 
-_CLOSE_LIMIT_S: Final = 2.0
+CLOSE_LIMIT_S: Final = 1.5
 _LINGER_S: Final = 1.0
 _INVITED_MAX: Final = 4096
 """So many descriptors are kept; those of others are made anew."""
-_EVERYWHERE: Final = {"0.0.0.0", "::", ""}
 
 
 class TcpTransport(PostingTransport[TcpPeer]):
@@ -261,7 +270,7 @@ class TcpTransport(PostingTransport[TcpPeer]):
     """
 
     name = "tcp"
-    caps = Caps(one_sided=False, proves_death=False, memory=frozenset({"host"}))
+    caps = Caps(one_sided=False, proves_death=False, memory=frozenset({"host", "cuda"}))
     form = wire.Descriptor
 
     def __init__(
@@ -269,7 +278,8 @@ class TcpTransport(PostingTransport[TcpPeer]):
         advertise: str | None = None,
     ) -> None:  # fmt: skip
         del on_death  # the end of a connection is no proof of a process's end
-        if host in _EVERYWHERE and advertise is None:
+        host, advertise = parse_host(host or "*"), advertise and parse_host(advertise, "advertise")
+        if host in WILDCARDS and advertise is None:
             raise TransportError(
                 f"tcp: host {host!r} means every interface, which peers cannot connect to: set advertise= to "
                 f"the address at which they reach this host"
@@ -282,13 +292,12 @@ class TcpTransport(PostingTransport[TcpPeer]):
 
     def _export(self, regions: Sequence[Region]) -> wire.Descriptor:
         """Listen for writers to these regions, and send from them."""
-        self._source = Source(regions)
-        views = [memoryview((ctypes.c_ubyte * each.nbytes).from_address(each.address)).cast("B") for each in regions]
-        return self._listen(regions, partial(wire.ReceivingLane, views))
+        self._source = Bounces(regions)
+        return self._listen(regions, partial(wire.ReceivingLane, self._source))
 
     def _listen(self, regions: Sequence[Region], lane: Callable[..., wire.Lane]) -> wire.Descriptor:
         sizes = [region.nbytes for region in regions]
-        self._receiver = wire.Receiver(Space(sizes), lane, self._host, self._port)
+        self._receiver = wire.Receiver(Space(sizes, [each.address for each in regions]), lane, self._host, self._port)
         self._body = wire.Descriptor(
             self.node, self.epoch, self._advertise, self._receiver.port, self._receiver.cookie, sizes
         )
@@ -298,12 +307,6 @@ class TcpTransport(PostingTransport[TcpPeer]):
         """The connection itself is made by the first write."""
         hello = Hello(self.node, self.epoch, body.cookie, writer=self._writer)
         return TwoConnections(body, hello, self._source, self.writes)
-
-    def abort(self, handle: int) -> None:
-        """Ask for the end of a write; the owner's answer drains it."""
-        if self.writes.abort(handle):
-            for peer in self.peers:
-                peer.nudge()
 
     def accept(self, incarnation: Incarnation, allows: Allows) -> None:
         """Place what comes for this incarnation, where it may be, until ``revoke``. Nothing else is placed."""
@@ -326,6 +329,6 @@ class TcpTransport(PostingTransport[TcpPeer]):
         return True
 
     def _close(self) -> None:
-        self._end_peers(_LINGER_S, _CLOSE_LIMIT_S - 0.5)
+        self._end_peers(_LINGER_S, CLOSE_LIMIT_S)
         if self._receiver is not None:
             self._receiver.close(0.5)

@@ -1,8 +1,8 @@
 """The owner's side of tcp: receives frames and places them, so that it alone decides what enters its pages.
 
 One thread a connection. Bytes enter only the pages that were published for their incarnation, and only while it is
-accepted: late, forged and misdirected ones have nowhere to go. Each turn of placing (one non-blocking receive, straight
-into the pages) holds the connection's gate, and before it the incarnation is looked up among the accepted. ``revoke``
+accepted: late, forged and misdirected ones have nowhere to go. Each turn of placing (receiving while bytes keep
+coming) holds the connection's gate, and before it the incarnation is looked up among the accepted. ``revoke``
 takes it out, then passes the gate of each connection that is placing for it: after that, no byte of the incarnation can
 be placed. The rest of its frames is received into a bin, so that other writes of the connection go on.
 
@@ -20,14 +20,16 @@ import select
 import socket
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from typing import Annotated, Final
 
 import msgspec
 import numpy as np
 
 from kvpoll.runtime.forks import keep_from_children
+from kvpoll.runtime.transports.bounce import Bounces
 from kvpoll.runtime.transports.interface import Allows, Copies, TransportError
+from kvpoll.runtime.transports.payload import Payload
 from kvpoll.runtime.transports.posting import MISHEARD, SECRET_BYTES, Body, Hello, M, Secret, Sizes, heard, refusal_of
 from kvpoll.runtime.transports.ranges import Integers, Space
 from kvpoll.runtime.transports.writer_thread import accept
@@ -97,11 +99,6 @@ def answers(buffer: bytearray) -> Iterator[Answer]:
             return
 
 
-def views_per_call(ranges: int, payload: int) -> int:
-    """How many ranges to hand to one sendmsg or recvmsg: about 2 MiB, which measured best, and within IOV_MAX."""
-    return max(2, min(1024, ranges * (2 << 20) // max(1, payload)))
-
-
 def tune(connection: socket.socket) -> None:
     """Options of both ends: no call waits, no delay of small frames, and the kernel's watch over a silent peer."""
     connection.setblocking(False)
@@ -139,7 +136,8 @@ class Receiver:
         self.closing = False
         try:
             family = socket.AF_INET6 if ":" in host else socket.AF_INET
-            self._listener = keep_from_children(socket.create_server((host, port), family=family, backlog=128))
+            listener = socket.create_server((host, port), family=family, backlog=128, dualstack_ipv6=host == "::")
+            self._listener = keep_from_children(listener)
         except OSError as error:
             raise TransportError(
                 f"tcp: cannot listen on {host} port {port}: {error.strerror or error}: name an address of this host "
@@ -229,6 +227,7 @@ class Lane:
         self._receiver = receiver
         self._connection = connection
         self._gate = threading.Lock()
+        self._stop = bytearray(1)  # set to end the turn of placing
         self._ending = False
         self.node, self.memory = "", b""
         self._placing: Incarnation | None = None
@@ -237,12 +236,14 @@ class Lane:
     def stop_placing(self, incarnation: Incarnation) -> None:
         """Wait for the end of the turn that may place for this incarnation; the thread finds it revoked at the next."""
         if self._placing == incarnation:
+            self._stop[0] = 1
             with self._gate:
                 pass
 
     def end(self, limit_s: float) -> bool:
         """End the connection; True when its thread places nothing any more."""
         self._ending = True
+        self._stop[0] = 1
         with contextlib.suppress(OSError):  # it may have ended by itself
             self._connection.shutdown(socket.SHUT_RD)
         if self.thread is threading.current_thread() or self.thread.ident is None:
@@ -341,40 +342,24 @@ class Lane:
 
 
 class ReceivingLane(Lane):
-    """Receives the bytes behind a frame straight into the pages. views: of the regions."""
+    """Receives the bytes behind a frame into the pages. A frame is answered only when they are there, on a GPU too."""
 
-    def __init__(self, views: Sequence[memoryview], receiver: Receiver, connection: socket.socket) -> None:
+    def __init__(self, bounces: Bounces, receiver: Receiver, connection: socket.socket) -> None:
         super().__init__(receiver, connection)
-        self._views = views
+        self._bounces = bounces
 
     def _place(self, ranges: Copies, regions: Integers, room: Incarnation | None) -> str | None:
-        begins = (ranges.target - self._receiver.space.starts[regions]).tolist()
-        rows = zip(regions.tolist(), begins, ranges.nbytes.tolist(), strict=True)
-        views = [self._views[region][begin : begin + length] for region, begin, length in rows]
-        if room is not None and self._fill(views, room):
-            return None
-        self._throw_away(views)
-        return REVOKED
-
-    def _fill(self, views: list[memoryview], room: Incarnation) -> bool:
-        """Receive into these views; False, with ``views`` cut to what is left, once the incarnation is not accepted."""
-        most, first = views_per_call(len(views), sum(map(len, views))), 0
-        while first < len(views):
+        addresses = self._receiver.space.addresses_of(ranges.target, regions)
+        payload = Payload(addresses, ranges.nbytes, regions, self._bounces)
+        while payload.left:
             with self._gate:
-                if not self._may_place(room):
-                    del views[:first]
-                    return False
-                got = self._received(views[first : first + most])
-            if got is None:
+                self._stop[0] = 0  # before the look: whoever revokes sets it afterwards
+                if room is None or not self._may_place(room):
+                    break
+                payload.move(self._connection, False, self._stop)
+            if payload.left:
                 self._wait(STALL_S)  # not behind the gate, which a revocation waits for
-            while got and got >= len(views[first]):
-                got -= len(views[first])
-                first += 1
-            if got:
-                views[first] = views[first][got:]
-        return True
-
-    def _throw_away(self, views: list[memoryview]) -> None:
-        left = sum(len(view) for view in views)
+        left = payload.left
         while left:
             left -= self._receive(_BIN[: min(left, len(_BIN))], STALL_S)
+        return REVOKED if payload.left or room is None else None

@@ -21,9 +21,10 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, ClassVar, Final, Generic, NamedTuple, TypeVar
 
 from kvpoll.runtime.forks import keep_from_children
+from kvpoll.runtime.transports.compact import CompactCopies, CompactPlan
 from kvpoll.runtime.transports.interface import Allows, Caps, Copies, Progress, Region, Tag, TransportError, Wake
 from kvpoll.runtime.transports.posting import NODE_BYTES_MAX, Body, PostedWrites, Write, decode, encode, one_line
-from kvpoll.runtime.transports.ranges import BadRange, Plan, Space, plan_of
+from kvpoll.runtime.transports.ranges import BadRange, Planned, Space, plan_of
 from kvpoll.spec.vocabulary import Incarnation
 
 
@@ -78,6 +79,9 @@ class Peer:
     way.
     """
 
+    generation = 0
+    """Which of the owner's ways into its memory this is (``generations.py``)."""
+
     def __init__(
         self, name: str, owner: str, writes: PostedWrites, space: Space, parts: Callable[[Any], Iterator[Any]],
         depth: int,
@@ -95,6 +99,8 @@ class Peer:
         self._current: Write | None = None
         self._parts: Iterator[Any] = iter(())
         self._flying: list[_Flight] = []
+        self._broken: list[Write] = []
+        self._is_written_off = False
 
     # --- what a subclass says; called by the thread only. What it raises, ``Refused`` excepted, counts as ``Broken``.
 
@@ -110,6 +116,9 @@ class Peer:
         """After the last part, and only if every part has landed: an engine must not lose what it still works on."""
 
     # -----------------------------------------------------------------------------------------------
+
+    def check(self, plan: Planned) -> None:
+        """Raises BadRange for a write that this owner cannot take, though it is inside its regions."""
 
     def submit(self, write: Write) -> None:
         """Queue a write; it fails at once when the owner is known to be gone or the queue is full."""
@@ -139,6 +148,13 @@ class Peer:
         self.nudge()
         self._fail_all()
 
+    def write_off(self, reason: str) -> None:
+        """The owner has closed this way into its memory. No write can place a byte, so all of them have drained."""
+        self._is_written_off = True
+        self.end(reason, 0)
+        if self._thread is not None and not self._thread.is_alive():
+            self._close_if_quiet()
+
     def join(self, limit_s: float) -> bool:
         """Wait for the thread's end; True when it has ended, and nothing moves any more."""
         if self._thread is not None:
@@ -148,7 +164,8 @@ class Peer:
     def _fail_all(self) -> None:
         """Said by whoever ends it, too: an engine may be holding the thread."""
         current = [] if self._current is None else [self._current]
-        self._writes.fail_each([*self._queue, *current, *(flight.write for flight in self._flying)], str(self._gone))
+        writes = [*self._queue, *current, *(flight.write for flight in self._flying), *self._broken]
+        self._writes.fail_each(writes, str(self._gone), drained=self._is_written_off)
 
     def _begin(self) -> str | None:
         """See that there is a thread. Why there can be none now, or None."""
@@ -184,6 +201,12 @@ class Peer:
                 self._fail_all()
             if not self._begin_next() | self._look():
                 self._rest()
+        self._close_if_quiet()
+
+    def _close_if_quiet(self) -> None:
+        if self._is_written_off:
+            self._fail_all()
+            self.holds, self._flying, self._broken = 0, [], []
         if not self.holds:
             self.close()
 
@@ -240,6 +263,8 @@ class Peer:
         self._writes.fail(write, one_line(error))
         if isinstance(error, Refused):
             self._part_over(write)
+        else:
+            self._broken.append(write)
 
     def _part_over(self, write: Write) -> None:
         self.holds -= 1
@@ -265,13 +290,6 @@ class Peer:
 P = TypeVar("P", bound=Peer)
 
 
-class _Instance(NamedTuple, Generic[P]):
-    """One process instance of an owner."""
-
-    descriptor: bytes
-    peer: P
-
-
 class PostingTransport(Generic[P]):
     """One side of the data path of one process: see ``interface.Transport``.
 
@@ -288,7 +306,7 @@ class PostingTransport(Generic[P]):
         self.node, self.epoch, self.writes = node, epoch, PostedWrites(wake)
         self.regions: tuple[Region, ...] = ()
         self.space = Space([])
-        self._instances: dict[tuple[str, int], _Instance[P]] = {}
+        self._instances: dict[tuple[str, int], dict[bytes, P]] = {}  # by descriptor
         self._ended: list[P] = []
         self._closed = False
 
@@ -302,12 +320,15 @@ class PostingTransport(Generic[P]):
         """The owner that this descriptor is of. Does not wait for it."""
         raise TypeError(f"{type(self).__name__} does not implement connecting to an owner")
 
+    def _decode(self, descriptor: bytes, node: str, epoch: int) -> Body:
+        return decode(self.name, descriptor, self.form, node, epoch)
+
     def _retire(self, peer: P, reason: str) -> None:
         """That life is over: nothing more is begun for it, and what waits fails."""
         peer.end(reason)
         self._ended = [other for other in [*self._ended, peer] if not other.join(0)]
 
-    def _start(self, peer: P, tag: Tag, plan: Plan) -> int:
+    def _start(self, peer: P, tag: Tag, plan: Planned) -> int:
         """Begin a write of at least one range, all of them checked; its handle."""
         write = self.writes.add(Write(tag, plan))
         peer.submit(write)
@@ -317,8 +338,11 @@ class PostingTransport(Generic[P]):
         """End threads, sockets and mappings."""
         raise TypeError(f"{type(self).__name__} does not implement closing")
 
-    def _plan(self, copies: Copies, peer: P) -> Plan:
-        return plan_of(copies, self.space, peer.space)
+    def _plan(self, copies: Copies | CompactCopies, peer: P) -> Planned:
+        spaces = self.space, peer.space
+        plan = CompactPlan(copies, *spaces) if isinstance(copies, CompactCopies) else plan_of(copies, *spaces)
+        peer.check(plan)
+        return plan
 
     # -- the interface of transports
 
@@ -353,19 +377,18 @@ class PostingTransport(Generic[P]):
 
     def connect(self, descriptor: bytes, node: str, epoch: int) -> P:
         """The owner behind the descriptor. Each epoch of a node is a peer of its own. Raises TransportError."""
-        known = self._instances.get((node, epoch))
-        if known is not None and known.descriptor == descriptor:
-            return known.peer
-        peer = self._reach(decode(self.name, descriptor, self.form, node, epoch))
-        self._instances[node, epoch] = _Instance(descriptor, peer)
-        if known is not None:
-            self._retire(known.peer, f"{node} epoch {epoch} has sent another descriptor")
-        return peer
+        known = self._instances.get((node, epoch), {})
+        if descriptor not in known:
+            peer = self._reach(self._decode(descriptor, node, epoch))
+            for former in [each for each, other in known.items() if other.generation == peer.generation]:
+                self._retire(known.pop(former), f"{node} epoch {epoch} has sent another descriptor")
+            known = self._instances[node, epoch] = {**known, descriptor: peer}
+        return known[descriptor]
 
     @property
     def peers(self) -> list[P]:
         """All that may be written to."""
-        return [each.peer for each in self._instances.values()]
+        return [peer for peers in self._instances.values() for peer in peers.values()]
 
     def accept(self, incarnation: Incarnation, allows: Allows) -> None:
         """Nothing: whoever has the owner's descriptor can write to all of its memory."""
@@ -385,17 +408,16 @@ class PostingTransport(Generic[P]):
 
     def disconnect(self, node: str, epoch: int) -> None:
         """Disconnect from one instance of a node. Writes that are still queued for it fail."""
-        known = self._instances.pop((node, epoch), None)
-        if known is not None:
-            self._retire(known.peer, f"{node} was disconnected")
+        for peer in self._instances.pop((node, epoch), {}).values():
+            self._retire(peer, f"{node} was disconnected")
 
-    def post(self, peer: P, copies: Copies, tag: Tag) -> int:
+    def post(self, peer: P, copies: Copies | CompactCopies, tag: Tag) -> int:
         """Start a write. A range outside the regions of either side fails it, drained, before any byte is moved."""
         try:
             plan = self._plan(copies, peer)
         except BadRange as bad:
             return self.writes.add_ended(tag, str(bad))
-        if len(plan.nbytes) == 0:
+        if not plan.total:
             return self.writes.add_ended(tag)
         if self._closed:
             return self.writes.add_ended(tag, "the transport is closed")
@@ -407,7 +429,9 @@ class PostingTransport(Generic[P]):
 
     def abort(self, handle: int) -> None:
         """Ask for the end of a write: a request, never a proof."""
-        self.writes.abort(handle)
+        if self.writes.abort(handle):
+            for peer in self.peers:
+                peer.nudge()
 
     def forget(self, handle: int) -> None:
         """The user will not poll this handle again."""

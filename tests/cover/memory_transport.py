@@ -12,6 +12,7 @@ import ctypes
 from collections.abc import Callable, Iterator, Sequence
 from typing import Literal, NamedTuple
 
+from kvpoll.runtime.transports.compact import CompactCopies
 from kvpoll.runtime.transports.interface import Caps, Copies, Death, Region, Tag, Wake
 from kvpoll.runtime.transports.posting import Body, Sizes, Write
 from kvpoll.runtime.transports.ranges import Plan, Space, plan_of
@@ -256,12 +257,18 @@ class MemoryTransport(PostingTransport[Peer]):
         self.connected.add(body.node)
         return Peer(body.node, body.epoch, Space(body.sizes))
 
+    def abort(self, handle: int) -> None:
+        """It has no thread to wake."""
+        self.writes.abort(handle)
+
     def _retire(self, peer: Peer, reason: str) -> None:
         """It has no thread to end."""
 
     def _plan(self, copies: Copies, peer: Peer) -> Plan:
         """Ranges stay as they were posted: a test decides between which two of them something happens."""
-        return plan_of(copies, self.space, peer.space, merged=False)
+        return plan_of(
+            copies.expanded() if isinstance(copies, CompactCopies) else copies, self.space, peer.space, merged=False
+        )
 
     def _start(self, peer: Peer, tag: Tag, plan: Plan) -> int:
         """Queue the write; it moves with the fabric's steps."""

@@ -50,11 +50,11 @@ def test_the_factory_imports_no_engine() -> None:
 # --- engines that are not there ---------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("name", "module"), [("nixl", "nixl_cu12"), ("mooncake", "mooncake")])
+@pytest.mark.parametrize(("name", "module"), [("nixl", "nixl"), ("mooncake", "mooncake")])
 def test_an_engine_that_is_not_installed_is_told_with_the_mend(
     monkeypatch: pytest.MonkeyPatch, name: str, module: str
 ) -> None:
-    for hidden in (module, f"{module}._api", f"{module}.engine"):
+    for hidden in (module, f"{module}._api", f"{module}.engine", "nixl_cu12", "nixl_cu13"):
         monkeypatch.setitem(sys.modules, hidden, None)  # as if it were not installed
     options = {"allow_all_interfaces": True} if name == "mooncake" else {}
     with pytest.raises(BadInput) as caught:

@@ -369,6 +369,7 @@ def test_a_long_write_ends_when_both_of_its_connections_are_through(
 ) -> None:
     """The second connection is held with one frame of sixteen, while the first carries the others or is cut."""
     monkeypatch.setattr(tcp, "FRAME_BYTES", NBYTES // 16)
+    monkeypatch.setattr(tcp, "LONG_FRAME_BYTES", NBYTES // 16)
     has_frame, may_send, frame_of = threading.Event(), threading.Event(), tcp.TcpPeer.frame
 
     def held(peer: tcp.TcpPeer, *given: Any) -> list[Any]:
@@ -540,7 +541,7 @@ def test_a_taken_port_and_a_strange_address_are_one_line(owner: Owner) -> None:
 
 def test_memory_that_it_cannot_send_is_refused() -> None:
     made = transport("decode0")
-    with pytest.raises(TransportError, match="cuda memory"):
+    with pytest.raises(TransportError, match="non-empty region with a valid address"):
         made.register([Region(0, 8, "cuda")])
     with pytest.raises(TransportError, match="at least one"):
         made.register([])

@@ -1,0 +1,95 @@
+"""A rank's KV memory, and the transport that moves it."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from contextlib import ExitStack
+from typing import Any, Final, NamedTuple
+
+import numpy as np
+
+from kvpoll.runtime.pools.layout import Layout
+from kvpoll.runtime.pools.pool import KVPool, bytes_of, zeros
+from kvpoll.runtime.transports import allocate, checked, make
+from kvpoll.runtime.transports.interface import Death, Transport, TransportError, Wake
+from kvpoll.runtime.transports.shm_or_tcp import FOLLOWED, ShmOrTcpWriter
+from kvpoll.runtime.transports.writer_thread import PostingTransport
+from kvpoll.spec.source import BadInput
+
+PROBE: Final = bytes(range(251)) * 256
+"""What a prefill rank writes to ``kvpoll doctor --peer``. It lies behind the pool, so no KV is given away."""
+
+_log = logging.getLogger("kvpoll.runtime")
+
+
+class Memory(NamedTuple):
+    """A rank's pages: their layout, the transport and its options, and the engine's own pool if it has one.
+
+    listens: the host and advertised address, for tcp where it stands in for shm.
+    """
+
+    layout: Layout
+    transport: str | type
+    options: Mapping[str, Any]
+    pool: KVPool | None = None
+    listens: Mapping[str, Any] = {}
+
+
+class Opened(NamedTuple):
+    """A transport, and the pool that is registered with it.
+
+    mirrored: the engine's pool, if a transport of the user's own cannot reach it; ``pool`` is then a copy on the host.
+    probe_at: the offset of ``PROBE``, where there is one.
+    """
+
+    transport: Transport
+    pool: KVPool
+    mirrored: KVPool | None
+    probe_at: int | None
+
+
+def open_memory(memory: Memory, node: str, epoch: int, writes: bool, wake: Wake, on_death: Death) -> Opened:
+    """Start the transport and register the pool. writes: this is a prefill rank. Raises BadInput."""
+    kind, options = memory.transport, memory.options
+    checked(kind, options)
+    if kind == "shm" and not writes and memory.pool is not None and not _is_shareable(memory.pool):
+        _log.info("%s: this KV memory cannot be shared, so it is written over tcp in place of shm", node)
+        kind, options = "tcp", memory.listens
+    try:
+        with ExitStack() as undo:
+            transport: Transport
+            if writes and isinstance(kind, str) and kind in FOLLOWED:
+                transport = ShmOrTcpWriter(str(kind), node, epoch, wake)
+            else:
+                transport = make(kind, node, epoch, wake, on_death, **options)
+            undo.callback(transport.close)
+            pool = memory.pool or KVPool.on_host(memory.layout, allocate(kind, memory.layout.total_bytes))
+            opened = _register(transport, kind, pool, node, writes)
+            undo.pop_all()
+    except (TransportError, OSError) as error:
+        raise BadInput(f"{kind}: {error}") from None
+    return opened
+
+
+def _is_shareable(pool: KVPool) -> bool:
+    return all(region.file is not None for region in pool.regions())
+
+
+def _register(transport: Transport, kind: str | type, pool: KVPool, node: str, writes: bool) -> Opened:
+    mirrored = probe_at = None
+    is_mapped = not writes and hasattr(transport, "allocate")
+    if pool.kind not in transport.caps.memory or (is_mapped and not _is_shareable(pool)):
+        mirrored, nbytes = pool, sum(region.nbytes for region in pool.regions())
+        pool = KVPool(pool.layout, [allocate(kind, nbytes) or zeros(nbytes)])
+        told = "%s: %s does not reach this %s memory: KV goes through a copy of it on the host, %d MiB"
+        _log.warning(told, node, kind, mirrored.kind, nbytes >> 20)
+    elif "host" not in transport.caps.memory:
+        pool = pool.all_on_device()
+    regions = list(pool.regions())
+    if writes and isinstance(transport, PostingTransport) and transport.name != "cuda_ipc":
+        probe_at = sum(region.nbytes for region in regions)
+        regions.append(zeros(len(PROBE)))
+        bytes_of(regions[-1])[:] = np.frombuffer(PROBE, np.uint8)
+    transport.register(regions)
+    return Opened(transport, pool, mirrored, probe_at)

@@ -1,0 +1,126 @@
+"""Copy plans that stay small however long the prompt is, and are expanded piece by piece.
+
+A prompt of 128k tokens in 80 layers can have 42 million byte ranges. They are the product of three short lists (planes,
+pages, and slices within a page), so only those lists are kept and checked. The writing thread expands them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Final, NamedTuple
+
+import numpy as np
+
+from kvpoll.runtime.transports.interface import Copies, Offsets
+from kvpoll.runtime.transports.ranges import Integers, Plan, Space, plan_of
+
+PIECE_RANGES: Final = 1 << 16
+"""About this many ranges exist at a time for one write: 2.5 MiB."""
+
+
+class Lattice(NamedTuple):
+    """Where ranges begin in one pool: at ``planes[p] + pages[n] * stride + slices[k]``. Slices ascend."""
+
+    planes: Offsets
+    pages: Integers
+    stride: int
+    slices: Offsets
+
+    def starts(self) -> Offsets:
+        """All of them, plane by plane and page by page."""
+        within = (self.pages * self.stride)[:, None] + self.slices
+        return (self.planes[:, None] + within.ravel()).ravel()
+
+
+class Grid(NamedTuple):
+    """Ranges of ``nbytes`` each, from one lattice to another of the same shape."""
+
+    source: Lattice
+    target: Lattice
+    nbytes: int
+
+    @property
+    def ranges(self) -> int:
+        """How many ranges there are before adjacent ones are joined."""
+        return len(self.source.planes) * len(self.source.pages) * len(self.source.slices)
+
+
+class CompactCopies(NamedTuple):
+    """What ``Copies`` describes, as grids and a few further ranges. The shipped transports take either."""
+
+    grids: Sequence[Grid]
+    rest: Copies
+
+    @property
+    def total(self) -> int:
+        """Bytes of all ranges together."""
+        return sum(grid.ranges * grid.nbytes for grid in self.grids) + self.rest.total
+
+    def expanded(self) -> Copies:
+        """All ranges at once."""
+        parts = [(grid.source.starts(), grid.target.starts(), np.full(grid.ranges, grid.nbytes)) for grid in self.grids]
+        return Copies(*(np.concatenate(column) for column in zip(*parts, self.rest, strict=True)))
+
+
+class _Placed(NamedTuple):
+    """A grid whose planes are addresses, and the region of each plane."""
+
+    grid: Grid
+    source_region: Integers
+    target_region: Integers
+
+
+class CompactPlan:
+    """Compact copies, checked against the regions of both sides. Raises BadRange: then none may be copied."""
+
+    def __init__(self, copies: CompactCopies, source: Space, target: Space) -> None:
+        self.total = copies.total
+        self._rest = plan_of(copies.rest, source, target)
+        self._grids = [_place(grid, source, target) for grid in copies.grids if grid.ranges]
+        self.target_region = np.concatenate([self._rest.target_region, *(each.target_region for each in self._grids)])
+
+    def pieces(self) -> Iterator[Plan]:
+        """The ranges, a bounded number at a time. Pages that follow each other on both sides are one range."""
+        for placed in self._grids:
+            yield from _expand(placed)
+        yield from self._rest.pieces()
+
+
+def _place(grid: Grid, source: Space, target: Space) -> _Placed:
+    """Every range of a plane is in one region if the span from its first to its last is."""
+    sides, regions = [], []
+    for name, side, space in (("source", grid.source, source), ("target", grid.target, target)):
+        low = int(side.pages.min()) * side.stride + int(side.slices[0])
+        high = int(side.pages.max()) * side.stride + int(side.slices[-1]) + grid.nbytes
+        regions.append(space.regions_of(name, side.planes + low, np.full(len(side.planes), high - low)))
+        sides.append(side._replace(planes=space.addresses_of(side.planes, regions[-1])))
+    return _Placed(Grid(sides[0], sides[1], grid.nbytes), regions[0], regions[1])
+
+
+def _runs(grid: Grid) -> tuple[Integers, Integers, Integers]:
+    """The first source page, the first target page and the bytes of each run of pages, in the order of the target."""
+    order = np.argsort(grid.target.pages)
+    source, target = grid.source.pages[order], grid.target.pages[order]
+    if not grid.source.stride == grid.target.stride == grid.nbytes:
+        return source, target, np.full(len(order), grid.nbytes)
+    firsts = np.flatnonzero(np.concatenate(([True], (np.diff(source) != 1) | (np.diff(target) != 1))))
+    return source[firsts], target[firsts], np.diff(firsts, append=len(order)) * grid.nbytes
+
+
+def _expand(placed: _Placed) -> Iterator[Plan]:
+    grid = placed.grid
+    source, target, nbytes = _runs(grid)
+    slices = len(grid.source.slices)
+    runs_at_once = min(len(nbytes), max(1, PIECE_RANGES // slices))
+    planes_at_once = max(1, PIECE_RANGES // (runs_at_once * slices))
+    for plane in range(0, len(grid.source.planes), planes_at_once):
+        planes = slice(plane, plane + planes_at_once)
+        for run in range(0, len(nbytes), runs_at_once):
+            runs = slice(run, run + runs_at_once)
+            ours = grid.source._replace(planes=grid.source.planes[planes], pages=source[runs])
+            theirs = grid.target._replace(planes=grid.target.planes[planes], pages=target[runs])
+            lengths = nbytes[runs].repeat(slices)
+            yield Plan(
+                ours.starts(), theirs.starts(), np.tile(lengths, len(ours.planes)),
+                placed.source_region[planes].repeat(len(lengths)), placed.target_region[planes].repeat(len(lengths)),
+            )  # fmt: skip

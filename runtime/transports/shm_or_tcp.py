@@ -1,0 +1,76 @@
+"""The transport of a prefill endpoint that was given shm or tcp: it writes to each decode rank as that one asks.
+
+A decode rank uses tcp in place of shm when it listens beyond loopback, or when its memory cannot be shared. Prefill
+only writes, so it listens nowhere.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from typing import Any, Final
+
+import numpy as np
+
+from kvpoll.runtime.transports import shm, tcp, tcp_owner
+from kvpoll.runtime.transports.bounce import BOUNCE_BYTES, Bounces
+from kvpoll.runtime.transports.compact import CompactCopies
+from kvpoll.runtime.transports.interface import Copies, Region, Tag, Wake
+from kvpoll.runtime.transports.memcpy import ADDRESSES
+from kvpoll.runtime.transports.posting import Body, Hello, PostedWrites, decode, is_descriptor_of
+from kvpoll.runtime.transports.ranges import Plan, cut
+from kvpoll.runtime.transports.writer_thread import Peer, PostingTransport, Refused
+
+FOLLOWED: Final[dict[str, Any]] = {"shm": shm.ShmTransport, "tcp": tcp.TcpTransport}
+
+
+class GatheringPeer(shm.ShmPeer):
+    """An owner with shared host memory that is written from a GPU, through bounce buffers."""
+
+    def __init__(self, owner: shm.Descriptor, bounces: Bounces, writes: PostedWrites, node: str, epoch: int) -> None:
+        super().__init__(owner, ADDRESSES, writes, node, epoch)
+        self._bounces = bounces
+        self._cut = lambda plan: cut(plan, shm.PIECE_RANGES, BOUNCE_BYTES)
+
+    def begin(self, part: Plan, tag: Tag) -> None:
+        try:
+            with self._bounces.borrowed() as bounce:
+                gathered = bounce.gather(part.source, part.nbytes, part.source_region)
+                super().begin(part._replace(source=gathered, source_region=np.zeros_like(part.source_region)), tag)
+        except RuntimeError as error:  # of torch or the driver
+            raise Refused(f"the copy from the GPU failed: {error}") from None
+
+
+class ShmOrTcpWriter(PostingTransport[Peer]):
+    """name: the transport that was asked for, "shm" or "tcp"."""
+
+    def __init__(self, name: str, node: str, epoch: int, wake: Wake) -> None:
+        self.name, self.caps = name, FOLLOWED[name].caps._replace(memory=frozenset({"host", "cuda"}))
+        super().__init__(node, epoch, wake)
+        self._writer = os.urandom(8)
+
+    def _export(self, regions: Sequence[Region]) -> Body:
+        self._bounces = Bounces(regions)
+        return Body(self.node, self.epoch)
+
+    def _decode(self, descriptor: bytes, node: str, epoch: int) -> Body:
+        name = next((name for name in FOLLOWED if is_descriptor_of(name, descriptor)), self.name)
+        form: type[Body] = FOLLOWED[name].form
+        return decode(name, descriptor, form, node, epoch)
+
+    def _reach(self, body: shm.Descriptor | tcp_owner.Descriptor) -> Peer:
+        if isinstance(body, tcp_owner.Descriptor):
+            hello = Hello(self.node, self.epoch, body.cookie, writer=self._writer)
+            return tcp.TwoConnections(body, hello, self._bounces, self.writes)
+        if self._bounces.device is not None:
+            return GatheringPeer(body, self._bounces, self.writes, self.node, self.epoch)
+        return shm.ShmPeer(body, self.space, self.writes, self.node, self.epoch)
+
+    def post(self, peer: Peer, copies: Copies | CompactCopies, tag: Tag) -> int:
+        """As ``PostingTransport.post``; a small write over shm may be over when this returns."""
+        if type(peer) is shm.ShmPeer and not self._closed and peer.place_at_once(copies):
+            return self.writes.add_ended(tag, tells=False)
+        return super().post(peer, copies, tag)
+
+    def _close(self) -> None:
+        self._end_peers(0, tcp.CLOSE_LIMIT_S)
