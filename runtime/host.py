@@ -28,6 +28,7 @@ from kvpoll.runtime.memory import open_memory
 from kvpoll.runtime.own_host import has_ended
 from kvpoll.runtime.pools.layout import Layout
 from kvpoll.runtime.pools.published import Published
+from kvpoll.runtime.probes import Probes
 from kvpoll.runtime.server_watch import ServerWatch
 from kvpoll.runtime.writes import Reach, Writes
 from kvpoll.spec.protocol import Profile, Protocol
@@ -83,6 +84,7 @@ def rank_info(
         pp_size=sizes.pp, pp_rank=place.pp, **dp,
         load_balance_method="follow_bootstrap_room" if follows_room else "total_requests",
         process_epoch=plane.epoch, rank_name=plane.node, node=plane.node, layers=layout.all_layers,
+        wire_version=wire.VERSION, features=wire.FEATURES,
     )  # fmt: skip
 
 
@@ -146,11 +148,12 @@ class Host:
         self._unsent: set[PeerInstance] = set()  # to whom something was dropped; without a channel no gap tells of it
         self._heartbeats = Heartbeats(profile.number("heartbeat_interval_s"), loop.now, self._ping, self._missed)
         with ExitStack() as undo:
-            self.transport, self.pool, self._behind, self.probe_at = open_memory(
+            self.transport, self.pool, self._behind, probe_at = open_memory(
                 memory, self.node, self.epoch, info is not None, lambda: self.writes.wake(),
                 lambda node, epoch: loop.post(self._saw_close, node, epoch),
             )  # fmt: skip
             undo.callback(self.transport.close)
+            self._probes = Probes(loop, self.transport, probe_at)
             self._layout = self.pool.layout.to_bytes()
             self.writes: Writes = Writes(self, self.pool, self.transport, info is not None and info.pp_size == 1)
             self.problem = self.writes.problem
@@ -303,6 +306,9 @@ class Host:
             hint = wire.hint_in(message)
             if hint is None:
                 self.on_command(envelope, message)
+                return
+            if type(hint) is wire.Probe:
+                self._probes.answer(envelope, hint)
                 return
             message = hint
         kind, peers, epoch = type(message), self.rank.peers, envelope.epoch

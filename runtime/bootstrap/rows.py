@@ -1,9 +1,9 @@
 """What a rank says of itself when it registers, and what a decode rank is told: the fields of SGLang's bootstrap API.
 
 Names and meanings are SGLang 0.5.23's, so that either side may be SGLang's. Ours are ``process_epoch``, ``rank_name``,
-``node`` and ``layers`` of a rank, and the server's ``server_epoch``; all of them may be missing. What a stranger sent
-is read completely before anything is changed: it is of known forms within known bounds, or refused. (SGLang's server
-indexes the parsed body, so that any mistake is a 500 with half of it stored.)
+``node``, ``layers``, ``wire_version`` and ``features`` of a rank, and the server's ``server_epoch``; all of them may be
+missing. What a stranger sent is read completely before anything is changed: it is of known forms within known bounds,
+or refused. (SGLang's server indexes the parsed body, so that any mistake is a 500 with half of it stored.)
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ Layers = Annotated[tuple[Annotated[int, Meta(ge=0, le=2**31 - 1)], ...], Meta(ma
 Room = Annotated[int, Meta(ge=0)]
 """At most ``ROOM_MAX``, which is more than msgspec can state as a limit."""
 Text = Annotated[str, Meta(min_length=1, max_length=128, pattern=r"^[\x20-\x7e]*\Z")]
+Features = Annotated[tuple[Text, ...], Meta(max_length=64)]
 Host = Annotated[str, Meta(min_length=1, max_length=255, pattern=r"^[A-Za-z0-9._:%\[\]-]+\Z")]
 
 
@@ -112,6 +113,8 @@ class Endpoint(Struct, frozen=True, omit_defaults=True):
     rank_name: str | None = None
     node: str | None = None
     layers: Layers | None = None
+    wire_version: Number | None = None
+    features: Features | None = None
 
 
 class RankInfo(Struct, frozen=True, kw_only=True):
@@ -148,6 +151,8 @@ class RankInfo(Struct, frozen=True, kw_only=True):
     rank_name: Text | None = None
     node: Text | None = None
     layers: Layers | None = None
+    wire_version: Number | None = None
+    features: Features | None = None
 
     def __post_init__(self) -> None:
         """Raises ValueError for a rank that its engine has not."""
@@ -174,7 +179,7 @@ class RankInfo(Struct, frozen=True, kw_only=True):
     @property
     def endpoint(self) -> Endpoint:
         """Where this rank listens."""
-        return Endpoint(self.rank_ip, self.rank_port, self.process_epoch, self.rank_name, self.node, self.layers)
+        return Endpoint(*(getattr(self, name) for name in Endpoint.__struct_fields__))
 
     @property
     def label(self) -> str:
@@ -183,7 +188,7 @@ class RankInfo(Struct, frozen=True, kw_only=True):
 
     def as_json(self) -> dict[str, Any]:
         """The body of the PUT; fields that SGLang does not know are sent only where they are set."""
-        own = ("process_epoch", "rank_name", "node", "layers")
+        own = Endpoint.__struct_fields__[2:]
         told = msgspec.to_builtins(self)
         return {name: value for name, value in told.items() if value is not None or name not in own}
 

@@ -30,6 +30,7 @@ class _Watched:
     due: float
     asked: bool = False
     excused: bool = False
+    has_answered: bool = False
 
 
 class Heartbeats(Generic[P]):
@@ -60,6 +61,11 @@ class Heartbeats(Generic[P]):
         watched = self._watched.get(peer)
         if watched is not None:
             watched.asked = watched.excused = False
+            watched.has_answered = True
+
+    def has_answered(self, peer: P) -> bool:
+        """Has any message arrived from a peer since it is watched?"""
+        return peer in self._watched and self._watched[peer].has_answered
 
     def tick(self, now: float) -> float:
         """Report the missed probes, send the next ones, and return when the next tick is wanted.

@@ -21,7 +21,7 @@ import struct
 import sys
 from array import array
 from collections.abc import Sequence
-from typing import Annotated, Any, Final, Literal
+from typing import Annotated, Any, Final, Literal, get_args
 
 import msgspec
 from msgspec import Meta
@@ -29,6 +29,10 @@ from msgspec import Meta
 from kvpoll.spec.vocabulary import Incarnation
 
 VERSION: Final = 5
+ASKS: Final = "asks_before_writing"
+FEATURES: Final = (ASKS,)
+"""What this release adds to its wire version. A prefill rank registers both with the bootstrap server."""
+
 _OURS: Final = b"KVP" + bytes([VERSION])
 
 MESSAGE_BYTES_MAX: Final = 64 << 20
@@ -107,6 +111,10 @@ class Metadata(_OfRoom, frozen=True, tag=1):
     layout: bytes
 
 
+class AskingMetadata(Metadata, frozen=True, tag=11):
+    """``Metadata`` whose pages may be written only after a ``WriteGrant``. Sent only to ranks that register ``ASKS``."""
+
+
 class Abort(_OfRoom, frozen=True, tag=2):
     """Decode to prefill: this room is given up. ``owner`` is the incarnation to acknowledge; index: decode's bit."""
 
@@ -182,7 +190,39 @@ class Leaving(_OfRoom, frozen=True):
     """Hint, prefill to decode: this rank has unregistered, so look it up again for new requests. The room is 0."""
 
 
-Message = Metadata | Abort | Status | AbortAck | Ping | Pong | Goodbye | Command | Reply | Missed
+class WriteRequest(_OfRoom, frozen=True):
+    """Hint, prefill to decode: may this rank start to write? ``owner`` is the incarnation to answer."""
+
+    owner: Incarnation
+
+
+class WriteGrant(_OfRoom, frozen=True):
+    """Hint, decode to prefill: the answer to a ``WriteRequest``. ``owner`` is the incarnation that was asked for."""
+
+    owner: Incarnation
+
+
+class Closed(_Array, frozen=True):
+    """Hint, decode to prefill: the generations of the sender's transport below this one are closed."""
+
+    below: Count
+
+
+class Probe(_Array, frozen=True):
+    """Hint, ``kvpoll doctor`` to prefill: write the test pattern to this memory. Without one, only name the transport."""
+
+    descriptor: bytes = b""
+
+
+class ProbeResult(_Array, frozen=True):
+    """Hint, the answer to a ``Probe``: the rank's transport, and why the write has failed, if it has."""
+
+    transport: Name
+    problem: Cause = None
+
+
+Hint = KeepAlive | KeepAliveAck | Leaving | WriteRequest | WriteGrant | Closed | Probe | ProbeResult
+Message = Metadata | AskingMetadata | Abort | Status | AbortAck | Ping | Pong | Goodbye | Command | Reply | Missed
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 _Messages = Annotated[tuple[Message, ...], Meta(min_length=1)]
@@ -212,20 +252,27 @@ def decode(frame: bytes) -> tuple[Envelope, tuple[Message, ...]]:
         raise MalformedMessage("malformed", str(error)) from None
 
 
-_HINTS: Final = {kind.__name__: msgspec.msgpack.Decoder(kind).decode for kind in (KeepAlive, KeepAliveAck, Leaving)}
+_HINTS: Final = {kind.__name__: msgspec.msgpack.Decoder(kind).decode for kind in get_args(Hint)}
 
 
-def as_command(hint: KeepAlive | KeepAliveAck | Leaving) -> Command:
+def as_command(hint: Hint) -> Command:
     """Wrap a hint for sending."""
     return Command(type(hint).__name__, _encode(hint))
 
 
-def hint_in(command: Command) -> _OfRoom | None:
+def hint_in(command: Command) -> Any:
     """The hint that a command carries; None for any other command, and for a damaged hint."""
     try:
         return _HINTS[command.kind](command.payload)
     except (KeyError, ValueError):
         return None
+
+
+def version_problem(rank: str, version: int | None) -> str | None:
+    """Why this process cannot talk to a rank that has registered this wire version, or None."""
+    if version in (None, VERSION):
+        return None
+    return f"{rank} has wire version {version}, and this process version {VERSION}; run the same kvpoll on both sides"
 
 
 def shortened(cause: str) -> str:

@@ -118,7 +118,7 @@ _is_endpoint = re.compile(ENDPOINT).match
 @dataclass(slots=True)
 class _Channel:
     """One PUSH socket and the last serial that was used on it; when its peer was last heard (or the channel opened);
-    what waits to be sent on it, and for whom. monitor, is_refused: see ``ControlPlane.is_refused``.
+    what waits to be sent on it, and for whom. monitor, is_refused, rejections: see ``ControlPlane.is_refused``.
     """
 
     socket: zmq.Socket[bytes]
@@ -128,6 +128,7 @@ class _Channel:
     target: tuple[str, int | None] = ("", None)
     monitor: zmq.Socket[bytes] | None = None
     is_refused: bool = False
+    rejections: int = 0
 
 
 @dataclass(slots=True)
@@ -316,12 +317,24 @@ class ControlPlane:
                 address = f"inproc://channel-{next(self._monitors)}"
                 channel.monitor = self._context.socket(zmq.PAIR)
                 channel.monitor.setsockopt(zmq.RCVHWM, 0)
-                channel.socket.monitor(address, zmq.EVENT_CONNECT_RETRIED | zmq.EVENT_CONNECTED)
+                channel.socket.monitor(address, zmq.EVENT_CONNECT_RETRIED | zmq.EVENT_CONNECTED | FAILED)
                 channel.monitor.connect(address)
+        channel.rejections = 0
         while channel.monitor is not None and channel.monitor.poll(0):
             event, _ = struct.unpack("=HI", channel.monitor.recv_multipart()[0])
-            channel.is_refused = event == zmq.EVENT_CONNECT_RETRIED
+            if event & FAILED:
+                channel.rejections += 1
+            else:
+                channel.is_refused = event == zmq.EVENT_CONNECT_RETRIED
         return channel.is_refused
+
+    def is_rejected(self, endpoint: str) -> bool:
+        """Between the last two calls of ``is_refused``, did the peer accept connections and then fail the handshake?
+
+        That is what a different secret looks like. It takes two failures: one may be the timeout of a paused peer.
+        """
+        channel = self._channels.get(endpoint)
+        return channel is not None and channel.rejections >= 2
 
     @property
     def used_up(self) -> list[str]:

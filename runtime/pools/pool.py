@@ -150,7 +150,7 @@ class KVPool:
 
     def _finish_copies(self) -> None:
         """Wait for this thread's copies on the GPU: the engine and the transport read on other streams."""
-        if self.kind == "cuda":
+        if self.kind == "cuda" and self._regions[0].keep.is_cuda:
             _torch().cuda.current_stream(self._regions[0].keep.device).synchronize()
 
     def get_row(self, row: int) -> bytes:

@@ -55,16 +55,16 @@ class CudaDevice:
 
     kind = "cuda"
 
-    def __init__(self, index: int | None = None) -> None:
+    def __init__(self, index: int | None = None, user: str = "the transport cuda_ipc") -> None:
         try:
             import torch
         except ImportError:
-            raise BadInput("the transport cuda_ipc needs torch with CUDA; pip install torch") from None
+            raise BadInput(f"{user} needs torch with CUDA; pip install torch") from None
         if not torch.cuda.is_available():
             build = (
                 f"has CUDA {torch.version.cuda}, check nvidia-smi" if torch.version.cuda else "is built without CUDA"
             )
-            raise BadInput(f"the transport cuda_ipc finds no GPU: torch {torch.__version__} {build}")
+            raise BadInput(f"{user} finds no GPU: torch {torch.__version__} {build}")
         self.torch: Any = torch
         self.index = torch.cuda.current_device() if index is None else index
         self.device = torch.device("cuda", self.index)
@@ -172,7 +172,8 @@ def index_of(regions: Sequence[Region]) -> int | None:
 
 def device_of(regions: Sequence[Region]) -> CudaDevice | None:
     """The GPU that holds these regions; None for host memory."""
-    return CudaDevice(index_of(regions)) if any(region.kind == "cuda" for region in regions) else None
+    on_device = any(region.kind == "cuda" for region in regions)
+    return CudaDevice(index_of(regions), "CUDA memory") if on_device else None
 
 
 ROWS_MAX: Final = 64

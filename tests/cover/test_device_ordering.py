@@ -24,7 +24,7 @@ LAYOUT = Layout((0, 1, 2), pages=2048, page_tokens=16, heads=2, head_dim=64, row
 def devices(monkeypatch, request):
     made = []
 
-    def make(index):
+    def make(index, user):
         made.append(LateDevice(getattr(request, "param", True)))
         return made[-1]
 

@@ -103,6 +103,8 @@ OTHER_POOL = KVPool.on_host(Layout((0,), pages=1, page_tokens=4, heads=2, head_d
 def test_what_cannot_be_is_one_line_and_leaves_nothing(side: str, given: dict[str, Any], says: str) -> None:
     if given.get("transport") == "mooncake" and importlib.util.find_spec("mooncake") is not None:
         pytest.skip("mooncake is installed here, so it is not missing")
+    if says.startswith("tcp: cannot listen") and side == "prefill":
+        pytest.skip("only decode listens for KV")
     with nothing_left(), pytest.raises(BadInput) as caught:
         made = PrefillEndpoint if side == "prefill" else DecodeEndpoint
         made(settings(**({"bootstrap": "127.0.0.1:9"} if side == "prefill" else {}), **given))

@@ -1,0 +1,64 @@
+"""A prefill rank's part in ``kvpoll doctor --peer``: it writes a test pattern through its real transport."""
+
+from __future__ import annotations
+
+import time
+from typing import Final
+
+import numpy as np
+
+from kvpoll.runtime.control.messages import Envelope, Probe, ProbeResult, as_command, shortened
+from kvpoll.runtime.loop import Loop
+from kvpoll.runtime.memory import PROBE
+from kvpoll.runtime.transports.interface import Copies, Tag, Transport, TransportError
+from kvpoll.spec.vocabulary import Incarnation
+
+PROBE_ROOM: Final = Incarnation(1, 0, 0)
+LIMIT_S: Final = 10.0
+PROBES_MAX: Final = 8
+POLL_S: Final = 0.01
+LINGER_S: Final = 30.0
+"""How long the channel to the doctor stays open after an answer."""
+
+
+class Probes:
+    """The probes that one rank is answering. probe_at: the offset of ``PROBE`` in its memory, where it has one."""
+
+    def __init__(self, loop: Loop, transport: Transport, probe_at: int | None) -> None:
+        self._loop, self._transport, self._probe_at = loop, transport, probe_at
+        self._running = 0
+
+    def answer(self, asker: Envelope, probe: Probe) -> None:
+        """Start the write, or answer at once."""
+        if not probe.descriptor:
+            self._reply(asker, None)
+        elif self._probe_at is None:
+            self._reply(asker, "this rank's transport has no test pattern to write")
+        elif self._running >= PROBES_MAX:
+            self._reply(asker, f"{PROBES_MAX} tests are running already; try again")
+        else:
+            try:
+                peer = self._transport.connect(probe.descriptor, asker.node, asker.epoch)
+            except TransportError as error:
+                self._reply(asker, str(error))
+                return
+            copies = Copies(*(np.array([each]) for each in (self._probe_at, 0, len(PROBE))))
+            handle = self._transport.post(peer, copies, Tag(PROBE_ROOM, 0))
+            self._running += 1
+            self._poll(asker, handle, time.monotonic() + LIMIT_S)
+
+    def _poll(self, asker: Envelope, handle: int, until_s: float) -> None:
+        progress = self._transport.poll(handle)
+        if progress.state == "pending" and time.monotonic() < until_s:
+            self._loop.after(POLL_S, self._poll, asker, handle, until_s)
+            return
+        self._running -= 1
+        self._transport.abort(handle)
+        self._transport.forget(handle)
+        self._transport.let_go(asker.node)
+        self._reply(asker, None if progress.state == "done" else progress.reason or f"not done after {LIMIT_S:g} s")
+
+    def _reply(self, asker: Envelope, problem: str | None) -> None:
+        result = ProbeResult(self._transport.name, problem and shortened(problem))
+        self._loop.plane.send(asker.endpoint, asker.node, asker.epoch, as_command(result))
+        self._loop.after(LINGER_S, self._loop.plane.retire, asker.endpoint)
