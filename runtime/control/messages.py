@@ -209,7 +209,7 @@ class Closed(_Array, frozen=True):
 
 
 class Probe(_Array, frozen=True):
-    """Hint, ``kvpoll doctor`` to prefill: write the test pattern to this memory. Without one, only name the transport."""
+    """Hint, ``kvpoll doctor`` to prefill: write a test pattern to this memory, or just name the transport."""
 
     descriptor: bytes = b""
 
@@ -272,7 +272,7 @@ def version_problem(rank: str, version: int | None) -> str | None:
     """Why this process cannot talk to a rank that has registered this wire version, or None."""
     if version in (None, VERSION):
         return None
-    return f"{rank} has wire version {version}, and this process version {VERSION}; run the same kvpoll on both sides"
+    return f"{rank} has wire version {version}, this process version {VERSION}; run the same kvpoll on both sides"
 
 
 def shortened(cause: str) -> str:

@@ -16,6 +16,7 @@ from memory_transport import Fabric, MemoryTransport
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, Layout, PrefillEndpoint, Settings, Sizes
 from kvpoll.runtime.pools.pool import KVPool
 from kvpoll.runtime.transports.interface import Region
+from kvpoll.runtime.transports.shm import ShmTransport
 from kvpoll.runtime.transports.shm_memory import allocate, as_tensor
 from kvpoll.spec.source import BadInput
 from kvpoll.statemachine.agreement import Report, decide_transfer, merge_by_request
@@ -295,9 +296,9 @@ def test_memory_of_an_engine_in_two_groups_is_sent_in_chunks() -> None:
         assert prefill.violations == decode.violations == []
 
 
-@pytest.mark.parametrize(("transport", "kind"), [("tcp", "cuda"), ("shm", "cuda"), ("shm", "host")])
+@pytest.mark.parametrize(("transport", "kind"), [(ShmTransport, "cuda"), (ShmTransport, "host"), ("shm", "host")])
 def test_memory_that_no_transport_reaches_is_copied_through_the_host(
-    transport: str, kind: Any, caplog: pytest.LogCaptureFixture
+    transport: Any, kind: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Tensors that say they lie on a GPU, or that no other process can map: over shm decode refused those of an engine on a
     CPU, and prefill began. Every page arrives in the tensors themselves, and no other is touched.
@@ -317,7 +318,8 @@ def test_memory_that_no_transport_reaches_is_copied_through_the_host(
             stack.enter_context(end(Settings(pool.layout, pool=pool, bootstrap=address, transport=transport)))
             for end, pool, address in ((PrefillEndpoint, pools[0], server.address), (DecodeEndpoint, pools[1], ""))
         )
-        assert f"{transport} does not reach this {kind} memory" in caplog.text
+        assert (f"does not reach this {kind} memory" in caplog.text) == (transport != "shm"), "only a user's class"
+        assert decode.transport.name == ("tcp" if transport == "shm" else "shm")
         prefill.wait_registered(LIMIT_S)
         target, source = decode.admit(1, server.address), prefill.admit(1)
         assert target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput, target.failure

@@ -89,9 +89,7 @@ def _check_peer(arguments: argparse.Namespace, screen: Screen) -> int:
     else:
         screen.table(("step", "result", "note"), [list(step) for step in steps])
         screen.say()
-        screen.say(
-            *((f"no step failed for {check.server}", "green") if failed is None else (f"failed: {failed}", "red"))
-        )
+        screen.say(*(("no step failed", "green") if failed is None else (f"failed: {failed}", "red")))
     return HOLDS if failed is None else VIOLATED
 
 

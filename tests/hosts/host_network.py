@@ -1,0 +1,138 @@
+"""Hosts on one machine: network namespaces with their own state folders, joined by veth pairs and a bridge.
+
+Everything lives in a user namespace of its own, so it needs no privilege and reaches nothing outside.
+"""
+
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+from multiprocessing import Pipe
+from pathlib import Path
+
+import kvpoll
+
+HERE = Path(__file__).parent
+LIMIT_S = 60.0
+HOLD = ("sh", "-c", "echo; exec cat")
+PIPES = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+
+
+class Namespace:
+    """A network namespace that lasts until ``close``."""
+
+    def __init__(self, *command):
+        self.holder = subprocess.Popen([*command, *HOLD], **PIPES)
+        assert self.holder.stdout.readline(), "no network namespace can be made here"
+        self.enter = ["nsenter", "--preserve-credentials", "-U", "-n", "-t", str(self.holder.pid)]
+
+    def sh(self, script):
+        subprocess.run([*self.enter, "sh", "-ec", script], check=True)
+
+    def close(self):
+        self.holder.kill()
+        self.holder.communicate()
+
+
+class Network(Namespace):
+    """The switch. Host n has the addresses 10.0.0.n and fd00::n."""
+
+    def __init__(self):
+        super().__init__("unshare", "-rn")
+        self.sh("ip link add switch type bridge; ip link set switch up")
+        self.hosts = []
+        self.folder = Path(tempfile.mkdtemp(prefix="kvpoll-hosts-"))
+        (self.folder / "secret").write_text(os.urandom(32).hex() + "\n")
+        (self.folder / "token").write_text(os.urandom(32).hex() + "\n")
+
+    def add_host(self):
+        self.hosts.append(Host(self, len(self.hosts) + 1))
+        return self.hosts[-1]
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *exception):
+        for host in self.hosts:
+            host.kill()
+            host.close()
+        self.close()
+        shutil.rmtree(self.folder)
+
+
+class Host(Namespace):
+    """One host and its process, a ``host_engine.Engine``, whose methods ``call`` runs."""
+
+    def __init__(self, network, number):
+        super().__init__(*network.enter, "unshare", "-n")
+        self.network, self.port, self.process = network, f"port{number}", None
+        network.sh(
+            f"ip link add {self.port} type veth peer name eth0 netns {self.holder.pid}; ip link set {self.port} master switch up"
+        )
+        self.sh(
+            f"ip link set lo up; ip addr add 10.0.0.{number}/24 dev eth0; ip addr add fd00::{number}/64 dev eth0 nodad;"
+            "ip link set eth0 up; ip route add default dev eth0; ip -6 route add default dev eth0;"
+            "echo 2 > /proc/sys/net/ipv4/tcp_retries2"  # a cut breaks connections within seconds, as it does over RDMA
+        )
+        own = {
+            "XDG_STATE_HOME": str(network.folder / f"state{number}"),
+            "PYTHONPATH": str(Path(kvpoll.__file__).parents[1]),
+        }
+        self.environment = {name: value for name, value in os.environ.items() if not name.startswith("UCX_")} | own
+
+    def start(self, side, transport, **settings):
+        """Start an engine with the deployment guide's settings, and these on top."""
+        self.pipe, theirs = Pipe()
+        command = [*self.enter, sys.executable, str(HERE / "host_engine.py"), str(theirs.fileno())]
+        self.process = subprocess.Popen(
+            command, pass_fds=[theirs.fileno()], env=self.environment, cwd=self.network.folder
+        )
+        theirs.close()
+        self.name, self.epoch = self.call("start", side, transport, settings)
+
+    def call(self, method, *arguments):
+        self.pipe.send((method, arguments))
+        assert self.pipe.poll(LIMIT_S), f"{method} did not return"
+        found = self.pipe.recv()
+        if isinstance(found, Exception):
+            raise found
+        return found
+
+    def run(self, *arguments):
+        """Run the command line on this host."""
+        command = [*self.enter, sys.executable, "-P", "-m", "kvpoll", *arguments]
+        return subprocess.run(
+            command,
+            env=self.environment,
+            cwd=self.network.folder,
+            capture_output=True,
+            text=True,
+            timeout=LIMIT_S,
+            check=False,
+        )
+
+    def kill(self):
+        if self.process is not None:
+            self.process.kill()
+            self.process.wait()
+            self.pipe.close()
+
+    def pause(self):
+        self.process.send_signal(signal.SIGSTOP)
+        os.waitpid(self.process.pid, os.WUNTRACED)
+
+    def resume(self):
+        self.process.send_signal(signal.SIGCONT)
+
+    def cut(self):
+        """Drop every packet to and from this host, silently."""
+        self.network.sh(f"ip link set {self.port} nomaster")
+
+    def reconnect(self):
+        self.network.sh(f"ip link set {self.port} master switch")
+
+    def limit(self, mbit):
+        """Slow down what this host receives, so that a write can be struck in its middle."""
+        self.network.sh(f"tc qdisc replace dev {self.port} root tbf rate {mbit}mbit burst 256k latency 100ms")

@@ -1,0 +1,135 @@
+"""The two-host soak: requests between two hosts whose processes are killed, paused and cut off in the middle of writes.
+
+    python tests/hosts/host_soak.py TRANSPORT [--requests 10000] [--faults 50] [--seed 0]
+
+It passes if no page ever held a wrong byte, requests succeed after the last fault, and both sides end with every page
+and aux row free. Decode gets its pages back without help. After it kills decode, the soak calls prefill's
+``declare_dead``, as docs/deployment.md tells a supervisor to.
+"""
+
+import argparse
+import itertools
+import json
+import random
+import sys
+import time
+from collections import Counter
+
+from host_network import LIMIT_S, Network
+
+QUICK = {
+    "heartbeat_interval_s": 0.2, "heartbeat_max_failure": 3, "heartbeat_max_silent": 8, "drain_timeout_s": 0.3,
+    "topology_retry_s": 0.1, "topology_attempts": 400, "bootstrap_timeout_s": 20, "admission_timeout_s": 10,
+    "waiting_timeout_s": 20,
+}  # fmt: skip
+"""Timeouts by which a peer is lost after 1.6 s, so that some faults are shorter than that and some longer."""
+
+FAULTS = [(side, kind) for kind in ("kill", "stop", "cut") for side in ("prefill", "decode")]
+WINDOW, PROBES = 24, 24
+
+
+def until(holds, what, limit_s=LIMIT_S):
+    """Wait for something that must happen, and return it."""
+    end_s = time.monotonic() + limit_s
+    while not (found := holds()):
+        assert time.monotonic() < end_s, what() if callable(what) else what
+        time.sleep(0.005)
+    return found
+
+
+def settled(*hosts):
+    """Wait until every page of these hosts is free and clean."""
+
+    def accounts():
+        return [host.call("account") for host in hosts]
+
+    until(lambda: not any(any(each.values()) for each in accounts()), accounts)
+
+
+class Soak:
+    def __init__(self, network, transport, seed):
+        self.transport, self.draw, self.rooms = transport, random.Random(seed), itertools.count(1)
+        self.hosts = {side: network.add_host() for side in ("prefill", "decode")}
+        self.prefill, self.decode = self.hosts.values()
+        self.decode.limit(600)
+        for side in self.hosts:
+            self.start(side)
+        self.live, self.outcomes, self.faults = set(), Counter(), Counter()
+        self.wrong_pages = self.struck_writes = 0
+
+    def start(self, side):
+        self.hosts[side].start(side, self.transport, numbers=QUICK, monitored=True)
+
+    def fill(self, count):
+        rooms = {next(self.rooms): self.draw.randint(1, 16) for _ in range(min(count, WINDOW - len(self.live)))}
+        for host in self.hosts.values():
+            host.call("admit", rooms)
+        self.live |= rooms.keys()
+        return len(rooms)
+
+    def collect(self):
+        """Count what decode has finished. Like a router, abort the other leg of a request that has failed."""
+        for host, other in ((self.prefill, self.decode), (self.decode, self.prefill)):
+            ended = host.call("collect")
+            other.call("abort", {room for room, end in ended.items() if end != "ok"})
+        self.outcomes.update(end.partition(":")[0] for end in ended.values())
+        self.live -= ended.keys()
+
+    def serve(self, count):
+        """Admit this many requests. The last of them are still in flight afterwards."""
+        while count:
+            until(lambda: self.collect() or len(self.live) < WINDOW, lambda: f"stuck: {self.live}")
+            count -= self.fill(count)
+
+    def strike(self, side, kind):
+        host, end_s = self.hosts[side], time.monotonic() + 0.5
+        while not (writes := self.prefill.call("account")["writes"]) and time.monotonic() < end_s:
+            pass
+        self.struck_writes += bool(writes)
+        self.faults[f"{kind} {side}"] += 1
+        if kind == "kill":
+            self.wrong_pages += host.call("account")["wrong"]
+            host.kill()
+            if side == "decode":
+                self.prefill.call("declare_dead", host.name, host.epoch)
+                self.prefill.call("abort", self.live)
+                self.outcomes["decode killed"] += len(self.live)
+                self.live = set()
+            self.start(side)
+            return
+        begin, end = (host.pause, host.resume) if kind == "stop" else (host.cut, host.reconnect)
+        begin()
+        time.sleep(self.draw.uniform(0.5, 3.5))
+        end()
+
+    def finish(self):
+        until(lambda: self.collect() or not self.live, lambda: f"stuck: {self.live}")
+
+
+def soak(transport, requests, faults, seed=0):
+    """Run it and return its counts. Raises AssertionError if it fails."""
+    with Network() as network:
+        run, began_s = Soak(network, transport, seed), time.monotonic()
+        for number, fault in zip(range(faults), itertools.cycle(FAULTS)):
+            run.serve(requests * (number + 1) // faults - requests * number // faults)
+            run.strike(*fault)
+            print(f"fault {number + 1} of {faults}: {' '.join(fault)}; {dict(run.outcomes)}", file=sys.stderr)
+        run.finish()
+        settled(*run.hosts.values())
+        outcomes, run.outcomes = run.outcomes, Counter()
+        run.serve(PROBES)
+        run.finish()
+        settled(*run.hosts.values())
+        assert run.outcomes == {"ok": PROBES} and not run.wrong_pages, (run.outcomes, run.wrong_pages)
+        assert outcomes.total() == requests and run.struck_writes > faults // 2, (outcomes, run.struck_writes)
+        counts = {"faults": run.faults, "faults_during_writes": run.struck_writes, "outcomes": outcomes}
+        return {"transport": transport, "seed": seed, **counts, "seconds": round(time.monotonic() - began_s)}
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+    parser.add_argument("transport", choices=("tcp", "nixl", "mooncake"))
+    parser.add_argument("--requests", type=int, default=10_000)
+    parser.add_argument("--faults", type=int, default=50)
+    parser.add_argument("--seed", type=int, default=0)
+    print(json.dumps(soak(**vars(parser.parse_args()))))

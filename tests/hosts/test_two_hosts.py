@@ -1,0 +1,148 @@
+"""Prefill and decode on two hosts, with the deployment guide's settings and the real NIXL and Mooncake."""
+
+import json
+import re
+import shlex
+import time
+
+import pytest
+from host_engine import GUIDE
+from host_network import Network
+from host_soak import QUICK, settled, soak, until
+
+pytestmark = pytest.mark.engines
+TRANSPORTS = pytest.mark.parametrize("transport", ["tcp", "nixl", "mooncake"])
+ONE_SIDED = pytest.mark.parametrize("transport", ["nixl", "mooncake"])
+LONG = 1000
+"""Pages of a request of 16 MiB, which takes over a second at 100 Mbit/s."""
+
+
+class Pair:
+    def __init__(self, network):
+        self.network, self.prefill, self.decode = network, network.add_host(), network.add_host()
+        self.ended = {}
+
+    def start(self, transport, **settings):
+        self.prefill.start("prefill", transport, **settings)
+        self.decode.start("decode", transport, **settings)
+
+    def admit(self, room, pages=3, is_held=False):
+        self.prefill.call("admit", {room: pages}, is_held)
+        self.decode.call("admit", {room: pages})
+        if is_held:
+            until(lambda: self.prefill.call("poll", room) == "WaitingForInput", "decode publishing")
+
+    def end_of(self, room):
+        return until(
+            lambda: self.ended.update(self.decode.call("collect")) or self.ended.get(room), f"the end of {room}"
+        )
+
+    def serve(self, room, pages=3):
+        self.admit(room, pages)
+        return self.end_of(room)
+
+    def in_the_middle_of_a_write(self, room):
+        self.decode.limit(100)
+        self.admit(room, LONG)
+        assert until(lambda: self.decode.call("arrived", room), "the first bytes") < LONG
+
+    def doctor(self, *more):
+        [line] = re.findall(r"^kvpoll (doctor --peer .*)$", GUIDE, re.MULTILINE)
+        done = self.decode.run(*shlex.split(line), "--json", *more)
+        found = json.loads(done.stdout)
+        assert done.returncode == (found["failed"] is not None), done.stderr
+        return found["failed"], found["steps"][-1]["note"]
+
+
+@pytest.fixture
+def pair():
+    with Network() as network:
+        yield Pair(network)
+
+
+@TRANSPORTS
+def test_the_guide_works_and_doctor_names_what_does_not(pair, transport):
+    pair.start(transport)
+    assert [pair.serve(1), pair.serve(2, LONG)] == ["ok", "ok"]
+    options = ("--options", '{"allow_all_interfaces": true}') * (transport == "mooncake")
+    assert pair.doctor(*options) == (None, f"every rank wrote 64256 bytes over {transport}")
+    settled(pair.prefill, pair.decode)
+
+
+@TRANSPORTS
+def test_ipv6(pair, transport):
+    pair.start(transport, host="::", bootstrap="http://[fd00::1]:8998")
+    assert pair.serve(1) == "ok"
+    settled(pair.prefill, pair.decode)
+
+
+def test_a_wrong_secret_and_a_blocked_way_are_named(pair):
+    pair.prefill.start("prefill", "tcp")
+    assert pair.doctor("--advertise", "10.0.0.99")[0] == "return path"
+    assert pair.doctor("--options", '{"advertise": "10.0.0.1"}')[0] == "data path"
+    assert pair.doctor("--peer", "10.0.0.1:8999")[0] == "bootstrap server"
+    (pair.network.folder / "secret").write_text("another")
+    assert pair.doctor()[0] == "secret"
+    pair.decode.start("decode", "tcp")
+    assert [pair.serve(room).partition(":")[0] for room in (1, 2)] == ["wrong_secret"] * 2
+
+
+@TRANSPORTS
+def test_after_a_link_cut_the_next_request_succeeds_and_every_page_is_back(pair, transport):
+    pair.start(transport, numbers=QUICK, monitored=True)
+    assert pair.serve(1) == "ok"
+    pair.in_the_middle_of_a_write(2)
+    pair.decode.cut()
+    assert pair.end_of(2) != "ok"
+    settled(pair.decode)
+    time.sleep(2)  # until the connections have broken
+    pair.decode.reconnect()
+    settled(pair.prefill)
+    assert pair.serve(3) == "ok"
+    settled(pair.prefill, pair.decode)
+
+
+@TRANSPORTS
+def test_a_paused_writer_is_fenced_and_places_nothing_when_it_resumes(pair, transport):
+    pair.start(transport, numbers=QUICK, monitored=True)
+    pair.in_the_middle_of_a_write(1)
+    pair.prefill.pause()
+    assert pair.end_of(1).startswith("prefill_lost")
+    settled(pair.decode)
+    pair.prefill.resume()
+    settled(pair.prefill)
+    assert pair.serve(2, 500) == "ok"
+    settled(pair.prefill, pair.decode)
+
+
+@ONE_SIDED
+def test_without_a_fence_only_pages_that_a_writer_could_have_started_on_wait_for_the_operator(pair, transport):
+    pair.start(transport, numbers=QUICK, monitored=True, options={"fence": False})
+    pair.admit(1, 100, is_held=True)
+    pair.in_the_middle_of_a_write(2)
+    pair.prefill.kill()
+    assert {pair.end_of(room).partition(":")[0] for room in (1, 2)} == {"prefill_lost"}
+    until(lambda: pair.decode.call("account")["held"] == LONG, "the pages of the request that never began")
+    time.sleep(1)
+    health = pair.decode.call("health")
+    assert (health["quarantined_pages"], health["waiting_for"]) == (
+        LONG,
+        [{"engine": "10.0.0.1:8998", "epoch": pair.prefill.epoch, "pages": LONG}],
+    )
+    pair.decode.call("declare_dead", "http://10.0.0.1:8998", pair.prefill.epoch)
+    settled(pair.decode)
+
+
+def test_an_engine_that_holds_the_gil_for_ten_seconds_loses_nothing(pair):
+    pair.start("tcp")
+    for room, host in ((1, pair.prefill), (2, pair.decode)):
+        pair.in_the_middle_of_a_write(room)
+        began_s = time.monotonic()
+        host.call("hold_the_gil", 10)
+        assert pair.end_of(room) == "ok" and time.monotonic() > began_s + 10
+    settled(pair.prefill, pair.decode)
+
+
+@TRANSPORTS
+def test_a_short_soak(transport):
+    assert soak(transport, requests=600, faults=6)["outcomes"]["ok"] > 300
