@@ -170,7 +170,8 @@ class Endpoint(ABC):
             stream.subscribe_all(self._trace)
         options = {**listens(settings.transport, settings.host, settings.advertise), **settings.options}
 
-        layout = settings.layout
+        layout, fallback = settings.layout, listens("tcp", settings.host, settings.advertise)
+        memory = Memory(layout, settings.transport, options, settings.pool, fallback)
         config = RankConfig(
             self.name, self.node, self.epoch, settings.sizes, layout.page_count, layout.rows, settings.dp, settings.pp,
             settings.tp, settings.cp, layout.all_layers, settings.follows_room,
@@ -183,7 +184,7 @@ class Endpoint(ABC):
         servers = {self.name: settings.bootstrap} if settings.bootstrap else {}
         self.host = host = Host(
             self.protocol, self.profile, self._plane, loop, _Lengths(layout.page_tokens), servers,
-            Memory(settings.layout, settings.transport, options, settings.pool), make_rank,
+            memory, make_rank,
             seed=self.epoch, token=self._token(), info=self._info(), fits=self._problem, moment=self.log,
             stream=stream, watch=watch,
         )  # fmt: skip
@@ -276,7 +277,8 @@ class Endpoint(ABC):
         transfers, quarantined_pages, waiting_writes (for an aux row): counts. defects: the first errors inside the
         endpoint; each cost one request. used_up: "aux_rows"; "quarantine" if all aux rows or all pages wait for proof
         that a write has ended; and limits at which messages were dropped just now (metric ``kvpoll_messages_dropped``).
-        With "too_many_peers" there are no files left for another peer (``ulimit -n``).
+        With "too_many_peers" there are no files left for another peer (``ulimit -n``). waiting_for: the engines and
+        epochs for which pages are quarantined, as ``declare_dead`` takes them, and how many.
         """
         rank, waiting = self.rank, self.waiting_for_rows()
         is_blocked = self.host.writes.is_blocked or (isinstance(rank, Receiver) and rank.is_starved)
@@ -289,6 +291,10 @@ class Endpoint(ABC):
             "state": state, "used_up": used_up, "transfers": len(self.transfers),
             "quarantined_pages": rank.quarantined_pages(), "defects": list(self.host.loop.failed),
             "waiting_writes": waiting,
+            "waiting_for": [
+                {"engine": engine, "epoch": epoch, "pages": pages}
+                for (engine, epoch), pages in sorted(rank.quarantined_by_peer().items())
+            ],
         }  # fmt: skip
 
     def waiting_for_rows(self) -> int:

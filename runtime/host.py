@@ -22,6 +22,7 @@ from kvpoll.runtime.control import messages as wire
 from kvpoll.runtime.control.heartbeat import Heartbeats
 from kvpoll.runtime.control.messages import Envelope, Message, pack_pages, shortened, unpack_pages
 from kvpoll.runtime.control.plane import ControlPlane
+from kvpoll.runtime.guard import Guard
 from kvpoll.runtime.loop import Loop
 from kvpoll.runtime.memory import Memory as Memory
 from kvpoll.runtime.memory import open_memory
@@ -65,6 +66,9 @@ REASONS_MAX: Final = 4096
 
 ASKS: Final = (wire.Metadata, wire.Abort, wire.KeepAlive)
 """The messages by which a decode rank becomes a peer. Anyone else is never answered, so need not be remembered."""
+
+OWNED: Final[dict[str, Any]] = {each.__name__: each for each in (wire.KeepAlive, wire.WriteRequest, wire.WriteGrant)}
+"""The hints that carry the sender's own incarnation."""
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -144,6 +148,7 @@ class Host:
         self._servers = servers
         self._server_watches: dict[str, ServerWatch] = {}
         self._plans: dict[str, Plan] = {}
+        self._asking: dict[tuple[str, int], None] = {}  # the prefill instances that can ask for grants
         self._ended: dict[tuple[str, int], float] = {}
         self._unsent: set[PeerInstance] = set()  # to whom something was dropped; without a channel no gap tells of it
         self._heartbeats = Heartbeats(profile.number("heartbeat_interval_s"), loop.now, self._ping, self._missed)
@@ -154,6 +159,8 @@ class Host:
             )  # fmt: skip
             undo.callback(self.transport.close)
             self._probes = Probes(loop, self.transport, probe_at)
+            self._guard = Guard(loop, self.transport)
+            self.write_guard = self._guard.kind
             self._layout = self.pool.layout.to_bytes()
             self.writes: Writes = Writes(self, self.pool, self.transport, info is not None and info.pp_size == 1)
             self.problem = self.writes.problem
@@ -229,7 +236,7 @@ class Host:
         peer, is_sent = self.rank.peers.find(to, incarnation[2]), False
         if peer is not None and (not peer.has_ended or peer.answers_again):
             written = self._written(peer, message.partition(" ")[0], incarnation, arguments)
-            is_long = type(written) is wire.Metadata and len(written.pages) > SHARED_FRAME_BYTES
+            is_long = isinstance(written, wire.Metadata) and len(written.pages) > SHARED_FRAME_BYTES
             may_wait = not (self.stream.recording or is_long)  # a trace says of each message whether it was sent
             is_sent = self.plane.send(peer.address, peer.own_name, None, written, may_wait)
             if peer.has_ended:
@@ -250,14 +257,16 @@ class Host:
         if kind == "Metadata":
             (destination,) = arguments
             pages = pack_pages(destination.pages)
-            descriptor = self.transport.invite(peer.own_name, destination.incarnation)
+            generation = (destination.generation,) if self.write_guard == "generations" else ()
+            descriptor = self.transport.invite(peer.own_name, destination.incarnation, *generation)
             if destination.row is not None and not self.transport.caps.one_sided:
                 # The first rank that is told of the pages fills the row; the others write to the same pages.
                 allows = Published(self.pool.layout, destination.pages, destination.row)
                 self.transport.accept(destination.incarnation, allows)
             row = -1 if destination.row is None else destination.row
             numbers, own = (destination.bit, destination.siblings), destination.incarnation
-            return wire.Metadata(incarnation, *numbers, own, pages, row, descriptor, self._layout)
+            form = wire.AskingMetadata if destination.asks_first else wire.Metadata
+            return form(incarnation, *numbers, own, pages, row, descriptor, self._layout)
         if kind == "Status":
             index, outcome, cause = arguments
             return wire.Status(incarnation, index, outcome, cause and self.why(incarnation.pair, cause))
@@ -266,8 +275,8 @@ class Host:
             return wire.Abort(incarnation, index, own, cause and self.why(own.pair, cause))
         if kind == "AbortAck":
             return wire.AbortAck(incarnation, arguments[0])
-        if kind == "KeepAlive":
-            return wire.as_command(wire.KeepAlive(incarnation, arguments[1]))
+        if kind in OWNED:
+            return wire.as_command(OWNED[kind](incarnation, arguments[1]))
         if kind == "KeepAliveAck":
             return wire.as_command(wire.KeepAliveAck(incarnation))
         return wire.Goodbye("closed") if kind == "Goodbye" else wire.as_command(wire.Leaving(incarnation))
@@ -312,6 +321,13 @@ class Host:
                 return
             message = hint
         kind, peers, epoch = type(message), self.rank.peers, envelope.epoch
+        if kind is wire.AskingMetadata:
+            kind = wire.Metadata
+        elif kind is wire.Ping and self._guard.closed_below:  # repeated with every heartbeat, so a loss does no harm
+            closed = wire.as_command(wire.Closed(self._guard.closed_below))
+            self.plane.send(envelope.endpoint, envelope.node, epoch, closed)
+        elif kind is wire.Closed:
+            self.writes.fenced(envelope.node, epoch, message.below)
         names = peers.names_of(envelope.node)
         for name in names:
             peer = peers.heard(name, epoch, envelope.endpoint, kind is wire.Pong or kind is wire.Metadata)
@@ -324,11 +340,11 @@ class Host:
             elif kind is wire.Goodbye or (kind is wire.Leaving and "Leaving" in self.rank.MESSAGES):
                 self.rank.receive(kind.__name__, Incarnation(0, 0, self.epoch), name, epoch)
         if kind is not wire.Goodbye and kind is not wire.Leaving and kind.__name__ in self.rank.MESSAGES:
-            self._hand(names[-1], envelope, message)
+            self._hand(names[-1], envelope, kind.__name__, message)
 
-    def _hand(self, node: str, envelope: Envelope, message: Any) -> None:
+    def _hand(self, node: str, envelope: Envelope, kind: str, message: Any) -> None:
         """Pass a message about a room to the rank."""
-        kind, incarnation = type(message).__name__, message.incarnation
+        incarnation = message.incarnation
         if self.stream.recording:
             name = f"{kind} {message.outcome}" if kind == "Status" else kind
             self.emit(Delivered(self.now, self.node, node, name, incarnation, envelope.serial))
@@ -338,7 +354,9 @@ class Host:
             memory = Reach(message.descriptor, message.layout, envelope.epoch)
             nbytes = (40 if type(pages) is tuple else 4) * len(pages) + len(message.descriptor) + len(message.layout)
             place = (message.index, pages, None if message.row < 0 else message.row, message.required)
-            self.rank.receive(kind, incarnation, Destination(node, _of(message, envelope), *place, memory, nbytes))
+            asks = type(message) is wire.AskingMetadata
+            destination = Destination(node, _of(message, envelope), *place, memory, nbytes, 0, asks)
+            self.rank.receive(kind, incarnation, destination)
         elif kind == "Status":
             if self.presumed is not None and message.outcome == "Success":
                 self.presumed.quiet(incarnation, message.index)
@@ -351,7 +369,7 @@ class Host:
             if self.presumed is not None:
                 self.presumed.quiet(incarnation, message.index, envelope.epoch)
             self.rank.receive(kind, incarnation, message.index, envelope.epoch)
-        elif kind == "KeepAlive":
+        elif kind in OWNED:
             self.rank.receive(kind, incarnation, node, _of(message, envelope))
         else:
             self.rank.receive(kind, incarnation)
@@ -401,9 +419,22 @@ class Host:
 
     def _missed(self, peer: PeerInstance) -> None:
         """Report a missed heartbeat. For a prefill rank, also ask its server: a successor may listen elsewhere."""
-        self.rank.peers.missed(peer, self.plane.is_refused(peer.address))
+        is_refused = self.plane.is_refused(peer.address)
+        if self.info is None and not self._heartbeats.has_answered(peer):
+            self._explain_silence(peer)
+        self.rank.peers.missed(peer, is_refused)
         if engine_of(peer.name) in self._plans and not peer.is_replaced and self.rank.concerns(peer.name, peer.epoch):
             self.call(engine_of(peer.name), partial(self._act, "GET /route", peer.name), partial(self._listed, peer))
+
+    def _explain_silence(self, peer: PeerInstance) -> None:
+        """A prefill rank has never answered, which points to the configuration."""
+        if self.plane.is_rejected(peer.address):
+            told = f"{peer.name} rejects this rank's secret; give both sides the same one"
+            self.rank.refuse_peer(peer, ("wrong_secret", told))
+        elif peer.state.misses + 1 >= self.profile.number("heartbeat_max_silent"):
+            told = f"{peer.name} has never answered; run `kvpoll doctor --peer {engine_of(peer.name)}` on this host"
+            for room in self.rank.rooms_of(peer.name, peer.epoch):
+                self.explain(room.incarnation, told)
 
     def _listed(self, peer: PeerInstance, reply: HttpReply) -> None:
         if reply.status == 200 and (listing := listing_of(reply.body)).epoch != peer.epoch:
@@ -479,6 +510,8 @@ class Host:
                 _keep(self.misfits, engine, problem)
                 status = MISMATCH
         elif status == 200 and route == "GET /route":
+            if wire.ASKS in (body.features or ()):
+                _keep(self._asking, (detail, body.process_epoch or 0), None)
             body = {detail: listing_of(body)}
         elif route == "GET /route":
             told = f"GET {engine}/route: {status}; is this the address of prefill's bootstrap server?"
@@ -504,8 +537,22 @@ class Host:
         """Place no byte any more that comes for a room, where this process itself places what comes (tcp)."""
         return not self.transport.caps.one_sided and self.transport.revoke(own)
 
+    def can_ask(self, peer: str, epoch: int) -> bool:
+        """Has this instance registered the feature?"""
+        return (peer, epoch) in self._asking
+
+    def open_generation(self, node: str, generation: int, then: Callable[[bool], None]) -> None:
+        """Start another agent of the transport."""
+        self._guard.open(generation, then)
+
+    def close_generation(self, node: str, epoch: int, generation: int, then: Callable[[bool], None]) -> None:
+        """Destroy an agent of the transport."""
+        self.log("fencing", generation=generation)
+        self._guard.close(generation, then)
+
     def close(self) -> None:
         """End all HTTP calls, and their thread."""
+        self._guard.join(1.0)
         self._caller.close()
 
 
@@ -525,7 +572,9 @@ def _of(message: wire.Metadata | wire.Abort | wire.KeepAlive, envelope: Envelope
 def listing_of(listed: Endpoint) -> Listing:
     """A bootstrap server's answer about one rank, as the peer table takes it."""
     address = f"tcp://{listed.rank_ip}:{listed.rank_port}"
-    return Listing(listed.process_epoch or 0, address, listed.rank_name, listed.layers or ())
+    problem = wire.version_problem(str(listed.rank_name), listed.wire_version)
+    unusable = None if problem is None else ("wrong_version", problem)
+    return Listing(listed.process_epoch or 0, address, listed.rank_name, listed.layers or (), unusable)
 
 
 def server_name(engine: str) -> str:

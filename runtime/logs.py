@@ -41,6 +41,7 @@ LEVELS: Final = {
     "succeeded": logging.DEBUG,
     "failed": logging.WARNING,
     "quarantined": logging.WARNING,
+    "fencing": logging.WARNING,
     "exhausted": logging.WARNING,
     "peer_suspected": logging.WARNING,
     "messages_dropped": logging.WARNING,

@@ -19,6 +19,7 @@ from kvpoll.runtime.pools.aux_row import AuxRow, pack
 from kvpoll.runtime.pools.layout import Layout, mismatch
 from kvpoll.runtime.pools.plan import Copier
 from kvpoll.runtime.pools.pool import KVPool
+from kvpoll.runtime.transports.generations import AgentTransport
 from kvpoll.runtime.transports.interface import Progress, Tag, Transport, TransportError
 from kvpoll.runtime.transports.writer_thread import PostingTransport
 from kvpoll.spec.source import BadInput
@@ -152,6 +153,11 @@ class Writes:
         for handle, write in list(self._unsettled.items()):
             if is_of(write.destination.node, node) and write.destination.epoch == epoch:
                 self._drained(handle, write)
+
+    def fenced(self, node: str, epoch: int, below: int) -> None:
+        """A decode rank has closed its generations below this one, so the writes through them settle."""
+        if isinstance(self.transport, AgentTransport):
+            self.transport.generations_closed(node, epoch, below)
 
     def forget(self, node: str, epoch: int) -> None:
         """Nothing concerns this instance any more. What it may still be reading or placing stays, with its memory."""

@@ -334,7 +334,8 @@ class Order:
         """No byte of a failed write moves any more."""
 
         def is_wanted(waits: Waiting) -> bool:
-            return waits.function.__name__ == "_settle_failed" and write_name(waits.arguments[0]) == name
+            is_settling = waits.function.__name__ in ("_settle_failed", "await_fence")
+            return is_settling and write_name(waits.arguments[0]) == name
 
         self._take(self._find(name, is_wanted))
 
@@ -464,7 +465,7 @@ LINES: Final[dict[str, Callable[..., None]]] = {
     rf"a (?:late )?write of {_RANKS} ends: {_WRITE}": Order.end_write,
     rf"a write of {_RANKS} fails( unconfirmed)?: {_WRITE}": Order.fail_write,
     rf"a failed write of {_RANKS} lands: {_WRITE}": Order.land_write,
-    rf"an? (?:failed|unconfirmed) write of {_RANKS} is over: {_WRITE}": Order.settle_write,
+    rf"an? (?:failed|unconfirmed|fenced) write of {_RANKS} is over: {_WRITE}": Order.settle_write,
     rf"a write of {_RANKS} stands still: {_WRITE}": lambda order, *write: None,
     r"a client leaves: (\S+)": lambda order, rid: order.cluster.router.client_leaves(rid),
     r"(prefill|decode|everybody) gives up: (\S+)": Order.cancel,

@@ -3,17 +3,36 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from random import Random
-from typing import Any
+from typing import Any, Final
 
 from kvpoll.sim.schedulers.worker import EngineHost
 from kvpoll.sim.topology import Topology
 from kvpoll.spec.protocol import Profile
 from kvpoll.spec.trace import engine_of
 from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.statemachine.ranks.fence import write_guard
 from kvpoll.statemachine.ranks.host import Destination, PeerInstance, Plan
 from kvpoll.statemachine.roles import Machines
+
+GENERATION_S: Final = 0.2
+"""How long it takes to open or to close a generation."""
+
+
+def generation_key(node: str, epoch: int, generation: int) -> tuple[str, Incarnation]:
+    """How a closed generation stands among the refused rooms: as room 0, which no request has."""
+    return node, Incarnation(0, generation, epoch)
+
+
+def is_fenced(destination: Destination, refused: Container[tuple[str, Incarnation]]) -> bool:
+    """Is the generation closed through which this destination is written?"""
+    return generation_key(destination.node, destination.epoch, destination.generation) in refused
+
+
+def is_refused(destination: Destination, refused: Container[tuple[str, Incarnation]]) -> bool:
+    """Can nothing be written to this destination any more?"""
+    return destination[:2] in refused or is_fenced(destination, refused)
 
 
 class Simulated(EngineHost, ABC):
@@ -56,6 +75,30 @@ class Simulated(EngineHost, ABC):
         is_gone = peer.epoch < self.epochs[engine] and self.survivors.get(engine) != peer.epoch
         return self.topology.proves_exit and is_gone
 
+    @abstractmethod
+    def after(self, delay_s: float, function: Callable[..., None], *arguments: Any) -> None:
+        """Call a function later."""
+
+    @abstractmethod
+    def refuse_generation(self, key: tuple[str, Incarnation]) -> None:
+        """Let no write land any more that goes through this generation (``generation_key``)."""
+
+    @property
+    def write_guard(self) -> str:
+        topology = self.topology
+        return write_guard(topology.refuses_writes, topology.proves_exit, topology.fences_writes)
+
+    def can_ask(self, peer: str, epoch: int) -> bool:
+        """True: all simulated ranks are of this release."""
+        return True
+
+    def open_generation(self, node: str, generation: int, then: Callable[[bool], None]) -> None:
+        self.after(GENERATION_S, then, True)
+
+    def close_generation(self, node: str, epoch: int, generation: int, then: Callable[[bool], None]) -> None:
+        """Writes go on landing until the moment at which it is reported closed."""
+        self.after(GENERATION_S, _Closing(self, node).close_generation, generation_key(node, epoch, generation), then)
+
     def plan(self, engine: str) -> Plan:
         return self.topology.plan
 
@@ -83,3 +126,14 @@ class Simulated(EngineHost, ABC):
 
     def probe_peer(self, node: str, peer: PeerInstance) -> None:
         """No-op: simulated engines never reuse an epoch."""
+
+
+class _Closing:
+    """A generation that is being closed. The step is named after ``node`` in a counterexample."""
+
+    def __init__(self, host: Simulated, node: str) -> None:
+        self.host, self.node = host, node
+
+    def close_generation(self, key: tuple[str, Incarnation], then: Callable[[bool], None]) -> None:
+        self.host.refuse_generation(key)
+        then(True)

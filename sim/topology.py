@@ -15,10 +15,13 @@ TRANSPORTS: Final[dict[str, dict[str, bool]]] = {
     "shm": {"refuses_writes": False, "proves_exit": True, "settles_writes": True},
     "tcp": {"refuses_writes": True, "proves_exit": False, "settles_writes": True},
     "cuda_ipc": {"refuses_writes": True, "proves_exit": False, "settles_writes": True},
-    "nixl": {"refuses_writes": False, "proves_exit": False, "settles_writes": False},
-    "mooncake": {"refuses_writes": False, "proves_exit": False, "settles_writes": False},
+    "nixl": {"refuses_writes": False, "proves_exit": False, "settles_writes": False, "fences_writes": True},
+    "mooncake": {"refuses_writes": False, "proves_exit": False, "settles_writes": False, "fences_writes": True},
+    "unfenced": {"refuses_writes": False, "proves_exit": False, "settles_writes": False},
 }
-"""What each shipped transport can prove by itself, without a shared host. The defaults of a topology are shm's."""
+"""What each shipped transport can prove by itself, without a shared host. The defaults of a topology are shm's.
+"unfenced" is NIXL or Mooncake where their fence does not hold.
+"""
 
 CHOICES: Final = {
     "load_balance": ("follow_bootstrap_room", "total_requests", "total_tokens"),
@@ -45,7 +48,7 @@ class Topology:
 
     What the transport can prove (``TRANSPORTS``): refuses_writes: decode places the bytes, and can refuse them.
     proves_exit: a rank can observe that a peer's process is gone. settles_writes: a write that was cut off is
-    eventually confirmed to have ended.
+    eventually confirmed to have ended. fences_writes: decode can close a generation of its transport.
     """
 
     prefill: EngineShape = field(default_factory=EngineShape)
@@ -66,6 +69,7 @@ class Topology:
     dispatch: str = "concurrent"
     scheduler: str = "batch"
     counts_attempts: bool = True
+    fences_writes: bool = False
 
     @property
     def prefill_first(self) -> bool:

@@ -4,7 +4,8 @@ Each rank has one network card of ``link_bytes_per_s``. A write occupies the wri
 the moment both are free, so writes queue behind each other as they do on real links. A write is posted, later
 lands, and then settles; with a fault it lands in part, fails, or lands late, when its pages may be someone
 else's. Failing is one fact, having drained is another: a failed write settles only afterwards,
-and over a transport that cannot confirm it (``Topology.settles_writes``), one that was cut off never does.
+and over a transport that cannot confirm it (``Topology.settles_writes``), one that was cut off does so only
+when its target has fenced it.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from kvpoll.sim.schedulers.worker import Worker
+from kvpoll.sim.simulated import is_fenced, is_refused
 from kvpoll.sim.world import World
 from kvpoll.spec.trace import WriteLanded, WritePosted, WriteSettled, covers, engine_of
 from kvpoll.spec.vocabulary import Incarnation
@@ -135,7 +137,7 @@ class Transport:
         engine = engine_of(target)
         if not world.alive[engine] or world.epochs[engine] != write.epochs[1]:
             return True
-        if (target, write.destination.incarnation) in self.refused:
+        if self.refused and is_refused(write.destination, self.refused):
             return True
         return world.network.is_severed(write.source.node, target)
 
@@ -167,6 +169,19 @@ class Transport:
         write.source.write_ended(write.own, "failed")
         if is_confirmed or self.world.topology.settles_writes:
             self.world.after(settle_s, self._settle_failed, write)
+        elif self.world.topology.fences_writes:
+            self.await_fence(write)
+
+    def await_fence(self, write: Write) -> None:
+        """A write whose end nobody confirms settles when a heartbeat's answer reports its generation as closed."""
+        world, target = self.world, write.destination
+        engine = engine_of(target.node)
+        if self.is_writer_gone(write) or not world.alive[engine] or world.epochs[engine] != target.epoch:
+            return
+        if is_fenced(target, self.refused) and not world.is_silent(write.source.node, target.node):
+            self._settle_failed(write)
+        else:
+            world.after(world.profile.number("heartbeat_interval_s"), self.await_fence, write)
 
     def _settle_failed(self, write: Write) -> None:
         if not self.is_writer_gone(write):

@@ -158,6 +158,9 @@ class World(Simulated):
             self.cluster.refuse(node, own)
         return self.topology.refuses_writes
 
+    def refuse_generation(self, key: tuple[str, Incarnation]) -> None:
+        self.cluster.refuse(*key)
+
     def watch_peer(self, node: str, peer: PeerInstance) -> None:
         self.cluster.watch_peer(node, peer)
 

@@ -112,7 +112,7 @@ class Metadata(_OfRoom, frozen=True, tag=1):
 
 
 class AskingMetadata(Metadata, frozen=True, tag=11):
-    """``Metadata`` whose pages may be written only after a ``WriteGrant``. Sent only to ranks that register ``ASKS``."""
+    """``Metadata`` whose pages may be written only after a ``WriteGrant``. Only for ranks that register ``ASKS``."""
 
 
 class Abort(_OfRoom, frozen=True, tag=2):
@@ -209,7 +209,7 @@ class Closed(_Array, frozen=True):
 
 
 class Probe(_Array, frozen=True):
-    """Hint, ``kvpoll doctor`` to prefill: write a test pattern to this memory, or just name the transport."""
+    """Hint, ``kvpoll doctor`` to prefill: write a test pattern here, or just name the transport."""
 
     descriptor: bytes = b""
 

@@ -16,6 +16,7 @@ from kvpoll.sim.explorer.host import REFUSED, SURVIVOR, Lives, State
 from kvpoll.sim.explorer.moves import LIVES, Cluster, Room
 from kvpoll.sim.explorer.system import Move, Outcome, has_news
 from kvpoll.sim.ordered import write_name
+from kvpoll.sim.simulated import is_refused
 from kvpoll.spec.trace import FaultBegan
 from kvpoll.statemachine.decisions import follows_wall_clock
 from kvpoll.statemachine.ranks.host import engine_of
@@ -181,7 +182,7 @@ def stale_resume(cluster: Cluster) -> None:
 
     def resume(state: State, lives: Lives, refused: frozenset[Room]) -> Iterator[Outcome]:
         for number, write in [each for each in state.writes if each[1].state == "orphan"]:
-            lands = cluster.is_there(write, lives) and write.destination[:2] not in refused
+            lands = cluster.is_there(write, lives) and not is_refused(write.destination, refused)
             step = cluster.host.step(state, lives, acts.resume_write, number, lands)
             outcome = cluster.outcome(step, write_name(write), refused)
             yield cluster.landed(outcome, number, write) if lands else outcome

@@ -395,6 +395,10 @@ class Host(Simulated):
             self.sent.append((REFUSED, (node, own)))
         return self.topology.refuses_writes
 
+    def refuse_generation(self, key: tuple[str, Incarnation]) -> None:
+        """Place nothing any more that is written through a generation."""
+        self.sent.append((REFUSED, key))
+
     def watch_peer(self, node: str, peer: PeerInstance) -> None:
         """Start heartbeats if they would tell anything."""
         self.process.body.watch_peer(node, peer)

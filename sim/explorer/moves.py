@@ -20,6 +20,7 @@ from kvpoll.sim.explorer.reductions import ALL, retire, settle
 from kvpoll.sim.explorer.system import AT_ONCE, CLEAR, CLOSED, OWED, Cell, Move, Outcome, System, has_news, send
 from kvpoll.sim.ordered import Ask, call_name, write_name
 from kvpoll.sim.schedulers.prefill import REPLACED_BY_LATER, TAKEN_BY_TURNS
+from kvpoll.sim.simulated import is_fenced, is_refused
 from kvpoll.sim.topology import Topology
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.trace import FaultBegan, Healed, WriteLanded
@@ -341,6 +342,9 @@ class Cluster:
         if self.topology.settles_writes and self.faults.get("write_unsettled", 0):
             settles = partial(self._settle_writes, ("unconfirmed", "cut"))
             self.add(f"an unconfirmed write of {engine} is over", "late", engine, settles, waits="writes")
+        if self.topology.fences_writes:
+            fenced = f"a fenced write of {engine} is over"
+            self.add(fenced, "step", engine, self._settle_fenced, REFUSED, waits="writes")
 
     def is_there(self, write: Write, lives: Lives) -> bool:
         """Does the process still live whose memory is written?"""
@@ -357,7 +361,7 @@ class Cluster:
         for number, write in state.writes:
             if write.state != which:
                 continue
-            if self.is_there(write, lives) and write.destination[:2] not in refused:
+            if self.is_there(write, lives) and not is_refused(write.destination, refused):
                 step = self.host.step(state, lives, acts.end_write, number, "completed")
                 yield self.landed(self.outcome(step, write_name(write), refused), number, write)
             else:
@@ -369,7 +373,7 @@ class Cluster:
     def _land_failed(self, state: State, lives: Lives, refused: frozenset[Room]) -> Iterator[Outcome]:
         for number, write in state.writes:
             after = {"failed": "over", "unconfirmed": "cut"}.get(write.state)
-            if after is not None and self.is_there(write, lives) and write.destination[:2] not in refused:
+            if after is not None and self.is_there(write, lives) and not is_refused(write.destination, refused):
                 step = self.host.step(state, lives, acts.mark_write, number, after, False)
                 yield self.landed(self.outcome(step, write_name(write), refused), number, write)
 
@@ -378,6 +382,14 @@ class Cluster:
             if write.state in which:
                 step = self.host.step(state, lives, acts.end_write, number, "settled")
                 yield self.outcome(step, write_name(write))
+
+    def _settle_fenced(self, state: State, lives: Lives, refused: frozenset[Room]) -> Iterator[Outcome]:
+        """The writer learns from a living decode rank that the generation of an unconfirmed write is closed."""
+        for number, write in state.writes:
+            is_closed = self.is_there(write, lives) and is_fenced(write.destination, refused)
+            if is_closed and write.state in ("unconfirmed", "cut"):
+                step = self.host.step(state, lives, acts.end_write, number, "settled")
+                yield self.outcome(step, write_name(write), refused)
 
     def landed(self, outcome: Outcome, number: int, write: Write) -> Outcome:
         """The same, and the bytes of the write have arrived."""

@@ -46,7 +46,8 @@ class Entry:
     -1. chunks: how many were sent. unsent: chunks that wait to be computed. progress: the number of completed chunks at
     the last renewal check. is_computing: the engine reports that it is still computing the prompt. doubt: the cause
     with which decode aborted the room before this request came, until decode confirms that it is a retry.
-    prefill_dp: the prefill DP rank that the router has named to both sides, if it has.
+    prefill_dp: the prefill DP rank that the router has named to both sides, if it has. asked: the decode ranks whose
+    grant this request waits for; None before it has asked.
     """
 
     def __init__(self, incarnation: Incarnation, engine: str, admitted_s: float, prefill_dp: int | None = None) -> None:
@@ -57,6 +58,7 @@ class Entry:
         self.rejected: str | None = None
         self.doubt: str | None = None
         self.pages: tuple[int, ...] = ()
+        self.asked: tuple[str, ...] | None = None
         self.row = -1
         self.chunks = self.progress = 0
         self.unsent: deque[Chunk] | None = None

@@ -266,6 +266,7 @@ class Finder:
         else:
             self.drop(engine)  # a server that has lost this rank may list another topology
         asking = self._fetching[wanted]
+        peer = self.rank.peers.find(node, listing.epoch) if listing is not None and standing == "unusable" else None
         for entry, (dp, useless) in list(asking.items()):
             asking[entry] = (dp, useless + 1)
             if not self._is_wanted(entry):
@@ -273,6 +274,10 @@ class Finder:
             elif standing == "conflict":
                 self.host.explain(entry.incarnation, f"{node} reuses an earlier process's epoch; give it a new one")
                 self._fail(entry, "epoch_conflict")
+                del asking[entry]
+            elif peer is not None and peer.problem is not None:
+                self.host.explain(entry.incarnation, peer.problem[1])
+                self._fail(entry, peer.problem[0])
                 del asking[entry]
             elif not is_stale and self._is_open(entry) and gives_up_endpoint(profile, useless + 1):
                 self._fail(entry, f"route_{status}")

@@ -43,7 +43,8 @@ class Destination(NamedTuple):
 
     ``row`` is None for all prefill ranks but the one that fills it. ``siblings``: how many decode ranks publish to that
     prefill rank. ``memory`` is what the transport needs to reach the pages; the rank hands it on and does not look.
-    ``nbytes``: the memory that the message takes, where the host knows it.
+    ``nbytes``: the memory that the message takes, where the host knows it. ``generation``: of decode's transport, and
+    ``asks_first``: prefill needs a grant before it writes (``fence.py``).
     """
 
     node: str
@@ -54,6 +55,8 @@ class Destination(NamedTuple):
     siblings: int = 1
     memory: Any = None
     nbytes: int = 0
+    generation: int = 0
+    asks_first: bool = False
 
     @property
     def epoch(self) -> int:
@@ -76,6 +79,7 @@ class Listing(NamedTuple):
     address: str | None = None
     own_name: str | None = None
     layers: tuple[int, ...] = ()
+    problem: tuple[str, str] | None = None
 
 
 class PeerInstance:
@@ -85,7 +89,7 @@ class PeerInstance:
     addresses. address: where it listens, opaque. layers: those that it has registered, if any. state: of the failure
     detector. is_replaced: it will serve nothing any more, though it may only be paused. has_ended: it is proven to
     write no more. answers_again: a process with its epoch has answered after its end. last_notice: the
-    "Leaving" or "Goodbye" that this rank has sent it.
+    "Leaving" or "Goodbye" that this rank has sent it. problem: why the two cannot talk, as failure cause and reason.
     """
 
     def __init__(self, name: str, listing: Listing) -> None:
@@ -97,6 +101,7 @@ class PeerInstance:
         self.state = Peer("Alive", listing.epoch)
         self.is_replaced = self.has_ended = self.answers_again = False
         self.last_notice = ""
+        self.problem = listing.problem
 
 
 class Writer(Protocol):
@@ -240,6 +245,21 @@ class Host(Protocol):
 
     def refuse(self, node: str, own: Incarnation) -> bool:
         """Place no byte any more that comes for a room of this rank. True proves it; False: it cannot refuse."""
+
+    @property
+    def write_guard(self) -> str:
+        """How pages come back from a silent writer: "generations", "grants" (``fence.py``), or "" if the transport
+        refuses writes or proves exits.
+        """
+
+    def can_ask(self, peer: str, epoch: int) -> bool:
+        """Does this prefill instance ask for a grant when it is told to? One of an older release does not."""
+
+    def open_generation(self, node: str, generation: int, then: Callable[[bool], None]) -> None:
+        """Make the memory writable through one more generation of the transport. ``then`` hears later if it worked."""
+
+    def close_generation(self, node: str, epoch: int, generation: int, then: Callable[[bool], None]) -> None:
+        """End all writes through a generation. ``then(True)`` proves that none of them places a byte any more."""
 
     def explain(self, own: Incarnation, reason: str) -> None:
         """More of why a room fails, for people to read."""

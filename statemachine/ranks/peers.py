@@ -116,7 +116,8 @@ class PeerTable:
         return self._aliases.get(own_name) or (own_name,) * (own_name in self.watched)
 
     def listed(self, name: str, listing: Listing) -> str:
-        """A bootstrap server lists this instance. Returns "usable", "stale" (wait for its successor), or "conflict".
+        """A bootstrap server lists this instance. Returns "usable", "stale" (wait for its successor), "conflict",
+        or "unusable" (``PeerInstance.problem``).
 
         A conflict is a new process that reuses the epoch of one that has ended: their messages cannot be told apart.
         """
@@ -124,6 +125,8 @@ class PeerTable:
         is_same = peer.address == (listing.address or name) and peer.own_name == (listing.own_name or name)
         if not is_same or peer.answers_again:
             return "conflict"
+        if peer.problem is not None and not peer.is_replaced:
+            return "unusable"
         if peer.has_ended:
             self.rank.host.probe_peer(self.rank.node, peer)
         return "stale" if peer.is_replaced or peer.state.state == "Lost" else "usable"
@@ -139,7 +142,7 @@ class PeerTable:
             if not displaced:
                 return None
             peer = self.meet(name, Listing(epoch, address, displaced[0].own_name, displaced[0].layers))
-        peer.address = address or peer.address
+        peer.address, peer.problem = address or peer.address, None
         if peer.has_ended:
             peer.answers_again = peer.answers_again or is_fresh
         elif peer.state.misses and not peer.is_replaced:

@@ -13,7 +13,7 @@ from kvpoll.statemachine.agreement import BOOTSTRAPPING, FAILED, REPORTS, Report
 from kvpoll.statemachine.decisions import believes_in_attempts, illegal_fact_stops, renews_deadlines
 from kvpoll.statemachine.machine import IllegalFact, Room, RoomMachine
 from kvpoll.statemachine.ranks.client import Client, Entry, RankConfig
-from kvpoll.statemachine.ranks.host import Host, PeerInstance, is_of
+from kvpoll.statemachine.ranks.host import Host, PeerInstance, engine_of, is_of
 from kvpoll.statemachine.ranks.peers import PeerTable
 from kvpoll.statemachine.ranks.uses import Uses
 
@@ -210,6 +210,15 @@ class Rank(ABC):
         """How many pages of failed requests wait for proof that their writes have ended."""
         return sum(map(len, self.pages_in("Draining", "Quarantined").values()))
 
+    def quarantined_by_peer(self) -> dict[tuple[str, int], int]:
+        """The same pages, by the engine and epoch of the other side that they were exchanged with."""
+        found: dict[tuple[str, int], int] = {}
+        for pair, pages in self.pages_in("Draining", "Quarantined").items():
+            room = self.rooms.get(pair[0])
+            for peer in {(engine_of(each.node), each.epoch) for each in list(self.others(room) if room else ())}:
+                found[peer] = found.get(peer, 0) + len(pages)
+        return found
+
     def kept(self) -> dict[str, int]:
         """The size of every per-request table. All are 0 on an idle rank (R1)."""
         return {
@@ -376,6 +385,14 @@ class Rank(ABC):
         """A peer is lost: its requests fail. It may still write."""
         for room in self.rooms_of(name, epoch):
             self.deliver("PeerSuspected", room.incarnation)
+
+    def refuse_peer(self, peer: PeerInstance, problem: tuple[str, str]) -> None:
+        """This rank cannot talk to a peer: fail its requests with that cause and reason, now and from now on."""
+        peer.problem = problem
+        self.rerouted(peer.name)
+        for room in self.rooms_of(peer.name, peer.epoch):
+            if room.local.poll in LIVE:
+                self.fail(room.incarnation, *problem)
 
     @abstractmethod
     def declare_dead(self, name: str, epoch: int) -> None:

@@ -12,6 +12,7 @@ from kvpoll.statemachine.decisions import fences
 from kvpoll.statemachine.machine import Room
 from kvpoll.statemachine.ranks.client import Client, Entry, RankConfig
 from kvpoll.statemachine.ranks.engine import decode_timers
+from kvpoll.statemachine.ranks.fence import Generations
 from kvpoll.statemachine.ranks.finder import Finder, PeerRank
 from kvpoll.statemachine.ranks.host import Destination, Host, engine_of, is_of
 from kvpoll.statemachine.ranks.pool import Pool
@@ -32,7 +33,8 @@ class Receiver(Rank):
     ``drain``.
 
     routes: the prefill ranks of each room. aux: the aux rows. rowless: published pages that wait for an aux row.
-    is_starved: all aux rows, or all pages, are quarantined.
+    is_starved: all aux rows, or all pages, are quarantined, and no fence will bring them back. generations: where the
+    transport has them. ungranted: published rooms whose writers must ask first, and have not.
     """
 
     role = "receiver"
@@ -48,6 +50,7 @@ class Receiver(Rank):
         "AbortAck": "receive_ack",
         "KeepAliveAck": "receive_keep_alive",
         "Leaving": "receive_leaving",
+        "WriteRequest": "receive_write_request",
     }
 
     def __init__(self, host: Host, client: Client, config: RankConfig) -> None:
@@ -59,6 +62,9 @@ class Receiver(Rank):
         self._taken: set[int] = set()  # all pages in ``held``
         self._fences = fences(host.profile)
         self.is_starved = False
+        guard = host.write_guard if self._fences else ""
+        self.generations = Generations(self, self._fenced) if guard == "generations" else None
+        self.ungranted: set[Incarnation] | None = set() if guard == "grants" else None
 
     def kept(self) -> dict[str, int]:
         rows = self.aux.size - len(self.aux.free)
@@ -121,8 +127,14 @@ class Receiver(Rank):
         for row in self.aux.reserve(own, min(1, self.aux.size)) or ():
             entry.row = row
             self.client.clear_row(row)
+        if self.ungranted is not None and self._writers_ask(own):
+            self.ungranted.add(own)
         if self.deliver("PagesReserved", own) and self.deliver("MetadataSent", own):
             self.send_metadata(own, None, None)
+
+    def _writers_ask(self, own: Incarnation) -> bool:
+        routes = self.routes.get(self.key(own), ())
+        return self.ungranted is not None and all(self.host.can_ask(each.node, each.epoch) for each in routes)
 
     def commit(self, pair: Pair) -> None:
         """The engine decodes from the pages, and keeps them until ``release``. No effect after an abort freed them."""
@@ -158,6 +170,14 @@ class Receiver(Rank):
         if all(each.epoch == epoch or self.peers.is_quiet(each.node, each.epoch) for each in routes):
             self.deliver("AbortAcknowledged", incarnation, index)
 
+    def receive_write_request(self, own: Incarnation, node: str, theirs: Incarnation) -> None:
+        """A prefill rank is about to write. A request that has failed grants nothing; its abort is the answer."""
+        entry = self.entries.get(own.pair)
+        if entry is not None and entry.incarnation == own and entry.pages and self.poll(entry) == "WaitingForInput":
+            if self.ungranted is not None:
+                self.ungranted.discard(own)
+            self.host.send(self.node, node, "WriteGrant", theirs, self.node, own)
+
     def receive_keep_alive(self, incarnation: Incarnation) -> None:
         """A prefill rank still holds the request."""
         self.deliver("KeepAliveReceived", incarnation)
@@ -192,6 +212,8 @@ class Receiver(Rank):
 
     def poll_changed(self, own: Incarnation, poll: str, cause: str | None) -> None:
         self.client.polled(own[:2], poll, cause)
+        if self.generations is not None and poll == "Success":
+            self.generations.withdraw(own)
         if poll == "Failed" and self.rowless:
             for waiting in [each for each in self.rowless if each[0].incarnation == own]:
                 self.rowless.remove(waiting)
@@ -204,10 +226,12 @@ class Receiver(Rank):
             return
         row: int | None = entry.row
         siblings = self.finder.mapping(entry.engine).destinations_required
+        guard = (0 if self.generations is None else self.generations.expose(own), self._writers_ask(own))
         for each in self.routes.get(self.key(own), ()):
             if host.wants(Addressed):
                 host.emit(Addressed(host.now, self.node, own, each.node, each.epoch, host.true_epoch(entry.engine)))
-            destination = Destination(self.node, own, self.config.tp, () if each.dummy else entry.pages, row, siblings)
+            pages = () if each.dummy else entry.pages
+            destination = Destination(self.node, own, self.config.tp, pages, row, siblings, None, 0, *guard)
             row = None
             host.send(self.node, each.node, "Metadata", Incarnation(own[0], own[1], each.epoch), destination)
 
@@ -227,6 +251,10 @@ class Receiver(Rank):
         self._taken.difference_update(pages)
         self.client.pages_freed(own, pages, True)
         self.aux.release(own)
+        if self.generations is not None:
+            self.generations.withdraw(own)
+        elif self.ungranted:
+            self.ungranted.discard(own)
         if self.is_starved:
             self._check_starvation()
         if self.rowless:
@@ -235,6 +263,11 @@ class Receiver(Rank):
     def quarantine_pages(self, own: Incarnation, about: Any, origin: Any) -> None:
         """Action: keep the pages out of use until their writers are proven quiet."""
         self.host.mark(self.node, "pages_quarantined")
+        self._reclaim()
+
+    def _reclaim(self) -> None:
+        if self.generations is not None:
+            self.generations.advance()
         if not self.aux.free or sum(map(len, self.held.values())) >= self.config.pages:
             self._check_starvation()
             self._publish_waiting()
@@ -243,6 +276,7 @@ class Receiver(Rank):
         """No request can finish while all aux rows, or all pages, are quarantined (O2)."""
         stuck = self.pages_in("Quarantined")
         is_starved = len(stuck) >= self.aux.size > 0 or sum(map(len, stuck.values())) >= self.config.pages
+        is_starved = is_starved and (self.generations is None or self.generations.has_failed)
         if is_starved != self.is_starved:
             self.is_starved = is_starved
             self.client.health_changed()
@@ -260,11 +294,14 @@ class Receiver(Rank):
         if self.stopped or room is None or room.incarnation != own or room.local.lease not in WRITERS_MAY_WRITE:
             return
         ended = [each for each in self.others(room) if each.dummy and self.peers.is_quiet(each.node, each.epoch)]
-        if self.host.refuse(self.node, own):
-            self.host.emit(Fenced(self.host.now, self.node, own))
-            self.deliver("WritesRefused", own)
+        if own in (self.ungranted or ()) or self.host.refuse(self.node, own):
+            self._fenced(own)
         elif ended:  # they left while the room was live, and will not acknowledge
             self.deliver("PeerDied", own, sum(1 << each.bit for each in ended))
+
+    def _fenced(self, own: Incarnation) -> None:
+        self.host.emit(Fenced(self.host.now, self.node, own))
+        self.deliver("WritesRefused", own)
 
     def _deadline(self, incarnation: Incarnation, name: str) -> None:
         entry = self.entries.get(incarnation.pair)
@@ -272,6 +309,8 @@ class Receiver(Rank):
             self.finder.drop(entry.engine)
         self.host.mark(self.node, f"deadline_{name}")
         self.deliver("DeadlineReached", incarnation, name, name)
+        if name == "drain" and self.generations is not None:
+            self._reclaim()
 
     # -- conclusions of the peer table
 

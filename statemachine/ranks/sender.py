@@ -45,6 +45,7 @@ class Sender(Rank):
         "Metadata": "receive_metadata",
         "Abort": "receive_abort",
         "KeepAlive": "receive_keep_alive",
+        "WriteGrant": "receive_write_grant",
     }
 
     def __init__(self, host: Host, client: Client, config: RankConfig) -> None:
@@ -147,13 +148,34 @@ class Sender(Rank):
             self.client.pages_freed(Incarnation(*pair, self.epoch), pages, False)
         elif entry.unsent:
             entry.unsent.append((pages, last, aux, is_computed))
-        elif is_computed is None:
+        elif self._has_grants(entry) and is_computed is None:
             self._write(entry, pages, last, aux)
         else:
             entry.unsent = deque([(pages, last, aux, is_computed)])
             self._send_computed(entry)
 
+    def _has_grants(self, entry: Entry) -> bool:
+        """May this request write? The first call asks the decode ranks that require it."""
+        if entry.asked is None and self.poll(entry) in SENDING:
+            known = self.destinations.get(self.key(entry.incarnation), {}).values()
+            if asked := tuple([each.node for each in known if each.asks_first and each.pages]):
+                entry.asked = asked
+                self._ask(entry)
+        return not entry.asked
+
+    def _ask(self, entry: Entry) -> None:
+        own = entry.incarnation
+        for each in self.destinations.get(self.key(own), {}).values():
+            if each.node in (entry.asked or ()):
+                self.host.send(self.node, each.node, "WriteRequest", each.incarnation, self.node, own)
+
+    def _stop_waiting(self, entry: Entry, asked: tuple[str, ...]) -> None:
+        entry.asked = asked
+        self._send_computed(entry)
+
     def _send_computed(self, entry: Entry) -> None:
+        if entry.asked:
+            return
         while entry.unsent:
             pages, last, aux, is_computed = entry.unsent[0]
             try:
@@ -243,6 +265,14 @@ class Sender(Rank):
         elif room.local.poll == "Announced":
             self._announced(room, node, 0)
 
+    def receive_write_grant(self, own: Incarnation, node: str, theirs: Incarnation) -> None:
+        """A decode rank allows the writes to its pages."""
+        entry = self.entries.get(own.pair)
+        if entry is not None and entry.incarnation == own and node in (asked := entry.asked or ()):
+            known = self.destinations.get(self.key(own), {}).values()
+            if any(each[:2] == (node, theirs) for each in known):
+                self._stop_waiting(entry, tuple([each for each in asked if each != node]))
+
     def receive_keep_alive(self, told: Incarnation, node: str, theirs: Incarnation) -> None:
         """A decode rank still holds a request. This creates no room, and does not decide which attempt is meant."""
         room = self.rooms.get(told.room)
@@ -319,6 +349,8 @@ class Sender(Rank):
 
     def poll_changed(self, own: Incarnation, poll: str, cause: str | None) -> None:
         self.client.polled(own[:2], poll, cause)
+        if poll == "Failed" and (entry := self.entries.get(own[:2])) is not None and entry.asked:
+            self._stop_waiting(entry, ())
         if poll == "Failed" and self._stops_writes:
             self.host.abandon(own)
         elif self.backlog.early_count and poll in ("Retired", "Absent"):
@@ -407,6 +439,11 @@ class Sender(Rank):
 
     def others(self, room: Room) -> Iterable[Destination]:
         return self.destinations.get(self.key(room.incarnation), {}).values()
+
+    def restored(self, name: str) -> None:
+        super().restored(name)
+        for entry in [entry for entry in self.entries.values() if entry.asked]:
+            self._ask(entry)
 
     def declare_dead(self, name: str, epoch: int) -> None:
         """Fail the requests that write to this decode instance. One that wants no pages may have finished and left."""

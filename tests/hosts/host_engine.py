@@ -122,6 +122,10 @@ class Engine:
             "writes": len(self.endpoint.host.writes), "defects": len(health["defects"]) + len(self.endpoint.violations),
         }  # fmt: skip
 
+    def counts(self):
+        """Writes in flight, and pages that were seen to be wrong. Quicker than ``account``."""
+        return len(self.endpoint.host.writes), self.wrong_pages
+
     def health(self):
         return self.endpoint.health()
 

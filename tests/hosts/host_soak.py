@@ -25,7 +25,7 @@ QUICK = {
 """Timeouts by which a peer is lost after 1.6 s, so that some faults are shorter than that and some longer."""
 
 FAULTS = [(side, kind) for kind in ("kill", "stop", "cut") for side in ("prefill", "decode")]
-WINDOW, PROBES = 24, 24
+WINDOW, PROBES, LONG = 24, 24, 400
 
 
 def until(holds, what, limit_s=LIMIT_S):
@@ -60,8 +60,7 @@ class Soak:
     def start(self, side):
         self.hosts[side].start(side, self.transport, numbers=QUICK, monitored=True)
 
-    def fill(self, count):
-        rooms = {next(self.rooms): self.draw.randint(1, 16) for _ in range(min(count, WINDOW - len(self.live)))}
+    def admit(self, rooms):
         for host in self.hosts.values():
             host.call("admit", rooms)
         self.live |= rooms.keys()
@@ -79,16 +78,19 @@ class Soak:
         """Admit this many requests. The last of them are still in flight afterwards."""
         while count:
             until(lambda: self.collect() or len(self.live) < WINDOW, lambda: f"stuck: {self.live}")
-            count -= self.fill(count)
+            count -= self.admit({next(self.rooms): self.draw.randint(1, 16) for _ in range(min(count, WINDOW - len(self.live)))})
 
     def strike(self, side, kind):
-        host, end_s = self.hosts[side], time.monotonic() + 0.5
-        while not (writes := self.prefill.call("account")["writes"]) and time.monotonic() < end_s:
-            pass
+        """Admit one long request, and strike when it or another is being written."""
+        host = self.hosts[side]
+        self.admit({next(self.rooms): LONG})
+        end_s = time.monotonic() + 2
+        while not (writes := self.prefill.call("counts")[0]) and time.monotonic() < end_s:
+            time.sleep(0.001)
         self.struck_writes += bool(writes)
         self.faults[f"{kind} {side}"] += 1
         if kind == "kill":
-            self.wrong_pages += host.call("account")["wrong"]
+            self.wrong_pages += host.call("counts")[1]
             host.kill()
             if side == "decode":
                 self.prefill.call("declare_dead", host.name, host.epoch)
@@ -111,7 +113,7 @@ def soak(transport, requests, faults, seed=0):
     with Network() as network:
         run, began_s = Soak(network, transport, seed), time.monotonic()
         for number, fault in zip(range(faults), itertools.cycle(FAULTS)):
-            run.serve(requests * (number + 1) // faults - requests * number // faults)
+            run.serve(requests * (number + 1) // faults - requests * number // faults - 1)
             run.strike(*fault)
             print(f"fault {number + 1} of {faults}: {' '.join(fault)}; {dict(run.outcomes)}", file=sys.stderr)
         run.finish()

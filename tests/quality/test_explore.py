@@ -44,15 +44,6 @@ def test_the_reference_holds_in_every_order(name: str) -> None:
     assert len(found.unjudged) < 10
 
 
-def test_pages_stay_quarantined_where_the_transport_cannot_prove_that_a_writer_has_exited() -> None:
-    """The same scenario holds over shm. Over nixl the pages leak, and are never reused unsafely."""
-    text = find("peer-restart-small").read_text(encoding="utf-8") + '[topology]\ntransport = "nixl"\n'
-    scenario, reference = parse_scenario(Source("here.toml", text), PROTOCOL, "here"), PROTOCOL.profile("reference")
-    found = explore(scenario, PROTOCOL, reference)
-    assert not found.stopped and found.broken.keys() == {"R1"}
-    assert write(PROTOCOL, found, found.broken["R1"]) is not None, "the simulator leaks in the same order"
-
-
 def test_a_router_that_waits_for_both_legs_hears_of_the_one_that_ended_well() -> None:
     """Prefill never said so: where decode failed after that, the client waited for ever (L1) for a leg that was over.
 

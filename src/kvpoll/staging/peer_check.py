@@ -5,11 +5,15 @@ from __future__ import annotations
 import itertools
 import os
 import socket
+import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, closing
+from contextlib import closing
 from dataclasses import dataclass, field
 from functools import partial
+from multiprocessing import Pipe
+from multiprocessing.connection import Connection
+from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from kvpoll.runtime import transports
@@ -26,7 +30,10 @@ from kvpoll.runtime.transports.interface import TransportError
 from kvpoll.runtime.transports.shm_memory import allocate, as_array
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
+from kvpoll.staging.cluster.child import Child
 
+STEPS: Final = ("bootstrap server", "wire version", "control port", "secret", "return path", "data path")
+CHILD_LIMIT_S: Final = 120.0
 STEP_LIMIT_S: Final = 5.0
 LOOK_S: Final = 0.5
 
@@ -62,20 +69,37 @@ class PeerCheck:
     options: Mapping[str, Any] = field(default_factory=dict)
 
     def steps(self) -> Iterator[Step]:
-        """Run the steps in order, up to the first that fails."""
-        with ExitStack() as self._stack:
-            for name, check in (
-                ("bootstrap server", self._list_ranks), ("wire version", self._compare_versions),
-                ("control port", self._connect), ("secret", self._authenticate), ("return path", self._await_answers),
-                ("data path", self._receive_pattern),
-            ):  # fmt: skip
-                try:
-                    yield Step(name, "ok", check())
-                except Skipped as error:
-                    yield Step(name, "skipped", str(error))
-                except (Failed, BadInput, TransportError) as error:
-                    yield Step(name, "failed", str(error))
-                    return
+        """Run the steps in order, up to the first that fails; in a child process, since an engine may crash or hang."""
+        (results, theirs), child = Pipe(duplex=False), Child()
+        with results, tempfile.NamedTemporaryFile(prefix="kvpoll-doctor-") as log:
+            child.begin(Path(log.name), self._run, theirs)
+            theirs.close()
+            try:
+                for name in STEPS:
+                    try:
+                        step = results.recv() if results.poll(CHILD_LIMIT_S) else Step(name, "failed", "timed out")
+                    except EOFError:
+                        last = log.read().decode(errors="replace").strip().rpartition("\n")[2]
+                        step = Step(name, "failed", f"the test process crashed: {last}")
+                    yield step
+                    if step.result == "failed":
+                        return
+            finally:
+                child.kill()
+
+    def _run(self, results: Connection) -> None:
+        checks = (
+            self._list_ranks, self._compare_versions, self._connect, self._authenticate, self._await_answers,
+            self._receive_pattern,
+        )  # fmt: skip
+        for name, check in zip(STEPS, checks, strict=True):
+            try:
+                results.send(Step(name, "ok", check()))
+            except Skipped as error:
+                results.send(Step(name, "skipped", str(error)))
+            except (Failed, BadInput, TransportError) as error:
+                results.send(Step(name, "failed", str(error)))
+                return
 
     def _list_ranks(self) -> str:
         resolve(self.server.host)
@@ -123,7 +147,6 @@ class PeerCheck:
         self._advertised = advertised(self._host, self.advertise, self.server.host)
         name, secret = f"doctor@{os.getpid()}", self.secret or own_secret()
         self._plane = ControlPlane(name, next_epoch(), self._host, advertise=self._advertised, secret=secret)
-        self._stack.callback(self._plane.close)
         self._silent = {rank.rank_name: rank for rank in self._ranks}
         for rank in self._ranks:
             self._send(rank, wire.Ping(0))

@@ -1,0 +1,63 @@
+"""A decode rank's side of ``statemachine/ranks/fence.py``: opens and closes generations off the protocol's thread."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable
+from typing import Any
+
+from kvpoll.runtime.loop import Loop
+from kvpoll.runtime.transports.interface import Transport
+from kvpoll.runtime.transports.posting import one_line
+from kvpoll.statemachine.ranks.fence import write_guard
+
+_log = logging.getLogger("kvpoll.runtime")
+
+
+class Guard:
+    """kind: ``Host.write_guard``. closed_below: all generations below this one are closed."""
+
+    def __init__(self, loop: Loop, transport: Transport) -> None:
+        self._loop = loop
+        self._transport: Any = transport
+        caps = transport.caps
+        self.kind = write_guard(not caps.one_sided, caps.proves_death, getattr(transport, "can_fence", False))
+        self.closed_below = 0
+        self._thread: threading.Thread | None = None
+
+    def open(self, generation: int, then: Callable[[bool], None]) -> None:
+        """``Host.open_generation``."""
+        self._run(self._transport.open_generation, generation, then)
+
+    def close(self, generation: int, then: Callable[[bool], None]) -> None:
+        """``Host.close_generation``."""
+        self._run(self._close, generation, then)
+
+    def join(self, limit_s: float) -> None:
+        """Wait for a change that is under way, before the transport is closed."""
+        if self._thread is not None and self._thread.ident is not None:
+            self._thread.join(limit_s)
+
+    def _close(self, generation: int) -> None:
+        self._transport.close_generation(generation)
+        self.closed_below = generation + 1
+
+    def _run(self, change: Callable[[int], None], generation: int, then: Callable[[bool], None]) -> None:
+        def failed(error: Exception) -> None:
+            _log.error("%s: the fence failed, so pages stay quarantined: %s", self._loop.plane.node, one_line(error))
+            self._loop.post(then, False)
+
+        def work() -> None:
+            try:
+                change(generation)
+            except Exception as error:
+                failed(error)
+            else:
+                self._loop.post(then, True)
+
+        self._thread = threading.Thread(target=work, name="kvpoll-fence", daemon=True)
+        try:
+            self._thread.start()
+        except RuntimeError as error:
+            failed(error)

@@ -1,0 +1,82 @@
+"""How decode gets pages back from a silent writer that places bytes itself, and whose exit nobody can observe.
+
+There are two ways (``Host.write_guard``), and neither depends on time:
+
+* *Generations.* Every write goes through the generation of the transport that its room was published with. The rank
+  opens a new generation for new requests, and closes the old one once all its rooms have ended. That is the fence.
+* *Grants.* Where there is no fence, a writer asks before its first write. Pages for which nobody was granted are free
+  as soon as their request has failed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.statemachine.ranks.rank import Rank
+
+
+def write_guard(refuses_writes: bool, proves_exit: bool, can_fence: bool) -> str:
+    """``Host.write_guard`` of a transport that can do these things."""
+    return "generations" if can_fence else "" if refuses_writes or proves_exit else "grants"
+
+
+class Generations:
+    """The generations of one decode rank. At most two are open: ``oldest``, and ``current`` for new requests.
+
+    exposed: the generation of each room whose pages may be written. has_failed: the host's last attempt to open or
+    close one did. on_fenced: hears of each room to which nothing can be written any more.
+    """
+
+    def __init__(self, rank: Rank, on_fenced: Callable[[Incarnation], None]) -> None:
+        self.rank = rank
+        self.on_fenced = on_fenced
+        self.oldest = self.current = 0
+        self.exposed: dict[Incarnation, int] = {}
+        self.is_changing = self.has_failed = False
+
+    def settle(self) -> None:
+        """Order the rooms, so that the explorer sees equal tables as equal."""
+        if len(self.exposed) > 1:
+            self.exposed = dict(sorted(self.exposed.items()))
+
+    def expose(self, own: Incarnation) -> int:
+        """The generation to publish a room with. It keeps the first one when it is published again."""
+        return self.exposed.setdefault(own, self.current)
+
+    def withdraw(self, own: Incarnation) -> None:
+        """Nothing is written to a room any more."""
+        if self.exposed.pop(own, None) == self.oldest != self.current:
+            self.advance()
+
+    def advance(self) -> None:
+        """Open a generation if pages are quarantined, or close the old one if no live request uses it."""
+        rank = self.rank
+        if self.is_changing or rank.stopped:
+            return
+        rooms = [rank.rooms[own.room].local for own, generation in self.exposed.items() if generation == self.oldest]
+        if self.oldest == self.current and any(room.lease == "Quarantined" for room in rooms):
+            self.is_changing = True
+            rank.host.open_generation(rank.node, self.current + 1, self._opened)
+        elif self.oldest != self.current and all(room.poll == "Failed" for room in rooms):
+            self.is_changing = True
+            rank.host.close_generation(rank.node, rank.epoch, self.oldest, self._closed)
+
+    def _opened(self, is_done: bool) -> None:
+        self.current += is_done
+        self._changed(is_done)
+
+    def _closed(self, is_done: bool) -> None:
+        if is_done and not self.rank.stopped:
+            self.rank.host.mark(self.rank.node, "generation_closed")
+            fenced = [own for own, generation in self.exposed.items() if generation == self.oldest]
+            self.oldest += 1
+            for own in fenced:
+                self.on_fenced(own)
+        self._changed(is_done)
+
+    def _changed(self, is_done: bool) -> None:
+        """After a failure, the next attempt comes with the next drain timeout of a quarantined room."""
+        self.is_changing, self.has_failed = False, not is_done
+        if is_done:
+            self.advance()
