@@ -37,7 +37,17 @@ from kvpoll.spec.trace import Answered, Delivered, Lost, Marked, Pair, Requested
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.decisions import MISMATCH, probes_ranks, watches_server
 from kvpoll.statemachine.mapping import Sizes
-from kvpoll.statemachine.ranks.host import Destination, Lengths, Listing, PeerInstance, Plan, Reply, Writer, engine_of
+from kvpoll.statemachine.ranks.host import (
+    Destination,
+    Lengths,
+    Listing,
+    PeerInstance,
+    Plan,
+    Problem,
+    Reply,
+    Writer,
+    engine_of,
+)
 from kvpoll.statemachine.ranks.rank import Rank
 from kvpoll.statemachine.ranks.sender import Sender
 from kvpoll.statemachine.ranks.timers import Timers
@@ -430,7 +440,7 @@ class Host:
         """A prefill rank has never answered, which points to the configuration."""
         if self.plane.is_rejected(peer.address):
             told = f"{peer.name} rejects this rank's secret; give both sides the same one"
-            self.rank.refuse_peer(peer, ("wrong_secret", told))
+            self.rank.refuse_peer(peer, Problem(told, "wrong_secret"))
         elif peer.state.misses + 1 >= self.profile.number("heartbeat_max_silent"):
             told = f"{peer.name} has never answered; run `kvpoll doctor --peer {engine_of(peer.name)}` on this host"
             for room in self.rank.rooms_of(peer.name, peer.epoch):
@@ -573,7 +583,7 @@ def listing_of(listed: Endpoint) -> Listing:
     """A bootstrap server's answer about one rank, as the peer table takes it."""
     address = f"tcp://{listed.rank_ip}:{listed.rank_port}"
     problem = wire.version_problem(str(listed.rank_name), listed.wire_version)
-    unusable = None if problem is None else ("wrong_version", problem)
+    unusable = None if problem is None else Problem(problem, "wrong_version")
     return Listing(listed.process_epoch or 0, address, listed.rank_name, listed.layers or (), unusable)
 
 

@@ -276,8 +276,8 @@ class Finder:
                 self._fail(entry, "epoch_conflict")
                 del asking[entry]
             elif peer is not None and peer.problem is not None:
-                self.host.explain(entry.incarnation, peer.problem[1])
-                self._fail(entry, peer.problem[0])
+                self.host.explain(entry.incarnation, peer.problem.reason)
+                self._fail(entry, peer.problem.cause)
                 del asking[entry]
             elif not is_stale and self._is_open(entry) and gives_up_endpoint(profile, useless + 1):
                 self._fail(entry, f"route_{status}")

@@ -72,6 +72,13 @@ class Plan(NamedTuple):
     mla: bool = False
 
 
+class Problem(NamedTuple):
+    """Why two ranks cannot talk: a reason for people, and the failure cause of their requests."""
+
+    reason: str
+    cause: str
+
+
 class Listing(NamedTuple):
     """What a bootstrap server lists for a prefill rank; the fields are those of ``PeerInstance``."""
 
@@ -79,7 +86,7 @@ class Listing(NamedTuple):
     address: str | None = None
     own_name: str | None = None
     layers: tuple[int, ...] = ()
-    problem: tuple[str, str] | None = None
+    problem: Problem | None = None
 
 
 class PeerInstance:
@@ -89,7 +96,7 @@ class PeerInstance:
     addresses. address: where it listens, opaque. layers: those that it has registered, if any. state: of the failure
     detector. is_replaced: it will serve nothing any more, though it may only be paused. has_ended: it is proven to
     write no more. answers_again: a process with its epoch has answered after its end. last_notice: the
-    "Leaving" or "Goodbye" that this rank has sent it. problem: why the two cannot talk, as failure cause and reason.
+    "Leaving" or "Goodbye" that this rank has sent it. problem: why the two cannot talk, if they cannot.
     """
 
     def __init__(self, name: str, listing: Listing) -> None:

@@ -13,7 +13,7 @@ from kvpoll.statemachine.agreement import BOOTSTRAPPING, FAILED, REPORTS, Report
 from kvpoll.statemachine.decisions import believes_in_attempts, illegal_fact_stops, renews_deadlines
 from kvpoll.statemachine.machine import IllegalFact, Room, RoomMachine
 from kvpoll.statemachine.ranks.client import Client, Entry, RankConfig
-from kvpoll.statemachine.ranks.host import Host, PeerInstance, engine_of, is_of
+from kvpoll.statemachine.ranks.host import Host, PeerInstance, Problem, engine_of, is_of
 from kvpoll.statemachine.ranks.peers import PeerTable
 from kvpoll.statemachine.ranks.uses import Uses
 
@@ -386,13 +386,13 @@ class Rank(ABC):
         for room in self.rooms_of(name, epoch):
             self.deliver("PeerSuspected", room.incarnation)
 
-    def refuse_peer(self, peer: PeerInstance, problem: tuple[str, str]) -> None:
+    def refuse_peer(self, peer: PeerInstance, problem: Problem) -> None:
         """This rank cannot talk to a peer: fail its requests with that cause and reason, now and from now on."""
         peer.problem = problem
         self.rerouted(peer.name)
         for room in self.rooms_of(peer.name, peer.epoch):
             if room.local.poll in LIVE:
-                self.fail(room.incarnation, *problem)
+                self.fail(room.incarnation, problem.cause, problem.reason)
 
     @abstractmethod
     def declare_dead(self, name: str, epoch: int) -> None:

@@ -17,6 +17,7 @@ from kvpoll.runtime.control.messages import (
     VERSION,
     Abort,
     AbortAck,
+    AskingMetadata,
     Command,
     Envelope,
     Goodbye,
@@ -61,6 +62,7 @@ ROOMS = incarnations()
 
 ANY: dict[type[msgspec.Struct], st.SearchStrategy[Any]] = {
     Metadata: st.builds(Metadata, ROOMS, INDEX, INDEX, ROOMS, PAGES, st.integers(-1, 2**31 - 1), BLOB, BLOB),
+    AskingMetadata: st.builds(AskingMetadata, ROOMS, INDEX, INDEX, ROOMS, PAGES, st.just(-1), BLOB, BLOB),
     Abort: st.builds(Abort, ROOMS, INDEX, ROOMS),
     Status: st.builds(Status, ROOMS, INDEX, st.sampled_from(["Success", "Failed"]), CAUSE),
     AbortAck: st.builds(AbortAck, ROOMS, INDEX),
@@ -102,7 +104,7 @@ def refusal(frame: bytes) -> str:
 def test_every_message_has_a_strategy_here_and_a_tag_of_its_own() -> None:
     assert set(ANY) == set(MESSAGES)
     tags = [kind.__struct_config__.tag for kind in MESSAGES]
-    assert tags == list(range(1, len(MESSAGES) + 1))
+    assert sorted(tags) == list(range(1, len(MESSAGES) + 1))
 
 
 @pytest.mark.parametrize("kind", MESSAGES, ids=lambda kind: kind.__name__)

@@ -113,6 +113,7 @@ def test_the_headline_ratios_are_those_of_the_benchmark_page() -> None:
 
 TAKES_A_CAUSE = {
     "abort", "give_up", "refuse", "move", "_fail", "_drop", "_reject", "cancel", "_cancel", "leg_answered", "Report",
+    "Problem",
 }  # fmt: skip
 """Functions whose last argument is a failure cause."""
 

@@ -61,6 +61,9 @@ class Wire:
     def is_refused(self, endpoint: str) -> bool:
         return True
 
+    def is_rejected(self, endpoint: str) -> bool:
+        return False
+
     def drop(self, reason: str, what: str) -> None: ...
     def flush(self) -> None: ...
     def wake(self) -> None: ...

@@ -78,7 +78,9 @@ class Soak:
         """Admit this many requests. The last of them are still in flight afterwards."""
         while count:
             until(lambda: self.collect() or len(self.live) < WINDOW, lambda: f"stuck: {self.live}")
-            count -= self.admit({next(self.rooms): self.draw.randint(1, 16) for _ in range(min(count, WINDOW - len(self.live)))})
+            count -= self.admit(
+                {next(self.rooms): self.draw.randint(1, 16) for _ in range(min(count, WINDOW - len(self.live)))}
+            )
 
     def strike(self, side, kind):
         """Admit one long request, and strike when it or another is being written."""
