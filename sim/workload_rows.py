@@ -66,11 +66,11 @@ def _opened(path: Path) -> Iterator[tuple[IO[str], str]]:
 
 
 def _lines(file: IO[str], path: Path) -> Iterator[tuple[int, str]]:
-    """The lines that are not blank, with their numbers."""
+    """The lines with their numbers, except blank ones, comments and Markdown fences. "#N/A" is a cell."""
     for number, line in enumerate(iter(lambda: file.readline(LINE_CHARACTERS_MAX), ""), 1):
         if len(line) == LINE_CHARACTERS_MAX:
             raise BadInput(f"{path}:{number}: the line is over {LINE_CHARACTERS_MAX >> 20} MiB; use one row a line")
-        if line.strip(" \t\n\x1a\xa0\ufeff"):
+        if line.strip(" \t\n\x1a\xa0\ufeff") and not line.startswith(("# ", "#\n", "```")):
             yield number, line.lstrip("\ufeff")
 
 
@@ -105,12 +105,11 @@ def _object(path: Path, number: int, value: Any) -> Row:
 
 def _json_lines(path: Path, lines: Iterator[tuple[int, str]]) -> Iterator[Row]:
     for number, line in lines:
-        if not line.lstrip().startswith("#"):
-            try:
-                value = json.loads(line.rstrip().removesuffix(","))
-            except (ValueError, RecursionError):
-                value = None
-            yield _object(path, number, value)
+        try:
+            value = json.loads(line.rstrip().removesuffix(","))
+        except (ValueError, RecursionError):
+            value = None
+        yield _object(path, number, value)
 
 
 def _json_array(path: Path, lines: Iterator[tuple[int, str]]) -> Iterator[Row]:
@@ -147,7 +146,7 @@ def _csv(path: Path, lines: Iterator[tuple[int, str]], separator: str) -> Iterat
         header = next(reader)
         names = [*map(normalized, header)]
         for cells in reader:
-            if cells == header or not any(map(str.strip, cells)) or cells[0].startswith("#"):
+            if cells == header or not any(map(str.strip, cells)):
                 continue  # concatenated files repeat their header
             if any(map(str.strip, cells[len(names) :])):
                 told = f"{len(cells)} cells for {len(names)} columns; quote the values that contain {separator!r}"
