@@ -32,7 +32,7 @@ from kvpoll.sim.run import Run
 from kvpoll.sim.scenario import find, load_scenario, names_available
 from kvpoll.sim.topology import TRANSPORTS
 from kvpoll.spec.invariants import INVARIANTS
-from kvpoll.spec.protocol import load
+from kvpoll.spec.protocol import Protocol, load
 from kvpoll.spec.trace import Requested, Stalled, Stepped, Surveyed
 
 STATES: Final = 4_000
@@ -125,12 +125,17 @@ def perform_all(
     return found
 
 
+def profile_digests(protocol: Protocol) -> dict[str, str]:
+    """The profiles of the matrix. Those with engine mechanisms are left out, because the explorer has none."""
+    return {name: each.digest for name, each in protocol.profiles.items() if not each.engine_changes}
+
+
 def make(folder: Path, names: Sequence[str], jobs: int) -> dict[str, Any]:
     """Everything, in so many processes. What is known is written down at once: who is stopped goes on there, as long as
     nothing has changed that could change it. Profiles that are equal are one.
     """
     protocol, path = load(), folder / "matrix.json"
-    digests = {name: protocol.profile(name).digest for name in protocol.profiles}
+    digests = profile_digests(protocol)
     matrix: dict[str, Any] = {"code": _code(), "spec": digests, "seconds": 0, "jobs": jobs, "left": 0, "found": []}
     former = json.loads(path.read_text(encoding="utf-8")) if path.exists() else {}
     if former.get("code") == matrix["code"]:

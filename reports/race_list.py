@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from kvpoll.sim.catalogue import Race, known_races, link, not_modelled
+from kvpoll.sim.catalogue import Race, known_races, link
 from kvpoll.sim.scenario import SCENARIOS, find
 from kvpoll.spec.protocol import load
 
@@ -18,7 +18,7 @@ END: Final = "<!-- End of the generated part. -->"
 
 
 def tables() -> str:
-    """All races, then the reports without a scenario, as Markdown."""
+    """All races as Markdown."""
     races = known_races(load())
     analogues = sum(bool(race.analogue) for race in races)
     lines = [
@@ -26,9 +26,6 @@ def tables() -> str:
         "*analogue* share only its symptom.",
         "", "| Report | Symptom | Cause | Violates | Command |", "|---|---|---|---|---|", *map(_row, races),
     ]  # fmt: skip
-    if missing := not_modelled():
-        lines += ["", "## Not modelled yet", "", "| Report | Symptom | What the simulator lacks |", "|---|---|---|"]
-        lines += [f"| {_linked(each['upstream'])} | {each['symptom']} | {each['needs']} |" for each in missing]
     return "\n".join(lines)
 
 

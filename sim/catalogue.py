@@ -1,18 +1,14 @@
-"""The catalogue of known races, read from their scenario files, and the reports that have no scenario."""
+"""The catalogue of known races, read from their scenario files."""
 
 from __future__ import annotations
 
-import tomllib
 from collections.abc import Sequence
-from pathlib import Path
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from kvpoll.sim.races import race_names
 from kvpoll.sim.scenario import Scenario, find, load_scenario
 from kvpoll.sim.symptoms import in_words
 from kvpoll.spec.protocol import Protocol
-
-WITHOUT_SCENARIO: Final = Path(__file__).with_name("races_without_scenario.toml")
 
 
 class Race(NamedTuple):
@@ -51,8 +47,3 @@ def _race(scenario: Scenario) -> Race:
     shown = dict.fromkeys(name for said in scenario.expectations for name in said.shows)
     cause = " ".join(scenario.story.split())
     return Race(scenario.name, scenario.upstream or "", scenario.title, cause, tuple(shown), scenario.analogue)
-
-
-def not_modelled() -> list[dict[str, str]]:
-    """Reports that belong to this protocol but have no scenario yet, each with upstream, symptom and needs."""
-    return list(tomllib.loads(WITHOUT_SCENARIO.read_text(encoding="utf-8")).get("not_modelled", ()))

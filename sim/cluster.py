@@ -24,18 +24,32 @@ class Cluster:
     def __init__(self, world: World) -> None:
         self.world = world
         self.topology = world.topology
-        self.transport = Transport(world, self.worker)
+        self.transport = self.make_transport()
         self.post = self.transport.post
         count = self.topology.prefill.count
         self.servers = [BootstrapServer(world, f"B{number}") for number in range(count)]
-        self.prefill = [PrefillEngine(world, number) for number in range(count)]
-        self.decode = [DecodeEngine(world, number) for number in range(self.topology.decode.count)]
+        self.prefill = [self.make_prefill(number) for number in range(count)]
+        self.decode = [self.make_decode(number) for number in range(self.topology.decode.count)]
         self._engines = {engine.name: engine for engine in self.engines()}
-        self.router = Router(world, Fleet(self))
+        self.router = self.make_router()
         self.leg_answered = self.router.leg_answered
         self._engine_of = {rank: self._engines[engine_of(rank)] for rank in self.topology.ranks}
         world.cluster = self
         world.network.on_restored = self._restored
+
+    # -- the parts, which ``sim/mechanisms`` replaces
+
+    def make_transport(self) -> Transport:
+        return Transport(self.world, self.worker)
+
+    def make_prefill(self, number: int) -> PrefillEngine:
+        return PrefillEngine(self.world, number)
+
+    def make_decode(self, number: int) -> DecodeEngine:
+        return DecodeEngine(self.world, number)
+
+    def make_router(self) -> Router:
+        return Router(self.world, Fleet(self))
 
     def engines(self) -> list[Engine]:
         """Prefill engines first."""

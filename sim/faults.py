@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from kvpoll.sim.transport import Transport, Write
 
 FORMS: Final[dict[str, type]] = {
-    "peer": str, "side": str, "stage": int, "count": int, "shift": int, "offset_s": complex,
+    "peer": str, "side": str, "stage": int, "count": int, "shift": int, "offset_s": complex, "message": str,
 }  # fmt: skip
 """Parameters that are something else than a number that is not negative."""
 
@@ -42,6 +42,9 @@ OF_ENGINES: Final = ("process_down", "replace_process", "drain")
 
 DRAIN_CHECK_S: Final = 0.05
 """How often a draining engine is checked for being done."""
+
+CONSULTED: Final = "consulted"
+"""The effect of a fault that does nothing by itself: a mechanism looks whether it is active (``sim/mechanisms``)."""
 
 FAULTS_PATH = Path(__file__).parent.parent / "spec" / "faults.toml"
 
@@ -92,6 +95,13 @@ def kinds() -> dict[str, Kind]:
     return found
 
 
+@functools.lru_cache(maxsize=1)
+def engine_kinds() -> dict[str, Kind]:
+    """The faults that only the optional mechanisms of the simulator can inject. None is ever drawn."""
+    entries = Source(FAULTS_PATH.with_name("engine_faults.toml")).data["fault"]
+    return {name: Kind(name, effect=CONSULTED, **entry) for name, entry in entries.items()}
+
+
 class Injector:
     """Carries out a fault schedule on a cluster."""
 
@@ -136,7 +146,7 @@ class Injector:
         severs = (whole,) if fault.kind.severs else ()
         world = self.world
         world.emit(FaultBegan(world.now, fault.target, fault.id, fault.kind.name, severs))
-        effect = EFFECTS[fault.kind.effect](self, fault)
+        effect = iter([None]) if fault.kind.effect == CONSULTED else EFFECTS[fault.kind.effect](self, fault)
         next(effect)
         self.active[fault.id] = (fault, effect)
         world.after(fault.for_s, self.end, fault)

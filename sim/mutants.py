@@ -2,9 +2,6 @@
 
 A mutant is one mistake in the code that ships: something of it, named by module and attribute, does something else.
 Each is caught by one simulated run, in which the code as it is breaks nothing. `kvpoll mutants` prints the table.
-
-L3 (no-cycle) is not judged yet: prefill holds no pages while it waits for decode's, so no mistake of this size can
-close a cycle. The catalogue says what the protocol would have to do first.
 """
 
 from __future__ import annotations
@@ -185,7 +182,7 @@ for_s = 199
 @functools.cache
 def scenario(name: str) -> Scenario:
     """One of the scenarios that come with kvpoll, or a small one of this file."""
-    if name in names_available():
+    if name in names_available() + names_available("field"):
         return load_scenario(find(name), load())
     timing = "" if "[timing]" in SMALL[name] else "[timing]\nhostile_s = 20\n"
     return parse_scenario(Source(f"{name}.toml", f'title = "{name}"\n{timing}{SMALL[name]}'), load(), name)
@@ -363,6 +360,8 @@ _ROWS: tuple[tuple[str, str, str, str, Callable[..., Any]], ...] = (
      RANKS + "rank.Rank._renew", renew_for_ever),
     ("L2", "the router does not cancel decode's leg", "prefill gives up while decode waits for memory",
      RANKS + "router.Router._cancel", cancel_prefill),
+    ("L3", "a request that was computed ahead of decode never gives way", "sglang-31473",
+     "sim.mechanisms.prefill.DetailedPrefill._yield", nothing),
     ("L4", "nobody registers again with a server that lost its memory", "the bootstrap server loses its memory",
      "sim.engines.watches_server", no),
     ("L5", "the reaper needs new work", "one request",

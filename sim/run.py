@@ -13,6 +13,7 @@ from typing import IO, Any
 from kvpoll.sim.cluster import Cluster
 from kvpoll.sim.collector import collecting_rarely
 from kvpoll.sim.faults import Fault, Injector
+from kvpoll.sim.mechanisms.cluster import DetailedCluster
 from kvpoll.sim.ordered import Missing, Order, OrderedWorld, asks_of
 from kvpoll.sim.scenario import Scenario, Timing
 from kvpoll.sim.workload import Arrival
@@ -123,8 +124,7 @@ class Run:
             stream.subscribe_all(self.collect.append)
         if self.listen is not None:
             self.listen(stream)
-        cluster = Cluster(world)
-        injector = Injector(cluster, self.schedule)
+        cluster, injector = self._cluster(world)
         interrupted = False
         try:
             if isinstance(world, OrderedWorld):
@@ -155,6 +155,21 @@ class Run:
             interrupted=interrupted,
             faults=injector.faults,
         )
+
+    def _cluster(self, world: World) -> tuple[Cluster, Injector]:
+        """The plain cluster, unless the run uses optional mechanisms. Raises BadInput if it cannot have them."""
+        scenario = self.scenario
+        if not scenario.mechanisms(self.profile, self.schedule):
+            cluster = Cluster(world)
+            return cluster, Injector(cluster, self.schedule)
+        if scenario.order:
+            scenario.require_plain(self.profile, "an `order`")
+        if problem := scenario.model.check(scenario.topology, self.profile):
+            used = scenario.mechanisms(self.profile, self.schedule)[0]
+            raise scenario.source.error(("topology",), f"cannot simulate {used} on this topology: {problem}")
+        detailed = DetailedCluster(world, scenario.model)
+        detailed.stage.injector = Injector(detailed, self.schedule)
+        return detailed, detailed.stage.injector
 
     @property
     def schedule(self) -> list[Fault]:

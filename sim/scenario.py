@@ -20,7 +20,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from kvpoll.compat.scenarios import upgraded
-from kvpoll.sim.faults import FOR_EVER_S, Fault, Kind, draw_fault, kinds
+from kvpoll.sim.faults import CONSULTED, FOR_EVER_S, Fault, Kind, draw_fault, engine_kinds, kinds
+from kvpoll.sim.mechanisms.model import Model
 from kvpoll.sim.ordered import is_known
 from kvpoll.sim.topology import CHOICES, TRANSPORTS, Topology
 from kvpoll.sim.triggers import check_trigger
@@ -29,7 +30,7 @@ from kvpoll.sim.workload_formats import TIME_UNITS, TOKENS_MAX
 from kvpoll.spec.defects import Defect
 from kvpoll.spec.protocol import REFERENCE, Profile, Protocol, labelled
 from kvpoll.spec.source import BadInput, Place, Source, nearest
-from kvpoll.spec.vocabulary import ROOM_MAX
+from kvpoll.spec.vocabulary import MESSAGES, ROOM_MAX
 from kvpoll.statemachine.mapping import Sizes
 from kvpoll.statemachine.ranks.engine import EngineShape
 
@@ -87,7 +88,7 @@ class Scenario:
     budget: how many faults of which kind may come, and TOTAL of all: every order of them is explored, one is drawn for
     a run. order: what happens, step by step (``sim/ordered.py``). analogue: how the scenario differs from its
     upstream report, if it shares only the symptom. has_moves: the file is a counterexample of release 324105f, whose
-    moves only that release's models could play.
+    moves only that release's models could play. model: optional behaviour of the engines.
     """
 
     title: str
@@ -109,6 +110,7 @@ class Scenario:
     order: tuple[str, ...] = ()
     has_moves: bool = False
     analogue: str = ""
+    model: Model = field(default_factory=Model)
 
     @property
     def digest(self) -> str:
@@ -129,6 +131,17 @@ class Scenario:
         is_plain = any(said.profile.name == name for said in self.expectations)
         return next((said.profile.name for said in self.expectations if said.label == name and not is_plain), name)
 
+    def mechanisms(self, profile: Profile, faults: Iterable[Fault]) -> list[str]:
+        """The optional mechanisms of a run with this profile and these faults, by the names that ask for them."""
+        decided = [f"{name}={profile[name]}" for name in profile.engine_changes]
+        return [*self.model.in_use, *decided, *(each.kind.name for each in faults if each.kind.effect == CONSULTED)]
+
+    def require_plain(self, profile: Profile, what: str) -> None:
+        """Raises BadInput if optional mechanisms are in use, which ``what`` does not have."""
+        if used := self.mechanisms(profile, self.faults):
+            told = f"{what} does not support {', '.join(dict.fromkeys(used))}"
+            raise self.source.error((), f"{told}; only timed simulation does, so use plain `kvpoll run`")
+
     def expectation(self, profile: str) -> Expectation | None:
         """What the file says of the profile of that name."""
         return next((said for said in self.expectations if said.profile.name == profile), None)
@@ -147,8 +160,8 @@ def find(name: str) -> Path:
 
 def names_available(kind: str = "") -> list[str]:
     """The scenarios that come with kvpoll: races, "small" ones of which every order can be explored, "engines",
-    incidents that can be staged on the servers of a real engine, "up", clusters to watch, or "field", the races of
-    public reports beyond those of the demo.
+    incidents that can be staged on the servers of a real engine, "up", clusters to watch, "field", the races of
+    public reports beyond those of the demo, or "production", large topologies for campaigns.
     """
     return sorted(path.stem for path in (SCENARIOS / kind).glob("*.toml"))
 
@@ -185,6 +198,7 @@ def parse_scenario(source: Source, protocol: Protocol, name: str) -> Scenario:
         upstream=data.get("upstream"),
         race=data.get("race"),
         analogue=data.get("analogue", ""),
+        model=_model(source),
         topology=topology,
         timing=Timing(**timing),
         workload=workload,
@@ -203,7 +217,7 @@ def parse_scenario(source: Source, protocol: Protocol, name: str) -> Scenario:
 KEYS: Final = {
     "title": str, "story": str, "upstream": str, "race": str, "profile": str, "seed": int, "topology": dict,
     "workload": dict, "timing": dict, "faults": dict, "order": list, "fault": tuple, "expect": tuple, "defect": dict,
-    "analogue": str,
+    "analogue": str, "model": dict,
 }  # fmt: skip
 FAULT: Final = {"kind": str, "target": str, "at_s": float, "for_s": float, "trigger": dict}
 EXPECTATION: Final = {
@@ -270,6 +284,12 @@ def _topology(source: Source) -> Topology:
     return topology
 
 
+def _model(source: Source) -> Model:
+    entry = source.data.get("model", {})
+    source.require_forms(("model",), entry, _scalars(Model))
+    return Model(**entry)
+
+
 def _require_above_0(source: Source, place: Place, entry: Mapping[str, Any], but: Collection[str]) -> None:
     for name, value in entry.items():
         if value == 0 and value is not False and name not in but:
@@ -296,7 +316,8 @@ def _shape(source: Source, side: str, entry: Mapping[str, Any]) -> EngineShape:
 
 def _fault(source: Source, index: int, entry: Mapping[str, Any], protocol: Protocol, topology: Topology) -> Fault:
     place: Place = ("fault", index)
-    kind = kinds()[_kind(source, place, entry, kinds(), "fault")]
+    known = kinds() | engine_kinds()
+    kind = known[_kind(source, place, entry, known, "fault")]
     needed = [name for name, default in kind.parameters.items() if default == "required"]
     source.require_forms(place, entry, FAULT | kind.forms, needed, f"fault {kind.name!r}")
     parameters = {name: entry.get(name, default) for name, default in kind.parameters.items()}
@@ -304,6 +325,8 @@ def _fault(source: Source, index: int, entry: Mapping[str, Any], protocol: Proto
         if parameters.get(name, 0) > limit:
             raise source.error((*place, name), f"{name} must be at most {limit}, got {parameters[name]!r}")
     source.require_known((*place, "side"), [parameters.get("side", SIDES[0])], SIDES, "side")
+    if not any(name.startswith(parameters.get("message", "")) for name in MESSAGES):
+        source.require_known((*place, "message"), [parameters["message"]], MESSAGES, "message")
     target, trigger = entry.get("target", "R"), entry.get("trigger")
     for name, node in (("peer", parameters.get("peer", "*")), ("target", target)):
         source.require_known((*place, name), [node], _nodes(topology), "node")
@@ -325,9 +348,17 @@ def _kind(source: Source, place: Place, entry: Mapping[str, Any], valid: Iterabl
 def _require_victim(source: Source, place: Place, kind: Kind, target: str) -> None:
     """A fault of servers, engines or writers needs one of them as its target."""
     wanted, what = VICTIMS.get(kind.draw.get("target", ""), (target[0], ""))
+    if kind.effect == CONSULTED:
+        wanted, what = SIDES_STRUCK.get(kind.name, ("PD*", "an engine or rank (P0, D0)"))
     if target[0] not in wanted:
         raise source.error((*place, "target"), f"fault {kind.name!r} needs {what} as its target, got {target!r}")
 
+
+SIDES_STRUCK: Final = {
+    "write_error": ("P*", "a prefill node (P0)"),
+    **dict.fromkeys(("rejection", "cache_eviction"), ("D*", "a decode node (D0)")),
+}
+"""The faults of engines that only one side can have."""
 
 VICTIMS: Final = {
     "server": ("B", "a bootstrap server (B0)"),

@@ -41,6 +41,7 @@ def document_of(run: Run) -> Document:
         "seed": seed,
         "order": list(scenario.order),
         "topology": _changed(scenario.topology),
+        "model": _changed(scenario.model),
         "workload": {"kind": "requests", "requests": list(map(_request, arrivals))},
         "timing": _changed(scenario.timing),
         "faults": dict(scenario.budget) if scenario.order else {},

@@ -32,7 +32,15 @@ REFERENCE: Final = "reference"
 Value = str | int | float
 
 _TOP: Final = dict.fromkeys(("poll", "action", "decision", "numbers", "limits", "bounds", "role"), dict)
-_PROFILE: Final = {"title": str, "upstream": str, "base": str, "defects": list, "without": dict, "numbers": dict}
+_PROFILE: Final = {
+    "title": str,
+    "upstream": str,
+    "base": str,
+    "defects": list,
+    "without": dict,
+    "numbers": dict,
+    "decisions": dict,
+}
 
 
 @dataclass(frozen=True)
@@ -60,6 +68,7 @@ class Profile:
 
     defects: those that are in it. chosen: decisions and numbers that are neither the reference's nor a defect's.
     values: all of them. roles: the tables that hold. without: defects of ``base`` that it lacks, and why.
+    engine: the reference's values of ``engine.toml``, which only the simulator reads.
     """
 
     name: str
@@ -71,6 +80,12 @@ class Profile:
     upstream: str = ""
     base: str = ""
     without: Mapping[str, str] = field(default_factory=dict)
+    engine: Mapping[str, Value] = field(default_factory=dict, repr=False)
+
+    @property
+    def engine_changes(self) -> list[str]:
+        """The decisions and numbers of ``engine.toml`` in which this profile differs from the reference."""
+        return [name for name, value in self.engine.items() if self.values[name] != value]
 
     def __getitem__(self, decision: str) -> Value:
         return self.values[decision]
@@ -124,7 +139,8 @@ class Profile:
             for role in self.roles.values()
             for key, cell in role.cells.items()
         ]
-        return hashlib.sha256(repr((sorted(rows), sorted(self.values.items()))).encode()).hexdigest()[:12]
+        values = [(name, value) for name, value in self.values.items() if self.engine.get(name) != value]
+        return hashlib.sha256(repr((sorted(rows), sorted(values))).encode()).hexdigest()[:12]
 
 
 @dataclass(frozen=True)
@@ -300,7 +316,7 @@ def labelled(name: str, changes: Iterable[str]) -> str:
 @functools.cache
 def load() -> Protocol:
     """The protocol that comes with kvpoll, with its defects and profiles."""
-    protocol = parse(Source(SPEC / "protocol.toml"))
+    protocol = _with_engine(parse(Source(SPEC / "protocol.toml")), Source(SPEC / "engine.toml"))
     files = sorted(SHIPPED.glob("*.toml"))
     protocol = protocol.with_defects(protocol.read_defect(Source(file)) for file in files)
     return with_profiles(protocol, Source(SPEC / "profiles.toml"))
@@ -316,8 +332,7 @@ def parse(source: Source) -> Protocol:
     decisions = {name: _decision(source, ("decision", name)) for name in data["decision"]}
     numbers = {name: _number(source, ("numbers", name)) for name in data["numbers"]}
     roles = {name: read_role(source, name, actions) for name in data["role"]}
-    values: dict[str, Value] = {name: next(iter(decision.answers)) for name, decision in decisions.items()}
-    values |= {name: number.value for name, number in numbers.items()}
+    values = _first_answers(decisions, numbers)
     reference = Profile(
         REFERENCE,
         "the protocol with no defects: every invariant holds under every modelled fault",
@@ -336,6 +351,22 @@ def parse(source: Source) -> Protocol:
     with source.blames(("limits",)):
         protocol.sound(reference)
     return protocol
+
+
+def _with_engine(protocol: Protocol, source: Source) -> Protocol:
+    """The protocol with the decisions and numbers of the simulated engines."""
+    decisions = {name: _decision(source, ("decision", name)) for name in source.data["decision"]}
+    numbers = {name: _number(source, ("numbers", name)) for name in source.data["numbers"]}
+    engine, reference = _first_answers(decisions, numbers), protocol.profiles[REFERENCE]
+    reference = dataclasses.replace(reference, values={**reference.values, **engine}, engine=engine)
+    decisions, numbers = {**protocol.decisions, **decisions}, {**protocol.numbers, **numbers}
+    return dataclasses.replace(protocol, decisions=decisions, numbers=numbers, profiles={REFERENCE: reference})
+
+
+def _first_answers(decisions: Mapping[str, Decision], numbers: Mapping[str, Number]) -> dict[str, Value]:
+    """The reference's values."""
+    values: dict[str, Value] = {name: next(iter(decision.answers)) for name, decision in decisions.items()}
+    return values | {name: number.value for name, number in numbers.items()}
 
 
 def _decision(source: Source, place: Place) -> Decision:
@@ -361,7 +392,9 @@ def with_profiles(protocol: Protocol, source: Source) -> Protocol:
         kept = [defect for defect in base.defects if defect.name not in without]
         with source.blames(place):
             start = protocol.profiles[REFERENCE].with_defects(kept).with_values(base.chosen) if without else base
-            profile = protocol.sound(protocol.changed(start, entry.get("defects", ()), entry.get("numbers")))
+            profile = protocol.sound(
+                protocol.changed(start, entry.get("defects", ()), entry.get("decisions", {}) | entry.get("numbers", {}))
+            )
         about = {"title": entry["title"], "upstream": entry.get("upstream", ""), "base": base.name, "without": without}
         profile = dataclasses.replace(profile, name=name, **about)
         protocol = dataclasses.replace(protocol, profiles={**protocol.profiles, name: profile})

@@ -317,6 +317,14 @@ class Stalled(Event, frozen=True):
     on: str
 
 
+class Waited(Event, frozen=True):
+    """A request waits on ``node`` for a resource, until one of ``holders`` moves on. No holders: the wait is over."""
+
+    pair: Pair
+    resource: str
+    holders: tuple[Pair, ...]
+
+
 class GivenUp(Event, frozen=True):
     """Somebody outside gave the request up: its client left, or one side was told to abort it."""
 

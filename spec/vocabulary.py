@@ -34,6 +34,7 @@ ROOMLESS_CAUSES: Final[frozenset[str]] = frozenset(
 MESSAGES: Final = (
     "Request", "Cancel", "FirstToken", "Error", "Metadata", "Abort", "AbortAck", "Status Success", "Status Failed",
     "Drain", "KeepAlive", "KeepAliveAck", "Leaving", "Goodbye", "StageStatus", "Step", "Agreed",
+    "Heartbeat", "HeartbeatAck", "Release",
     "WriteRequest", "WriteGrant",
 )  # fmt: skip
 """Control messages as traces name them."""

@@ -10,7 +10,7 @@ import typing
 from collections.abc import Callable, Hashable
 from typing import Final
 
-from kvpoll.spec.protocol import Profile, Protocol
+from kvpoll.spec.protocol import REFERENCE, Profile, Protocol
 from kvpoll.spec.source import BadInput, nearest
 from kvpoll.spec.vocabulary import ROOMLESS_CAUSES
 
@@ -33,6 +33,8 @@ def check(protocol: Protocol) -> None:
             answers = protocol.decisions[name].answers
             raise BadInput(f"{protocol.decisions[name].place}: lacks the answer {answer!r}{nearest(answer, answers)}")
     for name, decision in protocol.decisions.items():
+        if name in protocol.profiles[REFERENCE].engine:  # the simulator's mechanisms carry these out
+            continue
         unknown = [answer for answer in decision.answers if answer not in KNOWN.get(name, ())]
         if len(unknown) > 1:  # one answer may be what is left
             raise BadInput(f"{decision.place}: no code carries out {name} = {unknown[-1]!r}")

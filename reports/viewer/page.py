@@ -34,6 +34,9 @@ from kvpoll.spec.trace import Pair
 ASSETS: Final = Path(__file__).parent
 SCRIPTS: Final = ("model.js", "lanes.js", "detail.js", "pane.js", "main.js")
 
+NAMED: Final = re.compile(r"room (\d+) \(attempt (\d+)\)")
+"""How the text of a violation names a request."""
+
 FAULTS: Final = (trace.FaultBegan, trace.FaultEnded, trace.NodeStopped, trace.Healed)
 TROUBLE: Final = (trace.IllegalFactRaised, trace.LoopStopped, trace.Lost, trace.GivenUp)
 ROUTINE: Final = (
@@ -75,7 +78,7 @@ class Shown:
     def named(self, text: str) -> str:
         """The text with request names in place of "room 7 (attempt 0)", as on the rest of the page."""
         names = self.timeline.names
-        return re.sub(r"room (\d+) \(attempt (\d+)\)", lambda at: names.get((int(at[1]), int(at[2])), at[0]), text)
+        return NAMED.sub(lambda at: names.get((int(at[1]), int(at[2])), at[0]), text)
 
 
 def html(
@@ -171,7 +174,7 @@ def _run(shown: Shown) -> dict[str, Any]:
 
 
 def _requests(timeline: Timeline, request: Mapping[Pair | None, int]) -> list[list[Any]]:
-    """[name, room, attempt, related requests]. Requests are related by a room, or by a write into the other's pages.
+    """[name, room, attempt, related requests]. Requests are related by a room, a page or a violation.
 
     The room is text, because JavaScript's numbers have only 53 bits.
     """
@@ -182,6 +185,10 @@ def _requests(timeline: Timeline, request: Mapping[Pair | None, int]) -> list[li
     for link, owner in timeline.trespasses:
         related[owner].append(link.pair)
         related[link.pair].append(owner)
+    for event in timeline.events:
+        if isinstance(event, trace.Violated):
+            named = ((int(room), int(attempt)) for room, attempt in NAMED.findall(event.text))
+            related[event.pair] += [pair for pair in named if pair != event.pair and pair in request]
     found = []
     for pair, name in timeline.names.items():
         attempts = [other for other in rooms[pair[0]] if abs(other[1] - pair[1]) == 1]

@@ -7,6 +7,7 @@ from itertools import groupby
 from typing import Any, Final
 
 from kvpoll.spec import trace
+from kvpoll.spec.invariants.monitor import said
 
 RANGES_MAX: Final = 8
 
@@ -70,6 +71,9 @@ def label(event: Any) -> str:
             return "write completes" if event.ok else "write fails"
         case trace.Queued():
             return f"queued in {event.entered}" if event.entered else f"leaves {event.left}"
+        case trace.Waited():
+            holders = ", ".join(map(said, event.holders[:RANGES_MAX]))
+            return f"waits for {event.resource}; depends on {holders}" if holders else "stops waiting"
         case trace.Resulted():
             return "client gets its answer" if event.ok else f"client gets an error: {event.cause}"
         case trace.HealthReported():

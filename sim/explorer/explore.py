@@ -83,6 +83,7 @@ def explore(
     reductions: frozenset[str] = ALL,
 ) -> Explored:
     """Try every order. ``progress`` may set ``search.stop``. Raises BadInput for what cannot be explored."""
+    scenario.require_plain(profile, "the explorer")
     if scenario.requests is None:
         told = 'only requests that are listed one by one can be explored: write kind = "requests"'
         raise scenario.source.error(("workload", "kind"), told)

@@ -184,7 +184,11 @@ class DecodeScheduler(Scheduler):
             self.host.mark(self.node, "allocation_failed")
             self.rank.abort(job.own.pair, "allocation_failed")
         else:
-            self.rank.publish(job.own.pair, pages)
+            self.publish(job, pages)
+
+    def publish(self, job: Job, pages: tuple[int, ...]) -> None:
+        """Hand the pages of a whole prompt to the rank."""
+        self.rank.publish(job.own.pair, pages)
 
     def _drop(self, job: Job, cause: str) -> None:
         self._move(job, "DropAgreed")

@@ -384,7 +384,7 @@ class PrefillScheduler(Scheduler):
         pages = job.pages[first : -(-job.computed // page_tokens)]
         self.compute(job, first, pages)
         if pages and not self.engine.prefill_first:
-            self.rank.send(job.own.pair, pages, work.last)
+            self.send(job, first, pages, work.last)
         if work.last:
             self._move(job, "ForwardFinished")
         if work.last and self.engine.prefill_first:
@@ -396,4 +396,8 @@ class PrefillScheduler(Scheduler):
     def _send_prompt(self, job: Job) -> None:
         """With prefill first: send all pages once they are computed and decode has published, whichever is later."""
         if job.state.state == "Inflight" and job.pages and self.rank.poll(job.entry) == "WaitingForInput":
-            self.rank.send(job.own.pair, job.pages, True)
+            self.send(job, 0, job.pages, True)
+
+    def send(self, job: Job, first: int, pages: tuple[int, ...], last: bool) -> None:
+        """Hand computed pages to the rank. They are the prompt's from page ``first`` on."""
+        self.rank.send(job.own.pair, pages, last)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final, Literal
 
+from kvpoll.spec.invariants.cycles import NoCycle
 from kvpoll.spec.invariants.leak import BoundedMaps, QuiesceZero, RetryBudget
 from kvpoll.spec.invariants.liveness import BoundedEnd, HonestTimer, NonBlocking, ReaperFree, Recover, Served
 from kvpoll.spec.invariants.memory import CompleteSuccess, Conservation, PageLifetime, ProducerReady
@@ -22,8 +23,8 @@ Klass = Literal["safety", "liveness", "leak", "observability"]
 class Invariant:
     """One thing that must hold.
 
-    monitor: the class that judges it. waits_for: where there is none, what the protocol would have to do
-    before the invariant could break; else None. origin: the file that defines a user's own invariant.
+    monitor: the class that judges it. waits_for: what a run must have for the invariant to be checked, if
+    not every run has it; else None. origin: the file that defines a user's own invariant.
     """
 
     id: str
@@ -66,10 +67,10 @@ INVARIANTS: Final[dict[str, Invariant]] = {
             "Every admitted request ends on every rank, and for its client, within a stated bound."),
         Invariant("L2", "propagate", "liveness", Propagate,
             "If one side fails and the link is up, the other side ends promptly, not at its own timeout."),
-        Invariant("L3", "no-cycle", "liveness", None,
+        Invariant("L3", "no-cycle", "liveness", NoCycle,
             "No cycle of waits for pages, slots, credits or messages is broken only by a long timer.",
-            "optimistic prefill: a prefill that holds pages before decode has admitted the request; without "
-            "it prefill never holds pages while it waits for decode memory, so no cycle can close"),
+            "optimistic prefill or another engine mechanism; the plain schedulers never hold pages on one side while "
+            "they wait for pages on the other, so they trace no waits"),
         Invariant("L4", "recover", "liveness", Recover,
             "After faults have stopped and restarts are done, new requests succeed within a bound."),
         Invariant("L5", "reaper-free", "liveness", ReaperFree,

@@ -45,7 +45,8 @@ def _touched(write: trace.WritePosted, node: str, pool: str) -> tuple[int, ...]:
 
 class PageLifetime(Monitor):
     """S1. On Reserved(node, pool, pages): none of them is the source or target of a WritePosted that has no
-    WriteSettled. On WriteLanded: none of its pages is reserved by a pair other than the write's own.
+    WriteSettled. On WriteLanded: none of its pages is reserved by a pair other than the write's own. On WritePosted:
+    its first source page has not gone to another room.
 
     Targets are the ``kv`` pages (and the ``aux`` row) of ``target``, sources the ``kv`` pages of ``node``.
     The violation carries the pair of the event that breaks it: the new owner, or the write that landed late.
@@ -98,6 +99,20 @@ class PageLifetime(Monitor):
         if is_fenced or event.incarnation.epoch <= self._ended.get(event.target, -1):
             event = event._replace(target_pages=(), row=None)
         self._writes[event.write] = event
+        if event.source_pages:
+            self._judge_source(event)
+
+    def _judge_source(self, event: trace.WritePosted) -> None:
+        """Only room numbers are compared, because the two sides may count attempts differently."""
+        owners, room, page = self._owners.get((event.node, "kv"), {}), event.incarnation.room, event.source_pages[0]
+        if page in owners.get(event.incarnation[:2], ()):
+            return
+        holders = [pair for pair, pages in owners.items() if page in pages]
+        if holders and all(pair[0] != room for pair in holders):
+            text = (
+                f"write {event.write} for {said(event.incarnation.pair)} reads page {page}, now of {said(holders[0])}"
+            )
+            self.violate(event.t, event.node, event.incarnation.pair, text)
 
     def on_write_landed(self, event: trace.WriteLanded) -> None:
         """Whoever got one of the pages after the write's own pair owns it now."""

@@ -21,7 +21,7 @@ import kvpoll
 from kvpoll.cli import main
 from kvpoll.commands import demo
 from kvpoll.commands.verdict import percentile
-from kvpoll.sim.faults import kinds
+from kvpoll.sim.faults import engine_kinds, kinds
 from kvpoll.sim.scenario import find
 from kvpoll.spec.invariants import INVARIANTS
 from kvpoll.spec.trace import read_trace
@@ -156,7 +156,7 @@ def test_list_names_everything(tell: Any) -> None:
     assert told.last == "kvpoll list --profile reference"
     found = tell("list", "--json").object
     assert [entry["id"] for entry in found["invariants"]] == list(INVARIANTS)
-    assert [entry["kind"] for entry in found["faults"]] == list(kinds())
+    assert [entry["kind"] for entry in found["faults"]] == [*kinds(), *engine_kinds()]
     made_for = {entry["name"]: entry["for"] for entry in found["scenarios"]}
     assert (made_for["main"], made_for["storm"]) == ("run", "run --engine")
     assert made_for["one-room-small"] == "explore", "the help of `explore` sends people here"
@@ -236,7 +236,7 @@ def test_run_shows_each_violation_and_exits_with_1(tell: Any) -> None:
     assert told.status == 1
     assert "breaks: 7 invariants" in told.out
     assert "D0: SetupFinished moved the room from Failed back to WaitingForInput" in told.out
-    assert told.out.splitlines()[-2] == "exactly as sglang-24772 expects"
+    assert told.out.splitlines()[-3] == "exactly as sglang-24772 expects"
 
 
 def test_a_label_or_its_changes_name_the_same_run(tell: Any) -> None:

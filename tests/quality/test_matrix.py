@@ -17,7 +17,7 @@ COMMITTED = json.loads(Path(matrix.__file__).with_name("matrix.json").read_text(
 
 def test_the_matrix_is_of_these_tables_and_the_reference_breaks_in_no_cell() -> None:
     protocol = load()
-    assert COMMITTED["spec"] == {name: protocol.profile(name).digest for name in protocol.profiles}, "run make matrix"
+    assert COMMITTED["spec"] == matrix.profile_digests(protocol), "run make matrix"
     of_reference = [each for each in COMMITTED["found"] if each["profile"] == "reference" and not each["transport"]]
     assert len(of_reference) > 10 and not any(each["broken"] for each in of_reference)
     assert not [each for each in COMMITTED["found"] if each.get("not_played")], "every counterexample replays"
@@ -35,6 +35,7 @@ def test_every_invariant_that_a_defect_is_said_to_break_is_broken_where_it_is() 
     protocol = load()
     for defect in protocol.defects.values():
         having = {profile.name for profile in protocol.profiles.values() if defect in profile.defects}
+        having &= COMMITTED["spec"].keys()
         broken = {name for each in COMMITTED["found"] if each["profile"] in having for name in each["broken"]}
         assert not having or set(defect.breaks) <= broken, defect.name
 

@@ -29,4 +29,4 @@ def test_a_mutant_is_caught(mutant: Mutant, table: list[str]) -> None:
 
 def test_every_invariant_that_is_judged_has_a_mutant() -> None:
     judged = {invariant.id for invariant in INVARIANTS.values() if invariant.monitor is not None}
-    assert {mutant.invariant for mutant in MUTANTS} == judged == INVARIANTS.keys() - {"L3"}
+    assert {mutant.invariant for mutant in MUTANTS} == judged == INVARIANTS.keys()

@@ -8,8 +8,8 @@ from typing import Any, Final
 
 from kvpoll.commands.options import add_changes, add_profile
 from kvpoll.commands.screen import HOLDS, Screen
-from kvpoll.sim.catalogue import known_races, link, not_modelled
-from kvpoll.sim.faults import kinds
+from kvpoll.sim.catalogue import known_races, link
+from kvpoll.sim.faults import engine_kinds, kinds
 from kvpoll.sim.plan import chosen_profile
 from kvpoll.sim.races import FIELD
 from kvpoll.sim.scenario import find, load_scenario, names_available
@@ -20,13 +20,20 @@ from kvpoll.spec.source import BadInput, nearest
 
 SECTIONS: Final = ("scenarios", "profiles", "defects", "decisions", "numbers", "invariants", "faults")
 
-MADE_FOR: Final = {"": "run", "small": "explore", "engines": "run --engine", "up": "up", FIELD: "reproduce"}
+MADE_FOR: Final = {
+    "": "run",
+    "small": "explore",
+    "engines": "run --engine",
+    "up": "up",
+    FIELD: "reproduce",
+    "production": "run --swarm",
+}
 """Kinds of scenarios, and what takes them first of all."""
 
 
 HEADINGS: Final = {
     "for": "subcommand", "says": "description", "asks": "question", "answers": "choices",
-    "waits for": "not checked until the protocol has",
+    "waits for": "checked only with",
 }  # fmt: skip
 """JSON key -> column heading, where they differ."""
 
@@ -68,22 +75,18 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
 
 
 def _races(words: list[str], as_json: bool, screen: Screen) -> int:
-    """Print the known races that match all words, and the matching reports that have no scenario."""
+    """Print the known races that match all words."""
     races = known_races(load())
     found = [race for race in races if race.matches(words)]
-    texts = ((each, " ".join(each.values()).casefold()) for each in not_modelled())
-    missing = [each for each, text in texts if all(word.casefold() in text for word in words)]
     if as_json:
         entries = [{**race._asdict(), "link": link(race.upstream), "command": race.command} for race in found]
-        screen.json({"races": entries, "not_modelled": missing})
+        screen.json({"races": entries})
         return HOLDS
     for race in found:
         screen.wrap(f"{race.name}: {race.symptom} ({', '.join(race.invariants)})", 0, 4, "bold")
         if words:
             screen.wrap(race.cause + (f" An analogue: {race.analogue}." if race.analogue else ""), 4, 4)
             screen.say(f"    {link(race.upstream)}\n    {race.command}\n")
-    for each in missing:
-        screen.wrap(f"not modelled yet: {each['symptom']} ({link(each['upstream'])})", 0, 4)
     if words:
         screen.say(f"{len(found)} of {len(races)} races match {shlex.join(words)}")
     else:
@@ -137,5 +140,5 @@ def entries(section: str, protocol: Protocol, profile: Profile) -> list[dict[str
     return [
         {"kind": kind.name, "what it does": kind.says,
          "parameters": [f"{name}={value}" for name, value in kind.parameters.items()]}
-        for kind in kinds().values()
+        for kind in (kinds() | engine_kinds()).values()
     ]  # fmt: skip

@@ -95,6 +95,7 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
     if arguments.engine is not None:
         from kvpoll.commands import engine
 
+        prepared.scenario.require_plain(prepared.profile, "--engine")
         return engine.act(prepared, arguments, screen)
     record = None if arguments.record is None else Path(arguments.record)
     if arguments.real:

@@ -256,6 +256,7 @@ class Staging(Run):
     def require_stageable(self) -> None:
         """Can this be staged at all? Raises BadInput."""
         source, faults = self.scenario.source, self.schedule
+        self.scenario.require_plain(self.profile, "a run on real processes")
         if self.speed > SPEED_MAX:
             raise BadInput(
                 f"--speed {self.speed:g}: must be at most {SPEED_MAX:g}; above that, normal delays look like timeouts"

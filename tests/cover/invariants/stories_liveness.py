@@ -1,10 +1,11 @@
-"""Everything ends in time: L1, L2, L4 to L8."""
+"""Everything ends in time: L1 to L8."""
 
 from __future__ import annotations
 
 from typing import Any
 
 from invariant_traces import (
+    BOUNDS,
     A,
     B,
     Story,
@@ -192,6 +193,21 @@ STORIES: dict[str, list[Story]] = {
             [addressed(1), stopped(2, "D0"), opened(3, "D0"),
              timed_out(9, "D0", A, "Bootstrapping", "waiting")],
             [("L7", 9, "D0", A)]),
+    ],
+    "L3": [
+        Story("each holds on one side what the other needs",
+            [trace.Waited(0, "P0", B, "KV pages", (A,)), trace.Waited(1, "D0", A, "KV pages", (B,)), end(50)],
+            [("L3", 1 + BOUNDS.propagate_s, "D0", A)]),
+        Story("one of them gives way in time",
+            [trace.Waited(0, "P0", B, "KV pages", (A,)), trace.Waited(1, "D0", A, "KV pages", (B,)),
+             trace.Waited(1.5, "P0", B, "KV pages", ()), end(50)],
+            []),
+        Story("a third holder is not waiting, and will free its pages",
+            [trace.Waited(0, "P0", B, "KV pages", (A, (99, 0))), trace.Waited(1, "D0", A, "KV pages", (B,)), end(50)],
+            []),
+        Story("the waits of a stopped node are over",
+            [trace.Waited(0, "P0", B, "KV pages", (A,)), stopped(0.5, "P0"), trace.Waited(1, "D0", A, "KV pages", (B,)), end(50)],
+            []),
     ],
     "L8": [
         Story("a request is refused though it was routed well (sglang 29725)",

@@ -106,6 +106,13 @@ STORIES: dict[str, list[Story]] = {
         Story("somebody releases the pages of another while a write is out on them",
             [*WRITING, released(2, "D0", B, 11, free=9), reserved(3, "D0", B, 11)],
             [("S1", 3, "D0", B), ("S8", 2, "D0", B)]),
+        Story("a write is posted from a page that has gone to another request",
+            [reserved(0, "P0", B, 5), trace.WritePosted(1, "P0", 1, incarnation(A), "D0", 0, True, (5,), (9,), None)],
+            [("S1", 1, "P0", A)]),
+        Story("a write is posted from a page that two requests share as a prefix",
+            [reserved(0, "P0", B, 5), reserved(0, "P0", A, 5),
+             trace.WritePosted(1, "P0", 1, incarnation(A), "D0", 0, True, (5,), (9,), None)],
+            []),
     ],
     "S5": [
         Story("a page of another request",

@@ -25,13 +25,12 @@ def test_all_ids_and_classes() -> None:
 
 
 def test_values_are_complete() -> None:
-    """Names are unique, sentences are sentences, monitors know their id, and only L3 has none."""
+    """Names are unique, sentences are sentences, and monitors know their id."""
     assert len({invariant.name for invariant in INVARIANTS.values()}) == 25
     for invariant in INVARIANTS.values():
         assert invariant.sentence.endswith(".")
-        assert (invariant.monitor is None) == (invariant.waits_for is not None) == (invariant.id == "L3")
-        if invariant.monitor is not None:
-            assert invariant.monitor.invariant == invariant.id
-            assert (invariant.monitor.__doc__ or "").startswith(f"{invariant.id}. ")
+        assert invariant.monitor is not None and (invariant.waits_for is not None) == (invariant.id == "L3")
+        assert invariant.monitor.invariant == invariant.id
+        assert (invariant.monitor.__doc__ or "").startswith(f"{invariant.id}. ")
     with pytest.raises(FrozenInstanceError):
         INVARIANTS["S1"].name = "other"  # type: ignore[misc]

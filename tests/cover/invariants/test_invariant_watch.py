@@ -27,11 +27,9 @@ def test_watch_subscribes_only_to_what_it_needs() -> None:
     assert list(watch.monitors) == ["S10"]
 
 
-def test_watch_of_everything_has_24_monitors() -> None:
-    """L3 waits for a protocol that could break it."""
+def test_watch_of_everything_has_a_monitor_for_each_invariant() -> None:
     _, watch, _ = emitter()
-    assert list(watch.monitors) == [ident for ident in INVARIANTS if ident != "L3"]
-    assert not emitter(["L3"])[1].monitors
+    assert list(watch.monitors) == list(INVARIANTS)
 
 
 @pytest.mark.parametrize(

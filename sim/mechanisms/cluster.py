@@ -1,0 +1,73 @@
+"""Builds the cluster of a run that uses optional mechanisms."""
+
+from __future__ import annotations
+
+from kvpoll.sim.cluster import Cluster, Fleet
+from kvpoll.sim.engines import DecodeEngine, PrefillEngine
+from kvpoll.sim.mechanisms.decode import DetailedDecode
+from kvpoll.sim.mechanisms.model import Model
+from kvpoll.sim.mechanisms.network import FallibleNetwork
+from kvpoll.sim.mechanisms.prefill import DetailedPrefill
+from kvpoll.sim.mechanisms.pull import Holder, Offers, Reader
+from kvpoll.sim.mechanisms.router import RetryingRouter
+from kvpoll.sim.mechanisms.stage import Stage
+from kvpoll.sim.mechanisms.transport import DetailedTransport
+from kvpoll.sim.schedulers.lockstep import Group
+from kvpoll.sim.schedulers.worker import Worker
+from kvpoll.sim.world import World
+
+
+class DetailedCluster(Cluster):
+    """A cluster whose network, transport, router and schedulers have the optional mechanisms."""
+
+    transport: DetailedTransport
+    router: RetryingRouter
+
+    def __init__(self, world: World, model: Model) -> None:
+        self.stage = Stage(world, model)
+        self.pulls = self.stage.chooses("transfer", "pull")
+        self.offers: Offers = {}
+        world.network = FallibleNetwork(self.stage)
+        super().__init__(world)
+
+    def make_transport(self) -> DetailedTransport:
+        return DetailedTransport(self.stage, self.worker)
+
+    def make_prefill(self, number: int) -> PrefillEngine:
+        return _Prefill(self, number)
+
+    def make_decode(self, number: int) -> DecodeEngine:
+        return _Decode(self, number)
+
+    def make_router(self) -> RetryingRouter:
+        fleet = Fleet(self)
+        fleet.prefill_first |= self.pulls
+        return RetryingRouter(self.stage, fleet)
+
+
+class _Prefill(PrefillEngine):
+    def __init__(self, cluster: DetailedCluster, number: int) -> None:
+        super().__init__(cluster.world, number)
+        self.cluster = cluster
+        self.prefill_first |= cluster.stage.model.optimistic_prefill  # it computes ahead, whatever the router does
+
+    def make_worker(self, group: Group, node: str, cp: int, tp: int) -> Worker:
+        cluster = self.cluster
+        if cluster.pulls:
+            return Holder(cluster.stage, cluster.offers, self, group, node)
+        return DetailedPrefill(cluster.stage, self, group, node, tp, cp)
+
+
+class _Decode(DecodeEngine):
+    def __init__(self, cluster: DetailedCluster, number: int) -> None:
+        super().__init__(cluster.world, number)
+        self.cluster = cluster
+
+    def make_worker(self, group: Group, node: str, cp: int, tp: int) -> Worker:
+        cluster = self.cluster
+        if not cluster.pulls:
+            return DetailedDecode(cluster.stage, cluster.router, cluster.transport, self, group, node)
+        reader, leader = Reader(cluster.stage, cluster.offers, cluster.transport, self, group, node), group.own[0]
+        if isinstance(first := self.workers.get(leader), Reader):
+            first.replica.append(reader)
+        return reader

@@ -1,0 +1,129 @@
+"""The simulator's optional mechanisms, beyond the races that use them (test_field_races.py)."""
+
+import re
+from dataclasses import fields, replace
+from pathlib import Path
+
+import pytest
+
+from kvpoll import sim
+from kvpoll.cli import main
+from kvpoll.sim.faults import engine_kinds
+from kvpoll.sim.mechanisms.model import Model
+from kvpoll.spec.protocol import load
+from kvpoll.spec.source import BadInput
+
+TRAFFIC = {
+    "title": "traffic on small pools",
+    "workload": {"kind": "poisson", "rate_per_s": 3, "input_tokens": 4000, "output_tokens": 32},
+    "timing": {"hostile_s": 8},
+    "topology": {"chunk_tokens": 1536, "prefill": {"kv_pages": 16}, "decode": {"kv_pages": 16}},
+}
+
+
+def request(at_s, output_tokens=16):
+    return {"at_s": at_s, "input_tokens": 4000, "output_tokens": output_tokens}
+
+
+def broken(scenario, **options):
+    return {each.invariant for each in sim.run(scenario, **options).violations}
+
+
+@pytest.mark.parametrize(
+    ("model", "mark"),
+    [
+        ({"optimistic_prefill": True}, "computed_ahead"),
+        ({"optimistic_prefill": True, "chunked_reservation": True}, "chunk_reserved"),
+        ({"cached_tokens": 2048}, "prefix_hit"),
+        ({"cache_groups": 3}, "write_in_components"),
+        ({"staging_slots": 2}, "staged"),
+        ({"async_steps": True}, "step_in_flight"),
+    ],
+)
+def test_the_reference_holds_with_a_feature_under_random_faults(model, mark):
+    results = [sim.run({**TRAFFIC, "model": model}, seed=seed, faults="swarm") for seed in range(4)]
+    assert [result.violations for result in results] == [()] * 4
+    assert any(result.outcome.marks.get(mark) for result in results)
+
+
+@pytest.mark.parametrize("name", sim.names_available("production"))
+def test_the_reference_holds_on_a_production_topology_under_random_faults(name):
+    result = sim.run(name, faults="swarm")
+    assert result.violations == () and result.outcome.faults and result.outcome.succeeded > 4
+
+
+@pytest.mark.parametrize(
+    ("reaper", "is_overdue"), [("scans_all", False), ("stops_at_live", True), ("on_traffic", True)]
+)
+def test_only_a_reaper_that_scans_all_leases_frees_one_behind_a_live_one(reaper, is_overdue):
+    """r1 waits for decode's memory to the end and is renewed; r2 is rejected in silence, so its lease expires."""
+    scenario = {
+        "title": "an expired lease behind a live one",
+        "workload": {"kind": "requests", "requests": [request(1.0, 100_000), request(2.0), request(3.0)]},
+        "topology": {"decode": {"kv_pages": 8}},
+        "timing": {"probes": 0, "quiet_s": 60},
+        "fault": [{"kind": "rejection", "target": "D0", "at_s": 2.5}],
+    }
+    values = {"lease_reaper": reaper, "rejection_notice": "none"}
+    assert ("L5" in broken(scenario, profile="vllm-0.32", values=values)) == is_overdue
+
+
+def test_vllm_reads_recycled_blocks_when_heartbeats_stop_for_longer_than_the_lease():
+    scenario = {
+        "title": "a partition while a request waits",
+        "workload": {"kind": "requests", "requests": [request(1.0, 1600), request(2.0), request(3.0)]},
+        "topology": {"prefill": {"kv_pages": 8}, "decode": {"kv_pages": 8}},
+        "timing": {"hostile_s": 60},
+        "fault": [{"kind": "partition", "target": "P0", "peer": "D0", "at_s": 4.0, "for_s": 35.0}],
+    }
+    assert broken(scenario, profile="vllm-0.32") == {"S1", "S5"}
+    assert broken(scenario, values={"transfer": "pull"}) == set()
+
+
+@pytest.mark.parametrize(
+    ("words", "error"),
+    [
+        (["explore", "sglang-31473"], "the explorer does not support optimistic_prefill, leg_delay"),
+        (["explore", "--profile", "vllm-0.32"], "does not support transfer=pull"),
+        (["run", "sglang-30322", "--real"], "real processes does not support cached_tokens"),
+        (["run", "pp4", "--profile", "vllm-0.32"], "needs pp = tp = cp = 1 on prefill"),
+    ],
+)
+def test_what_lacks_a_mechanism_refuses_it(words, error, capsys, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    assert main(words) == 2
+    assert error in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("more", "error"),
+    [
+        ({"model": {"cached_token": 1}}, "did you mean 'cached_tokens'"),
+        ({"model": {"staging_slots": -1}}, "staging_slots"),
+        ({"fault": [{"kind": "rejection", "target": "P0"}]}, "needs a decode node"),
+        ({"fault": [{"kind": "message_loss", "target": "P0", "message": "Statsu"}]}, "unknown message 'Statsu'"),
+    ],
+)
+def test_a_mistake_in_a_scenario_is_named(more, error):
+    with pytest.raises(BadInput, match=error):
+        sim.run(TRAFFIC | more)
+
+
+def test_a_deadlock_survives_recording_validation_and_shrinking(tmp_path, capsys):
+    name, label, trace = "sglang-31473", "reference+optimistic_holder=holds", str(tmp_path / "t.jsonl")
+    assert main(["run", name, "--profile", label, "--record", trace]) == 1
+    assert main(["replay", trace]) == 0
+    capsys.readouterr()
+    assert main(["validate", trace]) == 1
+    assert re.search(r"^explained by .* L3 ", capsys.readouterr().out, re.MULTILINE)
+    shrunk = sim.shrink(name, profile=label, invariant="L3", budget_s=0.5).scenario
+    assert shrunk["model"] == {"optimistic_prefill": True} and "L3" in broken(shrunk)
+
+
+def test_every_switch_is_documented_and_leaves_the_reference_digest_alone():
+    page = (Path(__file__).parents[2] / "docs" / "mechanisms.md").read_text(encoding="utf-8")
+    reference = load().profile("reference")
+    names = [*reference.engine, *engine_kinds(), *(each.name for each in fields(Model))]
+    assert [name for name in names if not re.search(rf"`(--set )?{name}\b", page)] == []
+    values = {name: value for name, value in reference.values.items() if name not in reference.engine}
+    assert replace(reference, values=values, engine={}).digest == reference.digest != load().profile("vllm-0.32").digest
