@@ -7,14 +7,18 @@ what the control plane dropped) bears the prefix of the product. Every series ha
 from __future__ import annotations
 
 import time
-from collections import deque
-from collections.abc import Callable
+from bisect import bisect_left
+from collections import Counter, deque
+from collections.abc import Callable, Iterator
 from contextlib import suppress
-from functools import partial
+from functools import cached_property
+from itertools import accumulate
 from socket import SHUT_RDWR
 from typing import Any, Final, Protocol
 
-from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, generate_latest, start_http_server
+from prometheus_client import CollectorRegistry, generate_latest, start_http_server
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
+from prometheus_client.registry import Collector
 
 from kvpoll.runtime.forks import keep_port_from_children
 from kvpoll.runtime.host import Host
@@ -29,6 +33,7 @@ MILLISECONDS: Final = (1, 2, 5, 10, 25, 50, 100, 250, 500, 1000, 2500, 5000, 30_
 CAUSES_MAX: Final = 64
 """Different causes that are counted by name; the rest is "other", since an engine may give any text as its cause."""
 
+LATENCIES_MAX: Final = 4096
 PORT_MAX: Final = 65_535
 CONNECTIONS_MAX: Final = 16
 
@@ -43,54 +48,87 @@ class Measured(Owner, Protocol):
     def waiting_for_rows(self) -> int: ...
 
 
-class EndpointMetrics:
-    """Counters and histograms of one endpoint; gauges look when they are read. ``registry`` is its own."""
+class _Histogram:
+    """Counts of milliseconds by bucket, and their sum."""
+
+    def __init__(self) -> None:
+        self.counts = [0] * (len(MILLISECONDS) + 1)
+        self.total_ms = 0.0
+
+    def observe(self, took_ms: float) -> None:
+        self.counts[bisect_left(MILLISECONDS, took_ms)] += 1
+        self.total_ms += took_ms
+
+    def family(self, name: str, says: str, node: str) -> Metric:
+        family = HistogramMetricFamily(name, says, labels=["node"])
+        bounds = [*(str(float(each)) for each in MILLISECONDS), "+Inf"]
+        family.add_metric([node], list(zip(bounds, accumulate(self.counts[:]), strict=True)), self.total_ms)
+        return family
+
+
+class EndpointMetrics(Collector):
+    """Counters and histograms of one endpoint; gauges look when they are read.
+
+    The values are plain numbers. In an engine that runs prometheus_client in multiprocess mode, its ``Counter`` and
+    ``Histogram`` would write to the engine's files whatever their registry, and add to its series of the same name.
+    latencies_ms: of the latest successful transfers, until ``metrics_export`` takes them.
+    """
 
     def __init__(self, endpoint: Measured) -> None:
-        self.registry = CollectorRegistry()
         self._endpoint = endpoint
-        node, writes, plane = endpoint.node, endpoint.host.writes, endpoint.host.plane
-        self._bootstrap_failed = self._counter(
-            "num_bootstrap_failed_reqs", "Requests that failed before pages were assigned."
-        )
-        self._transfer_failed = self._counter(
-            "num_transfer_failed_reqs", "Requests that failed after pages were assigned."
-        )
-        self._bootstrap_ms = self._histogram("kv_transfer_bootstrap_ms", "From admission to WaitingForInput.")
-        self._latency_ms = self._histogram("kv_transfer_latency_ms", "From WaitingForInput to Success.")
-        self._outcomes = Counter(
-            "kvpoll_transfers", "Transfers that ended, by first cause ('ok' for Success).",
-            labelnames=["node", "cause"], registry=self.registry,
-        )  # fmt: skip
-        self._succeeded = self._outcomes.labels(node, "ok")
+        self._bootstrap_failed = self._transfer_failed = 0
+        self._bootstrap_ms, self._latency_ms = _Histogram(), _Histogram()
+        self._outcomes = Counter(ok=0)
         self._causes: set[str] = set()
-        self._watch("kvpoll_transfers_live", "Transfers in progress.", lambda: len(endpoint.transfers))
-        quarantined = endpoint.host.rank.quarantined_pages
-        self._watch("kvpoll_pages_quarantined", "Pages held because a writer may still be writing.", quarantined)
-        self._watch("kvpoll_writes_unsettled", "Writes posted and not yet known to have drained.", writes.__len__)
-        self._watch("kvpoll_writes_waiting", "Transfers that wait for an aux row here.", endpoint.waiting_for_rows)
-        self._watch("kvpoll_bytes_written", "Bytes that this rank has written to peers.", lambda: writes.bytes_done)
-        self._watch("kvpoll_rooms", "Rooms in the table, tombstones included.", lambda: len(endpoint.host.rank.rooms))
-        self._watch("kvpoll_callback_errors", "Callbacks of the engine that raised.", lambda: endpoint.callback_errors)
-        self._watch("kvpoll_defects", "Calls inside the endpoint that raised.", endpoint.host.loop.failed.total)
-        self._watch("kvpoll_messages_missed", "Control messages that never arrived.", lambda: plane.missed)
-        self._watch("kvpoll_violations", "Invariants seen broken, in monitored mode.", lambda: len(endpoint.violations))
-        self._watch("kvpoll_healthy", "1 while a request can finish here.", lambda: float(endpoint.health()["ok"]))
-        dropped = Gauge(
-            "kvpoll_messages_dropped", "Control messages dropped.", ["node", "reason"], registry=self.registry
-        )
-        for reason in plane.dropped:
-            dropped.labels(node, reason).set_function(partial(plane.dropped.__getitem__, reason))
+        self.latencies_ms = deque[float](maxlen=LATENCIES_MAX)
 
-    def _counter(self, name: str, says: str) -> Counter:
-        return Counter(f"sglang:{name}", says, ["node"], registry=self.registry).labels(self._endpoint.node)
+    @cached_property
+    def registry(self) -> CollectorRegistry:
+        """A registry with just these metrics. Made on first use, since that reads them."""
+        registry = CollectorRegistry(auto_describe=True)
+        registry.register(self)
+        return registry
 
-    def _histogram(self, name: str, says: str) -> Histogram:
-        whole = Histogram(f"sglang:{name}", says, ["node"], registry=self.registry, buckets=MILLISECONDS)
-        return whole.labels(self._endpoint.node)
+    def collect(self) -> Iterator[Metric]:
+        """Every metric, as it is now. Any thread."""
+        node = self._endpoint.node
+        for name, when, count in (
+            ("bootstrap", "before", self._bootstrap_failed), ("transfer", "after", self._transfer_failed)
+        ):  # fmt: skip
+            says = f"Requests that failed {when} pages were assigned."
+            failed = CounterMetricFamily(f"sglang:num_{name}_failed_reqs", says, labels=["node"])
+            failed.add_metric([node], count)
+            yield failed
+        yield self._bootstrap_ms.family("sglang:kv_transfer_bootstrap_ms", "From admission to WaitingForInput.", node)
+        yield self._latency_ms.family("sglang:kv_transfer_latency_ms", "From WaitingForInput to Success.", node)
+        says = "Transfers that ended, by first cause ('ok' for Success)."
+        outcomes = CounterMetricFamily("kvpoll_transfers", says, labels=["node", "cause"])
+        for cause, count in list(self._outcomes.items()):
+            outcomes.add_metric([node, cause], count)
+        yield outcomes
+        for name, says, value in self._gauges():
+            gauge = GaugeMetricFamily(name, says, labels=["node"])
+            gauge.add_metric([node], value)
+            yield gauge
+        dropped = GaugeMetricFamily("kvpoll_messages_dropped", "Control messages dropped.", labels=["node", "reason"])
+        for reason, count in list(self._endpoint.host.plane.dropped.items()):
+            dropped.add_metric([node, reason], count)
+        yield dropped
 
-    def _watch(self, name: str, says: str, read: Any) -> None:
-        Gauge(name, says, ["node"], registry=self.registry).labels(self._endpoint.node).set_function(read)
+    def _gauges(self) -> Iterator[tuple[str, str, float]]:
+        endpoint, host = self._endpoint, self._endpoint.host
+        yield "kvpoll_transfers_live", "Transfers in progress.", len(endpoint.transfers)
+        quarantined = host.rank.quarantined_pages()
+        yield "kvpoll_pages_quarantined", "Pages held because a writer may still be writing.", quarantined
+        yield "kvpoll_writes_unsettled", "Writes posted and not yet known to have drained.", len(host.writes)
+        yield "kvpoll_writes_waiting", "Transfers that wait for an aux row here.", endpoint.waiting_for_rows()
+        yield "kvpoll_bytes_written", "Bytes that this rank has written to peers.", host.writes.bytes_done
+        yield "kvpoll_rooms", "Rooms in the table, tombstones included.", len(host.rank.rooms)
+        yield "kvpoll_callback_errors", "Callbacks of the engine that raised.", endpoint.callback_errors
+        yield "kvpoll_defects", "Calls inside the endpoint that raised.", host.loop.failed.total()
+        yield "kvpoll_messages_missed", "Control messages that never arrived.", host.plane.missed
+        yield "kvpoll_violations", "Invariants seen broken, in monitored mode.", len(endpoint.violations)
+        yield "kvpoll_healthy", "1 while a request can finish here.", float(endpoint.health()["ok"])
 
     def moved(self, transfer: Transfer, poll: KVPoll, cause: str | None) -> None:
         """A transfer has another poll. From the endpoint's thread."""
@@ -103,13 +141,15 @@ class EndpointMetrics:
                 transfer.ready_s = time.monotonic()
         elif poll is KVPoll.Success:
             began_s = transfer.admitted_s if transfer.ready_s is None else transfer.ready_s
-            self._latency_ms.observe(1000 * (time.monotonic() - began_s))
-            self._succeeded.inc()
+            took_ms = 1000 * (time.monotonic() - began_s)
+            self._latency_ms.observe(took_ms)
+            self.latencies_ms.append(took_ms)
+            self._outcomes["ok"] += 1
         elif poll is KVPoll.Failed:
             if cause != DECLINED:
-                failed = self._transfer_failed if transfer.was_exposed else self._bootstrap_failed
-                failed.inc()
-            self._outcomes.labels(self._endpoint.node, self._label(transfer, cause)).inc()
+                self._transfer_failed += transfer.was_exposed
+                self._bootstrap_failed += not transfer.was_exposed
+            self._outcomes[self._label(transfer, cause)] += 1
 
     def _label(self, transfer: Transfer, cause: str | None) -> str:
         """The cause as a label, of which there must be few."""
@@ -125,10 +165,10 @@ class EndpointMetrics:
         return generate_latest(self.registry)
 
 
-def serve(registry: CollectorRegistry, port: int, host: str) -> tuple[int, Callable[[], None]]:
+def serve(registry: CollectorRegistry, port: int, host: str, app: Any = None) -> tuple[int, Callable[[], None]]:
     """Serve ``/metrics`` from a thread. Returns the port (0 asks for any) and what ends it.
 
-    Raises BadInput when the address cannot be listened on.
+    app: a WSGI application that answers instead. Raises BadInput when the address cannot be listened on.
     """
     if not 0 <= port <= PORT_MAX:
         raise BadInput(f"metrics: port {port} does not exist; choose one up to {PORT_MAX}, or 0 for any")
@@ -137,6 +177,8 @@ def serve(registry: CollectorRegistry, port: int, host: str) -> tuple[int, Calla
     except OSError as error:
         raise BadInput(f"metrics: cannot listen on {host}:{port}: {error.strerror}; choose another port") from None
 
+    if app is not None:
+        server.set_app(app)
     forget_port = keep_port_from_children(*server.socket.getsockname()[:2])
     server.handle_error = lambda *about: None  # type: ignore[method-assign]  # a stranger's damaged request is no news
     answer, connections = server.process_request, deque[Any]()
