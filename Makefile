@@ -30,7 +30,7 @@ PYTEST = $(RUN) pytest -n $(WORKERS) --dist worksteal
 # Some container images set this. Each of the hundreds of processes that the tests start would recompile kvpoll.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo test test-slow engines serve-vllm test-vllm serve-sglang test-sglang incidents lint format bench attack soak delays figures docs matrix mutants tlc clean
+.PHONY: help demo test test-slow engines serve-vllm test-vllm serve-sglang test-sglang test-deployments incidents lint format bench attack soak delays figures docs matrix mutants tlc clean
 
 help:
 	@echo 'make demo          install what the demo needs and run it'
@@ -40,6 +40,7 @@ help:
 	@echo 'make serve-vllm    serve with two vLLM servers on the CPU through kvpoll, and kill one'
 	@echo 'make serve-sglang  the same with two SGLang servers'
 	@echo 'make test-vllm     test the vLLM adapter with real servers'
+	@echo 'make test-deployments  every supported deployment of both engines, on real servers'
 	@echo 'make test-sglang   test the SGLang adapter with real servers'
 	@echo 'make incidents     every incident on both engines, with kvpoll and built-in connectors (an hour)'
 	@echo 'make lint          ruff check, ruff format --check, mypy --strict'
@@ -128,6 +129,25 @@ serve-sglang: $(SGLANG)/.installed
 
 test-sglang: $(SGLANG)/.installed
 	@PYTHONWARNINGS=ignore $(SGLANG)/bin/python -P -m pytest tests/engines/test_sglang*.py $(ARGS)
+
+# The newest releases lie beside the installed ones. SGLang's runs with the same packages; vLLM's has no CPU build, so only its
+# source is read.
+NEWEST_SGLANG := $(abspath $(SGLANG))/newest
+NEWEST_VLLM := $(abspath $(VLLM))/newest
+$(SGLANG)/.deployments: $(SGLANG)/.installed $(VLLM)/.installed
+	@$(SGLANG)/bin/python -m pip install -q --disable-pip-version-check --no-deps sglang-router==0.3.2
+	@$(SGLANG)/bin/python -m pip install -q --disable-pip-version-check --no-deps --upgrade --target $(NEWEST_SGLANG) \
+	    sglang==1.0.1 meteorjson blake3
+	@$(VLLM)/bin/python -m pip install -q --disable-pip-version-check --no-deps vllm-router==0.1.17 orjson
+	@$(VLLM)/bin/python -m pip download -q --disable-pip-version-check --no-deps --only-binary :all: -d $(NEWEST_VLLM) vllm==0.35.0
+	@touch $@
+
+test-deployments: $(SGLANG)/.deployments
+	@VLLM_NEWEST=$$(echo $(NEWEST_VLLM)/vllm-*.whl) $(VLLM)/bin/python -P -m pytest tests/engines/test_*_vllm.py \
+	    tests/engines/test_vllm.py::test_the_interface_is_as_the_connector_knows_it $(ARGS)
+	@PYTHONWARNINGS=ignore $(SGLANG)/bin/python -P -m pytest tests/engines/test_*_sglang.py $(ARGS)
+	@PYTHONWARNINGS=ignore PYTHONPATH=$(NEWEST_SGLANG) $(SGLANG)/bin/python -P -m pytest \
+	    tests/engines/test_deployments_sglang.py $(ARGS)
 
 # Mooncake and NIXL listen on all interfaces, so their tests run in a network namespace that has only loopback. Mooncake needs
 # libibverbs1 (Debian: with libnl-3-200 and libnl-route-3-200).

@@ -10,8 +10,10 @@ from typing import Any
 
 import pytest
 
-collect_ignore_glob = ["test_vllm*.py"] if find_spec("vllm") is None else []
-collect_ignore = ["test_sglang.py"] if find_spec("sglang") is None else []
+collect_ignore_glob = ["test_*vllm*.py"] if find_spec("vllm") is None else []
+collect_ignore = (
+    ["test_sglang.py", "test_deployments_sglang.py", "test_guide_sglang.py"] if find_spec("sglang") is None else []
+)
 # Servers import their injected faults from here, and kvpoll from where the tests do.
 os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [str(Path(__file__).parent), os.environ.get("PYTHONPATH")]))
 

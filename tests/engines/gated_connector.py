@@ -22,7 +22,7 @@ class GatedConnector(KvpollConnector):
 
     def register_kv_caches(self, kv_caches: dict[str, Any]) -> None:
         super().register_kv_caches(kv_caches)
-        endpoint, folder = self.worker.endpoint, Path(self.extra["trace"]).parent
+        endpoint, folder = self.workers[0].endpoint, Path(self.extra["trace"]).parent
         self.slow = folder / f"slow.{endpoint.side}"
         (folder / f"source.{endpoint.side}").write_text(kvpoll.__file__)
         unfenced, refuse = folder / f"unfenced.tp{endpoint.settings.tp}", endpoint.host.refuse

@@ -10,12 +10,13 @@ from kvpoll.engines.vllm import KvpollConnector
 class SpoiledConnector(KvpollConnector):
     """Everything else is right."""
 
-    def request_finished(self, request: Any, block_ids: Any) -> Any:
+    def request_finished_all_groups(self, request: Any, block_ids: Any) -> Any:
         rid = request.request_id
         room = self.rooms.get(rid, 0)
-        answer = super().request_finished(request, block_ids)
+        answer = super().request_finished_all_groups(request, block_ids)
         if rid in self.orders.send:
             blocks, prompt = self.orders.send[rid]
-            note(self.extra["trace"], room, "order", blocks)
-            self.orders.send[rid] = spoiled(room, blocks), prompt
+            numbers = [block.number for block in blocks]
+            note(self.extra["trace"], room, "order", numbers)
+            self.orders.send[rid] = [blocks[numbers.index(each)] for each in spoiled(room, numbers)], prompt
         return answer

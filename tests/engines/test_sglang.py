@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import re
+import threading
 import time
 from collections import defaultdict
 from collections.abc import Iterator
@@ -12,6 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 from asking import alone, answered, is_free
@@ -20,7 +22,7 @@ from page_bytes import SEEN, compare_pages
 from kvpoll.commands.engine import stage
 from kvpoll.commands.plan import Plan, prepare
 from kvpoll.staging.incident import Result
-from kvpoll.staging.servers.server import Refused, prompt
+from kvpoll.staging.servers.server import Rejected, prompt
 from kvpoll.staging.servers.sglang import SGLangPair as Pair
 
 COUNT = 16
@@ -91,8 +93,8 @@ def test_kv_of_another_prompt_is_not_used(pair: Pair) -> None:
         sides = ((pair.prefill, 16), (pair.decode, 17))
         return await asyncio.gather(*(side.complete(prompt(60, seed), COUNT, **meeting) for side, seed in sides))
 
-    with pytest.raises(Refused, match="prefill has computed another prompt"):
-        pair.tokens(asyncio.run(ask())[1])
+    with pytest.raises(Rejected, match="prefill has computed another prompt"):
+        asyncio.run(ask())
     assert is_free(pair.decode) and is_free(pair.prefill)
 
 
@@ -114,7 +116,7 @@ def test_decode_aborts_and_holds_nothing(pair: Pair) -> None:
 def test_decode_gets_only_what_it_has_not_in_its_cache(pair: Pair, other_decode: Any) -> None:
     other_decode("--disaggregation-decode-enable-radix-cache")
     begin = prompt(200, 5)
-    for asked in (begin, begin, prompt(90, 5, begin), prompt(300, 5, begin[:77])):
+    for asked in (begin, begin, begin[:192], prompt(90, 5, begin), prompt(300, 5, begin[:77])):
         assert answered(pair, asked, COUNT) == alone(pair, asked, COUNT)
 
 
@@ -139,7 +141,7 @@ def test_prefill_is_killed_the_client_hears_soon_and_the_next_request_succeeds(p
 def test_a_second_prefill_at_the_same_bootstrap_port_says_so_and_ends(pair: Pair) -> None:
     second = pair.start("prefill")
     try:
-        with pytest.raises(RuntimeError, match="cannot listen: Address already in use"):
+        with pytest.raises(RuntimeError, match=r"Address already in use.*--disaggregation-bootstrap-port"):
             second.wait_ready()
     finally:
         second.close()
@@ -152,12 +154,20 @@ def test_what_is_not_supported_is_refused_by_name(monkeypatch: pytest.MonkeyPatc
     from kvpoll.engines import sglang
     from kvpoll.spec.source import BadInput
 
-    parallel = SimpleNamespace(**dict.fromkeys(sglang.SIZES, 1) | {"pp_size": 2})
+    parallel = SimpleNamespace(attn_cp_size=2, dcp_size=1, enable_kv_cache_sharding=False)
+    disagg = SimpleNamespace(enable_pd_role_switch=True, disaggregation_decode_allocation_policy="early")
+    monkeypatch.setattr(sglang, "get_disagg", lambda: disagg)
     monkeypatch.setattr(sglang, "get_parallel", lambda: parallel)
     monkeypatch.setattr(sglang, "get_exec", lambda: SimpleNamespace(features=SimpleNamespace(enable_memory_saver=True)))
     with pytest.raises(BadInput) as told:
-        sglang._check(SimpleNamespace(state_types=[StateType.MAMBA], num_draft_entries=2), True)
-    for name in ("pp_size 2", "mamba", "MLA", "speculative", "--enable-memory-saver"):
+        sglang._check(SimpleNamespace(state_types=[StateType.SWA], num_draft_entries=2, kvpoll_pool=None))
+    for name in (
+        "--attn-cp-size 2",
+        "sliding windows",
+        "speculative",
+        "--enable-memory-saver",
+        "--enable-pd-role-switch",
+    ):
         assert name in str(told.value)
 
 
@@ -174,6 +184,75 @@ def test_an_sglang_without_the_hooked_functions_is_refused_by_name(monkeypatch: 
         Manager(None, None, None)
     for part in ("Scheduler.ingest_requests is missing", "release_kv_cache takes (tree_cache, req)", "install SGLang"):
         assert part in str(told.value)
+
+
+def test_a_renamed_gpu_event_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    from kvpoll.engines import sglang_hooks
+    from kvpoll.spec.source import BadInput
+
+    source = inspect.getsource
+    monkeypatch.setattr(inspect, "getsource", lambda each: source(each).replace("_send_wait_event", "_fence"))
+    with pytest.raises(BadInput, match=r"sets an unknown sender\._\w+_fence"):
+        sglang_hooks.check_internals()
+
+
+def test_the_digest_of_a_prompt_covers_its_adapter_and_images() -> None:
+    from kvpoll.engines.sglang import prompt_digest
+
+    def digest(lora: str | None = None, known_as: str = "id", image: int | None = None) -> bytes:
+        loras = SimpleNamespace(lora_refs={known_as: SimpleNamespace(lora_name=lora, lora_path="nowhere")})
+        scheduler = SimpleNamespace(tp_worker=SimpleNamespace(model_runner=SimpleNamespace(lora_manager=loras)))
+        media = image and SimpleNamespace(mm_items=[SimpleNamespace(hash=image)])
+        fields = {"lora_id": lora and known_as, "multimodal_inputs": media, "input_embeds": None}
+        return prompt_digest(SimpleNamespace(origin_input_ids_unpadded=[4, 5], **fields), scheduler)
+
+    assert digest("a") == digest("a", known_as="the other server's id")
+    assert len({digest(), digest("a"), digest("b"), digest(image=1), digest(image=2)}) == 5
+
+
+def test_page_numbers_that_are_still_on_the_gpu_are_awaited_beside_the_scheduler() -> None:
+    """The device is a double whose copy finishes late. After an abort, what is still waiting is never sent."""
+    import torch
+
+    from kvpoll.engines.sglang import Sender
+    from kvpoll.runtime import Layout
+
+    sent, copied, forward = [], threading.Event(), object()
+    transfer = mock.Mock(wanted=2, failure=None, send=lambda pages, last, **more: sent.append((pages, last, more)))
+    endpoint = SimpleNamespace(
+        admit=lambda *_, **__: transfer, settings=SimpleNamespace(layout=Layout((0,), 9, 1, 1, 1))
+    )
+    with ThreadPoolExecutor(1) as copies:
+        manager = SimpleNamespace(endpoint=endpoint, prefill_dp=None, copies=copies, rows=SimpleNamespace(read=bytes))
+        kept, aborted = Sender(manager, "", 1), Sender(manager, "", 2)
+        pages = torch.zeros(2, dtype=torch.int32)
+        for sender in (kept, aborted):
+            sender.init(2, 3)
+            sender._next_send_wait_event = forward
+            sender.send(pages, indices_event=SimpleNamespace(synchronize=lambda: copied.wait(30)))
+        aborted.abort()
+        pages[:] = torch.tensor([7, 8])
+        assert kept.supports_host_tensor_indices and sent == []
+        copied.set()
+    assert sent == [([7, 8], True, {"payload": bytes(3), "after": forward})]
+
+
+def test_a_mistake_of_the_client_is_http_400(pair: Pair) -> None:
+    asked, meeting = prompt(20), pair.meeting()
+    samples = {"sampling_params": {"n": 2, "max_new_tokens": 2}}
+    for more, says in (
+        (samples, "n > 1"),
+        ({"bootstrap_room": -5}, "bad_room"),
+        ({"bootstrap_host": "a b"}, "bad_address"),
+    ):
+        with pytest.raises(Rejected, match=says):
+            asyncio.run(pair.decode.complete(asked, COUNT, **meeting | more))
+    assert is_free(pair.decode)
+
+
+def test_decode_with_other_rope_settings_is_told_so(pair: Pair, other_decode: Any) -> None:
+    other_decode("--json-model-override-args", '{"rope_parameters": {"rope_type": "default", "rope_theta": 500.0}}')
+    assert "RoPE configuration differs" in answered(pair, prompt(60, 12), COUNT)
 
 
 def test_a_hook_that_sglang_skips_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -194,10 +273,10 @@ def test_a_defect_of_kvpoll_costs_one_request_and_no_server() -> None:
 
     from kvpoll.engines.sglang import Receiver
 
-    def admit(*where: Any) -> None:
+    def admit(*where: Any, **more: Any) -> None:
         raise RuntimeError("a defect")
 
-    manager = SimpleNamespace(endpoint=SimpleNamespace(admit=admit), shared_cause=lambda own: own)
+    manager = SimpleNamespace(endpoint=SimpleNamespace(admit=admit), shared_cause=lambda own: own, prefill_dp=None)
     receiver = Receiver(manager, "127.0.0.1:8998", 4711)  # type: ignore[arg-type]
     assert receiver.poll() == 0
     receiver.abort()
@@ -209,7 +288,7 @@ NOT_ASKED_OF_US = {
     "_ensure_prefill_recompute_executor", "try_ensure_parallel_info",  # several DP ranks
     "_staging_handler", "require_staging", "set_kv_buffer_tensors", "transfer_infos",  # staging buffers
     "abort_notified", "bootstrap_infos", "clear_deferred_abort_state", "ensure_abort_notified",  # deferred release
-    "attn_cp_rank", "attn_cp_size", "enable_all_cp_ranks_for_transfer",  # context parallelism
+    "attn_cp_rank", "attn_cp_size",  # context parallelism
     "deregister_buffer_to_engine", "register_buffer_to_engine",  # asked for with hasattr
     "conclude_state",  # allocation policy "prefill_complete", which SGLang refuses
 }  # fmt: skip
@@ -241,9 +320,9 @@ def test_sglang_is_as_the_adapter_knows_it() -> None:
     for theirs, ours in zip(bases, CLASSES.values(), strict=True):
         for name in theirs.__abstractmethods__:
             wanted, found = (list(inspect.signature(getattr(each, name)).parameters) for each in (theirs, ours))
-            assert wanted == found, f"{ours.__name__}.{name}"
+            assert wanted == found[: len(wanted)], f"{ours.__name__}.{name}"
     modules = "".join(inspect.getsource(module) for module in (decode, prefill, utils, scheduler))
     asked = set(re.findall(r"\b(?:disagg_kv_sender|kv_receiver|kv_manager|kv_mgr|sender)\.(?=(\w+))", modules))
-    own = inspect.getsource(inspect.getmodule(CLASSES["manager"]))  # type: ignore[arg-type]
+    own = "".join(inspect.getsource(inspect.getmodule(CLASSES[each])) for each in ("manager", "sender"))
     has = {name for name in asked if f"self.{name}" in own or any(hasattr(each, name) for each in CLASSES.values())}
-    assert asked - has == NOT_ASKED_OF_US
+    assert asked - has - {*sglang_hooks.WAIT_EVENTS} == NOT_ASKED_OF_US

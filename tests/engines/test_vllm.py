@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import ast
 import asyncio
 import inspect
+import os
+import zipfile
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 from asking import alone, answered, is_free
@@ -35,54 +39,134 @@ def pair(model: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pair
         found.close()
 
 
-def test_the_interface_is_as_the_connector_knows_it() -> None:
-    """vLLM calls it experimental; here it says when it has moved. For a connector that knows of several groups of KV
-    caches it makes some of models with sliding windows, which were refused on GPUs then.
-    """
-    from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1, supports_hma
+NOT_NEEDED = {
+    "role", "requires_kv_delivery", "supports_divergent_local_hybrid_hits", "get_mem_pool_context", "finish_forward",
+    "clear_connector_metadata", "has_connector_metadata", "set_host_xfer_buffer_ops", "reset_capture_state",
+    "handle_preemptions", "get_kv_connector_kv_cache_events", "bind_kv_cache_manager", "get_loaded_kv_cache_group_ids",
+    "get_external_cache_hit_sources", "register_finished_partial_tail", "take_events", "has_pending_block_frees",
+    "requires_piecewise_for_cudagraph", "get_finished_count", "set_xfer_handshake_metadata", "reset_cache",
+    "supports_transfer_polling", "supports_lookahead_block_hashes", "only_restores_canonical_kv", "on_kv_cache_ready",
+    "requests_sliding_window_replay", "unregister_kv_caches", "restore_kv_caches", "may_load_async",
+}  # fmt: skip
+"""The hooks of vLLM 0.32 to 0.35 whose default is right for the connector."""
 
+
+def hooks_in(source: str) -> dict[str, list[str]]:
+    """The public methods of the classes that the connector inherits from, with their parameters."""
+    classes = [
+        each for each in ast.parse(source).body if getattr(each, "name", "") in ("KVConnectorBase_V1", "SupportsHMA")
+    ]
+    methods = [each for found in classes for each in found.body if isinstance(each, ast.FunctionDef)]
+    return {each.name: [arg.arg for arg in each.args.args] for each in methods if each.name[0] != "_"}
+
+
+def test_the_interface_is_as_the_connector_knows_it() -> None:
+    """Fails for a hook that is new, gone or changed. VLLM_NEWEST names a wheel of the newest vLLM, which cannot run on a
+    CPU; ``make test-deployments`` sets it.
+    """
+    from vllm.distributed.kv_transfer.kv_connector.v1 import base
+
+    from kvpoll.engines import vllm, vllm_internals
+
+    sources = [(inspect.getsource(base), vllm_internals.OPTIONAL)]
+    if wheel := os.environ.get("VLLM_NEWEST"):
+        sources.append((zipfile.Path(wheel, f"{base.__name__.replace('.', '/')}.py").read_text(), set()))
+    ours = hooks_in(inspect.getsource(vllm.KvpollConnector).replace("KvpollConnector", "SupportsHMA"))
+    for source, optional in sources:
+        theirs = hooks_in(source)
+        assert {name: theirs.get(name) for name in ours.keys() - optional} == {
+            name: ours[name] for name in ours.keys() - optional
+        }
+        assert theirs.keys() - ours.keys() <= NOT_NEEDED
+
+
+def test_a_hook_that_has_moved_is_refused_at_start(monkeypatch: pytest.MonkeyPatch) -> None:
+    from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1
+
+    from kvpoll.engines import vllm, vllm_internals
+
+    monkeypatch.delattr(KVConnectorBase_V1, "on_new_request")
+    monkeypatch.setattr(KVConnectorBase_V1, "get_finished", lambda self: None)
+    with pytest.raises(BadInput, match=r"on_new_request is missing; the hook get_finished takes \(self\)"):
+        vllm_internals.check_hooks(vllm.KvpollConnector)
+
+
+def test_what_is_not_supported_is_refused_by_name() -> None:
+    from kvpoll.engines.vllm_internals import check_settings
+
+    config = mock.Mock(**{"kv_transfer_config.kv_role": "kv_consumer"})
+    config.parallel_config = SimpleNamespace(
+        pipeline_parallel_size=2, decode_context_parallel_size=1, prefill_context_parallel_size=2
+    )
+    group = SimpleNamespace(layer_names=["a"], kv_cache_spec=type("CrossAttentionSpec", (), {})(), host_resident=False)
+    with pytest.raises(BadInput) as told:
+        check_settings(config, SimpleNamespace(kv_cache_groups=[group]))
+    for name in ("--prefill-context-parallel-size", "size on decode", "draft model", "--enable-sleep-mode", "CrossAtt"):
+        assert name in str(told.value)
+
+
+@pytest.mark.parametrize(
+    ("extra", "told"),
+    [
+        ({}, "127.0.0.1:8999"), ({"bootstrap": "0.0.0.0:70", "advertise": "node-1"}, "node-1:71"),
+        ({"host": "::", "advertise": "fd00::7"}, "[fd00::7]:8999"), ({"bootstrap": "http://[::1]:70/"}, "[::1]:71"),
+        ({"bootstrap": "10.0.0.7:70", "host": "0.0.0.0", "advertise": "10.0.0.8"}, "10.0.0.7:71"),
+    ],
+)  # fmt: skip
+def test_the_bootstrap_address_that_the_second_dp_rank_gives_to_decode(extra: dict[str, str], told: str) -> None:
+    """The scheduler's half opens no socket."""
     from kvpoll.engines.vllm import KvpollConnector
 
-    assert not supports_hma(KvpollConnector)
-    more = {
-        "get_block_ids_with_load_errors", "get_finished", "request_finished", "on_new_request", "get_transfer_results",
-        "bind_gpu_block_pool", "build_connector_worker_meta", "update_connector_output", "has_pending_push_work",
-    }  # fmt: skip
-    for name in KVConnectorBase_V1.__abstractmethods__ | more:
-        theirs, ours = (inspect.signature(getattr(each, name)) for each in (KVConnectorBase_V1, KvpollConnector))
-        assert list(theirs.parameters) == list(ours.parameters), name
+    sizes = dict.fromkeys((f"{name}_parallel_size" for name in ("pipeline", "decode_context", "prefill_context")), 1)
+    config = SimpleNamespace(
+        kv_transfer_config=SimpleNamespace(kv_role="kv_producer", kv_connector_extra_config=extra),
+        parallel_config=SimpleNamespace(data_parallel_index=1, **sizes), speculative_config=None,
+        model_config=SimpleNamespace(enable_sleep_mode=False), num_prefill_lookahead_tokens=0,
+    )  # fmt: skip
+    assert KvpollConnector(config, None, SimpleNamespace(kv_cache_groups=[])).bootstrap == told
 
 
-def test_kv_caches_as_gpus_have_them_fit_or_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Attention on a GPU takes any layout, and vLLM's first choice is one whose pages are not in one piece; and some of
-    it divides vLLM's blocks into smaller ones.
+def test_kv_caches_as_gpus_have_them_fit_or_are_refused() -> None:
+    """Attention on a GPU takes any layout, and vLLM's first choice is one whose pages are not in one piece. Some of it
+    divides vLLM's blocks, or has another axis in place of the heads; some layers have two caches, or another's.
     """
     import torch
     from vllm.config import CacheConfig, KVTransferConfig
     from vllm.v1.attention.backends.utils import get_supported_kv_cache_layouts, resolve_kv_cache_layout
+    from vllm.v1.kv_cache_interface import FullAttentionSpec, KVCacheConfig, KVCacheGroupSpec
 
-    from kvpoll.engines import vllm
+    from kvpoll.engines.identity import Identity
+    from kvpoll.engines.vllm_caches import Block, Caches
     from kvpoll.runtime.pools.layout import mismatch
 
-    monkeypatch.setattr(vllm, "get_tensor_model_parallel_rank", lambda: 0)
-    monkeypatch.setattr(vllm, "get_tensor_model_parallel_world_size", lambda: 1)
     transfer = KVTransferConfig("KvpollConnector", kv_connector_module_path="kvpoll.engines.vllm", kv_role="kv_both")
     model = SimpleNamespace(get_total_num_hidden_layers=lambda: 1, get_total_num_kv_heads=lambda: 2)
     any_layout = [[layout.name for layout in get_supported_kv_cache_layouts([])]]
 
-    def adopted(dtype: str, tokens: int = 16) -> Any:
-        cache = CacheConfig(cache_dtype=dtype, block_size=tokens)
-        config: Any = SimpleNamespace(cache_config=cache, kv_transfer_config=transfer, model_config=model)
+    def caches(dtype: str = "fp8", block: int = 16, tp: int = 1, names: Any = ("layers.0",), **more: Any) -> Any:
+        cache = CacheConfig(cache_dtype=dtype, block_size=block)
+        config = SimpleNamespace(
+            cache_config=cache, kv_transfer_config=transfer, model_config=model, speculative_config=None
+        )
         order = resolve_kv_cache_layout(config, any_layout).layer_view_order
-        memory = torch.zeros([(8, 2, 16, 64)[axis] for axis in order], dtype=torch.uint8)
-        return vllm._adopt(
-            {"model.layers.0": memory.permute([order.index(axis) for axis in range(4)])}, config, ""
-        ).layout
+        memory = {name: torch.zeros([(8, 2, 16, 64)[axis] for axis in order], dtype=torch.uint8) for name in names}
+        tensors = {name: each.permute([order.index(axis) for axis in range(4)]) for name, each in memory.items()}
+        tensors["layers.9.shares"] = tensors[names[0]]
+        spec = FullAttentionSpec(
+            block_size=block, num_kv_heads=1 if more else 2, head_size=32, dtype=torch.uint8, **more
+        )
+        groups = KVCacheConfig(8 * 16 // block, [], [KVCacheGroupSpec(list(tensors), spec)])
+        return Caches(tensors, config, groups, Identity("", ()), (0, tp))
 
-    assert mismatch(adopted("fp8"), adopted("fp8_e4m3")) is None
-    assert "fp8_e5m2 KV" in str(mismatch(adopted("fp8"), adopted("fp8_e5m2")))
-    with pytest.raises(BadInput, match=r"--block-size 32: .* give --block-size 16"):
-        adopted("fp8", 32)
+    def differs(*sides: Any) -> str:
+        return mismatch(*(each.pool().layout for each in sides)) or ""
+
+    assert differs(caches(), caches("fp8_e4m3")) == ""
+    assert "fp8_e5m2 KV" in differs(caches(), caches("fp8_e5m2"))
+    assert caches(block=32).pages([Block(32, 0, 3)]) == [6, 7] and "--block-size" in differs(caches(block=32), caches())
+    assert "packed KV cannot be resharded" in differs(caches(num_head_slots=2), caches(tp=2, num_head_slots=2))
+    assert caches().pool().layout.layers == (0,)
+    assert len(caches(names=("layers.0.attn", "layers.0.indexer")).pool().layout.layers) == 2
 
 
 @pytest.mark.parametrize("length", [20, 32, 100, 333])
@@ -107,6 +191,17 @@ def test_several_samples_of_one_prompt(pair: Pair) -> None:
     answer = asyncio.run(pair.answer(asked, 8, n=2, temperature=1, top_k=1))  # greedy has one only
     assert [choice["token_ids"] for choice in answer["choices"]] == [alone(pair, asked, 8)] * 2
     assert is_free(pair.prefill) and is_free(pair.decode)
+
+
+@pytest.mark.parametrize("more", [{"n": 3, "temperature": 1, "top_k": 1}, {"prompt": [prompt(200, k) for k in "abc"]}])
+def test_samples_and_lists_of_prompts_strand_no_blocks_on_prefill(pair: Pair, more: dict[str, Any]) -> None:
+    """A response names one room, and prefill held the blocks of the others for a minute."""
+    body = {"model": "tiny", "prompt": prompt(200, "n"), "temperature": 0, "return_token_ids": True, **more}
+    first = asyncio.run(pair.prefill.post("/v1/completions", body | {"max_tokens": 1, "kv_transfer_params": THERE}))
+    told = {"max_tokens": 8, "ignore_eos": True, "kv_transfer_params": first["kv_transfer_params"]}
+    choices = asyncio.run(pair.decode.post("/v1/completions", body | told))["choices"]
+    assert is_free(pair.prefill, 10) and is_free(pair.decode, 10)
+    assert [each["token_ids"] for each in choices] == [alone(pair, each["prompt_token_ids"], 8) for each in choices]
 
 
 HERE, THERE = {"do_remote_prefill": True}, {"do_remote_decode": True}
@@ -170,6 +265,18 @@ def test_decode_with_another_model_is_told_so_and_computes_by_itself(
     assert isinstance(answered(pair, prompt(60, 11), COUNT), list)
     assert "weights of the model differs: prefill has" in pair.decode.log.read_text(errors="replace")
     assert "event=failed" in pair.decode.log.read_text(errors="replace"), "what the runtime warns of is shown"
+
+
+def test_decode_with_other_rope_settings_is_told_so_and_computes_by_itself(pair: Pair, other_decode: Any) -> None:
+    other_decode("--hf-overrides", '{"rope_parameters": {"rope_type": "linear", "factor": 4.0, "rope_theta": 10000.0}}')
+    asked = prompt(60, 16)
+    got = answered(pair, asked, COUNT)
+    assert (
+        got
+        == pair.tokens(asyncio.run(pair.decode.complete(asked, COUNT, cache_salt="alone")))
+        != alone(pair, asked, COUNT)
+    )
+    assert "RoPE configuration differs: prefill has" in pair.decode.log.read_text(errors="replace")
 
 
 def test_decode_has_two_tensor_parallel_ranks_and_prefill_one(pair: Pair, other_decode: Any) -> None:

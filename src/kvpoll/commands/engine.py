@@ -42,7 +42,7 @@ def act(prepared: Prepared, arguments: argparse.Namespace, screen: Screen) -> in
         stack.enter_context(hearing(signal.default_int_handler, signal.SIGTERM))  # else the servers would outlive this
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix=f"kvpoll-{engine}-")))
         tell = stack.enter_context(screen.status(f"{scenario.name} on {engine}"))
-        pair, inside = stack.enter_context(serving(engine, connector, folder, tell))
+        pair, inside = stack.enter_context(serving(engine, connector, folder, tell, scenario.topology))
         tell(f"{scenario.name}: sending requests, injecting faults, then checking memory")
         stage(pair, prepared, arguments.seed, result, inside)
         kept = _keep_traces(folder) if result.problems and not arguments.json else None
@@ -72,6 +72,8 @@ def show(scenario: Scenario, result: Result, screen: Screen) -> None:
     """What the clients got, what memory was held, and what must not be."""
     screen.prose(f"{scenario.name}: {scenario.title}")
     screen.say(f"two {result.engine} servers with the {result.connector} connector")
+    if len(scenario.topology.ranks) > len(SIDES):
+        screen.say("scaled down to at most two ranks in each dimension")
     screen.say()
     asked = [*result.answers, *result.probes]
     if len(asked) <= SHOWN:
@@ -90,6 +92,10 @@ def show(scenario: Scenario, result: Result, screen: Screen) -> None:
     ]
     screen.table(["KV tokens held after the last response", *looks], rows, right=looks)
     screen.say()
+    if result.fired or result.marks:
+        screen.say(
+            f"faults that fired: {', '.join(result.fired) or 'none'}; marks: {', '.join(result.marks) or 'none'}"
+        )
     for problem in result.problems:
         screen.say(problem, "red")
     screen.say(*("FAILED", "red") if result.problems else ("passed", "green"))

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-import hashlib
-import json
-import os
+import socket
 import sys
-from array import array
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
-from kvpoll.runtime import KVPool, Settings
-from kvpoll.runtime.pools.layout import MODEL_CHARS_MAX
+from kvpoll.runtime import BootstrapServer, KVPool, Settings
+from kvpoll.runtime.addresses import Address, is_loopback, parse_host
+from kvpoll.runtime.admin import Admin
+from kvpoll.runtime.endpoint import Endpoint
+from kvpoll.spec.protocol import REFERENCE, load
 from kvpoll.spec.source import BadInput, nearest
 from kvpoll.statemachine.mapping import Sizes
 
@@ -20,14 +20,11 @@ AS_THEY_ARE: Final = ("transport", "options", "numbers", "host", "advertise")
 """Those that ``Settings`` knows by the same name."""
 
 OPTIONS: Final = (
-    *AS_THEY_ARE, "name", "model", "secret_file", "token_file", "monitored", "trace", "metrics_port", "stage"
+    *AS_THEY_ARE, "name", "model", "secret_file", "token_file", "monitored", "trace", "metrics_port",
+    "metrics_host", "stage",
 )  # fmt: skip
 
-SAMPLED, SAMPLE_BYTES = 256, 4096
-"""Of so many tensors so much is read to tell weights apart."""
-
-DIGEST_BYTES: Final = 32
-OTHER_PROMPT: Final = "prefill has computed another prompt: two requests had one room, or its answers were mixed up"
+HOSTS: Final = ("host", "advertise", "metrics_host")
 
 SWITCH_S: Final = 0.0005
 """After so long a scheduler that does not rest lets the endpoint's thread go on. By default Python takes ten times as
@@ -35,96 +32,92 @@ long, and a hand-over needs several turns on either side.
 """
 
 
+class Place(NamedTuple):
+    """Where a rank stands in its server; its TP rank is in its layout.
+
+    epoch: the same on all ranks of the engine. replica: the DP rank, where each one is an engine of its own (vLLM).
+    """
+
+    sizes: Sizes
+    epoch: int | None = None
+    dp: int = 0
+    pp: int = 0
+    follows_room: bool = True
+    replica: int = 0
+
+
 def check(given: Mapping[str, Any], where: str, *more: str) -> None:
-    """Raises BadInput for an option that there is none of. where: it was given. more: options of this engine alone."""
+    """Raises BadInput for an unknown or malformed option. where: it was given. more: options of this engine alone."""
     if not isinstance(given.get("numbers", {}), dict):
         raise BadInput(f'{where}: numbers is {given["numbers"]!r}; write {{"waiting_timeout_s": 30}}')
+    if type(given.get("metrics_port", 0)) is not int:
+        raise BadInput(f"{where}: metrics_port is {given['metrics_port']!r}; give a port number, without quotes")
     known = (*OPTIONS, *more)
     for name in given:
         if name not in known:
             raise BadInput(f"{where}: unknown option {name!r}{nearest(name, known)}")
+        if name in HOSTS and given[name] is not None:
+            parse_host(str(given[name]), f"{where}: {name}")
 
 
-def settings(given: Mapping[str, Any], pool: KVPool, bootstrap: str = "", name: str = "") -> Settings:
-    """Of one endpoint. bootstrap: address of prefill's own server. name: of decode, where none is given. Each tensor
-    parallel rank writes a trace of its own.
-    """
-    secret, tp, size = read(given, "secret"), pool.layout.tp_rank, pool.layout.tp_size
+def host(given: Mapping[str, Any], option: str = "host") -> str:
+    """Where kvpoll listens. Not the engine's ``--host``: clients of its API have no business here."""
+    return parse_host(str(given.get(option) or "127.0.0.1"), option)
+
+
+def check_node(given: Mapping[str, Any], first_machine: str) -> None:
+    """Raises BadInput if this rank is on another machine than its engine's first one, and listens on loopback."""
+    if first_machine != socket.gethostname() and is_loopback(host(given)):
+        raise BadInput(
+            f"this server spans several nodes, and kvpoll listens on {host(given)}; "
+            "set the options host (such as 0.0.0.0), secret_file and token_file on every node"
+        )
+
+
+def start_bootstrap(given: Mapping[str, Any], address: Address, option: str) -> BootstrapServer:
+    """Start prefill's bootstrap server. Raises BadInput, which names the option that sets its port."""
+    server = BootstrapServer(load(), load().profile(REFERENCE), *address, read(given, "token"))
+    try:
+        server.start()
+    except BadInput as error:
+        raise BadInput(f"{error}; each prefill server needs a port of its own: set {option}") from None
+    return server
+
+
+def settings(
+    given: Mapping[str, Any], pool: KVPool, bootstrap: str = "", name: str = "", place: Place | None = None
+) -> Settings:
+    """The settings of one endpoint. bootstrap: prefill's own server. name: of decode, where the options give none."""
+    secret, tp = read(given, "secret"), pool.layout.tp_rank
+    place = place or Place(Sizes())
     more = {option: given[option] for option in AS_THEY_ARE if option in given}
+    name = "" if bootstrap else given.get("name", name)
     trace = Path(given["trace"]) if given.get("trace") else None
+    rank = "".join(
+        f".{label}{at}" for label, at in (("dp", place.dp + place.replica), ("pp", place.pp), ("tp", tp)) if at
+    )
     return Settings(
-        pool.layout, pool=pool, bootstrap=bootstrap, name="" if bootstrap else given.get("name", name),
+        pool.layout, pool=pool, bootstrap=bootstrap, name=name + f".dp{place.replica}" * bool(name and place.replica),
         secret=secret.encode(errors="surrogateescape") if secret else None,
         token=read(given, "token"), monitored=bool(given.get("monitored")),
-        trace=trace.with_suffix(f".tp{tp}{trace.suffix}") if trace is not None and tp else trace,
-        sizes=Sizes(tp=size), tp=tp, epoch=engine_epoch() if size > 1 else None, **{"transport": "tcp", **more},
+        trace=trace and trace.with_name(f"{trace.stem}{rank}{trace.suffix}"),
+        sizes=place.sizes, dp=place.dp, pp=place.pp, tp=tp, epoch=place.epoch, follows_room=place.follows_room,
+        **{"transport": "tcp", **more},
     )  # fmt: skip
 
 
-def engine_epoch() -> int:
-    """The same number for all ranks of an engine, larger in its next life: when the process began that started them, in
-    microseconds since 1970.
-    """
-    ticks = int(Path(f"/proc/{os.getppid()}/stat").read_text(encoding="ascii").rpartition(")")[2].split()[19])
-    booted = next(line for line in Path("/proc/stat").read_text(encoding="ascii").splitlines() if line[:5] == "btime")
-    return int(booted.split()[1]) * 10**6 + ticks * 10**6 // os.sysconf("SC_CLK_TCK")
-
-
-def begin(endpoint: Any, given: Mapping[str, Any]) -> None:
-    """What an endpoint does besides: serve its metrics, and suffer what is staged (``kvpoll run --engine``)."""
+def begin(endpoints: Sequence[Endpoint], given: Mapping[str, Any], place: Place) -> Admin | None:
+    """Start what runs beside the endpoints of a rank: the operator's HTTP interface, and injected faults."""
     sys.setswitchinterval(min(SWITCH_S, sys.getswitchinterval()))
-    if "metrics_port" in given:
-        endpoint.serve_metrics(given["metrics_port"] + endpoint.settings.tp)
     if "stage" in given:
         from kvpoll.staging.cluster.staged import join
 
-        endpoint.do(join, endpoint.host, given["stage"])
-
-
-def weights(given: Mapping[str, Any], path: str, revision: str | None = None, cache: str | None = None) -> str:
-    """Twelve digits that are the same for the same weights, however they are split into files: from the beginnings of
-    ``SAMPLED`` tensors. "" where no safetensors are found. Where weights differ and KV does not, the option ``model``
-    says it better. path: folder of the model, or its name on Hugging Face. cache: where the engine keeps those.
-    """
-    if given.get("model"):
-        return str(given["model"])[:MODEL_CHARS_MAX]
-    try:
-        if not Path(path).is_dir():
-            from huggingface_hub import snapshot_download
-
-            path = snapshot_download(path, revision=revision, cache_dir=cache, local_files_only=True)
-        tensors = [place for file in Path(path).glob("*.safetensors") for place in _tensors(file)]
-    except (ImportError, OSError, ValueError):
-        return ""
-    digest = hashlib.sha256()
-    for name, file, begin, end in sorted(tensors)[:: len(tensors) // SAMPLED + 1]:
-        with file.open("rb") as opened:
-            opened.seek(begin)
-            digest.update(name.encode() + opened.read(min(end - begin, SAMPLE_BYTES)))
-    return digest.hexdigest()[:12] if tensors else ""
-
-
-def digest(prompt: Iterable[int] | None) -> bytes:
-    """``DIGEST_BYTES`` that tell prompts apart, by their tokens: prefill says them before all else beside the KV.
-    Images and adapters are not in it, since the two sides may have other names for the same ones.
-    """
-    return hashlib.sha256(array("q", prompt or ()).tobytes()).digest()
-
-
-def told(transfer: Any, prompt: bytes) -> bytes | None:
-    """What else prefill has said beside the KV of this prompt; None where it was another one's."""
-    said = transfer.aux()
-    return said.payload[DIGEST_BYTES:] if said is not None and said.payload[:DIGEST_BYTES] == prompt else None
-
-
-def _tensors(file: Path) -> list[tuple[str, Path, int, int]]:
-    """Name of each tensor in a file of safetensors, and from where to where it lies."""
-    with file.open("rb") as opened:
-        size = int.from_bytes(opened.read(8), "little")
-        header = json.loads(opened.read(size))
-    header.pop("__metadata__", None)
-    places = ((name, *about["data_offsets"]) for name, about in header.items())
-    return [(name, file, 8 + size + begin, 8 + size + end) for name, begin, end in places]
+        for endpoint in endpoints:
+            endpoint.do(join, endpoint.host, given["stage"])
+    if "metrics_port" not in given:
+        return None
+    rank = ((place.dp + place.replica) * place.sizes.pp + place.pp) * place.sizes.tp + endpoints[0].settings.tp
+    return Admin(endpoints, read(given, "token"), given["metrics_port"] + rank, host(given, "metrics_host"))
 
 
 def read(given: Mapping[str, Any], what: str) -> str | None:

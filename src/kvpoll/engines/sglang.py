@@ -1,7 +1,7 @@
 """kvpoll as a KV-transfer backend of SGLang, which needs no change for it (``docs/sglang.md``).
 
 SGLang's scheduler makes one manager, which owns the endpoint, and for each request a sender on prefill or a receiver on
-decode. Nothing of the protocol is decided here.
+decode (``sglang_transfers``). Nothing of the protocol is decided here.
 
 Rules that no signature of SGLang shows:
 
@@ -17,77 +17,100 @@ Rules that no signature of SGLang shows:
 
 from __future__ import annotations
 
-import ctypes
 import json
 import logging
 import os
 import socket
+import threading
+import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from http import HTTPStatus
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Final
 
 import torch
 import torch.distributed as dist
-from sglang import version
-from sglang.srt.configs.model_config import ModelConfig
-from sglang.srt.disaggregation.base.conn import (
-    BaseKVBootstrapServer,
-    BaseKVManager,
-    BaseKVReceiver,
-    BaseKVSender,
-    KVTransferMetric,
-)
-from sglang.srt.disaggregation.common.conn import KVTransferError
-from sglang.srt.runtime_context import get_device, get_disagg, get_exec, get_parallel, get_serving
+from sglang.srt.disaggregation.base.conn import BaseKVBootstrapServer, BaseKVManager
+from sglang.srt.environ import envs
+from sglang.srt.runtime_context import get_device, get_disagg, get_exec, get_observability, get_parallel, get_serving
 
-from kvpoll.engines import options, sglang_hooks, sglang_timeouts
+from kvpoll.engines import identity, options, sglang_caches, sglang_hooks, sglang_timeouts
 from kvpoll.engines.sglang_quarantine import Quarantine
-from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, KVPool, Layout, PrefillEndpoint, logs
-from kvpoll.runtime.pools.aux_row import ROW_BYTES
-from kvpoll.spec.protocol import load
+from kvpoll.engines.sglang_stages import Stages, relay_failures
+from kvpoll.engines.sglang_transfers import Receiver, Sender, Transfer
+from kvpoll.runtime import DecodeEndpoint, PrefillEndpoint, logs
+from kvpoll.runtime.addresses import Address, advertised
+from kvpoll.runtime.metrics_export import Exporter, snapshot
 from kvpoll.spec.source import BadInput
+from kvpoll.statemachine.mapping import Sizes
 
 logger = logging.getLogger(__name__)
 
 VARIABLE: Final = "KVPOLL_OPTIONS"
 """Names the environment variable with the options, as JSON: SGLang has no place for those of a backend."""
 
-DTYPES: Final = {"bf16": "bfloat16", "fp8_e4m3": "float8_e4m3fn", "fp8_e5m2": "float8_e5m2"}
-"""``--kv-cache-dtype`` -> its name in ``Layout``, where that is another one."""
+LOOKUPS: Final = {
+    "dp_query_retry_s": 0.02, "topology_attempts": 8, "register_backoff_max_s": 2.0, "register_slow_retry_s": 2.0
+}  # fmt: skip
+"""Quicker than the runtime's, because both legs of a request arrive at once and the bootstrap server is in prefill.
 
-SAME_ROOM: Final = ": another request has it; with n > 1 SGLang gives all samples the same one, so ask n times instead"
+Decode often asks for a DP rank just before prefill has registered it. If the server is gone, so is prefill's leg, and
+a longer search would only find a restarted prefill that never got the request.
+"""
 
-SIZES: Final = ("pp_size", "dp_size", "attn_cp_size", "dcp_size")
+EXPORT_S: Final = 1.0
+"""The interval at which metrics are copied to SGLang's."""
+
+STATES: Final = {"swa": "a separate pool for sliding windows", "dsa": "DeepSeek sparse attention (DSA)"}
+"""The usual names of some of SGLang's state components."""
 
 
 class Manager(BaseKVManager):
-    """The endpoint of one scheduler, and the memory that SGLang gives it."""
+    """The endpoint of one scheduler, and the memory that SGLang gives it.
+
+    prefill_dp: the DP rank that the request names whose sender or receiver is being created. copies: on a GPU, the
+    thread that waits for page numbers, so that the scheduler need not.
+    """
+
+    deferred_bootstrap = None
+    enable_all_cp_ranks_for_transfer = False
+    kv_shard_size = 1
+    rows: sglang_caches.Rows
 
     def __init__(
         self, args: Any, disaggregation_mode: Any, server_args: Any, is_mla_backend: bool | None = False
     ) -> None:
         sglang_hooks.check_internals()
-        _check(args, bool(is_mla_backend))
+        _check(args)
         self.kv_args = args
+        self.is_hybrid_mla_backend = args.is_hybrid_mla_backend
         self.prefill_info_table = _AnyPrefill()
-        given = read_options()
-        pool = _adopt(args, server_args, given)
-        self.group = get_parallel().attn_tp_group.cpu_group
+        self.prefill_dp: int | None = None
+        given, parallel = read_options(), get_parallel()
+        pool = sglang_caches.adopt(args, server_args, given, bool(is_mla_backend or args.is_hybrid_mla_backend))
+        self.copies = None if get_device().device == "cpu" else ThreadPoolExecutor(1, "kvpoll page numbers")
+        self.group = parallel.attn_tp_group.cpu_group
         self.quarantine = Quarantine(self.group)
-        creation = {
-            sglang_hooks.CREATE_SENDER: self._create_sender,
-            sglang_hooks.CREATE_RECEIVER: self._create_receiver,
-        }
-        sglang_hooks.install(creation | self.quarantine.hooks)
+        self.stages = Stages() if parallel.pp_size > 1 else None
+        sglang_hooks.install(self.quarantine.hooks | {
+            sglang_hooks.CREATE_SENDER: self._create_sender, sglang_hooks.CREATE_RECEIVER: self._create_receiver,
+            sglang_hooks.INGEST_REQUESTS: self._begin_step, sglang_hooks.PREPARE_ABORT: self._prepare_abort,
+            sglang_hooks.RETIRE_TRANSFERS: relay_failures, sglang_hooks.MATCH_PREFIX: self._match_prefix,
+        })  # fmt: skip
+        epoch, machine, port, address = parallel.world_group.broadcast_object(_of_first_rank(given), src=0)
+        options.check_node(given, machine)
+        place = _place(args, epoch)
         self.endpoint: Any
         if disaggregation_mode.value == "prefill":
-            address = f"{given.get('advertise') or _host(given)}:{get_disagg().disaggregation_bootstrap_port}"
-            self.endpoint = PrefillEndpoint(options.settings(given, pool, bootstrap=address))
+            self.endpoint = PrefillEndpoint(options.settings(given, pool, bootstrap=address, place=place))
         else:
-            name = f"{socket.gethostname()}:{get_serving().port}"
-            self.endpoint = DecodeEndpoint(options.settings(given, pool, name=name))
+            self.endpoint = DecodeEndpoint(options.settings(given, pool, name=f"{machine}:{port}", place=place))
         logging.getLogger(logs.NAME).setLevel(logging.WARNING)  # SGLang has a line for each request already
-        options.begin(self.endpoint, given)
+        self.admin = options.begin([self.endpoint], given, place)
+        if get_observability().enable_metrics:
+            threading.Thread(target=self._export_metrics, name="kvpoll metrics", daemon=True).start()
         logger.info("%s moves KV: %d pages of %d tokens", self.endpoint.node, pool.layout.pages, args.page_size)
 
     def register_to_bootstrap(self) -> None:
@@ -108,38 +131,66 @@ class Manager(BaseKVManager):
             dist.all_gather_object(causes, own, group=self.group)
         return own or next(filter(None, causes), None)
 
-    def read_row(self, row: int) -> bytes:
-        """What SGLang's metadata buffers say of a request."""
-        return b"".join(ctypes.string_at(address, nbytes) for address, nbytes in self._row(row))
+    def _export_metrics(self) -> None:
+        exporter = Exporter()
+        while True:
+            exporter.apply(snapshot(self.endpoint.metrics, self.endpoint.node))
+            time.sleep(EXPORT_S)
 
-    def write_row(self, row: int, said: bytes) -> None:
-        """Put there what ``read_row`` has read on prefill."""
-        for address, nbytes in self._row(row):
-            ctypes.memmove(address, said[:nbytes], nbytes)
-            said = said[nbytes:]
-
-    def _row(self, row: int) -> Iterator[tuple[int, int]]:
-        args = self.kv_args
-        return (
-            (start + row * nbytes, nbytes) for start, nbytes in zip(args.aux_data_ptrs, args.aux_item_lens, strict=True)
-        )
+    # -- hooks
 
     def _create_sender(self, create: Callable[..., Any], queue: Any, req: Any, *rest: Any, **more: Any) -> Any:
-        """Hook: prefill gives a request its sender, unless it refuses the request."""
-        if created := create(queue, req, *rest, **more):
-            self._attach(req, req.disagg_kv_sender)
+        """Prefill gives a request its sender, unless it refuses the request."""
+        self.prefill_dp = req.disagg_prefill_dp_rank
+        created = create(queue, req, *rest, **more)
+        self._attach(queue, req, req.disagg_kv_sender)
         return created
 
     def _create_receiver(self, create: Callable[..., Any], queue: Any, req: Any, *rest: Any, **more: Any) -> Any:
-        """Hook: decode gives a request its receiver."""
+        """Decode gives a request its receiver."""
+        self.prefill_dp = req.disagg_prefill_dp_rank
         if created := create(queue, req, *rest, **more):
-            self._attach(req, created.kv_receiver)
+            self._attach(queue, req, created.kv_receiver)
         return created
 
-    def _attach(self, req: Any, transfer: Any) -> None:
-        if isinstance(transfer, _Transfer):  # warm-up and health checks use SGLang's fake backend
-            transfer.prompt = options.digest(req.origin_input_ids_unpadded)
-            self.quarantine.watch(req, transfer)
+    def _attach(self, queue: Any, req: Any, transfer: Any) -> None:
+        if not isinstance(transfer, Transfer):  # warm-up and health checks use SGLang's fake backend
+            return
+        if not hasattr(self, "rows"):
+            self.rows = sglang_caches.Rows(self.kv_args, queue.metadata_buffers.output_ids.device.type)
+        transfer.contained(lambda: setattr(transfer, "prompt", prompt_digest(req, queue.scheduler)))
+        self.quarantine.watch(req, transfer)
+        if self.stages is not None:
+            self.stages.watch(transfer)
+
+    def _begin_step(self, ingest: Callable[..., Any], *arguments: Any, **more: Any) -> Any:
+        """Every scheduler loop reads its input once per step, even while it is paused."""
+        self.quarantine.release_free()
+        received = ingest(*arguments, **more)
+        return received if self.stages is None else self.stages.step(received)
+
+    def _match_prefix(self, match: Callable[..., Any], req: Any, *rest: Any, **more: Any) -> Any:
+        """Keep the last page out of decode's cache hit. A transfer has at least one, and it brings the first token."""
+        transfer = self.quarantine.user_of(req)
+        if isinstance(transfer, Receiver) and not transfer.was_given_pages:
+            limits = more.get("max_prefix_len"), len(req.origin_input_ids) - 1
+            more["max_prefix_len"] = min(each for each in limits if each is not None)
+        return match(req, *rest, **more)
+
+    def _prepare_abort(
+        self, prepare: Callable[..., None], req: Any, error_message: str, status_code: Any = None
+    ) -> None:
+        """SGLang reports every failed transfer as HTTP 500.
+
+        In a decode pipeline it also marks an aborted request at once. A later stage would drop that request although
+        stage 0 has just given it pages, and stage 0 would wait for ever. The receiver's failure ends it on all stages.
+        """
+        transfer = self.quarantine.user_of(req)
+        is_waiting_for_pages = isinstance(transfer, Receiver) and transfer.was_dropped and not transfer.was_given_pages
+        if self.stages is not None and is_waiting_for_pages and status_code is None:
+            return
+        is_client_error = isinstance(transfer, Transfer) and transfer.is_client_error
+        prepare(req, error_message, HTTPStatus.BAD_REQUEST if is_client_error else status_code)
 
 
 class _AnyPrefill:
@@ -149,152 +200,18 @@ class _AnyPrefill:
         return SimpleNamespace(dp_size=1)
 
 
-class _Transfer:
-    """What sender and receiver have in common. A defect of kvpoll costs this one request."""
-
-    def __init__(self, manager: Manager, room: int, admit: Callable[..., Any], *where: str) -> None:
-        self.kv_mgr = manager
-        self.room = room
-        self.row = -1
-        self.prompt = b""
-        self.cause: str | None = None
-        self.transfer: Any = None
-        self.was_given_pages = self.was_dropped = False  # by the scheduler, so on all ranks alike
-        self.contained(lambda: setattr(self, "transfer", admit(room, *where)))
-
-    @property
-    def needs_quarantine(self) -> bool:
-        """True if the scheduler gave this transfer pages and then dropped it."""
-        return self.was_given_pages and self.was_dropped
-
-    @property
-    def pages_free(self) -> bool:
-        """True if nothing can read or write the request's pages on this rank any more."""
-        return self.transfer is None or bool(self.transfer.pages_free)
-
-    def contained(self, order: Callable[[], Any]) -> None:
-        """Carry out an order of the scheduler; what it raises fails the request."""
-        try:
-            order()
-        except Exception as error:
-            logger.exception("room %s", self.room)
-            self.give_up(f"{type(error).__name__}: {error}")
-
-    def give_up(self, cause: str) -> None:
-        """The request has failed, whatever the other side says; unless it had failed before, for this cause."""
-        if self.transfer is not None:
-            cause = self.transfer.failure or cause
-            self.transfer.abort(cause)
-            self.transfer.release()
-        self.cause = self.cause or cause
-
-    def poll(self) -> int:
-        """One of the five numbers, which SGLang counts as kvpoll does."""
-        return int(KVPoll.Failed if self.cause is not None else self.transfer.poll())
-
-    poll_pp_consensus = poll
-
-    def failure_exception(self) -> None:
-        """Raises the cause of the failure. The client reads that of rank 0, which may not be the rank that failed.
-
-        SGLang calls this only after a merged poll of Failed, so all ranks enter the collective together.
-        """
-        self.was_dropped = True
-        own = self.cause or self.transfer.failure
-        self.give_up(self.kv_mgr.shared_cause(own) or "given up by SGLang")
-        raise KVTransferError(self.room, str(self.cause) + (SAME_ROOM if self.cause == "room_in_use" else ""))
-
-    def abort(self) -> None:
-        """The client has left, or SGLang will not serve the request."""
-        self.was_dropped = True
-        self.give_up("aborted")
-
-    def clear(self) -> None:
-        """SGLang is done with the transfer."""
-        if self.transfer is not None:
-            self.transfer.release()
-
-
-class Sender(_Transfer, BaseKVSender):
-    """A request on prefill."""
-
-    _early_send_wait_event: Any = None  # SGLang sets it, on a GPU, before it sends pages that are still being written
-
-    def __init__(
-        self, mgr: Manager, bootstrap_addr: str, bootstrap_room: int, req_has_disagg_prefill_dp_rank: bool = False
-    ) -> None:
-        self.pages = self.sent = 0
-        super().__init__(mgr, bootstrap_room, mgr.endpoint.admit)
-
-    def init(self, num_kv_indices: int, aux_index: int = -1) -> None:
-        """So many pages will come, and this will be the metadata row."""
-        self.pages, self.row = num_kv_indices, aux_index
-
-    def send(self, kv_indices: Any, state_indices: Any = None, num_kv_tokens: int | None = None) -> None:
-        """The next pages, int32 [pages]."""
-        self.was_given_pages = True
-        self.contained(lambda: self._send(kv_indices))
-
-    def _send(self, pages: Any) -> None:
-        cached = self.pages - self.transfer.wanted  # by decode, which lacks the last ones only
-        new = pages[max(0, cached - self.sent) :]
-        self.sent += len(pages)
-        is_last = self.sent == self.pages
-        after, self._early_send_wait_event = self._early_send_wait_event, None
-        if len(new) or is_last:
-            payload = self.prompt + self.kv_mgr.read_row(self.row) if is_last else b""
-            self.transfer.send(new, is_last, payload=payload, after=after)
-
-    def get_transfer_metric(self) -> Any:
-        layout, pages = self.kv_mgr.endpoint.settings.layout, self.transfer.wanted or 0
-        return KVTransferMetric(transfer_total_bytes=pages * layout.page_bytes * len(layout.planes))
-
-
-class Receiver(_Transfer, BaseKVReceiver):
-    """A request on decode."""
-
-    def __init__(self, mgr: Manager, bootstrap_addr: str, bootstrap_room: int | None = None) -> None:
-        self.is_told = False
-        super().__init__(mgr, bootstrap_room or 0, mgr.endpoint.admit, bootstrap_addr)
-
-    def init(self, prefill_dp_rank: int) -> None:
-        """kvpoll finds the rank by itself."""
-
-    def send_metadata(
-        self, kv_indices: Any, aux_index: int = -1, state_indices: Any = None,
-        decode_prefix_len: int | None = None, destination: Any = None,
-    ) -> None:  # fmt: skip
-        """There is room for the pages that decode has not in its cache, int32 [pages]."""
-        self.row, self.was_given_pages = aux_index, True
-        self.contained(lambda: self.transfer.publish(kv_indices))
-
-    def poll(self) -> int:
-        if not self.is_told and super().poll() == KVPoll.Success:
-            self.is_told = True
-            self.contained(self._tell)
-        return super().poll()
-
-    def _tell(self) -> None:
-        said = options.told(self.transfer, self.prompt)
-        if said is None:
-            self.give_up(options.OTHER_PROMPT)
-            return
-        self.kv_mgr.write_row(self.row, said)
-        self.transfer.commit()
-
-
 class Server(BaseKVBootstrapServer):
-    """Where decode finds prefill; in the main process of prefill, before its scheduler starts."""
+    """Where decode finds prefill; in the main process of prefill's first node."""
 
     def __init__(self, host: str, port: int) -> None:
         given = read_options()
-        self.server = BootstrapServer(
-            load(), load().profile("reference"), _host(given), port, options.read(given, "token")
-        )
-        self.server.start()
+        address = Address(options.host(given), port)
+        self.server = options.start_bootstrap(given, address, "--disaggregation-bootstrap-port")
 
 
-CLASSES: Final = {"manager": Manager, "sender": Sender, "receiver": Receiver, "bootstrap_server": Server}
+CLASSES: Final[dict[str, Any]] = {
+    "manager": Manager, "sender": Sender, "receiver": Receiver, "bootstrap_server": Server
+}  # fmt: skip
 """By the values of SGLang's ``KVClassType``."""
 
 
@@ -307,54 +224,70 @@ def read_options() -> dict[str, Any]:
     if not isinstance(given, dict):
         raise BadInput(f'{VARIABLE} is no JSON object; give {{"NAME": VALUE, ...}}')
     options.check(given, VARIABLE)
-    return given | {"numbers": sglang_timeouts.numbers(given.get("numbers", {}))}
+    numbers = sglang_timeouts.numbers(given.get("numbers", {}))
+    is_tuned = any(name.startswith(("http_", "topology_", "register_")) for name in numbers)  # they are related
+    return given | {"numbers": numbers if is_tuned else LOOKUPS | numbers}
 
 
-def _host(given: dict[str, Any]) -> str:
-    """Where kvpoll listens. Not SGLang's ``--host``: clients of the API have no business here."""
-    return str(given.get("host", "127.0.0.1"))
+def prompt_digest(req: Any, scheduler: Any) -> bytes:
+    """A digest of everything in a request that its KV depends on."""
+    return identity.digest(req.origin_input_ids_unpadded, _beside_tokens(req, scheduler))
 
 
-def _check(args: Any, is_mla: bool) -> None:
-    """Raises BadInput, at start, for what is not supported."""
-    found = [f"{name} {size}" for name in SIZES if (size := getattr(get_parallel(), name)) != 1]
-    found += [f"state buffers ({state.value})" for state in args.state_types]
-    found += ["latent KV (MLA)"] * is_mla
-    found += ["draft layers (speculative decoding)"] * bool(args.num_draft_entries)
-    found += ["--enable-memory-saver"] * bool(get_exec().features.enable_memory_saver)
-    if found:
-        raise BadInput(f"--disaggregation-transfer-backend kvpoll does not support this yet: {', '.join(found)}")
+def _beside_tokens(req: Any, scheduler: Any) -> Iterator[str | bytes]:
+    if req.lora_id is not None:  # the id is the server's own
+        lora = scheduler.tp_worker.model_runner.lora_manager.lora_refs[req.lora_id]
+        yield identity.adapter(lora.lora_name, lora.lora_path, req.lora_id)
+    if req.multimodal_inputs is not None and not envs.SGLANG_MM_SKIP_COMPUTE_HASH.get():  # then hashes are random
+        yield from (str(item.hash) for item in req.multimodal_inputs.mm_items)
+    if req.input_embeds is not None:
+        yield torch.as_tensor(req.input_embeds, dtype=torch.float32).cpu().numpy().tobytes()
 
 
-def _adopt(args: Any, server_args: Any, given: dict[str, Any]) -> KVPool:
-    """SGLang's buffers as a pool: the keys of all layers, then their values, each [pages * tokens, heads, head_dim]."""
-    model = ModelConfig.from_server_args(server_args)
-    dtype = str(model.dtype).removeprefix("torch.") if args.kv_cache_dtype_str == "auto" else args.kv_cache_dtype_str
-    layers = len(args.kv_data_ptrs) // 2
-    layout = Layout(
-        tuple(range(layers)), args.kv_data_lens[0] // args.kv_item_lens[0], args.page_size,
-        model.get_total_num_kv_heads(), model.head_dim, DTYPES.get(dtype, dtype),
-        rows=args.aux_data_lens[0] // args.aux_item_lens[0],
-        row_bytes=ROW_BYTES + options.DIGEST_BYTES + sum(args.aux_item_lens),
-        tp_rank=args.engine_rank, tp_size=get_parallel().tp_size,
-        model=f"{model.num_hidden_layers} layers, SGLang {version.__version__}",
-        weights=options.weights(given, model.model_path, model.revision, server_args.download_dir),
-    )  # fmt: skip
-    if {*args.kv_item_lens} != {layout.page_bytes} or len(args.kv_data_ptrs) % 2:
-        raise BadInput(
-            f"the KV cache has pages of {sorted({*args.kv_item_lens})} bytes, and {layout.heads} heads of "
-            f"{layout.head_dim} {layout.dtype} make {layout.page_bytes}: this kind of cache is not supported yet"
-        )
-    buffers = zip(args.kv_data_ptrs, [min(each, layout.plane_bytes) for each in args.kv_data_lens], strict=True)
-    return KVPool.adopt(layout, {
-        (at % layers, "k" if at < layers else "v"): _tensor(address, nbytes).view(getattr(torch, layout.dtype))
-        for at, (address, nbytes) in enumerate(buffers)
-    })  # fmt: skip
+def _of_first_rank(given: dict[str, Any]) -> tuple[int, str, int, str]:
+    """What the ranks of all nodes take from the first one: the epoch, its host name and API port, and the address of
+    the bootstrap server.
+    """
+    host = advertised(options.host(given), given.get("advertise"))
+    address = Address(host, get_disagg().disaggregation_bootstrap_port)
+    return _parent_start_us(), socket.gethostname(), get_serving().port, str(address)
 
 
-def _tensor(address: int, nbytes: int) -> torch.Tensor:
-    """SGLang's memory, uint8 [nbytes]; it lives as long as the process."""
-    if get_device().device == "cpu":
-        return torch.frombuffer((ctypes.c_uint8 * nbytes).from_address(address), dtype=torch.uint8)
-    interface = {"shape": (nbytes,), "typestr": "|u1", "data": (address, False), "version": 3}
-    return torch.as_tensor(SimpleNamespace(__cuda_array_interface__=interface), device=f"cuda:{get_device().gpu_id}")
+def _parent_start_us() -> int:
+    """When the process began that started this scheduler. Plain DP replicas share no process group, but this parent."""
+    ticks = int(Path(f"/proc/{os.getppid()}/stat").read_text(encoding="utf-8").rpartition(")")[2].split()[19])
+    booted = next(line for line in Path("/proc/stat").read_text(encoding="ascii").splitlines() if line[:5] == "btime")
+    return int(booted.split()[1]) * 10**6 + ticks * 10**6 // os.sysconf("SC_CLK_TCK")
+
+
+def _place(args: Any, epoch: int) -> options.Place:
+    parallel = get_parallel()
+    sizes = Sizes(parallel.dp_size * parallel.attn_dp_size, parallel.pp_size, parallel.attn_tp_size)
+    dp = parallel.attn_dp_rank if parallel.attn_dp_size > 1 else args.system_dp_rank or 0
+    follows_room = parallel.load_balance_method == "follow_bootstrap_room"
+    is_queried = envs.SGLANG_DISAGGREGATION_FORCE_QUERY_PREFILL_DP_RANK.get()
+    return options.Place(sizes, epoch if sizes != Sizes() else None, dp, args.pp_rank, follows_room and not is_queried)
+
+
+def _check(args: Any) -> None:
+    """Raises BadInput, at start, naming everything that is not supported."""
+    if not hasattr(args, "kvpoll_pool"):
+        raise sglang_hooks.not_applied([sglang_hooks.SETUP_STATE])
+    parallel, disagg = get_parallel(), get_disagg()
+    states = [each.value for each in args.state_types]
+    is_hybrid_stage = states == ["mamba"] and not (args.kv_data_ptrs and args.state_data_ptrs[0])
+    refused = {
+        f"context parallelism (--attn-cp-size {parallel.attn_cp_size})": parallel.attn_cp_size > 1,
+        f"decode context parallelism (--dcp-size {parallel.dcp_size})": parallel.dcp_size > 1,
+        "--enable-kv-cache-sharding": parallel.enable_kv_cache_sharding,
+        **{STATES.get(each, f"the state component {each!r}"): each != "mamba" for each in states},
+        "a model or pipeline stage with only attention or only Mamba layers in a hybrid pool": is_hybrid_stage,
+        "speculative decoding with a draft model (--speculative-algorithm)": args.num_draft_entries,
+        "--enable-memory-saver": get_exec().features.enable_memory_saver,
+        "--enable-pd-role-switch": disagg.enable_pd_role_switch,
+        "--disaggregation-decode-allocation-policy prefill_complete": (
+            disagg.disaggregation_decode_allocation_policy == "prefill_complete"
+        ),
+    }
+    if found := [name for name, is_used in refused.items() if is_used]:
+        raise BadInput(f"--disaggregation-transfer-backend kvpoll does not support: {', '.join(found)}")

@@ -59,23 +59,22 @@ class Quarantine:
     @property
     def hooks(self) -> dict[str, Callable[..., Any]]:
         """The hooks that connect the quarantine to the scheduler, for ``sglang_hooks.install``."""
-        return {
-            sglang_hooks.RELEASE_KV: self._release_or_hold,
-            sglang_hooks.INGEST_REQUESTS: self._begin_step,
-            sglang_hooks.IS_FULLY_IDLE: self._is_fully_idle,
-        }
+        return {sglang_hooks.RELEASE_KV: self._release_or_hold, sglang_hooks.IS_FULLY_IDLE: self._is_fully_idle}
 
     def watch(self, req: Any, user: PageUser) -> None:
         """Record which sender or receiver will use the pages of an SGLang request."""
         self._users[req] = user
 
+    def user_of(self, req: Any) -> PageUser | None:
+        """The sender or receiver of a request, if it is kvpoll's."""
+        return self._users.get(req)
+
     def _release_or_hold(self, release: Callable[..., None], req: Any, tree_cache: Any, **how: Any) -> None:
         """Every path on which SGLang frees a request's pages ends here: failure, abort and success."""
         user = self._users.get(req)
-        if user is None or not user.needs_quarantine:
+        if user is None or not user.needs_quarantine or not req.kv.holds_kv:
             release(req, tree_cache, **how)
             return
-        del self._users[req]
         if tree_cache.claim_kv_row(req):  # a streaming session keeps the pages, so the allocator does not get them
             return
         # A copy takes over the pages and the cache lock. SGLang must see the request itself as released, or it would
@@ -85,15 +84,14 @@ class Quarantine:
         req.lock = None
         self._held.append(_Held(user, partial(release, owner, tree_cache, **how)))
 
-    def _begin_step(self, ingest: Callable[..., Any], *arguments: Any, **more: Any) -> Any:
-        """Release what has become free. Every scheduler loop reads its input once per step, even while it is paused."""
+    def release_free(self) -> None:
+        """Release what has become free. To be called once per scheduler step."""
         if self._held:
             held, is_free = self._held, self._free_on_all_ranks()
             self._held = [each for each, free in zip(held, is_free, strict=True) if not free]
             for each, free in zip(held, is_free, strict=True):
                 if free:
                     each.release()
-        return ingest(*arguments, **more)
 
     def _free_on_all_ranks(self) -> list[bool]:
         """For each held request, whether the group may reuse its pages. A collective."""

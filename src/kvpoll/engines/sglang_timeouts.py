@@ -4,7 +4,7 @@ Keep-alives cannot cover a request that prefill's scheduler has not read yet, fo
 the plain timeouts do, so they must be no shorter than SGLang's.
 
 Two variables with similar names are not read. ``..._DEFERRED_DECODE_KV_RELEASE_TIMEOUT`` frees pages on a timer, which
-kvpoll never does. ``..._BOOTSTRAP_ENTRY_CLEANUP_INTERVAL`` concerns data parallelism, which the adapter refuses.
+kvpoll never does. ``..._BOOTSTRAP_ENTRY_CLEANUP_INTERVAL`` belongs to SGLang's own bootstrap server.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """kvpoll as a KV connector of vLLM, which needs no change for it (``docs/vllm.md``).
 
 vLLM makes two objects of ``KvpollConnector``, in two processes. The one beside the scheduler writes down orders; the
-one in the worker owns the endpoint and carries them out. An order travels with the metadata of the next step, and what
+one in the worker owns the endpoints (``vllm_workers``). An order travels with the metadata of the next step, and what
 became of it comes back through ``get_transfer_results``, ``get_block_ids_with_load_errors`` and ``Quarantine``. Nothing
 of the protocol is decided here.
 
@@ -20,37 +20,47 @@ Rules that no signature of vLLM shows:
 from __future__ import annotations
 
 import logging
+import os
+import re
 import secrets
+import socket
 import threading
-from dataclasses import dataclass, field
+import time
+from dataclasses import dataclass
 from typing import Any, Final
 
-from vllm import version
+import torch
+from vllm.distributed.kv_transfer.kv_connector.utils import get_current_attn_backends
 from vllm.distributed.kv_transfer.kv_connector.v1.base import (
     KVConnectorBase_V1,
-    KVConnectorMetadata,
+    KVConnectorHandshakeMetadata,
     KVConnectorRole,
     KVConnectorTransferResults,
-    KVConnectorWorkerMetadata,
+    SupportsHMA,
 )
-from vllm.distributed.parallel_state import get_tensor_model_parallel_rank, get_tensor_model_parallel_world_size
-from vllm.logger import init_logger
-from vllm.model_executor.models.utils import extract_layer_index
-from vllm.v1.kv_cache_interface import is_quantized_kv_cache
+from vllm.distributed.parallel_state import get_pp_group, get_tp_group
+from vllm.v1.metrics.cache_hit_source import CacheHitSource
 from vllm.v1.request import RequestStatus
 
-from kvpoll.engines import options
-from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, KVPool, Layout, PrefillEndpoint, Settings, logs
-from kvpoll.runtime.pools.aux_row import ROW_BYTES
-from kvpoll.spec.protocol import load
-from kvpoll.spec.source import BadInput
+from kvpoll.engines import identity, options, vllm_caches, vllm_internals
+from kvpoll.engines.vllm_metrics import PromMetrics, Stats
+from kvpoll.engines.vllm_workers import DecodeWorker, Orders, PrefillWorker, Quarantine, logger
+from kvpoll.runtime import logs
+from kvpoll.runtime.addresses import WILDCARDS, Address, advertised, parse_address
+from kvpoll.runtime.bootstrap.server import PORT
+from kvpoll.runtime.metrics_export import snapshot
+from kvpoll.runtime.own_host import next_epoch
 from kvpoll.spec.vocabulary import ROOM_MAX
-from kvpoll.statemachine.ranks.receiver import DECLINED
+from kvpoll.statemachine.mapping import Sizes
 
-logger = init_logger("vllm.kvpoll")
+STATS_S: Final = 1.0
+"""Metrics go out in every step in which a transfer ends, and otherwise at this interval."""
 
-ROWS: Final = 1024
-"""Requests of a worker that can be under way at once."""
+SAMPLE: Final = re.compile(r"\d+_(.+)")
+LATER_PROMPT: Final = re.compile(r"(?:\d+_)?cmpl-.+-[1-9]\d*-[0-9a-f]{8}")
+"""vLLM's ids of one of ``n`` samples, and of a prompt other than the first of a list. A response has room for one set
+of ``kv_transfer_params``, so blocks that were kept for these would never be fetched.
+"""
 
 IDLE_S: Final = 0.002
 """While blocks wait for a hand-over vLLM steps without work; such a step waits so long for news instead of spinning."""
@@ -61,12 +71,6 @@ KEPT: Final = {"admission_timeout_s": 45.0, "bootstrap_timeout_s": 60.0, "announ
 bootstrap: prefill holds computed blocks this long for a decode that may never get the request. admission: must be below
 that. announced: prefill admits a request before decode gets it, so a room that it does not know has ended.
 """
-
-CLIENT_LEFT: Final = "client_left"
-"""The cause of a load whose request vLLM has ended."""
-
-ORDERS: Final = {True: "do_remote_decode", False: "do_remote_prefill"}
-"""What a request can ask of a prefill server, and of another one."""
 
 ADDRESS_MAX: Final = 300
 """Characters of HOST:PORT."""
@@ -79,79 +83,94 @@ DONE: Final = (RequestStatus.FINISHED_LENGTH_CAPPED, RequestStatus.FINISHED_STOP
 
 
 @dataclass
-class Orders(KVConnectorMetadata):
-    """From the scheduler to the worker, by vLLM's request id.
+class Bootstrap(KVConnectorHandshakeMetadata):
+    """From the workers to the scheduler, at start: the address at which decode finds this prefill."""
 
-    Prefill. admit: rooms of requests that are being computed. send: blocks whose KV is whole, and the prompt's digest.
+    address: str
 
-    Decode. expect: room and bootstrap address of requests that have arrived. Each is followed by one of the other two.
-    receive: blocks that decode lacks, and the digest. decline: requests that will load nothing.
+
+class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
+    """What vLLM calls; see ``KVConnectorBase_V1`` for when. Every public method is one of its hooks.
+
+    rooms: of the requests that prefill computes. families: the room of the first sample of each request with ``n`` > 1.
+    loading: the request that has claimed each room on decode. known: rooms that have been used.
     """
 
-    admit: dict[str, int] = field(default_factory=dict)
-    send: dict[str, tuple[list[int], bytes]] = field(default_factory=dict)
-    expect: dict[str, tuple[int, str]] = field(default_factory=dict)
-    receive: dict[str, tuple[list[int], bytes]] = field(default_factory=dict)
-    decline: list[str] = field(default_factory=list)
-    has_forward: bool = True
-
-
-@dataclass
-class Quarantine(KVConnectorWorkerMetadata):
-    """From decode's workers to the scheduler: blocks of failed loads that prefill may still write.
-
-    vLLM recomputes a prompt only after its load is reported as finished, and that must not wait for a prefill that may
-    never answer. So each rank pins the blocks, with a reference of its own in vLLM's block pool, until they are free on
-    that rank. The request continues in other blocks.
-    """
-
-    pin: list[int] = field(default_factory=list)
-    unpin: list[int] = field(default_factory=list)
-
-    def aggregate(self, other: Any) -> Quarantine:
-        """Combine the reports of two ranks. A block appears once per rank."""
-        return Quarantine(self.pin + other.pin, self.unpin + other.unpin)
-
-
-class KvpollConnector(KVConnectorBase_V1):
-    """What vLLM calls; see ``KVConnectorBase_V1`` for when.
-
-    It is no ``SupportsHMA``: so vLLM keeps the layers of models with sliding windows in one group.
-    """
+    _cache_hit_source = CacheHitSource.P2P
 
     def __init__(self, vllm_config: Any, role: KVConnectorRole, kv_cache_config: Any) -> None:
         super().__init__(vllm_config, role, kv_cache_config)
         self.extra = dict(self._kv_transfer_config.kv_connector_extra_config)
-        self.is_prefill = self._kv_transfer_config.kv_role == "kv_producer"
-        _check(vllm_config, self._kv_transfer_config.kv_role, self.extra, kv_cache_config)
+        self.kv_role = self._kv_transfer_config.kv_role
+        vllm_internals.check_hooks(KvpollConnector)
+        options.check(self.extra, "kv_connector_extra_config", "bootstrap")
+        vllm_internals.check_settings(vllm_config, kv_cache_config)
         self.extra["numbers"] = KEPT | self.extra.get("numbers", {})
-        self.bootstrap = str(self.extra.get("bootstrap", "127.0.0.1:8998"))
+        self.held_back = vllm_caches.held_back(vllm_config, kv_cache_config)
+        self.bootstrap = "" if self.kv_role == "kv_consumer" else self._reachable(self._listens_at().port)
         self.orders = Orders()
         self.rooms: dict[str, int] = {}
+        self.families: dict[str, int] = {}
         self.loading: dict[int, str] = {}
         self.known: dict[int, None] = {}
         self.block_pool: Any = None
         self.pins = 0
-        self.server: BootstrapServer | None = None
-        self.worker: PrefillWorker | DecodeWorker | None = None
-        if role == KVConnectorRole.SCHEDULER and self.is_prefill:
-            host, _, port = self.bootstrap.rpartition(":")
-            self.server = BootstrapServer(
-                load(), load().profile("reference"), host, int(port), options.read(self.extra, "token")
-            )
-            self.server.start()
+        self.sender: PrefillWorker | None = None
+        self.receiver: DecodeWorker | None = None
+        self.workers: list[PrefillWorker | DecodeWorker] = []
+        self.servers: list[Any] = []
+        self.news = threading.Event()
+        self._stats_due_s = 0.0
 
     @classmethod
-    def get_required_kvcache_layout(cls, vllm_config: Any) -> str:
-        """Heads before tokens, as on a CPU. By itself vLLM has it the other way round on most GPUs."""
-        return "LBHNC"
+    def get_required_kvcache_layout(cls, vllm_config: Any) -> str | None:
+        """Heads before tokens, as on a CPU; most GPU backends default to the opposite. MLA has only one head."""
+        return None if getattr(vllm_config.model_config, "use_mla", False) else "LBHNC"
+
+    @classmethod
+    def kv_cache_access(cls, kv_transfer_config: Any) -> Any:
+        """How vLLM must allocate the cache so that the transport can reach it."""
+        from vllm.config.kv_transfer import KVCacheAccess
+
+        transport = kv_transfer_config.kv_connector_extra_config.get("transport", "tcp")
+        if transport in ("tcp", "shm"):
+            return KVCacheAccess.IN_PROCESS
+        if transport == "nixl":
+            return KVCacheAccess.REGISTERS | KVCacheAccess.EXPORTS_FABRIC
+        return KVCacheAccess.REGISTERS if transport == "mooncake" else KVCacheAccess.LEGACY_IPC
+
+    @classmethod
+    def supports_sleep_mode(cls, kv_transfer_config: Any) -> bool:
+        """An endpoint registers its memory once, and sleep would replace that memory."""
+        return False
+
+    def _listens_at(self) -> Address:
+        """The address of the bootstrap server. Each DP rank has its own, at the next port.
+
+        With ``kv_both`` a decode server has one too, so its default is any free port.
+        """
+        given = self.extra.get("bootstrap")
+        default = Address(options.host(self.extra), 0 if self.kv_role == "kv_both" else PORT)
+        host, port = default if given is None else parse_address(str(given), 0)
+        return Address(host, port and port + self._vllm_config.parallel_config.data_parallel_index)
+
+    def _reachable(self, port: int) -> str:
+        """The address of the bootstrap server as decode is to use it; "" while its port is not known."""
+        host = self._listens_at().host
+        if host in WILDCARDS or "bootstrap" not in self.extra:
+            host = advertised(self.extra.get("host") or host, self.extra.get("advertise"))
+        return str(Address(host, port)) if port else ""
 
     # -- beside the scheduler
+
+    def set_xfer_handshake_metadata_pp_aware(self, metadata: dict[tuple[int, int], Any]) -> None:
+        if isinstance(first := metadata.get((0, 0)), Bootstrap):
+            self.bootstrap = first.address
 
     def _params(self, request: Any) -> dict[str, Any]:
         """What a request says of its KV. Clients write that: what cannot be is as if they had not."""
         params = request.kv_transfer_params or {}
-        problem = _problem(params, self.is_prefill)
+        problem = _problem(params, self.kv_role)
         if problem is not None:
             told = "%s: kv_transfer_params: %s; it is served as if there were none"
             logger.warning(told, request.request_id, problem)
@@ -166,9 +185,34 @@ class KvpollConnector(KVConnectorBase_V1):
         """
         params, rid = self._params(request), request.request_id
         room = params.get("room") or 0
-        if params.get("do_remote_prefill") and room not in self.loading and room not in self.known:
+        if params.get("do_remote_decode"):
+            self._offer(request, room)
+        elif params.get("do_remote_prefill") and room not in self.loading and room not in self.known:
             self.loading[room] = rid
             self.orders.expect[rid] = room, params["bootstrap"]
+
+    def _offer(self, request: Any, room: int) -> None:
+        """Choose the room of a request on prefill. A request that gets none is served, and decode computes alone."""
+        rid, family = request.request_id, _family(request)
+        if family in self.families or LATER_PROMPT.fullmatch(rid) or not self.bootstrap or not self._shorten(request):
+            return
+        # Two requests with one number would get each other's KV.
+        self.rooms[rid] = room = secrets.randbits(62) + 1 if not room or room in self.known else room
+        _remember(self.known, room, None)
+        if family is not None:
+            _remember(self.families, family, room)
+
+    def _shorten(self, request: Any) -> bool:
+        """Take the tokens that are left to decode off a prompt. Returns False for a prompt that has to stay whole."""
+        tokens = request.num_prompt_tokens - self.held_back
+        if self.held_back:
+            media = [each.mm_position for each in request.mm_features]
+            media_end = max((each.offset + each.length for each in media), default=1)
+            if tokens < media_end or request.prompt_embeds is not None or request.get_skip_reading_prefix_cache():
+                return False
+            del request.prompt_token_ids[tokens:], request._all_token_ids[tokens:]
+            request.num_prompt_tokens, request.max_tokens = tokens, 1
+        return True
 
     def _awaits_blocks(self, request: Any) -> bool:
         """Has this request claimed a room, and neither started nor declined its load?"""
@@ -178,31 +222,34 @@ class KvpollConnector(KVConnectorBase_V1):
     def get_num_new_matched_tokens(self, request: Any, num_computed_tokens: int) -> tuple[int | None, bool]:
         if not self._awaits_blocks(request):
             return 0, False
-        count = len(request.prompt_token_ids or ()) - num_computed_tokens
+        count = len(request.prompt_token_ids or ()) - self.held_back - num_computed_tokens
         return max(0, count), count > 0
 
     def update_state_after_alloc(self, request: Any, blocks: Any, num_external_tokens: int) -> None:
         params, rid = self._params(request), request.request_id
-        if params.get("do_remote_decode") and rid not in self.rooms:
-            room = params.get("room")  # two requests with one number would get each other's KV
-            self.rooms[rid] = self.orders.admit[rid] = room = (
-                secrets.randbits(62) + 1 if room is None or room in self.known else room
-            )
-            self._remember(room)
+        if rid in self.rooms:
+            self.orders.admit[rid] = self.rooms[rid]  # again after a preemption, which the worker ignores
         if self._awaits_blocks(request):
             if num_external_tokens > 0:
-                (new,) = blocks.get_unhashed_block_ids_all_groups()
-                self.orders.receive[rid] = new, options.digest(request.prompt_token_ids)
+                new = [
+                    [None if each.is_null or each.block_hash else each.block_id for each in group]
+                    for group in blocks.blocks
+                ]
+                self.orders.receive[rid] = self._prompt(request, new, request.num_prompt_tokens - self.held_back)
             else:
                 self.orders.decline.append(rid)
         if params.get("do_remote_prefill"):
             params["do_remote_prefill"] = False  # this is called again when the KV is there
 
-    def _remember(self, room: int) -> None:
-        """This number has been used here."""
-        if len(self.known) >= KNOWN_MAX:
-            del self.known[next(iter(self.known))]
-        self.known[room] = None
+    def _prompt(self, request: Any, lists: Any, tokens: int) -> tuple[list[vllm_caches.Block], bytes]:
+        """The blocks of the first tokens of a request, and a digest of everything that their contents depend on."""
+        more: list[str | bytes] = [each.mm_hash or each.identifier for each in request.mm_features]
+        if (lora := request.lora_request) is not None:
+            more.append(identity.adapter(lora.lora_name, lora.lora_path, lora.lora_int_id))
+        if request.prompt_embeds is not None:
+            more.append(request.prompt_embeds[:tokens].contiguous().view(torch.uint8).numpy().tobytes())
+        blocks = vllm_caches.prompt_blocks(self._kv_cache_config, lists, tokens)
+        return blocks, identity.digest((request.prompt_token_ids or ())[:tokens], more)
 
     def build_connector_meta(self, scheduler_output: Any) -> Orders:
         orders, self.orders = self.orders, Orders()
@@ -210,20 +257,27 @@ class KvpollConnector(KVConnectorBase_V1):
         return orders
 
     def request_finished(self, request: Any, block_ids: list[int]) -> tuple[bool, dict[str, Any] | None]:
+        """Called instead of the next one inside a MultiConnector that has a member with only one group."""
+        return self.request_finished_all_groups(request, (block_ids,))
+
+    def request_finished_all_groups(self, request: Any, block_ids: Any) -> tuple[bool, dict[str, Any] | None]:
         params, rid = self._params(request), request.request_id
         room = params.get("room") or 0
         if self._awaits_blocks(request):
             self.orders.decline.append(rid)
         if self.loading.get(room) == rid:
             del self.loading[room]
-            self._remember(room)
+            _remember(self.known, room, None)
         own = self.rooms.pop(rid, None)
-        if own is None or request.status not in DONE:
+        named = own or self.families.get(_family(request) or "")
+        if named is None or request.status not in DONE:
             return False, None  # the worker hears of it by ``get_finished``
-        whole = -(-request.num_prompt_tokens // self._vllm_config.cache_config.block_size)
-        blocks = block_ids[:whole]  # what it has generated, decode generates again
-        self.orders.send[rid] = blocks, options.digest(request.prompt_token_ids)
-        return True, {"do_remote_prefill": True, "do_remote_decode": False, "room": own, "bootstrap": self.bootstrap}
+        if own is not None:
+            null = self.block_pool.null_block.block_id
+            kept = [[None if number == null else number for number in group] for group in block_ids]
+            self.orders.send[rid] = self._prompt(request, kept, request.num_prompt_tokens)
+        told = {"do_remote_prefill": True, "do_remote_decode": False, "room": named, "bootstrap": self.bootstrap}
+        return own is not None, told
 
     def bind_gpu_block_pool(self, gpu_block_pool: Any) -> None:
         self.block_pool = gpu_block_pool
@@ -243,19 +297,62 @@ class KvpollConnector(KVConnectorBase_V1):
     # -- in the worker
 
     def register_kv_caches(self, kv_caches: dict[str, Any]) -> None:
-        config = self._vllm_config.model_config
-        folder = self._vllm_config.load_config.download_dir
-        pool = _adopt(kv_caches, self._vllm_config, options.weights(self.extra, config.model, config.revision, folder))
-        settings = options.settings(self.extra, pool, self.bootstrap if self.is_prefill else "")
         for handler in logging.getLogger("vllm").handlers:  # vLLM shows what its own loggers say, and nobody else's
             logging.getLogger(logs.NAME).addHandler(handler)
         logging.getLogger(logs.NAME).setLevel(logging.WARNING)
-        self.worker = PrefillWorker(settings) if self.is_prefill else DecodeWorker(settings)
-        options.begin(self.worker.endpoint, self.extra)
+        config, tp, pp = self._vllm_config, get_tp_group(), get_pp_group()
+        ranks = tp.rank_in_group, tp.world_size
+        caches = vllm_caches.Caches(kv_caches, config, self._kv_cache_config, self._identify(), ranks)
+        first = self._lead() if tp.rank_in_group == pp.rank_in_group == 0 else None
+        epoch, machine, pid, self.bootstrap = pp.broadcast_object(tp.broadcast_object(first))
+        options.check_node(self.extra, machine)
+        sizes, replica = Sizes(pp=pp.world_size, tp=tp.world_size), config.parallel_config.data_parallel_index
+        place = options.Place(sizes, epoch, pp=pp.rank_in_group, replica=replica)
+        if self.kv_role != "kv_consumer":
+            settings = options.settings(self.extra, caches.pool(), self.bootstrap, place=place)
+            self.sender = PrefillWorker(settings, caches, self.news)
+        if self.kv_role != "kv_producer":
+            settings = options.settings(self.extra, caches.pool(), name=f"decode@{machine}:{pid}", place=place)
+            self.receiver = DecodeWorker(settings, caches, self.news)
+        self.workers = [each for each in (self.sender, self.receiver) if each is not None]
+        self.servers += filter(None, [options.begin([each.endpoint for each in self.workers], self.extra, place)])
+
+    def _lead(self) -> tuple[int, str, int, str]:
+        """What the first rank chooses for those of all nodes: the epoch, its host and pid, the bootstrap address."""
+        process = next_epoch(), socket.gethostname(), os.getpid()
+        if self.kv_role == "kv_consumer":
+            return *process, ""
+        server = options.start_bootstrap(self.extra, self._listens_at(), '"bootstrap" in kv_connector_extra_config')
+        self.servers.append(server)
+        return *process, self._reachable(server.port)
+
+    def _identify(self) -> identity.Identity:
+        config, speculation = self._vllm_config, self._vllm_config.speculative_config
+
+        def identify(model: Any) -> identity.Identity:
+            files = model.model, model.revision, config.load_config.download_dir
+            return identity.identify(self.extra, model.hf_text_config.to_dict(), model.max_model_len, *files)
+
+        weights, traits = identify(config.model_config)
+        draft = "none"
+        if vllm_internals.has_draft_layers(speculation):
+            draft = f"{speculation.method} {identify(speculation.draft_model_config).weights}"[:200]
+        backends = sorted({each.get_name() for each in get_current_attn_backends(config)})
+        more = {"attention backend": ", ".join(backends), "draft model (--speculative-config)": draft}
+        return identity.Identity(weights, (*traits, *more.items()))
+
+    def get_handshake_metadata(self) -> Bootstrap | None:
+        return Bootstrap(self.bootstrap) if self.bootstrap else None
+
+    def bind_connector_metadata(self, connector_metadata: Any) -> None:
+        """Prefill sends here, before the forward pass. vLLM calls ``start_load_kv`` only after it."""
+        super().bind_connector_metadata(connector_metadata)
+        if self.sender is not None:
+            self.sender.carry_out(connector_metadata)
 
     def start_load_kv(self, forward_context: Any, **kwargs: Any) -> None:
-        if self.worker is not None:
-            self.worker.carry_out(self._get_connector_metadata())
+        if self.receiver is not None:
+            self.receiver.carry_out(self._get_connector_metadata())
 
     def wait_for_layer_load(self, layer_name: str) -> None:
         """Loads are over before a request is scheduled."""
@@ -267,246 +364,91 @@ class KvpollConnector(KVConnectorBase_V1):
         """vLLM keeps the blocks until they are sent."""
 
     def get_finished(self, finished_req_ids: set[str]) -> tuple[set[str] | None, set[str] | None]:
-        if self.worker is None:
-            return None, None
-        done = self.worker.finished(finished_req_ids)
-        if not done and self.worker.is_waiting and not self._get_connector_metadata().has_forward:
-            self.worker.news.clear()
-            self.worker.news.wait(IDLE_S)
-            done = self.worker.finished(set())
-        return (done, None) if self.is_prefill else (None, done)
+        self.news.clear()
+        done = self._finished(finished_req_ids)
+        if (
+            not any(done)
+            and any(each.is_waiting for each in self.workers)
+            and not self._get_connector_metadata().has_forward
+        ):
+            self.news.wait(IDLE_S)
+            done = self._finished(set())
+        if any(done) or finished_req_ids:
+            self._stats_due_s = 0.0
+        return done
+
+    def _finished(self, ended: set[str]) -> tuple[set[str] | None, set[str] | None]:
+        sent, received = (None if each is None else each.finished(ended) for each in (self.sender, self.receiver))
+        return sent, received
 
     def get_transfer_results(self, finished_req_ids: set[str]) -> KVConnectorTransferResults:
         """Name failed loads by request too. Only then does vLLM give up all their blocks, and not recompute in them."""
         results = super().get_transfer_results(finished_req_ids)
-        if isinstance(self.worker, DecodeWorker):
-            results.failed_recving, self.worker.failed = self.worker.failed, set()
+        if self.receiver is not None:
+            results.failed_recving, self.receiver.failed = self.receiver.failed, set()
         return results
 
     def build_connector_worker_meta(self) -> Quarantine | None:
-        if not isinstance(self.worker, DecodeWorker):
+        if self.receiver is None:
             return None
-        quarantine, self.worker.quarantine = self.worker.quarantine, Quarantine()
+        quarantine, self.receiver.quarantine = self.receiver.quarantine, Quarantine()
         return quarantine if quarantine.pin or quarantine.unpin else None
 
     def get_block_ids_with_load_errors(self) -> set[int]:
-        """vLLM acts on these without waiting for the other TP ranks."""
-        if self.worker is None:
+        """vLLM acts on these without waiting for the other TP ranks. It accepts them only with one group of caches."""
+        if self.receiver is None:
             return set()
-        lost, self.worker.lost = self.worker.lost, set()
-        return lost
+        lost, self.receiver.lost = self.receiver.lost, set()
+        return lost if len(self._kv_cache_config.kv_cache_groups) == 1 else set()
+
+    def get_kv_connector_stats(self) -> Stats | None:
+        unpins = self.receiver is not None and self.receiver.quarantine.unpin
+        if not self.workers or (time.monotonic() < self._stats_due_s and not unpins):
+            return None
+        self._stats_due_s = time.monotonic() + STATS_S
+        endpoints = [each.endpoint for each in self.workers]
+        return Stats({"samples": [sample for each in endpoints for sample in snapshot(each.metrics, each.node)]})
+
+    @classmethod
+    def build_kv_connector_stats(cls, data: dict[str, Any] | None = None) -> Stats:
+        return Stats(data or {})
+
+    @classmethod
+    def build_prom_metrics(
+        cls, vllm_config: Any, metric_types: Any, labelnames: Any, per_engine_labelvalues: Any
+    ) -> PromMetrics:
+        return PromMetrics(vllm_config, metric_types, labelnames, per_engine_labelvalues)
 
     def shutdown(self) -> None:
-        if self.worker is not None:
-            self.worker.endpoint.close()
-        if self.server is not None:
-            self.server.close()
+        for each in [*(worker.endpoint for worker in self.workers), *self.servers]:
+            each.close()
+        self.servers = []
 
 
-class Worker:
-    """The transfers of one endpoint by vLLM's request id. Each side has ``carry_out``, for orders of the scheduler, and
-    ``finished``, which is told the requests that vLLM has done with, and says whose blocks it may use again.
-
-    news: is set when one may have changed. lost: blocks of failed loads that vLLM has not been told of.
-    """
-
-    endpoint: Any
-
-    def __init__(self) -> None:
-        self.live: dict[str, Any] = {}
-        self.news = threading.Event()
-        self.lost: set[int] = set()
-
-    @property
-    def is_waiting(self) -> bool:
-        """Is a transfer open?"""
-        return bool(self.live)
-
-    def heard(self, *of: Any) -> None:
-        """Something has changed. In the endpoint's thread."""
-        self.news.set()
+def _family(request: Any) -> str | None:
+    """The id of the request of which this one is a sample, if ``n`` > 1."""
+    found = SAMPLE.fullmatch(request.request_id)
+    return found[1] if found else None
 
 
-class PrefillWorker(Worker):
-    """Blocks go out when they are computed and decode has published, whichever comes last: in a step of vLLM, or in the
-    endpoint's thread.
-    """
-
-    def __init__(self, settings: Settings) -> None:
-        super().__init__()
-        self.endpoint = PrefillEndpoint(settings)
-        self.computed: dict[str, tuple[list[int], bytes]] = {}
-        self.promised: set[str] = set()
-        self._sending = threading.Lock()
-
-    def carry_out(self, orders: Orders) -> None:
-        for rid, room in orders.admit.items():
-            self.live[rid] = self.endpoint.admit(
-                room, rid=rid, on_poll=self._polled, on_pages_free=self.heard, computing=True
-            )
-        for rid, computed in orders.send.items():
-            self.promised.add(rid)
-            self.computed[rid] = computed
-            self.live[rid].computed()
-            self._send(self.live[rid])
-
-    def _polled(self, transfer: Any, poll: KVPoll) -> None:
-        self._send(transfer)
-        self.heard()
-
-    def _send(self, transfer: Any) -> None:
-        """Send the blocks that decode lacks: the last ones."""
-        with self._sending:
-            if transfer.wanted is None or transfer.rid not in self.computed:
-                return
-            blocks, prompt = self.computed.pop(transfer.rid)
-        transfer.send(blocks[-transfer.wanted :], last=True, payload=prompt)
-
-    def finished(self, ended: set[str]) -> set[str]:
-        for rid in ended & self.live.keys() - self.promised:  # aborted: nothing was sent
-            self.live.pop(rid).release()
-        done = set()
-        for rid in list(self.promised):
-            transfer = self.live[rid]
-            if transfer.poll() not in (KVPoll.Success, KVPoll.Failed):
-                continue
-            transfer.release()
-            if transfer.pages_free:
-                self.computed.pop(rid, None)
-                del self.live[rid]
-                self.promised.remove(rid)
-                done.add(rid)
-        return done
+def _remember(table: dict[Any, Any], key: Any, value: Any) -> None:
+    if len(table) >= KNOWN_MAX:
+        del table[next(iter(table))]
+    table[key] = value
 
 
-class DecodeWorker(Worker):
-    """Admits a request when it arrives, and publishes its blocks when vLLM has allocated them and prefill is found.
-
-    loads: blocks and prompt digest of each request that vLLM waits for. unpublished: their blocks, until one of the two
-    threads takes them. pinned: blocks of failed loads that are not free yet. failed, quarantine: for the next report.
-    """
-
-    def __init__(self, settings: Settings) -> None:
-        super().__init__()
-        self.endpoint = DecodeEndpoint(settings)
-        self.loads: dict[str, tuple[list[int], bytes]] = {}
-        self.unpublished: dict[str, list[int]] = {}
-        self.pinned: dict[Any, list[int]] = {}
-        self.failed: set[str] = set()
-        self.quarantine = Quarantine()
-
-    @property
-    def is_waiting(self) -> bool:
-        """Is a transfer open, or a block pinned?"""
-        return bool(self.live or self.pinned)
-
-    def carry_out(self, orders: Orders) -> None:
-        for rid, (room, bootstrap) in orders.expect.items():
-            self.live[rid] = self.endpoint.admit(
-                room, bootstrap, rid=rid, on_poll=self._polled, on_pages_free=self.heard
-            )
-        for rid, (blocks, prompt) in orders.receive.items():
-            self.loads[rid], self.unpublished[rid] = (blocks, prompt), blocks
-            self._publish(self.live[rid])
-        for rid in orders.decline:
-            transfer = self.live.pop(rid)
-            transfer.abort(DECLINED)
-            transfer.release()
-
-    def _polled(self, transfer: Any, poll: KVPoll) -> None:
-        self._publish(transfer)
-        self.heard()
-
-    def _publish(self, transfer: Any) -> None:
-        if transfer.poll() == KVPoll.WaitingForInput and (blocks := self.unpublished.pop(transfer.rid, None)):
-            transfer.publish(blocks)
-
-    def finished(self, ended: set[str]) -> set[str]:
-        for rid in ended & self.loads.keys():
-            self.live[rid].abort(CLIENT_LEFT)
-        for transfer in [each for each in self.pinned if each.pages_free]:
-            self.quarantine.unpin += self.pinned.pop(transfer)
-        done = {rid for rid in self.loads if self._settle(rid)}
-        for rid in done:
-            del self.live[rid], self.loads[rid]
-            self.unpublished.pop(rid, None)
-        return done
-
-    def _settle(self, rid: str) -> bool:
-        """Commit a load that has succeeded, or report one that has failed. Returns whether vLLM may continue."""
-        transfer, (blocks, prompt) = self.live[rid], self.loads[rid]
-        poll = transfer.poll()
-        if poll not in (KVPoll.Success, KVPoll.Failed):
-            return False
-        if poll == KVPoll.Success and options.told(transfer, prompt) is None:
-            transfer.abort(options.OTHER_PROMPT)
-        if poll == KVPoll.Success and transfer.given_up_as is None:
-            transfer.commit()
-            transfer.release()
-            return bool(transfer.pages_free)
-        transfer.release()
-        self.failed.add(rid)
-        if transfer.given_up_as != CLIENT_LEFT:
-            self.lost.update(blocks)
-            logger.warning("%s: its KV did not arrive: %s", rid, transfer.failure or transfer.given_up_as)
-        if not transfer.pages_free:
-            self.pinned[transfer] = blocks
-            self.quarantine.pin += blocks
-        return True
-
-
-def _check(vllm_config: Any, role: str, extra: dict[str, Any], kv_cache_config: Any) -> None:
-    """Raises BadInput, at start, for what is not supported."""
-    options.check(extra, "kv_connector_extra_config", "bootstrap")
-    if role not in ("kv_producer", "kv_consumer"):
-        raise BadInput(f"kv_role is {role!r}; a prefill server is 'kv_producer', a decode server 'kv_consumer'")
-    parallel = vllm_config.parallel_config
-    for name in ("pipeline_parallel_size", "data_parallel_size", "decode_context_parallel_size"):
-        if getattr(parallel, name, 1) != 1:
-            raise BadInput(f"{name} is {getattr(parallel, name)}; KvpollConnector serves engines with 1 so far")
-    if kv_cache_config is not None and len(kv_cache_config.kv_cache_groups) != 1:
-        raise BadInput("this model has several groups of KV caches; KvpollConnector serves models with one so far")
-
-
-def _problem(params: dict[str, Any], is_prefill: bool) -> str | None:
+def _problem(params: dict[str, Any], role: str) -> str | None:
     """Why a request's ``kv_transfer_params`` mean nothing here, or None."""
     room, bootstrap = params.get("room"), params.get("bootstrap")
-    if params.get(ORDERS[not is_prefill]):
-        return f"{ORDERS[not is_prefill]} is for a {'decode' if is_prefill else 'prefill'} server"
+    sends, loads = params.get("do_remote_decode"), params.get("do_remote_prefill")
+    if loads and role == "kv_producer":
+        return "do_remote_prefill is for a decode server"
+    if sends and (loads or role == "kv_consumer"):
+        return "do_remote_decode is for a prefill server"
     if room is not None and (type(room) is not int or not 0 < room <= ROOM_MAX):
         return f"room is {str(room)[:40]!r}, no number from 1 to 2^64 - 1"
     if bootstrap is not None and (type(bootstrap) is not str or len(bootstrap) > ADDRESS_MAX):
         return f"bootstrap is {str(bootstrap)[:40]!r}, no HOST:PORT"
-    if not is_prefill and params.get(ORDERS[False]) and None in (room, bootstrap):
+    if loads and None in (room, bootstrap):
         return "room and bootstrap are missing, which kvpoll's prefill tells"
     return None
-
-
-def _adopt(kv_caches: dict[str, Any], vllm_config: Any, weights: str) -> KVPool:
-    """vLLM's own tensors as a pool.
-
-    Each layer has one, [blocks, heads of this rank, tokens, 2 * head_dim], with keys and values side by side. Quantized
-    ones are all uint8, whatever that means.
-    """
-    config, kind = vllm_config.model_config, vllm_config.cache_config.cache_dtype.removesuffix("_e4m3")
-    quantized = f"{kind} KV, " if is_quantized_kv_cache(kind) else ""
-    model = f"{config.get_total_num_hidden_layers()} layers, {quantized}vLLM {version.__version__}"
-    total_heads = config.get_total_num_kv_heads()
-    tensors = {extract_layer_index(name): tensor for name, tensor in kv_caches.items()}
-    first = next(iter(tensors.values()))
-    if first.ndim != 4 or not first[0].is_contiguous() or len(tensors) != len(kv_caches):
-        form = f"shape {tuple(first.shape)} and strides {first.stride()}"
-        raise BadInput(f"KV caches of {form}: this attention backend is not supported yet")
-    blocks, heads, tokens, content = first.shape
-    if tokens != (wanted := vllm_config.cache_config.block_size):
-        told = f"--block-size {wanted}: this attention backend divides blocks, which is not supported yet"
-        raise BadInput(f"{told}; give --block-size {tokens}, on both sides")
-    rank, size = get_tensor_model_parallel_rank(), get_tensor_model_parallel_world_size()
-    if heads * size != total_heads:
-        raise BadInput(f"{total_heads} KV heads, and {heads} on each of {size} ranks: copies are not supported yet")
-    layout = Layout(
-        tuple(sorted(tensors)), blocks, tokens, total_heads, content, str(first.dtype).removeprefix("torch."), "kv",
-        "HND", rows=ROWS, row_bytes=ROW_BYTES + options.DIGEST_BYTES, tp_rank=rank, tp_size=size, model=model,
-        weights=weights,
-    )  # fmt: skip
-    return KVPool.adopt(layout, {(layer, "kv"): tensor for layer, tensor in tensors.items()})

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 from collections.abc import Callable, Iterator, Sequence
 from importlib import import_module
 from importlib.util import find_spec
@@ -14,10 +15,14 @@ from kvpoll.judge import Trace, Traces, judge
 from kvpoll.sim.faults import Fault
 from kvpoll.sim.plan import Prepared
 from kvpoll.sim.scenario import Scenario
+from kvpoll.sim.topology import Topology
 from kvpoll.spec.protocol import REFERENCE, Protocol
 from kvpoll.spec.source import BadInput
 from kvpoll.staging.incident import MOMENT, SIDES, Incident, Inside, Result
 from kvpoll.staging.servers.server import Pair
+from kvpoll.statemachine.mapping import Sizes
+
+MARK: Final = re.compile(r'"mark": ?"(\w+)"')
 
 PACKAGES: Final = {
     "nixl": "nixl-cu12==1.5.1, and nixl==1.5.1 with --no-deps",
@@ -29,11 +34,13 @@ PACKAGES: Final = {
 ENGINES: Final = {"vllm": "VLLMPair", "sglang": "SGLangPair"}
 
 
-STAGEABLE: Final = frozenset({"process_down", "pause", "abort_requests", "reuse_rooms"})
+STAGEABLE: Final = frozenset({"process_down", "pause", "abort_requests", "reuse_rooms", "override_dp", "slow_rank"})
 """Effects of faults that can be staged from outside."""
 
 
-INSIDE: Final = frozenset({"delay_messages", "duplicate_messages", "sever", "strike_writes", "slow_link"})
+INSIDE: Final = frozenset(
+    {"delay_messages", "duplicate_messages", "sever", "strike_writes", "slow_link", "server_slow"}
+)
 """Effects that kvpoll's own endpoints can have."""
 
 
@@ -46,9 +53,9 @@ def check(scenario: Scenario, faults: Sequence[Fault], made: type[Pair], connect
         told = f"requests cannot set a room number with the {connector} connector"
         raise source.error(("workload", "requests"), told)
     for side, shape in (("prefill", scenario.topology.prefill), ("decode", scenario.topology.decode)):
-        if (shape.count, *shape.sizes) != (1, 1, 1, 1, 1):
-            told = f"{side} has several engines or ranks; --engine runs one engine with one rank on each side"
-            raise source.error(("topology", side), told)
+        if shape.count > 1 or (shape.sizes != Sizes() and _arguments(made, scenario.topology) is None):
+            told = f"{side} has several engines or ranks; --engine runs one engine on each side, and only SGLang with"
+            raise source.error(("topology", side), f"{told} several ranks (TP, and DP or PP)")
     for index, fault in enumerate(faults):
         effect, sided = fault.kind.effect, fault.parameters.get("side", "client") != "client"
         why = (
@@ -60,13 +67,19 @@ def check(scenario: Scenario, faults: Sequence[Fault], made: type[Pair], connect
         if why is not None:
             told = f"cannot inject fault {fault.kind.name!r}: {why}"
             raise source.error(("fault", index), f"{told}; remove it, or pass --faults none")
-        if effect in ("process_down", "pause") and fault.target not in SIDES:
+        is_of_server = effect == "server_slow" or (effect == "process_down" and fault.parameters.get("amnesia"))
+        is_hooked = is_ours and made.CAN_DISTURB_BOOTSTRAP and is_of_server
+        if effect in ("process_down", "pause", "server_slow") and fault.target not in SIDES and not is_hooked:
             raise source.error(
                 ("fault", index), f"{fault.target} runs inside the prefill process here; target P0 instead"
             )
         if fault.trigger not in (None, MOMENT) and not (is_ours and fault.trigger.get("node") in SIDES):
             told = f"with the {connector} connector a fault cannot be triggered by {fault.trigger}"
             raise source.error(("fault", index), f"{told}; use {MOMENT}, or at_s")
+
+
+def _arguments(made: type[Pair], topology: Topology) -> dict[str, list[str]] | None:
+    return made.arguments_for(topology.prefill.sizes, topology.decode.sizes, topology.load_balance)
 
 
 def pair_class(engine: str) -> type[Pair]:
@@ -82,7 +95,7 @@ def pair_class(engine: str) -> type[Pair]:
 
 @contextlib.contextmanager
 def serving(
-    engine: str, connector: str, folder: Path, tell: Callable[[str], None]
+    engine: str, connector: str, folder: Path, tell: Callable[[str], None], topology: Topology | None = None
 ) -> Iterator[tuple[Pair, Inside | None]]:
     """Two servers with a tiny model, and the way into them, until the end of the body. Raises BadInput when they do not
     start.
@@ -98,7 +111,8 @@ def serving(
         import_module("kvpoll.staging.servers.model").make(model)
     tell("starting the servers")
     inside = Inside() if connector == made.CONNECTORS[0] else None
-    pair = made(model, folder, connector, {} if inside is None else {"stage": inside.plane.endpoint})
+    options = {} if inside is None else {"stage": inside.plane.endpoint}
+    pair = made(model, folder, connector, options, arguments=topology and _arguments(made, topology))
     try:
         pair.wait_ready(tell)
         yield pair, inside
@@ -120,7 +134,9 @@ def stage(pair: Pair, prepared: Prepared, seed: int, result: Result, inside: Ins
         arrivals = scenario.workload(incident.random("workload"), scenario.timing.hostile_s)
     asyncio.run(incident.play(arrivals, result))
     if inside is not None:
-        result.broken = broken(sorted(pair.folder.glob("*.jsonl")), prepared.protocol)
+        paths = sorted(pair.folder.glob("*.jsonl"))
+        result.broken = broken(paths, prepared.protocol)
+        result.marks = sorted({mark for path in paths for mark in MARK.findall(path.read_text(encoding="utf-8"))})
 
 
 def broken(paths: Sequence[Path], protocol: Protocol) -> list[str]:

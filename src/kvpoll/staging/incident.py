@@ -17,12 +17,13 @@ import signal
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from types import SimpleNamespace
+from itertools import product
 from typing import Any, Final
 
 from kvpoll.runtime.control import messages as wire
 from kvpoll.runtime.control.messages import Envelope
 from kvpoll.runtime.control.plane import ControlPlane
+from kvpoll.runtime.host import server_name
 from kvpoll.runtime.own_host import own_secret
 from kvpoll.runtime.trace_file import TraceFile, began, unwritten
 from kvpoll.sim.faults import Fault, Injector
@@ -32,8 +33,9 @@ from kvpoll.spec.trace import FaultBegan, FaultEnded, Reserved, Stream, decode, 
 from kvpoll.spec.vocabulary import NOBODY
 from kvpoll.staging.cluster.config import LAUNCHER
 from kvpoll.staging.cluster.staged import Faults
+from kvpoll.staging.servers.bootstrap import Remote
 from kvpoll.staging.servers.server import ANSWER_S, Pair, Refused, Server, Tokens, prompt
-from kvpoll.statemachine.ranks.host import Request
+from kvpoll.statemachine.ranks.host import Request, engine_of
 
 MOMENT: Final = {"event": "Reserved", "node": "D0"}
 """The one event that can be seen from outside: decode has memory for a request."""
@@ -45,6 +47,11 @@ LOOKS_S: Final = (1, 15, 60)
 
 LISTEN_S: Final = 0.005
 AT_ONCE: Final = 8
+
+SCALED_TOKENS: Final = 4000
+"""The prompt tokens of all requests together, at most, where several ranks share the cores. A scenario in which decode
+runs out of memory keeps its long prompts.
+"""
 
 RIGHT, WRONG, LEFT = "the right answer", "WRONG TOKENS", "the client has left"
 NOTHING: Final = f"no answer in {ANSWER_S:g} s"
@@ -66,7 +73,7 @@ class Result:
 
     held: server -> tokens of its KV cache that requests held at each of LOOKS_S after the last answer; None: it did not
     say. ended: servers that ended by themselves. unfired: faults that did nothing. broken: what kvpoll's endpoints may
-    not do, and did by their traces.
+    not do, and did by their traces. marks: the notable things that their traces record. fired: the faults that acted.
     """
 
     scenario: str
@@ -78,6 +85,8 @@ class Result:
     ended: list[str] = field(default_factory=list)
     unfired: list[str] = field(default_factory=list)
     broken: list[str] = field(default_factory=list)
+    marks: list[str] = field(default_factory=list)
+    fired: list[str] = field(default_factory=list)
 
     @property
     def problems(self) -> list[str]:
@@ -97,12 +106,18 @@ class Engine:
 
     def __init__(self, stage: Incident, name: str) -> None:
         self.stage, self.name, self.up = stage, name, True
+        self.slowdowns: list[tuple[str, float]] = []
 
     @property
     def server(self) -> Server:
         """Its present life, or the last one."""
         server: Server = getattr(self.stage.pair, SIDES[self.name])
         return server
+
+    def apply_slowdowns(self) -> None:
+        """Each one adds its factor times the scenario's ``iteration_s`` to every step of the server."""
+        factor = sum(factor for target, factor in self.slowdowns if engine_of(target) == self.name)
+        self.server.slow_down(factor * getattr(self.stage.topology, SIDES[self.name]).iteration_s)
 
     def crash(self) -> None:
         """SIGKILL to all of its processes."""
@@ -144,6 +159,7 @@ class Clients:
         self.active: dict[str, asyncio.Task[Any]] = {}
         self.before_dispatch: list[Callable[[Request], None]] = []
         self.reuse_room: Callable[[], int | None] = lambda: None
+        self.override: Callable[[Request], int | None] = lambda request: None
         self._aborts: set[asyncio.Task[None]] = set()
 
     def client_leaves(self, rid: str) -> None:
@@ -170,7 +186,7 @@ class Incident:
         self.world, self.topology, self.stream = self, scenario.topology, Stream()
         self.router = Clients(pair, self._rid)
         self.prefill, self.decode = [Engine(self, "P0")], [Engine(self, "D0")]
-        self.servers = [SimpleNamespace(name="B0", stop=lambda: None, start=lambda amnesia: None)]  # lives in prefill
+        self.servers = [Remote(pair.folder)]
         self.injector = Injector(self, list(faults))  # type: ignore[arg-type]
         self._awaited = [fault.trigger for fault in faults if fault.trigger not in (None, MOMENT)]
         self._waits = any(fault.trigger == MOMENT for fault in faults)
@@ -178,6 +194,7 @@ class Incident:
         self._trace: TraceFile | None = None
         self._ends: set[asyncio.Task[None]] = set()
         self._nonce = random.getrandbits(32)
+        self._longest = pair.LONGEST
         self._wanted: dict[tuple[int, int, int], Tokens] = {}
 
     # -- what a fault injector asks of it
@@ -190,6 +207,10 @@ class Incident:
     def after(self, delay_s: float, function: Callable[..., Any], *arguments: Any) -> None:
         """Call a function later."""
         asyncio.get_running_loop().call_later(delay_s, function, *arguments)
+
+    def _soon(self, function: Callable[[], None], event: Any) -> None:
+        """Call a function once the fault of this event has taken effect."""
+        self.after(0.0, function)
 
     def emit(self, event: Any) -> None:
         """Tell whoever waits for it, and the judge what faults excuse."""
@@ -204,6 +225,7 @@ class Incident:
     def _record(self, event: Any) -> None:
         if self._trace is not None:
             own = encode(event._replace(t=self.now)).replace('"P0"', f'"{self.pair.bootstrap}"')
+            own = own.replace('"B0"', f'"{server_name(self.pair.bootstrap)}"')
             self._trace(decode(own))
 
     async def _record_end(self, event: FaultEnded) -> None:
@@ -245,6 +267,9 @@ class Incident:
         fault waits for that.
         """
         turns = asyncio.Semaphore(AT_ONCE)
+        memory = self.topology.decode.kv_pages * self.topology.page_tokens
+        if len(self.topology.ranks) > len(SIDES) and 0 < sum(each.input_tokens for each in arrivals) <= memory:
+            self._longest = min(self._longest, max(1, SCALED_TOKENS // len(arrivals)))
 
         async def ask(number: int, length: int, count: int) -> None:
             async with turns:
@@ -253,16 +278,20 @@ class Incident:
         asked = [*map(self._size, arrivals), *[PROBE] * self.scenario.timing.probes]
         await asyncio.gather(*(ask(number, *size) for number, size in enumerate(asked)))
         meetings = [trigger for trigger in self._awaited if trigger["event"] in ("Requested", "Answered")]
-        for engine in {self.engine(trigger["node"]) for trigger in meetings}:  # it must not have met the other yet
+        fresh = {trigger["node"] for trigger in meetings}  # these must not have met the others yet
+        if "B0" in self.injector.down_from_the_start():
+            self.servers[0].stop()
+            fresh.add("P0")
+        for engine in map(self.engine, fresh):
             engine.crash()  # type: ignore[union-attr]
             engine.start()  # type: ignore[union-attr]
-        if meetings:
+        if fresh:
             await asyncio.to_thread(self.pair.wait_ready)
         else:
             await self.pair.answer(prompt(*PROBE), 1)
 
     def _size(self, arrival: Arrival) -> tuple[int, int]:
-        return min(arrival.input_tokens, self.pair.LONGEST), min(arrival.output_tokens, 32)
+        return min(arrival.input_tokens, self._longest), min(arrival.output_tokens, 32)
 
     def _rid(self, rid: str) -> str:
         """What the engine calls a request; it may still know those of another incident."""
@@ -284,6 +313,8 @@ class Incident:
                 self.inside.order("await", {name: self._own_name(value) for name, value in trigger.items()})
             for event in (FaultBegan, FaultEnded):
                 self.stream.subscribe(event, partial(self.after, 0.0, self._tell, self.inside))
+        for engine, change in product(self.engines(), (FaultBegan, FaultEnded)):
+            self.stream.subscribe(change, partial(self._soon, engine.apply_slowdowns))
         self.injector.schedule()
         self.after(self.scenario.timing.hostile_s, self.injector.heal)
         moment = asyncio.create_task(self._see_reserved()) if self._waits else None
@@ -302,7 +333,7 @@ class Incident:
             result.probes.append(await self._ask(f"probe{number - len(arrivals)}", number, *PROBE))
             if result.probes[-1].told != RIGHT:
                 break  # the others would wait as long
-        result.unfired = self.injector.unfired
+        result.unfired, result.fired = self.injector.unfired, sorted(self.injector.acted)
 
     async def _ask(self, rid: str, number: int, length: int, count: int, arrival: Arrival | None = None) -> Answer:
         """One client, from its question to whatever it got."""
@@ -312,9 +343,12 @@ class Incident:
             if arrival.leaves_at_s is not None:
                 self.after(arrival.leaves_at_s - self.now, router.client_leaves, rid)
         room = (arrival and arrival.room) or router.reuse_room() or random.getrandbits(62)
-        request = Request(rid, (room, 0), self.now, length, count, 0, 0, 0, 0)
+        replicas = min(self.topology.prefill.sizes.dp, 2)  # see Pair.arguments_for
+        request = Request(rid, (room, 0), self.now, length, count, 0, room % replicas, 0, 0)
+        chosen = router.override(request)
+        routed = {} if chosen is None else {"routed_dp_rank": chosen % replicas}
         router.active[rid] = asyncio.create_task(
-            self.pair.answer(self._prompt(length, number), count, room, rid=self._rid(rid))
+            self.pair.answer(self._prompt(length, number), count, room, rid=self._rid(rid), **routed)
         )
         for hook in router.before_dispatch:
             hook(request)

@@ -15,6 +15,9 @@ from typing import Any, Final
 
 NAMES: Final = ("torchvision", "sgl_kernel")
 
+CALLED: Final = ("_do_native_uint8_resize_on_cpu",)
+"""Functions that SGLang calls while it is imported."""
+
 
 class Anything(type):
     """A class with every public attribute, each another such class."""
@@ -36,7 +39,7 @@ class Stub(ModuleType):
     def __getattr__(self, name: str) -> Any:
         if name.startswith("__"):
             raise AttributeError(name)
-        found = Anything(name, (), {})
+        found = (lambda *_: False) if name in CALLED else Anything(name, (), {})
         setattr(self, name, found)
         return found
 

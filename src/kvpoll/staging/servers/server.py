@@ -8,6 +8,7 @@ serve people.
 from __future__ import annotations
 
 import contextlib
+import functools
 import multiprocessing
 import os
 import random
@@ -15,7 +16,8 @@ import signal
 import sys
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
+from http import HTTPStatus
 from pathlib import Path
 from typing import Any, ClassVar, Final
 
@@ -23,6 +25,7 @@ import aiohttp
 import requests
 
 from kvpoll.staging.cluster.launcher import free_port
+from kvpoll.statemachine.mapping import Sizes
 
 START_S: Final = 600.0
 ANSWER_S: Final = 120.0
@@ -30,6 +33,8 @@ ANSWER_S: Final = 120.0
 
 WORDS: Final = 1000
 """How many words the model has; the first four mean something."""
+
+DELAY: Final = "STAGED_STEP_DELAY_FILE"
 
 IMPORTER: Final = multiprocessing.get_context("forkserver")
 """Where servers are forked. Its process begins with the first of them and ends with this one."""
@@ -40,6 +45,10 @@ Tell = Callable[[str], None]
 
 class Refused(Exception):
     """What a client was told instead of an answer, or that it was told nothing."""
+
+
+class Rejected(Refused):
+    """The server says that the request is wrong (HTTP 400)."""
 
 
 class Unreached(Refused):
@@ -58,13 +67,28 @@ def _run(main: Callable[..., None], log: Path, arguments: list[str], environment
     out = os.open(log, os.O_CREAT | os.O_WRONLY | os.O_APPEND, 0o644)
     os.dup2(out, 1)
     os.dup2(out, 2)
-    os.environ.update(environment)
+    os.environ.update(environment, **{DELAY: str(log.with_suffix(".delay"))})
     sys.argv = ["server", *arguments]
     main(arguments, *more)
 
 
+def delayed(step: Callable[..., Any]) -> Callable[..., Any]:
+    """An engine's forward pass, which takes as much longer as ``Server.slow_down`` has asked for."""
+
+    @functools.wraps(step)
+    def slow_step(*arguments: Any, **more: Any) -> Any:
+        with contextlib.suppress(FileNotFoundError, ValueError):
+            time.sleep(float(Path(os.environ[DELAY]).read_text(encoding="ascii")))
+        return step(*arguments, **more)
+
+    return slow_step
+
+
 class Server(ABC):
-    """One server with all its processes, which are a session of their own. LOADS: where it says what it holds."""
+    """One server with all its processes, which are a session of their own. LOADS: where it says what it holds.
+
+    nodes: the further nodes of an engine that has several.
+    """
 
     LOADS: ClassVar[str]
 
@@ -73,6 +97,8 @@ class Server(ABC):
         self.port = free_port()
         self.url = f"http://127.0.0.1:{self.port}"
         self.log = folder / f"{name}.log"
+        self.nodes: list[Server] = []
+        self._is_closed = False
 
     def start(
         self, main: Callable[..., None], arguments: list[str], environment: Mapping[str, str], *more: str
@@ -103,7 +129,7 @@ class Server(ABC):
         begun = time.monotonic()
         while not self.is_ready():
             taken_s = time.monotonic() - begun
-            if self.has_ended() or taken_s > START_S:
+            if any(each.has_ended() for each in (self, *self.nodes)) or taken_s > START_S:
                 lines = self.log.read_text(errors="replace").splitlines()
                 raise RuntimeError(f"{self.name} did not start after {taken_s:.0f} s:\n" + "\n".join(lines[-25:]))
             tell(f"{self.name} starts, {taken_s:.0f} s")
@@ -129,20 +155,38 @@ class Server(ABC):
         except (aiohttp.ClientError, ValueError) as error:
             raise Refused(f"{self.name}: {type(error).__name__}") from None
         if not answer.ok:
-            raise Refused(str(found.get("error", found).get("message", found)).rpartition("): ")[2])  # ids come first
+            text = str(found.get("error", found).get("message", found)).rpartition("): ")[2]  # ids come first
+            raise Rejected(text) if answer.status == HTTPStatus.BAD_REQUEST else Refused(text)
         return found
+
+    def slow_down(self, step_s: float) -> None:
+        """Add this much to every forward pass that begins from now on."""
+        self.log.with_suffix(".delay").write_text(str(step_s), encoding="ascii")
 
     def signal(self, number: int) -> None:
         """All of its processes get a signal, if there are any."""
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self.pid, number)
+        for node in self.nodes:
+            node.signal(number)
 
     def close(self) -> None:
         """End it, at once."""
-        if not self.has_ended():
+        if not self._is_closed:  # also if its main process has ended: that may have left workers behind
             self.signal(signal.SIGKILL)
-            while not self.has_ended():
-                time.sleep(0.01)
+        self._is_closed = True
+        while not all(each.has_ended() for each in (self, *self.nodes)):
+            time.sleep(0.01)
+
+
+def flag(arguments: Sequence[str], name: str, default: int = 1) -> int:
+    """The number that follows a flag on a command line."""
+    return int(arguments[arguments.index(name) + 1]) if name in arguments else default
+
+
+def on_node(options: Mapping[str, Any], node: int) -> dict[str, Any]:
+    """kvpoll's options on a node of an engine. Each further node stands for another host, by a loopback address."""
+    return {**options, "host": f"127.0.0.{node + 1}"} if node else dict(options)
 
 
 class Pair(ABC):
@@ -158,6 +202,7 @@ class Pair(ABC):
     ROOMLESS: ClassVar[tuple[str, ...]] = ()
     LONGEST: ClassVar[int]
     CAN_ABORT: ClassVar[bool]
+    CAN_DISTURB_BOOTSTRAP: ClassVar = False
 
     folder: Path
     bootstrap: str
@@ -171,6 +216,13 @@ class Pair(ABC):
     def servers(self) -> list[Server]:
         """All of them."""
         return [self.prefill, self.decode]
+
+    @classmethod
+    def arguments_for(cls, prefill: Sizes, decode: Sizes, load_balance: str) -> dict[str, list[str]] | None:
+        """The arguments that give "prefill" and "decode" these sizes, scaled down to fit on one
+        small machine. None if this engine cannot be run so.
+        """
+        return {} if prefill == decode == Sizes() else None
 
     @abstractmethod
     def start(self, name: str, *more: str) -> Server:

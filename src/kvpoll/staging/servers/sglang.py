@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import multiprocessing
 import os
 import random
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
@@ -18,7 +20,19 @@ from typing import Any, ClassVar, Final
 
 import kvpoll.staging.servers.cpu_stubs  # noqa: F401  # before SGLang is imported, here or there
 from kvpoll.staging.cluster.launcher import free_port
-from kvpoll.staging.servers.server import IMPORTER, Pair, Refused, Server, Tokens, Unreached
+from kvpoll.staging.servers.server import (
+    IMPORTER,
+    Pair,
+    Refused,
+    Rejected,
+    Server,
+    Tokens,
+    Unreached,
+    delayed,
+    flag,
+    on_node,
+)
+from kvpoll.statemachine.mapping import Sizes
 
 IMPORTED: Final = [
     "kvpoll.staging.servers.cpu_stubs", "sglang.srt.entrypoints.http_server", "sglang.srt.managers.scheduler",
@@ -30,11 +44,19 @@ IMPORTED: Final = [
 QUIET: Final = {
     "SGLANG_USE_CPU_ENGINE": "1", "SGLANG_HOST_IP": "127.0.0.1", "GLOO_SOCKET_IFNAME": "lo", "HF_HUB_OFFLINE": "1",
     "OMP_NUM_THREADS": "1", "MKL_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": "", "PYTHONWARNINGS": "ignore",
-    "MC_FORCE_TCP": "1", "MC_LOG_LEVEL": "ERROR",
+    "MC_FORCE_TCP": "1", "MC_LOG_LEVEL": "ERROR", "TORCHDYNAMO_DISABLE": "1",
 }  # fmt: skip
 """One thread for each server, and no word to anybody outside."""
 
 PAGE_TOKENS: Final = 16
+CPU: Final = [
+    "--device", "cpu", "--dtype", "float32", "--host", "127.0.0.1", "--page-size", str(PAGE_TOKENS),
+    "--max-total-tokens", "4096", "--max-running-requests", "8", "--attention-backend", "torch_native",
+    "--sampling-backend", "pytorch", "--grammar-backend", "none", "--cuda-graph-backend-decode", "disabled",
+    "--cuda-graph-backend-prefill", "disabled", "--sleep-on-idle",
+]  # fmt: skip
+"""The flags of a small server on any CPU."""
+
 MODES: Final = {
     "single": ["--disaggregation-mode", "null"],
     "prefill": ["--disaggregation-mode", "prefill", "--chunked-prefill-size", "128"],
@@ -43,7 +65,8 @@ MODES: Final = {
 """What decode would do else with requests that it takes back needs a GPU."""
 
 MODELS: Final = Path(getattr(find_spec("sglang"), "origin", "")).parent / "srt" / "models"
-UNUSED: Final = sorted({each.stem for each in MODELS.glob("*.py")} - {"llama", "registry", "utils", "__init__"})
+USED: Final = {"llama", "qwen3", "deepseek_v2", "lfm2", "registry", "utils", "__init__"}
+UNUSED: Final = sorted({each.stem for each in MODELS.glob("*.py")} - USED)
 os.environ.update(QUIET, SGLANG_DISABLED_MODEL_ARCHS=",".join(UNUSED))  # before SGLang is imported
 
 IMPORTER.set_forkserver_preload(IMPORTED)
@@ -51,15 +74,24 @@ IMPORTER.set_forkserver_preload(IMPORTED)
 
 def serve(arguments: list[str], mistake: str) -> None:
     """The main process of a server. mistake: a module that makes one in what it imports."""
-    if "--tp-size" in arguments:  # else there may be no more ranks than sockets
-        os.environ["SGLANG_CPU_OMP_THREADS_BIND"] = "|".join(["0-1"] * int(arguments[arguments.index("--tp-size") + 1]))
+    ranks = math.prod(flag(arguments, f"--{name}-size") for name in ("tp", "pp", "dp"))
+    if ranks > 1:  # else there may be no more ranks than sockets
+        os.environ["SGLANG_CPU_OMP_THREADS_BIND"] = "|".join(["0-1"] * ranks)
+    import_module("kvpoll.staging.servers.cpu_kernels").install(Path(arguments[arguments.index("--model-path") + 1]))
+    options = json.loads(os.environ.get("KVPOLL_OPTIONS", "{}"))
+    if "stage" in options:
+        from kvpoll.engines.sglang import CLASSES
+        from kvpoll.staging.servers.bootstrap import Controlled
+
+        CLASSES["bootstrap_server"] = partial(Controlled, Path(options["trace"]).parent)
     if mistake:
         import_module(mistake)
-    from sglang.launch_server import run_server
+    from sglang.launch_server import kill_process_tree, run_server
+    from sglang.srt.managers.scheduler import Scheduler, kill_itself_when_parent_died
     from sglang.srt.plugins import load_plugins
     from sglang.srt.server_args import prepare_server_args
-    from sglang.srt.utils.common import kill_itself_when_parent_died, kill_process_tree
 
+    Scheduler.run_batch = delayed(Scheduler.run_batch)
     kill_itself_when_parent_died()
     multiprocessing.set_start_method("fork", force=True)
     multiprocessing.set_start_method = lambda *_, **__: None
@@ -87,16 +119,22 @@ class SGLang(Server):
     ) -> None:  # fmt: skip
         super().__init__(name, folder)
         arguments = [
-            "--model-path", str(model), "--device", "cpu", "--dtype", "float32", "--skip-tokenizer-init",
-            "--host", "127.0.0.1", "--port", str(self.port), "--page-size", str(PAGE_TOKENS),
-            "--max-total-tokens", "4096", "--max-running-requests", "8", "--attention-backend", "torch_native",
-            "--sampling-backend", "pytorch", "--grammar-backend", "none", "--disable-cuda-graph",
-            "--disable-overlap-schedule", "--skip-server-warmup", "--sleep-on-idle", *MODES[name], *more,
+            "--model-path", str(model), "--port", str(self.port), *CPU, "--skip-tokenizer-init", "--skip-server-warmup",
+            *MODES[name], *more,
         ]  # fmt: skip
-        self.start(serve, arguments, {"KVPOLL_OPTIONS": json.dumps(options), **(variables or {})}, mistake)
+        node = flag(more, "--node-rank", 0)
+        if flag(more, "--nnodes") > 1 and not node:
+            meeting = ["--dist-init-addr", f"127.0.0.1:{free_port()}"]
+            arguments += meeting
+            for rank in range(1, flag(more, "--nnodes")):
+                others = [*more, *meeting, "--node-rank", str(rank)]
+                self.nodes.append(SGLang(name, model, folder, others, options, mistake, variables))
+        self.start(
+            serve, arguments, {"KVPOLL_OPTIONS": json.dumps(on_node(options, node)), **(variables or {})}, mistake
+        )
 
     def read_held(self, text: str) -> int:
-        return int(json.loads(text)["loads"][0]["num_used_tokens"])
+        return sum(int(each["num_used_tokens"]) for each in json.loads(text)["loads"])
 
     async def complete(self, prompt: Tokens, count: int, **more: Any) -> dict[str, Any]:
         """What /generate answers. Raises Refused."""
@@ -107,37 +145,54 @@ class SGLang(Server):
 
 class SGLangPair(Pair):
     """connector: one of CONNECTORS. options: of kvpoll. mistake: a module that all import. variables: added to the
-    environment of every server.
+    environment of every server. arguments: more for the engine, by "prefill", "decode" and "single". has_single:
+    whether to start the server that answers alone.
     """
 
     CONNECTORS: ClassVar = ("kvpoll", "mooncake", "nixl")
     LONGEST: ClassVar = 3500
     CAN_ABORT: ClassVar = True
+    CAN_DISTURB_BOOTSTRAP: ClassVar = True
 
     def __init__(
         self, model: Path, folder: Path, connector: str = "kvpoll", options: Mapping[str, Any] | None = None,
         mistake: str = "", variables: Mapping[str, str] | None = None,
+        arguments: Mapping[str, Sequence[str]] | None = None, has_single: bool = True,
     ) -> None:  # fmt: skip
         super().__init__()
-        self.variables = variables
+        self.variables, self.arguments, self.has_single = variables, arguments or {}, has_single
         self.model, self.folder, self.options, self.mistake = model, folder, options or {}, mistake
         port = free_port()
         self.bootstrap = f"127.0.0.1:{port}"
         self.backend = [
             "--disaggregation-transfer-backend", connector, "--disaggregation-bootstrap-port", str(port)
         ]  # fmt: skip
-        self.third, self.prefill, self.decode = self.start("single"), self.start("prefill"), self.start("decode")
+        if has_single:
+            self.third = self.start("single")
+        self.prefill, self.decode = self.start("prefill"), self.start("decode")
         self._others: set[asyncio.Task[Any]] = set()
+
+    @classmethod
+    def arguments_for(cls, prefill: Sizes, decode: Sizes, load_balance: str) -> dict[str, list[str]] | None:
+        """At most two ranks in each dimension. DP ranks are plain replicas of one TP rank."""
+        found = {"prefill": ["--load-balance-method", load_balance], "decode": []}
+        for side, sizes in (("prefill", prefill), ("decode", decode)):
+            if sizes.cp > 1 or min(sizes.dp, sizes.pp) > 1:
+                return None
+            for name, size in (("dp", sizes.dp), ("pp", sizes.pp), ("tp", sizes.tp if sizes.dp == 1 else 1)):
+                found[side] += [f"--{name}-size", "2"] * (size > 1)
+        return found
 
     @property
     def servers(self) -> list[Server]:
-        return [self.third, *super().servers]
+        return [self.third, *super().servers] if self.has_single else super().servers
 
     def start(self, name: str, *more: str) -> SGLang:
         """more: arguments of SGLang."""
         own = {"name": "D0"} if name == "decode" else {}
         options = {**own, "trace": str(self.folder / f"{name}.jsonl"), **self.options}
-        return SGLang(name, self.model, self.folder, [*self.backend, *more], options, self.mistake, self.variables)
+        arguments = [*self.backend, *self.arguments.get(name, ()), *more]
+        return SGLang(name, self.model, self.folder, arguments, options, self.mistake, self.variables)
 
     async def single(self, prompt: Tokens, count: int) -> Tokens:
         return self.tokens(await self.third.complete(prompt, count))
@@ -149,15 +204,20 @@ class SGLangPair(Pair):
         return {"bootstrap_host": host, "bootstrap_port": int(port), "bootstrap_room": number}
 
     async def answer(self, prompt: Tokens, count: int, room: int | None = None, **more: Any) -> dict[str, Any]:
-        """Decode answers; what prefill says is not waited for. If prefill was not reached nobody waits for decode."""
+        """Decode answers; what prefill says is not waited for. If prefill was not reached, or rejects the request,
+        nobody waits for decode. ``routed_dp_rank`` goes to prefill alone.
+        """
         assert isinstance(self.prefill, SGLang) and isinstance(self.decode, SGLang)
-        sides, more = (self.prefill, self.decode), {**more, **self.meeting(room)}
-        other, answer = (asyncio.create_task(side.complete(prompt, count, **more)) for side in sides)
+        more |= self.meeting(room)
+        sides = (self.prefill, more), (self.decode, more | {"routed_dp_rank": None})
+        other, answer = (asyncio.create_task(side.complete(prompt, count, **fields)) for side, fields in sides)
         self._others.add(other)  # nobody else keeps it
         other.add_done_callback(self._forget)
         try:
             await asyncio.wait((other, answer), return_when=asyncio.FIRST_COMPLETED)
-            if other.done() and isinstance(error := other.exception(), Unreached):
+            if other.done() and isinstance(error := other.exception(), Unreached | Rejected):
+                if isinstance(error, Rejected) and "dp_conflict" in str(error) and "rid" in more:
+                    await self.abort("decode", more["rid"])  # only the router can tell decode, which looks elsewhere
                 answer.cancel()
                 raise error
             return await answer

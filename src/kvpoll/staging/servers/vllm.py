@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, ClassVar, Final
 
 from kvpoll.staging.cluster.launcher import free_port
-from kvpoll.staging.servers.server import IMPORTER, Pair, Server, Tokens
+from kvpoll.staging.servers.server import IMPORTER, Pair, Server, Tokens, delayed, flag, on_node
 
 QUIET: Final = {
     "OMP_NUM_THREADS": "1", "MKL_NUM_THREADS": "1", "VLLM_CPU_OMP_THREADS_BIND": "nobind",
@@ -36,20 +36,31 @@ logging.getLogger("vllm").addHandler(logging.NullHandler())  # what it says whil
 IMPORTER.set_forkserver_preload(IMPORTED)
 
 ROLES: Final = {"prefill": "kv_producer", "decode": "kv_consumer"}
+EXTRA: Final = "kv_connector_extra_config"
 BLOCK: Final = 32
 
 
 def serve(arguments: list[str]) -> None:
     """The main process of a server."""
     from vllm.entrypoints.launchers.api_server import entry
+    from vllm.v1.worker.cpu_model_runner import CPUModelRunner
 
+    CPUModelRunner._model_forward = delayed(CPUModelRunner._model_forward)
     fork = multiprocessing.get_context("fork")
     multiprocessing.get_context = lambda method=None: fork  # type: ignore[assignment]
-    entry.main()
+    if "--headless" in arguments:
+        from vllm.entrypoints.cli.serve import ServeSubcommand  # the command ``vllm`` itself fails in the CPU package
+        from vllm.utils.argparse_utils import FlexibleArgumentParser
+
+        parser, command = FlexibleArgumentParser(), ServeSubcommand()
+        command.subparser_init(parser.add_subparsers())
+        command.cmd(parser.parse_args(["serve", *arguments[1:]]))
+    else:
+        entry.main()
 
 
 class VLLM(Server):
-    """One vLLM server. transfer: its ``--kv-transfer-config``. more: arguments."""
+    """One vLLM server. transfer: its ``--kv-transfer-config``, if any. more: arguments."""
 
     LOADS: ClassVar = "/metrics"
 
@@ -58,9 +69,19 @@ class VLLM(Server):
         arguments = [
             "--model", str(model),
             "--served-model-name", "tiny", "--host", "127.0.0.1", "--port", str(self.port), "--dtype", "float32",
-            "--max-model-len", "2048", "--block-size", str(BLOCK), "--max-num-seqs", "8", "--enforce-eager",
-            "--kv-transfer-config", json.dumps(transfer), *more,
+            "--max-model-len", "2048", "--block-size", str(BLOCK), "--max-num-seqs", "8", *more,
         ]  # fmt: skip
+        is_pipeline, node = flag(more, "--pipeline-parallel-size") > 1, flag(more, "--node-rank", 0)
+        arguments += ["-cc", '{"backend": "eager"}'] if is_pipeline else ["--enforce-eager"]  # which hangs a pipeline
+        if EXTRA in transfer:
+            transfer = {**transfer, EXTRA: on_node(transfer[EXTRA], node)}
+        arguments += ["--kv-transfer-config", json.dumps(transfer)] if transfer else []
+        if flag(more, "--nnodes") > 1 and not node:
+            meeting = ["--master-addr", "127.0.0.1", "--master-port", str(free_port())]
+            arguments += meeting
+            for rank in range(1, flag(more, "--nnodes")):
+                others = [*more, *meeting, "--node-rank", str(rank), "--headless"]
+                self.nodes.append(VLLM(name, model, folder, transfer, others))
         self.start(serve, arguments, {"VLLM_NIXL_SIDE_CHANNEL_PORT": str(free_port())})
 
     async def complete(self, prompt: Tokens, count: int, kv: Any = None, **more: Any) -> dict[str, Any]:
@@ -73,15 +94,16 @@ class VLLM(Server):
         return found
 
     def read_held(self, text: str) -> int:
-        used = re.search(r"^vllm:kv_cache_usage_perc\{.*\} (\S+)", text, re.MULTILINE)
+        used = re.findall(r"^vllm:kv_cache_usage_perc\{.*\} (\S+)", text, re.MULTILINE)
         blocks = re.search(r'^vllm:cache_config_info\{.*num_gpu_blocks="(\d+)"', text, re.MULTILINE)
-        assert used is not None and blocks is not None, "vLLM has renamed its metrics"
-        return round(float(used[1]) * int(blocks[1])) * BLOCK
+        assert used and blocks is not None, "vLLM has renamed its metrics"
+        return round(sum(map(float, used)) * int(blocks[1])) * BLOCK
 
 
 class VLLMPair(Pair):
     """connector: one of CONNECTORS, or "module:class". options: of kvpoll's connector, on both sides. policy:
-    vLLM's ``kv_load_failure_policy``. arguments: more for the engine, by "prefill" and "decode".
+    vLLM's ``kv_load_failure_policy``. arguments: more for the engine, by "prefill" and "decode". role: the
+    ``kv_role`` of both, instead of producer and consumer.
     """
 
     CONNECTORS: ClassVar = ("kvpoll", "nixl")
@@ -91,16 +113,16 @@ class VLLMPair(Pair):
 
     def __init__(
         self, model: Path, folder: Path, connector: str = "kvpoll", options: Mapping[str, Any] | None = None,
-        policy: str = "recompute", arguments: Mapping[str, Sequence[str]] | None = None,
+        policy: str = "recompute", arguments: Mapping[str, Sequence[str]] | None = None, role: str = "",
     ) -> None:  # fmt: skip
         super().__init__()
         self.model, self.folder, self.connector, self.options = model, folder, connector, options or {}
-        self.policy, self.arguments = policy, arguments or {}
+        self.policy, self.arguments, self.role = policy, arguments or {}, role
         self.bootstrap = f"127.0.0.1:{free_port()}"
         self.prefill, self.decode = self.start("prefill"), self.start("decode")
 
     def start(self, name: str, *more: str) -> VLLM:
-        role = {"kv_role": ROLES[name], "kv_load_failure_policy": self.policy}
+        role = {"kv_role": self.role or ROLES[name], "kv_load_failure_policy": self.policy}
         more = (*self.arguments.get(name, ()), *more)
         if self.connector == "nixl":
             nixl = {"kv_connector": "NixlConnector", "kv_buffer_device": "cpu", **role}
@@ -108,9 +130,10 @@ class VLLMPair(Pair):
         known = "kvpoll.engines.vllm:KvpollConnector" if self.connector == "kvpoll" else self.connector
         module, _, made = known.partition(":")
         own = {"bootstrap": self.bootstrap} if name == "prefill" else {"name": "D0"}
+        own = {} if self.role else own
         transfer = {
             "kv_connector": made, "kv_connector_module_path": module, **role,
-            "kv_connector_extra_config": {**own, "trace": str(self.folder / f"{name}.jsonl"), **self.options},
+            EXTRA: {**own, "trace": str(self.folder / f"{name}.jsonl"), **self.options},
         }  # fmt: skip
         return VLLM(name, self.model, self.folder, transfer, more)
 

@@ -1,0 +1,221 @@
+"""The sender and the receiver that SGLang's scheduler gets for each request. Each wraps one kvpoll transfer."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+from sglang.srt.disaggregation.base.conn import BaseKVReceiver, BaseKVSender, KVTransferMetric
+from sglang.srt.disaggregation.common.conn import KVTransferError
+
+from kvpoll.engines import identity, sglang_hooks
+from kvpoll.engines.sglang_caches import state_pages
+from kvpoll.engines.sglang_stages import Verdict
+from kvpoll.runtime import KVPoll
+from kvpoll.runtime.transfer import numbers
+
+logger = logging.getLogger(__name__)
+
+ELSEWHERE: Final = "failed on another pipeline stage, whose log has the cause"
+SAME_ROOM: Final = ": another request has it; give each request a bootstrap_room of its own"
+
+CLIENT_ERRORS: Final = ("room_in_use", "bad_room", "bad_address", "dp_conflict", identity.OTHER_PROMPT)
+"""Causes that lie in the request. They get HTTP 400, which a router neither retries nor holds against the server."""
+
+
+class Transfer:
+    """What sender and receiver have in common. A defect of kvpoll costs this one request.
+
+    prompt: its digest. verdict: of all pipeline stages, if there are several; the scheduler then sees only that.
+    """
+
+    def __init__(self, manager: Any, room: int, *where: str) -> None:
+        self.kv_mgr = manager
+        self.room = self.bootstrap_room = room
+        self.row = -1
+        self.prompt = b""
+        self.cause: str | None = None
+        self.verdict: Verdict | None = None
+        self.transfer: Any = None
+        self.was_given_pages = self.was_dropped = False  # by the scheduler, so on all ranks alike
+        self._ending = threading.RLock()  # a sender's pages may be sent by another thread
+        admit = partial(manager.endpoint.admit, room, *where, prefill_dp=manager.prefill_dp)
+        self.contained(lambda: setattr(self, "transfer", admit()))
+
+    @property
+    def needs_quarantine(self) -> bool:
+        """True if the scheduler gave this transfer pages and then dropped it."""
+        return self.was_given_pages and self.was_dropped
+
+    @property
+    def pages_free(self) -> bool:
+        """True if nothing can read or write the request's pages on this rank, or on any stage, any more."""
+        return self._is_quiet() if self.verdict is None else self.verdict.is_final
+
+    @property
+    def is_client_error(self) -> bool:
+        """True if it has failed because of what the client sent."""
+        return self.cause is not None and self.cause.startswith(CLIENT_ERRORS)
+
+    def _is_quiet(self) -> bool:
+        return self.transfer is None or bool(self.transfer.pages_free)
+
+    def contained(self, order: Callable[[], Any]) -> None:
+        """Carry out an order of the scheduler, unless the request was given up. What it raises fails the request."""
+        with self._ending:
+            try:
+                if self.cause is None:
+                    order()
+            except Exception as error:
+                logger.exception("room %s", self.room)
+                self.give_up(f"{type(error).__name__}: {error}")
+
+    def give_up(self, cause: str) -> None:
+        """The request has failed, whatever the other side says; unless it had failed before, for this cause."""
+        with self._ending:
+            if self.transfer is not None:
+                cause = self.transfer.failure or cause
+                self.transfer.abort(cause)
+                self.transfer.release()
+            self.cause = self.cause or cause
+
+    def _own_poll(self) -> int:
+        return int(KVPoll.Failed if self.cause is not None else self.transfer.poll())
+
+    def poll(self) -> int:
+        """One of the five numbers, which SGLang counts as kvpoll does."""
+        if self.verdict is None:
+            return self._own_poll()
+        return int(KVPoll.Failed) if self.was_dropped else self.verdict.poll
+
+    poll_pp_consensus = poll_pp_release = poll
+
+    def own_verdict(self) -> Verdict:
+        """How it stands on this rank."""
+        return Verdict(self._own_poll(), self.cause is not None and self._is_quiet())
+
+    def accept(self, verdict: Verdict) -> None:
+        """Take the verdict of all stages."""
+        self.verdict = verdict
+        if verdict.poll == KVPoll.Failed:
+            self.give_up(ELSEWHERE)
+
+    def failure_exception(self) -> None:
+        """Raises the cause of the failure. The client reads that of rank 0, which may not be the rank that failed.
+
+        SGLang calls this only after a merged poll of Failed, so all ranks enter the collective together.
+        """
+        self.was_dropped = True
+        own = self.cause or self.transfer.failure
+        self.give_up(self.kv_mgr.shared_cause(own) or "given up by SGLang")
+        raise KVTransferError(self.room, str(self.cause) + (SAME_ROOM if self.cause == "room_in_use" else ""))
+
+    def abort(self) -> None:
+        """The client has left, or SGLang will not serve the request."""
+        self.was_dropped = True
+        self.give_up("aborted")
+
+    def clear(self) -> None:
+        """SGLang is done with the transfer."""
+        if self._own_poll() == KVPoll.Success:
+            self.transfer.release()
+        else:
+            self.give_up("given up by SGLang")
+
+
+class Sender(Transfer, BaseKVSender):
+    """A request on prefill."""
+
+    def __init__(
+        self, mgr: Any, bootstrap_addr: str, bootstrap_room: int, req_has_disagg_prefill_dp_rank: bool = False
+    ) -> None:
+        self.pages = self.sent = 0
+        self.supports_host_tensor_indices = mgr.copies is not None
+        super().__init__(mgr, bootstrap_room)
+
+    def init(self, num_kv_indices: int, aux_index: int = -1) -> None:
+        """So many pages will come, and this will be the metadata row."""
+        self.pages, self.row = num_kv_indices, aux_index
+
+    def send(
+        self, kv_indices: Any, state_indices: Any = None, num_kv_tokens: int | None = None, indices_event: Any = None
+    ) -> None:
+        """The next pages, int32 [pages]. With ``indices_event``, their numbers are still being copied from the GPU."""
+        self.was_given_pages = True
+        self.contained(partial(self._order, kv_indices, state_indices, indices_event))
+
+    def _order(self, pages: Any, state_indices: Any, copied: Any) -> None:
+        """Take what the scheduler may change after this call: the metadata row, and the event of the forward pass."""
+        first, self.sent = self.sent, self.sent + len(pages)
+        payload = self.prompt + self.kv_mgr.rows.read(self.row) if self.sent == self.pages else None
+        after = next(filter(None, [self.__dict__.pop(name, None) for name in sglang_hooks.WAIT_EVENTS]), None)
+        send = partial(self._send, first, pages, state_indices, payload, after)
+        if self.kv_mgr.copies is None:
+            send()
+        else:
+            self.kv_mgr.copies.submit(self._send_when_copied, copied, send)
+
+    def _send_when_copied(self, copied: Any, send: Callable[[], None]) -> None:
+        try:
+            if copied is not None:
+                copied.synchronize()
+        except Exception as error:  # a device error
+            self.give_up(f"not_computed: {type(error).__name__}: {error}")
+        self.contained(send)
+
+    def _send(self, first: int, pages: Any, state_indices: Any, payload: bytes | None, after: Any) -> None:
+        """Send the pages that decode lacks, which are the last ones. payload: None before the last chunk."""
+        layout, wanted = self.kv_mgr.endpoint.settings.layout, self.transfer.wanted
+        if wanted is None:  # it failed before decode published
+            return
+        cached = self.pages + len(layout.more) - wanted
+        new = [*numbers(pages[max(0, cached - first) :])]
+        if payload is not None and wanted:
+            new += state_pages(layout, state_indices)
+        if new or payload is not None:
+            self.transfer.send(new, payload is not None, payload=payload or b"", after=after)
+
+    def get_transfer_metric(self) -> Any:
+        layout = self.kv_mgr.endpoint.settings.layout
+        counts = [max(0, (self.transfer.wanted or 0) - len(layout.more)), *[1] * len(layout.more)]
+        groups = zip(counts, (layout, *layout.more), strict=True)
+        return KVTransferMetric(transfer_total_bytes=sum(n * each.page_bytes * len(each.planes) for n, each in groups))
+
+
+class Receiver(Transfer, BaseKVReceiver):
+    """A request on decode."""
+
+    def __init__(self, mgr: Any, bootstrap_addr: str, bootstrap_room: int | None = None) -> None:
+        self.is_told = False
+        super().__init__(mgr, bootstrap_room or 0, bootstrap_addr)
+
+    def init(self, prefill_dp_rank: int) -> None:
+        """No-op: the endpoint finds the rank, or was given it with the request."""
+
+    def send_metadata(
+        self, kv_indices: Any, aux_index: int = -1, state_indices: Any = None,
+        decode_prefix_len: int | None = None, destination: Any = None,
+    ) -> None:  # fmt: skip
+        """There is room for the pages that decode has not in its cache, int32 [pages]."""
+        self.row, self.was_given_pages = aux_index, True
+        layout = self.kv_mgr.endpoint.settings.layout
+        self.contained(lambda: self.transfer.publish([*numbers(kv_indices), *state_pages(layout, state_indices)]))
+
+    def _own_poll(self) -> int:
+        poll = super()._own_poll()
+        if poll == KVPoll.Success and not self.is_told:
+            self.is_told = True
+            self.contained(self._tell)
+            return super()._own_poll()
+        return poll
+
+    def _tell(self) -> None:
+        said = identity.told(self.transfer, self.prompt)
+        if said is None:
+            self.give_up(identity.OTHER_PROMPT)
+            return
+        self.kv_mgr.rows.write(self.row, said)
+        self.transfer.commit()

@@ -1,0 +1,40 @@
+"""Carries kvpoll's metrics from vLLM's workers to its ``/metrics``, through vLLM's connector statistics."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from vllm.distributed.kv_transfer.kv_connector.v1.metrics import KVConnectorPromMetrics, KVConnectorStats
+
+from kvpoll.runtime.metrics_export import LATENCY, Exporter
+
+
+@dataclass
+class Stats(KVConnectorStats):
+    """``data["samples"]`` holds the snapshots of one or more ranks."""
+
+    def reset(self) -> None:
+        self.data: dict[str, Any] = {}
+
+    def aggregate(self, other: Any) -> Stats:
+        return Stats({"samples": [*self.data.get("samples", ()), *other.data.get("samples", ())]})
+
+    def reduce(self) -> dict[str, int | float]:
+        """The figures of vLLM's periodic log line."""
+        latencies = [value for _, name, _, _, value in self.data["samples"] if name == LATENCY]
+        return {"Successful transfers": len(latencies), "Max latency (ms)": round(max(latencies, default=0.0), 1)}
+
+    def is_empty(self) -> bool:
+        return not self.data.get("samples")
+
+
+class PromMetrics(KVConnectorPromMetrics):
+    """Runs in the API server."""
+
+    def __init__(self, vllm_config: Any, metric_types: Any, labelnames: Any, per_engine_labelvalues: Any) -> None:
+        super().__init__(vllm_config, metric_types, labelnames, per_engine_labelvalues)
+        self._exporter = Exporter(metric_types)
+
+    def observe(self, transfer_stats_data: dict[str, Any], engine_idx: int = 0) -> None:
+        self._exporter.apply(transfer_stats_data.get("samples", []))

@@ -1,0 +1,70 @@
+"""Plain torch in place of what SGLang has only for GPUs and AMX, so that more of its features run on any CPU.
+
+This concerns computing alone. Scheduling, memory pools and disaggregation stay SGLang's own.
+"""
+
+from __future__ import annotations
+
+import json
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+import torch
+
+
+def install(model: Path) -> None:
+    """Patch SGLang in this process, for the model in this folder."""
+    from sglang.srt.layers.attention.torch_native_backend import TorchNativeAttnBackend
+
+    TorchNativeAttnBackend.get_cpu_graph_seq_len_fill_value = lambda self: 1  # DP attention pads idle ranks with it
+    torch.cuda.Event = _Event  # type: ignore[misc,assignment]
+    config = model / "config.json"
+    kind = json.loads(config.read_text(encoding="utf-8"))["model_type"] if config.exists() else ""
+    if kind == "deepseek_v3":
+        from sglang.srt.models import deepseek_v2
+
+        deepseek_v2.DeepseekV2AttentionMLA.dispatch_attn_forward_method = lambda *_: deepseek_v2.AttnForwardMethod.MLA
+    if kind == "lfm2":
+        _declare_missing_operators()
+        from sglang.srt.models import lfm2
+
+        lfm2.causal_conv1d_fn, lfm2.causal_conv1d_update = _convolve_prompts, _convolve_tokens
+
+
+class _Event:
+    """A CPU has finished its work when the call returns."""
+
+    def __init__(self, *_: Any, **__: Any) -> None:
+        self.record = self.synchronize = self.wait = lambda *_: None
+        self.query = lambda: True
+
+
+def _declare_missing_operators() -> None:
+    """SGLang's linear attention looks these up when it is imported. The model never calls them."""
+    for name in (
+        "causal_conv1d_fwd", "causal_conv1d_update", "chunk_gated_delta_rule", "fused_gdn_gating",
+        "fused_sigmoid_gating_delta_rule_update", "fused_qkvzba_split_reshape_cat",
+    ):  # fmt: skip
+        setattr(torch.ops.sgl_kernel, f"{name}_cpu", None)
+
+
+def _convolve(x: Any, states: Any, slot: int, weight: Any, bias: Any) -> Any:
+    """Continue the causal convolution of one request, whose last inputs are in ``states[slot]``. x: [dim, tokens]."""
+    whole = torch.cat([states[slot].to(x.dtype), x], dim=1)
+    states[slot] = whole[:, -states.shape[2] :]
+    return torch.conv1d(whole[None], weight[:, None], bias, groups=len(x))[0]
+
+
+def _convolve_prompts(x: Any, weight: Any, bias: Any, **batch: Any) -> Any:
+    states, slots, outputs = batch["conv_states"], batch["cache_indices"].tolist(), []
+    for at, (begin, end) in enumerate(pairwise(batch["query_start_loc"].tolist())):
+        if not batch["has_initial_state"][at]:
+            states[slots[at]] = 0
+        outputs.append(_convolve(x[:, begin:end], states, slots[at], weight, bias))
+    return torch.cat(outputs, dim=1)
+
+
+def _convolve_tokens(x: Any, states: Any, weight: Any, bias: Any, **batch: Any) -> Any:
+    rows = zip(x, batch["conv_state_indices"].tolist(), strict=True)
+    return torch.stack([_convolve(row[:, None], states, slot, weight, bias)[:, 0] for row, slot in rows])

@@ -1,0 +1,65 @@
+"""Records what every rank sends and receives, head by head, so that any two deployments can be compared by bytes.
+
+Servers import this. A piece is one head of one plane of one page, and pages count from the end of the prompt.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+from collections import defaultdict
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from kvpoll.runtime.transfer import DecodeTransfer, PrefillTransfer, numbers
+
+send, publish, commit = PrefillTransfer.send, DecodeTransfer.publish, DecodeTransfer.commit
+
+
+def record(transfer: Any, side: str) -> None:
+    """Write the digests of a transfer's pages beside the trace."""
+    settings, pieces = transfer.endpoint.settings, {}
+    for first, group in settings.pool.layout.groups:
+        pages = [page - first for page in transfer.probed if first <= page < first + group.pages]
+        for place, page in enumerate(reversed(pages)):
+            for layer, part in group.planes:
+                data = np.array(settings.pool.get(layer, part, page)).reshape(*group.page_shape[:2], -1)
+                for head, each in enumerate(data if group.order == "HND" else data.swapaxes(0, 1), group.first_head):
+                    pieces[f"{layer}/{part}/{head}/{place}"] = hashlib.sha1(each.tobytes()).hexdigest()
+    with Path(settings.trace).with_name(f"{os.getpid()}.pieces").open("a") as file:
+        file.write(json.dumps([transfer.pair[0], side, pieces]) + "\n")
+
+
+def probed_send(self: Any, pages: Any, last: bool = False, **more: Any) -> bool:
+    self.probed = (*getattr(self, "probed", ()), *numbers(pages))
+    if last:
+        record(self, "prefill")
+    return send(self, pages, last, **more)
+
+
+def probed_publish(self: Any, pages: Any) -> bool:
+    self.probed = numbers(pages)
+    return publish(self, pages)
+
+
+def probed_commit(self: Any) -> None:
+    record(self, "decode")
+    commit(self)
+
+
+def install() -> None:
+    PrefillTransfer.send = probed_send
+    DecodeTransfer.publish, DecodeTransfer.commit = probed_publish, probed_commit
+
+
+def recorded(folder: Path, room: int) -> tuple[dict[str, set[str]], dict[str, set[str]]]:
+    """The digests of each piece on the ranks of prefill that had to send it, and on the ranks of decode."""
+    found: dict[str, Any] = {"prefill": defaultdict(set), "decode": defaultdict(set)}
+    for line in (line for file in folder.glob("*.pieces") for line in file.read_text().splitlines()):
+        number, side, pieces = json.loads(line)
+        for piece, digest in pieces.items() if number == room else ():
+            found[side][piece].add(digest)
+    return dict(found["prefill"]), dict(found["decode"])

@@ -1,0 +1,9 @@
+"""vLLM's connector, in a process that records its pages."""
+
+import page_probe
+
+from kvpoll.engines.vllm import KvpollConnector
+
+__all__ = ["KvpollConnector"]
+
+page_probe.install()

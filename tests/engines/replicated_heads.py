@@ -1,0 +1,9 @@
+"""Makes SGLang on a CPU copy KV heads to surplus TP ranks, as it does on a GPU. By itself it adds empty heads."""
+
+import probed_sender  # noqa: F401
+from sglang.srt.model_executor import model_runner
+
+from kvpoll.engines import sglang_caches
+
+model_runner.adjust_config_with_unaligned_cpu_tp = lambda config, *_: config
+sglang_caches.PADDING_DEVICES = ()

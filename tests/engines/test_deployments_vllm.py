@@ -1,0 +1,152 @@
+"""The support table of docs/engines.md on real vLLM servers. ``make test-deployments`` runs all of it."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+import requests
+import torch
+from asking import answered
+from deployments import COUNT, PROMPTS, Models, running, served
+from safetensors.torch import save_file
+
+from kvpoll.staging.cluster.launcher import free_port
+from kvpoll.staging.servers.server import Refused, prompt
+from kvpoll.staging.servers.vllm import VLLM, VLLMPair
+
+TP2, PP2, DP2 = (["--" + name + "-parallel-size", "2"] for name in ("tensor", "pipeline", "data"))
+NODES = [*TP2, "--nnodes", "2"]
+FLAGS = {"granite": ["--no-enable-prefix-caching"]}
+
+TABLE = {
+    "prefill-on-two-nodes+decode-dp": ("llama", NODES, DP2),
+    "prefill-dp+decode-on-two-nodes": ("llama", DP2, NODES),
+    "prefill-pp": ("llama", PP2, []),
+    "mla-tp2-to-tp1": ("mla", TP2, []),
+    "mla-tp1-to-tp2": ("mla", [], TP2),
+    "more-ranks-than-heads-on-prefill": ("one-kv-head", TP2, []),
+    "more-ranks-than-heads-on-decode": ("one-kv-head", [], TP2),
+    "mamba-tp2": ("granite", TP2, TP2),
+    "sliding-window": ("window", [], []),
+    "some-sliding-windows": ("some-windows", [], []),
+}
+
+
+@pytest.fixture(scope="module")
+def models(tmp_path_factory: pytest.TempPathFactory) -> Models:
+    folder = tmp_path_factory.mktemp("models")
+    return Models(
+        folder, lambda model, name: VLLM(name, model, folder, {}, FLAGS.get(name, [])),
+        lambda answer: answer["choices"][0]["token_ids"],
+    )  # fmt: skip
+
+
+def deployed(models: Models, name: str, folder: Path, prefill: list[str], decode: list[str], **more: Any) -> Any:
+    """With the policy "fail", decode cannot hide a failed transfer by computing the prompt."""
+    arguments = {"prefill": prefill + FLAGS.get(name, []), "decode": decode + FLAGS.get(name, [])}
+    connector = "probed_connector:KvpollConnector"
+    return running(VLLMPair(models.path(name), folder, connector, **{"policy": "fail", "arguments": arguments, **more}))
+
+
+@pytest.mark.parametrize("row", TABLE)
+def test_a_deployment_gives_the_tokens_of_one_server(models: Models, tmp_path: Path, row: str) -> None:
+    name, prefill, decode = TABLE[row]
+    wanted = models.answers(name)
+    with deployed(models, name, tmp_path, prefill, decode) as pair:
+        assert served(pair) == wanted
+
+
+def test_mamba_state_arrives_and_a_failed_load_is_computed_again(models: Models, tmp_path: Path) -> None:
+    wanted = models.answers("granite")
+    with deployed(models, "granite", tmp_path, [], [], policy="recompute") as pair:
+        assert served(pair) == wanted
+        of_another = asyncio.run(pair.first(prompt(len(PROMPTS[1]), "another")))
+        assert pair.tokens(asyncio.run(pair.decode.complete(PROMPTS[1], COUNT, of_another))) == wanted[1]
+        assert pair.decode.log.read_text().count("its KV did not arrive") == 1
+
+
+def test_a_busy_prefill_sends_before_its_next_forward_pass(models: Models, tmp_path: Path) -> None:
+    """Every pass is held up for far longer than a transfer takes."""
+    wanted, step_s = models.answers("llama"), 8
+    with deployed(models, "llama", tmp_path, [], []) as pair, ThreadPoolExecutor(1) as pool:
+        assert answered(pair, PROMPTS[0], COUNT) == wanted[0]
+        pair.prefill.slow_down(step_s)
+        pool.submit(asyncio.run, pair.prefill.complete(PROMPTS[0], 8))
+        told, begun_s = asyncio.run(pair.first(PROMPTS[1])), time.monotonic()
+        assert pair.tokens(asyncio.run(pair.decode.complete(PROMPTS[1], COUNT, told))) == wanted[1]
+        assert time.monotonic() - begun_s < step_s - 1
+        pair.prefill.slow_down(0)
+
+
+def test_a_draft_model_and_kv_both_in_both_directions(models: Models, tmp_path: Path) -> None:
+    speculation = {"method": "draft_model", "model": str(models.path("draft")), "num_speculative_tokens": 2}
+    flags, wanted = ["--speculative-config", json.dumps(speculation)], models.answers("llama")
+    with deployed(models, "llama", tmp_path, flags, flags, role="kv_both") as pair:
+        assert served(pair) == wanted
+        pair.prefill, pair.decode = pair.decode, pair.prefill
+        assert served(pair, cache_salt="the other way round") == wanted
+
+
+def test_a_draft_model_on_one_side_is_named(models: Models, tmp_path: Path) -> None:
+    speculation = {"method": "draft_model", "model": str(models.path("draft")), "num_speculative_tokens": 2}
+    with deployed(models, "llama", tmp_path, [], ["--speculative-config", json.dumps(speculation)]) as pair:
+        assert isinstance(answered(pair, PROMPTS[1], COUNT), str)
+        assert re.search("layout_mismatch: .* draft", pair.decode.log.read_text())
+
+
+def test_ipv6_and_the_operators_port(models: Models, tmp_path: Path) -> None:
+    """With ``kv_both`` the bootstrap address follows ``host``."""
+    (tmp_path / "token").write_text("sesame\n")
+    options = {"host": "http://[::1]", "token_file": str(tmp_path / "token")}
+    wanted, port = models.answers("llama"), free_port()
+    with deployed(models, "llama", tmp_path, [], [], role="kv_both", options=options) as pair:
+        pair.decode.close()
+        pair.options = options | {"metrics_port": port}
+        pair.decode = pair.start("decode")
+        pair.decode.wait_ready()
+        assert served(pair) == wanted
+        health = requests.get(f"http://127.0.0.1:{port}/health", headers={"Authorization": "Bearer sesame"}, timeout=30)
+        peers = [peer["engine"] for rank in health.json()["ranks"].values() for peer in rank["peers"]]
+        assert health.ok and [each[:6] for each in peers] == ["[::1]:"]
+
+
+def write_adapter(folder: Path, seed: int) -> str:
+    """A LoRA adapter of rank 8 for the keys of the first layer."""
+    folder.mkdir()
+    draw, name = torch.Generator().manual_seed(seed), "base_model.model.model.layers.0.self_attn.k_proj"
+    shapes = {f"{name}.lora_A.weight": (8, 256), f"{name}.lora_B.weight": (128, 8)}
+    save_file(
+        {key: torch.randn(shape, generator=draw) / 4 for key, shape in shapes.items()},
+        folder / "adapter_model.safetensors",
+    )
+    (folder / "adapter_config.json").write_text(json.dumps({"r": 8, "lora_alpha": 8, "target_modules": ["k_proj"]}))
+    return str(folder)
+
+
+def test_a_lora_adapter_must_have_the_same_weights_on_both_sides(models: Models, tmp_path: Path) -> None:
+    one, copy, other = (write_adapter(tmp_path / name, seed) for name, seed in (("one", 1), ("copy", 1), ("other", 2)))
+    flags = ["--dtype", "bfloat16", "--enable-lora", "--lora-modules"]
+    sides = [*flags, f"same={one}", f"differs={one}"], [*flags, f"same={copy}", f"differs={other}"]
+    with deployed(models, "llama", tmp_path, *sides) as pair:
+
+        def serve(on_prefill: str, on_decode: str) -> Any:
+            more = {"cache_salt": on_prefill + on_decode}
+            first = asyncio.run(
+                pair.prefill.complete(PROMPTS[1], 1, {"do_remote_decode": True}, model=on_prefill, **more)
+            )
+            return asyncio.run(
+                pair.decode.complete(PROMPTS[1], COUNT, first["kv_transfer_params"], model=on_decode, **more)
+            )
+
+        assert len(pair.tokens(serve("same", "same"))) == COUNT
+        for names in (("differs", "differs"), ("tiny", "same")):
+            with pytest.raises(Refused):
+                serve(*names)
+        assert pair.decode.log.read_text().count("its KV did not arrive: prefill has computed another prompt") == 2
