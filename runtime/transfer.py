@@ -344,12 +344,13 @@ class DecodeTransfer(Transfer):
     _is_published = False
     _is_committed = False
 
-    def publish(self, pages: Sequence[int]) -> bool:
+    def publish(self, pages: Sequence[int], row: int | None = None) -> bool:
         """Tell prefill where to write: once, when WaitingForInput.
 
         pages: page numbers of this rank's pool, in prompt order, for the whole of what prefill is to send. They belong
         to the transfer until ``pages_free``, and to no other: one that is given a page that is still held fails
         ("page_in_use"). Returns False, and takes nothing, when the transfer has failed.
+        row: has no effect; the endpoint allocates the aux row, which the engine did in release 324105f.
 
         Raises TransferError: before WaitingForInput, a second time, after release; no pages; a page twice, or outside
         the pool.

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
+from kvpoll.compat.runtime import ReleasedPool
 from kvpoll.runtime.pools.layout import Layout, Plane
 from kvpoll.runtime.transports.interface import Region
 from kvpoll.runtime.transports.shm_memory import allocate, as_array
@@ -26,7 +27,7 @@ ALIGNMENT: Final = 64
 """Bytes. Enough for every dtype, a cache line, and the vector loads of a copy kernel."""
 
 
-class KVPool:
+class KVPool(ReleasedPool):
     """All KV pages and aux rows of one rank, in these regions. Built by ``on_host`` or ``adopt``.
 
     kind: "host" or "cuda". ``get`` and ``put``, ``get_row`` and ``put_row`` move one page of one plane (counted from 0

@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from importlib import import_module
 from typing import Any, Final
 
+from kvpoll.compat.runtime import TUNING
 from kvpoll.runtime.transports.interface import Death, Region, Transport, Wake
 from kvpoll.spec.source import BadInput, nearest
 
@@ -40,7 +41,7 @@ def checked(kind: str | type, options: Iterable[str]) -> Any:
     made = _class(kind)
     known = _options(made)
     for option in options:
-        if option not in known:
+        if option not in known and option not in TUNING.get(made.name, ()):
             raise BadInput(f"the transport {made.name} has no option {option!r}{nearest(option, known)}")
     return made
 
@@ -62,6 +63,8 @@ def _class(kind: str | type) -> Any:
     """The class of a transport. Raises BadInput for a name that there is none of."""
     if not isinstance(kind, str):
         return kind
+    if kind == "memory":  # a test double, which release 324105f listed here
+        return import_module("kvpoll.compat.runtime").memory_transport()
     if kind not in _CLASSES:
         raise BadInput(f"unknown transport {kind!r}{nearest(kind, NAMES)}")
     return getattr(import_module(f"kvpoll.runtime.transports.{kind}"), _CLASSES[kind])

@@ -20,6 +20,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, ClassVar, Final, Generic, NamedTuple, TypeVar
 
+from kvpoll.compat.runtime import AcceptsReleasedOptions
 from kvpoll.runtime.forks import keep_from_children
 from kvpoll.runtime.transports.compact import CompactCopies, CompactPlan
 from kvpoll.runtime.transports.interface import Allows, Caps, Copies, Progress, Region, Tag, TransportError, Wake
@@ -290,7 +291,7 @@ class Peer:
 P = TypeVar("P", bound=Peer)
 
 
-class PostingTransport(Generic[P]):
+class PostingTransport(Generic[P], metaclass=AcceptsReleasedOptions):
     """One side of the data path of one process: see ``interface.Transport``.
 
     form: what its descriptors hold.

@@ -21,6 +21,7 @@ PACKAGES: Final = {
 """Old package -> its new name and its released modules."""
 
 MODULES: Final = {
+    "kvpoll.runtime.transports.memory": "kvpoll.compat.memory_transport",
     "kvpoll.commands.incident": "kvpoll.staging.incident",
     "kvpoll.statemachine.ranks.lockstep": "kvpoll.sim.schedulers.lockstep",
     **{f"{old}.{name}": f"{new}.{name}" for old, (new, names) in PACKAGES.items() for name in names.split()},

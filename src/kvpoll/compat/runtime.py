@@ -119,3 +119,8 @@ def bootstrap_name(name: str) -> Any:
     if name not in BOOTSTRAP_NAMES:
         raise AttributeError(f"module 'kvpoll.runtime.bootstrap' has no attribute {name!r}")
     return getattr(import_module(f"kvpoll.runtime.bootstrap.{BOOTSTRAP_NAMES[name]}"), name)
+
+
+def memory_transport() -> Any:
+    """The class behind ``transports.make("memory", ...)``. It is loaded by name, since it builds on the runtime."""
+    return import_module(f"{__package__}.memory_transport").MemoryTransport
