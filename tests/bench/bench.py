@@ -21,6 +21,7 @@ from campaigns import campaigns
 from engines import engines
 from exploring import exploring
 from handshakes import costs, handshakes, watching
+from long_prompts import long_prompts
 from measured import Rounds, Row
 from peers import draw, peers
 from simulation import simulation
@@ -37,6 +38,7 @@ PARTS: Final[dict[str, Callable[[Rounds], Iterator[Row]]]] = {
     "exploring": exploring,
     "campaigns": campaigns,
     "transfers": transfers,
+    "long-prompts": long_prompts,
     "handshakes": handshakes,
     "watching": watching,
     "costs": costs,

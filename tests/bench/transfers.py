@@ -260,6 +260,12 @@ def transfers(rounds: Rounds) -> Iterator[Row]:
         speeds = rounds.medians(measures)
         yield from (Row(f"{kind}, pages of {workload}", speed, " GB/s") for kind, speed in speeds.items())
         yield Row(f"shm beside memcpy, {workload}", speeds["shm"] / speeds["memcpy"], "x", 0.9)
+        yield Row(
+            f"tcp from a busy engine beside an idle one, {workload}",
+            speeds["tcp from a busy engine"] / speeds["tcp"],
+            "x",
+            0.5,
+        )
         for kind in ("mooncake", "nixl"):
             ratio = speeds["tcp"] / speeds[kind] if kind in speeds else None
             yield Row(f"tcp beside {kind}, {workload}", ratio, "x", 1.5, missing.get(kind, ""))
