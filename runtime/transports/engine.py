@@ -38,11 +38,16 @@ MENDS: Final = {
 }
 """How to get the shared libraries that the engines' wheels leave to the system."""
 
+INSTALL: Final = {
+    "nixl": "pip install nixl",
+    "mooncake": "pip install mooncake-transfer-engine, or without a GPU mooncake-transfer-engine-non-cuda",
+}
+
 _SONAME = re.compile(r"\b(lib[\w.+-]+\.so[\w.]*): cannot open shared object")
 
 
 def load_engine(module: str, extra: str) -> ModuleType:
-    """Import an engine that comes with ``kvpoll[extra]``. Raises BadInput: one line, cause and mend."""
+    """Import the library of the transport ``extra``. Raises BadInput: one line with cause and remedy."""
     try:
         return importlib.import_module(module)
     except Exception as error:  # a wheel for another machine fails in many ways
@@ -53,7 +58,7 @@ def cause_and_mend(error: Exception, module: str, extra: str) -> str:
     """Why an import failed and what to do about it, in one line."""
     top = module.partition(".")[0]
     if isinstance(error, ModuleNotFoundError) and error.name in (top, module):
-        return f"{top} is not installed; pip install '/path/to/kvpoll[{extra}]'"
+        return f"{top} is not installed; {INSTALL[extra]}"
     said = " ".join(str(error).split())
     found = _SONAME.search(said)
     if found is None:

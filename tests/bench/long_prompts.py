@@ -143,7 +143,6 @@ class Theirs:
         self.server = sglang.start_bootstrap(port) if side == "prefill" else None
         self.rows, self.managers = [sglang.Memory() for _ in memories], []
         for rank, (memory, rows) in enumerate(zip(memories, self.rows, strict=True)):
-            sglang.get_parallel().override_permanently(attn_tp_size=len(memories), attn_tp_rank=rank)
             args, planes = rows.described(), 2 * case.layers
             args.kv_data_ptrs = [memory.ctypes.data + start for start in case.starts(memory)]
             args.kv_data_lens, args.kv_item_lens = [memory[0].nbytes] * planes, [memory[0, 0].nbytes] * planes
@@ -153,6 +152,7 @@ class Theirs:
                 sglang.CopyingManager(args, getattr(sglang.DisaggregationMode, side.upper()), arguments)
             )
             if side == "decode":
+                self.managers[-1].attn_tp_size, self.managers[-1].attn_tp_rank = len(memories), rank
                 sglang.until(partial(self.managers[-1].try_ensure_parallel_info, self.address), "the topology")
 
     def hand_over(self, room: int, pages: Any) -> None:

@@ -9,6 +9,7 @@ from typing import Any
 
 import bench
 import handshakes
+import long_prompts
 import peers
 import pytest
 import simulation
@@ -153,3 +154,9 @@ def test_bad_input_is_one_line(monkeypatch: pytest.MonkeyPatch, capsys: pytest.C
         capsys.readouterr().err
         == "kvpoll: the benchmarks are not installed with kvpoll; run `make bench` in a checkout\n"
     )
+
+
+def test_a_long_prompt_is_measured_only_if_every_byte_is_right() -> None:
+    case = long_prompts.Case(tokens=256, page_tokens=16, split=2, layers=3)
+    assert long_prompts.measured("kvpoll", case).keys() == {"s", "stall_ms", "mib"}
+    assert not case.is_right(case.memory("decode"), 0)
