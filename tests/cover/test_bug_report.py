@@ -102,7 +102,7 @@ def test_what_is_shrunk_and_what_is_recorded_can_be_used_elsewhere(tell: Tell) -
     assert status == 2 and line.startswith("kvpoll: trace.jsonl:1: unknown defect 'my-bug'")
     Path("my-bug.toml").write_text(APART)
     status, lines = tell("validate", "trace.jsonl", "--defect", "my-bug.toml")
-    assert status == 1 and "explained by reference+my-bug; S9 (truthful-result) broke" in lines[-2]
+    assert status == 1 and "explained by reference+my-bug; S9 (truthful-result) broke" in lines[-3]
 
 
 def test_a_defect_that_contradicts_another_is_named_with_it(tell: Tell) -> None:

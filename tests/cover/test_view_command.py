@@ -11,6 +11,7 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
+import sglang_lines
 from perfetto.protos.perfetto.trace.perfetto_trace_pb2 import Trace, TrackEvent
 
 from kvpoll.cli import main
@@ -145,6 +146,13 @@ def test_the_page_needs_no_matplotlib():
     assert figure.returncode == 2 and "kvpoll[reports]" in figure.stderr
 
 
+def test_a_trace_of_an_instrumented_sglang_shows_the_steps_that_explain_it():
+    own, reference = runs_of(sglang_lines.written(Path("sglang.jsonl"), sglang_lines.happy()), "--compare", "reference")
+    assert own["first"] is None and ["poll", "Success"] in [span[2:4] for span in own["spans"]]
+    assert reference["notices"][0].startswith("reference does not explain line ")
+
+
+@pytest.mark.slow
 def test_figures_of_a_race_and_of_endpoint_traces():
     assert main(["view", "sglang-24772", "--out", "race.png"]) == 0
     assert Path("race.png").read_bytes().startswith(b"\x89PNG")

@@ -62,7 +62,8 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
     else:
         show(trace, verdict, screen)
         if not verdict.holds:
-            show_view_command(line, screen)
+            files = [word for defect in arguments.defects if defect.endswith(".toml") for word in ("--defect", defect)]
+            show_view_command(f"{line} {shlex.join(files)}".rstrip(), screen)
         screen.say(whole)
     return INTERRUPTED if verdict.interrupted else HOLDS if verdict.holds else VIOLATED
 

@@ -110,6 +110,7 @@ def _read(
     files, protocol, excerpt = [Salvaged(path) for path in paths], load(), Excerpt()
     trace = files[0] if len(files) == 1 else Traces(files)
     name, profile = str(label or trace.header.get("profile", REFERENCE)), None
+    has_forbidden_step = False  # steps that were inferred or left out may fail to replay, but are not forbidden
     try:
         profile = chosen_profile(protocol, name, defects, changes)
     except BadInput:
@@ -125,13 +126,17 @@ def _read(
         if verdict.interrupted:
             raise KeyboardInterrupt
         name, notices = profile.name, [f"{note[0].upper()}{note[1:]}." for note in verdict.notes]
+        has_forbidden_step = trace.format == "kvpoll" and verdict.first is not None
+        if verdict.first is not None and not has_forbidden_step:
+            notices.insert(0, f"{name} does not explain line {verdict.line}: {verdict.first.event}.")
     damage = [f"The trace is truncated or damaged, and is shown up to {file.damage}." for file in files if file.damage]
     is_finished = excerpt.notices or any(isinstance(event, Surveyed) for event in excerpt.events)
     if not damage and "workload" in trace.header and not is_finished:
         damage = ["The trace is truncated: it ends before the run's final check for leaks."]
     if len(files) > 1:
         notices.append('"Process stops" also marks the end of each trace file.')
-    return trace.header, _shown(name, excerpt, [*damage, *notices], protocol, profile)
+    shown = _shown(name, excerpt, [*damage, *notices], protocol, profile)
+    return trace.header, shown if has_forbidden_step else replace(shown, unexplained={})
 
 
 def _shown(name: str, excerpt: Excerpt, notices: list[str], protocol: Protocol, profile: Profile | None) -> Shown:
