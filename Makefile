@@ -30,7 +30,7 @@ PYTEST = $(RUN) pytest -n $(WORKERS) --dist worksteal
 # Some container images set this. Each of the hundreds of processes that the tests start would recompile kvpoll.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo test test-slow engines serve-vllm test-vllm serve-sglang test-sglang test-deployments incidents lint format bench attack soak delays figures docs matrix mutants tlc clean
+.PHONY: help demo test test-slow engines serve-vllm test-vllm serve-sglang test-sglang test-deployments incidents lint format bench attack soak soak-hosts test-gpu delays figures docs matrix mutants tlc clean
 
 help:
 	@echo 'make demo          install what the demo needs and run it'
@@ -48,6 +48,8 @@ help:
 	@echo 'make bench         benchmark kvpoll against other tools (ARGS="steps" selects parts)'
 	@echo 'make attack        rerun the attacks that once broke the runtime (ARGS="d12 d21" selects)'
 	@echo 'make soak          100,000 requests through real processes under faults (ARGS="--requests 5000")'
+	@echo 'make soak-hosts    10,000 requests and 50 faults between two hosts, over tcp, NIXL and Mooncake'
+	@echo 'make test-gpu      check and time every transport on a GPU, with the torch of PYTHON'
 	@echo 'make delays        quick and slow tests with random thread delays (DELAY_S=0.3, OF=engines)'
 	@echo 'make figures       draw every race before and after its fix, into reports/figures (needs chromium)'
 	@echo 'make docs          generate docs/protocol.md, docs/diagrams, docs/commands.md and the table of docs/races.md'
@@ -114,6 +116,7 @@ test-vllm: $(VLLM)/.installed
 # SGLang has no CPU build, and its declared dependencies include gigabytes of GPU packages. It is installed without
 # them, and a requirements file lists what it needs on a CPU.
 SGLANG := .venv-sglang
+TRANSFER_ENGINES := mooncake-transfer-engine-non-cuda==0.3.13.post1 nixl-cu12==1.5.1
 SGLANG_NEEDS := tests/engines/sglang_requirements.txt
 $(SGLANG)/.installed: pyproject.toml $(SGLANG_NEEDS)
 	@echo "Installing SGLang and torch for a CPU into $(SGLANG) (2.4 GB, some minutes the first time) ..."
@@ -121,7 +124,7 @@ $(SGLANG)/.installed: pyproject.toml $(SGLANG_NEEDS)
 	@$(SGLANG)/bin/python -m pip install --disable-pip-version-check torch==2.13.0
 	@$(SGLANG)/bin/python -m pip install -q --disable-pip-version-check torch==2.13.0 -r $(SGLANG_NEEDS)
 	@$(SGLANG)/bin/python -m pip install -q --disable-pip-version-check --no-deps sglang==0.5.23
-	@$(SGLANG)/bin/python -m pip install -q --disable-pip-version-check -e '.[sim,test,mooncake,nixl]'
+	@$(SGLANG)/bin/python -m pip install -q --disable-pip-version-check -e '.[sim,test]' $(TRANSFER_ENGINES)
 	@touch $@
 
 serve-sglang: $(SGLANG)/.installed
@@ -154,7 +157,20 @@ test-deployments: $(SGLANG)/.deployments
 ALONE := unshare -rn sh -ec 'ip link set lo up; exec "$$@"' -
 engines: $(SGLANG)/.installed
 	@$(ALONE) $(SGLANG)/bin/python -P -m pytest -n $(WORKERS) -m engines $(ARGS) \
-	    tests/integration tests/conformance
+	    tests/hosts tests/integration tests/conformance
+
+soak-hosts: $(SGLANG)/.installed
+	@for transport in tcp nixl mooncake; do $(SGLANG)/bin/python tests/hosts/host_soak.py $$transport $(ARGS) || exit 1; done
+
+# In an environment that sees the packages of PYTHON, so that the engine's own torch, NIXL and Mooncake are tested.
+GPU := .venv-gpu
+test-gpu:
+	@'$(PYTHON)' -m venv --clear $(GPU)
+	@'$(PYTHON)' -c 'import site; print(*(f"import site; site.addsitedir({each!r})" for each in site.getsitepackages()), sep="\n")' \
+	    > "$$($(GPU)/bin/python -c 'import site; print(site.getsitepackages()[0])')/engine.pth"
+	@$(GPU)/bin/python -m pip install -qq --disable-pip-version-check -e '.[test,torch]'
+	@$(GPU)/bin/python tests/gpu/every_transport.py $(ARGS)
+	@$(GPU)/bin/python -P -m pytest tests/gpu
 
 incidents: $(VLLM)/.installed $(SGLANG)/.installed $(FULL_STAMP)
 	@$(VLLM)/bin/python -m pip install -qq --disable-pip-version-check nixl-cu12==1.5.1
