@@ -15,17 +15,17 @@ from prometheus_client.registry import Collector
 
 from kvpoll.runtime.endpoint import Endpoint
 from kvpoll.runtime.metrics import serve
-from kvpoll.statemachine.ranks.host import engine_of
 
 BODY_BYTES_MAX: Final = 4096
 ROUTES: Final = {"/health": "GET", "/declare_dead": "POST"}
 
 
 class _Death(msgspec.Struct, forbid_unknown_fields=True):
-    """The body of ``POST /declare_dead``."""
+    """The body of ``POST /declare_dead``: an entry of ``waiting_for`` in the health report."""
 
     engine: str
     epoch: int
+    pages: int = 0
 
 
 class Admin(Collector):
@@ -65,7 +65,7 @@ class Admin(Collector):
         if not hmac.compare_digest(shown.encode(), f"Bearer {self._token}".encode()):
             return HTTPStatus.UNAUTHORIZED, {"error": "send the contents of token_file as 'Authorization: Bearer ...'"}
         if path == "/health":
-            ranks = {each.node: each.health() | {"peers": _peers(each)} for each in self._endpoints}
+            ranks = {each.node: each.health() for each in self._endpoints}
             is_ok = all(each["ok"] for each in ranks.values())
             return HTTPStatus.OK if is_ok else HTTPStatus.SERVICE_UNAVAILABLE, {"ok": is_ok, "ranks": ranks}
         try:
@@ -76,16 +76,13 @@ class Admin(Collector):
         return self._declare_dead(death)
 
     def _declare_dead(self, death: _Death) -> tuple[HTTPStatus, Any]:
-        named = msgspec.structs.asdict(death)
-        concerned = [each for each in self._endpoints if named in _peers(each)]
+        named = {"engine": death.engine, "epoch": death.epoch}
+        concerned = [
+            each for each in self._endpoints
+            if any(named.items() <= peer.items() for peer in each.health()["waiting_for"])
+        ]  # fmt: skip
         if not concerned:
-            return HTTPStatus.NOT_FOUND, {"error": "this rank has no such peer; GET /health lists its peers"}
+            return HTTPStatus.NOT_FOUND, {"error": "no page of this rank waits for that peer; see GET /health"}
         for endpoint in concerned:
             endpoint.declare_dead(death.engine, death.epoch)
         return HTTPStatus.ACCEPTED, named
-
-
-def _peers(endpoint: Endpoint) -> list[dict[str, Any]]:
-    """The process instances that an endpoint deals with, as ``declare_dead`` names them."""
-    found = {(engine_of(peer.name), peer.epoch) for peer in endpoint.rank.peers.instances()}
-    return [{"engine": engine, "epoch": epoch} for engine, epoch in sorted(found)]

@@ -35,8 +35,8 @@ def test_an_operator_sees_the_quarantine_and_ends_it_with_the_token() -> None:
             return requests.get(f"{url}/health", headers=TOKEN, timeout=LIMIT_S).json()["ranks"]["D"]
 
         until(lambda: health()["quarantined_pages"] == 2, "the quarantine")
-        (peer,) = health()["peers"]
-        assert peer == {"engine": stage.address, "epoch": stage.prefill.epoch}
+        (peer,) = health()["waiting_for"]
+        assert peer == {"engine": stage.address, "epoch": stage.prefill.epoch, "pages": 2}
         declare = partial(requests.post, f"{url}/declare_dead", timeout=LIMIT_S)
         refused = [
             requests.get(f"{url}/health", timeout=LIMIT_S), declare(json=peer),

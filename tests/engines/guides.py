@@ -62,7 +62,7 @@ class Command(Server):
     def streamed(self, question: str) -> str:
         answer = self.chat(question, stream=True)
         assert answer.ok, answer.text
-        events = [json.loads(line[5:]) for line in answer.text.splitlines() if line.startswith("data: {")]
+        events = [json.loads(line[5:]) for line in answer.content.decode().split("\n") if line.startswith("data: {")]
         return "".join(choice["delta"].get("content") or "" for each in events for choice in each["choices"])
 
     def answers(self) -> list[str]:

@@ -22,7 +22,7 @@ from kvpoll.staging.servers.sglang import SGLang, SGLangPair
 
 TP2, PP2, DP2 = (["--" + name + "-size", "2"] for name in ("tp", "pp", "dp"))
 NODES = [*TP2, "--nnodes", "2"]
-DP_ATTENTION = [*TP2, *DP2, "--enable-dp-attention", "--no-enable-tp-lm-head-all-to-all"]
+DP_ATTENTION = [*TP2, "--attn-dp-size", "2", "--no-enable-tp-lm-head-all-to-all"]
 FLAGS = {"lfm2": ["--disable-radix-cache"]}
 
 

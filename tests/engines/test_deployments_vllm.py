@@ -113,8 +113,8 @@ def test_ipv6_and_the_operators_port(models: Models, tmp_path: Path) -> None:
         pair.decode.wait_ready()
         assert served(pair) == wanted
         health = requests.get(f"http://127.0.0.1:{port}/health", headers={"Authorization": "Bearer sesame"}, timeout=30)
-        peers = [peer["engine"] for rank in health.json()["ranks"].values() for peer in rank["peers"]]
-        assert health.ok and [each[:6] for each in peers] == ["[::1]:"]
+        assert [rank["state"] for rank in health.json()["ranks"].values()] == ["registered", "serving"]
+        assert asyncio.run(pair.first(PROMPTS[0]))["bootstrap"].startswith("[::1]:")
 
 
 def write_adapter(folder: Path, seed: int) -> str:
