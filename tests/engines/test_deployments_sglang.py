@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -103,8 +104,10 @@ def test_pipelines_on_both_sides_survive_a_late_stage_a_failing_stage_and_aborts
         with ThreadPoolExecutor(8) as pool:
             list(pool.map(lambda step: asyncio.run(leave(0.15 * step)), range(1, 17)))
         assert served(pair) == wanted
-        for server in pair.servers:  # SGLang agrees only when it is idle
-            until(lambda server=server: requests.post(f"{server.url}/flush_cache", timeout=30).ok)
+        until(lambda: requests.post(f"{pair.prefill.url}/flush_cache", timeout=30).ok)  # only when it is idle
+        log = pair.decode.log.read_text()
+        dropped = [sorted(re.findall(rf"PP{at}\b.*transfer failed .*?rid='(\w+)'", log)) for at in range(2)]
+        assert dropped[0] == dropped[1] != [], "a stage that keeps a failed request keeps its pages"
 
 
 RACES = {
