@@ -20,6 +20,7 @@ from typing import Any, Final, NamedTuple, Protocol
 import numpy as np
 
 from kvpoll.runtime.transports.bounce import BOUNCE_BYTES, Bounce, Bounces
+from kvpoll.runtime.transports.cuda_device import index_of
 from kvpoll.runtime.transports.engine import EnginePeer, EngineTransport
 from kvpoll.runtime.transports.interface import Death, Region, Tag, TransportError, Wake
 from kvpoll.runtime.transports.posting import Body, encode, one_line
@@ -84,6 +85,7 @@ class AgentPeer(EnginePeer):
         self._connection = 0
         self._answered_s = -IDLE_S
         self._bounces: list[Bounce] = []
+        self._cut = self._parts_of
 
     def begin(self, part: Plan, tag: Tag) -> _Ticket:
         """Write a part, after a test of the connection if that is due."""
@@ -127,7 +129,7 @@ class AgentPeer(EnginePeer):
             raise
 
     def _give_back(self, bounce: Bounce | None) -> None:
-        if bounce is not None and bounce in self._bounces:
+        if bounce is not None and bounce in self._bounces and self.transport.bounces is not None:
             self._bounces.remove(bounce)
             self.transport.bounces.give_back(bounce)
 
@@ -159,12 +161,27 @@ class AgentPeer(EnginePeer):
     def _is_wanted(self) -> bool:
         return self._gone is None and self._current is not None and self._current.is_pending
 
+    def _parts_of(self, ranges: Planned) -> Iterator[Plan]:
+        """Parts with one kind of memory on each side. Those that will be gathered fit a bounce buffer."""
+        transport, on_host = self.transport, getattr(self.body, "on_host", ())
+        for piece in cut(ranges, PIECE_RANGES, transport.part_bytes):
+            parts = [piece]
+            if on_host or transport.on_device.any():
+                kinds = 2 * transport.on_device[piece.source_region] + np.isin(piece.target_region, on_host)
+                parts = [piece.pick(np.flatnonzero(kinds == kind)) for kind in np.unique(kinds)]
+            for part in parts:
+                if transport.bounces is None or _target_runs(part) is None:
+                    yield from cut(part, transport.part_ranges, transport.part_bytes)
+                else:
+                    yield from cut(part, PIECE_RANGES, BOUNCE_BYTES)
+
     def _gathered(self, part: Plan) -> tuple[Bounce | None, Plan]:
         """The same bytes as fewer ranges from a bounce buffer, where that is worthwhile and a buffer is free."""
-        firsts = _target_runs(part) if part.total <= BOUNCE_BYTES else None
+        bounces = self.transport.bounces
+        if bounces is None or part.total > BOUNCE_BYTES or (firsts := _target_runs(part)) is None:
+            return None, part
         try:
-            bounce = None if firsts is None else self.transport.bounces.take()
-            if firsts is None or bounce is None:
+            if (bounce := bounces.take()) is None:
                 return None, part
             self._bounces.append(bounce)
             with self._watching(_Ticket(None, -1, bounce)):
@@ -198,6 +215,7 @@ class AgentTransport(EngineTransport):
         memory = np.zeros(SCRATCH_BYTES, np.uint8)
         self.scratch = Region(memory.ctypes.data, SCRATCH_BYTES, "host", memory)
         self.agent: Agent
+        self.bounces: Bounces | None = None
         self._agents: dict[int, Agent] = {}
         self._descriptors: dict[int, bytes] = {}
         self._ports: deque[int] = deque(maxlen=PORTS_REMEMBERED)
@@ -234,7 +252,9 @@ class AgentTransport(EngineTransport):
         self._agents[generation], self._descriptors[generation] = self.agent, encode(self.name, body)
         if not generation:
             self.can_fence = self._fence_holds(regions)
-            self.bounces = Bounces(regions, lambda region: self.agent.register([region]))
+            self.on_device = np.array([region.kind == "cuda" for region in regions])
+            if not self.on_device.any() or index_of(regions) is not None:  # gathering on a GPU needs the tensors
+                self.bounces = Bounces(regions, lambda region: self.agent.register([region]))
         return body
 
     def invite(self, node: str, incarnation: Incarnation, generation: int = 0) -> bytes:
@@ -269,17 +289,6 @@ class AgentTransport(EngineTransport):
             if (peer.body.node, peer.body.epoch) == (node, epoch) and peer.generation < below:
                 peer.write_off(f"{node} has fenced the write")
         self._ended = [peer for peer in self._ended if not peer.join(0)]
-
-    def _cut(self, ranges: Planned) -> Iterator[Plan]:
-        """Parts of one kind of memory; those that will be gathered fit a bounce buffer."""
-        for piece in cut(ranges, PIECE_RANGES, self.part_bytes):
-            on_device = self.bounces.on_device[piece.source_region]
-            is_mixed = on_device.any() and not on_device.all()
-            for part in [piece.pick(np.flatnonzero(on_device == each)) for each in (1, 0)] if is_mixed else [piece]:
-                if _target_runs(part) is None:
-                    yield from cut(part, self.part_ranges, self.part_bytes)
-                else:
-                    yield from cut(part, PIECE_RANGES, BOUNCE_BYTES)
 
     def _shut(self) -> None:
         for agent in self._agents.values():

@@ -44,6 +44,8 @@ _ABORT_LIMIT_S: Final = 1.0
 _TICK_S: Final = 0.5
 FRAMES_MAX: Final = 1024
 """That wait for an answer."""
+_NEVER: Final = bytearray(1)
+"""A frame that was begun is sent to its end, or the connection is lost."""
 
 
 class _Parts:
@@ -70,7 +72,6 @@ class TcpPeer(Peer):
     def __init__(self, owner: wire.Descriptor, hello: Hello, source: Any, writes: PostedWrites) -> None:
         super().__init__(f"kvpoll-tcp-to-{owner.node}", str(owner), writes, Space(owner.sizes), self.frames, FRAMES_MAX)
         self._descriptor, self._hello, self._source = owner, hello, source
-        self._stop = bytearray(1)  # set to interrupt a send, so that the thread looks at its limits
         # Only the thread touches what follows.
         self._connection: socket.socket | None = None
         self._sent = 0
@@ -89,10 +90,6 @@ class TcpPeer(Peer):
         """A frame, and the pages that follow it."""
         head = Payload.of(wire.pack(wire.Frame(number, room, part.target.tobytes(), part.nbytes.tobytes())))
         return [head, Payload(part.source, part.nbytes, part.source_region, self._source)]
-
-    def end(self, reason: str, linger_s: float = math.inf) -> None:
-        super().end(reason, linger_s)
-        self._stop[0] = 1
 
     # --- the thread --------------------------------------------------------------------------------
 
@@ -152,8 +149,7 @@ class TcpPeer(Peer):
                     if answer.number in self._answers:
                         self._answers[answer.number] = answer
             while out and ready & select.POLLOUT:
-                self._stop[0] = 0
-                out[0].move(connection, True, self._stop)
+                out[0].move(connection, True, _NEVER)
                 if out[0].left:
                     break
                 del out[0]
