@@ -30,13 +30,14 @@ PYTEST = $(RUN) pytest -n $(WORKERS) --dist worksteal
 # Some container images set this. Each of the hundreds of processes that the tests start would recompile kvpoll.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo test test-slow engines serve-vllm test-vllm serve-sglang test-sglang test-deployments incidents lint format bench attack soak soak-hosts test-gpu delays figures docs matrix mutants tlc clean
+.PHONY: help demo test test-slow engines backends serve-vllm test-vllm serve-sglang test-sglang test-deployments incidents lint format bench attack soak soak-hosts test-gpu delays figures docs matrix mutants tlc clean
 
 help:
 	@echo 'make demo          install what the demo needs and run it'
 	@echo 'make test          lint, type checks and the quick tests (ARGS="-k lease" selects, WORKERS=2)'
 	@echo 'make test-slow     the slow tests that make test leaves out (same ARGS and WORKERS)'
 	@echo 'make engines       the tests that need the real SGLang, Mooncake or NIXL, in .venv-sglang'
+	@echo 'make backends      the backend conformance suite on kvpoll, Mooncake and NIXL, into reports/backends.md'
 	@echo 'make serve-vllm    serve with two vLLM servers on the CPU through kvpoll, and kill one'
 	@echo 'make serve-sglang  the same with two SGLang servers'
 	@echo 'make test-vllm     test the vLLM adapter with real servers'
@@ -123,7 +124,7 @@ $(SGLANG)/.installed: pyproject.toml $(SGLANG_NEEDS)
 	@test -x $(SGLANG)/bin/python || '$(PYTHON)' -m venv $(SGLANG)
 	@$(SGLANG)/bin/python -m pip install --disable-pip-version-check torch==2.13.0
 	@$(SGLANG)/bin/python -m pip install -q --disable-pip-version-check torch==2.13.0 -r $(SGLANG_NEEDS)
-	@$(SGLANG)/bin/python -m pip install -q --disable-pip-version-check --no-deps sglang==0.5.23
+	@$(SGLANG)/bin/python -m pip install -q --disable-pip-version-check --no-deps sglang==0.5.23 nixl==1.5.1
 	@$(SGLANG)/bin/python -m pip install -q --disable-pip-version-check -e '.[sim,test]' $(TRANSFER_ENGINES)
 	@touch $@
 
@@ -171,6 +172,9 @@ test-gpu:
 	@$(GPU)/bin/python -m pip install -qq --disable-pip-version-check -e '.[test,torch]'
 	@$(GPU)/bin/python tests/gpu/every_transport.py $(ARGS)
 	@$(GPU)/bin/python -P -m pytest tests/gpu
+
+backends: $(SGLANG)/.installed
+	@$(ALONE) $(SGLANG)/bin/python tests/conformance/sglang_backends.py $(ARGS)
 
 incidents: $(VLLM)/.installed $(SGLANG)/.installed $(FULL_STAMP)
 	@$(VLLM)/bin/python -m pip install -qq --disable-pip-version-check nixl-cu12==1.5.1

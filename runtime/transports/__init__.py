@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from importlib import import_module
 from typing import Any, Final
 
-from kvpoll.compat.runtime import TUNING
+from kvpoll.compat.runtime import TUNING, memory_transport
 from kvpoll.runtime.transports.interface import Death, Region, Transport, Wake
 from kvpoll.spec.source import BadInput, nearest
 
@@ -64,7 +64,7 @@ def _class(kind: str | type) -> Any:
     if not isinstance(kind, str):
         return kind
     if kind == "memory":  # a test double, which release 324105f listed here
-        return import_module("kvpoll.compat.runtime").memory_transport()
+        return memory_transport()
     if kind not in _CLASSES:
         raise BadInput(f"unknown transport {kind!r}{nearest(kind, NAMES)}")
     return getattr(import_module(f"kvpoll.runtime.transports.{kind}"), _CLASSES[kind])

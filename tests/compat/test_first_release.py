@@ -9,6 +9,7 @@ import subprocess
 import sys
 import tomllib
 import urllib.request
+from http.client import HTTPConnection
 from importlib import import_module
 from pathlib import Path
 
@@ -222,6 +223,33 @@ def test_validate_stops_after_so_many_findings():
 )
 def test_what_needed_the_hand_written_models_names_its_replacement(line, replacement, capsys):
     assert main(line.split()) == 2 and replacement in capsys.readouterr().err
+
+
+def test_serve_enforces_the_limits_of_its_flags():
+    line = [
+        sys.executable,
+        "-P",
+        "-m",
+        "kvpoll",
+        "serve",
+        "--port",
+        "0",
+        "--json",
+        "--max-query-rooms",
+        "2",
+        "--max-body-bytes",
+        "99",
+    ]
+    with subprocess.Popen(line, stdout=subprocess.PIPE) as server:
+        try:
+            connection, statuses = HTTPConnection("127.0.0.1", json.loads(server.stdout.readline())["port"]), []
+            for rooms in ([1, 2], [1, 2, 3], [10**17] * 9):
+                connection.request("POST", "/query_dp_ranks", json.dumps({"bootstrap_rooms": rooms}))
+                answer = connection.getresponse()
+                statuses.append((answer.status, b"99 bytes" in answer.read()))
+        finally:
+            server.terminate()
+    assert statuses == [(200, False), (413, False), (413, True)]
 
 
 @pytest.mark.slow

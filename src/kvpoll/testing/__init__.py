@@ -2,7 +2,7 @@
 
 ``assert_holds`` and ``invariant`` go with ``kvpoll.sim``. ``kvpoll.testing.strategies`` generates scenarios with
 Hypothesis, and ``kvpoll.testing.plugin`` makes pytest collect scenario files. ``TransportConformance`` is the test
-suite for a byte transport.
+suite for a byte transport, and ``BackendConformance`` the one for a KV-transfer backend of SGLang.
 
 Names are imported on first use, because each needs other optional packages.
 """
@@ -13,9 +13,12 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from kvpoll.sim.own_invariants import invariant
     from kvpoll.testing.assertions import InvariantViolated, assert_holds
+    from kvpoll.testing.backend import BackendClasses, BackendConformance
     from kvpoll.testing.conformance import TransportConformance
 
 __all__ = [
+    "BackendClasses",
+    "BackendConformance",
     "InvariantViolated",
     "NotConforming",
     "TransportConformance",
@@ -27,6 +30,7 @@ _HOMES = {
     "invariant": "sim.own_invariants",
     **dict.fromkeys(("InvariantViolated", "assert_holds"), "testing.assertions"),
     "TransportConformance": "testing.conformance",
+    **dict.fromkeys(("BackendClasses", "BackendConformance"), "testing.backend"),
 }
 
 NotConforming = AssertionError

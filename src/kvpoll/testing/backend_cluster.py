@@ -1,0 +1,174 @@
+"""The processes of the backend conformance suite, and a request's way through them."""
+
+from __future__ import annotations
+
+import ctypes
+import itertools
+import multiprocessing
+import os
+import signal
+import socket
+import time
+import traceback
+from collections.abc import Callable
+from importlib import import_module
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import Any, Final
+
+from kvpoll.spec.vocabulary import POLL_NUMBERS
+
+NAMES: Final = {number: name for name, number in POLL_NUMBERS.items()}
+ORDER: Final = ("Bootstrapping", "WaitingForInput", "Transferring", "Success", "Failed")
+ENDED: Final = ("Success", "Failed")
+STEP_S: Final = 0.02
+PR_SET_PDEATHSIG: Final = 1
+
+
+class Process:
+    """A forked process with one rank or bootstrap server. It is forked so that SGLang is imported only once."""
+
+    def __init__(self, suite: Any, side: str, port: int, folder: Path) -> None:
+        module = import_module("kvpoll.testing.sglang_rank")
+        kind = module.Server if side == "bootstrap" else module.Rank
+        self.side, self._limit_s = side, suite.limit_s
+        self._pipe, theirs = multiprocessing.Pipe()
+        context = multiprocessing.get_context("fork")
+        self._process = context.Process(target=_serve, args=(lambda: kind(suite, side, port, folder), theirs))
+        self._process.start()
+        theirs.close()
+
+    def call(self, method: str, *arguments: Any) -> Any:
+        """Call a method of the rank. It is an AssertionError if that raises, hangs or ends the process."""
+        try:
+            self._pipe.send((method, arguments))
+            assert self._pipe.poll(self._limit_s), f"{self.side} blocks in {method} for over {self._limit_s:g} s"
+            error, result = self._pipe.recv()
+        except (EOFError, OSError):
+            raise AssertionError(f"the {self.side} process has ended") from None
+        assert error is None, f"{self.side} raised {error.splitlines()[-1]}\n{error}"
+        return result
+
+    def kill(self) -> None:
+        """SIGKILL."""
+        self._process.kill()
+        self._process.join()
+        self._pipe.close()
+
+
+def _serve(make: Callable[[], Any], pipe: Connection) -> None:
+    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+    try:
+        rank = make()
+        while True:
+            if pipe.poll(STEP_S):
+                method, arguments = pipe.recv()
+                pipe.send((None, getattr(rank, method)(*arguments)))
+            rank.step()
+    except Exception:
+        pipe.send((traceback.format_exc(), None))
+        pipe.poll(None)  # the error answers the next call
+    finally:
+        os._exit(1)  # backends leave threads that never end
+
+
+class Cluster:
+    """One bootstrap server, one prefill rank and one decode rank, each started and killed separately."""
+
+    def __init__(self, suite: Any, folder: Path) -> None:
+        self.suite, self._folder = suite, folder
+        self.processes: dict[str, Process] = {}
+        self.numbers = itertools.count()
+        with socket.create_server(("127.0.0.1", 0)) as probe:
+            self._port = probe.getsockname()[1]
+
+    def start(self, *sides: str, wait: bool = True) -> None:
+        """Start "bootstrap", "prefill" or "decode", in this order."""
+        for side in sides:
+            self.processes[side] = Process(self.suite, side, self._port, self._folder)
+            if wait:
+                self.processes[side].call("step")
+            if side == "bootstrap":
+                assert until(self._is_listening, self.suite.limit_s), "the bootstrap server does not listen"
+
+    def _is_listening(self) -> bool:
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", self._port)) == 0
+
+    def kill(self, *sides: str) -> None:
+        """SIGKILL these processes."""
+        for side in sides:
+            self.processes.pop(side).kill()
+
+
+def until(holds: Callable[[], bool], limit_s: float) -> bool:
+    """Wait for a condition. Returns whether it came true in time."""
+    end_s = time.monotonic() + limit_s
+    while not holds():
+        if time.monotonic() > end_s:
+            return False
+        time.sleep(STEP_S)
+    return True
+
+
+class Request:
+    """One request of four pages, which are sent in two chunks. Each request has pages of its own."""
+
+    def __init__(self, cluster: Cluster, room: int) -> None:
+        self.cluster, self.room, self.number = cluster, room, next(cluster.numbers)
+        self.source = [(4 * self.number + page) % 64 for page in range(4)]
+        self.target = [63 - page for page in self.source]
+
+    def call(self, side: str, method: str, *arguments: Any) -> Any:
+        """Call a method of one side's rank for this request."""
+        return self.cluster.processes[side].call(method, self.number, *arguments)
+
+    def open(self, *sides: str) -> Request:
+        """Create the sender, the receiver, or both."""
+        for side in sides or ("prefill", "decode"):
+            self.call(side, "open", self.room)
+        return self
+
+    def poll(self, side: str) -> str:
+        """The state on one side. It must never have moved backwards, or out of a final state (S3)."""
+        polls = [NAMES[number] for number in self.call(side, "polls")]
+        is_ordered = polls == sorted(polls, key=ORDER.index) and not set(polls[:-1]) & set(ENDED)
+        assert is_ordered, f"{side} went from {polls[-2]} to {polls[-1]}"
+        return polls[-1]
+
+    def wait(self, side: str, *wanted: str, within_s: float | None = None) -> None:
+        """Wait until one side is in one of these states."""
+        limit_s = within_s or self.cluster.suite.limit_s
+        until(lambda: self.poll(side) in (*wanted, *ENDED), limit_s)
+        found = self.poll(side)
+        after = "" if found in ENDED else f" after {limit_s:g} s"
+        assert found in wanted, f"{side} is {found}{after}, not {' or '.join(wanted)}\n{self.call(side, 'cause')}"
+
+    def publish(self) -> Request:
+        """Decode finds prefill and publishes its pages."""
+        self.wait("decode", "WaitingForInput")
+        self.call("decode", "publish", self.target)
+        return self
+
+    def send_first(self) -> Request:
+        """Prefill gets decode's pages and sends the first chunk."""
+        self.wait("prefill", "WaitingForInput")
+        self.call("prefill", "send", self.source[:2], 0, 4)
+        return self
+
+    def send_last(self) -> Request:
+        """Prefill sends the last chunk. Both sides must succeed, and decode must have every byte (S5)."""
+        self.call("prefill", "send", self.source[2:], 2, 4)
+        self.wait("decode", "Success")
+        assert self.call("decode", "has_arrived", self.target, True), "decode reports Success with wrong bytes"
+        self.wait("prefill", "Success")
+        return self
+
+    def clear(self, *sides: str) -> None:
+        """The schedulers are done with it."""
+        for side in sides or ("prefill", "decode"):
+            self.call(side, "clear")
+
+    def serve(self) -> None:
+        """The whole life of a request in which nothing goes wrong."""
+        self.open().publish().send_first().send_last().clear()
