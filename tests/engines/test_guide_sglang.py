@@ -23,7 +23,7 @@ def test_the_guide_serves_streamed_chat_through_the_router(tmp_path: Path) -> No
     for ports in pairs:
         for side, given in zip(("prefill", "decode"), commands("sglang.md", "sglang serve", ports), strict=True):
             more = [*CPU, *MODES[side][2:], "--enable-metrics", "--disaggregation-bootstrap-port", str(ports[8998])]
-            servers.append(Command(f"{side}{ports[8998]}", tmp_path, serve, given + more, ""))
+            servers.append(Command(f"{side}{ports[8998]}", tmp_path, serve, given + more, "multiprocess_metrics"))
     first, second = (commands("sglang.md", f"python -m {ROUTER}", ports)[0] for ports in pairs)
     arguments = first + second[second.index("--prefill") : second.index("--port")]
     with running(*servers), running(Command("router", tmp_path, run_router, arguments, ROUTER)) as (router,):
