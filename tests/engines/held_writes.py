@@ -1,6 +1,7 @@
 """Fault for SGLang's prefill: one TP rank blocks just before it posts a write, for as long as a file exists.
 
-Only the endpoint's thread blocks. The scheduler and the other ranks continue, and the write lands late.
+Only the endpoint's thread blocks. The scheduler and the other ranks continue, and the write lands late. Decode
+cannot refuse it, as with a one-sided transport.
 """
 
 from __future__ import annotations
@@ -33,6 +34,7 @@ def start_with_gate(self: Manager, *arguments: Any) -> None:
         return post(*write)
 
     transport.post = post_late
+    self.endpoint.host.refuse = lambda *room: False
 
 
 Manager.__init__ = start_with_gate  # type: ignore[method-assign,assignment]

@@ -1,5 +1,5 @@
 """A failed request on real SGLang servers at TP 2: the client gets its error at once, and no rank reuses the pages
-while any rank can still touch them. The transport is ``shm``, which cannot reject the late write of a live process.
+while any rank can still touch them. Decode cannot reject the late write of a live process (``held_writes``).
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class TwoRanks(SGLangPair):
 
 @pytest.fixture(scope="module")
 def pair(model: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[SGLangPair]:
-    options = {"transport": "shm", "numbers": {"heartbeat_max_failure": 15}}
+    options = {"numbers": {"heartbeat_max_failure": 15}}
     found = TwoRanks(model, tmp_path_factory.mktemp("pair"), options=options, mistake="held_writes")
     try:
         found.wait_ready()

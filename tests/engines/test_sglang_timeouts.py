@@ -93,7 +93,7 @@ def test_a_short_pause_fails_nothing(pair: SGLangPair, paused: str, pause_s: flo
     main = psutil.Process((pair.decode if paused == "decode" else pair.prefill).pid)
     processes = [main, *main.children(recursive=True)]
     if paused.endswith("scheduler"):
-        processes = [each for each in processes if "sglang::scheduler" in " ".join(each.cmdline())]
+        processes = [each for each in processes if any(file.path.endswith(".jsonl") for file in each.open_files())]
     assert processes
     with ThreadPoolExecutor(1) as pool, slow_down(pair.prefill, 2.0):
         took_s = pool.submit(served_s, pair, prompt(60, paused))

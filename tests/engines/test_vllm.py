@@ -294,13 +294,13 @@ def test_prefill_is_killed_while_decode_waits_and_comes_back(pair: Pair) -> None
 
 
 def test_every_block_arrives_with_its_bytes_and_one_in_a_wrong_place_is_seen(model: Path, tmp_path: Path) -> None:
-    """The controls: some mistakes change the tokens, and whole blocks that change places only the bytes. Over shm KV goes
-    through a copy, and who reads the log is told.
+    """The controls: some mistakes change the tokens, and whole blocks that change places only the bytes. vLLM's memory cannot
+    be shared, so shm gives way to tcp, and who reads the log is told.
     """
     spoiled = Pair(model, tmp_path, "spoiled_connector:SpoiledConnector", {"transport": "shm"})
     try:
         spoiled.wait_ready()
         assert compare_pages(spoiled) == SEEN
-        assert "shm does not reach this host memory" in (tmp_path / "decode.log").read_text()
+        assert "written over tcp in place of shm" in (tmp_path / "decode.log").read_text()
     finally:
         spoiled.close()
