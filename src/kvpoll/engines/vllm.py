@@ -314,6 +314,8 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         if self.kv_role != "kv_producer":
             settings = options.settings(self.extra, caches.pool(), name=f"decode@{machine}:{pid}", place=place)
             self.receiver = DecodeWorker(settings, caches, self.news)
+            if settings.transport == "shm":
+                logger.warning("vLLM's KV memory cannot be shared, so it is written over tcp in place of shm")
         self.workers = [each for each in (self.sender, self.receiver) if each is not None]
         self.servers += filter(None, [options.begin([each.endpoint for each in self.workers], self.extra, place)])
 
