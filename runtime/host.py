@@ -441,10 +441,9 @@ class Host:
         if self.plane.is_rejected(peer.address):
             told = f"{peer.name} rejects this rank's secret; give both sides the same one"
             self.rank.refuse_peer(peer, Problem(told, "wrong_secret"))
-        elif peer.state.misses + 1 >= self.profile.number("heartbeat_max_silent"):
-            told = f"{peer.name} has never answered; run `kvpoll doctor --peer {engine_of(peer.name)}` on this host"
-            for room in self.rank.rooms_of(peer.name, peer.epoch):
-                self.explain(room.incarnation, told)
+        elif peer.state.misses + 1 == self.profile.number("heartbeat_max_silent"):
+            told = "%s: %s has never answered; run `kvpoll doctor --peer %s` on this host"
+            _log.warning(told, self.node, peer.name, engine_of(peer.name))
 
     def _listed(self, peer: PeerInstance, reply: HttpReply) -> None:
         if reply.status == 200 and (listing := listing_of(reply.body)).epoch != peer.epoch:

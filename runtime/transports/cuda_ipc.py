@@ -70,7 +70,7 @@ class CudaIpcPeer(TcpPeer):
         space: Space = self._source
         source = space.offsets_of(part.source, part.source_region)
         ranges = (part.target.tobytes(), part.nbytes.tobytes(), source.tobytes())
-        return [Payload.of(pack(Frame(number, room, *ranges)))]
+        return Payload.framed(pack(Frame(number, room, *ranges)))
 
 
 class CudaIpcTransport(TcpTransport):

@@ -3,12 +3,20 @@
 from __future__ import annotations
 
 import socket
+from typing import Final
 
 import numpy as np
 
 from kvpoll.runtime.transports.bounce import BOUNCE_BYTES, Bounce, Bounces
 from kvpoll.runtime.transports.memcpy import stream
 from kvpoll.runtime.transports.ranges import Integers, Plan, split
+
+_FEW: Final = 4096
+"""numpy releases the GIL for arrays of some hundred elements, and beside a busy engine it takes 5 ms to get it back."""
+
+
+def _joined(first: Integers, second: Integers) -> Integers:
+    return np.frombuffer(first.tobytes() + second.tobytes(), np.int64)
 
 
 class Payload:
@@ -19,7 +27,7 @@ class Payload:
     """
 
     def __init__(self, addresses: Integers, nbytes: Integers, regions: Integers, bounces: Bounces | None) -> None:
-        self.total, self.done = int(nbytes.sum()), 0
+        self.total, self.done = sum(nbytes.tolist()) if len(nbytes) <= _FEW else int(nbytes.sum()), 0
         self._keep: object = None
         self._bounces = bounces if bounces is not None and bounces.touch_device(regions) else None
         if self._bounces is not None:
@@ -28,11 +36,17 @@ class Payload:
         self._addresses, self._nbytes, self._regions = addresses, nbytes, regions
 
     @classmethod
-    def of(cls, data: bytes) -> Payload:
-        """A message to send."""
-        memory = np.frombuffer(data, np.uint8)
-        made = cls(np.array([memory.ctypes.data]), np.array([len(data)]), np.zeros(1, np.int64), None)
-        made._keep = memory
+    def framed(cls, head: bytes, part: Plan | None = None, bounces: Bounces | None = None) -> list[Payload]:
+        """A message and the source ranges that follow it. From host memory they go in one call."""
+        memory = np.frombuffer(head, np.uint8)
+        own = [np.array([each]) for each in (memory.ctypes.data, len(head), 0)]
+        if part is None:
+            made = [cls(own[0], own[1], own[2], None)]
+        elif bounces is not None and bounces.touch_device(part.source_region):
+            made = [cls(own[0], own[1], own[2], None), cls(part.source, part.nbytes, part.source_region, bounces)]
+        else:
+            made = [cls(_joined(own[0], part.source), _joined(own[1], part.nbytes), own[2], None)]
+        made[0]._keep = memory
         return made
 
     @property

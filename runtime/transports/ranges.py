@@ -9,6 +9,7 @@ nobody registered, and sends whatever lies there.
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple, Protocol
 
@@ -175,7 +176,7 @@ def _cut(pieces: Plan, ranges_max: int, bytes_max: int) -> Iterator[Plan]:
     first = 0
     while first < len(ends):
         before = int(ends[first - 1]) if first else 0
-        fits = int(np.searchsorted(ends, before + bytes_max, side="right"))
+        fits = bisect_right(ends, before + bytes_max)  # numpy's search would release the GIL for every part
         last = max(first + 1, min(first + ranges_max, fits))
         yield pieces.pick(slice(first, last))
         first = last

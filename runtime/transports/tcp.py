@@ -44,6 +44,8 @@ _ABORT_LIMIT_S: Final = 1.0
 _TICK_S: Final = 0.5
 FRAMES_MAX: Final = 1024
 """That wait for an answer."""
+_UNHEARD_MAX: Final = 4
+"""After so many frames of one write its answers are read, so that a refusal is noticed."""
 _NEVER: Final = bytearray(1)
 """A frame that was begun is sent to its end, or the connection is lost."""
 
@@ -88,8 +90,8 @@ class TcpPeer(Peer):
 
     def frame(self, part: Plan, room: Incarnation, number: int) -> list[Payload]:
         """A frame, and the pages that follow it."""
-        head = Payload.of(wire.pack(wire.Frame(number, room, part.target.tobytes(), part.nbytes.tobytes())))
-        return [head, Payload(part.source, part.nbytes, part.source_region, self._source)]
+        head = wire.pack(wire.Frame(number, room, part.target.tobytes(), part.nbytes.tobytes()))
+        return Payload.framed(head, part, self._source)
 
     # --- the thread --------------------------------------------------------------------------------
 
@@ -107,6 +109,8 @@ class TcpPeer(Peer):
         self._answers[self._sent] = None
         out = self.frame(part, tag.incarnation, self._sent)
         self._progress_s = time.monotonic()
+        if len(self._flying) < _UNHEARD_MAX and all(flight.write is self._current for flight in self._flying):
+            self._turn(out, waits=False)  # no other write waits for an answer, and each system call costs the GIL
         while out:
             self._turn(out)
         return self._sent
@@ -134,13 +138,13 @@ class TcpPeer(Peer):
     def _rest(self) -> None:
         self._turn([])
 
-    def _turn(self, out: list[Payload]) -> None:
+    def _turn(self, out: list[Payload], waits: bool = True) -> None:
         """Receive answers and send some of ``out``, or wait until one of the two is possible."""
         connection, is_busy = self._connection, bool(out or self._flying)
         left_s = max(0.0, self._until_s - time.monotonic())
-        ready = self._wait(
-            connection, select.POLLIN | (select.POLLOUT if out else 0), min(_TICK_S, left_s) if is_busy else None
-        )
+        ready, events = select.POLLOUT, select.POLLIN | (select.POLLOUT if out else 0)
+        if waits:
+            ready = self._wait(connection, events, min(_TICK_S, left_s) if is_busy else None)
         if connection is None:
             return
         try:

@@ -46,7 +46,8 @@ def _touched(write: trace.WritePosted, node: str, pool: str) -> tuple[int, ...]:
 class PageLifetime(Monitor):
     """S1. On Reserved(node, pool, pages): none of them is the source or target of a WritePosted that has no
     WriteSettled. On WriteLanded: none of its pages is reserved by a pair other than the write's own. On WritePosted:
-    its first source page has not gone to another room.
+    its first source page has not gone to another room. That is checked only behind kvpoll's router: a real engine sends
+    a cached prefix for several rooms at once.
 
     Targets are the ``kv`` pages (and the ``aux`` row) of ``target``, sources the ``kv`` pages of ``node``.
     The violation carries the pair of the event that breaks it: the new owner, or the write that landed late.
@@ -65,6 +66,10 @@ class PageLifetime(Monitor):
         self._writes: dict[int, trace.WritePosted] = {}
         self._surviving: set[int] = set()
         self._paused_t: dict[str, float] = {}
+        self._is_routed = False
+
+    def on_admitted(self, event: trace.Admitted) -> None:
+        self._is_routed = True
 
     def on_reserved(self, event: trace.Reserved) -> None:
         place, pair = (event.node, event.pool), event.incarnation[:2]
@@ -99,7 +104,7 @@ class PageLifetime(Monitor):
         if is_fenced or event.incarnation.epoch <= self._ended.get(event.target, -1):
             event = event._replace(target_pages=(), row=None)
         self._writes[event.write] = event
-        if event.source_pages:
+        if event.source_pages and self._is_routed:
             self._judge_source(event)
 
     def _judge_source(self, event: trace.WritePosted) -> None:

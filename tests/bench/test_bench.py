@@ -146,8 +146,8 @@ def test_a_row_says_whether_its_bar_is_reached() -> None:
 
 
 def test_bad_input_is_one_line(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["bench", "step"]) == 2
-    assert "there is no part 'step' (did you mean 'steps'?)" in capsys.readouterr().err
+    assert main(["bench", "stepz"]) == 2
+    assert "there is no part 'stepz' (did you mean 'steps'?)" in capsys.readouterr().err
     monkeypatch.setattr("kvpoll.commands.bench.HOME", Path("/nowhere"))
     assert main(["bench"]) == 2
     assert (

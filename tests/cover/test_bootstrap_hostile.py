@@ -14,9 +14,9 @@ from bootstrap_stage import HURRIED, WAIT_S, ask, gauges, put, rank, route, serv
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvpoll.runtime.bootstrap.server import BootstrapServer
+from kvpoll.runtime.bootstrap.server import BootstrapServer, Limits
 
-LIMITS = {"RANKS_MAX": 64, "ENTRIES_MAX": 100, "BODY_BYTES_MAX": 4096}
+LIMITS = Limits(ranks=64, dp_entries=100, body_bytes=4096)
 JSON = {"Content-Type": "application/json"}
 GOOD = rank(0).as_json()
 ROOM = {"bootstrap_room": 1, "dp_rank": 0}
@@ -25,13 +25,10 @@ ROOM = {"bootstrap_room": 1, "dp_rank": 0}
 @pytest.fixture(scope="module")
 def target() -> Iterator[BootstrapServer]:
     """A server with one rank of two and one room on file."""
-    with pytest.MonkeyPatch.context() as patched:
-        for name, value in LIMITS.items():
-            patched.setattr(f"kvpoll.runtime.bootstrap.server.{name}", value)
-        with server() as made:
-            put(made, rank(0))
-            ask(made, "POST", "/register_dp_rank", json=ROOM)
-            yield made
+    with server(limits=LIMITS) as made:
+        put(made, rank(0))
+        ask(made, "POST", "/register_dp_rank", json=ROOM)
+        yield made
 
 
 def state(target: BootstrapServer) -> Any:

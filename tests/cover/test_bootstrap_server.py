@@ -313,10 +313,9 @@ def test_an_entry_filed_again_lives_anew() -> None:
         assert gauges(target)["kvpoll_bootstrap_dp_entries"] == 1
 
 
-def test_a_full_table_refuses_the_newcomer_and_keeps_what_it_has(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_full_table_refuses_the_newcomer_and_keeps_what_it_has() -> None:
     clock = Clock()
-    monkeypatch.setattr(bootstrap, "ENTRIES_MAX", 2)
-    with server(clock=clock) as target:
+    with server(clock=clock, limits=bootstrap.Limits(dp_entries=2)) as target:
         assert [enter(target, room, 0) for room in (1, 2, 3)] == [200, 200, 503]
         assert enter(target, 2, 1) == 200, "what is on file may change"
         assert query(target, 1, 2, 3) == {"1": 0, "2": 1}

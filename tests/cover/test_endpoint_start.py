@@ -195,14 +195,14 @@ def test_a_wrong_token_is_said_at_once() -> None:
 
 
 def test_another_secret_is_a_stranger() -> None:
-    """Decode's metadata is dropped and counted; decode hears nothing, and says whom it lost. No timer of a minute."""
+    """Decode's metadata is dropped and counted; decode names the cause. No timer of a minute."""
     with Stage(numbers=SOON, prefill={"secret": b"one"}, decode={"secret": b"other"}) as stage:
         source, target = stage.admit()
         assert target.wait(timeout_s=LIMIT_S) == KVPoll.Failed or target.poll() == KVPoll.WaitingForInput
         if target.poll() == KVPoll.WaitingForInput:
             target.publish([1])
         assert target.wait(timeout_s=LIMIT_S) == KVPoll.Failed
-        assert (target.failure or "").startswith(("prefill_lost", "topology", "route"))
+        assert (target.failure or "").startswith("wrong_secret")
         until(lambda: stage.prefill.host.plane.dropped["stranger"], "a stranger being counted")
         source.abort()
 
@@ -393,7 +393,11 @@ def test_requests_of_the_successor_do_not_wait_for_a_prefill_that_drains() -> No
             late = stage.decode.admit(51, stage.address)
             assert late.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput
             late.publish([6])
-            for transfer in (early, late):
+            until(
+                lambda: late.poll() == KVPoll.Failed or (51, 0) in stage.prefill.rank.destinations,
+                "its end, or its arrival at the successor",
+            )
+            for transfer in (early, late) if late.poll() == KVPoll.Failed else (early,):
                 assert transfer.wait(timeout_s=LIMIT_S) == KVPoll.Failed
                 # On a busy machine decode may hear of the successor first.
                 assert transfer.failure in ("never_opened: this prefill drains", "prefill_lost")
@@ -513,7 +517,8 @@ print(*sys.modules)
     loaded = set(told.stdout.split())
     assert "kvpoll.runtime.endpoint" in loaded, told.stderr
     rooms = {name.split(".")[1] for name in loaded if name.startswith("kvpoll.")}
-    assert rooms == {"runtime", "spec", "statemachine"}
+    assert rooms == {"runtime", "spec", "statemachine", "compat"}
+    assert {name for name in loaded if name.startswith("kvpoll.compat.")} == {"kvpoll.compat.runtime"}
     assert not loaded & {"kvpoll.staging.cluster", "kvpoll.runtime.bootstrap.server", "kvpoll.runtime.live_watch"}
     assert not loaded & {"aiohttp.web", "joblib", "matplotlib", "rich", "scipy", "simpy", "torch", "transitions"}
 
