@@ -518,7 +518,9 @@ print(*sys.modules)
     assert "kvpoll.runtime.endpoint" in loaded, told.stderr
     rooms = {name.split(".")[1] for name in loaded if name.startswith("kvpoll.")}
     assert rooms == {"runtime", "spec", "statemachine", "compat"}
-    assert {name for name in loaded if name.startswith("kvpoll.compat.")} == {"kvpoll.compat.runtime"}
+    assert {name for name in loaded if name.startswith("kvpoll.compat.")} == {
+        f"kvpoll.compat.{name}" for name in ("runtime", "rules", "traces")
+    }
     assert not loaded & {"kvpoll.staging.cluster", "kvpoll.runtime.bootstrap.server", "kvpoll.runtime.live_watch"}
     assert not loaded & {"aiohttp.web", "joblib", "matplotlib", "rich", "scipy", "simpy", "torch", "transitions"}
 

@@ -365,7 +365,11 @@ def test_a_workload_that_cannot_be_drawn_is_refused_before_it_runs() -> None:
 TOPOLOGIES = [
     ("tp = 4", "tp = 3", "prefill TP 3 and decode TP 2: one must divide the other"),
     ("[topology.decode]\n", "[topology.decode]\ncp = 2\n", "decode CP must be 1"),
-    ("[topology.decode]\n", "[topology.decode]\npp = 4\n", "prefill PP 2 and decode PP 4"),
+    (
+        "[topology.decode]\n",
+        "[topology.decode]\npp = 4\n",
+        "prefill PP 2 and decode PP 4: decode's must be 1 or equal to prefill's",
+    ),
     ("page_tokens = 512\n", "chunk_tokens = 1000\n", "chunk_tokens 1000 is not a multiple of page_tokens 512"),
 ]
 

@@ -24,11 +24,15 @@ def test_the_matrix_is_of_these_tables_and_the_reference_breaks_in_no_cell() -> 
     assert matrix.page(COMMITTED) == Path(matrix.__file__).with_name("matrix.md").read_text(encoding="utf-8")
 
 
-def test_no_transport_costs_safety_and_only_one_without_proof_leaks_pages() -> None:
+def test_no_transport_costs_safety_and_only_those_without_proof_leak_pages() -> None:
     broken = {each["transport"]: set() for each in COMMITTED["found"] if each["transport"]}
     for each in COMMITTED["found"]:
         broken.get(each["transport"], set()).update(each["broken"])
-    assert broken == {"shm": set(), "tcp": set(), "nixl": {"R1"}}
+    assert broken == {"shm": set(), "tcp": set(), "nixl": {"R1"}, "unfenced": {"R1"}}
+    leaks_with_a_fence = [
+        each["scenario"] for each in COMMITTED["found"] if each["transport"] == "nixl" and each["broken"]
+    ]
+    assert leaks_with_a_fence == ["peer-restart-small"], "only where decode dies"
 
 
 def test_every_invariant_that_a_defect_is_said_to_break_is_broken_where_it_is() -> None:
