@@ -287,11 +287,16 @@ def test_a_prefill_that_was_replaced_may_only_be_stopped(server: BootstrapServer
 
 @pytest.mark.parametrize("transport", ["shm", NIXL])
 def test_pages_come_back_from_a_killed_prefill_that_has_no_successor(server: BootstrapServer, transport: str) -> None:
-    """It was told of them and had not written yet: over shm nobody saw its end, over nixl nobody ever does."""
+    """It was told of them and had not written yet: over shm nobody saw its end, over nixl nobody ever does.
+
+    There is no fence, and prefill asks for no grant, like that of fe572e7. So only its exit is proof.
+    """
     child = Child("prefill", server.address, transport=transport)
     try:
-        settings = Settings(LAYOUT, name="D", transport=transport, numbers=NUMBERS, monitored=True)
+        options = {"fence": False} if transport == "nixl" else {}
+        settings = Settings(LAYOUT, name="D", transport=transport, options=options, numbers=NUMBERS, monitored=True)
         with DecodeEndpoint(settings) as decode:
+            decode.host.can_ask = lambda peer, epoch: False
             child.ask("admit", 1)
             transfer = published(decode, server, 1)
             child.signal(signal.SIGSTOP)

@@ -69,7 +69,7 @@ def ours(question: dict[str, Any]) -> dict[str, Any]:
         mapping = map_ranks(*sizes, question["rank"], question.get("mla", False))
     except ValueError:
         return {"refused": True}
-    tp_ranks, destinations, responses, dummies = mapping
+    tp_ranks, destinations, responses, dummies = mapping[:4]
     return {
         "tp_ranks": list(tp_ranks),
         "cp_ranks": [0],
