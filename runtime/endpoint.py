@@ -421,6 +421,8 @@ class Endpoint(ABC):
         transfer = self.transfers.get(pair) if found is not None else None  # nobody polls Announced or Retired
         if transfer is None or found is None or found is transfer.poll():  # that a room was opened is no news
             return
+        if cause == "endpoint_draining" and self.is_closed:  # it was admitted just as ``close`` began
+            cause = "endpoint_closed"
         cause = self._prepare(transfer, found, cause)
         self.metrics.moved(transfer, found, cause)
         transfer.move(found, cause)

@@ -209,3 +209,15 @@ def test_a_callback_may_close_its_endpoint() -> None:
         assert target.wait(timeout_s=LIMIT_S) == KVPoll.Failed and target.failure == "endpoint_closed"
         until(lambda: not any(each.name.startswith("kvpoll D") for each in threading.enumerate()), "its threads ending")
         assert stage.decode.callback_errors == 0
+
+
+def test_a_request_that_reaches_the_rank_after_close_began_fails_as_closed() -> None:
+    with DecodeEndpoint(Settings(LAYOUT)) as endpoint:
+        may_go_on = threading.Event()
+        endpoint.do(may_go_on.wait, LIMIT_S)
+        endpoint.do(endpoint.rank.drain)  # as close does, here between admit's check and its turn
+        transfer = endpoint.admit(1, "127.0.0.1:9")
+        endpoint.is_closed = True
+        may_go_on.set()
+        transfer.wait(timeout_s=LIMIT_S)
+        assert transfer.failure == "endpoint_closed"
