@@ -34,7 +34,7 @@ from kvpoll.runtime.transports.posting import Body, Places
 from kvpoll.runtime.transports.ranges import Plan
 from kvpoll.runtime.transports.writer_thread import Broken
 
-MEND: Final = (
+ISOLATE: Final = (
     "start the process in a namespace of its own: unshare -rn sh -c 'ip link set lo up; exec \"$@\"' - COMMAND"
 )
 
@@ -210,10 +210,10 @@ def refuse_open_interfaces() -> None:
     except OSError as error:
         raise TransportError(
             f"mooncake listens on every interface, and they cannot be listed: {error}; "
-            f"{MEND}, or set allow_all_interfaces=True"
+            f"{ISOLATE}, or set allow_all_interfaces=True"
         ) from None
     if names:
         raise TransportError(
             f"mooncake listens on every interface, {', '.join(names)} included, and accepts writes from anyone who "
-            f"connects; on a trusted network set the option allow_all_interfaces=True, or {MEND}"
+            f"connects; on a trusted network set the option allow_all_interfaces=True, or {ISOLATE}"
         )

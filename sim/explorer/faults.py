@@ -124,7 +124,7 @@ def message_drop(cluster: Cluster) -> None:
 
 def _write(kind: str, state_after: str, cluster: Cluster) -> None:
     """Something happens to a posted write. "failed": its bytes may still land before it is over; "over": they never
-    will; "late": it stands still, for longer than any deadline, and nobody is told; "unconfirmed": as "failed",
+    will; "late": it is blocked for longer than any deadline, and nobody is told; "unconfirmed": as "failed",
     and its end is confirmed late or never.
     """
     is_told = state_after != "late"
