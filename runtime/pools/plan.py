@@ -14,7 +14,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from kvpoll.runtime.pools.layout import Layout, Plane, mismatch
-from kvpoll.runtime.pools.published import Published as Published
 from kvpoll.runtime.pools.share import Share, share
 from kvpoll.runtime.transports.compact import CompactCopies, Grid, Lattice
 from kvpoll.runtime.transports.interface import Copies, Offsets

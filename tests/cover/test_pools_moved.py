@@ -10,8 +10,9 @@ import pytest
 
 from kvpoll.runtime.pools.aux_row import AuxRow, pack, unpack
 from kvpoll.runtime.pools.layout import Layout
-from kvpoll.runtime.pools.plan import Copier, Published
+from kvpoll.runtime.pools.plan import Copier
 from kvpoll.runtime.pools.pool import KVPool
+from kvpoll.runtime.pools.published import Published
 from kvpoll.runtime.transports import make
 from kvpoll.runtime.transports.interface import Copies, Tag, Transport
 from kvpoll.runtime.transports.shm_memory import allocate

@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 from transport_stage import LIMIT_S, eventually
 
 from kvpoll.runtime.pools.layout import Layout
-from kvpoll.runtime.pools.plan import Published
+from kvpoll.runtime.pools.published import Published
 from kvpoll.runtime.transports import posting as descriptors
 from kvpoll.runtime.transports import tcp
 from kvpoll.runtime.transports import tcp_owner as wire
