@@ -197,7 +197,7 @@ def cell(found: Sequence[Mapping[str, Any]], invariant: str, notes: dict[str, in
         reasons = [f"there is no run in which {CLOCKED[invariant][0]}"]
     else:
         said = {each["unjudged"][invariant].partition(" (")[0] for each in explored}
-        reasons = sorted(said, key=UNENDED.__ne__) or ["not explored yet"]
+        reasons = sorted(said, key=lambda why: (why != UNENDED, why)) or ["not explored yet"]
     return f"- [{notes.setdefault(reasons[0], len(notes) + 1)}]"
 
 
