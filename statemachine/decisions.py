@@ -127,15 +127,20 @@ def still_looks(profile: Profile, room: Searched) -> bool:
     """Is it worth while to look for the prefill ranks of this room: to set it up, or to tell them that it has failed?
 
     A room that has failed is looked for until they are found, or until it is forgotten: at the end of its tombstone.
+    """
+    return room.poll == "Bootstrapping" or (room.contacted == 0 and tells_failure(profile, room))
+
+
+def tells_failure(profile: Profile, room: Searched) -> bool:
+    """Has this room failed, in a way that is worth a search for the prefill instance that may hold its request?
+
     Not if the router saw an engine go down, or the room was refused: the search would end at another instance of
     prefill, which knows no such request and would keep its abort for minutes (R2). If the client has left, prefill must
     be told: a router that dispatches to prefill first has no connection left on which to cancel it.
     """
-    if room.poll == "Bootstrapping":
-        return True
     has_failed = room.poll == "Failed" or (room.poll == "Retired" and room.cause is not None)
     is_awaited = room.cause == "client_left" or room.cause not in ROOMLESS_CAUSES
-    return has_failed and room.contacted == 0 and _searches_late(profile) and is_awaited
+    return has_failed and _searches_late(profile) and is_awaited
 
 
 MISMATCH: Final = "mismatch"

@@ -253,7 +253,7 @@ class Finder:
         if self.rank.stopped:
             return
         profile, node = self.host.profile, wanted[0]
-        listing = None if status != 200 else body[node] if isinstance(body[node], Listing) else Listing(body[node])
+        listing = Listing.of(body[node]) if status == 200 else None
         standing = "unknown" if listing is None else self.rank.peers.listed(node, listing)
         is_stale = listing is not None and not may_use(profile, standing == "usable")
         if is_stale:

@@ -88,6 +88,11 @@ class Listing(NamedTuple):
     layers: tuple[int, ...] = ()
     problem: Problem | None = None
 
+    @staticmethod
+    def of(listed: Listing | int) -> Listing:
+        """The listing in a server's answer. A simulated server gives only the epoch."""
+        return listed if isinstance(listed, Listing) else Listing(listed)
+
 
 class PeerInstance:
     """One process instance of a rank of the other side.

@@ -17,6 +17,7 @@ from kvpoll.statemachine.ranks.finder import Finder, PeerRank
 from kvpoll.statemachine.ranks.host import Destination, Host, engine_of, is_of
 from kvpoll.statemachine.ranks.pool import Pool
 from kvpoll.statemachine.ranks.rank import Rank
+from kvpoll.statemachine.ranks.successors import Successors
 
 WRITERS_MAY_WRITE: Final = ("Draining", "Quarantined")
 """The leases of failed rooms whose pages are still exposed."""
@@ -59,6 +60,7 @@ class Receiver(Rank):
         self.routes: dict[tuple[int, ...], tuple[PeerRank, ...]] = {}
         self.rowless: deque[tuple[Entry, tuple[int, ...]]] = deque()
         self.finder = Finder(self, self._found)
+        self.successors = Successors(self)
         self._taken: set[int] = set()  # all pages in ``held``
         self._fences = fences(host.profile)
         self.is_starved = False
@@ -68,7 +70,8 @@ class Receiver(Rank):
 
     def kept(self) -> dict[str, int]:
         rows = self.aux.size - len(self.aux.free)
-        return super().kept() | {"peers": len(self.routes), "searches": self.finder.searches(), "aux_rows": rows}
+        searches = self.finder.searches() + len(self.successors.searches)
+        return super().kept() | {"peers": len(self.routes), "searches": searches, "aux_rows": rows}
 
     def can_serve(self) -> bool:
         return not self.stopped and not self.is_starved
@@ -328,6 +331,7 @@ class Receiver(Rank):
     def suspect(self, name: str, epoch: int | None = None) -> None:
         self.rerouted(name)
         super().suspect(name, epoch)
+        self.successors.look_for(name, epoch)
 
     def declare_dead(self, name: str, epoch: int) -> None:
         """Fail the requests of this prefill instance. Their pages go only if its end is proven (S1).
@@ -342,3 +346,4 @@ class Receiver(Rank):
                 self.deliver("PeerSuspected", room.incarnation)
             elif room.local.poll == "Failed" or not all(each.dummy for each in lost):
                 self.deliver("PeerDied", room.incarnation, sum(1 << each.bit for each in lost))
+        self.successors.look_for(name, epoch)

@@ -52,6 +52,12 @@ def test_the_reference_holds_on_a_production_topology_under_random_faults(name):
     assert result.violations == () and result.outcome.faults and result.outcome.succeeded > 4
 
 
+@pytest.mark.parametrize("seed", [20, 231])
+def test_a_restarted_prefill_hears_of_a_request_that_failed_on_its_old_route(seed):
+    result = sim.run("fleet-prefill-first", faults="swarm", seed=seed)
+    assert result.violations == () and result.outcome.marks["successor_told"]
+
+
 @pytest.mark.parametrize(
     ("reaper", "is_overdue"), [("scans_all", False), ("stops_at_live", True), ("on_traffic", True)]
 )
