@@ -246,6 +246,18 @@ class Order:
         self.world.pass_time(found.due_s)
         self._take(found)
 
+    def wake(self, node: str, name: str) -> None:
+        """The earliest timer of that name fires, when it is due."""
+        self._find(name, lambda waits: name_of(waits.function) == name)
+        named = [waits for waits in self.world.waiting if name_of(waits.function) == name]
+        found = min(named, key=lambda waits: waits.due_s)
+        self.world.pass_time(found.due_s)
+        self._take(found)
+
+    def pass_time(self, seconds: str) -> None:
+        """Time passes, while everything waits for its line."""
+        self.world.pass_time(self.world.now + int(seconds))
+
     def hear(self, to: str, node: str, again: str | None, what: str) -> None:
         """A message arrives; a router's commands are taken in by a turn."""
         if what == "link restored":
@@ -462,10 +474,12 @@ LINES: Final[dict[str, Callable[..., None]]] = {
     rf"{_SERVER} answers {_RANKS}( with an error| too late)?: (.+)": Order.answer,
     rf"a deadline of {_RANKS} passes(?: early)?: (\S+) of room (\d+)/(\d+)": Order.ring,
     rf"a memory of {_RANKS} ends: (\S+) of room (\d+)/(\d+)": Order.ring,
-    rf"a (?:late )?write of {_RANKS} ends: {_WRITE}": Order.end_write,
-    rf"a write of {_RANKS} fails( unconfirmed)?: {_WRITE}": Order.fail_write,
+    rf"{_RANKS} wakes: (.+)": Order.wake,
+    r"time passes(?: early)?: (\d+) s": Order.pass_time,
+    rf"a (?:write of|late write of|read from) {_RANKS} ends: {_WRITE}": Order.end_write,
+    rf"a (?:write of|read from) {_RANKS} fails( unconfirmed)?: {_WRITE}": Order.fail_write,
     rf"a failed write of {_RANKS} lands: {_WRITE}": Order.land_write,
-    rf"an? (?:failed|unconfirmed|fenced) write of {_RANKS} is over: {_WRITE}": Order.settle_write,
+    rf"an? (?:failed|unconfirmed|fenced) (?:write of|read from) {_RANKS} is over: {_WRITE}": Order.settle_write,
     rf"a write of {_RANKS} stands still: {_WRITE}": lambda order, *write: None,
     r"a client leaves: (\S+)": lambda order, rid: order.cluster.router.client_leaves(rid),
     r"(prefill|decode|everybody) gives up: (\S+)": Order.cancel,
@@ -475,7 +489,7 @@ LINES: Final[dict[str, Callable[..., None]]] = {
     rf"{_NODE} and {_NODE} are cut off": Order.cut,
     rf"{_RANKS} dies": Order.die,
     rf"{_RANKS} starts again": Order.start,
-    rf"{_RANKS} restarts": Order.restart,
+    rf"{_RANKS} restarts(?:: and is back)?": Order.restart,
     rf"{_RANKS} falsely suspects {_RANKS}": Order.suspect_falsely,
     r"(P\d+) is paused and replaced": Order.replace,
     rf"a write of the former {_RANKS} ends: {_WRITE}": Order.resume_write,

@@ -163,10 +163,8 @@ class Run:
             cluster = Cluster(world)
             return cluster, Injector(cluster, self.schedule)
         if scenario.order:
-            scenario.require_plain(self.profile, "an `order`")
-        if problem := scenario.model.check(scenario.topology, self.profile):
-            used = scenario.mechanisms(self.profile, self.schedule)[0]
-            raise scenario.source.error(("topology",), f"cannot simulate {used} on this topology: {problem}")
+            scenario.require_plain(self.profile, "an `order`", has_pull=True)
+        scenario.check_topology(self.profile, self.schedule)
         detailed = DetailedCluster(world, scenario.model)
         detailed.stage.injector = Injector(detailed, self.schedule)
         return detailed, detailed.stage.injector

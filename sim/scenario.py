@@ -21,7 +21,7 @@ from typing import Any, Final
 
 from kvpoll.compat.scenarios import upgraded
 from kvpoll.sim.faults import CONSULTED, FOR_EVER_S, Fault, Kind, draw_fault, engine_kinds, kinds
-from kvpoll.sim.mechanisms.model import Model
+from kvpoll.sim.mechanisms.model import PULL_SETTINGS, Model
 from kvpoll.sim.ordered import is_known
 from kvpoll.sim.topology import CHOICES, TRANSPORTS, Topology
 from kvpoll.sim.triggers import check_trigger
@@ -136,11 +136,18 @@ class Scenario:
         decided = [f"{name}={profile[name]}" for name in profile.engine_changes]
         return [*self.model.in_use, *decided, *(each.kind.name for each in faults if each.kind.effect == CONSULTED)]
 
-    def require_plain(self, profile: Profile, what: str) -> None:
-        """Raises BadInput if optional mechanisms are in use, which ``what`` does not have."""
-        if used := self.mechanisms(profile, self.faults):
+    def require_plain(self, profile: Profile, what: str, has_pull: bool = False) -> None:
+        """Raises BadInput if optional mechanisms are in use, which ``what`` does not have, except perhaps pull."""
+        had = PULL_SETTINGS if has_pull and profile["transfer"] == "pull" else ()
+        if used := [each for each in self.mechanisms(profile, self.faults) if each.partition("=")[0] not in had]:
             told = f"{what} does not support {', '.join(dict.fromkeys(used))}"
             raise self.source.error((), f"{told}; only timed simulation does, so use plain `kvpoll run`")
+
+    def check_topology(self, profile: Profile, faults: Iterable[Fault]) -> None:
+        """Raises BadInput if the mechanisms in use cannot run on this topology."""
+        used = self.mechanisms(profile, faults)
+        if used and (problem := self.model.check(self.topology, profile)):
+            raise self.source.error(("topology",), f"cannot simulate {used[0]} on this topology: {problem}")
 
     def expectation(self, profile: str) -> Expectation | None:
         """What the file says of the profile of that name."""
@@ -161,7 +168,8 @@ def find(name: str) -> Path:
 def names_available(kind: str = "") -> list[str]:
     """The scenarios that come with kvpoll: races, "small" ones of which every order can be explored, "engines",
     incidents that can be staged on the servers of a real engine, "up", clusters to watch, "field", the races of
-    public reports beyond those of the demo, or "production", large topologies for campaigns.
+    public reports beyond those of the demo, "pull", small ones for the pull protocol, or "production", large topologies
+    for campaigns.
     """
     return sorted(path.stem for path in (SCENARIOS / kind).glob("*.toml"))
 

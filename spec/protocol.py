@@ -206,6 +206,7 @@ class Protocol:
             end_s=self.bounds.end_s + max(0.0, profile.timeouts_s - named.timeouts_s),
             ownerless_s=self.bounds.ownerless_s + max(0.0, announced_s),
             limit_s=profile.limit_s,
+            pulls=profile["transfer"] == "pull",
         )
 
     def defect(self, name: str) -> Defect:

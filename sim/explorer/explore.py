@@ -11,6 +11,7 @@ from kvpoll.sim.explorer.faults import ALWAYS_TRIED, AT_START, add_faults
 from kvpoll.sim.explorer.judges import NOT_JUDGED, judges
 from kvpoll.sim.explorer.moves import Cluster
 from kvpoll.sim.explorer.properties import broken_promises
+from kvpoll.sim.explorer.pull import PullCluster, check_pull
 from kvpoll.sim.explorer.reductions import ALL
 from kvpoll.sim.explorer.search import Broken, Progress, Search
 from kvpoll.sim.ordered import asks_of
@@ -83,12 +84,17 @@ def explore(
     reductions: frozenset[str] = ALL,
 ) -> Explored:
     """Try every order. ``progress`` may set ``search.stop``. Raises BadInput for what cannot be explored."""
-    scenario.require_plain(profile, "the explorer")
+    scenario.require_plain(profile, "the explorer", has_pull=True)
+    scenario.check_topology(profile, scenario.faults)
     if scenario.requests is None:
         told = 'only requests that are listed one by one can be explored: write kind = "requests"'
         raise scenario.source.error(("workload", "kind"), told)
     asks = asks_of(scenario.requests, scenario.timing.probes)
-    cluster = Cluster(protocol, profile, scenario.topology, asks, dict(scenario.budget), reductions)
+    pulls = profile["transfer"] == "pull"
+    if pulls:
+        check_pull(scenario, profile)
+    kind = PullCluster if pulls else Cluster
+    cluster = kind(protocol, profile, scenario.topology, asks, dict(scenario.budget), reductions)
     known = protocol.invariants
     wanted = known.keys() & (limits.only or known)
     judged = judges(protocol.bounds_of(profile), tuple(wanted - set(scenario.topology.unjudged)), known)

@@ -108,7 +108,7 @@ def message_duplicate(cluster: Cluster) -> None:
             cluster.add(name, "message_duplicate", cluster.host.process_of[right], partial(act, right), channel)
 
 
-def message_drop(cluster: Cluster) -> None:
+def _link_breaks(kind: str, cluster: Cluster) -> None:
     """A link breaks, loses what is on it both ways, and is back."""
 
     def act(left: str, right: str, there: tuple[Any, ...], back: tuple[Any, ...]) -> Iterator[Outcome]:
@@ -116,10 +116,10 @@ def message_drop(cluster: Cluster) -> None:
             yield Outcome((((acts.LINK_RESTORED, engine_of(left)),), ((acts.LINK_RESTORED, engine_of(right)),)), "")
 
     for left, right in cluster.links():
-        if (left[0], right[0]) == ("P", "D") and cluster.faults.get("message_drop", 0):
+        if (left[0], right[0]) == ("P", "D") and cluster.faults.get(kind, 0):
             scope = (f"{left} > {right}", f"{right} > {left}")
             name = f"{left} and {right} are cut off"
-            cluster.moves.append(budget.fault(name, "message_drop", scope, partial(act, left, right)))
+            cluster.moves.append(budget.fault(name, kind, scope, partial(act, left, right)))
 
 
 def _write(kind: str, state_after: str, cluster: Cluster) -> None:
@@ -297,8 +297,8 @@ FAULTS: Final[Mapping[str, Callable[[Cluster], None]]] = {
     "allocation_failure": allocation_failure,
     "clock_offset": clock_offset,
     "message_duplicate": message_duplicate,
-    "message_drop": message_drop,
-    "partition": message_drop,
+    "message_drop": partial(_link_breaks, "message_drop"),
+    "partition": partial(_link_breaks, "partition"),
     "write_fail": partial(_write, "write_fail", "over"),
     "write_partial": partial(_write, "write_partial", "failed"),
     "write_late": partial(_write, "write_late", "late"),
@@ -323,5 +323,5 @@ FAULTS: Final[Mapping[str, Callable[[Cluster], None]]] = {
 def add_faults(cluster: Cluster) -> None:
     """The moves of every kind that the budget names."""
     for kind in sorted(cluster.faults.keys() - {"total"}):
-        if kind not in ALWAYS_TRIED:
+        if kind not in ALWAYS_TRIED and not cluster.add_own_fault(kind):
             FAULTS[kind](cluster)

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, ClassVar, Final, NamedTuple
 
 from kvpoll.sim import cluster
 from kvpoll.sim.engines import places_of, process_name
@@ -233,6 +233,7 @@ class Host(Simulated):
     """What ranks, router, engines and bootstrap servers ask of the outside. It acts for one process at a time."""
 
     SHARED = True
+    PROCESS: ClassVar[type[Process]] = Process
 
     def __init__(self, protocol: Protocol, profile: Profile, topology: Topology) -> None:
         self.protocol, self.profile, self.topology = protocol, profile, topology
@@ -278,7 +279,7 @@ class Host(Simulated):
             else:
                 begin()
 
-        return self._run(Process(), lives, start)
+        return self._run(self.PROCESS(), lives, start)
 
     def step(self, state: State, lives: Lives, act: Callable[..., None], *arguments: Any) -> Step:
         """Have ``act(process, *arguments)`` happen to a process. Learned once for each combination."""
@@ -380,14 +381,19 @@ class Host(Simulated):
 
     def post(self, rank: Writer, own: Incarnation, destination: Destination, chunk: int, first: int,
              pages: tuple[int, ...], last: bool, aux: Any = None) -> None:  # fmt: skip
-        """Post a write; its number is the lowest that is free, so that numbers do not grow."""
-        start = WRITES_MAX * self.ranks.index(rank.node)
-        number = next(n for n in range(start + 1, start + WRITES_MAX) if n not in self.process.writes)
+        """Post a write."""
         placed = destination.pages[first : first + len(pages)]
-        self.process.writes[number] = Write(rank.node, own, destination, chunk, first, placed, last)
-        row = destination.row if last else None
-        theirs, target = destination.incarnation, destination.node
-        self.emit(WritePosted(self.now, rank.node, number, theirs, target, chunk, last, pages, placed, row))
+        self.start_transfer(rank.node, Write(rank.node, own, destination, chunk, first, placed, last), pages)
+
+    def start_transfer(self, poster: str, write: Write, source_pages: tuple[int, ...]) -> int:
+        """Record a write or a read of a rank. Returns its number: the lowest that is free, so numbers do not grow."""
+        start = WRITES_MAX * self.ranks.index(poster)
+        number = next(n for n in range(start + 1, start + WRITES_MAX) if n not in self.process.writes)
+        self.process.writes[number] = write
+        source, _, target, chunk, _, placed, last, _ = write
+        posted = (target.incarnation, target.node, chunk, last, source_pages, placed, target.row if last else None)
+        self.emit(WritePosted(self.now, source, number, *posted))
+        return number
 
     def refuse(self, node: str, own: Incarnation) -> bool:
         """Place nothing any more that is written to a room of a rank, if the transport can."""

@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from functools import partial
 from operator import attrgetter
-from typing import Any, Final
+from typing import Any, ClassVar, Final
 
 from kvpoll.sim.bootstrap import BootstrapServer
-from kvpoll.sim.engines import DecodeEngine, PrefillEngine
+from kvpoll.sim.engines import DecodeEngine, Engine, Place, PrefillEngine
 from kvpoll.sim.explorer import acts, budget
 from kvpoll.sim.explorer.host import REFUSED, SURVIVOR, Host, Lives, State, Step, Write, time_of
 from kvpoll.sim.explorer.reductions import ALL, retire, settle
@@ -44,6 +44,9 @@ Room = tuple[str, Incarnation]
 class Cluster:
     """The system of one cluster under one profile. ``faults``: how many of each kind, and "total" of all."""
 
+    HOST: ClassVar[type[Host]] = Host
+    CLOCKS: ClassVar[Lives] = ()
+
     def __init__(
         self,
         protocol: Protocol,
@@ -53,7 +56,7 @@ class Cluster:
         faults: dict[str, int],
         reductions: frozenset[str] = ALL,
     ) -> None:
-        self.host = Host(protocol, profile, topology)
+        self.host = self.HOST(protocol, profile, topology)
         if "retired" in reductions:
             self.host.tidy = retire
         self.topology = topology
@@ -79,8 +82,7 @@ class Cluster:
         for part in self.parts:
             self._of_any(part)
             self._of_a_part(part)
-            if part[0] == "P":
-                self._of_writes(part)
+            self.of_transfers(part)
         for engine in self.engines if any(self.faults.get(kind, 0) for kind in STOPPING) else ():
             self.add(f"{engine} starts again", "step", *self.of_engine(engine, self.start))
         for left, right in self.links():
@@ -102,16 +104,19 @@ class Cluster:
         with_router = [pair for part in self.leaders for pair in (("R", part), (part, "R"))]
         return [f"{left} > {right}" for left, right in (*with_router, *self.links())]
 
+    def make_engine(self, engine: str, place: Place) -> Engine:
+        """The ranks of an engine that stand at this place."""
+        return (PrefillEngine if engine[0] == "P" else DecodeEngine)(self.host, int(engine[1:]), place)
+
     def _boot(self) -> tuple[dict[str, State], tuple[Any, ...], Lives]:
         host, states = self.host, dict[str, State]()
-        lives: Lives = tuple((name, False, -1) for name in (*self.servers, *self.engines))
+        lives: Lives = tuple((name, False, -1) for name in (*self.servers, *self.engines)) + self.CLOCKS
         if self.faults.get("stale_resume", 0):
             lives += tuple((SURVIVOR + each.name, False, -1) for each in host.prefill)
         makers: dict[str, Callable[[], Any]] = {"R": partial(Router, host, host.fleet)}
         makers |= {name: partial(BootstrapServer, host, name) for name in self.servers}  # type: ignore[arg-type]
         for name, (engine, place) in host.parts.items():
-            side: Any = PrefillEngine if name[0] == "P" else DecodeEngine
-            makers[name] = partial(side, host, int(engine[1:]), place)
+            makers[name] = partial(self.make_engine, engine, place)
         late = self.servers if self.faults.get("bootstrap_late", 0) else []
         events: list[Any] = [FaultBegan(0.0, server, "bootstrap_late", "bootstrap_late", ()) for server in late]
         for name, make in makers.items():
@@ -143,6 +148,10 @@ class Cluster:
             self.moves.append(Move(name, kind, scope, act, optional, hears, needs))  # type: ignore[arg-type]
         elif self.faults.get(kind, 0):
             self.moves.append(budget.fault(name, kind, scope, act))
+
+    def add_own_fault(self, kind: str) -> bool:
+        """Add the moves of a fault that acts differently in this kind of cluster. Returns whether it is one."""
+        return False
 
     def outcome(self, step: Step, label: str, *others: Any) -> Outcome:
         """What becomes of the cells after one step of a process."""
@@ -332,7 +341,10 @@ class Cluster:
 
     # -- writes
 
-    def _of_writes(self, engine: str) -> None:
+    def of_transfers(self, engine: str) -> None:
+        """Add the moves of the writes that a process posts."""
+        if engine[0] != "P":
+            return
         for name, kind, which in (("a write", "step", "posted"), ("a late write", "late", "late")):
             ends = partial(self._end_writes, which)
             self.add(f"{name} of {engine} ends", kind, engine, ends, REFUSED, waits="writes")

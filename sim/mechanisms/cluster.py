@@ -8,7 +8,7 @@ from kvpoll.sim.mechanisms.decode import DetailedDecode
 from kvpoll.sim.mechanisms.model import Model
 from kvpoll.sim.mechanisms.network import FallibleNetwork
 from kvpoll.sim.mechanisms.prefill import DetailedPrefill
-from kvpoll.sim.mechanisms.pull import Holder, Offers, Reader
+from kvpoll.sim.mechanisms.pull_engines import HolderEngine, ReaderEngine
 from kvpoll.sim.mechanisms.router import RetryingRouter
 from kvpoll.sim.mechanisms.stage import Stage
 from kvpoll.sim.mechanisms.transport import DetailedTransport
@@ -26,7 +26,6 @@ class DetailedCluster(Cluster):
     def __init__(self, world: World, model: Model) -> None:
         self.stage = Stage(world, model)
         self.pulls = self.stage.chooses("transfer", "pull")
-        self.offers: Offers = {}
         world.network = FallibleNetwork(self.stage)
         super().__init__(world)
 
@@ -34,10 +33,10 @@ class DetailedCluster(Cluster):
         return DetailedTransport(self.stage, self.worker)
 
     def make_prefill(self, number: int) -> PrefillEngine:
-        return _Prefill(self, number)
+        return HolderEngine(self.stage, number) if self.pulls else _Prefill(self, number)
 
     def make_decode(self, number: int) -> DecodeEngine:
-        return _Decode(self, number)
+        return ReaderEngine(self.stage, self.transport, number) if self.pulls else _Decode(self, number)
 
     def make_router(self) -> RetryingRouter:
         fleet = Fleet(self)
@@ -52,10 +51,7 @@ class _Prefill(PrefillEngine):
         self.prefill_first |= cluster.stage.model.optimistic_prefill  # it computes ahead, whatever the router does
 
     def make_worker(self, group: Group, node: str, cp: int, tp: int) -> Worker:
-        cluster = self.cluster
-        if cluster.pulls:
-            return Holder(cluster.stage, cluster.offers, self, group, node)
-        return DetailedPrefill(cluster.stage, self, group, node, tp, cp)
+        return DetailedPrefill(self.cluster.stage, self, group, node, tp, cp)
 
 
 class _Decode(DecodeEngine):
@@ -65,9 +61,4 @@ class _Decode(DecodeEngine):
 
     def make_worker(self, group: Group, node: str, cp: int, tp: int) -> Worker:
         cluster = self.cluster
-        if not cluster.pulls:
-            return DetailedDecode(cluster.stage, cluster.router, cluster.transport, self, group, node)
-        reader, leader = Reader(cluster.stage, cluster.offers, cluster.transport, self, group, node), group.own[0]
-        if isinstance(first := self.workers.get(leader), Reader):
-            first.replica.append(reader)
-        return reader
+        return DetailedDecode(cluster.stage, cluster.router, cluster.transport, self, group, node)

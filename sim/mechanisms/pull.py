@@ -12,15 +12,15 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 
 from kvpoll.sim.mechanisms.stage import Stage
-from kvpoll.sim.mechanisms.transport import DetailedTransport, SourceMemory
+from kvpoll.sim.mechanisms.transport import SourceMemory
 from kvpoll.sim.schedulers.lockstep import Group
 from kvpoll.sim.schedulers.worker import Home, Job, Worker, rank_config
 from kvpoll.spec.trace import Committed, GivenUp, Pair, Surveyed, engine_of
 from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.statemachine.ranks.host import Destination, Request
+from kvpoll.statemachine.ranks.host import Destination, Request, Writer
 from kvpoll.statemachine.ranks.receiver import Receiver
 from kvpoll.statemachine.ranks.sender import Sender
 
@@ -40,7 +40,12 @@ class Offer(NamedTuple):
     expires_s: float
 
 
-Offers = dict[Pair, Offer]
+class Reads(Protocol):
+    """The transport of a reader: the simulator's, or the explorer's."""
+
+    def post(self, source: Writer, own: Incarnation, destination: Destination, chunk: int, first: int,
+             source_pages: tuple[int, ...], last: bool) -> None:  # fmt: skip
+        """Start a read of the holder's pages, whose end is reported to ``source``."""
 
 
 @dataclass
@@ -56,9 +61,9 @@ class Lease:
 class PullWorker(Worker):
     """What the holder and the readers share."""
 
-    def __init__(self, stage: Stage, offers: Offers, engine: Home, node: str) -> None:
+    def __init__(self, stage: Stage, engine: Home, node: str) -> None:
         super().__init__(engine, node)
-        self.stage, self.offers = stage, offers
+        self.stage = stage
         self.lease_s = self.host.profile.number("kv_lease_s")
 
     @property
@@ -82,8 +87,8 @@ class PullWorker(Worker):
 class Holder(PullWorker):
     """A prefill rank: computes one prompt after another, and holds each until it is released or its lease expires."""
 
-    def __init__(self, stage: Stage, offers: Offers, engine: Home, group: Group, node: str) -> None:
-        super().__init__(stage, offers, engine, node)
+    def __init__(self, stage: Stage, engine: Home, group: Group, node: str) -> None:
+        super().__init__(stage, engine, node)
         self.rank = Sender(self.host, self, rank_config(engine, node, group.dp, 0, 0))
         self.kv = SourceMemory(self.host, node, self.kv.size)
         self.queue: deque[Job] = deque()
@@ -126,12 +131,15 @@ class Holder(PullWorker):
             return
         self.compute(job, 0, job.pages)
         lease = self.leases[job.own.pair] = Lease(job, now + self.lease_s, set())
-        self.offers[job.own.pair] = Offer(self.node, job.own, job.pages, now, self.wall_s + self.lease_s)
+        offer = Offer(self.node, job.own, job.pages, now, self.wall_s + self.lease_s)
         self.host.mark(self.node, "lease_granted")
-        self.host.leg_answered(self.node, job.request, "prefill", None)
-        self.host.after(self.engine.shape.idle_s, setattr, lease, "is_registered", True)
+        self.host.leg_answered(self.node, job.request._replace(handover=offer), "prefill", None)
+        self.host.after(self.engine.shape.idle_s, self._register, lease)
         self._reap_at(lease.expires_s)
         self._start()
+
+    def _register(self, lease: Lease) -> None:
+        lease.is_registered = True
 
     def receive(self, message: str, incarnation: Incarnation, *arguments: Any) -> None:
         """Handle "Heartbeat" (reader, the time it was sent) and "Release" (reader, number of readers)."""
@@ -202,10 +210,8 @@ class Read:
 class Reader(PullWorker):
     """A decode rank. The first of a replica schedules for all of ``replica``; each reads and releases for itself."""
 
-    def __init__(
-        self, stage: Stage, offers: Offers, transport: DetailedTransport, engine: Home, group: Group, node: str
-    ) -> None:
-        super().__init__(stage, offers, engine, node)
+    def __init__(self, stage: Stage, transport: Reads, engine: Home, group: Group, node: str) -> None:
+        super().__init__(stage, engine, node)
         self.rank = Receiver(self.host, self, rank_config(engine, node, group.dp, 0, group.own.index(node)))
         self.transport = transport
         self.replica: list[Reader] = [self]
@@ -222,7 +228,7 @@ class Reader(PullWorker):
         self._admit()
 
     def _open(self, request: Request) -> None:
-        offer, job = self.offers.pop(request.pair), Job(request, Incarnation(*request.pair, self.rank.epoch))
+        offer, job = request.handover, Job(request, Incarnation(*request.pair, self.rank.epoch))
         reading = Reading(job, offer, offer.made_s + self.lease_s)
         if self.stage.strikes("rejection", self.node):
             self.answer_error(request, "decode", "declined")
@@ -260,10 +266,11 @@ class Reader(PullWorker):
             if reading.offer.own == incarnation:
                 reading.valid_s = max(reading.valid_s, arguments[0] + EXTENSION * self.lease_s)
 
-    def _is_valid(self, reading: Reading) -> bool:
+    def _is_valid(self, reading: Reading, margin: float) -> bool:
+        """Does the lease last for this share of its length from now, as far as this reader checks?"""
         if self.stage.chooses("lease_check", "holder_clock"):
-            return self.wall_s + MARGIN * self.lease_s < reading.offer.expires_s
-        return self.stage.chooses("lease_check", "none") or self.host.now + MARGIN * self.lease_s < reading.valid_s
+            return self.wall_s + margin * self.lease_s < reading.offer.expires_s
+        return self.stage.chooses("lease_check", "none") or self.host.now + margin * self.lease_s < reading.valid_s
 
     def _release(self, reader: Reader, reading: Reading) -> None:
         self.host.send(reader.node, reading.offer.holder, "Release", reading.offer.own, reader.node, len(self.replica))
@@ -277,7 +284,7 @@ class Reader(PullWorker):
             if len(offer.pages) > len(self.kv.free):
                 self.host.mark(self.node, "decode_memory_full")
                 return
-            if self._is_holder_gone(reading) or not self._is_valid(reading):
+            if self._is_holder_gone(reading) or not self._is_valid(reading, MARGIN):
                 self._fail(reading, "prefill_lost" if self._is_holder_gone(reading) else "lease_expired")
                 return
             reading.state = "Reading"
@@ -298,8 +305,15 @@ class Reader(PullWorker):
             return
         reading.running -= 1
         self._release(reader, reading)
-        if not reading.running:
-            (self._end if reading.job.aborted else self._commit)(reading)
+        if reading.running:
+            return
+        if reading.job.aborted:
+            self._end(reading)
+        elif self._is_valid(reading, 0.0):
+            self._commit(reading)
+        else:  # the read has outlasted the lease, and may have copied another request's KV
+            self.answer_error(reading.job.request, "decode", "lease_expired")
+            self._end(reading)
 
     def _commit(self, reading: Reading) -> None:
         job, writers, reading.state = reading.job, (reading.offer.holder,), "Running"

@@ -13,6 +13,9 @@ from kvpoll.spec.trace import LoopStopped, Pair, WriteLanded, WritePosted, Write
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.ranks.host import Destination, Host, Writer
 
+Copied = tuple[tuple[Pair, int], ...]
+"""For each page that a transfer has read: the request, and the page of its prompt."""
+
 
 class SourceMemory(KVMemory):
     """Prefill's memory. origin: for each page, the request and the page of its prompt that was last computed there."""
@@ -30,6 +33,17 @@ class SourceMemory(KVMemory):
 
     def computed(self, incarnation: Incarnation, source: str, chunk: int, first: int, pages: tuple[int, ...]) -> None:
         self.origin.update((page, (incarnation.pair, part)) for part, page in enumerate(pages, first))
+
+    def copy(self, pages: tuple[int, ...], own: Pair, theirs: Pair) -> Copied:
+        """What a transfer reads from these pages now. own, theirs: its request, as each side numbers it."""
+        found = [self.origin.get(page, ((0, 0), 0)) for page in pages]
+        return tuple([(theirs if pair == own else pair, part) for pair, part in found])
+
+
+def paste(memory: KVMemory, source: str, chunk: int, pages: tuple[int, ...], copied: Copied) -> None:
+    """Place what a transfer has read in its destination pages."""
+    for page, (pair, part) in zip(pages, copied, strict=False):
+        memory.place(source, pair, chunk, part, (page,))
 
 
 class Joined:
@@ -110,10 +124,14 @@ class DetailedTransport(Transport):
         if source is None or target is None or self.is_writer_gone(write):
             return
         assert isinstance(source.kv, SourceMemory)
-        for page, read in zip(pages, self._sources[write.serial], strict=False):
-            pair, part = source.kv.origin.get(read, ((0, 0), 0))
-            pair = write.destination.incarnation.pair if pair == write.own.pair else pair
-            target.kv.place(source.node, pair, write.chunk, part, (page,))
+        copied = source.kv.copy(self._sources[write.serial], write.own.pair, write.destination.incarnation.pair)
+        paste(target.kv, source.node, write.chunk, pages, copied)
+
+    def orphan(self, engine: str) -> None:
+        """A read belongs to the reader, so the replaced process cannot resume it: it ends with the connection."""
+        super().orphan(engine)
+        while self.orphans and self.stage.chooses("transfer", "pull"):
+            self._settle(self.orphans.popitem()[1], False)
 
     def _settle(self, write: Write, ok: bool) -> None:
         self._sources.pop(write.serial, None)

@@ -52,6 +52,7 @@ class Bounds(NamedTuple):
     (L4). step_s: longest wait of one scheduler step (L6). repeats_per_s: repeated HTTP requests of one node
     in any second (R3). ownerless_s, ownerless_rooms: how long, and how many at once, rooms may exist that
     nobody opened (R2). limit_s: the overall limit of a request whose timeouts are renewed (L1, L8).
+    pulls: the pull protocol runs, which always dispatches to prefill first (S9).
     """
 
     end_s: float
@@ -62,6 +63,7 @@ class Bounds(NamedTuple):
     ownerless_s: float
     ownerless_rooms: int
     limit_s: float = 0.0
+    pulls: bool = False
 
 
 def shows_prefill_first(fact: str, poll: str) -> bool:

@@ -119,7 +119,7 @@ class TruthfulResult(MortalMonitor):
             return f"the client was told {told!r}, but nothing had failed by itself"
         first_t, first = min(causes)
         # A process that stood still tells its own cause when it goes on.
-        is_untimed = self._pauses or not running.is_relayed
+        is_untimed = self._pauses or self.bounds.pulls or not running.is_relayed
         heard_at = math.inf if is_untimed else max([first_t, *self._went_on_t.values()]) + self.bounds.propagate_s
         if any(cause == _head(told) and t <= heard_at for t, cause in causes):
             return None

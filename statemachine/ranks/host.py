@@ -25,7 +25,10 @@ Reply = Callable[[int | str, Any], None]
 
 
 class Request(NamedTuple):
-    """One client request as the router dispatched it. ``pair`` is (room, attempt); engines are counted from 0."""
+    """One client request as the router dispatched it. ``pair`` is (room, attempt); engines are counted from 0.
+
+    handover: what prefill's answer carries to decode, with prefill first. The router does not read it.
+    """
 
     rid: str
     pair: tuple[int, int]
@@ -36,6 +39,7 @@ class Request(NamedTuple):
     prefill_dp: int
     decode: int
     decode_dp: int
+    handover: Any = None
 
 
 class Destination(NamedTuple):

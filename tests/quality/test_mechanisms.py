@@ -90,7 +90,8 @@ def test_vllm_reads_recycled_blocks_when_heartbeats_stop_for_longer_than_the_lea
     ("words", "error"),
     [
         (["explore", "sglang-31473"], "the explorer does not support optimistic_prefill, leg_delay"),
-        (["explore", "--profile", "vllm-0.32"], "does not support transfer=pull"),
+        (["explore", "--profile", "vllm-0.32"], "with transfer=pull the explorer does not support allocation_failure"),
+        (["explore", "pull-lease", "--set", "kv_lease_s=2"], "set kv_lease_s to 6 or more"),
         (["run", "sglang-30322", "--real"], "real processes does not support cached_tokens"),
         (["run", "pp4", "--profile", "vllm-0.32"], "needs pp = tp = cp = 1 on prefill"),
     ],

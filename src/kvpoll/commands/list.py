@@ -23,6 +23,7 @@ SECTIONS: Final = ("scenarios", "profiles", "defects", "decisions", "numbers", "
 MADE_FOR: Final = {
     "": "run",
     "small": "explore",
+    "pull": "explore",
     "engines": "run --engine",
     "up": "up",
     FIELD: "reproduce",

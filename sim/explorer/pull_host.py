@@ -1,0 +1,114 @@
+"""The explorer's host for the pull protocol. A lease is safe only because of time, so this host has a clock.
+
+The clock counts whole seconds, as one more entry of the lives. A delay of a second or more is a timer. A shorter one
+takes no time, and ends in any order with everything else.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any, Final
+
+from kvpoll.sim.engines import Engine
+from kvpoll.sim.explorer.host import Host, Process, Write
+from kvpoll.sim.mechanisms.pull_engines import HolderEngine, ReaderEngine
+from kvpoll.sim.mechanisms.stage import Stage
+from kvpoll.sim.mechanisms.transport import Copied, paste
+from kvpoll.sim.ordered import name_of
+from kvpoll.spec.trace import WriteLanded, WriteSettled
+from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.statemachine.ranks.host import Destination, Writer
+
+CLOCK: Final = "clock"
+"""The entry of the lives whose epoch is the seconds that have passed."""
+
+
+class PullProcess(Process):
+    """A process with timers and reads. due: (when, call), earliest first. reads: by number, (reader, source pages)."""
+
+    def forget(self) -> None:
+        super().forget()
+        self.due: list[tuple[float, Callable[[], None]]] = []
+        self.reads: dict[int, tuple[Writer, tuple[int, ...]]] = {}
+
+    def settle(self) -> None:
+        super().settle()
+        self.due.sort(key=lambda each: (each[0], name_of(each[1])))
+
+
+class PullHost(Host):
+    """The host, and the transport of the readers."""
+
+    PROCESS = PullProcess
+    process: PullProcess
+
+    def after(self, delay_s: float, function: Callable[..., None], *arguments: Any) -> None:
+        if delay_s < 1:
+            super().after(delay_s, function, *arguments)
+        else:
+            self.process.due.append((self.now + math.ceil(round(delay_s, 3)), partial(function, *arguments)))
+
+    def post(self, rank: Writer, own: Incarnation, destination: Destination, chunk: int, first: int,
+             pages: tuple[int, ...], last: bool, aux: Any = None) -> None:  # fmt: skip
+        """Start a read."""
+        read = Write(rank.node, own, destination, chunk, first, destination.pages, last)
+        self.process.reads[self.start_transfer(destination.node, read, pages)] = (rank, pages)
+
+
+class CalmStage(Stage):
+    """The decisions of the profile. No fault is ever active, because the explorer's faults are moves."""
+
+    SHARED = True
+
+    def active(self, kind: str, node: str) -> Iterator[Any]:
+        return iter(())
+
+
+class Unwatched(Engine):
+    """Leaves out the registration and the heartbeats of the idle ranks, on which no read depends."""
+
+    def ready(self) -> None:
+        """No-op."""
+
+
+class ExploredHolder(Unwatched, HolderEngine):
+    """A prefill server."""
+
+
+class ExploredReader(Unwatched, ReaderEngine):
+    """A decode server."""
+
+
+# -- what can happen to such a process, as in ``acts.py``
+
+
+def wake(process: PullProcess, place: int) -> None:
+    """A timer fires."""
+    process.due.pop(place)[1]()
+
+
+def fail_read(process: PullProcess, number: int) -> None:
+    """A read fails; it is over later."""
+    read = process.writes[number] = process.writes[number]._replace(state="over")
+    process.reads[number][0].write_ended(read.own, "failed")
+
+
+def end_read(process: PullProcess, number: int, copied: Copied | None) -> None:
+    """A read completes with what it has copied. With None, one that had failed is over."""
+    read, host = process.writes[number], process.body.host
+    target, reader = read.destination, process.reads[number][0]
+    drop_read(process, number)
+    if copied is not None:
+        memory = process.body.workers[target.node].kv
+        paste(memory, read.source, read.chunk, read.pages, copied)
+        memory.place_row(target.row, target.incarnation.pair, read.source)
+        host.emit(WriteLanded(host.now, target.node, number, target.incarnation, read.pages))
+    host.emit(WriteSettled(host.now, read.source, number, copied is not None))
+    reader.write_ended(read.own, "settled" if copied is None else "completed")
+
+
+def drop_read(process: PullProcess, number: int) -> None:
+    """A read is gone. If its holder has died, the reader learns that at its next heartbeat."""
+    del process.writes[number], process.reads[number]
