@@ -77,21 +77,16 @@ class PeerTable:
         peer = self.find(name, epoch)
         return peer is not None and (peer.has_ended or self.rank.host.has_exited(peer, peer.is_replaced))
 
-    def is_gone(self, name: str, epoch: int) -> bool:
-        """Is this instance lost, replaced or forgotten?"""
-        peer = self.find(name, epoch)
-        return peer is None or peer.is_replaced or peer.state.state == "Lost"
-
     def recipients(self, name: str, epoch: int, with_successor: bool) -> list[int]:
         """The epochs of the instances to which an abort for this instance is sent.
 
         It goes to the instance itself while that may read it. If the instance is lost or replaced, the router may have
         given the request to its successor, which would wait for it in vain.
         """
-        if not self.is_gone(name, epoch):
-            return [epoch]
         instances = self.watched.get(name, {})
         peer = instances.get(epoch)
+        if peer is not None and not peer.is_replaced and peer.state.state != "Lost":
+            return [epoch]
         others = [each for each in instances.values() if each is not peer and not each.is_replaced]
         is_listening = peer is not None and all(each.address != peer.address for each in others)
         return [epoch] * is_listening + [each.epoch for each in others[-1:] if with_successor]

@@ -331,7 +331,6 @@ class Receiver(Rank):
     def suspect(self, name: str, epoch: int | None = None) -> None:
         self.rerouted(name)
         super().suspect(name, epoch)
-        self.successors.look_for(name, epoch)
 
     def declare_dead(self, name: str, epoch: int) -> None:
         """Fail the requests of this prefill instance. Their pages go only if its end is proven (S1).

@@ -1,4 +1,4 @@
-"""The search for the successor of a lost prefill instance, so that it hears of the requests that have failed.
+"""The search for the successor of a prefill instance that has ended, so that it hears of the failed requests.
 
 Decode caches its routes. After a restart it may address the old instance, although the router gave the request to the
 new one. With prefill first, nobody else can tell the new instance, which would hold the KV until its timeout (L2).
@@ -16,7 +16,7 @@ from kvpoll.statemachine.ranks.rank import Rank
 
 
 class Search(NamedTuple):
-    """A lost instance. until_s: by then its successor has timed out the requests by itself."""
+    """An instance that is gone. until_s: by then its successor has timed out the requests by itself."""
 
     node: str
     epoch: int
@@ -30,21 +30,22 @@ class Successors:
         self.rank = rank
         self.searches: dict[str, list[Search]] = {}
 
-    def look_for(self, name: str, epoch: int | None) -> None:
-        """An instance of a rank or engine is lost, and its requests have failed."""
+    def look_for(self, name: str, epoch: int) -> None:
+        """An instance of a rank or engine has ended or is replaced, and its requests have failed."""
         rank, engine = self.rank, engine_of(name)
         until_s = rank.timers.clock_s() + rank.host.profile.number("bootstrap_timeout_s")
         known = self.searches.get(engine, [])
         routes = {(each.node, each.epoch) for room in rank.rooms_of(name, epoch) for each in rank.others(room)}
-        lost = sorted(each for each in routes - {each[:2] for each in known} if is_of(each[0], name))
-        self.searches[engine] = known + [Search(*each, until_s) for each in lost]
+        new = routes - {each[:2] for each in known}
+        gone = sorted((node, its) for node, its in new if is_of(node, name) and its == epoch)
+        self.searches[engine] = known + [Search(*each, until_s) for each in gone]
         if not known:
             self._ask(engine, 0)
 
     def _finish(self, search: Search) -> bool:
         """Tell the successor if it is known. Returns False if the search has to go on."""
         rank, (node, epoch, until_s) = self.rank, search
-        if rank.stopped or rank.timers.clock_s() > until_s or not rank.peers.is_gone(node, epoch):
+        if rank.stopped or rank.timers.clock_s() > until_s:
             return True
         failed = [room for room in rank.rooms_of(node, epoch) if tells_failure(rank.host.profile, room.local)]
         if failed and set(rank.peers.recipients(node, epoch, with_successor=True)) <= {epoch}:
