@@ -516,7 +516,8 @@ class PrefillEndpoint(Endpoint):
     def _info(self) -> RankInfo:
         settings = self.settings
         place = Coordinate(settings.dp, settings.cp, settings.tp, settings.pp)
-        info = rank_info(self._plane, settings.layout, settings.sizes, place, settings.follows_room, False)
+        where = (settings.sizes, place, settings.follows_room, False)
+        info = rank_info(self._plane, settings.layout, *where, settings.http_port)
         if is_loopback(info.rank_ip) and not is_loopback(settings.bootstrap.rpartition(":")[0]):
             told = "%s: others will look for this rank at %s, where only this host finds it; give host, or advertise"
             _log.warning(told, self.node, info.rank_ip)

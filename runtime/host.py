@@ -86,8 +86,9 @@ _log = logging.getLogger("kvpoll.runtime")
 
 
 def rank_info(
-    plane: ControlPlane, layout: Layout, sizes: Sizes, place: Coordinate, follows_room: bool, dp_attention: bool
-) -> RankInfo:
+    plane: ControlPlane, layout: Layout, sizes: Sizes, place: Coordinate, follows_room: bool, dp_attention: bool,
+    http_port: int | None = None,
+) -> RankInfo:  # fmt: skip
     """What the prefill rank at this place of its engine registers as."""
     ip, _, port = plane.endpoint.removeprefix("tcp://").rpartition(":")
     kind = "attn_dp" if dp_attention else "system_dp"
@@ -98,7 +99,7 @@ def rank_info(
         pp_size=sizes.pp, pp_rank=place.pp, **dp,
         load_balance_method="follow_bootstrap_room" if follows_room else "total_requests",
         process_epoch=plane.epoch, rank_name=plane.node, node=plane.node, layers=layout.all_layers,
-        wire_version=wire.VERSION, features=wire.FEATURES,
+        wire_version=wire.VERSION, features=wire.FEATURES, prefill_http_port=http_port,
     )  # fmt: skip
 
 

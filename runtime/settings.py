@@ -44,7 +44,8 @@ class Settings:
     1 to 64 bytes that every rank of both sides has; nobody else is heard, or hears them. token: bearer token of the
     bootstrap server. Both may be left out on loopback, where this user's processes share them in a file (``own_host``).
     monitored: check the invariants on what this rank does, as it does it. trace: what happens is written here, or to
-    another file beside it where one is.
+    another file beside it where one is. http_port: the port of the prefill engine's own API, which the bootstrap
+    server lists as ``prefill_http_port``.
 
     From release 324105f: rules become part of ``profile``. destinations has no effect, since decode reports it.
     """
@@ -73,6 +74,7 @@ class Settings:
     trace: Path | str | None = None
     rules: dict[str, Any] = field(default_factory=dict)
     destinations: int = 1
+    http_port: int | None = None
 
     def __post_init__(self) -> None:
         if self.rules:

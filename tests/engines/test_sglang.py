@@ -16,8 +16,10 @@ from typing import Any
 from unittest import mock
 
 import pytest
+import requests
 from asking import alone, answered, is_free
 from page_bytes import SEEN, compare_pages
+from sglang_legs import until
 
 from kvpoll.commands.engine import stage
 from kvpoll.commands.plan import Plan, prepare
@@ -113,6 +115,25 @@ def test_decode_aborts_and_holds_nothing(pair: Pair) -> None:
     assert is_free(pair.decode, 5) and is_free(pair.prefill)
 
 
+@pytest.mark.parametrize("tp", ["1", "2"])
+def test_requests_that_decode_retracts_are_computed_again(pair: Pair, other_decode: Any, tp: str) -> None:
+    """As in a weight update: decode drops the KV of what it runs, and asks prefill itself for it."""
+    other_decode("--tp-size", tp)
+    asked, count = [prompt(length, 21) for length in (40, 200)], 48
+    wanted, url = [alone(pair, each, count) for each in asked], pair.decode.url
+    pair.decode.slow_down(0.15)
+    with ThreadPoolExecutor(2) as pool:
+        answers = [pool.submit(answered, pair, each, count) for each in asked]
+        until(lambda: requests.get(f"{url}/v1/loads", timeout=30).json()["loads"][0]["num_running_reqs"] == 2)
+        requests.post(f"{url}/pause_generation", json={"mode": "retract"}, timeout=30).raise_for_status()
+        time.sleep(1)
+        assert not any(each.done() for each in answers)
+        requests.post(f"{url}/continue_generation", json={}, timeout=30).raise_for_status()
+        pair.decode.slow_down(0)
+        assert [each.result() for each in answers] == wanted
+    assert is_free(pair.decode, 5) and is_free(pair.prefill)
+
+
 def test_decode_gets_only_what_it_has_not_in_its_cache(pair: Pair, other_decode: Any) -> None:
     other_decode("--disaggregation-decode-enable-radix-cache")
     begin = prompt(200, 5)
@@ -204,7 +225,7 @@ def test_the_digest_of_a_prompt_covers_its_adapter_and_images() -> None:
         scheduler = SimpleNamespace(tp_worker=SimpleNamespace(model_runner=SimpleNamespace(lora_manager=loras)))
         media = image and SimpleNamespace(mm_items=[SimpleNamespace(hash=image)])
         fields = {"lora_id": lora and known_as, "multimodal_inputs": media, "input_embeds": None}
-        return prompt_digest(SimpleNamespace(origin_input_ids_unpadded=[4, 5], **fields), scheduler)
+        return prompt_digest(SimpleNamespace(origin_input_ids_unpadded=[4, 5], output_ids=[], **fields), scheduler)
 
     assert digest("a") == digest("a", known_as="the other server's id")
     assert len({digest(), digest("a"), digest("b"), digest(image=1), digest(image=2)}) == 5

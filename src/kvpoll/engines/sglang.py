@@ -25,7 +25,9 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from http import HTTPStatus
+from itertools import chain
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Final
@@ -36,7 +38,7 @@ from sglang.srt.disaggregation.base.conn import BaseKVBootstrapServer, BaseKVMan
 from sglang.srt.environ import envs
 from sglang.srt.runtime_context import get_device, get_disagg, get_exec, get_observability, get_parallel, get_serving
 
-from kvpoll.engines import identity, options, sglang_caches, sglang_hooks, sglang_timeouts
+from kvpoll.engines import identity, options, sglang_caches, sglang_hooks, sglang_recompute, sglang_timeouts
 from kvpoll.engines.sglang_quarantine import Quarantine
 from kvpoll.engines.sglang_stages import Stages, relay_failures
 from kvpoll.engines.sglang_transfers import Receiver, Sender, Transfer
@@ -91,6 +93,7 @@ class Manager(BaseKVManager):
         given, parallel = read_options(), get_parallel()
         pool = sglang_caches.adopt(args, server_args, given, bool(is_mla_backend or args.is_hybrid_mla_backend))
         self.copies = None if get_device().device == "cpu" else ThreadPoolExecutor(1, "kvpoll page numbers")
+        self.recomputes = ThreadPoolExecutor(sglang_recompute.AT_ONCE, "kvpoll recompute")
         self.group = parallel.attn_tp_group.cpu_group
         self.quarantine = Quarantine(self.group)
         self.stages = Stages() if parallel.pp_size > 1 else None
@@ -104,7 +107,8 @@ class Manager(BaseKVManager):
         place = _place(args, epoch)
         self.endpoint: Any
         if disaggregation_mode.value == "prefill":
-            self.endpoint = PrefillEndpoint(options.settings(given, pool, bootstrap=address, place=place))
+            settings = options.settings(given, pool, bootstrap=address, place=place)
+            self.endpoint = PrefillEndpoint(replace(settings, http_port=port))
         else:
             self.endpoint = DecodeEndpoint(options.settings(given, pool, name=f"{machine}:{port}", place=place))
         logging.getLogger(logs.NAME).setLevel(logging.WARNING)  # SGLang has a line for each request already
@@ -121,8 +125,9 @@ class Manager(BaseKVManager):
         return not get_disagg().disaggregation_decode_enable_radix_cache
 
     def submit_prefill_recompute(self, kv_receiver: Receiver, payload: dict[str, Any]) -> None:
-        """For requests that SGLang takes back while it gets new weights."""
-        kv_receiver.give_up("kvpoll cannot have a prompt computed again yet")
+        """Have prefill compute a retracted request again. Every rank is called, and the first one asks for all."""
+        if not self.endpoint.settings.tp and not self.endpoint.settings.pp:
+            self.recomputes.submit(sglang_recompute.recompute, kv_receiver, payload, self.endpoint.host.profile)
 
     def shared_cause(self, own: str | None) -> str | None:
         """A request's cause of failure on this rank, or else on the first TP rank that has one. A collective."""
@@ -230,8 +235,8 @@ def read_options() -> dict[str, Any]:
 
 
 def prompt_digest(req: Any, scheduler: Any) -> bytes:
-    """A digest of everything in a request that its KV depends on."""
-    return identity.digest(req.origin_input_ids_unpadded, _beside_tokens(req, scheduler))
+    """A digest of everything in a request that its KV depends on. A retracted one includes its output so far."""
+    return identity.digest(chain(req.origin_input_ids_unpadded, req.output_ids), _beside_tokens(req, scheduler))
 
 
 def _beside_tokens(req: Any, scheduler: Any) -> Iterator[str | bytes]:

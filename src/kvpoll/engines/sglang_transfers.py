@@ -189,7 +189,7 @@ class Receiver(Transfer, BaseKVReceiver):
     """A request on decode."""
 
     def __init__(self, mgr: Any, bootstrap_addr: str, bootstrap_room: int | None = None) -> None:
-        self.is_told = False
+        self.is_told, self.bootstrap_addr = False, bootstrap_addr
         super().__init__(mgr, bootstrap_room or 0, bootstrap_addr)
 
     def init(self, prefill_dp_rank: int) -> None:
@@ -203,6 +203,12 @@ class Receiver(Transfer, BaseKVReceiver):
         self.row, self.was_given_pages = aux_index, True
         layout = self.kv_mgr.endpoint.settings.layout
         self.contained(lambda: self.transfer.publish([*numbers(kv_indices), *state_pages(layout, state_indices)]))
+
+    def recompute_failed(self, problem: str) -> None:
+        """Give the request up, unless the scheduler has been told that its KV is here. From any thread."""
+        with self._ending:
+            if not self.is_told:
+                self.give_up(f"recompute_failed: {problem}")
 
     def _own_poll(self) -> int:
         poll = super()._own_poll()
