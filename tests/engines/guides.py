@@ -19,6 +19,7 @@ from typing import Any
 
 import requests
 from huggingface_hub import try_to_load_from_cache
+from page_probe import recorded, rooms_in
 
 from kvpoll.staging.cluster.launcher import free_port
 from kvpoll.staging.servers.server import Server
@@ -42,6 +43,12 @@ def commands(page: str, begin: str, ports: dict[int, int]) -> list[list[str]]:
     text = (Path(__file__).parents[2] / "docs" / page).read_text().replace("MODEL", MODEL)
     text = re.sub(r"\b\d{4,5}\b", lambda found: str(ports.get(int(found[0]), found[0])), text)
     return [shlex.split(each) for each in re.findall(rf"^{begin} ((?:[^'\n]|'[^']*')*)", text, re.MULTILINE)]
+
+
+def equal_transfers(folder: Path) -> int:
+    """In how many rooms decode has received pages, and these had the bytes that prefill sent."""
+    pieces = [recorded(folder, room) for room in rooms_in(folder)]
+    return sum(sent == received != {} for sent, received in pieces)
 
 
 class Command(Server):

@@ -1,5 +1,10 @@
-"""Puts prometheus_client into the mode in which a spawned SGLang scheduler imports it. Forked ones have it already."""
+"""Puts prometheus_client into the mode in which a spawned SGLang scheduler imports it. Forked ones have it already.
 
+Also records the pages of the server.
+"""
+
+import page_probe
 from prometheus_client import values
 
 values.ValueClass = values.MultiProcessValue()
+page_probe.install()

@@ -15,12 +15,13 @@ from typing import Any
 import numpy as np
 
 from kvpoll.runtime.transfer import DecodeTransfer, PrefillTransfer, numbers
+from kvpoll.staging.servers.server import DELAY
 
 send, publish, commit = PrefillTransfer.send, DecodeTransfer.publish, DecodeTransfer.commit
 
 
 def record(transfer: Any, side: str) -> None:
-    """Write the digests of a transfer's pages beside the trace."""
+    """Write the digests of a transfer's pages beside the server's log."""
     settings, pieces = transfer.endpoint.settings, {}
     for first, group in settings.pool.layout.groups:
         pages = [page - first for page in transfer.probed if first <= page < first + group.pages]
@@ -29,7 +30,7 @@ def record(transfer: Any, side: str) -> None:
                 data = np.array(settings.pool.get(layer, part, page)).reshape(*group.page_shape[:2], -1)
                 for head, each in enumerate(data if group.order == "HND" else data.swapaxes(0, 1), group.first_head):
                     pieces[f"{layer}/{part}/{head}/{place}"] = hashlib.sha1(each.tobytes()).hexdigest()
-    with Path(settings.trace).with_name(f"{os.getpid()}.pieces").open("a") as file:
+    with Path(os.environ[DELAY]).with_name(f"{os.getpid()}.pieces").open("a") as file:
         file.write(json.dumps([transfer.pair[0], side, pieces]) + "\n")
 
 
@@ -53,6 +54,11 @@ def probed_commit(self: Any) -> None:
 def install() -> None:
     PrefillTransfer.send = probed_send
     DecodeTransfer.publish, DecodeTransfer.commit = probed_publish, probed_commit
+
+
+def rooms_in(folder: Path) -> set[int]:
+    """The rooms of which something was recorded."""
+    return {json.loads(line)[0] for file in folder.glob("*.pieces") for line in file.read_text().splitlines()}
 
 
 def recorded(folder: Path, room: int) -> tuple[dict[str, set[str]], dict[str, set[str]]]:

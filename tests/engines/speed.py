@@ -1,11 +1,11 @@
 """How fast two servers of an engine are with kvpoll between them, and with what the engine has built in.
 
-    python tests/engines/speed.py ENGINE ROUNDS
+    python tests/engines/speed.py ENGINE ROUNDS [FIGURE ...]
 
 It prints JSON: connector -> figure -> a value for each round, in seconds. "330", "8000": from prefill's last chunk to decode's
 first token, of a prompt of so many tokens that nobody has seen before, the median of many; "whole 330", "whole 8000": from the
-question to that token. "load": 200 requests, 8 at once. Built-in connectors listen on all interfaces, so this belongs into a
-network namespace that has only loopback.
+question to that token. "load": 200 requests, 8 at once. "busy", "busy slowest": as the first, for 8 prompts of 2,000 tokens at
+once. Built-in connectors listen on all interfaces, so this belongs into a network namespace that has only loopback.
 """
 
 from __future__ import annotations
@@ -71,17 +71,25 @@ async def first_token(length: int, pair: Any, seed: str) -> dict[str, float]:
     return {f"{length}": ended - computed, f"whole {length}": ended - begun}
 
 
-FIGURES: list[tuple[int, Callable[[Pair, str], Awaitable[dict[str, float]]]]] = [
-    *((times, partial(first_token, length)) for length, times in LONG.items()),
-    (4, load),
-]
+async def busy(pair: Any, seed: str) -> dict[str, float]:
+    """Prefill computes other prompts during each hand-over but the last."""
+    found = await asyncio.gather(*(first_token(2000, pair, f"{seed}/{number}") for number in range(AT_ONCE)))
+    taken_s = [each["2000"] for each in found]
+    return {"busy": median(taken_s), "busy slowest": max(taken_s)}
+
+
+FIGURES: dict[str, tuple[int, Callable[[Pair, str], Awaitable[dict[str, float]]]]] = {
+    **{str(length): (times, partial(first_token, length)) for length, times in LONG.items()},
+    "load": (4, load),
+    "busy": (5, busy),
+}
 """How often each is measured in a round, and how."""
 
 
-async def measured(pairs: dict[str, Pair], number: int) -> dict[str, dict[str, float]]:
+async def measured(pairs: dict[str, Pair], number: int, figures: list[str]) -> dict[str, dict[str, float]]:
     """The median of each figure; pairs that are up together take turns, and take turns in being first."""
     taken_s: dict[str, dict[str, list[float]]] = {name: defaultdict(list) for name in pairs}
-    for times, measure in FIGURES:
+    for times, measure in (FIGURES[name] for name in figures):
         for each in range(times):
             for name in sorted(pairs, reverse=each % 2 == 1):
                 for figure, value in (await measure(pairs[name], f"{number}/{each}")).items():
@@ -89,7 +97,7 @@ async def measured(pairs: dict[str, Pair], number: int) -> dict[str, dict[str, f
     return {name: {figure: median(values) for figure, values in each.items()} for name, each in taken_s.items()}
 
 
-def main(engine: str, rounds: int) -> None:
+def main(engine: str, rounds: int, wanted: list[str]) -> None:
     class Roomy(pair_class(engine)):  # type: ignore[misc]
         def start(self, name: str, *more: str) -> Server:
             return super().start(name, *ROOMY[engine], *more)
@@ -109,11 +117,11 @@ def main(engine: str, rounds: int) -> None:
                 for pair in pairs.values():
                     pair.wait_ready()
                     asyncio.run(load(pair, "warm"))
-                for name, figures in asyncio.run(measured(pairs, number)).items():
+                for name, figures in asyncio.run(measured(pairs, number, wanted)).items():
                     for figure, taken_s in figures.items():
                         found[name][figure].append(taken_s)
     print(json.dumps(found))
 
 
 if __name__ == "__main__":
-    main(sys.argv[1], int(sys.argv[2]))
+    main(sys.argv[1], int(sys.argv[2]), sys.argv[3:] or list(FIGURES))

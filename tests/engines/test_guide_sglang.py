@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from guides import MODEL, QUESTIONS, Command, commands, download, run_router, running
+from guides import MODEL, QUESTIONS, Command, commands, download, equal_transfers, run_router, running
 from sglang_legs import until
 
 from kvpoll.staging.cluster.launcher import free_port
@@ -35,6 +35,7 @@ def test_the_guide_serves_streamed_chat_through_the_router(tmp_path: Path) -> No
 
         served, ok = len(QUESTIONS) + 1, 'kvpoll_transfers_total{cause="ok"'
         until(lambda: sum(each.metric(ok) for each in servers) == 2 * served)
+        assert equal_transfers(tmp_path) == served
         assert all(each.metric(ok) for each in servers), "every server had a part"
         assert sum(each.metric("sglang:kv_transfer_latency_ms_count") for each in servers) == served, "and not twice"
         assert [each.metric("kvpoll_healthy") for each in servers] == [1] * 4

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from guides import MODEL, QUESTIONS, Command, commands, download, run_router, running
+import page_probe
+from guides import MODEL, QUESTIONS, Command, commands, download, equal_transfers, run_router, running
 from sglang_legs import until
 
 from kvpoll.staging.cluster.launcher import free_port
@@ -13,13 +14,18 @@ from kvpoll.staging.servers.vllm import serve
 CPU = ["--host", "127.0.0.1", "--dtype", "float32", "--max-model-len", "512", "--max-num-seqs", "8", "--enforce-eager"]
 
 
+def serve_probed(arguments):
+    page_probe.install()
+    serve(arguments)
+
+
 def test_the_guide_serves_streamed_chat_through_the_router(tmp_path: Path) -> None:
     download()
     with running(Command("single", tmp_path, serve, ["--model", MODEL, "--port", str(free_port()), *CPU])) as (single,):
         wanted = single.answers()
     pairs = [{port: free_port() for port in (30000, 8100, 8200, 8998)} for _ in range(2)]
     given = [each for ports in pairs for each in commands("vllm.md", "vllm serve", ports)]
-    servers = [Command(f"server{at}", tmp_path, serve, ["--model", *each, *CPU]) for at, each in enumerate(given)]
+    servers = [Command(f"server{at}", tmp_path, serve_probed, ["--model", *each, *CPU]) for at, each in enumerate(given)]
     first, second = (commands("vllm.md", "vllm-router", ports)[0] for ports in pairs)
     arguments = first + second[second.index("--prefill") : second.index("--port")]
     with (
@@ -30,6 +36,7 @@ def test_the_guide_serves_streamed_chat_through_the_router(tmp_path: Path) -> No
 
         ok = 'kvpoll_transfers_total{cause="ok"'
         until(lambda: sum(each.metric(ok) for each in servers) == 2 * len(QUESTIONS))
+        assert equal_transfers(tmp_path) == len(QUESTIONS)
         assert all(each.metric(ok) for each in servers), "every server had a part"
         assert sum(each.metric("kvpoll_transfer_latency_ms_count") for each in servers) == 2 * len(QUESTIONS)
         assert not any(each.metric("sglang:") for each in servers)
