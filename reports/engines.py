@@ -25,9 +25,12 @@ COLUMNS: Final = {
     ("sglang", "kvpoll"): "SGLang, kvpoll", ("sglang", "mooncake"): "SGLang, Mooncake",
 }  # fmt: skip
 MANY: Final = 100
-"""More answers are counted as right or not."""
+"""Of more answers, those that are refused, missing or not awaited are counted together."""
 
-SHORT: Final = {"the right answer": "right", "the client has left": "left", "WRONG TOKENS": "WRONG"}
+SHORT: Final = {
+    "the right answer": "right", "the client has left": "left", "WRONG TOKENS": "WRONG",
+    "a right answer, with another token at a tie": "tie",
+}  # fmt: skip
 LOOKS: Final = {
     "sound": (style.GREEN, style.PAPER), "told": (style.SKY, style.INK), "held": (style.ORANGE, style.INK),
     "bad": (style.VERMILLION, style.PAPER), "none": (style.BAND, style.QUIET),
@@ -65,7 +68,8 @@ def said(cell: Mapping[str, Any] | None) -> Said:
         else "sound"
     )
     if len(answers) > MANY:
-        counts = Counter({"right": counts["right"], "not": len(answers) - counts["right"]})
+        apart = Counter({name: counts[name] for name in ("right", "tie", "WRONG")})
+        counts = apart + Counter({"not": len(answers) - apart.total()})
     slowest_s = max(each["took_s"] for each in answers)
     told = ", ".join(name if len(answers) == 1 else f"{count:,} {name}" for name, count in counts.most_common())
     harm = "a server ended by itself" if cell["ended"] else memory(held)
@@ -96,7 +100,9 @@ def page(cells: Mapping[tuple[str, str, str], Any], machine: Mapping[str, Any]) 
         "`kvpoll run NAME --engine ENGINE --connector CONNECTOR`.", "",
         "A cell shows the responses, the longest wait, and the tokens of KV cache that both servers still held for "
         f"finished requests after {', '.join(map(str, LOOKS_S))} s. `right` is a correct response, `refused` an error, "
-        "and `left` a client that disconnected. Clients time out after two minutes. Four more requests must succeed "
+        "and `left` a client that disconnected. A `tie` differs from a single server's response, but each of its "
+        "tokens is within 0.001 of the best logit in float64. Clients time out after two minutes. "
+        "Four more requests must succeed "
         "after each incident; a note marks the cells where they did not, or where a server crashed.", "",
         "![What clients got](figures/engines.png)", "",
         "| incident | " + " | ".join(COLUMNS.values()) + " |", "|---" * (1 + len(COLUMNS)) + "|",

@@ -24,6 +24,7 @@ from sglang_legs import until
 from kvpoll.commands.engine import stage
 from kvpoll.commands.plan import Plan, prepare
 from kvpoll.staging.incident import Result
+from kvpoll.staging.servers.model import ROUNDING, shortfall
 from kvpoll.staging.servers.server import Rejected, prompt
 from kvpoll.staging.servers.sglang import SGLangPair as Pair
 
@@ -45,6 +46,15 @@ def test_the_tokens_are_those_of_a_single_server(pair: Pair, length: int) -> Non
     """Pages have 16 tokens, and prefill computes and sends 128 at a time."""
     asked = prompt(length)
     assert answered(pair, asked, COUNT) == alone(pair, asked, COUNT)
+
+
+def test_only_the_answer_of_a_single_server_is_within_rounding_of_the_best(pair: Pair) -> None:
+    asked = prompt(100)
+    right = alone(pair, asked, COUNT)
+    assert shortfall(pair.model, asked, right) < ROUNDING < shortfall(pair.model, asked, [*right[:-1], right[-1] ^ 1])
+    assert shortfall(pair.model, [*asked[:48], *prompt(16, 1), *asked[64:]], right) > ROUNDING, (
+        "one page of another prompt"
+    )
 
 
 def test_every_page_arrives_with_its_bytes_and_one_in_a_wrong_place_is_seen(model: Path, tmp_path: Path) -> None:
@@ -115,10 +125,11 @@ def test_decode_aborts_and_holds_nothing(pair: Pair) -> None:
     assert is_free(pair.decode, 5) and is_free(pair.prefill)
 
 
-@pytest.mark.parametrize("tp", ["1", "2"])
-def test_requests_that_decode_retracts_are_computed_again(pair: Pair, other_decode: Any, tp: str) -> None:
+@pytest.mark.parametrize("tp", [1, 2], ids=["tp1", "tp2"])
+def test_requests_that_decode_retracts_are_computed_again(pair: Pair, other_decode: Any, tp: int) -> None:
     """As in a weight update: decode drops the KV of what it runs, and asks prefill itself for it."""
-    other_decode("--tp-size", tp)
+    if tp > 1:
+        other_decode("--tp-size", str(tp))
     asked, count = [prompt(length, 21) for length in (40, 200)], 48
     wanted, url = [alone(pair, each, count) for each in asked], pair.decode.url
     pair.decode.slow_down(0.15)

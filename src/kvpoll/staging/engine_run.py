@@ -140,7 +140,12 @@ def stage(pair: Pair, prepared: Prepared, seed: int, result: Result, inside: Ins
 
 
 def broken(paths: Sequence[Path], protocol: Protocol) -> list[str]:
-    """What the endpoints of both sides did that the reference does not, or that breaks an invariant."""
-    verdict = judge(Traces([Trace(str(path)) for path in paths]), protocol, protocol.profile(REFERENCE))
+    """What the endpoints of both sides did that the reference does not, or that breaks an invariant.
+
+    The adapters set their own timeouts, which the traces name with their profile. The invariants' bounds follow them.
+    """
+    traces = [Trace(str(path)) for path in paths]
+    label = next((str(each.header["profile"]) for each in traces if "profile" in each.header), REFERENCE)
+    verdict = judge(Traces(traces), protocol, protocol.profile(label))
     found = [f"{name}: {each.violated.text}" for name, each in sorted(verdict.broken.items())]
     return found + ([] if verdict.first is None else [f"{verdict.trace}:{verdict.line}: {verdict.first.event}"])

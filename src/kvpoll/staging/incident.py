@@ -17,6 +17,7 @@ import signal
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from importlib import import_module
 from itertools import product
 from typing import Any, Final
 
@@ -54,6 +55,8 @@ runs out of memory keeps its long prompts.
 """
 
 RIGHT, WRONG, LEFT = "the right answer", "WRONG TOKENS", "the client has left"
+TIE: Final = "a right answer, with another token at a tie"
+SERVED: Final = (RIGHT, TIE)
 NOTHING: Final = f"no answer in {ANSWER_S:g} s"
 
 
@@ -93,7 +96,7 @@ class Result:
         """What must not be, a sentence each."""
         return [
             *(f"{answer.rid}: {answer.told}" for answer in self.answers if answer.told in (WRONG, NOTHING)),
-            *(f"{probe.rid}, after all faults: {probe.told}" for probe in self.probes if probe.told != RIGHT),
+            *(f"{probe.rid}, after all faults: {probe.told}" for probe in self.probes if probe.told not in SERVED),
             *(f"{name} still holds {held[-1]:,} tokens" for name, held in self.held.items() if held[-1]),
             *(f"{name} ended by itself" for name in self.ended),
             *(f"fault {fault} never did anything" for fault in self.unfired),
@@ -331,7 +334,7 @@ class Incident:
         await asyncio.to_thread(self.pair.wait_ready)
         for number in range(len(arrivals), len(arrivals) + self.scenario.timing.probes):
             result.probes.append(await self._ask(f"probe{number - len(arrivals)}", number, *PROBE))
-            if result.probes[-1].told != RIGHT:
+            if result.probes[-1].told not in SERVED:
                 break  # the others would wait as long
         result.unfired, result.fired = self.injector.unfired, sorted(self.injector.acted)
 
@@ -355,12 +358,19 @@ class Incident:
         try:
             got = self.pair.tokens(await router.active[rid])
             told = RIGHT if got == self._wanted[number, length, count] else WRONG
+            if told == WRONG and len(got) == count:
+                told = await asyncio.to_thread(self._judge, self._prompt(length, number), got)
         except Refused as error:
             told = str(error)
         except asyncio.CancelledError:
             told = LEFT
         del router.active[rid]
         return Answer(rid, request.t, self.now - request.t, told)
+
+    def _judge(self, asked: Tokens, got: Tokens) -> str:
+        """An answer differs from a single server's. Rounding does that to about one token in 50,000."""
+        model = import_module("kvpoll.staging.servers.model")
+        return TIE if model.shortfall(self.pair.model, asked, got) < model.ROUNDING else WRONG
 
     async def _see_reserved(self) -> None:
         """Notice that decode has memory for a request, and keep prefill still until the fault has begun."""

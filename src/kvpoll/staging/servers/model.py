@@ -10,7 +10,7 @@ from tokenizers import Tokenizer, models, pre_tokenizers
 from transformers import AutoConfig, AutoModelForCausalLM, PreTrainedTokenizerFast
 from transformers.utils.logging import disable_progress_bar
 
-from kvpoll.staging.servers.server import WORDS
+from kvpoll.staging.servers.server import WORDS, Tokens
 
 SIZES: Final = {
     "vocab_size": WORDS, "hidden_size": 256, "intermediate_size": 512, "num_hidden_layers": 4, "num_attention_heads": 4,
@@ -22,6 +22,17 @@ STRONGER: Final = {
     "q_proj.weight": 2, "k_proj.weight": 2, "v_proj.weight": 3, "q_norm.weight": 6, "conv.conv.weight": 6
 }  # fmt: skip
 """With the usual weights a random model soon repeats one token, and a small mistake in its KV would go unseen."""
+
+ROUNDING: Final = 1e-3
+"""Logits that are closer than this are a tie. float32 puts them up to 2e-4 off, depending on the batch."""
+
+
+def shortfall(folder: Path, prompt: Tokens, answer: Tokens) -> float:
+    """How far the logit of any token of an answer is below the best one, computed in float64 without an engine."""
+    model = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float64).eval()
+    with torch.no_grad():
+        logits = model(torch.tensor([prompt + answer[:-1]])).logits[0, len(prompt) - 1 :]  # [answer, words]
+    return float((logits.amax(1) - logits[range(len(answer)), answer]).max())
 
 
 def make(folder: Path, seed: int = 11, kind: str = "llama", **settings: Any) -> None:

@@ -204,6 +204,7 @@ class Pair(ABC):
     CAN_ABORT: ClassVar[bool]
     CAN_DISTURB_BOOTSTRAP: ClassVar = False
 
+    model: Path
     folder: Path
     bootstrap: str
     prefill: Server
