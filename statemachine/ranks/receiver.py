@@ -16,7 +16,7 @@ from kvpoll.statemachine.ranks.fence import Generations
 from kvpoll.statemachine.ranks.finder import Finder, PeerRank
 from kvpoll.statemachine.ranks.host import Destination, Host, engine_of, is_of
 from kvpoll.statemachine.ranks.pool import Pool
-from kvpoll.statemachine.ranks.rank import Rank
+from kvpoll.statemachine.ranks.rank import LIVE, Rank
 from kvpoll.statemachine.ranks.successors import Successors
 
 WRITERS_MAY_WRITE: Final = ("Draining", "Quarantined")
@@ -345,4 +345,6 @@ class Receiver(Rank):
                 self.deliver("PeerSuspected", room.incarnation)
             elif room.local.poll == "Failed" or not all(each.dummy for each in lost):
                 self.deliver("PeerDied", room.incarnation, sum(1 << each.bit for each in lost))
+                if room.local.poll in LIVE and any(self.successors.is_known(each.node, epoch) for each in lost):
+                    self.successors.tell(self.rooms[room.incarnation.room])
         self.successors.look_for(name, epoch)

@@ -11,6 +11,7 @@ from itertools import dropwhile
 from typing import Any, NamedTuple
 
 from kvpoll.statemachine.decisions import tells_failure
+from kvpoll.statemachine.machine import Room
 from kvpoll.statemachine.ranks.host import Listing, engine_of, is_of
 from kvpoll.statemachine.ranks.rank import Rank
 
@@ -30,15 +31,28 @@ class Successors:
         self.rank = rank
         self.searches: dict[str, list[Search]] = {}
 
+    def is_known(self, node: str, epoch: int) -> bool:
+        """Would an abort for this instance also go to a successor?"""
+        return any(each != epoch for each in self.rank.peers.recipients(node, epoch, with_successor=True))
+
+    def tell(self, room: Room) -> None:
+        """Send the abort of a failed room again, now that it reaches a successor."""
+        if tells_failure(self.rank.host.profile, room.local):
+            self.rank.host.mark(self.rank.node, "successor_told")
+            self.rank.deliver("LinkRestored", room.incarnation)
+
     def look_for(self, name: str, epoch: int) -> None:
-        """An instance of a rank or engine has ended or is replaced, and its requests have failed."""
+        """An instance of a rank or engine has ended. Search for the successors that are not known yet.
+
+        A known one has been told. To tell it again, much later, could bring back a room that it has forgotten (S4).
+        """
         rank, engine = self.rank, engine_of(name)
         until_s = rank.timers.clock_s() + rank.host.profile.number("bootstrap_timeout_s")
         known = self.searches.get(engine, [])
         routes = {(each.node, each.epoch) for room in rank.rooms_of(name, epoch) for each in rank.others(room)}
-        new = routes - {each[:2] for each in known}
-        gone = sorted((node, its) for node, its in new if is_of(node, name) and its == epoch)
-        self.searches[engine] = known + [Search(*each, until_s) for each in gone]
+        new = sorted(routes - {each[:2] for each in known})
+        gone = [node for node, its in new if is_of(node, name) and its == epoch and not self.is_known(node, epoch)]
+        self.searches[engine] = known + [Search(node, epoch, until_s) for node in gone]
         if not known:
             self._ask(engine, 0)
 
@@ -47,12 +61,11 @@ class Successors:
         rank, (node, epoch, until_s) = self.rank, search
         if rank.stopped or rank.timers.clock_s() > until_s:
             return True
-        failed = [room for room in rank.rooms_of(node, epoch) if tells_failure(rank.host.profile, room.local)]
-        if failed and set(rank.peers.recipients(node, epoch, with_successor=True)) <= {epoch}:
-            return False
-        for room in failed:
-            rank.host.mark(rank.node, "successor_told")
-            rank.deliver("LinkRestored", room.incarnation)
+        rooms = rank.rooms_of(node, epoch)
+        if not self.is_known(node, epoch):
+            return not any(tells_failure(rank.host.profile, room.local) for room in rooms)
+        for room in rooms:
+            self.tell(room)
         return True
 
     def _ask(self, engine: str, repeat: int) -> None:
