@@ -13,8 +13,10 @@ import random
 import signal
 import socket
 import time
+from collections import deque
 from collections.abc import Callable
 from functools import partial
+from itertools import filterfalse
 from pathlib import Path
 from random import Random
 from typing import Any, Final
@@ -447,10 +449,15 @@ class Fleet:
         return target is not None and target.has_begun() and target.ranks[leader].order("work", command=command)
 
 
+_promised: deque[int] = deque(maxlen=1000)
+"""The ports that ``free_port`` has returned last. Their servers may not listen yet."""
+
+
 def free_port() -> int:
     """A port of loopback that nobody uses now, and that no connection of a client will be given meanwhile."""
-    for port in random.SystemRandom().sample(range(20_000, 32_000), 100):
+    for port in filterfalse(_promised.__contains__, random.SystemRandom().sample(range(20_000, 32_000), 100)):
         with socket.socket() as probe, contextlib.suppress(OSError):
             probe.bind(("127.0.0.1", port))
+            _promised.append(port)
             return port
     raise OSError("no free port was found on loopback")
