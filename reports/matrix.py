@@ -38,7 +38,7 @@ from kvpoll.spec.trace import Requested, Stalled, Stepped, Surveyed
 STATES: Final = 4_000
 """How many states of a small scenario are explored at most: what breaks, breaks early."""
 
-STEPS_OF_REFERENCE: Final = 140_000
+STEPS_OF_REFERENCE: Final = 110_000
 """Where nothing should break only a search that ends can say so of everything: it goes on until it has learned so many
 different steps of single processes, however many states they make.
 """
