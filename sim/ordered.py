@@ -207,6 +207,10 @@ class Order:
         found.function(*found.arguments)
         self.world.pass_time(0.0)
 
+    def _take_when_due(self, found: Waiting) -> None:
+        self.world.pass_time(found.due_s)
+        self._take(found)
+
     def _take_named(self, name: str) -> None:
         """Run the continuation of that name; with " #2" behind the name, the second of those that wait."""
         plain, _, number = name.partition(" #")
@@ -242,17 +246,13 @@ class Order:
 
     def forget(self, node: str, name: str) -> None:
         """A process forgets something, when its time has come."""
-        found = self._find(name, lambda waits: name_of(waits.function) == name)
-        self.world.pass_time(found.due_s)
-        self._take(found)
+        self._take_when_due(self._find(name, lambda waits: name_of(waits.function) == name))
 
     def wake(self, node: str, name: str) -> None:
         """The earliest timer of that name fires, when it is due."""
-        self._find(name, lambda waits: name_of(waits.function) == name)
         named = [waits for waits in self.world.waiting if name_of(waits.function) == name]
-        found = min(named, key=lambda waits: waits.due_s)
-        self.world.pass_time(found.due_s)
-        self._take(found)
+        earliest = min(named, key=lambda waits: waits.due_s, default=None)
+        self._take_when_due(self._find(name, lambda waits: waits is earliest))
 
     def pass_time(self, seconds: str) -> None:
         """Time passes, while everything waits for its line."""
