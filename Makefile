@@ -151,7 +151,7 @@ test-deployments: $(SGLANG)/.deployments
 	    tests/engines/test_vllm.py::test_the_interface_is_as_the_connector_knows_it $(ARGS)
 	@PYTHONWARNINGS=ignore $(SGLANG)/bin/python -P -m pytest tests/engines/test_*_sglang.py $(ARGS)
 	@PYTHONWARNINGS=ignore PYTHONPATH=$(NEWEST_SGLANG) $(SGLANG)/bin/python -P -m pytest \
-	    tests/engines/test_*_sglang.py $(ARGS)
+	    tests/engines/test_*_sglang.py 'tests/engines/test_sglang.py::test_requests_that_decode_retracts_are_computed_again[tp2]' $(ARGS)
 
 # Mooncake and NIXL listen on all interfaces, so their tests run in a network namespace that has only loopback. Mooncake needs
 # libibverbs1 (Debian: with libnl-3-200 and libnl-route-3-200).

@@ -129,17 +129,18 @@ def test_decode_aborts_and_holds_nothing(pair: Pair) -> None:
 def test_requests_that_decode_retracts_are_computed_again(pair: Pair, other_decode: Any, tp: int) -> None:
     """As in a weight update: decode drops the KV of what it runs, and asks prefill itself for it."""
     if tp > 1:
-        other_decode("--tp-size", str(tp))
+        other_decode("--tp-size", str(tp), "--admin-api-key", "sesame")  # SGLang 1.0 pauses only with a key
     asked, count = [prompt(length, 21) for length in (40, 200)], 48
     wanted, url = [alone(pair, each, count) for each in asked], pair.decode.url
+    admin = {"Authorization": "Bearer sesame"}
     pair.decode.slow_down(0.15)
     with ThreadPoolExecutor(2) as pool:
         answers = [pool.submit(answered, pair, each, count) for each in asked]
         until(lambda: requests.get(f"{url}/v1/loads", timeout=30).json()["loads"][0]["num_running_reqs"] == 2)
-        requests.post(f"{url}/pause_generation", json={"mode": "retract"}, timeout=30).raise_for_status()
+        requests.post(f"{url}/pause_generation", json={"mode": "retract"}, headers=admin, timeout=30).raise_for_status()
         time.sleep(1)
         assert not any(each.done() for each in answers)
-        requests.post(f"{url}/continue_generation", json={}, timeout=30).raise_for_status()
+        requests.post(f"{url}/continue_generation", json={}, headers=admin, timeout=30).raise_for_status()
         pair.decode.slow_down(0)
         assert [each.result() for each in answers] == wanted
     assert is_free(pair.decode, 5) and is_free(pair.prefill)

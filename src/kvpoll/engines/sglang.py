@@ -27,7 +27,6 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from http import HTTPStatus
-from itertools import chain
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Final
@@ -235,8 +234,9 @@ def read_options() -> dict[str, Any]:
 
 
 def prompt_digest(req: Any, scheduler: Any) -> bytes:
-    """A digest of everything in a request that its KV depends on. A retracted one includes its output so far."""
-    return identity.digest(chain(req.origin_input_ids_unpadded, req.output_ids), _beside_tokens(req, scheduler))
+    """A digest of everything in a request that its KV depends on. A retracted one has what prefill is sent again."""
+    tokens = req.build_rebootstrap_payload()["input_ids"] if req.output_ids else req.origin_input_ids_unpadded
+    return identity.digest(tokens, _beside_tokens(req, scheduler))
 
 
 def _beside_tokens(req: Any, scheduler: Any) -> Iterator[str | bytes]:

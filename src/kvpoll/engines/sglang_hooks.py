@@ -45,6 +45,7 @@ INTERNALS: Final[Mapping[str, tuple[str, ...]]] = {
     RETIRE_TRANSFERS: ("self", "release_rids"),
     PREPARE_ABORT: ("req", "error_message", "status_code"),
     "disaggregation.pp_consensus_store.PPConsensusStore": ("pp_size", "pp_rank", "pp_group"),
+    "managers.schedule_batch.Req.build_rebootstrap_payload": ("self",),
     "managers.schedule_batch.Req.detach_kv": ("self",),
     "mem_cache.base_prefix_cache.BasePrefixCache.claim_kv_row": ("self", "req"),
 }
