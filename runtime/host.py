@@ -23,6 +23,7 @@ from kvpoll.runtime.control.heartbeat import Heartbeats
 from kvpoll.runtime.control.messages import Envelope, Message, pack_pages, shortened, unpack_pages
 from kvpoll.runtime.control.plane import ControlPlane
 from kvpoll.runtime.guard import Guard
+from kvpoll.runtime.hang_ups import HangUps
 from kvpoll.runtime.loop import Loop
 from kvpoll.runtime.memory import Memory as Memory
 from kvpoll.runtime.memory import open_memory
@@ -176,6 +177,7 @@ class Host:
             self.writes: Writes = Writes(self, self.pool, self.transport, info is not None and info.pp_size == 1)
             self.problem = self.writes.problem
             self.rank = make_rank(self)
+            plane.on_hang_up = HangUps(loop, self.rank.peers, self._missed).noticed
             if isinstance(self.rank, Sender):
                 self.writes.rank = self.rank
             self._caller = Caller(loop.post, lambda address: BootstrapClient(address, timely, token))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from kvpoll.sim.simulated import Simulated
+from kvpoll.statemachine.ranks.host import PeerInstance
 from kvpoll.statemachine.ranks.rank import Rank
 from kvpoll.statemachine.roles import Peer
 
@@ -12,7 +13,8 @@ from kvpoll.statemachine.roles import Peer
 class Detector:
     """The heartbeats of one rank to the ranks of one engine, ``target``. The rank's peer table judges the results.
 
-    ``disturb`` starts the probes at the next interval boundary; they stop when everyone answers again.
+    ``disturb`` starts the probes at the next interval boundary; they stop when everyone answers again. A target that has
+    closed its connections is also retried in between (``PeerTable.retry_s``).
     """
 
     def __init__(self, host: Simulated, rank: Rank, target: str, phase: float) -> None:
@@ -23,6 +25,7 @@ class Detector:
         self._interval_s = host.profile.number("heartbeat_interval_s")
         self._phase_s = phase * self._interval_s
         self._probing = False
+        self._retried: list[PeerInstance] = []
 
     def disturb(self) -> None:
         """Something has happened to the target, or to the link."""
@@ -31,6 +34,26 @@ class Detector:
             now = self.host.now
             periods = int((now - self._phase_s) // self._interval_s) + 1
             self.host.after(self._phase_s + periods * self._interval_s - now, self._probe)
+        for peer in self.rank.peers.instances(self.target):
+            if peer not in self._retried:
+                self._retry_later(peer)
+
+    def _retry_later(self, peer: PeerInstance) -> None:
+        delay_s = self._retry_s(peer)
+        if delay_s is not None:
+            self._retried.append(peer)
+            self.host.after(delay_s, self._retry, peer)
+
+    def _retry(self, peer: PeerInstance) -> None:
+        self._retried.remove(peer)
+        if self._retry_s(peer) is not None:
+            self.rank.peers.missed(peer, is_refused=True)
+            self._retry_later(peer)
+
+    def _retry_s(self, peer: PeerInstance) -> float | None:
+        host = self.host
+        is_refused = not host.alive.get(self.target, False) and not host.is_silent(self.rank.node, peer.name)
+        return self.rank.peers.retry_s(peer) if is_refused and not self.rank.stopped else None
 
     def _probe(self) -> None:
         if self.rank.stopped:

@@ -99,17 +99,22 @@ def register_delay(profile: Profile, attempt: int, exhausted: bool) -> tuple[flo
     return min(first * 2.0 ** (attempt - 1), limit), profile.number("register_jitter_low"), 1.0
 
 
-def gives_up(profile: Profile, own: int, shared: int) -> bool:
+def gives_up(profile: Profile, own: int, shared: int, status: int | str | None = None) -> bool:
     """Has a request waited long enough for its server's topology, after ``own`` answers since it came?
 
-    ``shared``: answers since the first of the requests that now wait together.
+    ``shared``: answers since the first of the requests that now wait together. ``status``: of the last answer.
     """
-    return (shared if _shares_attempts(profile) else own) >= profile.number("topology_attempts")
+    return (shared if _shares_attempts(profile) else own) >= _lookups_max(profile, status)
 
 
-def gives_up_endpoint(profile: Profile, useless: int) -> bool:
+def gives_up_endpoint(profile: Profile, useless: int, status: int | str | None = None) -> bool:
     """Has a request waited long enough for an endpoint, after so many answers that were of no use to it?"""
-    return not asks_together(profile) or useless >= profile.number("topology_attempts")
+    return not asks_together(profile) or useless >= _lookups_max(profile, status)
+
+
+def _lookups_max(profile: Profile, status: int | str | None) -> float:
+    refused = profile.number("topology_refused_attempts") if status == "refused" else 0
+    return refused or profile.number("topology_attempts")
 
 
 class Searched(typing.Protocol):

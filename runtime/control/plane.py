@@ -156,7 +156,8 @@ class ControlPlane:
     """Sends and receives control messages as ``node`` in its life ``epoch``.
 
     ``endpoint`` is the address that peers send to; it travels in every envelope. ``sent`` and ``received`` count
-    messages, ``dropped`` counts by reason, ``missed`` counts what never arrived.
+    messages, ``dropped`` counts by reason, ``missed`` counts what never arrived. ``wait`` calls ``on_hang_up``
+    with the endpoint of a peer whose connection to this plane has closed; that is a hint, and may be missed.
     """
 
     def __init__(
@@ -200,6 +201,8 @@ class ControlPlane:
         self._serial_floor = 0
         self._monitors = itertools.count()
         self._silent: dict[int, None] = {}  # files of connections, the oldest first
+        self._callers: dict[int, str] = {}  # files of the other connections, and who speaks on each
+        self.on_hang_up: Callable[[str], None] = lambda endpoint: None
         self._owner: int | None = None
         self._closed = False
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
@@ -417,7 +420,7 @@ class ControlPlane:
         frames = nbytes = 0
         while not self._closed and frames < limit and len(inbox) < limit and nbytes < RECEIVE_BYTES:
             try:
-                frame = self._read()
+                frame, file = self._read()
                 nbytes += len(frame)
                 envelope, messages = decode(frame)
             except zmq.Again:
@@ -427,6 +430,8 @@ class ControlPlane:
                 continue
             finally:
                 frames += 1
+            if file is not None:
+                self._callers[file] = envelope.endpoint
             gap = self._gap(envelope, len(messages))
             if gap is None:
                 continue
@@ -444,13 +449,14 @@ class ControlPlane:
             self.send(envelope.endpoint, envelope.node, envelope.epoch, missed)
         return inbox
 
-    def _read(self) -> bytes:
-        """The next frame. Raises zmq.Again."""
+    def _read(self) -> tuple[bytes, int | None]:
+        """The next frame, and the file of its connection if that may be a new one. Raises zmq.Again."""
         if not self._silent:
-            return self._pull.recv(zmq.DONTWAIT)
+            return self._pull.recv(zmq.DONTWAIT), None
         frame = self._pull.recv(zmq.DONTWAIT, copy=False)
-        self._silent.pop(int(frame.get(zmq.SRCFD)), None)
-        return frame.bytes
+        file = int(frame.get(zmq.SRCFD))
+        self._silent.pop(file, None)
+        return frame.bytes, file
 
     def _gap(self, envelope: Envelope, count: int) -> int | None:
         """How many messages are missing before these; None when they are not for us, or from a life that is over, or
@@ -499,6 +505,8 @@ class ControlPlane:
                 self._silent[file] = None
                 if len(self._silent) > min(SILENT_MAX, _channels_for_files()):
                     self._cut(next(iter(self._silent)))
+            elif file in self._callers:
+                self.on_hang_up(self._callers.pop(file))
 
     def _cut(self, file: int) -> None:
         """End a connection. ZeroMQ may have closed it and given its number away, but not that of a copy."""

@@ -124,7 +124,7 @@ class Finder:
             self._resolve(engine, list(asking))
             return
         for entry, since in asking.items():
-            if status == MISMATCH or (self._is_open(entry) and gives_up(profile, attempt - since, attempt)):
+            if status == MISMATCH or (self._is_open(entry) and gives_up(profile, attempt - since, attempt, status)):
                 self._fail(entry, f"topology_{status}")
         waiting = {entry: since for entry, since in asking.items() if self._is_wanted(entry)}
         if waiting and status != MISMATCH:
@@ -279,7 +279,7 @@ class Finder:
                 self.host.explain(entry.incarnation, peer.problem.reason)
                 self._fail(entry, peer.problem.cause)
                 del asking[entry]
-            elif not is_stale and self._is_open(entry) and gives_up_endpoint(profile, useless + 1):
+            elif not is_stale and self._is_open(entry) and gives_up_endpoint(profile, useless + 1, status):
                 self._fail(entry, f"route_{status}")
                 if not self._is_wanted(entry):
                     del asking[entry]

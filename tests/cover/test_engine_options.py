@@ -30,9 +30,15 @@ def test_what_is_given_becomes_settings_and_the_rest_has_its_default(tmp_path: P
     decode = options.settings(given, pool, name="host:30000")
     assert (decode.name, decode.bootstrap, decode.transport) == ("host:30000", "", "tcp")
     assert (decode.secret, decode.token, decode.trace) == (b"abc", None, Path("here.jsonl"))
-    assert decode.numbers == {"waiting_timeout_s": 30}
+    assert decode.numbers == {"waiting_timeout_s": 30, "heartbeat_retry_s": 0.2}
     prefill = options.settings({"name": "of decode", "transport": "shm"}, pool, bootstrap="127.0.0.1:8998")
     assert (prefill.name, prefill.bootstrap, prefill.transport) == ("", "127.0.0.1:8998", "shm")
+
+
+@pytest.mark.parametrize("chosen", ["heartbeat_interval_s", "heartbeat_max_failure", "heartbeat_retry_s"])
+def test_quick_retries_do_not_shorten_a_wait_that_the_operator_has_chosen(chosen: str) -> None:
+    pool = KVPool.on_host(Layout((0,), 4, 16, 1, 8))
+    assert options.settings({"numbers": {chosen: 15}}, pool, name="D0").numbers == {chosen: 15}
 
 
 def test_a_secret_is_any_bytes_in_a_file_that_can_be_read(tmp_path: Path) -> None:

@@ -59,6 +59,20 @@ def test_a_peer_is_suspected_after_the_last_miss_that_is_allowed(watched: Watche
     assert watched.said == [("suspected", 0)]
 
 
+def test_a_closed_connection_is_retried_quickly_and_a_silent_one_is_not() -> None:
+    killed, cut_off = Watched(heartbeat_retry_s=0.2), Watched(heartbeat_retry_s=0.2)
+    killed.cluster.prefill[0].crash()
+    killed.cluster.disturb("P0")
+    killed.after(0.3)
+    assert (killed.said, killed.peer.state.state) == ([], "Suspect")
+    killed.after(0.31)
+    assert killed.said == [("suspected", 0)]
+    cut_off.stage.world.network.severed.append(("P0", "D0"))
+    cut_off.cluster.disturb("P0")
+    cut_off.after(14.0)
+    assert cut_off.said == []
+
+
 def test_a_peer_that_comes_back_in_the_same_life_is_alive_again(watched: Watched) -> None:
     """A partition: nobody died, so nobody is declared dead."""
     watched.stage.world.network.severed.append(("P0", "D0"))

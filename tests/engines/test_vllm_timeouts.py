@@ -170,13 +170,16 @@ class TestDefaultTimeouts:
 
     def test_a_killed_prefill_is_reported_in_seconds(self, pair: Pair) -> None:
         asked = prompt(100, 6)
-        told = asyncio.run(pair.first(asked))
+        told, late = asyncio.run(pair.first(asked)), asyncio.run(pair.first(asked))
         pair.prefill.close()
         begun_s = time.monotonic()
         assert isinstance(asyncio.run(ask_decode(pair, asked, told)), str)
         assert time.monotonic() - begun_s < 8
-        assert "prefill_lost" in pair.decode.log.read_text(errors="replace")
         assert is_free(pair.decode, 10)
+        begun_s = time.monotonic()
+        assert isinstance(asyncio.run(ask_decode(pair, asked, late)), str), "decode knows by now that prefill is lost"
+        assert time.monotonic() - begun_s < 8
+        assert "topology_refused" in pair.decode.log.read_text(errors="replace")
 
 
 class TestQuarantine:

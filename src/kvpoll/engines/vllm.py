@@ -72,6 +72,12 @@ bootstrap: prefill holds computed blocks this long for a decode that may never g
 that. announced: prefill admits a request before decode gets it, so a room that it does not know has ended.
 """
 
+LOOKUPS: Final = {"topology_refused_attempts": 2}
+"""The bootstrap server ran when prefill answered, so if it refuses connections now, it has ended, and the KV with it.
+
+The first refusal may only be a pooled connection to an earlier process.
+"""
+
 ADDRESS_MAX: Final = 300
 """Characters of HOST:PORT."""
 
@@ -105,7 +111,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         vllm_internals.check_hooks(KvpollConnector)
         options.check(self.extra, "kv_connector_extra_config", "bootstrap")
         vllm_internals.check_settings(vllm_config, kv_cache_config)
-        self.extra["numbers"] = KEPT | self.extra.get("numbers", {})
+        self.extra["numbers"] = KEPT | LOOKUPS | self.extra.get("numbers", {})
         self.held_back = vllm_caches.held_back(vllm_config, kv_cache_config)
         self.bootstrap = "" if self.kv_role == "kv_consumer" else self._reachable(self._listens_at().port)
         self.orders = Orders()

@@ -1,0 +1,85 @@
+"""A killed peer is found between two heartbeats. They are an hour apart here, so they cannot be what finds it.
+
+A plane may miss whose connection a first message came on, so each test starts with a request that only warms it up.
+"""
+
+from collections.abc import Iterator
+
+import pytest
+from endpoint_rank import LAYOUT, LIMIT_S
+from test_endpoint_processes import ALL, Child, published, served, until
+
+from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, PrefillEndpoint, Settings
+from kvpoll.spec.protocol import load
+
+QUICK = {"transport": "tcp", "numbers": {"heartbeat_interval_s": 3600, "heartbeat_retry_s": 0.2}}
+
+
+@pytest.fixture
+def server() -> Iterator[BootstrapServer]:
+    with BootstrapServer(load(), load().profile("reference"), port=0) as made:
+        yield made
+
+
+def test_decode_finds_a_killed_prefill(server):
+    child = Child("prefill", server.address, **QUICK)
+    try:
+        with DecodeEndpoint(Settings(LAYOUT, name="D", **QUICK)) as decode:
+            served(child, decode, server, 1)
+            child.ask("admit", 2)
+            transfer = published(decode, server, 2)
+            child.kill()
+            assert transfer.wait(timeout_s=LIMIT_S) == KVPoll.Failed
+            assert transfer.failure.startswith("prefill_lost")
+    finally:
+        child.kill()
+
+
+def test_prefill_finds_a_killed_decode(server):
+    child = Child("decode", server.address, **QUICK)
+    try:
+        with PrefillEndpoint(Settings(LAYOUT, bootstrap=server.address, **QUICK)) as prefill:
+            prefill.admit(1).abort()
+            child.ask("admit", 1)
+            child.ask("publish", 1)
+            assert child.ask("end", 1)["free"]
+            transfer = prefill.admit(2)
+            child.ask("admit", 2)
+            child.ask("publish", 2)
+            assert transfer.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput
+            child.kill()
+            assert transfer.wait(timeout_s=LIMIT_S) == KVPoll.Failed
+            assert transfer.failure.startswith("decode_lost")
+    finally:
+        child.kill()
+
+
+def test_a_live_peer_that_closes_its_connection_is_not_lost(server):
+    with (
+        PrefillEndpoint(Settings(LAYOUT, bootstrap=server.address, **QUICK)) as prefill,
+        DecodeEndpoint(Settings(LAYOUT, name="D", **QUICK)) as decode,
+    ):
+        plane, hung_up = prefill.host.plane, []
+        noticed = plane.on_hang_up
+        plane.on_hang_up = lambda address: (noticed(address), hung_up.append(prefill.host.now))
+        first = published(decode, server, 1)
+        first.release()
+        assert first.wait_pages_free(LIMIT_S)
+        sender, receiver = prefill.admit(2), published(decode, server, 2)
+        assert sender.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput
+        decode.do(decode.host.plane.retire, plane.endpoint)
+        until(lambda: hung_up and prefill.host.loop.has_reached(hung_up[0] + 1), "the retries")
+        sender.send(list(ALL), last=True)
+        assert receiver.wait(timeout_s=LIMIT_S) == KVPoll.Success, receiver.failure
+        assert "peer_suspected" not in prefill.host.marks
+
+
+def test_a_server_that_refuses_connections_has_a_limit_of_its_own(server):
+    """With ``topology_attempts`` alone, decode would search for ten minutes."""
+    numbers = {"topology_attempts": 6000, "topology_retry_s": 0.1, "topology_refused_attempts": 2}
+    address = server.address
+    server.close()
+    with DecodeEndpoint(Settings(LAYOUT, name="D", numbers=numbers)) as decode:
+        transfer = decode.admit(1, address)
+        assert transfer.wait(timeout_s=LIMIT_S) == KVPoll.Failed
+        assert transfer.failure.startswith("topology_refused")
