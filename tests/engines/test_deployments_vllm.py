@@ -15,6 +15,8 @@ import requests
 import torch
 from asking import answered
 from deployments import COUNT, PROMPTS, Models, running, served
+from images import chat, make_seeing
+from page_probe import recorded
 from safetensors.torch import save_file
 
 from kvpoll.staging.cluster.launcher import free_port
@@ -150,3 +152,21 @@ def test_a_lora_adapter_must_have_the_same_weights_on_both_sides(models: Models,
             with pytest.raises(Refused):
                 serve(*names)
         assert pair.decode.log.read_text().count("its KV did not arrive: prefill has computed another prompt") == 2
+
+
+def test_an_image_is_handed_over_and_the_kv_of_another_image_is_not_used(tmp_path: Path) -> None:
+    make_seeing(tmp_path / "model")
+    with running(VLLMPair(tmp_path / "model", tmp_path, "probed_connector:KvpollConnector", policy="fail")) as pair:
+
+        def serve(on_prefill: str, on_decode: str, room: int) -> Any:
+            first = chat(pair.prefill, on_prefill, 1, kv_transfer_params={"do_remote_decode": True, "room": room})
+            return pair.tokens(chat(pair.decode, on_decode, COUNT, kv_transfer_params=first["kv_transfer_params"]))
+
+        red, blue = (pair.tokens(chat(pair.prefill, each, COUNT, cache_salt="alone")) for each in ("red", "blue"))
+        assert serve("red", "red", 1) == red != blue
+        sent, received = recorded(tmp_path, 1)
+        assert received and sent == received
+        with pytest.raises(Refused):
+            serve("red", "blue", 2)
+        assert "its KV did not arrive: prefill has computed another prompt" in pair.decode.log.read_text()
+        assert serve("blue", "blue", 3) == blue

@@ -23,6 +23,9 @@ from sglang_legs import until
 
 from kvpoll.commands.engine import stage
 from kvpoll.commands.plan import Plan, prepare
+from kvpoll.runtime import BootstrapServer, DecodeEndpoint, Layout, PrefillEndpoint, Settings
+from kvpoll.spec.protocol import load
+from kvpoll.staging.cluster.launcher import free_port
 from kvpoll.staging.incident import Result
 from kvpoll.staging.servers.model import ROUNDING, shortfall
 from kvpoll.staging.servers.server import Rejected, prompt
@@ -146,6 +149,29 @@ def test_requests_that_decode_retracts_are_computed_again(pair: Pair, other_deco
     assert is_free(pair.decode, 5) and is_free(pair.prefill)
 
 
+@pytest.mark.parametrize("api", ["not registered", "closed", "refuses"])
+def test_a_retracted_request_fails_at_once_if_prefill_cannot_be_asked(pair: Pair, api: str) -> None:
+    """Real endpoints. The API that refuses is that of the real prefill, which gets a request without a prompt."""
+    from kvpoll.engines.sglang import Receiver
+    from kvpoll.engines.sglang_recompute import recompute
+
+    port, says = {
+        "not registered": (None, "has not registered its port"), "closed": (free_port(), "ConnectionError"),
+        "refuses": (pair.prefill.port, "/generate answered 400"),
+    }[api]  # fmt: skip
+    layout = Layout((0,), 4, 16, 1, 8)
+    with (
+        BootstrapServer(load(), load().profile("reference"), port=0) as server,
+        PrefillEndpoint(Settings(layout, bootstrap=server.address, http_port=port)) as prefill,
+        DecodeEndpoint(Settings(layout, name="D")) as decode,
+    ):
+        prefill.wait_registered(30)
+        receiver = Receiver(SimpleNamespace(endpoint=decode, prefill_dp=None), server.address, 4711)
+        recompute(receiver, {"rid": "retracted"}, decode.host.profile)
+        assert receiver.poll() == 0 and receiver.cause.startswith("recompute_failed") and says in receiver.cause
+        assert receiver.transfer.wait_pages_free(30)
+
+
 def test_decode_gets_only_what_it_has_not_in_its_cache(pair: Pair, other_decode: Any) -> None:
     other_decode("--disaggregation-decode-enable-radix-cache")
     begin = prompt(200, 5)
@@ -248,7 +274,6 @@ def test_page_numbers_that_are_still_on_the_gpu_are_awaited_beside_the_scheduler
     import torch
 
     from kvpoll.engines.sglang import Sender
-    from kvpoll.runtime import Layout
 
     sent, copied, forward = [], threading.Event(), object()
     transfer = mock.Mock(wanted=2, failure=None, send=lambda pages, last, **more: sent.append((pages, last, more)))

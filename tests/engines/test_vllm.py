@@ -6,6 +6,7 @@ import ast
 import asyncio
 import inspect
 import os
+import re
 import zipfile
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -20,6 +21,7 @@ from page_bytes import SEEN, compare_pages
 
 from kvpoll.commands.engine import stage
 from kvpoll.commands.plan import Plan, prepare
+from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
 from kvpoll.staging.incident import RIGHT, Result
 from kvpoll.staging.servers.model import make
@@ -27,6 +29,7 @@ from kvpoll.staging.servers.server import prompt
 from kvpoll.staging.servers.vllm import VLLMPair as Pair
 
 COUNT = 16
+SHORT_HOLD = {"bootstrap_timeout_s": 30, "admission_timeout_s": 29}
 
 
 @pytest.fixture(scope="module")
@@ -124,6 +127,18 @@ def test_the_bootstrap_address_that_the_second_dp_rank_gives_to_decode(extra: di
         model_config=SimpleNamespace(enable_sleep_mode=False), num_prefill_lookahead_tokens=0,
     )  # fmt: skip
     assert KvpollConnector(config, None, SimpleNamespace(kv_cache_groups=[])).bootstrap == told
+
+
+@pytest.mark.parametrize(
+    ("given", "admission_s"),
+    [({}, 45), ({"bootstrap_timeout_s": 30}, 22.5), ({"bootstrap_timeout_s": "600"}, 45), (SHORT_HOLD, 29)],
+)
+def test_a_shorter_hold_of_unclaimed_blocks_is_not_refused(given: dict[str, Any], admission_s: float) -> None:
+    from kvpoll.engines.vllm_timeouts import numbers
+
+    protocol = load()
+    profile = protocol.changed(protocol.profile("reference"), (), numbers(given))
+    assert protocol.sound(profile).number("admission_timeout_s") == admission_s
 
 
 def test_kv_caches_as_gpus_have_them_fit_or_are_refused() -> None:
@@ -277,6 +292,16 @@ def test_decode_with_other_rope_settings_is_told_so_and_computes_by_itself(pair:
         != alone(pair, asked, COUNT)
     )
     assert "RoPE configuration differs: prefill has" in pair.decode.log.read_text(errors="replace")
+
+
+def test_decode_with_another_attention_backend_is_told_so_and_computes_by_itself(
+    pair: Pair, other_decode: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pair, "connector", "flash_connector:KvpollConnector")
+    other_decode()
+    asked = prompt(60, 17)
+    assert answered(pair, asked, COUNT) == alone(pair, asked, COUNT)
+    assert re.search("attention backend differs: .*CPU_ATTN.*FLASH_ATTN", pair.decode.log.read_text(errors="replace"))
 
 
 def test_decode_has_two_tensor_parallel_ranks_and_prefill_one(pair: Pair, other_decode: Any) -> None:

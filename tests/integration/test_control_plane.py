@@ -135,7 +135,7 @@ def test_one_call_reads_one_long_message(planes: Any, monkeypatch: pytest.Monkey
         encode(Envelope("D0", 0, "tcp://127.0.0.1:9", serial, "P0", 0), [numbered(serial, bytes(4 << 20))])
         for serial in (1, 2, 3)
     ]
-    monkeypatch.setattr(prefill, "_read", lambda: frames.pop(0))
+    monkeypatch.setattr(prefill, "_read", lambda: (frames.pop(0), None))
     assert [[body.kind for body in bodies(prefill.receive())] for _ in range(3)] == [["1"], ["2"], ["3"]]
 
 

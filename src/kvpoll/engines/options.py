@@ -32,7 +32,7 @@ long, and a hand-over needs several turns on either side.
 """
 
 RETRY_S: Final = 0.2
-"""``heartbeat_retry_s``, unless the operator has chosen how long a peer may be away: a killed server does not return."""
+"""The default of ``heartbeat_retry_s``, unless the operator has chosen how long a peer may be away."""
 
 
 class Place(NamedTuple):

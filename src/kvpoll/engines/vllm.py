@@ -42,7 +42,7 @@ from vllm.distributed.parallel_state import get_pp_group, get_tp_group
 from vllm.v1.metrics.cache_hit_source import CacheHitSource
 from vllm.v1.request import RequestStatus
 
-from kvpoll.engines import identity, options, vllm_caches, vllm_internals
+from kvpoll.engines import identity, options, vllm_caches, vllm_internals, vllm_timeouts
 from kvpoll.engines.vllm_metrics import PromMetrics, Stats
 from kvpoll.engines.vllm_workers import DecodeWorker, Orders, PrefillWorker, Quarantine, logger
 from kvpoll.runtime import logs
@@ -64,19 +64,6 @@ of ``kv_transfer_params``, so blocks that were kept for these would never be fet
 
 IDLE_S: Final = 0.002
 """While blocks wait for a hand-over vLLM steps without work; such a step waits so long for news instead of spinning."""
-
-KEPT: Final = {"admission_timeout_s": 45.0, "bootstrap_timeout_s": 60.0, "announced_timeout_s": 1.0}
-"""Timeouts that are shorter than the runtime's. None of them limits computing or queueing.
-
-bootstrap: prefill holds computed blocks this long for a decode that may never get the request. admission: must be below
-that. announced: prefill admits a request before decode gets it, so a room that it does not know has ended.
-"""
-
-LOOKUPS: Final = {"topology_refused_attempts": 2}
-"""The bootstrap server ran when prefill answered, so if it refuses connections now, it has ended, and the KV with it.
-
-The first refusal may only be a pooled connection to an earlier process.
-"""
 
 ADDRESS_MAX: Final = 300
 """Characters of HOST:PORT."""
@@ -111,7 +98,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         vllm_internals.check_hooks(KvpollConnector)
         options.check(self.extra, "kv_connector_extra_config", "bootstrap")
         vllm_internals.check_settings(vllm_config, kv_cache_config)
-        self.extra["numbers"] = KEPT | LOOKUPS | self.extra.get("numbers", {})
+        self.extra["numbers"] = vllm_timeouts.numbers(self.extra.get("numbers", {}))
         self.held_back = vllm_caches.held_back(vllm_config, kv_cache_config)
         self.bootstrap = "" if self.kv_role == "kv_consumer" else self._reachable(self._listens_at().port)
         self.orders = Orders()
