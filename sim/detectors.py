@@ -13,8 +13,8 @@ from kvpoll.statemachine.roles import Peer
 class Detector:
     """The heartbeats of one rank to the ranks of one engine, ``target``. The rank's peer table judges the results.
 
-    ``disturb`` starts the probes at the next interval boundary; they stop when everyone answers again. A target that has
-    closed its connections is also retried in between (``PeerTable.retry_s``).
+    ``disturb`` starts the probes at the next interval boundary; they stop when everyone answers again. A target that
+    has closed its connections is also retried in between (``PeerTable.retry_s``).
     """
 
     def __init__(self, host: Simulated, rank: Rank, target: str, phase: float) -> None:
