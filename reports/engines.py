@@ -151,7 +151,9 @@ def draw(cells: Mapping[tuple[str, str, str], Any], out: Path) -> None:
                 found, x = said(cells.get((name, *column))), left + place * width
                 fill, ink = LOOKS[found.look]
                 sheet.rectangle((x + 1, y + 1, x + width - 1, y + height - 1), fill)
-                sheet.text(x + 5, y + height / 2 - (5 if found.memory else 0), found.answers, ink, weight="bold")
+                size_pt = style.SMALL_PT * min(1, (width - 7) / style.text_width_pt(found.answers, weight="bold"))
+                middle = y + height / 2 - (5 if found.memory else 0)
+                sheet.text(x + 5, middle, found.answers, ink, size_pt, weight="bold")
                 sheet.text(x + 5, y + height / 2 + 6, found.memory, ink)
         y = top + len(names_available("engines")) * height + 14
         samples = [

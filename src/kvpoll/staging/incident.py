@@ -368,7 +368,7 @@ class Incident:
         return Answer(rid, request.t, self.now - request.t, told)
 
     def _judge(self, asked: Tokens, got: Tokens) -> str:
-        """An answer differs from a single server's. Rounding does that to about one token in 50,000."""
+        """An answer differs from a single server's. Rounding does that where two tokens nearly tie."""
         model = import_module("kvpoll.staging.servers.model")
         return TIE if model.shortfall(self.pair.model, asked, got) < model.ROUNDING else WRONG
 
