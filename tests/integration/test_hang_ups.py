@@ -12,7 +12,9 @@ from test_endpoint_processes import ALL, Child, published, served, until
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, PrefillEndpoint, Settings
 from kvpoll.spec.protocol import load
 
-QUICK = {"transport": "tcp", "numbers": {"heartbeat_interval_s": 3600, "heartbeat_retry_s": 0.2}}
+NUMBERS = {"heartbeat_interval_s": 3600, "heartbeat_retry_s": 0.2, "heartbeat_max_silent": 2}
+"""Any two misses lose a peer, so a retry that wrongly counts as one is seen."""
+QUICK = {"transport": "tcp", "numbers": NUMBERS}
 
 
 @pytest.fixture
