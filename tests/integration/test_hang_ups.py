@@ -3,14 +3,12 @@
 A plane may miss whose connection a first message came on, so each test starts with a request that only warms it up.
 """
 
-from collections.abc import Iterator
-
 import pytest
 from endpoint_rank import LAYOUT, LIMIT_S
 from test_endpoint_processes import ALL, Child, published, served, until
+from test_endpoint_processes import server as server
 
-from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, PrefillEndpoint, Settings
-from kvpoll.spec.protocol import load
+from kvpoll.runtime import DecodeEndpoint, KVPoll, PrefillEndpoint, Settings
 
 NUMBERS = {"heartbeat_interval_s": 3600, "heartbeat_retry_s": 0.2, "heartbeat_max_silent": 2}
 """Any two misses lose a peer, so a retry that wrongly counts as one is seen."""
@@ -18,42 +16,38 @@ QUICK = {"transport": "tcp", "numbers": NUMBERS}
 
 
 @pytest.fixture
-def server() -> Iterator[BootstrapServer]:
-    with BootstrapServer(load(), load().profile("reference"), port=0) as made:
-        yield made
+def child(request, server):
+    made = Child(request.param, server.address, **QUICK)
+    yield made
+    made.kill()
 
 
-def test_decode_finds_a_killed_prefill(server):
-    child = Child("prefill", server.address, **QUICK)
-    try:
-        with DecodeEndpoint(Settings(LAYOUT, name="D", **QUICK)) as decode:
-            served(child, decode, server, 1)
-            child.ask("admit", 2)
-            transfer = published(decode, server, 2)
-            child.kill()
-            assert transfer.wait(timeout_s=LIMIT_S) == KVPoll.Failed
-            assert transfer.failure.startswith("prefill_lost")
-    finally:
-        child.kill()
+def cause_after_kill(child, transfer):
+    child.kill()
+    assert transfer.wait(timeout_s=LIMIT_S) == KVPoll.Failed
+    return transfer.failure.partition(":")[0]
 
 
-def test_prefill_finds_a_killed_decode(server):
-    child = Child("decode", server.address, **QUICK)
-    try:
-        with PrefillEndpoint(Settings(LAYOUT, bootstrap=server.address, **QUICK)) as prefill:
-            prefill.admit(1).abort()
-            child.ask("admit", 1)
-            child.ask("publish", 1)
-            assert child.ask("end", 1)["free"]
-            transfer = prefill.admit(2)
-            child.ask("admit", 2)
-            child.ask("publish", 2)
-            assert transfer.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput
-            child.kill()
-            assert transfer.wait(timeout_s=LIMIT_S) == KVPoll.Failed
-            assert transfer.failure.startswith("decode_lost")
-    finally:
-        child.kill()
+@pytest.mark.parametrize("child", ["prefill"], indirect=True)
+def test_decode_finds_a_killed_prefill(server, child):
+    with DecodeEndpoint(Settings(LAYOUT, name="D", **QUICK)) as decode:
+        served(child, decode, server, 1)
+        child.ask("admit", 2)
+        assert cause_after_kill(child, published(decode, server, 2)) == "prefill_lost"
+
+
+@pytest.mark.parametrize("child", ["decode"], indirect=True)
+def test_prefill_finds_a_killed_decode(server, child):
+    with PrefillEndpoint(Settings(LAYOUT, bootstrap=server.address, **QUICK)) as prefill:
+        prefill.admit(1).abort()
+        child.ask("admit", 1)
+        child.ask("publish", 1)
+        assert child.ask("end", 1)["free"]
+        transfer = prefill.admit(2)
+        child.ask("admit", 2)
+        child.ask("publish", 2)
+        assert transfer.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput
+        assert cause_after_kill(child, transfer) == "decode_lost"
 
 
 def test_a_live_peer_that_closes_its_connection_is_not_lost(server):
