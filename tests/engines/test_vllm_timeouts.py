@@ -6,6 +6,7 @@ Most tests use the ``fail`` policy: with ``recompute`` a failed transfer gives t
 from __future__ import annotations
 
 import asyncio
+import re
 import signal
 import time
 from collections.abc import AsyncIterator, Iterator
@@ -179,7 +180,8 @@ class TestDefaultTimeouts:
         begun_s = time.monotonic()
         assert isinstance(asyncio.run(ask_decode(pair, asked, late)), str), "decode knows by now that prefill is lost"
         assert time.monotonic() - begun_s < 8
-        assert "topology_refused" in pair.decode.log.read_text(errors="replace")
+        *_, first, second = re.findall(r"its KV did not arrive: (\w+)", pair.decode.log.read_text(errors="replace"))
+        assert first in ("prefill_lost", "topology_refused") and second == "topology_refused"
 
 
 class TestQuarantine:
