@@ -3,8 +3,8 @@
     mkdir /tmp/release && git archive COMMIT | tar -x -C /tmp/release
     PYTHONPATH=/tmp/release/src .venv/bin/python tests/compat/pin.py tests/compat/COMMIT
 
-Programs that already are in COMMIT/programs are kept. Put one there first for each new feature that the README's
-examples do not use. The directory of a pinned release is never edited afterwards.
+Programs that already are in COMMIT/programs are kept. Put one there first for each new feature that the examples
+of the README and of docs/library.md do not use. The directory of a pinned release is never edited afterwards.
 """
 
 from __future__ import annotations
@@ -65,8 +65,9 @@ def blocks(page: Path, language: str) -> list[str]:
 def copy_programs(programs: Path) -> None:
     programs.mkdir(parents=True, exist_ok=True)
     shutil.copytree(SOURCE / "examples", programs, dirs_exist_ok=True)
-    for number, text in enumerate(blocks(SOURCE / "README.md", "python"), 1):
-        (programs / f"readme_{number}.py").write_text(text, encoding="utf-8")
+    for name, page in (("readme", "README.md"), ("library", "docs/library.md")):
+        for number, text in enumerate(blocks(SOURCE / page, "python"), 1):
+            (programs / f"{name}_{number}.py").write_text(text, encoding="utf-8")
 
 
 def write_scenarios() -> list[dict[str, Any]]:
@@ -74,12 +75,14 @@ def write_scenarios() -> list[dict[str, Any]]:
     smallest, every_key = blocks(SOURCE / "docs" / "scenarios.md", "toml")[:2]
     [own_defect] = blocks(SOURCE / "README.md", "toml")
     texts = {"smallest.toml": smallest, "every-key.toml": every_key, "brief.toml": BRIEF}
+    [texts["mechanism.toml"]] = blocks(SOURCE / "docs" / "mechanisms.md", "toml")
     texts["own-defect.toml"] = own_defect.replace("sglang-0.5.23", "after-sglang-24772").replace(
         "\n\n", f"\n{BRIEF}\n", 1
     )
     for name, text in texts.items():
         Path(name).write_text(text, encoding="utf-8")
-    runs = {name: ([f"./{name}"], ["S3"] if name == "own-defect.toml" else []) for name in texts}
+    violated = {"own-defect.toml": ["S3"], "mechanism.toml": ["R1"]}
+    runs = {name: ([f"./{name}"], violated.get(name, [])) for name in texts}
     shrunk = run_json("shrink", "sglang-24772", "--profile", "before-sglang-24772", "--out", "shrunk.toml")[1]
     runs["shrunk.toml"] = (["./shrunk.toml"], [shrunk["invariant"]])
     for name, (invariant, line) in COUNTEREXAMPLES.items():

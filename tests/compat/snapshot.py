@@ -22,7 +22,7 @@ import tomllib
 from collections.abc import Iterator
 from importlib import import_module
 from pathlib import Path
-from typing import Any
+from typing import Any, is_typeddict
 from unittest import mock
 
 import requests
@@ -44,15 +44,17 @@ PUBLIC = {
     "kvpoll.runtime.transports": "NAMES make allocate",
     "kvpoll.runtime.transports.interface": "Caps Copies Death Progress Region Tag Transport TransportError Wake",
     "kvpoll.runtime.transports.shm": "*",
+    "kvpoll.sim": "*",
     "kvpoll.spec.invariants": "*",
     "kvpoll.spec.protocol": "load Profile Protocol",
     "kvpoll.spec.source": "BadInput",
     "kvpoll.spec.trace": "EVENTS Stream decode encode read_header read_trace",
     "kvpoll.spec.vocabulary": "Action Fact Incarnation",
     "kvpoll.statemachine": "*",
-    "kvpoll.statemachine.agreement": "Decision Report decide_bootstrap decide_transfer merge_by_request",
+    "kvpoll.statemachine.agreement": "Decision Report decide_bootstrap decide_transfer free_in_group merge_by_request",
     "kvpoll.statemachine.view": "as_transitions",
     "kvpoll.testing": "*",
+    "kvpoll.testing.strategies": "*",
 }
 """Public names by module; "*" stands for the module's `__all__`."""
 
@@ -61,6 +63,7 @@ INTERNAL = {
     "Transfer": "__init__ give_back move refuse",
     "Protocol": "__init__",
     "Profile": "__init__",
+    **dict.fromkeys(("ExploreResult", "Outcome", "RunResult", "Scenario", "ShrinkResult"), "__init__"),
 }
 """Members without an underscore, and constructors, that only kvpoll itself calls; also in subclasses."""
 
@@ -70,6 +73,13 @@ ATTRIBUTES = {
     "transfer": "endpoint on_pages_free on_poll pair rid",
     "prefill transfer": "wanted",
     "server": "address epoch host port",
+    "run": "outcome",
+    "outcome": "causes requests succeeded ttft_s unfired",
+    "violation": "invariant name node sentence t text times",
+    "explore": "counterexamples",
+    "counterexample": "steps violation",
+    "shrink": "after before",
+    "size": "requests",
 }
 """Documented attributes that only instances have."""
 
@@ -78,14 +88,17 @@ CAUSES = """
     connection_refused declined decode_lost dp_conflict endpoint_closed endpoint_draining engine_crashed illegal_fact
     internal_error layout_mismatch never_opened not_computed page_count_mismatch page_in_use prefill_lost
     prompt_too_long room_in_use room_lost too_many_rooms transfer_error transfer_timeout
-    waiting_timeout
+    waiting_timeout epoch_conflict memory_quarantined recompute_failed request_timeout wrong_secret wrong_version
 """
 """Failure causes: the part of `transfer.failure` before the first colon.
 
 Those that the code assembles, such as topology_mismatch, are only checked by provoking them.
 """
 
-SUBCOMMANDS = "bench demo doctor explore list replay reproduce run serve shrink up validate"
+SUBCOMMANDS = """
+    bench demo doctor explore list replay reproduce run serve shrink up validate view
+    campaign check convert diagram matrix mutants report
+"""
 
 TUNABLE = {"--states", "--memory"}
 """Flags whose default is a resource limit, which may change."""
@@ -100,6 +113,7 @@ COMMANDS = {
     "explore": "explore one-room-small --profile before-sglang-24772 --states 1000",
     "shrink": "shrink sglang-24772 --profile before-sglang-24772",
     "doctor": "doctor",
+    "view": "view trace.jsonl --out trace.html",
 }
 """Commands whose `--json` output is described. They run in this order, in one directory."""
 
@@ -129,12 +143,37 @@ def trace_events() -> Json:
     return {name: describe(event) for name, event in import_module("kvpoll.spec.trace").EVENTS.items()}
 
 
+def results() -> Json:
+    """The attributes of what `kvpoll.sim` returns."""
+    from kvpoll import sim
+
+    run = sim.run("sglang-24772", profile="before-sglang-24772")
+    explored, shrunk = sim.explore("one-room-small", profile="before-sglang-24772", states=1000), sim.shrink(run)
+    found = {
+        "run": run, "outcome": run.outcome, "violation": run.violations[0], "explore": explored,
+        "counterexample": explored.counterexamples[0], "shrink": shrunk, "size": shrunk.after,
+    }  # fmt: skip
+    return {kind: _attributes(instance, kind) for kind, instance in found.items()}
+
+
+def pytest_settings() -> Json:
+    """The ini keys and flags of the pytest plugin, with their types and defaults."""
+    parser = mock.Mock()
+    import_module("kvpoll.testing.plugin").pytest_addoption(parser)
+    return {
+        call.args[0]: {"type": str(call.kwargs["type"]), "default": call.kwargs.get("default")}
+        for call in parser.addini.call_args_list + parser.addoption.call_args_list
+    }
+
+
 def describe(thing: Any) -> Json:
     """The parameters of a function, or the members of a class; of anything else only its existence."""
     if not inspect.isclass(thing):
         return {"parameters": parameters(thing)} if inspect.isroutine(thing) and callable(thing) else {}
     if issubclass(thing, enum.Enum):
         return {"values": {member.name: member.value for member in thing}}
+    if is_typeddict(thing):
+        return {"keys": sorted(thing.__annotations__)}
     if issubclass(thing, BaseException):
         return {"bases": [base.__name__ for base in thing.__mro__[1:]]}
     ours = [base for base in thing.__mro__ if base.__module__.startswith("kvpoll")]
@@ -236,6 +275,23 @@ def names() -> Json:
     }
 
 
+def scenario_keys() -> Json:
+    """The keys that each table of a scenario file accepts, as the loader checks them for the bundled scenarios."""
+    from kvpoll import sim
+    from kvpoll.sim.scenario import WORKLOADS
+    from kvpoll.spec.protocol import load
+    from kvpoll.spec.source import Source
+
+    protocol, tables = load(), {f"workload {kind}": set(keys) for kind, keys in WORKLOADS.items()}
+    with mock.patch.object(Source, "require_forms", autospec=True, side_effect=Source.require_forms) as checked:
+        for path in sorted(Path(sim.__path__[0], "scenarios").rglob("*.toml")):
+            sim.load_scenario(path, protocol)
+    for _, place, _, forms, *_ in (call.args for call in checked.call_args_list):
+        table = ".".join(part for part in place if isinstance(part, str))
+        tables.setdefault(re.sub(r"^defect\.[^.]+", "defect", table) or "top level", set()).update(forms)
+    return {table: sorted(keys) for table, keys in sorted(tables.items())}
+
+
 # --- engines, transports and packaging ------------------------------------------------------------
 
 
@@ -334,7 +390,7 @@ def endpoints() -> Json:
         source.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S)
         source.send([0], last=True)
         assert target.wait(timeout_s=LIMIT_S) == KVPoll.Success, target.failure
-        found: Json = {"server": _attributes(server, "server")}
+        found: Json = {"server": _attributes(server, "server"), "metrics_port": _admin_routes(decode)}
         for side, endpoint, transfer in (("prefill", prefill, source), ("decode", decode, target)):
             found[side] = {
                 "attributes": _attributes(endpoint, "endpoint") + _attributes(endpoint.metrics, "metrics"),
@@ -342,6 +398,21 @@ def endpoints() -> Json:
                 "health": sorted(_paths(endpoint.health())),
                 "metrics": _metrics(endpoint.metrics.text().decode()),
             }
+    return found
+
+
+def _admin_routes(endpoint: Any) -> Json:
+    """What the option `metrics_port` serves. No page waits for the peer that is declared dead, hence its 404."""
+    from kvpoll.runtime.admin import Admin
+
+    found, bodies = {}, {"GET /metrics": None, "GET /health": None, "POST /declare_dead": {"engine": "e", "epoch": 1}}
+    with contextlib.closing(Admin([endpoint], "t", 0)) as admin, requests.Session() as http:
+        http.trust_env, http.headers["Authorization"] = False, "Bearer t"
+        for route, body in bodies.items():
+            method, path = route.split()
+            answer = http.request(method, f"http://127.0.0.1:{admin.port}{path}", json=body, timeout=LIMIT_S)
+            is_json = "json" in answer.headers["Content-Type"]
+            found[route] = {"status": answer.status_code, "keys": sorted(answer.json()) if is_json else []}
     return found
 
 
@@ -361,8 +432,11 @@ def _metrics(text: str) -> Json:
 
 PARTS = {
     part.__name__: part
-    for part in (python_api, trace_events, flags, json_keys, names, integration, failure_causes, http_routes, endpoints)
-}
+    for part in (
+        python_api, trace_events, results, pytest_settings, flags, json_keys, names, scenario_keys, integration,
+        failure_causes, http_routes, endpoints,
+    )
+}  # fmt: skip
 
 
 # --- comparison -----------------------------------------------------------------------------------

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -36,6 +37,9 @@ PRINTS = {
     ],
 }
 PRINTS |= {name.replace("fe572e7", "324105f"): lines for name, lines in PRINTS.items()}
+PRINTS["64d13b9/programs/toy_engine.py"] = [
+    line for line in PRINTS["fe572e7/programs/toy_engine.py"] if "104" not in line
+]
 
 
 def name_of(path: Path) -> str:
@@ -60,8 +64,13 @@ def test_a_released_program_runs(program: Path, tmp_path: Path) -> None:
     with BootstrapServer(load(), load().profile("reference"), port=0) as server:
         # The README assumes `kvpoll serve` on its default port, which a test must not take.
         copy.write_text(text.replace(README_ADDRESS, server.address), encoding="utf-8")
-        printed = python(copy, cwd=tmp_path)
+        printed = python(*["-m", "pytest"] * ("\ndef test_" in text), copy, cwd=tmp_path)
     assert [line for line in PRINTS.get(name_of(program), []) if line not in printed] == []
+
+
+@pytest.mark.parametrize("project", sorted(HERE.glob("*/programs/pytest_project")), ids=name_of)
+def test_a_project_that_uses_the_pytest_plugin_passes(project: Path, tmp_path: Path) -> None:
+    assert "2 passed" in python("-m", "pytest", cwd=shutil.copytree(project, tmp_path / "project"))
 
 
 @pytest.mark.slow
