@@ -44,6 +44,7 @@ from operator import index
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from kvpoll.runtime import health
 from kvpoll.runtime.addresses import is_loopback, parse_address
 from kvpoll.runtime.bootstrap.client import BootstrapClient, ask, checked_address
 from kvpoll.runtime.bootstrap.rows import Coordinate, RankInfo, Topology
@@ -58,7 +59,7 @@ from kvpoll.runtime.pools.aux_row import read_row
 from kvpoll.runtime.pools.layout import Layout, mismatch
 from kvpoll.runtime.settings import Settings, check, resolved
 from kvpoll.runtime.trace_file import TraceFile, began, unwritten
-from kvpoll.runtime.transfer import DecodeTransfer, KVPoll, PrefillTransfer, Transfer, TransferError
+from kvpoll.runtime.transfer import OTHER_PROMPT, DecodeTransfer, KVPoll, PrefillTransfer, Transfer, TransferError
 from kvpoll.runtime.transports import listens
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
@@ -90,6 +91,9 @@ NAME_CHARS: Final = 96
 """The longest name of a prefill engine, which leaves room for the indices of its ranks."""
 
 ATTEMPT_MAX: Final = 2**31 - 1
+
+PROGRESS_REPORTS: Final = 100
+"""``progressed`` wakes the endpoint's thread at most this often per ``engine_stall_s``."""
 
 T = TypeVar("T", bound=Transfer)
 POLLS: Final = {poll.name: poll for poll in KVPoll}
@@ -132,6 +136,7 @@ class Endpoint(ABC):
         self._counting = threading.RLock()
         self._process = os.getpid()
         self._has_ended = False
+        self._progress_due_s = 0.0
         self._closing = threading.Lock()  # taken once, and never waited for: a signal handler may be who closes
         self._trace: TraceFile | None = None
         self._metrics_closes: list[Callable[[], None]] = []
@@ -238,6 +243,7 @@ class Endpoint(ABC):
             finally:
                 if transfer.poll() not in (KVPoll.Failed, KVPoll.Success):
                     transfer.move(KVPoll.Failed, "internal_error")
+                    self.note_failure("internal_error", transfer.pair, transfer.rid)
                 # What was given and never came as far as the rank.
                 self._give_back(transfer.pair, transfer.pages_held() - len(self.rank.held.get(transfer.pair, ())))
             raise
@@ -270,32 +276,25 @@ class Endpoint(ABC):
         with self._counting:
             return self.rank.pair_of(_whole(room), None if attempt is None else _whole(attempt))
 
-    def health(self) -> dict[str, Any]:
-        """Can a request finish here? ``ok`` is the answer, the rest says why. Any thread.
+    def progressed(self) -> None:
+        """Report that the engine's scheduler has taken a step, and is not paused. Cheap enough for every step.
 
-        state: of the registration ("registered", "registering", "exhausted"), "serving", "draining", or "closed".
-        transfers, quarantined_pages, waiting_writes (for an aux row): counts. defects: the first errors inside the
-        endpoint; each cost one request. used_up: "aux_rows"; "quarantine" if all aux rows or all pages wait for proof
-        that a write has ended; and limits at which messages were dropped just now (metric ``kvpoll_messages_dropped``).
-        With "too_many_peers" there are no files left for another peer (``ulimit -n``). waiting_for: the engines and
-        epochs for which pages are quarantined, as ``declare_dead`` takes them, and how many.
+        Once an engine has called this, its requests are renewed only for ``engine_stall_s`` after the latest call.
         """
-        rank, waiting = self.rank, self.waiting_for_rows()
-        is_blocked = self.host.writes.is_blocked or (isinstance(rank, Receiver) and rank.is_starved)
-        used_up = self._plane.used_up + ["aux_rows"] * bool(waiting) + ["quarantine"] * is_blocked
-        state = rank.registrar.state.lower() if isinstance(rank, Sender) else "serving"
-        state = "closed" if not self._thread.is_alive() else "draining" if self.is_draining else state
-        is_able = rank.can_serve() and not is_blocked and "too_many_peers" not in used_up
-        return {
-            "ok": is_able and state not in ("closed", "draining"),
-            "state": state, "used_up": used_up, "transfers": len(self.transfers),
-            "quarantined_pages": rank.quarantined_pages(), "defects": list(self.host.loop.failed),
-            "waiting_writes": waiting,
-            "waiting_for": [
-                {"engine": engine, "epoch": epoch, "pages": pages}
-                for (engine, epoch), pages in sorted(rank.quarantined_by_peer().items())
-            ],
-        }  # fmt: skip
+        now_s = time.monotonic()
+        if now_s >= self._progress_due_s:
+            self._progress_due_s = now_s + self.profile.number("engine_stall_s") / PROGRESS_REPORTS
+            self.do(self.rank.progressed)
+
+    def note_failure(self, cause: str, pair: Pair | None = None, rid: str | None = None) -> None:
+        """Log and count a request that has failed without a transfer, such as one that the engine cannot admit."""
+        self.log("failed", pair, rid=rid, cause=cause)
+        self.do(self.metrics.count_failure, cause, False)
+
+    def health(self) -> dict[str, Any]:
+        """Whether a request can finish here (``ok``), and why. Any thread. ``runtime.health`` describes the keys."""
+        state = "closed" if not self._thread.is_alive() else "draining" if self.is_draining else None
+        return health.report(self.host, state, len(self.transfers), self.waiting_for_rows())
 
     def waiting_for_rows(self) -> int:
         """How many transfers wait for an aux row of this rank. Any thread."""
@@ -421,6 +420,9 @@ class Endpoint(ABC):
         transfer = self.transfers.get(pair) if found is not None else None  # nobody polls Announced or Retired
         if transfer is None or found is None or found is transfer.poll():  # that a room was opened is no news
             return
+        if found is KVPoll.Success and isinstance(transfer, DecodeTransfer) and not transfer.has_expected_payload():
+            transfer.abort(OTHER_PROMPT)
+            found, cause = KVPoll.Failed, OTHER_PROMPT
         if cause == "endpoint_draining" and self.is_closed:  # it was admitted just as ``close`` began
             cause = "endpoint_closed"
         cause = self._prepare(transfer, found, cause)

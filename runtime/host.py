@@ -161,6 +161,7 @@ class Host:
         self._server_watches: dict[str, ServerWatch] = {}
         self._plans: dict[str, Plan] = {}
         self._asking: dict[tuple[str, int], None] = {}  # the prefill instances that can ask for grants
+        self._releases: dict[tuple[str, int], str] = {}  # the kvpoll release of each process that has sent Hello
         self._ended: dict[tuple[str, int], float] = {}
         self._unsent: set[PeerInstance] = set()  # to whom something was dropped; without a channel no gap tells of it
         self._heartbeats = Heartbeats(profile.number("heartbeat_interval_s"), loop.now, self._ping, self._missed)
@@ -332,6 +333,9 @@ class Host:
             if type(hint) is wire.Probe:
                 self._probes.answer(envelope, hint)
                 return
+            if type(hint) is wire.Hello:
+                _keep(self._releases, (envelope.node, envelope.epoch), hint.release)
+                return
             message = hint
         kind, peers, epoch = type(message), self.rank.peers, envelope.epoch
         if kind is wire.AskingMetadata:
@@ -401,8 +405,15 @@ class Host:
             self.after(max(0.0, due - self.now), self._tick)
 
     def watch_peer(self, node: str, peer: PeerInstance) -> None:
-        """Start to send heartbeats to a peer."""
+        """Start to send heartbeats to a peer, and report this rank's release to it."""
         self._heartbeats.watch(peer)
+        if peer.problem is None:
+            self.plane.send(peer.address, peer.own_name, None, wire.HELLO)
+
+    def peer_releases(self) -> dict[str, str | None]:
+        """The kvpoll release of each watched peer, or None if it has reported none. Any thread."""
+        peers = [peer for instances in list(self.rank.peers.watched.values()) for peer in list(instances.values())]
+        return {peer.name: self._releases.get((peer.own_name, peer.epoch)) for peer in peers}
 
     def unwatch_peer(self, node: str, peer: PeerInstance) -> None:
         """Release what a peer costs. The writes to one that has ended are over, whatever the transport says."""

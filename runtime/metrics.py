@@ -22,7 +22,7 @@ from prometheus_client.registry import Collector
 
 from kvpoll.runtime.forks import keep_port_from_children
 from kvpoll.runtime.host import Host
-from kvpoll.runtime.transfer import KVPoll, Owner, Transfer
+from kvpoll.runtime.transfer import OTHER_PROMPT, KVPoll, Owner, Transfer
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import Violated
 from kvpoll.statemachine.ranks.receiver import DECLINED
@@ -32,6 +32,11 @@ MILLISECONDS: Final = (1, 2, 5, 10, 25, 50, 100, 250, 500, 1000, 2500, 5000, 30_
 
 CAUSES_MAX: Final = 64
 """Different causes that are counted by name; the rest is "other", since an engine may give any text as its cause."""
+
+OWN_CAUSES: Final = frozenset({
+    DECLINED, OTHER_PROMPT.partition(":")[0], "client_left", "internal_error", "not_computed", "recompute_failed",
+})  # fmt: skip
+"""Causes that kvpoll and its adapters give to ``abort``. Any other text of an engine is counted as "aborted"."""
 
 LATENCIES_MAX: Final = 4096
 PORT_MAX: Final = 65_535
@@ -146,19 +151,19 @@ class EndpointMetrics(Collector):
             self.latencies_ms.append(took_ms)
             self._outcomes["ok"] += 1
         elif poll is KVPoll.Failed:
-            if cause != DECLINED:
-                self._transfer_failed += transfer.was_exposed
-                self._bootstrap_failed += not transfer.was_exposed
-            self._outcomes[self._label(transfer, cause)] += 1
+            first = (cause or "failed").partition(":")[0]
+            is_engines = first == (transfer.given_up_as or "").partition(":")[0] and first not in OWN_CAUSES
+            self.count_failure("aborted" if is_engines else first, transfer.was_exposed)
 
-    def _label(self, transfer: Transfer, cause: str | None) -> str:
-        """The cause as a label, of which there must be few."""
-        first = (cause or "failed").partition(":")[0]
-        if first == (transfer.given_up_as or "").partition(":")[0]:
-            return "aborted"
+    def count_failure(self, cause: str, was_exposed: bool) -> None:
+        """Count a failed request under its cause. was_exposed: it had pages. From the endpoint's thread."""
+        label = cause.partition(":")[0]
+        if label != DECLINED:
+            self._transfer_failed += was_exposed
+            self._bootstrap_failed += not was_exposed
         if len(self._causes) < CAUSES_MAX:
-            self._causes.add(first)
-        return first if first in self._causes else "other"
+            self._causes.add(label)
+        self._outcomes[label if label in self._causes else "other"] += 1
 
     def text(self) -> bytes:
         """Everything, in Prometheus' text format."""

@@ -7,7 +7,7 @@ from typing import Final
 
 import numpy as np
 
-from kvpoll.runtime.control.messages import Envelope, Probe, ProbeResult, as_command, shortened
+from kvpoll.runtime.control.messages import HELLO, Envelope, Probe, ProbeResult, as_command, shortened
 from kvpoll.runtime.loop import Loop
 from kvpoll.runtime.memory import PROBE
 from kvpoll.runtime.transports.interface import Copies, Tag, Transport, TransportError
@@ -31,6 +31,7 @@ class Probes:
     def answer(self, asker: Envelope, probe: Probe) -> None:
         """Start the write, or answer at once."""
         if not probe.descriptor:
+            self._loop.plane.send(asker.endpoint, asker.node, asker.epoch, HELLO)
             self._reply(asker, None)
         elif self._probe_at is None:
             self._reply(asker, "this rank's transport has no test pattern to write")

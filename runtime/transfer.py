@@ -19,7 +19,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from enum import IntEnum
 from operator import index
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 from kvpoll.runtime.pools import aux_row
 from kvpoll.runtime.pools.pool import KVPool
@@ -30,6 +30,12 @@ from kvpoll.statemachine.ranks.receiver import Receiver
 from kvpoll.statemachine.ranks.sender import Sender
 
 _log = logging.getLogger("kvpoll.runtime")
+
+OTHER_PROMPT: Final = (
+    "prefill has computed another prompt: two requests had one room, its answers were mixed up, "
+    "or the LoRA adapter or images differ"
+)
+"""The failure of a transfer whose payload is not the one that ``publish`` expected."""
 
 
 class KVPoll(IntEnum):
@@ -60,6 +66,7 @@ class Owner(Protocol):
     def contained(self, transfer: Transfer, function: Callable[..., Any], arguments: tuple[Any, ...]) -> None: ...
     def refuse_own_thread(self, what: str) -> None: ...
     def finish(self, pair: tuple[int, int]) -> None: ...
+    def note_failure(self, cause: str, pair: tuple[int, int] | None = None, rid: str | None = None) -> None: ...
 
 
 class Transfer:
@@ -241,8 +248,9 @@ class Transfer:
         """It could not even begin; nobody else knows it. The callback is called where there is a thread for it."""
         self._is_released = self._was_refused = self.is_finished = True
         self._cause, self._poll = cause, KVPoll.Failed
-        if self.on_poll is not None:
-            with contextlib.suppress(TransferError):
+        with contextlib.suppress(TransferError):
+            self.endpoint.note_failure(cause, self.pair, self.rid)
+            if self.on_poll is not None:
                 self.endpoint.do(self._tell, self.on_poll, self, KVPoll.Failed)
 
     def give_back(self, count: int) -> None:
@@ -343,13 +351,16 @@ class DecodeTransfer(Transfer):
     _rank: Receiver
     _is_published = False
     _is_committed = False
+    _expected = b""
 
-    def publish(self, pages: Sequence[int], row: int | None = None) -> bool:
+    def publish(self, pages: Sequence[int], row: int | None = None, *, expect: bytes = b"") -> bool:
         """Tell prefill where to write: once, when WaitingForInput.
 
         pages: page numbers of this rank's pool, in prompt order, for the whole of what prefill is to send. They belong
         to the transfer until ``pages_free``, and to no other: one that is given a page that is still held fails
         ("page_in_use"). Returns False, and takes nothing, when the transfer has failed.
+        expect: how prefill's payload must begin, such as a digest of the prompt. Otherwise the transfer fails
+        ("prefill has computed another prompt") instead of succeeding.
         row: has no effect; the endpoint allocates the aux row, which the engine did in release 324105f.
 
         Raises TransferError: before WaitingForInput, a second time, after release; no pages; a page twice, or outside
@@ -366,7 +377,7 @@ class DecodeTransfer(Transfer):
                 raise TransferError(f"publish: {self.rid} was published already; prefill may be writing to its pages")
             if not self._may_give("publish", given):
                 return False
-            self._is_published = True
+            self._is_published, self._expected = True, bytes(expect)
             self._give(given)
         self._order(self._rank.publish, self.pair, given)
         return True
@@ -396,7 +407,15 @@ class DecodeTransfer(Transfer):
         """What prefill said with its last pages, from Success until ``release``; None when the row is not this
         request's (S5), and where the layout has none.
         """
-        rows = self._rank.aux.held.get(self.pair) if self._poll == KVPoll.Success else None
+        return self._read_row() if self._poll == KVPoll.Success else None
+
+    def has_expected_payload(self) -> bool:
+        """Does prefill's payload begin as ``publish`` expected? Called by the endpoint when all bytes have arrived."""
+        row = self._read_row() if self._expected else None
+        return (b"" if row is None else row.payload).startswith(self._expected)
+
+    def _read_row(self) -> aux_row.AuxRow | None:
+        rows = self._rank.aux.held.get(self.pair)
         found = aux_row.unpack(self.endpoint.pool.get_row(rows[0])) if rows else None
         return found if found is not None and found.pair == self.pair else None
 

@@ -26,6 +26,7 @@ from typing import Annotated, Any, Final, Literal, get_args
 import msgspec
 from msgspec import Meta
 
+from kvpoll.spec import RELEASE
 from kvpoll.spec.vocabulary import Incarnation
 
 VERSION: Final = 5
@@ -221,7 +222,13 @@ class ProbeResult(_Array, frozen=True):
     problem: Cause = None
 
 
-Hint = KeepAlive | KeepAliveAck | Leaving | WriteRequest | WriteGrant | Closed | Probe | ProbeResult
+class Hello(_Array, frozen=True):
+    """Hint, to a new peer and to ``kvpoll doctor``: the sender's kvpoll release. Releases before 0.2.0 send none."""
+
+    release: Name
+
+
+Hint = KeepAlive | KeepAliveAck | Leaving | WriteRequest | WriteGrant | Closed | Probe | ProbeResult | Hello
 Message = Metadata | AskingMetadata | Abort | Status | AbortAck | Ping | Pong | Goodbye | Command | Reply | Missed
 
 _encode: Final = msgspec.msgpack.Encoder().encode
@@ -258,6 +265,9 @@ _HINTS: Final = {kind.__name__: msgspec.msgpack.Decoder(kind).decode for kind in
 def as_command(hint: Hint) -> Command:
     """Wrap a hint for sending."""
     return Command(type(hint).__name__, _encode(hint))
+
+
+HELLO: Final = as_command(Hello(RELEASE))
 
 
 def hint_in(command: Command) -> Any:

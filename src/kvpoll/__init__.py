@@ -9,7 +9,9 @@ import sys
 from importlib.machinery import ModuleSpec
 from typing import Any
 
-__version__ = "0.1.0"
+from kvpoll.spec import RELEASE
+
+__version__ = RELEASE
 
 
 class _MovedModules:

@@ -85,6 +85,7 @@ class Rank(ABC):
         self.stopped = self.is_draining = False
         shortest_s = min(profile.number(f"{name}_timeout_s") for name in ("bootstrap", "admission", "waiting"))
         self._renewal_s = shortest_s / RENEWALS_PER_TIMEOUT if renews_deadlines(profile) else 0.0
+        self._progressed_s: float | None = None
         self._parked: dict[int, list[Entry]] = {}
         self._rooms_by_peer: dict[str, dict[int, None]] = {}
 
@@ -152,6 +153,10 @@ class Rank(ABC):
         if entry.rejected is None and not entry.is_committed:
             self.deliver("Cleared", entry.incarnation)
 
+    def progressed(self) -> None:
+        """The engine's scheduler has taken a step. From the first call on, renewals depend on it (``is_stalled``)."""
+        self._progressed_s = self.timers.clock_s()
+
     def drain(self) -> None:
         """Reject new requests, and let those that were admitted finish (``is_drained``)."""
         self.is_draining = True
@@ -172,6 +177,14 @@ class Rank(ABC):
     def is_quiet(self) -> bool:
         """Is no write of this rank outstanding?"""
         return True
+
+    @property
+    def is_stalled(self) -> bool:
+        """Is the engine paused or hung? Its rank then neither sends nor answers keep-alives, so that its requests
+        time out and the other side gets its memory back.
+        """
+        since_s = self._progressed_s
+        return since_s is not None and self.timers.clock_s() - since_s > self.host.profile.number("engine_stall_s")
 
     @property
     def is_drained(self) -> bool:
@@ -334,8 +347,13 @@ class Rank(ABC):
             self.host.mark(self.node, "deadline_renewed")
 
     def _deadline(self, incarnation: Incarnation, name: str) -> None:
-        self.host.mark(self.node, f"deadline_{name}")
+        self._note_deadline(incarnation, name)
         self.deliver("DeadlineReached", incarnation, name)
+
+    def _note_deadline(self, incarnation: Incarnation, name: str) -> None:
+        self.host.mark(self.node, f"deadline_{name}")
+        if self.is_stalled and incarnation.pair in self.entries:
+            self.host.explain(incarnation, f"the scheduler of {self.node} is paused or hung")
 
     def _renew(self) -> bool:
         """Keep long requests alive, and fail those past the overall limit. Returns whether any request is live."""

@@ -190,9 +190,11 @@ class Receiver(Rank):
         self.rerouted(node)
 
     def keep_alive(self, entry: Entry) -> None:
-        """Ask the prefill ranks whether they still hold a request, unless it waits for memory that is quarantined."""
+        """Ask the prefill ranks whether they still hold a request, unless this engine cannot go on with it."""
+        if self.is_stalled or (self.is_starved and not entry.pages):
+            return
         own = entry.incarnation
-        for each in self.routes.get(self.key(own), ()) if entry.pages or not self.is_starved else ():
+        for each in self.routes.get(self.key(own), ()):
             self.host.send(self.node, each.node, "KeepAlive", own._replace(epoch=each.epoch), self.node, own)
 
     # -- actions
@@ -310,7 +312,7 @@ class Receiver(Rank):
         entry = self.entries.get(incarnation.pair)
         if name == "waiting" and entry is not None:  # the route may lead to a predecessor that is still running
             self.finder.drop(entry.engine)
-        self.host.mark(self.node, f"deadline_{name}")
+        self._note_deadline(incarnation, name)
         self.deliver("DeadlineReached", incarnation, name, name)
         if name == "drain" and self.generations is not None:
             self._reclaim()

@@ -276,7 +276,7 @@ class Sender(Rank):
     def receive_keep_alive(self, told: Incarnation, node: str, theirs: Incarnation) -> None:
         """A decode rank still holds a request. This creates no room, and does not decide which attempt is meant."""
         room = self.rooms.get(told.room)
-        if room is not None and self._renewal_s:
+        if room is not None and self._renewal_s and not self.is_stalled:
             own = self.uses.presumed(room, told, use_of(node, theirs))
             if own == room.incarnation:
                 self.peers.meet(node, Listing(theirs.epoch))
@@ -341,7 +341,7 @@ class Sender(Rank):
         own = entry.incarnation
         destinations = sum(bool(each.pages) for each in self.destinations.get(self.key(own), {}).values())
         completed = entry.chunks * destinations - self.rooms[own.room].local.outstanding
-        if entry.is_computing or completed > entry.progress:
+        if (entry.is_computing and not self.is_stalled) or completed > entry.progress:
             entry.progress = completed
             self.deliver("ProgressMade", own)
 

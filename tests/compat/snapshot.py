@@ -60,7 +60,7 @@ PUBLIC = {
 
 INTERNAL = {
     "Endpoint": "contained do dp_attention freed over pace polled refuse_own_thread report_health side",
-    "Transfer": "__init__ give_back move refuse",
+    "Transfer": "__init__ give_back has_expected_payload move refuse",
     "Protocol": "__init__",
     "Profile": "__init__",
     **dict.fromkeys(("ExploreResult", "Outcome", "RunResult", "Scenario", "ShrinkResult"), "__init__"),

@@ -77,3 +77,28 @@ def test_the_overall_limit_ends_a_request_that_is_kept_alive():
         assert target.wait(timeout_s=LIMIT_S) == source.wait(timeout_s=LIMIT_S) == KVPoll.Failed
         assert target.failure == source.failure == "request_timeout: not finished after 5 s"
         over(source, target)
+
+
+@pytest.mark.parametrize("paused", ["prefill", "decode", "neither"])
+def test_a_request_is_renewed_only_while_both_schedulers_take_steps(paused):
+    with Stage(numbers=SHORT | {"engine_stall_s": TIMEOUT_S}) as stage:
+        sides = {"prefill": stage.prefill, "decode": stage.decode}
+        for endpoint in sides.values():
+            endpoint.progressed()
+        source, target = stage.admit()  # it waits in decode's queue
+        end_s, seen_stalled = time.monotonic() + 4 * TIMEOUT_S, set()
+        while time.monotonic() < end_s:
+            for name, endpoint in sides.items():
+                if name != paused:
+                    endpoint.progressed()
+                if (health := endpoint.health())["stalled"] and not health["ok"]:
+                    seen_stalled.add(name)
+            time.sleep(0.05)
+        assert seen_stalled == {paused} - {"neither"}
+        assert (source.poll() == KVPoll.Failed) == (target.poll() == KVPoll.Failed) == (paused != "neither")
+        if paused == "decode":
+            assert "the scheduler of D is paused or hung" in target.failure
+        over(source, target)
+        for endpoint in sides.values():
+            endpoint.progressed()
+        stage.served()

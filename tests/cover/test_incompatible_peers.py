@@ -4,6 +4,7 @@ import json
 
 from endpoint_stage import LIMIT_S, SOON, Stage
 
+import kvpoll
 from kvpoll.cli import main
 from kvpoll.runtime import KVPoll, endpoint
 from kvpoll.runtime.control.messages import VERSION
@@ -47,3 +48,12 @@ def test_another_wire_version(capsys, monkeypatch):
         assert transfer.wait(timeout_s=LIMIT_S) is KVPoll.Failed
         told = f"{stage.address} has wire version {VERSION + 1}, this process version {VERSION}; run the same kvpoll on both sides"
         assert transfer.failure == f"wrong_version: {told}" and doctor(capsys, stage) == ("wire version", told)
+
+
+def test_both_sides_report_their_own_and_each_others_release():
+    with Stage() as stage:
+        stage.served()
+        prefill, decode = stage.prefill.health(), stage.decode.health()
+        assert prefill["version"] == decode["version"] == kvpoll.__version__ == "0.2.0"
+        assert prefill["peer_versions"] == {"D": "0.2.0"}
+        assert decode["peer_versions"] == {stage.address: "0.2.0"}

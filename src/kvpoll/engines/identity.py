@@ -30,10 +30,6 @@ MATH_KEY: Final = re.compile(r"window|layer_types|chunk_size|_eps|scal|multiplie
 """The keys of a Hugging Face configuration that change the KV cache, but neither its shape nor the weights."""
 
 DIGEST_BYTES: Final = 32
-OTHER_PROMPT: Final = (
-    "prefill has computed another prompt: two requests had one room, its answers were mixed up, "
-    "or the LoRA adapter or images differ"
-)
 
 Traits = tuple[tuple[str, str], ...]
 
@@ -109,12 +105,6 @@ def digest(prompt: Iterable[int] | None, more: Iterable[str | bytes] = ()) -> by
     for each in more:
         found.update(hashlib.sha256(each.encode() if isinstance(each, str) else each).digest())
     return found.digest()
-
-
-def told(transfer: Any, prompt: bytes) -> bytes | None:
-    """The rest of prefill's payload, if it starts with this prompt's digest; else None."""
-    said = transfer.aux()
-    return said.payload[DIGEST_BYTES:] if said is not None and said.payload[:DIGEST_BYTES] == prompt else None
 
 
 def _samples(path: str, revision: str | None = None, cache: str | None = None) -> list[_Sample]:

@@ -15,14 +15,14 @@ from kvpoll.engines import identity, sglang_hooks
 from kvpoll.engines.sglang_caches import state_pages
 from kvpoll.engines.sglang_stages import Verdict
 from kvpoll.runtime import KVPoll
-from kvpoll.runtime.transfer import numbers
+from kvpoll.runtime.transfer import OTHER_PROMPT, numbers
 
 logger = logging.getLogger(__name__)
 
 ELSEWHERE: Final = "failed on another pipeline stage, whose log has the cause"
 SAME_ROOM: Final = ": another request has it; give each request a bootstrap_room of its own"
 
-CLIENT_ERRORS: Final = ("room_in_use", "bad_room", "bad_address", "dp_conflict", identity.OTHER_PROMPT)
+CLIENT_ERRORS: Final = ("room_in_use", "bad_room", "bad_address", "dp_conflict", OTHER_PROMPT)
 """Causes that lie in the request. They get HTTP 400, which a router neither retries nor holds against the server."""
 
 
@@ -201,8 +201,11 @@ class Receiver(Transfer, BaseKVReceiver):
     ) -> None:  # fmt: skip
         """There is room for the pages that decode has not in its cache, int32 [pages]."""
         self.row, self.was_given_pages = aux_index, True
-        layout = self.kv_mgr.endpoint.settings.layout
-        self.contained(lambda: self.transfer.publish([*numbers(kv_indices), *state_pages(layout, state_indices)]))
+        self.contained(partial(self._publish, kv_indices, state_indices))
+
+    def _publish(self, kv_indices: Any, state_indices: Any) -> None:
+        states = state_pages(self.kv_mgr.endpoint.settings.layout, state_indices)
+        self.transfer.publish([*numbers(kv_indices), *states], expect=self.prompt)
 
     def recompute_failed(self, problem: str) -> None:
         """Give the request up, unless the scheduler has been told that its KV is here. From any thread."""
@@ -219,9 +222,5 @@ class Receiver(Transfer, BaseKVReceiver):
         return poll
 
     def _tell(self) -> None:
-        said = identity.told(self.transfer, self.prompt)
-        if said is None:
-            self.give_up(identity.OTHER_PROMPT)
-            return
-        self.kv_mgr.rows.write(self.row, said)
+        self.kv_mgr.rows.write(self.row, self.transfer.aux().payload[identity.DIGEST_BYTES :])
         self.transfer.commit()

@@ -9,7 +9,6 @@ from typing import Any, Final
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorMetadata, KVConnectorWorkerMetadata
 from vllm.logger import init_logger
 
-from kvpoll.engines import identity
 from kvpoll.engines.vllm_caches import Block, Caches
 from kvpoll.runtime import DecodeEndpoint, KVPoll, PrefillEndpoint, Settings
 from kvpoll.statemachine.ranks.receiver import DECLINED
@@ -174,7 +173,7 @@ class DecodeWorker(Worker):
 
     def _publish(self, transfer: Any) -> None:
         if transfer.poll() == KVPoll.WaitingForInput and (pages := self.unpublished.pop(transfer.rid, None)):
-            transfer.publish(pages)
+            transfer.publish(pages, expect=self.loads[transfer.rid][1])
 
     def finished(self, ended: set[str]) -> set[str]:
         for rid in ended & self.loads.keys():
@@ -189,12 +188,10 @@ class DecodeWorker(Worker):
 
     def _settle(self, rid: str) -> bool:
         """Commit a load that has succeeded, or report one that has failed. Returns whether vLLM may continue."""
-        transfer, (blocks, prompt) = self.live[rid], self.loads[rid]
+        transfer, (blocks, _) = self.live[rid], self.loads[rid]
         poll = transfer.poll()
         if poll not in (KVPoll.Success, KVPoll.Failed):
             return False
-        if poll == KVPoll.Success and identity.told(transfer, prompt) is None:
-            transfer.abort(identity.OTHER_PROMPT)
         if poll == KVPoll.Success and transfer.given_up_as is None:
             transfer.commit()
             transfer.release()

@@ -16,6 +16,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from kvpoll import __version__
 from kvpoll.runtime import transports
 from kvpoll.runtime.addresses import Address, advertised, is_loopback, parse_host, resolve
 from kvpoll.runtime.bootstrap.client import BootstrapClient, ask
@@ -147,6 +148,7 @@ class PeerCheck:
         self._advertised = advertised(self._host, self.advertise, self.server.host)
         name, secret = f"doctor@{os.getpid()}", self.secret or own_secret()
         self._plane = ControlPlane(name, next_epoch(), self._host, advertise=self._advertised, secret=secret)
+        self._releases: set[str] = set()
         self._silent = {rank.rank_name: rank for rank in self._ranks}
         for rank in self._ranks:
             self._send(rank, wire.Ping(0))
@@ -166,10 +168,12 @@ class PeerCheck:
                 f"{name} does not answer at {self._plane.endpoint}; it cannot connect back (check --advertise and the "
                 f"firewall), is paused, or has a wire version other than {wire.VERSION}"
             )
-        return f"every rank reaches {self._advertised}"
+        self._transport = self._probe(self._ranks[0], b"", STEP_LIMIT_S)
+        release = ", ".join(self._releases) or "0.1.0"
+        return f"every rank reaches {self._advertised}; prefill runs kvpoll {release}, this is {__version__}"
 
     def _receive_pattern(self) -> str:
-        name = self._probe(self._ranks[0], b"", STEP_LIMIT_S)
+        name = self._transport
         if name is None:
             raise Skipped("prefill is too old to write a test pattern")
         if name not in ("shm", "tcp", "nixl", "mooncake"):
@@ -192,13 +196,21 @@ class PeerCheck:
     def _probe(self, rank: Endpoint, descriptor: bytes, limit_s: float) -> str | None:
         """The transport that the rank names in its answer; None without an answer. Raises Failed."""
         self._send(rank, wire.as_command(wire.Probe(descriptor)))
-        result = self._listen(limit_s, lambda _, message: isinstance(message, wire.Command) and wire.hint_in(message))
+        result = self._listen(limit_s, self._take_hint)
         if not isinstance(result, wire.ProbeResult):
             return None
         if result.problem is not None:
             told = f"{rank.rank_name} cannot write over {result.transport}: {result.problem}"
             raise Failed(f"{told}; check the firewall and the transport's options on both sides")
         return result.transport
+
+    def _take_hint(self, envelope: wire.Envelope, message: wire.Message) -> Any:
+        """The hint in a message. A ``Hello`` is recorded instead."""
+        hint = wire.hint_in(message) if isinstance(message, wire.Command) else None
+        if isinstance(hint, wire.Hello):
+            self._releases.add(hint.release)
+            return None
+        return hint
 
     def _send(self, rank: Endpoint, message: wire.Message) -> None:
         self._plane.send(_endpoint(rank), str(rank.rank_name), None, message)
