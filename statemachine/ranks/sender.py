@@ -21,6 +21,8 @@ from kvpoll.statemachine.ranks.uses import unless_taken, use_of
 SENDING: Final = ("WaitingForInput", "Transferring")
 """The polls in which pages are written."""
 
+EPOCH_CONFLICT: Final = "epoch_conflict"
+
 READY_PAUSE_S: Final = 0.0005
 """The interval at which a chunk is checked for being computed."""
 
@@ -234,6 +236,8 @@ class Sender(Rank):
     def receive_metadata(self, told: Incarnation, destination: Destination) -> None:
         """A decode rank has published its pages."""
         node, theirs = destination[:2]
+        if destination.siblings > 1 and self._refuses_epochs(told.room, destination):
+            return
         own = self._meant("Metadata", told, node, theirs, (destination,), destination.nbytes)
         if own is None:
             return
@@ -249,6 +253,40 @@ class Sender(Rank):
             self._announced(room, node, destination.nbytes)
         elif own[:2] in self.entries:
             self._check(own, destination, peer.is_replaced)
+
+    def _refuses_epochs(self, number: int, destination: Destination) -> bool:
+        """Fail a request whose decode ranks have different epochs. Each would be taken for another use of the room,
+        and wait for its siblings for ever. They cannot be merged: after a restart, the older one is really gone.
+        """
+        room = self.rooms.get(number)
+        if room is None or room.local.cause not in (None, EPOCH_CONFLICT):
+            return False
+        own, known = room.incarnation, self.destinations.get(self.key(room.incarnation), {})
+        siblings = [each for each in known.values() if self._is_live_sibling(each, destination)]
+        odd = next((each for each in siblings if each.epoch != destination.epoch), None)
+        if destination.bit in known or not (odd or (siblings and room.local.cause)):
+            return False
+        self.peers.meet(destination.node, Listing(destination.epoch))
+        is_announced = room.local.poll == "Announced" and room.local.cause is None
+        if odd is not None:
+            epochs = f"{odd.node} has epoch {odd.epoch}, {destination.node} epoch {destination.epoch}"
+            for incarnation in (own, destination.incarnation):
+                self.host.explain(incarnation, f"{epochs}; give all ranks of an engine the same epoch")
+        for each in (destination, *siblings) if is_announced else (destination,):
+            status = (self.unique_index, "Failed", EPOCH_CONFLICT)
+            self.host.send(self.node, each.node, "Status Failed", each.incarnation, *status)
+        if is_announced:  # the request then fails when it is admitted
+            self.deliver("PeerAborted", own, (siblings[0].bit, EPOCH_CONFLICT), siblings[0][:2])
+        self.deliver("AbortRequested", own, EPOCH_CONFLICT)
+        return True
+
+    def _is_live_sibling(self, known: Destination, new: Destination) -> bool:
+        """Are both for the same attempt of one TP group, and is there no sign that ``known`` has restarted?"""
+        is_same_group = known.node.rpartition("/tp")[0] == new.node.rpartition("/tp")[0]
+        peer = self.peers.find(known.node, known.epoch)
+        is_live = peer is not None and not peer.is_replaced and not peer.state.misses
+        has_successor = self.peers.find(known.node, new.epoch) not in (None, peer)
+        return is_same_group and known.incarnation.attempt == new.incarnation.attempt and is_live and not has_successor
 
     def receive_abort(self, told: Incarnation, index: int, node: str, theirs: Incarnation, cause: str | None) -> None:
         """A decode rank has given up. The abort applies to this instance even if decode addressed its predecessor."""
