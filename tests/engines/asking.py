@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from kvpoll.staging.servers.server import Pair, Refused, Server, Tokens
@@ -28,3 +30,14 @@ def is_free(server: Server, limit_s: float = 60.0) -> bool:
     while server.held() and time.monotonic() < until_s:
         time.sleep(0.2)
     return server.held() == 0
+
+
+@contextmanager
+def counting(server: Server, expected: dict[str, int], limit_s: float = 20.0) -> Iterator[None]:
+    """Assert that exactly these transfers end on a server meanwhile, by cause. Right tokens can come from recomputation."""
+    before = server.transfers()
+    yield
+    until_s = time.monotonic() + limit_s
+    while (found := dict(server.transfers() - before)) != expected and time.monotonic() < until_s:
+        time.sleep(0.1)
+    assert found == expected, found

@@ -7,6 +7,7 @@ decode rank cannot refuse late writes, as with a one-sided transport. Each worke
 
 from __future__ import annotations
 
+import os
 import time
 from pathlib import Path
 from typing import Any
@@ -15,6 +16,7 @@ import kvpoll
 from kvpoll.engines.vllm import KvpollConnector
 
 STEP_S = 0.5
+os.environ["VLLM_SERVER_DEV_MODE"] = "1"  # for /pause
 
 
 class GatedConnector(KvpollConnector):

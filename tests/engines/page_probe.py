@@ -41,9 +41,9 @@ def probed_send(self: Any, pages: Any, last: bool = False, **more: Any) -> bool:
     return send(self, pages, last, **more)
 
 
-def probed_publish(self: Any, pages: Any) -> bool:
+def probed_publish(self: Any, pages: Any, **more: Any) -> bool:
     self.probed = numbers(pages)
-    return publish(self, pages)
+    return publish(self, pages, **more)
 
 
 def probed_commit(self: Any) -> None:

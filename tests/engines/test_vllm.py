@@ -5,9 +5,7 @@ from __future__ import annotations
 import ast
 import asyncio
 import inspect
-import os
 import re
-import zipfile
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -16,7 +14,7 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from asking import alone, answered, is_free
+from asking import alone, answered, counting, is_free
 from page_bytes import SEEN, compare_pages
 
 from kvpoll.commands.engine import stage
@@ -51,7 +49,7 @@ NOT_NEEDED = {
     "supports_transfer_polling", "supports_lookahead_block_hashes", "only_restores_canonical_kv", "on_kv_cache_ready",
     "requests_sliding_window_replay", "unregister_kv_caches", "restore_kv_caches", "may_load_async",
 }  # fmt: skip
-"""The hooks of vLLM 0.32 to 0.35 whose default is right for the connector."""
+"""The hooks of vLLM 0.31 to 0.35 whose default is right for the connector."""
 
 
 def hooks_in(source: str) -> dict[str, list[str]]:
@@ -64,23 +62,16 @@ def hooks_in(source: str) -> dict[str, list[str]]:
 
 
 def test_the_interface_is_as_the_connector_knows_it() -> None:
-    """Fails for a hook that is new, gone or changed. VLLM_NEWEST names a wheel of the newest vLLM, which cannot run on a
-    CPU; ``make test-deployments`` sets it.
-    """
+    """Fails for a hook that is new, gone or changed. ``make test-newest`` runs it on every release."""
     from vllm.distributed.kv_transfer.kv_connector.v1 import base
 
-    from kvpoll.engines import vllm, vllm_internals
+    from kvpoll.engines import vllm, vllm_releases
 
-    sources = [(inspect.getsource(base), vllm_internals.OPTIONAL)]
-    if wheel := os.environ.get("VLLM_NEWEST"):
-        sources.append((zipfile.Path(wheel, f"{base.__name__.replace('.', '/')}.py").read_text(), set()))
     ours = hooks_in(inspect.getsource(vllm.KvpollConnector).replace("KvpollConnector", "SupportsHMA"))
-    for source, optional in sources:
-        theirs = hooks_in(source)
-        assert {name: theirs.get(name) for name in ours.keys() - optional} == {
-            name: ours[name] for name in ours.keys() - optional
-        }
-        assert theirs.keys() - ours.keys() <= NOT_NEEDED
+    theirs = hooks_in(inspect.getsource(base))
+    needed = ours.keys() - (vllm_releases.NEWER_HOOKS - theirs.keys())
+    assert {name: theirs.get(name) for name in needed} == {name: ours[name] for name in needed}
+    assert theirs.keys() - ours.keys() <= NOT_NEEDED
 
 
 def test_a_hook_that_has_moved_is_refused_at_start(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -101,7 +92,9 @@ def test_what_is_not_supported_is_refused_by_name() -> None:
     config.parallel_config = SimpleNamespace(
         pipeline_parallel_size=2, decode_context_parallel_size=1, prefill_context_parallel_size=2
     )
-    group = SimpleNamespace(layer_names=["a"], kv_cache_spec=type("CrossAttentionSpec", (), {})(), host_resident=False)
+    config.speculative_config.method = "eagle"
+    spec = type("CrossAttentionSpec", (), {"block_size": 16})()
+    group = SimpleNamespace(layer_names=["a"], kv_cache_spec=spec, host_resident=False)
     with pytest.raises(BadInput) as told:
         check_settings(config, SimpleNamespace(kv_cache_groups=[group]))
     for name in ("--prefill-context-parallel-size", "size on decode", "draft model", "--enable-sleep-mode", "CrossAtt"):
@@ -141,6 +134,17 @@ def test_a_shorter_hold_of_unclaimed_blocks_is_not_refused(given: dict[str, Any]
     assert protocol.sound(profile).number("admission_timeout_s") == admission_s
 
 
+def full_attention(layers: list[str], shape: dict[str, Any]) -> Any:
+    """A group of caches, in the classes of the installed release."""
+    from vllm.v1 import kv_cache_interface as classes
+    from vllm.v1.core.single_type_kv_cache_manager import FullAttentionManager
+
+    if hasattr(classes, "KVCacheGroupSpec"):
+        return classes.KVCacheGroupSpec(layers, classes.FullAttentionSpec(**shape))
+    manager = classes.ManagerConfig(FullAttentionManager, FullAttentionManager.Params())
+    return classes.KVCacheGroup(dict.fromkeys(layers, classes.AttentionSpec(**shape)), manager, shape["block_size"])
+
+
 def test_kv_caches_as_gpus_have_them_fit_or_are_refused() -> None:
     """Attention on a GPU takes any layout, and vLLM's first choice is one whose pages are not in one piece. Some of it
     divides vLLM's blocks, or has another axis in place of the heads; some layers have two caches, or another's.
@@ -148,7 +152,6 @@ def test_kv_caches_as_gpus_have_them_fit_or_are_refused() -> None:
     import torch
     from vllm.config import CacheConfig, KVTransferConfig
     from vllm.v1.attention.backends.utils import get_supported_kv_cache_layouts, resolve_kv_cache_layout
-    from vllm.v1.kv_cache_interface import FullAttentionSpec, KVCacheConfig, KVCacheGroupSpec
 
     from kvpoll.engines.identity import Identity
     from kvpoll.engines.vllm_caches import Block, Caches
@@ -167,10 +170,8 @@ def test_kv_caches_as_gpus_have_them_fit_or_are_refused() -> None:
         memory = {name: torch.zeros([(8, 2, 16, 64)[axis] for axis in order], dtype=torch.uint8) for name in names}
         tensors = {name: each.permute([order.index(axis) for axis in range(4)]) for name, each in memory.items()}
         tensors["layers.9.shares"] = tensors[names[0]]
-        spec = FullAttentionSpec(
-            block_size=block, num_kv_heads=1 if more else 2, head_size=32, dtype=torch.uint8, **more
-        )
-        groups = KVCacheConfig(8 * 16 // block, [], [KVCacheGroupSpec(list(tensors), spec)])
+        shape = {"block_size": block, "num_kv_heads": 1 if more else 2, "head_size": 32, "dtype": torch.uint8, **more}
+        groups = SimpleNamespace(num_blocks=8 * 16 // block, kv_cache_groups=[full_attention(list(tensors), shape)])
         return Caches(tensors, config, groups, Identity("", ()), (0, tp))
 
     def differs(*sides: Any) -> str:
@@ -188,14 +189,15 @@ def test_kv_caches_as_gpus_have_them_fit_or_are_refused() -> None:
 def test_the_tokens_are_those_of_a_single_server(pair: Pair, length: int) -> None:
     asked = prompt(length)
     wanted = alone(pair, asked, COUNT)
-    assert answered(pair, asked, COUNT) == wanted
-    assert answered(pair, asked, COUNT) == wanted, "and when decode has most of it in its cache"
+    with counting(pair.decode, {"ok": 2}):
+        assert answered(pair, asked, COUNT) == wanted
+        assert answered(pair, asked, COUNT) == wanted, "and when decode has most of it in its cache"
 
 
 def test_requests_at_once_share_the_beginning_of_their_prompts(pair: Pair) -> None:
     begin = prompt(160, 1)
     asked = [prompt(10 + 7 * number, number, begin) for number in range(12)]
-    with ThreadPoolExecutor(6) as pool:
+    with counting(pair.decode, {"ok": 12}), ThreadPoolExecutor(6) as pool:
         got = list(pool.map(lambda each: answered(pair, each, 8), asked))
     assert got == [alone(pair, each, 8) for each in asked]
     assert is_free(pair.prefill) and is_free(pair.decode)
@@ -203,7 +205,8 @@ def test_requests_at_once_share_the_beginning_of_their_prompts(pair: Pair) -> No
 
 def test_several_samples_of_one_prompt(pair: Pair) -> None:
     asked = prompt(90, 2)
-    answer = asyncio.run(pair.answer(asked, 8, n=2, temperature=1, top_k=1))  # greedy has one only
+    with counting(pair.decode, {"ok": 1}):
+        answer = asyncio.run(pair.answer(asked, 8, n=2, temperature=1, top_k=1))  # greedy has one only
     assert [choice["token_ids"] for choice in answer["choices"]] == [alone(pair, asked, 8)] * 2
     assert is_free(pair.prefill) and is_free(pair.decode)
 
@@ -214,7 +217,8 @@ def test_samples_and_lists_of_prompts_strand_no_blocks_on_prefill(pair: Pair, mo
     body = {"model": "tiny", "prompt": prompt(200, "n"), "temperature": 0, "return_token_ids": True, **more}
     first = asyncio.run(pair.prefill.post("/v1/completions", body | {"max_tokens": 1, "kv_transfer_params": THERE}))
     told = {"max_tokens": 8, "ignore_eos": True, "kv_transfer_params": first["kv_transfer_params"]}
-    choices = asyncio.run(pair.decode.post("/v1/completions", body | told))["choices"]
+    with counting(pair.decode, {"ok": 1}):
+        choices = asyncio.run(pair.decode.post("/v1/completions", body | told))["choices"]
     assert is_free(pair.prefill, 10) and is_free(pair.decode, 10)
     assert [each["token_ids"] for each in choices] == [alone(pair, each["prompt_token_ids"], 8) for each in choices]
 
@@ -232,17 +236,23 @@ def test_what_clients_write_into_kv_transfer_params_costs_nobody_a_server(pair: 
     asked = prompt(60, 8)
     wanted = alone(pair, asked, COUNT)
     for name, params in MEANINGLESS:
-        got = asyncio.run(getattr(pair, name).complete(asked, COUNT, params))
+        with counting(getattr(pair, name), {"bad_params": 1}):
+            got = asyncio.run(getattr(pair, name).complete(asked, COUNT, params))
         assert pair.tokens(got) == wanted, (name, params)
+    with counting(pair.decode, {"bad_params": 1}):  # this way around the API's validation ended the engine
+        got = asyncio.run(pair.decode.complete(asked, COUNT, vllm_xargs={"kv_transfer_params": "text"}))
+    assert pair.tokens(got) == wanted
     assert is_free(pair.prefill) and is_free(pair.decode)
-    assert answered(pair, asked, COUNT) == wanted
+    with counting(pair.decode, {"ok": 1}):
+        assert answered(pair, asked, COUNT) == wanted
 
 
 def test_a_hand_over_that_is_asked_for_again_is_computed_by_decode(pair: Pair) -> None:
     """Prefill has answered before decode is asked, so a room that it does not know any more is over at once."""
     asked = prompt(70, 9)
     told = asyncio.run(pair.first(asked))
-    answers = [asyncio.run(pair.decode.complete(asked, COUNT, dict(told), cache_salt=salt)) for salt in ("a", "b")]
+    with counting(pair.decode, {"ok": 1, "room_in_use": 1}):
+        answers = [asyncio.run(pair.decode.complete(asked, COUNT, dict(told), cache_salt=salt)) for salt in "ab"]
     assert [pair.tokens(each) for each in answers] == [alone(pair, asked, COUNT)] * 2
     assert is_free(pair.prefill) and is_free(pair.decode)
 
@@ -251,23 +261,32 @@ def test_a_room_number_that_a_client_gives_twice_brings_nobody_the_kv_of_another
     """Both prompts have as many blocks, so that nothing else would tell them apart."""
     asked = [prompt(70, 12), prompt(70, 13)]
     told = [asyncio.run(pair.first(each, 777)) for each in asked]
-    for each, params in zip(asked, told, strict=True):
-        assert pair.tokens(asyncio.run(pair.decode.complete(each, COUNT, params))) == alone(pair, each, COUNT)
+    with counting(pair.decode, {"ok": 2}):
+        for each, params in zip(asked, told, strict=True):
+            assert pair.tokens(asyncio.run(pair.decode.complete(each, COUNT, params))) == alone(pair, each, COUNT)
 
 
 def test_kv_of_another_prompt_is_not_used(pair: Pair) -> None:
     """A router has mixed up the answers of prefill; both prompts have as many blocks. Decode computes by itself."""
     asked = prompt(70, 14)
     told = asyncio.run(pair.first(prompt(70, 15)))
-    assert pair.tokens(asyncio.run(pair.decode.complete(asked, COUNT, told))) == alone(pair, asked, COUNT)
+    with counting(pair.decode, {"prefill has computed another prompt": 1}):
+        assert pair.tokens(asyncio.run(pair.decode.complete(asked, COUNT, told))) == alone(pair, asked, COUNT)
+    assert f"room {told['room']}: its KV did not arrive: prefill has computed" in pair.decode.log.read_text()
     assert is_free(pair.prefill) and is_free(pair.decode)
+
+
+def test_a_request_that_needs_no_load_is_declined_on_both_sides(pair: Pair) -> None:
+    with counting(pair.prefill, {"declined": 1}), counting(pair.decode, {"declined": 1}):
+        assert len(answered(pair, prompt(70, 18), COUNT, prompt_logprobs=1)) == COUNT
 
 
 def test_prefill_may_generate_more_than_the_first_token(pair: Pair) -> None:
     """Blocks of what it has generated are not part of the prompt."""
     asked = prompt(60, 10)
     told = asyncio.run(pair.prefill.complete(asked, 40, dict(THERE)))["kv_transfer_params"]
-    assert pair.tokens(asyncio.run(pair.decode.complete(asked, COUNT, told))) == alone(pair, asked, COUNT)
+    with counting(pair.decode, {"ok": 1}):
+        assert pair.tokens(asyncio.run(pair.decode.complete(asked, COUNT, told))) == alone(pair, asked, COUNT)
 
 
 def test_decode_with_another_model_is_told_so_and_computes_by_itself(
@@ -308,7 +327,8 @@ def test_decode_has_two_tensor_parallel_ranks_and_prefill_one(pair: Pair, other_
     """Each gets its heads of every block."""
     other_decode("--tensor-parallel-size", "2")
     asked = [prompt(length, 7) for length in (20, 100, 333)]
-    assert [answered(pair, each, COUNT) for each in asked] == [alone(pair, each, COUNT) for each in asked]
+    with counting(pair.decode, {"ok": 2 * len(asked)}):
+        assert [answered(pair, each, COUNT) for each in asked] == [alone(pair, each, COUNT) for each in asked]
     assert is_free(pair.decode) and is_free(pair.prefill)
 
 

@@ -15,7 +15,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from asking import alone, answered, is_free
+import requests
+from asking import alone, answered, counting, is_free
 
 import kvpoll
 from kvpoll.staging.servers.server import Refused, Server, Tokens, prompt
@@ -24,7 +25,13 @@ from kvpoll.staging.servers.vllm import VLLMPair as Pair
 
 COUNT = 8
 TIMEOUT_S = 3.0
-SHORT = {"bootstrap_timeout_s": TIMEOUT_S, "admission_timeout_s": 2.0, "waiting_timeout_s": TIMEOUT_S}
+SHORT = {
+    "bootstrap_timeout_s": TIMEOUT_S,
+    "admission_timeout_s": 2.0,
+    "waiting_timeout_s": TIMEOUT_S,
+    "engine_stall_s": 2.0,
+}
+HANG_S = 12.0
 ONE_SLOT = ("--max-num-seqs", "1")
 TWO_RANKS = ("--tensor-parallel-size", "2")
 
@@ -56,6 +63,20 @@ def paused(server: Server) -> Iterator[None]:
         yield
     finally:
         server.signal(signal.SIGCONT)
+
+
+@contextmanager
+def not_stepping(server: Server, how: str) -> Iterator[None]:
+    """The scheduler is "paused" as for a weight update, or "hung" in one forward pass. Its other threads run."""
+    if how == "hung":
+        server.slow_down(HANG_S)
+    else:
+        requests.post(f"{server.url}/pause?mode=keep&clear_cache=false", timeout=20).raise_for_status()
+    try:
+        yield
+    finally:
+        server.slow_down(0)
+        requests.post(f"{server.url}/resume", timeout=60).raise_for_status()
 
 
 @asynccontextmanager
@@ -113,6 +134,39 @@ class TestShortTimeouts:
 
         assert asyncio.run(wait_in_queue()) == alone(pair, asked, COUNT)
         assert is_free(pair.prefill, 2) and is_free(pair.decode)
+
+    @pytest.mark.parametrize("decode_is", ["paused", "hung"])
+    def test_a_decode_that_takes_no_steps_does_not_hold_prefills_blocks(self, pair: Pair, decode_is: str) -> None:
+        asked = prompt(600, decode_is)
+
+        async def wait_in_queue() -> Tokens | str:
+            async with busy_decode(pair, 1900):
+                waiting = asyncio.create_task(ask_decode(pair, asked, await pair.first(asked)))
+                await asyncio.sleep(TIMEOUT_S + 1)
+                assert pair.prefill.held() >= len(asked)
+                with not_stepping(pair.decode, decode_is):
+                    assert await asyncio.to_thread(is_free, pair.prefill, HANG_S - 1)
+            return await waiting
+
+        with counting(pair.decode, {"admission_timeout": 1}):
+            assert isinstance(asyncio.run(wait_in_queue()), str)
+        assert "is paused or hung" in pair.decode.log.read_text()
+        assert answered(pair, asked, COUNT) == alone(pair, asked, COUNT)
+
+    def test_a_paused_prefill_that_keeps_stepping_stops_renewing_too(self, pair: Pair) -> None:
+        """vLLM completes a pause only when no blocks are held, and takes empty steps until then."""
+        asked = prompt(600, "prefill")
+
+        async def wait_in_queue() -> Tokens | str:
+            async with busy_decode(pair, 1900):
+                waiting = asyncio.create_task(ask_decode(pair, asked, await pair.first(asked)))
+                await asyncio.sleep(1)
+                with not_stepping(pair.prefill, "paused"):
+                    assert await asyncio.to_thread(is_free, pair.prefill, HANG_S)
+            return await waiting
+
+        assert isinstance(asyncio.run(wait_in_queue()), str)
+        assert answered(pair, asked, COUNT) == alone(pair, asked, COUNT)
 
     def test_prefill_frees_the_blocks_of_a_request_that_decode_never_gets(self, pair: Pair) -> None:
         asyncio.run(pair.first(prompt(100, 2)))

@@ -2,30 +2,35 @@
 
 vLLM makes two objects of ``KvpollConnector``, in two processes. The one beside the scheduler writes down orders; the
 one in the worker owns the endpoints (``vllm_workers``). An order travels with the metadata of the next step, and what
-became of it comes back through ``get_transfer_results``, ``get_block_ids_with_load_errors`` and ``Quarantine``. Nothing
-of the protocol is decided here.
+became of it comes back through ``get_transfer_results``, ``get_block_ids_with_load_errors`` and ``Quarantine``.
 
 No timeout runs out while a request is healthy. Prefill admits it as computing, so its wait for decode starts when the
 prompt is complete. Decode admits it on arrival, so keep-alives flow while it waits for a slot or for blocks.
 
 Rules that no signature of vLLM shows:
 
-* whatever is raised in a worker ends the engine, so a transfer that cannot begin is one that has failed;
+* whatever a hook raises ends the engine, so after start-up every hook is ``contained`` and costs one request at most;
 * a request is reported as sent or received once, and only if that was promised; vLLM reuses its blocks when every TP
   rank has reported it, so they must be free by then, or pinned (``Quarantine``);
 * ``get_finished`` is told of every request that has ended, aborted ones too; for a client that hangs up vLLM makes a
   second request with the same ``kv_transfer_params``, which it aborts at once.
 """
 
+# ruff: noqa: E402  (the release is checked before anything is imported from it)
+
 from __future__ import annotations
+
+from kvpoll.engines import vllm_releases
+
+vllm_releases.check()
 
 import logging
 import os
 import re
-import secrets
 import socket
 import threading
 import time
+import traceback
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -39,19 +44,24 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
     SupportsHMA,
 )
 from vllm.distributed.parallel_state import get_pp_group, get_tp_group
-from vllm.v1.metrics.cache_hit_source import CacheHitSource
+from vllm.v1.core.sched.interface import PauseState, SchedulerInterface
 from vllm.v1.request import RequestStatus
 
-from kvpoll.engines import identity, options, vllm_caches, vllm_internals, vllm_timeouts
+from kvpoll.engines import identity, options, vllm_caches, vllm_dynamo, vllm_internals, vllm_params, vllm_timeouts
+from kvpoll.engines.vllm_containment import contained
 from kvpoll.engines.vllm_metrics import PromMetrics, Stats
+from kvpoll.engines.vllm_params import Params
 from kvpoll.engines.vllm_workers import DecodeWorker, Orders, PrefillWorker, Quarantine, logger
 from kvpoll.runtime import logs
 from kvpoll.runtime.addresses import WILDCARDS, Address, advertised, parse_address
 from kvpoll.runtime.bootstrap.server import PORT
 from kvpoll.runtime.metrics_export import snapshot
 from kvpoll.runtime.own_host import next_epoch
-from kvpoll.spec.vocabulary import ROOM_MAX
+from kvpoll.spec.source import BadInput
 from kvpoll.statemachine.mapping import Sizes
+from kvpoll.statemachine.ranks.receiver import DECLINED
+
+vllm_dynamo.register("KvpollConnector")
 
 STATS_S: Final = 1.0
 """Metrics go out in every step in which a transfer ends, and otherwise at this interval."""
@@ -64,9 +74,6 @@ of ``kv_transfer_params``, so blocks that were kept for these would never be fet
 
 IDLE_S: Final = 0.002
 """While blocks wait for a hand-over vLLM steps without work; such a step waits so long for news instead of spinning."""
-
-ADDRESS_MAX: Final = 300
-"""Characters of HOST:PORT."""
 
 KNOWN_MAX: Final = 4096
 """So many numbers of rooms are known that have been used."""
@@ -89,7 +96,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
     loading: the request that has claimed each room on decode. known: rooms that have been used.
     """
 
-    _cache_hit_source = CacheHitSource.P2P
+    _cache_hit_source = vllm_releases.cache_hit_source()
 
     def __init__(self, vllm_config: Any, role: KVConnectorRole, kv_cache_config: Any) -> None:
         super().__init__(vllm_config, role, kv_cache_config)
@@ -99,6 +106,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         options.check(self.extra, "kv_connector_extra_config", "bootstrap")
         vllm_internals.check_settings(vllm_config, kv_cache_config)
         self.extra["numbers"] = vllm_timeouts.numbers(self.extra.get("numbers", {}))
+        self.groups = vllm_releases.groups(kv_cache_config)
         self.held_back = vllm_caches.held_back(vllm_config, kv_cache_config)
         self.bootstrap = "" if self.kv_role == "kv_consumer" else self._reachable(self._listens_at().port)
         self.orders = Orders()
@@ -106,6 +114,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         self.families: dict[str, int] = {}
         self.loading: dict[int, str] = {}
         self.known: dict[int, None] = {}
+        self.scheduler = _scheduler_under_construction()
         self.block_pool: Any = None
         self.pins = 0
         self.sender: PrefillWorker | None = None
@@ -160,29 +169,50 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         if isinstance(first := metadata.get((0, 0)), Bootstrap):
             self.bootstrap = first.address
 
-    def _params(self, request: Any) -> dict[str, Any]:
-        """What a request says of its KV. Clients write that: what cannot be is as if they had not."""
-        params = request.kv_transfer_params or {}
-        problem = _problem(params, self.kv_role)
-        if problem is not None:
-            told = "%s: kv_transfer_params: %s; it is served as if there were none"
-            logger.warning(told, request.request_id, problem)
-            params = request.kv_transfer_params = {}
-        return params
+    def _params(self, request: Any) -> Params:
+        """A request's ``kv_transfer_params``. If they are invalid, it is served as if it had none."""
+        try:
+            return vllm_params.read(request.kv_transfer_params, self.kv_role)
+        except BadInput as error:
+            self._drop(request, 0, f"bad_params: {error}")
+            return Params()
 
+    def _drop(self, request: Any, room: int, cause: str) -> None:
+        """Go on with a request without a transfer. The workers end its transfer, or else log and count the cause."""
+        request.kv_transfer_params = {}
+        self.orders.give_up.setdefault(request.request_id, (room, cause))
+
+    def _abandon(self, cause: str, request: Any, blocks: Any = None, num_external_tokens: int = 0) -> None:
+        """After an exception in a hook, forget the request. If vLLM now waits for its load, that load fails."""
+        rid = request.request_id
+        claimed = next((room for room, each in self.loading.items() if each == rid), 0)
+        self.loading.pop(claimed, None)
+        self.orders.send.pop(rid, None)
+        if num_external_tokens > 0:
+            self.orders.receive[rid] = [], b""
+        self._drop(request, self.rooms.pop(rid, claimed), cause)
+
+    def _abandon_load(self, cause: str, request: Any, *rest: Any, **more: Any) -> tuple[int, bool]:
+        self._abandon(cause, request)
+        return 0, False
+
+    def _abandon_blocks(self, cause: str, request: Any, *rest: Any, **more: Any) -> tuple[bool, None]:
+        self._abandon(cause, request)
+        return False, None
+
+    @contained(_abandon)
     def on_new_request(self, request: Any) -> None:
         """Decode claims the room at once; the other hooks are not called while the request waits for a slot.
 
         Of several samples of one prompt the first loads; the others find it cached, or compute it. So does a request
         whose room was used before: prefill has forgotten it.
         """
-        params, rid = self._params(request), request.request_id
-        room = params.get("room") or 0
-        if params.get("do_remote_decode"):
+        (sends, loads, room, bootstrap), rid = self._params(request), request.request_id
+        if sends:
             self._offer(request, room)
-        elif params.get("do_remote_prefill") and room not in self.loading and room not in self.known:
+        elif loads and room not in self.loading and room not in self.known:
             self.loading[room] = rid
-            self.orders.expect[rid] = room, params["bootstrap"]
+            self.orders.expect[rid] = room, bootstrap
 
     def _offer(self, request: Any, room: int) -> None:
         """Choose the room of a request on prefill. A request that gets none is served, and decode computes alone."""
@@ -190,7 +220,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         if family in self.families or LATER_PROMPT.fullmatch(rid) or not self.bootstrap or not self._shorten(request):
             return
         # Two requests with one number would get each other's KV.
-        self.rooms[rid] = room = secrets.randbits(62) + 1 if not room or room in self.known else room
+        self.rooms[rid] = room = vllm_params.draw_room() if not room or room in self.known else room
         _remember(self.known, room, None)
         if family is not None:
             _remember(self.families, family, room)
@@ -201,38 +231,43 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         if self.held_back:
             media = [each.mm_position for each in request.mm_features]
             media_end = max((each.offset + each.length for each in media), default=1)
-            if tokens < media_end or request.prompt_embeds is not None or request.get_skip_reading_prefix_cache():
+            if tokens < media_end or request.prompt_embeds is not None or vllm_releases.skips_loads(request):
                 return False
-            del request.prompt_token_ids[tokens:], request._all_token_ids[tokens:]
-            request.num_prompt_tokens, request.max_tokens = tokens, 1
+            vllm_releases.truncate(request, tokens, self._vllm_config, self._kv_cache_config)
+            request.max_tokens = 1
         return True
 
     def _awaits_blocks(self, request: Any) -> bool:
         """Has this request claimed a room, and neither started nor declined its load?"""
         params = self._params(request)
-        return bool(params.get("do_remote_prefill")) and self.loading.get(params["room"]) == request.request_id
+        return params.loads and self.loading.get(params.room) == request.request_id
 
+    @contained(_abandon_load)
     def get_num_new_matched_tokens(self, request: Any, num_computed_tokens: int) -> tuple[int | None, bool]:
         if not self._awaits_blocks(request):
             return 0, False
         count = len(request.prompt_token_ids or ()) - self.held_back - num_computed_tokens
         return max(0, count), count > 0
 
+    @contained(_abandon)
     def update_state_after_alloc(self, request: Any, blocks: Any, num_external_tokens: int) -> None:
         params, rid = self._params(request), request.request_id
         if rid in self.rooms:
             self.orders.admit[rid] = self.rooms[rid]  # again after a preemption, which the worker ignores
-        if self._awaits_blocks(request):
-            if num_external_tokens > 0:
-                new = [
-                    [None if each.is_null or each.block_hash else each.block_id for each in group]
-                    for group in blocks.blocks
-                ]
-                self.orders.receive[rid] = self._prompt(request, new, request.num_prompt_tokens - self.held_back)
-            else:
-                self.orders.decline.append(rid)
-        if params.get("do_remote_prefill"):
-            params["do_remote_prefill"] = False  # this is called again when the KV is there
+        if not params.loads:
+            return
+        if not self._awaits_blocks(request):
+            if _family(request) is None and not LATER_PROMPT.fullmatch(rid):
+                self.orders.give_up[rid] = params.room, "room_in_use: another request had these kv_transfer_params"
+        elif num_external_tokens > 0:
+            new = [
+                [None if each.is_null or each.block_hash else each.block_id for each in group]
+                for group in blocks.blocks
+            ]
+            self.orders.receive[rid] = self._prompt(request, new, request.num_prompt_tokens - self.held_back)
+        else:
+            self.orders.give_up[rid] = params.room, DECLINED
+        request.kv_transfer_params["do_remote_prefill"] = False  # this is called again when the KV is there
 
     def _prompt(self, request: Any, lists: Any, tokens: int) -> tuple[list[vllm_caches.Block], bytes]:
         """The blocks of the first tokens of a request, and a digest of everything that their contents depend on."""
@@ -241,23 +276,28 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
             more.append(identity.adapter(lora.lora_name, lora.lora_path, lora.lora_int_id))
         if request.prompt_embeds is not None:
             more.append(request.prompt_embeds[:tokens].contiguous().view(torch.uint8).numpy().tobytes())
-        blocks = vllm_caches.prompt_blocks(self._kv_cache_config, lists, tokens)
+        blocks = vllm_caches.prompt_blocks(self.groups, lists, tokens)
         return blocks, identity.digest((request.prompt_token_ids or ())[:tokens], more)
 
     def build_connector_meta(self, scheduler_output: Any) -> Orders:
         orders, self.orders = self.orders, Orders()
-        orders.has_forward = scheduler_output.total_num_scheduled_tokens > 0
+        self._describe_step(orders, scheduler_output)
         return orders
+
+    @contained()
+    def _describe_step(self, orders: Orders, scheduler_output: Any) -> None:
+        orders.has_forward = scheduler_output.total_num_scheduled_tokens > 0
+        orders.is_paused = self.scheduler is not None and self.scheduler.pause_state != PauseState.UNPAUSED
 
     def request_finished(self, request: Any, block_ids: list[int]) -> tuple[bool, dict[str, Any] | None]:
         """Called instead of the next one inside a MultiConnector that has a member with only one group."""
         return self.request_finished_all_groups(request, (block_ids,))
 
+    @contained(_abandon_blocks)
     def request_finished_all_groups(self, request: Any, block_ids: Any) -> tuple[bool, dict[str, Any] | None]:
-        params, rid = self._params(request), request.request_id
-        room = params.get("room") or 0
+        room, rid = self._params(request).room, request.request_id
         if self._awaits_blocks(request):
-            self.orders.decline.append(rid)
+            self.orders.give_up[rid] = room, DECLINED
         if self.loading.get(room) == rid:
             del self.loading[room]
             _remember(self.known, room, None)
@@ -269,12 +309,17 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
             null = self.block_pool.null_block.block_id
             kept = [[None if number == null else number for number in group] for group in block_ids]
             self.orders.send[rid] = self._prompt(request, kept, request.num_prompt_tokens)
-        told = {"do_remote_prefill": True, "do_remote_decode": False, "room": named, "bootstrap": self.bootstrap}
-        return own is not None, told
+        return own is not None, vllm_params.for_decode(named, self.bootstrap)
 
     def bind_gpu_block_pool(self, gpu_block_pool: Any) -> None:
         self.block_pool = gpu_block_pool
 
+    def _keep_failed_blocks(self, cause: str, connector_output: Any) -> None:
+        """Blocks that could not be pinned may still be written, so vLLM must never learn that their loads are over."""
+        finished = connector_output.finished_recving or set()
+        connector_output.finished_recving = finished - connector_output.failed_recving
+
+    @contained(_keep_failed_blocks)
     def update_connector_output(self, connector_output: Any) -> None:
         """Pin and unpin blocks. vLLM calls this before it frees the blocks of the loads that the same step finished."""
         quarantine, pool = connector_output.kv_connector_worker_meta, self.block_pool
@@ -330,7 +375,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
 
         weights, traits = identify(config.model_config)
         draft = "none"
-        if vllm_internals.has_draft_layers(speculation):
+        if vllm_releases.has_draft_layers(speculation):
             draft = f"{speculation.method} {identify(speculation.draft_model_config).weights}"[:200]
         backends = sorted({each.get_name() for each in get_current_attn_backends(config)})
         more = {"attention backend": ", ".join(backends), "draft model (--speculative-config)": draft}
@@ -339,15 +384,23 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
     def get_handshake_metadata(self) -> Bootstrap | None:
         return Bootstrap(self.bootstrap) if self.bootstrap else None
 
+    @contained()
     def bind_connector_metadata(self, connector_metadata: Any) -> None:
         """Prefill sends here, before the forward pass. vLLM calls ``start_load_kv`` only after it."""
         super().bind_connector_metadata(connector_metadata)
+        for worker in self.workers if connector_metadata.has_forward or not connector_metadata.is_paused else ():
+            worker.progressed()
         if self.sender is not None:
             self.sender.carry_out(connector_metadata)
 
+    @contained()
     def start_load_kv(self, forward_context: Any, **kwargs: Any) -> None:
+        orders = self._get_connector_metadata()
         if self.receiver is not None:
-            self.receiver.carry_out(self._get_connector_metadata())
+            self.receiver.carry_out(orders)
+        for rid, (room, cause) in orders.give_up.items():
+            worker = next((each for each in self.workers if rid in each.live), self.workers[-1])
+            worker.give_up(rid, room, cause)
 
     def wait_for_layer_load(self, layer_name: str) -> None:
         """Loads are over before a request is scheduled."""
@@ -358,6 +411,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
     def wait_for_save(self) -> None:
         """vLLM keeps the blocks until they are sent."""
 
+    @contained(lambda *arguments, **more: (None, None))
     def get_finished(self, finished_req_ids: set[str]) -> tuple[set[str] | None, set[str] | None]:
         self.news.clear()
         done = self._finished(finished_req_ids)
@@ -394,8 +448,9 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         if self.receiver is None:
             return set()
         lost, self.receiver.lost = self.receiver.lost, set()
-        return lost if len(self._kv_cache_config.kv_cache_groups) == 1 else set()
+        return lost if len(self.groups) == 1 else set()
 
+    @contained()
     def get_kv_connector_stats(self) -> Stats | None:
         unpins = self.receiver is not None and self.receiver.quarantine.unpin
         if not self.workers or (time.monotonic() < self._stats_due_s and not unpins):
@@ -414,6 +469,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
     ) -> PromMetrics:
         return PromMetrics(vllm_config, metric_types, labelnames, per_engine_labelvalues)
 
+    @contained()
     def shutdown(self) -> None:
         for each in [*(worker.endpoint for worker in self.workers), *self.servers]:
             each.close()
@@ -432,18 +488,7 @@ def _remember(table: dict[Any, Any], key: Any, value: Any) -> None:
     table[key] = value
 
 
-def _problem(params: dict[str, Any], role: str) -> str | None:
-    """Why a request's ``kv_transfer_params`` mean nothing here, or None."""
-    room, bootstrap = params.get("room"), params.get("bootstrap")
-    sends, loads = params.get("do_remote_decode"), params.get("do_remote_prefill")
-    if loads and role == "kv_producer":
-        return "do_remote_prefill is for a decode server"
-    if sends and (loads or role == "kv_consumer"):
-        return "do_remote_decode is for a prefill server"
-    if room is not None and (type(room) is not int or not 0 < room <= ROOM_MAX):
-        return f"room is {str(room)[:40]!r}, no number from 1 to 2^64 - 1"
-    if bootstrap is not None and (type(bootstrap) is not str or len(bootstrap) > ADDRESS_MAX):
-        return f"bootstrap is {str(bootstrap)[:40]!r}, no HOST:PORT"
-    if loads and None in (room, bootstrap):
-        return "room and bootstrap are missing, which kvpoll's prefill tells"
-    return None
+def _scheduler_under_construction() -> Any:
+    """The scheduler that is creating the connector; None in a worker. No hook reports that it is paused."""
+    callers = (frame.f_locals.get("self") for frame, _ in traceback.walk_stack(None))
+    return next((each for each in callers if isinstance(each, SchedulerInterface)), None)

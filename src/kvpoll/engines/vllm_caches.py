@@ -14,11 +14,10 @@ from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
 import torch
-from vllm import version
 from vllm.model_executor.models.utils import extract_layer_index
 from vllm.v1.kv_cache_interface import is_quantized_kv_cache
 
-from kvpoll.engines import identity
+from kvpoll.engines import identity, vllm_releases
 from kvpoll.runtime import KVPool, Layout
 from kvpoll.runtime.pools.aux_row import ROW_BYTES
 from kvpoll.runtime.pools.layout import LAYERS_MAX
@@ -43,15 +42,8 @@ class Block(NamedTuple):
     number: int
 
 
-def _specs(group: Any) -> Mapping[str, Any]:
-    """The cache spec of each layer of a vLLM group."""
-    spec = group.kv_cache_spec
-    return getattr(spec, "kv_cache_specs", None) or dict.fromkeys(group.layer_names, spec)
-
-
 def _kinds(config: Any) -> set[str]:
-    groups = config.kv_cache_groups
-    return {type(spec).__name__ for each in groups for spec in _specs(each).values() or [each.kv_cache_spec]}
+    return {kind for group in vllm_releases.groups(config) for kind in group.kinds}
 
 
 def unsupported(config: Any) -> list[str]:
@@ -59,7 +51,9 @@ def unsupported(config: Any) -> list[str]:
     found = [
         f"KV caches of type {kind}" for kind in sorted(_kinds(config) - {*WHOLE, *PARTIAL, "EncoderOnlyAttentionSpec"})
     ]
-    return found + ["KV caches in host memory (HiSparse)"] * any(each.host_resident for each in config.kv_cache_groups)
+    return found + ["KV caches in host memory (HiSparse)"] * any(
+        each.is_on_host for each in vllm_releases.groups(config)
+    )
 
 
 def held_back(vllm_config: Any, config: Any) -> int:
@@ -71,21 +65,22 @@ def held_back(vllm_config: Any, config: Any) -> int:
     return max(int(not _kinds(config).isdisjoint(PARTIAL)), int(vllm_config.num_prefill_lookahead_tokens) - 1)
 
 
-def prompt_blocks(config: Any, lists: Sequence[Sequence[int | None]], tokens: int) -> list[Block]:
+def prompt_blocks(
+    groups: Sequence[vllm_releases.Group], lists: Sequence[Sequence[int | None]], tokens: int
+) -> list[Block]:
     """The blocks that hold the first ``tokens`` tokens, in order of their ends. lists: a request's blocks by group,
     with None for those to leave out.
 
     What decode has cached is a prefix in every group, so the blocks that it lacks are the last ones of this order.
     """
     found = []
-    for at, (group, numbers) in enumerate(zip(config.kv_cache_groups, lists, strict=True)):
-        spec = next(iter(_specs(group).values()))
-        if type(spec).__name__ == "MambaSpec":  # the slots behind the running state are scratch for speculation
-            state = numbers[: max(1, len(numbers) - spec.num_speculative_blocks)][-1:]
+    for at, (group, numbers) in enumerate(zip(groups, lists, strict=True)):
+        if "MambaSpec" in group.kinds:
+            state = numbers[: max(1, len(numbers) - group.scratch_blocks)][-1:]
             found += [Block(math.inf, at, number) for number in state if number is not None]
         else:
-            used = enumerate(numbers[: -(-tokens // spec.block_size)], 1)
-            found += [Block(count * spec.block_size, at, number) for count, number in used if number is not None]
+            used = enumerate(numbers[: -(-tokens // group.block_size)], 1)
+            found += [Block(count * group.block_size, at, number) for count, number in used if number is not None]
     return sorted(found)
 
 
@@ -124,7 +119,7 @@ class Caches:
         quantized = f"{kind} KV, " if is_quantized_kv_cache(kind) else ""
         self._layout = replace(
             layouts[0], more=tuple(layouts[1:]), rows=ROWS, row_bytes=ROW_BYTES + identity.DIGEST_BYTES,
-            model=f"{self._model.get_total_num_hidden_layers()} layers, {quantized}vLLM {version.__version__}",
+            model=f"{self._model.get_total_num_hidden_layers()} layers, {quantized}vLLM {vllm_releases.version()}",
             weights=model.weights, traits=(*model.traits, *self._traits.items()),
         )  # fmt: skip
 
@@ -142,14 +137,14 @@ class Caches:
     def _sort(self, tensors: Mapping[str, Any], config: Any) -> dict[tuple[int, Layout], dict[str, Any]]:
         """The tensors by vLLM's group and by shape. A layer that uses another one's cache is left out."""
         alike: dict[tuple[int, Layout], dict[str, Any]] = {}
-        for at, group in enumerate(config.kv_cache_groups):
-            specs = _specs(group)
+        for at, group in enumerate(vllm_releases.groups(config)):
+            specs = group.specs
             if not specs:
                 raise BadInput(
                     "KvpollConnector does not support a pipeline stage that lacks one of the model's kinds of layer; "
                     "use fewer stages, or move layers with VLLM_PP_LAYER_PARTITION"
                 )
-            names = [name for name in group.layer_names if name in tensors and name in specs]
+            names = [name for name in specs if name in tensors]
             for name in {tensors[name].data_ptr(): name for name in reversed(names)}.values():
                 shape, view = self._describe(name, tensors[name], specs[name])
                 alike.setdefault((at, shape), {})[name] = view

@@ -7,6 +7,7 @@ from typing import Any
 
 from vllm.distributed.kv_transfer.kv_connector.v1.metrics import KVConnectorPromMetrics, KVConnectorStats
 
+from kvpoll.engines.vllm_containment import contained
 from kvpoll.runtime.metrics_export import LATENCY, Exporter
 
 
@@ -17,9 +18,11 @@ class Stats(KVConnectorStats):
     def reset(self) -> None:
         self.data: dict[str, Any] = {}
 
+    @contained(lambda self, *rest: self)
     def aggregate(self, other: Any) -> Stats:
         return Stats({"samples": [*self.data.get("samples", ()), *other.data.get("samples", ())]})
 
+    @contained(lambda *rest: {})
     def reduce(self) -> dict[str, int | float]:
         """The figures of vLLM's periodic log line."""
         latencies = [value for _, name, _, _, value in self.data["samples"] if name == LATENCY]
@@ -36,5 +39,6 @@ class PromMetrics(KVConnectorPromMetrics):
         super().__init__(vllm_config, metric_types, labelnames, per_engine_labelvalues)
         self._exporter = Exporter(metric_types)
 
+    @contained()
     def observe(self, transfer_stats_data: dict[str, Any], engine_idx: int = 0) -> None:
         self._exporter.apply(transfer_stats_data.get("samples", []))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from abc import ABC, abstractmethod
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -10,8 +11,8 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorMetadat
 from vllm.logger import init_logger
 
 from kvpoll.engines.vllm_caches import Block, Caches
+from kvpoll.engines.vllm_containment import contained
 from kvpoll.runtime import DecodeEndpoint, KVPoll, PrefillEndpoint, Settings
-from kvpoll.statemachine.ranks.receiver import DECLINED
 
 logger = init_logger("vllm.kvpoll")
 
@@ -25,16 +26,19 @@ class Orders(KVConnectorMetadata):
 
     Prefill. admit: rooms of requests that are being computed. send: blocks whose KV is whole, and the prompt's digest.
 
-    Decode. expect: room and bootstrap address of requests that have arrived. Each is followed by one of the other two.
-    receive: blocks that decode lacks, and the digest. decline: requests that will load nothing.
+    Decode. expect: room and bootstrap address of requests that have arrived. receive: blocks that decode lacks, and the
+    digest.
+
+    give_up: room and cause of requests that go on without a transfer. This or ``receive`` follows ``expect``.
     """
 
     admit: dict[str, int] = field(default_factory=dict)
     send: dict[str, tuple[list[Block], bytes]] = field(default_factory=dict)
     expect: dict[str, tuple[int, str]] = field(default_factory=dict)
     receive: dict[str, tuple[list[Block], bytes]] = field(default_factory=dict)
-    decline: list[str] = field(default_factory=list)
+    give_up: dict[str, tuple[int, str]] = field(default_factory=dict)
     has_forward: bool = True
+    is_paused: bool = False
 
 
 @dataclass
@@ -54,17 +58,21 @@ class Quarantine(KVConnectorWorkerMetadata):
         return Quarantine(self.pin + other.pin, self.unpin + other.unpin)
 
 
-class Worker:
+class Worker(ABC):
     """The transfers of one endpoint by vLLM's request id. Each side has ``carry_out``, for orders of the scheduler, and
-    ``finished``, which is told the requests that vLLM has done with, and says whose blocks it may use again.
+    ``finished``, which gets the requests that vLLM is done with, and returns those whose blocks it may use again.
 
-    news: is set when one may have changed.
+    Everything that is done for one request is contained: an exception aborts its transfer, which then ends like any
+    other failed one. awaited: blocks and prompt digest of each request whose report vLLM waits for. unsent: the same,
+    until one of the two threads gives them to the transfer. news: is set when a transfer may have changed.
     """
 
     endpoint: Any
 
     def __init__(self, caches: Caches, news: threading.Event) -> None:
         self.live: dict[str, Any] = {}
+        self.awaited: dict[str, tuple[list[Block], bytes]] = {}
+        self.unsent: dict[str, tuple[list[Block], bytes]] = {}
         self.caches, self.news = caches, news
 
     @property
@@ -76,74 +84,116 @@ class Worker:
         """Something has changed. In the endpoint's thread."""
         self.news.set()
 
+    @contained()
+    def progressed(self) -> None:
+        """The scheduler has taken a step."""
+        self.endpoint.progressed()
+
+    @contained()
+    def give_up(self, rid: str, room: int, cause: str) -> None:
+        """End a request's transfer with this cause. If it has none, log and count the cause."""
+        if rid not in self.live:
+            self.endpoint.note_failure(cause, (room, 0) if room else None, rid)
+            return
+        self.live[rid].abort(cause)
+        if rid not in self.awaited:
+            self.live.pop(rid).release()
+
+    def _open_failed(self, cause: str, rid: str, room: int, *rest: Any, **more: Any) -> None:
+        self.give_up(rid, room, cause)
+
+    @contained()
+    def _abort(self, cause: str, rid: str) -> None:
+        if (transfer := self.live.get(rid)) is not None:
+            transfer.abort(cause)
+
+    @contained(_open_failed)
+    def _open(self, rid: str, room: int, *where: str, **more: bool) -> None:
+        callbacks = {"on_poll": self._polled, "on_pages_free": self.heard}
+        self.live[rid] = self.endpoint.admit(room, *where, rid=rid, **callbacks, **more)
+
+    def _polled(self, transfer: Any, poll: KVPoll) -> None:
+        self._hand_over(transfer.rid)
+        self.heard()
+
+    @contained(_abort)
+    def _hand_over(self, rid: str) -> None:
+        """Give a transfer its pages, once both are ready. That is in a step of vLLM or in the endpoint's thread."""
+        transfer = self.live.get(rid)
+        if transfer is not None and transfer.poll() == KVPoll.WaitingForInput and (ready := self.unsent.pop(rid, None)):
+            self._give(transfer, self.caches.pages(ready[0]), ready[1])
+
+    @abstractmethod
+    def _give(self, transfer: Any, pages: list[int], prompt: bytes) -> None:
+        """Send or publish the pages."""
+
+    def _settled(self) -> set[str]:
+        """Remove and return the awaited requests with which vLLM may continue."""
+        done = {rid for rid in list(self.awaited) if self._is_over(rid)}
+        for rid in done:
+            for table in (self.live, self.awaited, self.unsent):
+                table.pop(rid, None)
+        return done
+
+    @contained(_abort)
+    def _is_over(self, rid: str) -> bool:
+        transfer = self.live.get(rid)
+        has_ended = transfer is None or transfer.poll() in (KVPoll.Success, KVPoll.Failed)
+        return has_ended and self._settle(rid, transfer)
+
+    @abstractmethod
+    def _settle(self, rid: str, transfer: Any) -> bool:
+        """Finish a transfer that has ended, or could not be opened (None). Returns whether vLLM may continue."""
+
 
 class PrefillWorker(Worker):
-    """Blocks go out when they are computed and decode has published, whichever comes last: in a step of vLLM, or in the
-    endpoint's thread.
-    """
+    """Blocks go out when they are computed and decode has published, whichever comes last."""
 
     def __init__(self, settings: Settings, caches: Caches, news: threading.Event) -> None:
         super().__init__(caches, news)
         self.endpoint = PrefillEndpoint(settings)
-        self.computed: dict[str, tuple[list[Block], bytes]] = {}
-        self.promised: set[str] = set()
-        self._sending = threading.Lock()
 
     def carry_out(self, orders: Orders) -> None:
+        self.awaited |= orders.send
+        self.unsent |= orders.send
         for rid, room in orders.admit.items():
             if rid not in self.live:
-                self.live[rid] = self.endpoint.admit(
-                    room, rid=rid, on_poll=self._polled, on_pages_free=self.heard, computing=True
-                )
-        for rid, computed in orders.send.items():
-            self.promised.add(rid)
-            self.computed[rid] = computed
+                self._open(rid, room, computing=True)
+        for rid in orders.send:
+            self._computed(rid)
+            self._hand_over(rid)
+
+    @contained(Worker._abort)
+    def _computed(self, rid: str) -> None:
+        if rid in self.live:
             self.live[rid].computed()
-            self._send(self.live[rid])
 
-    def _polled(self, transfer: Any, poll: KVPoll) -> None:
-        self._send(transfer)
-        self.heard()
-
-    def _send(self, transfer: Any) -> None:
+    def _give(self, transfer: Any, pages: list[int], prompt: bytes) -> None:
         """Send the pages that decode lacks: the last ones. An MLA rank of which it needs nothing sends none."""
-        with self._sending:
-            if transfer.wanted is None or transfer.rid not in self.computed:
-                return
-            blocks, prompt = self.computed.pop(transfer.rid)
-        pages = self.caches.pages(blocks)
         transfer.send(pages[max(0, len(pages) - transfer.wanted) :], last=True, payload=prompt)
 
     def finished(self, ended: set[str]) -> set[str]:
-        for rid in ended & self.live.keys() - self.promised:  # aborted: nothing was sent
-            self.live.pop(rid).release()
-        done = set()
-        for rid in list(self.promised):
-            transfer = self.live[rid]
-            if transfer.poll() not in (KVPoll.Success, KVPoll.Failed):
-                continue
+        for rid in ended & self.live.keys() - self.awaited.keys():  # aborted: nothing was sent
+            self.give_up(rid, 0, CLIENT_LEFT)
+        return self._settled()
+
+    def _settle(self, rid: str, transfer: Any) -> bool:
+        """Release a transfer that has ended. vLLM may continue when its pages are free."""
+        if transfer is not None:
             transfer.release()
-            if transfer.pages_free:
-                self.computed.pop(rid, None)
-                del self.live[rid]
-                self.promised.remove(rid)
-                done.add(rid)
-        return done
+        return transfer is None or bool(transfer.pages_free)
 
 
 class DecodeWorker(Worker):
     """Admits a request when it arrives, and publishes its blocks when vLLM has allocated them and prefill is found.
 
-    loads: blocks and prompt digest of each request that vLLM waits for. unpublished: their pages, until one of the two
-    threads takes them. pinned: blocks of failed loads that are not free yet. failed, lost, quarantine: for the next
-    report; lost are the blocks of the failed loads.
+    pinned: blocks of failed loads that are not free yet. failed, lost, quarantine: for the next report; lost are the
+    blocks of the failed loads.
     """
 
     def __init__(self, settings: Settings, caches: Caches, news: threading.Event) -> None:
         super().__init__(caches, news)
         self.endpoint = DecodeEndpoint(settings)
-        self.loads: dict[str, tuple[list[Block], bytes]] = {}
-        self.unpublished: dict[str, list[int]] = {}
         self.pinned: dict[Any, list[int]] = {}
         self.failed: set[str] = set()
         self.lost: set[int] = set()
@@ -155,54 +205,39 @@ class DecodeWorker(Worker):
         return bool(self.live or self.pinned)
 
     def carry_out(self, orders: Orders) -> None:
+        self.awaited |= orders.receive
+        self.unsent |= {rid: load for rid, load in orders.receive.items() if rid not in orders.give_up}
         for rid, (room, bootstrap) in orders.expect.items():
-            self.live[rid] = self.endpoint.admit(
-                room, bootstrap, rid=rid, on_poll=self._polled, on_pages_free=self.heard
-            )
-        for rid, (blocks, prompt) in orders.receive.items():
-            self.loads[rid], self.unpublished[rid] = (blocks, prompt), self.caches.pages(blocks)
-            self._publish(self.live[rid])
-        for rid in orders.decline:
-            transfer = self.live.pop(rid)
-            transfer.abort(DECLINED)
-            transfer.release()
+            self._open(rid, room, bootstrap)
+        for rid in orders.receive:
+            self._hand_over(rid)
 
-    def _polled(self, transfer: Any, poll: KVPoll) -> None:
-        self._publish(transfer)
-        self.heard()
-
-    def _publish(self, transfer: Any) -> None:
-        if transfer.poll() == KVPoll.WaitingForInput and (pages := self.unpublished.pop(transfer.rid, None)):
-            transfer.publish(pages, expect=self.loads[transfer.rid][1])
+    def _give(self, transfer: Any, pages: list[int], prompt: bytes) -> None:
+        transfer.publish(pages, expect=prompt)
 
     def finished(self, ended: set[str]) -> set[str]:
-        for rid in ended & self.loads.keys():
-            self.live[rid].abort(CLIENT_LEFT)
+        for rid in ended & self.awaited.keys():
+            self._abort(CLIENT_LEFT, rid)
         for transfer in [each for each in self.pinned if each.pages_free]:
             self.quarantine.unpin += self.pinned.pop(transfer)
-        done = {rid for rid in self.loads if self._settle(rid)}
-        for rid in done:
-            del self.live[rid], self.loads[rid]
-            self.unpublished.pop(rid, None)
-        return done
+        return self._settled()
 
-    def _settle(self, rid: str) -> bool:
-        """Commit a load that has succeeded, or report one that has failed. Returns whether vLLM may continue."""
-        transfer, (blocks, _) = self.live[rid], self.loads[rid]
-        poll = transfer.poll()
-        if poll not in (KVPoll.Success, KVPoll.Failed):
-            return False
-        if poll == KVPoll.Success and transfer.given_up_as is None:
+    def _settle(self, rid: str, transfer: Any) -> bool:
+        """Commit a load that has succeeded, or report one that has failed."""
+        if transfer is not None and transfer.poll() == KVPoll.Success and transfer.given_up_as is None:
             transfer.commit()
             transfer.release()
             return bool(transfer.pages_free)
-        transfer.release()
+        numbers = [block.number for block in self.awaited[rid][0]]
+        if transfer is not None:
+            transfer.release()
+            if not transfer.pages_free:
+                self.pinned[transfer] = numbers
+                self.quarantine.pin += numbers
         self.failed.add(rid)
-        numbers = [block.number for block in blocks]
-        if transfer.given_up_as != CLIENT_LEFT:
+        if transfer is None or transfer.given_up_as != CLIENT_LEFT:
             self.lost.update(numbers)
-            logger.warning("%s: its KV did not arrive: %s", rid, transfer.failure or transfer.given_up_as)
-        if not transfer.pages_free:
-            self.pinned[transfer] = numbers
-            self.quarantine.pin += numbers
+        if transfer is not None and transfer.given_up_as != CLIENT_LEFT:
+            cause = transfer.failure or transfer.given_up_as
+            logger.warning("%s, room %d: its KV did not arrive: %s", rid, transfer.pair[0], cause)
         return True

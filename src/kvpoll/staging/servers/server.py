@@ -12,10 +12,12 @@ import functools
 import multiprocessing
 import os
 import random
+import re
 import signal
 import sys
 import time
 from abc import ABC, abstractmethod
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from http import HTTPStatus
 from pathlib import Path
@@ -119,6 +121,14 @@ class Server(ABC):
         except requests.RequestException:
             return None
         return self.read_held(answer.text)
+
+    def transfers(self) -> Counter[str]:
+        """The transfers that have ended on all of its ranks, by cause, as its /metrics has them."""
+        found = Counter[str]()
+        text = requests.get(f"{self.url}/metrics", timeout=ANSWER_S).text
+        for cause, count in re.findall(r'^kvpoll_transfers_total\{.*cause="([^"]*)".*\} (\S+)', text, re.MULTILINE):
+            found[cause] += round(float(count))
+        return found
 
     @abstractmethod
     def read_held(self, text: str) -> int:

@@ -43,9 +43,9 @@ BLOCK: Final = 32
 def serve(arguments: list[str]) -> None:
     """The main process of a server."""
     from vllm.entrypoints.launchers.api_server import entry
-    from vllm.v1.worker.cpu_model_runner import CPUModelRunner
+    from vllm.model_executor.models.llama import LlamaForCausalLM
 
-    CPUModelRunner._model_forward = delayed(CPUModelRunner._model_forward)
+    LlamaForCausalLM.forward = delayed(LlamaForCausalLM.forward)
     fork = multiprocessing.get_context("fork")
     multiprocessing.get_context = lambda method=None: fork  # type: ignore[assignment]
     if "--headless" in arguments:

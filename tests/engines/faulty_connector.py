@@ -1,0 +1,42 @@
+"""vLLM's connector with exceptions injected: a function of ``TARGETS`` raises once if the file ``SIDE.NAME`` exists
+beside the server's log. It removes the file, which shows that the fault has fired.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+from pathlib import Path
+
+from kvpoll.engines import identity, vllm, vllm_caches, vllm_params
+from kvpoll.engines.vllm import KvpollConnector
+from kvpoll.runtime import DecodeEndpoint, DecodeTransfer, PrefillEndpoint, PrefillTransfer
+from kvpoll.runtime.metrics_export import Exporter
+from kvpoll.staging.servers.server import DELAY
+
+__all__ = ["KvpollConnector"]
+
+TARGETS = [
+    (vllm_params, "read"), (vllm_params, "for_decode"), (KvpollConnector, "_awaits_blocks"), (identity, "digest"),
+    (vllm_caches.Caches, "pages"), (PrefillEndpoint, "admit"), (DecodeEndpoint, "admit"), (PrefillTransfer, "computed"),
+    (PrefillTransfer, "send"), (PrefillTransfer, "release"), (DecodeTransfer, "publish"), (DecodeTransfer, "commit"),
+    (DecodeEndpoint, "progressed"), (vllm, "snapshot"), (Exporter, "apply"),
+]  # fmt: skip
+
+
+def inject(owner, name):
+    original = getattr(owner, name)
+
+    @functools.wraps(original)
+    def faulty(*arguments, **more):
+        try:
+            Path(os.environ[DELAY]).with_suffix(f".{name}").unlink()
+        except FileNotFoundError:
+            return original(*arguments, **more)
+        raise MemoryError(f"injected into {name}")
+
+    setattr(owner, name, faulty)
+
+
+for target in TARGETS:
+    inject(*target)

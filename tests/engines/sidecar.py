@@ -1,0 +1,61 @@
+"""A proxy that does what llm-d's sidecar does with its ``nixlv2`` connector, and the ways in which proxies re-encode JSON."""
+
+from __future__ import annotations
+
+import json
+import threading
+import uuid
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from decimal import Decimal
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import Any
+
+import requests
+
+NUMBERS: dict[str, Callable[[str], Any]] = {
+    "exact": int,
+    "go": lambda digits: int(Decimal(repr(float(digits)))),  # float64, printed as the shortest digits and zeros
+    "protobuf": float,
+    "lua": lambda digits: json.loads(f"{float(digits):.14g}"),
+}
+"""What becomes of a whole number in a proxy."""
+
+TO_PREFILL = {
+    "stream": False,
+    "max_tokens": 1,
+    "max_completion_tokens": 1,
+    "kv_transfer_params": {
+        "do_remote_decode": True,
+        "do_remote_prefill": False,
+        **dict.fromkeys(("remote_engine_id", "remote_block_ids", "remote_host", "remote_port")),
+    },
+}
+
+
+@contextmanager
+def sidecar(prefill: str, decode: str, numbers: str) -> Iterator[str]:
+    """Serve in front of the servers with these URLs. Yields the proxy's URL."""
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+            options = {"headers": {"x-request-id": str(uuid.uuid1())}, "timeout": 120}
+            first = {key: value for key, value in (body | TO_PREFILL).items() if key != "stream_options"}
+            answer = requests.post(prefill + self.path, json=first, **options)
+            if answer.ok:
+                params = answer.json(parse_int=NUMBERS[numbers]).get("kv_transfer_params")
+                answer = requests.post(decode + self.path, json=body | {"kv_transfer_params": params}, **options)
+            self.send_response(answer.status_code)
+            self.end_headers()
+            self.wfile.write(answer.content)
+
+        def log_message(self, *arguments: Any) -> None:
+            pass
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        try:
+            yield f"http://127.0.0.1:{server.server_port}"
+        finally:
+            server.shutdown()

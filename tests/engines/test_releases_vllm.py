@@ -1,0 +1,55 @@
+"""Each kind of cache on whichever vLLM is importable. ``make test-newest`` runs this on every supported release."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import requests
+from asking import alone, answered, counting
+from deployments import BEGIN, COUNT, MODELS, PROMPTS, running, served
+
+from kvpoll.staging.servers.model import make
+from kvpoll.staging.servers.vllm import VLLMPair
+
+KINDS = {"attention": "llama", "all-windows": "window", "some-windows": "some-windows", "mamba": "granite"}
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_kind_of_cache_is_transferred(kind: str, tmp_path: Path) -> None:
+    """The prompt of 128 tokens fills its last block, whose hash prefill must drop when it leaves a token to decode."""
+    make(tmp_path / "model", **MODELS[KINDS[kind]])
+    flags = dict.fromkeys(("prefill", "decode"), ["--no-enable-prefix-caching"] * (kind == "mamba"))
+    made = VLLMPair(tmp_path / "model", tmp_path, "probed_connector:KvpollConnector", policy="fail", arguments=flags)
+    with running(made) as pair:
+        version = requests.get(f"{pair.decode.url}/version", timeout=30).json()["version"]
+        assert version.startswith(os.environ.get("EXPECTED_RELEASE", ""))
+        wanted = [alone(pair, each, COUNT) for each in PROMPTS]
+        assert all(len(set(each)) > 2 for each in wanted), "a model that repeats itself proves nothing"
+        with counting(pair.decode, {"ok": 2 * len(PROMPTS) + 1}):
+            assert served(pair) == wanted
+            assert answered(pair, BEGIN, COUNT) == alone(pair, BEGIN, COUNT)
+        assert "has not been tested" not in pair.decode.log.read_text()
+
+
+def test_another_release_is_checked_before_the_connector_is_imported() -> None:
+    code = """
+import sys, vllm, vllm.v1.request, vllm.distributed.parallel_state as state
+vllm.__version__ = "0.99.0"
+from kvpoll.engines import vllm_releases
+vllm_releases.check()
+del state.get_pp_group, vllm.v1.request.RequestStatus._member_map_["FINISHED_STOPPED"]
+type.__delattr__(vllm.v1.request.RequestStatus, "FINISHED_STOPPED")
+sys.modules["vllm.v1.core.sched.interface"] = None
+import kvpoll.engines.vllm
+"""
+    environment = os.environ | {"VLLM_LOGGING_LEVEL": "WARNING"}
+    done = subprocess.run([sys.executable, "-P", "-c", code], env=environment, capture_output=True, text=True)
+    assert "kvpoll has not been tested with vLLM 0.99.0" in done.stdout + done.stderr
+    error = done.stderr.splitlines()[-1]
+    assert error.startswith("kvpoll.spec.source.BadInput: kvpoll cannot run in vLLM 0.99.0: ") and "0.35" in error
+    for name in ("parallel_state.get_pp_group", "interface.PauseState", "RequestStatus.FINISHED_STOPPED"):
+        assert f"{name} is missing" in error
