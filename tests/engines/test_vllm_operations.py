@@ -25,12 +25,16 @@ from kvpoll.staging.servers.server import Server, Tokens, prompt
 from kvpoll.staging.servers.vllm import VLLM, VLLMPair
 
 COUNT = 8
+HOLD_S = 10
 CHECKOUT = Path(__file__).parents[2]
 
 
 @pytest.fixture(scope="module")
 def pair(model: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[VLLMPair]:
-    with running(VLLMPair(model, tmp_path_factory.mktemp("pair"), "faulty_connector:KvpollConnector")) as found:
+    options = {"numbers": {"bootstrap_timeout_s": HOLD_S}}
+    with running(
+        VLLMPair(model, tmp_path_factory.mktemp("pair"), "faulty_connector:KvpollConnector", options)
+    ) as found:
         yield found
 
 
@@ -67,7 +71,8 @@ def test_an_exception_costs_one_transfer_at_most(pair: VLLMPair, fault: str) -> 
     (pair.folder / fault).touch()
     assert answered(pair, asked, COUNT) == wanted
     assert is_free(pair.decode, 10)
-    assert fault == "decode.read" or fault == "decode.admit" or is_free(pair.prefill, 10)
+    is_unclaimed = fault in ("decode.read", "decode.admit")  # prefill learns nothing, and waits for its timeout
+    assert is_free(pair.prefill, HOLD_S + 5 if is_unclaimed else HOLD_S / 2)
     until_s = time.monotonic() + 10
     while (pair.folder / fault).exists() and time.monotonic() < until_s:
         time.sleep(0.1)
