@@ -174,7 +174,7 @@ class PrefillWorker(Worker):
 
     def finished(self, ended: set[str]) -> set[str]:
         for rid in ended & self.live.keys() - self.awaited.keys():  # aborted: nothing was sent
-            self.give_up(rid, 0, CLIENT_LEFT)
+            self.give_up(rid, 0, "aborted")
         return self._settled()
 
     def _settle(self, rid: str, transfer: Any) -> bool:

@@ -1,0 +1,60 @@
+"""The start-up check of an engine's internals, on a small package that stands for the engine."""
+
+import logging
+import sys
+
+import pytest
+
+from kvpoll.engines.internals import Internals
+from kvpoll.spec.source import BadInput
+
+CORE = """
+class Request:
+    declared: int
+
+    def __init__(self):
+        self.assigned: list[int] = []
+
+    def step(self, count, more=None): ...
+"""
+
+
+@pytest.fixture(autouse=True)
+def engine(tmp_path, monkeypatch):
+    (tmp_path / "toy").mkdir()
+    for name, text in {"__init__": "", "core": CORE, "broken": "import a_missing_dependency"}.items():
+        (tmp_path / "toy" / f"{name}.py").write_text(text)
+    monkeypatch.syspath_prepend(tmp_path)
+    yield
+    for name in [name for name in sys.modules if name.partition(".")[0] == "toy"]:
+        del sys.modules[name]
+
+
+def check(version, members):
+    Internals("Toy", "toy", ("0.3", "1.0.1"), members).check(version, logging.getLogger("toy"))
+
+
+@pytest.mark.parametrize(
+    ("version", "is_tested"), [("0.3.2+cpu", True), ("1.0.1.post1", True), ("0.31.0", False), ("1.0.10", False)]
+)
+def test_a_release_with_every_internal_is_accepted_and_named_if_untested(version, is_tested, caplog):
+    members = ["toy:core", "toy.core:Request.declared", "toy.core:Request.assigned", "toy.old:Gone|toy.core:Request"]
+    check(version, dict.fromkeys(members, ()) | {"toy.core:Request.step": ("self", "count")})
+    assert (f"has not been tested with Toy {version}" in caplog.text) != is_tested
+
+
+def test_everything_that_is_missing_is_named_in_one_error():
+    members = dict.fromkeys(["toy.old:Gone", "toy.core:Request.assign", "toy.broken:Thing"], ())
+    with pytest.raises(BadInput) as error:
+        check("2.0", members | {"toy.core:Request.step": ("self", "request")})
+    assert str(error.value).split("; ") == [
+        "kvpoll cannot run in Toy 2.0: toy.old.Gone is missing",
+        "toy.core.Request.assign is missing",
+        "toy.broken.Thing cannot be imported (No module named 'a_missing_dependency')",
+        "toy.core.Request.step takes (self, count, more), not (self, request, ...)",
+        "install Toy 0.3 or 1.0.1",
+    ]
+
+
+def test_the_imports_of_an_adapter_are_read_from_its_source():
+    assert "vllm.v1.request:RequestStatus" in set(Internals("vLLM", "vllm", ()).imports())
