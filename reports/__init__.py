@@ -21,8 +21,9 @@ Names are imported when they are first asked for: matplotlib is an extra, and ha
 which draws nothing should not pay.
 """
 
-from importlib import import_module
 from typing import TYPE_CHECKING, Any
+
+from kvpoll.lazy import import_lazily
 
 if TYPE_CHECKING:
     from kvpoll.reports.gauges import draw_gauge, draw_success_curve, gauge_row, gauge_series, wilson
@@ -58,7 +59,7 @@ def __getattr__(name: str) -> Any:
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     try:
-        return getattr(import_module(f"{__name__}.{_HOMES.get(name, 'spacetime')}"), name)
+        return getattr(import_lazily(f"{__name__}.{_HOMES.get(name, 'spacetime')}"), name)
     except ModuleNotFoundError as error:
         if (error.name or "").partition(".")[0] != "matplotlib":
             raise

@@ -9,8 +9,9 @@ What a serving engine embeds is below, imported when it is first asked for::
     from kvpoll.runtime import DecodeEndpoint, KVPoll, Layout, PrefillEndpoint, Settings
 """
 
-from importlib import import_module
 from typing import TYPE_CHECKING, Any
+
+from kvpoll.lazy import import_lazily
 
 if TYPE_CHECKING:
     from kvpoll.runtime.bootstrap.server import BootstrapServer
@@ -52,4 +53,4 @@ _HOMES = {
 def __getattr__(name: str) -> Any:
     if name not in _HOMES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module(f"kvpoll.{_HOMES[name]}"), name)
+    return getattr(import_lazily(f"kvpoll.{_HOMES[name]}"), name)

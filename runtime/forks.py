@@ -13,6 +13,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
+from kvpoll.runtime import linux
+
 _sockets: Final[weakref.WeakSet[socket.socket]] = weakref.WeakSet()
 _addresses: Final[dict[object, tuple[str, int]]] = {}
 
@@ -34,7 +36,7 @@ def _is_ours(file: int) -> bool:
     """Raises OSError for what is no socket."""
     found = socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=file)  # so its mode is not touched
     try:
-        if found.getsockopt(socket.SOL_SOCKET, socket.SO_PROTOCOL) != socket.IPPROTO_TCP:
+        if found.getsockopt(socket.SOL_SOCKET, linux.SO_PROTOCOL) != socket.IPPROTO_TCP:
             return False
         ip, port = found.getsockname()[:2]
         return any((each, port) in _addresses.values() for each in (ip, "::" if ":" in ip else "0.0.0.0"))

@@ -9,9 +9,10 @@ Names are imported on first use, because real rank processes import ``kvpoll.sim
 """
 
 import sys
-from importlib import import_module
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
+
+from kvpoll.lazy import import_lazily
 
 if TYPE_CHECKING:
     from kvpoll.sim.api import Options, explore, run, shrink
@@ -44,9 +45,9 @@ class _Package(ModuleType):
 def __getattr__(name: str) -> Any:
     if name not in _HOMES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    found = globals()[name] = getattr(import_module(f"{__name__}.{_HOMES[name]}"), name)
+    found = globals()[name] = getattr(import_lazily(f"{__name__}.{_HOMES[name]}"), name)
     if name in _ALSO_MODULES:  # released programs may write kvpoll.sim.run.Run
-        module = vars(import_module(f"{__name__}.{name}"))
+        module = vars(import_lazily(f"{__name__}.{name}"))
         vars(found).update({key: value for key, value in module.items() if not key.startswith("_")})
     return found
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import errno
 import fcntl
 import mmap
 import os
@@ -18,9 +19,10 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
+from kvpoll.runtime import linux
 from kvpoll.runtime.transports.interface import Region, TransportError
 
-_SEALS: Final = fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL
+_SEALS: Final = linux.F_SEAL_SHRINK | linux.F_SEAL_GROW | linux.F_SEAL_SEAL
 _PAGE: Final = mmap.PAGESIZE
 _FAILED: Final = ctypes.c_void_p(-1).value
 
@@ -40,9 +42,10 @@ class SharedPool:
         if nbytes <= 0:
             raise TransportError(f"shm: a pool of {nbytes} bytes cannot be allocated: ask for at least one byte")
         try:
-            self.file = os.memfd_create("kvpoll", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+            self.file = linux.memfd_create("kvpoll", linux.MFD_CLOEXEC | linux.MFD_ALLOW_SEALING)
         except OSError as error:
-            raise TransportError(f"shm: no shared memory file: {error.strerror}: raise the limit of files") from None
+            fix = "use the transport tcp" if error.errno == errno.ENOSYS else "raise the limit of files"
+            raise TransportError(f"shm: no shared memory file: {error.strerror}: {fix}") from None
         self._close = weakref.finalize(self, os.close, self.file)
         try:
             os.ftruncate(self.file, nbytes)
@@ -71,7 +74,7 @@ def allocate(nbytes: int) -> Region:
     except OSError as error:
         raise TransportError(f"shm: {nbytes} bytes are not free: {error.strerror}: use a smaller pool") from None
     with contextlib.suppress(OSError, ValueError):  # an older kernel may not know it; then first use pays instead
-        pool.mapping.madvise(getattr(mmap, "MADV_POPULATE_WRITE", 23))
+        pool.mapping.madvise(linux.MADV_POPULATE_WRITE)
     return Region(address_of(pool.mapping), nbytes, "host", pool, pool.file)
 
 
@@ -100,7 +103,7 @@ def as_tensor(region: Region) -> Any:
 def seal(file: int) -> None:
     """Fix the size of a shared file for good. Raises TransportError for a file that cannot be sealed."""
     try:
-        fcntl.fcntl(file, fcntl.F_ADD_SEALS, _SEALS)
+        fcntl.fcntl(file, linux.F_ADD_SEALS, _SEALS)
     except OSError:
         if is_sealed(file):
             return
@@ -113,7 +116,7 @@ def seal(file: int) -> None:
 def is_sealed(file: int) -> bool:
     """Whether nobody can shrink this file any more."""
     try:
-        return bool(fcntl.fcntl(file, fcntl.F_GET_SEALS) & fcntl.F_SEAL_SHRINK)
+        return bool(fcntl.fcntl(file, linux.F_GET_SEALS) & linux.F_SEAL_SHRINK)
     except OSError:
         return False
 

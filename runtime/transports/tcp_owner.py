@@ -26,6 +26,7 @@ from typing import Annotated, Final
 import msgspec
 import numpy as np
 
+from kvpoll.runtime import linux
 from kvpoll.runtime.forks import keep_from_children
 from kvpoll.runtime.transports.bounce import Bounces
 from kvpoll.runtime.transports.interface import Allows, Copies, TransportError
@@ -107,7 +108,7 @@ def tune(connection: socket.socket) -> None:
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, int(STALL_S))
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, int(STALL_S / 4))
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 4)
-    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(STALL_S * 1000))
+    connection.setsockopt(socket.IPPROTO_TCP, linux.TCP_USER_TIMEOUT, int(STALL_S * 1000))
 
 
 _HELLO_LIMIT_S: Final = 5.0

@@ -14,6 +14,8 @@ from importlib.machinery import ModuleSpec
 from types import CodeType, ModuleType
 from typing import Any, Final
 
+from kvpoll.lazy import import_lazily
+
 PACKAGES: Final = {
     "kvpoll.runtime.cluster": ("kvpoll.staging.cluster", "child config launcher pattern process staged"),
     "kvpoll.engines.servers": ("kvpoll.staging.servers", "cpu_stubs model server sglang vllm"),
@@ -58,9 +60,9 @@ def forward(old: str) -> Callable[[str], Any]:
 
     def find(name: str) -> Any:
         if name == "__all__":  # for `from old import *`
-            modules = [sys.modules[old], *map(import_module, SPLIT[old])]
+            modules = [sys.modules[old], *map(import_lazily, SPLIT[old])]
             return sorted({each for module in modules for each in vars(module) if not each.startswith("_")})
-        for home in () if name.startswith("__") else map(import_module, SPLIT[old]):
+        for home in () if name.startswith("__") else map(import_lazily, SPLIT[old]):
             if RENAMED.get(name, name) in vars(home):
                 return vars(home)[RENAMED.get(name, name)]
         raise AttributeError(f"module {old!r} has no attribute {name!r}")

@@ -19,6 +19,7 @@ from transport_stage import LIMIT_S, eventually
 sys.path.insert(0, str(Path(__file__).parents[1] / "integration" / "engine_processes"))
 from host_device import HostDevice
 
+from kvpoll.runtime.linux import memfd_create
 from kvpoll.runtime.transports.cuda_ipc import CudaIpcPeer, CudaIpcTransport
 from kvpoll.runtime.transports.interface import DONE, PENDING, Copies, Progress, Region, Tag, TransportError
 from kvpoll.spec.vocabulary import Incarnation
@@ -36,7 +37,7 @@ class Side:
         self.views = []
         regions = []
         for place in range(2):
-            file = os.memfd_create("kvpoll-test", os.MFD_CLOEXEC)
+            file = memfd_create("kvpoll-test")
             os.ftruncate(file, NBYTES)
             memory = mmap.mmap(file, NBYTES)
             view = np.frombuffer(memory, np.uint8)

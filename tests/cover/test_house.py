@@ -145,7 +145,7 @@ TRANSLATIONS = tuple(f"kvpoll.compat.{name}." for name in ("rules", "runtime", "
 
 
 def kvpoll_reason(path: PurePosixPath, name: str) -> str:
-    if name.startswith(TRANSLATIONS):
+    if name.startswith((*TRANSLATIONS, "kvpoll.lazy.")):  # kvpoll.lazy depends on nothing, so it makes no cycle
         return ""
     here = room_of(path)
     second = name.split(".")[1] if "." in name else FACE

@@ -15,6 +15,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from kvpoll.runtime.linux import memfd_create
 from kvpoll.runtime.pools.layout import ELEMENT_BYTES, Layout, Plane
 from kvpoll.runtime.pools.plan import Copier
 from kvpoll.runtime.pools.pool import ALIGNMENT, KVPool
@@ -95,9 +96,7 @@ def test_memory_lives_as_long_as_a_view_of_it() -> None:
 @pytest.fixture
 def shared() -> Iterator[Region]:
     """Memory behind a file descriptor, larger than the layout, as the shm transport makes it."""
-    if not hasattr(os, "memfd_create"):
-        pytest.skip("this system has no memfd_create")
-    file = os.memfd_create("kvpoll-test")
+    file = memfd_create("kvpoll-test")
     os.ftruncate(file, 2 * LAYOUT.total_bytes)
     mapping = mmap.mmap(file, 2 * LAYOUT.total_bytes)
     address = ctypes.addressof(ctypes.c_char.from_buffer(mapping))

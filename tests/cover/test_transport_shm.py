@@ -18,6 +18,7 @@ import pytest
 from slow_transports import SlowShm
 from transport_stage import LIMIT_S, eventually
 
+from kvpoll.runtime.linux import MFD_ALLOW_SEALING, memfd_create
 from kvpoll.runtime.transports import posting as descriptors
 from kvpoll.runtime.transports import shm as wire
 from kvpoll.runtime.transports.interface import Copies, Progress, Region, Tag, TransportError
@@ -222,7 +223,7 @@ def test_a_tensor_shares_the_pool() -> None:
 
 def test_a_file_that_could_shrink_or_is_too_small_is_not_mapped() -> None:
     """Touching what a peer has cut off would kill this process with SIGBUS."""
-    file = os.memfd_create("test", os.MFD_ALLOW_SEALING)
+    file = memfd_create("test", MFD_ALLOW_SEALING)
     os.ftruncate(file, 4096)
     with pytest.raises(TransportError, match="not sealed"):
         Mapping(file, 4096)

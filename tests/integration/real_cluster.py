@@ -451,6 +451,7 @@ def unread_bytes(port: int) -> int:
     )  # fmt: skip
 
 
+_PIDFD_OPEN: Final = 434  # some builds of Python have no os.pidfd_open
 _PIDFD_GETFD: Final = 438
 _libc: Final = ctypes.CDLL(None, use_errno=True)
 
@@ -461,7 +462,9 @@ def cut_connections(pid: int, port: int) -> int:
     The sockets are borrowed (pidfd_getfd) and dissolved: connecting to AF_UNSPEC resets the connection and empties
     its queues, as a host does that forgets it. Raises PermissionError where borrowing is forbidden.
     """
-    cut, pidfd = 0, os.pidfd_open(pid)
+    cut, pidfd = 0, _libc.syscall(_PIDFD_OPEN, pid, 0)
+    if pidfd < 0:
+        raise OSError(ctypes.get_errno(), "pidfd_open")
     try:
         for entry in Path(f"/proc/{pid}/fd").iterdir():
             if not str(entry.readlink()).startswith("socket:"):

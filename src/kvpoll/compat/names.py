@@ -6,6 +6,8 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, Final
 
+from kvpoll.lazy import import_lazily
+
 HOMES: Final = {
     **dict.fromkeys(("POLL_NUMBERS", "Action", "Fact", "Incarnation"), "spec.vocabulary"),
     **dict.fromkeys(("Profile", "Protocol"), "spec.protocol"),
@@ -22,9 +24,9 @@ def find(name: str) -> Any:
     if name == "__all__":
         return [*HOMES, "judge", "load", "__version__"]
     if name in HOMES:
-        return getattr(import_module(f"kvpoll.{HOMES[name]}"), name)
+        return getattr(import_lazily(f"kvpoll.{HOMES[name]}"), name)
     if name in ("judge", "load"):
-        return load if name == "load" else import_module("kvpoll.judge")
+        return load if name == "load" else import_lazily("kvpoll.judge")
     raise AttributeError(f"module 'kvpoll' has no attribute {name!r}")
 
 

@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from importlib import import_module
 from typing import Any, Final
 
+from kvpoll.lazy import import_lazily
 from kvpoll.spec.protocol import labelled
 from kvpoll.spec.source import BadInput
 
@@ -118,7 +119,7 @@ def bootstrap_name(name: str) -> Any:
     """One of the names that the package ``kvpoll.runtime.bootstrap`` exported."""
     if name not in BOOTSTRAP_NAMES:
         raise AttributeError(f"module 'kvpoll.runtime.bootstrap' has no attribute {name!r}")
-    return getattr(import_module(f"kvpoll.runtime.bootstrap.{BOOTSTRAP_NAMES[name]}"), name)
+    return getattr(import_lazily(f"kvpoll.runtime.bootstrap.{BOOTSTRAP_NAMES[name]}"), name)
 
 
 def memory_transport() -> Any:

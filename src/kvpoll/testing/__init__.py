@@ -7,8 +7,9 @@ suite for a byte transport, and ``BackendConformance`` the one for a KV-transfer
 Names are imported on first use, because each needs other optional packages.
 """
 
-from importlib import import_module
 from typing import TYPE_CHECKING, Any
+
+from kvpoll.lazy import import_lazily
 
 if TYPE_CHECKING:
     from kvpoll.sim.own_invariants import invariant
@@ -40,4 +41,4 @@ NotConforming = AssertionError
 def __getattr__(name: str) -> Any:
     if name not in _HOMES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module(f"kvpoll.{_HOMES[name]}"), name)
+    return getattr(import_lazily(f"kvpoll.{_HOMES[name]}"), name)

@@ -21,6 +21,7 @@ sys.path.insert(0, str(Path(__file__).parent))
 from orders import serve
 
 from kvpoll.runtime import transports
+from kvpoll.runtime.linux import memfd_create
 from kvpoll.runtime.transports.interface import Copies, Region, Tag
 from kvpoll.spec.vocabulary import Incarnation
 
@@ -43,7 +44,7 @@ class Rank:
         self.page_bytes = page_bytes
         nbytes = pages * page_bytes
         # A file under the memory, for the transports that share it by descriptor.
-        file = os.memfd_create("kvpoll-rank", os.MFD_CLOEXEC)
+        file = memfd_create("kvpoll-rank")
         os.ftruncate(file, nbytes)
         self.memory = mmap.mmap(file, nbytes)
         self.pool = np.frombuffer(self.memory, np.uint8)
