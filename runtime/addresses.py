@@ -6,11 +6,14 @@ may be written as a URL, such as ``http://[::1]:8998/``.
 
 from __future__ import annotations
 
+import errno
 import ipaddress
+import os
 import re
 import socket
-from functools import lru_cache
-from typing import Final, NamedTuple
+from contextlib import suppress
+from functools import lru_cache, partial
+from typing import Any, Final, NamedTuple
 
 from kvpoll.spec.source import BadInput
 
@@ -64,12 +67,57 @@ def is_loopback(host: str) -> bool:
 
 def resolve(host: str) -> str:
     """The IP address of a host; IPv4 if it has both, as peers that try only one do. Blocks. Raises BadInput."""
+    return resolve_all(host)[0]
+
+
+def resolve_all(host: str) -> list[str]:
+    """All IP addresses of a host, IPv4 first. Blocks. Raises BadInput."""
     try:
-        found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
-    except (OSError, ValueError) as error:
+        found = _look_up(host, None)
+    except OSError as error:
         raise BadInput(f"the name {host!r} cannot be resolved: {error}; check it, or give an IP address") from None
-    address = str(min(found, key=lambda each: each[0] != socket.AF_INET)[4][0])
-    return host if "%" in host else address  # getaddrinfo drops the zone
+    return [host] if "%" in host else list(dict.fromkeys(place[0] for _, place in found))  # getaddrinfo drops the zone
+
+
+def listen(host: str, port: int, backlog: int = 128) -> socket.socket:
+    """A TCP listener on the first address of a host that this machine has. "::" accepts IPv4 too. Raises OSError."""
+    *others, last = [
+        partial(socket.create_server, place, family=family, backlog=backlog, dualstack_ipv6=host == "::")
+        for family, place in _look_up(host, port)
+    ]
+    try:
+        for create in others:
+            try:
+                return create()
+            except OSError as error:
+                if error.errno not in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):
+                    raise
+        return last()
+    except ValueError:  # of dualstack_ipv6, on a machine without IPv6
+        raise OSError(errno.EAFNOSUPPORT, os.strerror(errno.EAFNOSUPPORT)) from None
+
+
+def listening_host(host: str, advertise: str | None) -> str:
+    """The IP address to bind for ``host``. Blocks. Raises BadInput.
+
+    0.0.0.0 becomes "::", which includes it, if what is advertised has only IPv6 addresses: no peer could connect else.
+    """
+    found = resolve(parse_host(host))
+    if found == WILDCARDS[0] and advertise:
+        with suppress(BadInput):  # only the peers may be able to resolve it
+            return WILDCARDS[1] if ":" in resolve(parse_host(advertise)) else found
+    return found
+
+
+def _look_up(host: str, port: int | None) -> list[tuple[socket.AddressFamily, Any]]:
+    """The family and socket address of each record, IPv4 first. Raises socket.gaierror."""
+    if port is not None and not 0 <= port < 65536:  # getaddrinfo would wrap it around
+        raise OSError(errno.EINVAL, "the port must be between 0 and 65535")
+    try:
+        found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    except ValueError as error:  # no valid name
+        raise socket.gaierror(socket.EAI_NONAME, str(error)) from None
+    return sorted(((family, place) for family, *_, place in found), key=lambda each: each[0] != socket.AF_INET)
 
 
 def advertised(host: str, advertise: str | None = None, towards: str | None = None) -> str:
@@ -86,9 +134,10 @@ def advertised(host: str, advertise: str | None = None, towards: str | None = No
         return found
     if host not in WILDCARDS:
         return host
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    families = [socket.AF_INET6, socket.AF_INET] if ":" in host else [socket.AF_INET]  # "::" accepts IPv4 too
     is_remote = towards is not None and towards not in WILDCARDS and not is_loopback(towards)
-    for target in [str(towards)] * is_remote + [_DOCUMENTATION[family]]:
+    routes = [(family, str(towards)) for family in families if is_remote]
+    for family, target in routes + [(family, _DOCUMENTATION[family]) for family in families]:
         try:
             with socket.socket(family, socket.SOCK_DGRAM) as probe:
                 probe.connect((target, 9))

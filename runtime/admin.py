@@ -38,7 +38,8 @@ class Admin(Collector):
         registry = CollectorRegistry(auto_describe=True)
         registry.register(self)
         self._metrics = make_wsgi_app(registry)
-        self.port, self.close = serve(registry, port, host, self._answer)
+        defects = endpoints[0].host.loop.defects if endpoints else None
+        self.port, self.close = serve(registry, port, host, self._answer, defects=defects)
 
     def collect(self) -> list[Metric]:
         """The metrics of all endpoints, each name once."""

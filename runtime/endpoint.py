@@ -58,6 +58,7 @@ from kvpoll.runtime.page_trace import PageTrace
 from kvpoll.runtime.pools.aux_row import read_row
 from kvpoll.runtime.pools.layout import Layout, mismatch
 from kvpoll.runtime.settings import Settings, check, resolved
+from kvpoll.runtime.threads import Thread
 from kvpoll.runtime.trace_file import TraceFile, began, unwritten
 from kvpoll.runtime.transfer import OTHER_PROMPT, DecodeTransfer, KVPoll, PrefillTransfer, Transfer, TransferError
 from kvpoll.runtime.transports import listens
@@ -147,7 +148,7 @@ class Endpoint(ABC):
             )  # fmt: skip
             undo.callback(self._plane.close)
             self._build(undo)
-            self._thread = threading.Thread(target=self._run, name=f"kvpoll {self.node}", daemon=True)
+            self._thread = Thread(f"kvpoll {self.node}", self._run, defects=self.host.loop.defects)
             self._plane.hand_over()
             self._thread.start()
             undo.pop_all()
@@ -305,7 +306,7 @@ class Endpoint(ABC):
 
         Raises BadInput when the address is taken or is none of this machine.
         """
-        found, close = serve(self.metrics.registry, port, host)
+        found, close = serve(self.metrics.registry, port, host, defects=self.host.loop.defects)
         self._metrics_closes.append(close)
         return found
 
@@ -350,7 +351,7 @@ class Endpoint(ABC):
             return
         self.is_closed = True
         if threading.current_thread() is self._thread:
-            threading.Thread(target=self._close, name=f"kvpoll {self.node} closing", daemon=False).start()
+            Thread(f"kvpoll {self.node} closing", self._close, daemon=False).start()
         else:
             self._close()
 
@@ -358,14 +359,17 @@ class Endpoint(ABC):
         with self.log.held():
             self.do(self._end)
             self._thread.join(CLOSE_LIMIT_S)
-        self.transport.close()
-        if not len(self.host.writes):
-            self._end_life()
-        for close in self._metrics_closes:
-            close()
-        if self._trace is not None:
-            self._trace.close()
+        for close in (self._close_transport, *self._metrics_closes, *([self._trace.close] if self._trace else [])):
+            try:
+                close()
+            except Exception as error:
+                self.host.loop.note(error)
         self.log("closed")
+
+    def _close_transport(self) -> None:
+        self.transport.close()
+        if not len(self.host.writes):  # peers take the end of this instance as proof that it no longer writes
+            self._end_life()
 
     def __enter__(self) -> Any:
         return self

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import logging
-import threading
 from collections.abc import Callable
 from typing import Any
 
 from kvpoll.runtime.loop import Loop
-from kvpoll.runtime.transports.interface import Transport
+from kvpoll.runtime.threads import Thread
+from kvpoll.runtime.transports.interface import Transport, TransportError
 from kvpoll.runtime.transports.posting import one_line
 from kvpoll.statemachine.ranks.fence import write_guard
 
@@ -24,7 +24,7 @@ class Guard:
         caps = transport.caps
         self.kind = write_guard(not caps.one_sided, caps.proves_death, getattr(transport, "can_fence", False))
         self.closed_below = 0
-        self._thread: threading.Thread | None = None
+        self._thread: Thread | None = None
 
     def open(self, generation: int, then: Callable[[bool], None]) -> None:
         """``Host.open_generation``."""
@@ -44,20 +44,20 @@ class Guard:
         self.closed_below = generation + 1
 
     def _run(self, change: Callable[[int], None], generation: int, then: Callable[[bool], None]) -> None:
-        def failed(error: Exception) -> None:
-            _log.error("%s: the fence failed, so pages stay quarantined: %s", self._loop.plane.node, one_line(error))
+        def failed(reason: str) -> None:
+            _log.error("%s: the fence failed, so pages stay quarantined: %s", self._loop.plane.node, reason)
             self._loop.post(then, False)
 
         def work() -> None:
             try:
                 change(generation)
-            except Exception as error:
-                failed(error)
+            except TransportError as error:
+                failed(one_line(error))
             else:
                 self._loop.post(then, True)
 
-        self._thread = threading.Thread(target=work, name="kvpoll-fence", daemon=True)
+        self._thread = Thread("kvpoll-fence", work, failed, defects=self._loop.defects)
         try:
             self._thread.start()
         except RuntimeError as error:
-            failed(error)
+            failed(one_line(error))

@@ -16,7 +16,9 @@ def report(host: Host, ending: str | None, transfers: int, waiting: int) -> dict
     ok: a request can finish here.
     state: prefill's registration ("registered", "registering", "exhausted"), "serving", "draining" or "closed".
     transfers, quarantined_pages, waiting_writes (for an aux row): counts.
-    defects: the first errors inside the endpoint; each cost one request.
+    defects: the first unexpected exceptions in the endpoint's threads; each failed only the requests that it affected.
+    broken_threads: threads that have died of one, or fail at every step.
+    bootstrap_down: this prefill rank's bootstrap server does not answer, so no new decode rank can find it.
     used_up: "aux_rows"; "quarantine" if all aux rows or all pages wait for proof that a write has ended; and limits at
     which messages were just dropped. With "too_many_peers" there are no files left for another peer (``ulimit -n``).
     waiting_for: the engines and epochs for which pages are quarantined, as ``declare_dead`` takes them, and how many.
@@ -28,13 +30,16 @@ def report(host: Host, ending: str | None, transfers: int, waiting: int) -> dict
     is_stalled = rank.is_stalled and transfers > 0
     used_up = host.plane.used_up + ["aux_rows"] * bool(waiting) + ["quarantine"] * is_blocked
     is_able = rank.can_serve() and not is_blocked and not is_stalled and "too_many_peers" not in used_up
+    broken, is_bootstrap_down = host.loop.defects.broken_names(), host.is_bootstrap_down
     return {
-        "ok": is_able and ending is None,
+        "ok": is_able and ending is None and not broken and not is_bootstrap_down,
         "state": ending or (rank.registrar.state.lower() if isinstance(rank, Sender) else "serving"),
         "used_up": used_up,
         "transfers": transfers,
         "quarantined_pages": rank.quarantined_pages(),
         "defects": list(host.loop.failed),
+        "broken_threads": broken,
+        "bootstrap_down": is_bootstrap_down,
         "waiting_writes": waiting,
         "waiting_for": [
             {"engine": engine, "epoch": epoch, "pages": pages}

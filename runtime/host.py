@@ -113,6 +113,8 @@ class Host:
     stream, watch: who hears what happens here, and judges it. Raises BadInput without a transport.
     """
 
+    _own_server: ServerWatch | None = None
+
     def __init__(
         self,
         protocol: Protocol,
@@ -165,7 +167,7 @@ class Host:
         self._ended: dict[tuple[str, int], float] = {}
         self._unsent: set[PeerInstance] = set()  # to whom something was dropped; without a channel no gap tells of it
         self._heartbeats = Heartbeats(profile.number("heartbeat_interval_s"), loop.now, self._ping, self._missed)
-        with ExitStack() as undo:
+        with ExitStack() as undo, loop.defects.collecting():
             self.transport, self.pool, self._behind, probe_at = open_memory(
                 memory, self.node, self.epoch, info is not None, lambda: self.writes.wake(),
                 lambda node, epoch: loop.post(self._saw_close, node, epoch),
@@ -190,10 +192,15 @@ class Host:
         if isinstance(self.rank, Sender):
             self.rank.registrar.register("Started")
             if watches_server(self.profile):
-                ServerWatch(self, self.rank.config.engine, self.rank.registrar.forgotten)
+                self._own_server = ServerWatch(self, self.rank.config.engine, self.rank.registrar.forgotten)
         else:
             for engine in self._servers:
                 self.watch_server(engine)
+
+    @property
+    def is_bootstrap_down(self) -> bool:
+        """Has this prefill rank's bootstrap server stopped answering? Any thread."""
+        return self._own_server is not None and self._own_server.is_down
 
     def watch_server(self, engine: str) -> None:
         """Decode has to do with this prefill engine: where ranks are not probed, its bootstrap server is."""
@@ -237,7 +244,7 @@ class Host:
 
     def timers(self, durations_s: dict[str, float], fire: Callable[[Incarnation, str], None]) -> Timers:
         """The deadlines of a rank."""
-        return Timers(self, durations_s, fire)
+        return Timers(self, durations_s, lambda own, timer: self._for_room(own[0], fire, own, timer))
 
     def jitter(self, node: str, delay_s: float, low: float, high: float) -> float:
         """``delay_s`` times a factor between two."""
@@ -357,7 +364,16 @@ class Host:
             elif kind is wire.Goodbye or (kind is wire.Leaving and "Leaving" in self.rank.MESSAGES):
                 self.rank.receive(kind.__name__, Incarnation(0, 0, self.epoch), name, epoch)
         if kind is not wire.Goodbye and kind is not wire.Leaving and kind.__name__ in self.rank.MESSAGES:
-            self._hand(names[-1], envelope, kind.__name__, message)
+            self._for_room(message.incarnation[0], self._hand, names[-1], envelope, kind.__name__, message)
+
+    def _for_room(self, room: int, function: Callable[..., None], *arguments: Any) -> None:
+        """Handle a message or a deadline. If that raises, fail the room's requests, which would wait for it in vain."""
+        try:
+            function(*arguments)
+        except BaseException:
+            for pair in [pair for pair in self.rank.entries if pair[0] == room]:
+                self.loop.contain(self.rank.abort, pair, "internal_error")
+            raise
 
     def _hand(self, node: str, envelope: Envelope, kind: str, message: Any) -> None:
         """Pass a message about a room to the rank."""

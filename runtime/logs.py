@@ -15,6 +15,7 @@ request has ``room``, ``attempt``, ``rid``; what has failed has ``cause``, the f
     peer_suspected, link_restored          a peer does not answer, or answers again (``peer``)
     peer_left, peer_died                   it said goodbye; every life of it before ``before_epoch`` is over
     messages_dropped                       control messages (``reason``, ``count``, the ``last`` one); seldom
+    write_discarded                        decode did not place a write (``peer``, ``reason``, ``count``); seldom
     violated                               an invariant (``invariant``, ``text``), in monitored mode
     closed                                 the endpoint has ended
     note                                   anything else that is logged below this logger (``text``)
@@ -34,6 +35,8 @@ from contextlib import contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import IO, Any, Final
+
+from kvpoll.statemachine.ranks.receiver import DECLINED
 
 NAME: Final = "kvpoll.runtime"
 
@@ -85,9 +88,11 @@ class Moments:
         self._who = {"node": node, "epoch": epoch}
         self._held: list[tuple[int, dict[str, Any]]] | None = None
 
-    def __call__(self, event: str, pair: tuple[int, int] | None = None, **more: Any) -> None:
-        """``pair``: (room, attempt), where it concerns one. ``more``: what else is known; None is left out."""
-        level = LEVELS.get(event, logging.INFO)
+    def __call__(self, event: str, pair: tuple[int, int] | None = None, level: int = 0, **more: Any) -> None:
+        """``pair``: (room, attempt), where it concerns one. ``more``: what else is known; None is left out.
+        ``level``: instead of the one in ``LEVELS``.
+        """
+        level = level or (logging.INFO if _is_declined(more.get("cause")) else LEVELS.get(event, logging.INFO))
         if not _log.isEnabledFor(level):
             return
         fields: dict[str, Any] = {"event": event, **self._who}
@@ -110,6 +115,11 @@ class Moments:
         self._held = None
         for level, fields in held:
             _say(level, fields)
+
+
+def _is_declined(cause: object) -> bool:
+    """A request that decode has declined ends as Failed, but nothing has gone wrong."""
+    return isinstance(cause, str) and cause.partition(":")[0] == DECLINED
 
 
 def _say(level: int, fields: dict[str, Any]) -> None:

@@ -10,23 +10,17 @@ from __future__ import annotations
 
 import heapq
 import itertools
-import logging
 import threading
 import time
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Callable
 from typing import Any, Final
 
 from kvpoll.runtime.control.plane import ControlPlane
-from kvpoll.runtime.logs import is_due
+from kvpoll.runtime.threads import Defects, repeat
 
 WAIT_MAX_S: Final = 1.0
 """The longest sleep in wall seconds; nothing needs it, a missed wake would cost no more."""
-
-KINDS_MAX: Final = 100
-"""Defects that are told apart; further ones are counted together."""
-
-_log = logging.getLogger("kvpoll.runtime")
 
 
 class Loop:
@@ -37,8 +31,8 @@ class Loop:
         self.plane = plane
         self.clock = (time.monotonic() if origin is None else origin, speed)  # read by other threads, in one look
         self.stopped = False
-        self.failed: Counter[str] = Counter()
-        self._told: dict[str, float] = {}
+        self.defects = Defects(plane.node)
+        self.failed = self.defects.counts
         self._due: list[tuple[float, int, Callable[..., Any], tuple[Any, ...]]] = []
         self._order = itertools.count()
         self._soon: deque[tuple[Callable[..., Any], tuple[Any, ...]]] = deque()
@@ -99,8 +93,8 @@ class Loop:
 
     def run(self, receive: Callable[[], None]) -> None:
         """Turn until ``stop``. ``receive`` takes what the control plane has."""
-        while not self.stopped:
-            self.turn(receive)
+        with self.defects.collecting():
+            repeat(lambda: self.turn(receive), lambda: not self.stopped)
 
     def has_reached(self, t: float) -> bool:
         """Is it this time, and has all happened that was due by then? A process that had to wait for a core is late."""
@@ -145,9 +139,4 @@ class Loop:
 
     def note(self, error: BaseException) -> None:
         """Count a defect, and log it seldom: one that comes with each event fills no disk."""
-        kind = f"{type(error).__name__}: {error}"
-        if kind not in self.failed and len(self.failed) >= KINDS_MAX:
-            kind = "others"
-        self.failed[kind] += 1
-        if is_due(self._told, kind):
-            _log.error("%s: %s (%d times)", self.plane.node, kind, self.failed[kind], exc_info=error)
+        self.defects.note(error)

@@ -10,19 +10,21 @@ import time
 from bisect import bisect_left
 from collections import Counter, deque
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from functools import cached_property
 from itertools import accumulate
-from socket import SHUT_RDWR
 from typing import Any, Final, Protocol
 
-from prometheus_client import CollectorRegistry, generate_latest, start_http_server
+from prometheus_client import CollectorRegistry, generate_latest, make_wsgi_app
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from kvpoll.runtime.forks import keep_port_from_children
+from kvpoll.runtime.addresses import Address, parse_host
 from kvpoll.runtime.host import Host
+from kvpoll.runtime.metrics_server import CONNECTIONS_MAX as CONNECTIONS_MAX
+from kvpoll.runtime.metrics_server import MetricsServer
+from kvpoll.runtime.threads import Defects
 from kvpoll.runtime.transfer import OTHER_PROMPT, KVPoll, Owner, Transfer
+from kvpoll.runtime.transports.writer_thread import PostingTransport
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import Violated
 from kvpoll.statemachine.ranks.receiver import DECLINED
@@ -40,7 +42,6 @@ OWN_CAUSES: Final = frozenset({
 
 LATENCIES_MAX: Final = 4096
 PORT_MAX: Final = 65_535
-CONNECTIONS_MAX: Final = 16
 
 
 class Measured(Owner, Protocol):
@@ -119,6 +120,11 @@ class EndpointMetrics(Collector):
         for reason, count in list(self._endpoint.host.plane.dropped.items()):
             dropped.add_metric([node, reason], count)
         yield dropped
+        says, transport = "Writes that this rank received and did not place.", self._endpoint.host.transport
+        discarded = GaugeMetricFamily("kvpoll_writes_discarded", says, labels=["node", "reason"])
+        for reason, count in transport.discards.counts.items() if isinstance(transport, PostingTransport) else ():
+            discarded.add_metric([node, reason], count)
+        yield discarded
 
     def _gauges(self) -> Iterator[tuple[str, str, float]]:
         endpoint, host = self._endpoint, self._endpoint.host
@@ -170,42 +176,19 @@ class EndpointMetrics(Collector):
         return generate_latest(self.registry)
 
 
-def serve(registry: CollectorRegistry, port: int, host: str, app: Any = None) -> tuple[int, Callable[[], None]]:
+def serve(
+    registry: CollectorRegistry, port: int, host: str, app: Any = None, *, defects: Defects | None = None
+) -> tuple[int, Callable[[], None]]:
     """Serve ``/metrics`` from a thread. Returns the port (0 asks for any) and what ends it.
 
-    app: a WSGI application that answers instead. Raises BadInput when the address cannot be listened on.
+    app: a WSGI application that answers instead. defects: where the server's exceptions are recorded. Raises BadInput
+    when the address cannot be listened on.
     """
     if not 0 <= port <= PORT_MAX:
         raise BadInput(f"metrics: port {port} does not exist; choose one up to {PORT_MAX}, or 0 for any")
+    address = Address(parse_host(host or "*", "metrics: host"), port)
     try:
-        server, thread = start_http_server(port, host, registry)
+        server = MetricsServer(app or make_wsgi_app(registry), *address, defects)
     except OSError as error:
-        raise BadInput(f"metrics: cannot listen on {host}:{port}: {error.strerror}; choose another port") from None
-
-    if app is not None:
-        server.set_app(app)
-    forget_port = keep_port_from_children(*server.socket.getsockname()[:2])
-    server.handle_error = lambda *about: None  # type: ignore[method-assign]  # a stranger's damaged request is no news
-    answer, connections = server.process_request, deque[Any]()
-
-    def keep(count: int) -> None:
-        """Each connection has a thread, for as long as it likes. The oldest make room."""
-        while len(connections) > count:
-            with suppress(OSError):
-                connections.popleft().shutdown(SHUT_RDWR)
-
-    def process_request(connection: Any, address: Any) -> None:
-        connections.append(connection)
-        keep(CONNECTIONS_MAX)
-        answer(connection, address)
-
-    server.process_request = process_request  # type: ignore[method-assign, assignment]
-
-    def close() -> None:
-        server.shutdown()
-        server.server_close()
-        thread.join()
-        keep(0)
-        forget_port()
-
-    return server.server_port, close
+        raise BadInput(f"metrics: cannot listen on {address}: {error.strerror}; choose another port") from None
+    return server.port, server.close

@@ -43,6 +43,11 @@ class ServerWatch:
         self._interval_s = host.profile.number("heartbeat_interval_s")
         self._ask()
 
+    @property
+    def is_down(self) -> bool:
+        """Has the server missed enough probes in a row to count as lost? Any thread."""
+        return self.state.state == "Lost"
+
     def _ask(self) -> None:
         self.host.after(self._interval_s, self._ask)
         self.host.call(self._engine, lambda client: client.health(self.host.info), self._heard)

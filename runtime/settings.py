@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from kvpoll.compat.runtime import profile_with_rules
-from kvpoll.runtime.addresses import WILDCARDS, advertised, is_loopback, parse_address, parse_host, resolve
+from kvpoll.runtime.addresses import WILDCARDS, advertised, is_loopback, listening_host, parse_address
 from kvpoll.runtime.pools.aux_row import ROW_BYTES
 from kvpoll.runtime.pools.layout import Layout
 from kvpoll.runtime.pools.pool import KVPool
@@ -87,7 +87,7 @@ def resolved(settings: Settings) -> Settings:
     Names are resolved here, once: ZeroMQ cannot bind to a name, and would look one up for every connection.
     """
     server = parse_address(settings.bootstrap) if settings.bootstrap else None
-    host = resolve(parse_host(settings.host))
+    host = listening_host(settings.host, settings.advertise)
     if settings.secret is None and not is_loopback(host):
         raise BadInput(
             f"host {settings.host} can be reached by others and there is no secret; make one with "

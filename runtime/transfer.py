@@ -288,8 +288,17 @@ class PrefillTransfer(Transfer):
     """
 
     _rank: Sender
-    wanted: int | None = None
+    _wanted: int | None = None
     _sent_last = False
+
+    @property
+    def wanted(self) -> int | None:
+        """None while the poll is Bootstrapping, so an engine that sees a number may ``send``."""
+        return None if self._poll == KVPoll.Bootstrapping else self._wanted
+
+    @wanted.setter
+    def wanted(self, pages: int | None) -> None:
+        self._wanted = pages
 
     def send(
         self,

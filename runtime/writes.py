@@ -192,10 +192,16 @@ class Writes:
             target_row = destination.row if last else None
             theirs, to = destination.incarnation, destination.node
             host.emit(WritePosted(host.now, host.node, serial, theirs, to, chunk, last, pages, (*targets,), target_row))
+        ranges = None
         try:
             peer, ranges = self._ranges(own, destination, pages, targets, row, first + len(pages), aux)
             handle = self.transport.post(peer, ranges, Tag(destination.incarnation, serial))
-        except (BadInput, TransportError, ValueError, LookupError) as error:
+        except Exception as error:
+            if not isinstance(error, BadInput | TransportError | ValueError | LookupError):
+                if ranges is not None:  # the transport may have begun the write, so its pages must stay held
+                    host.loop.soon(self.rank.abort, own.pair, "internal_error")
+                    raise
+                host.loop.note(error)
             _log.warning("%s: write %d to %s cannot be posted: %s", host.node, serial, destination.node, error)
             host.explain(own, str(error))
             self._free(row, destination.node)
@@ -256,13 +262,19 @@ class Writes:
 
     def _poll(self) -> None:
         self._is_polling = False
-        for handle, write in list(self._pending.items()):
-            progress = self.transport.poll(handle)
-            if progress.state != "pending":
+        for handle, write in (*self._pending.items(), *self._unsettled.items()):
+            try:
+                self._poll_one(handle, write)
+            except Exception as error:  # the other writes must still be polled
+                self.host.loop.note(error)
+                self.host.loop.soon(self.rank.abort, write.own.pair, "internal_error")
+
+    def _poll_one(self, handle: int, write: _Write) -> None:
+        if handle in self._pending:
+            if (progress := self.transport.poll(handle)).state != "pending":
                 self._ended(handle, write, progress)
-        for handle, write in list(self._unsettled.items()):
-            if self.transport.poll(handle).drained:
-                self._drained(handle, write)
+        elif handle in self._unsettled and self.transport.poll(handle).drained:
+            self._drained(handle, write)
 
     def _ended(self, handle: int, write: _Write, progress: Progress) -> None:
         """A write is no longer pending."""

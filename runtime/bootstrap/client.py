@@ -7,7 +7,6 @@ again is decided by the machines of the registration and the resolution, not her
 from __future__ import annotations
 
 import asyncio
-import logging
 import socket
 import threading
 from collections import deque
@@ -20,6 +19,7 @@ from typing import Any, Final, Literal, NamedTuple, Self
 import aiohttp
 import msgspec
 
+from kvpoll.runtime import threads
 from kvpoll.runtime.addresses import parse_address
 from kvpoll.runtime.bootstrap.rows import EPOCH_HEADER, TOPOLOGY, Coordinate, Endpoint, RankInfo, Topology, one_line
 from kvpoll.spec.protocol import Profile
@@ -38,8 +38,6 @@ CLOSE_LIMIT_S: Final = 3.0
 
 Key = int | tuple[int, int]
 """Of a request: (room, attempt), or the bare room, as ``decisions.entry_key`` has it."""
-
-_log = logging.getLogger(__name__)
 
 
 class Reply(NamedTuple):
@@ -174,10 +172,11 @@ class _EventLoop(asyncio.SelectorEventLoop):
             found = self._look_ups[host, port] = Future()
             found.set_running_or_notify_cancel()  # so that no call that gives up cancels it
             look_up = partial(self._look_up, host, port, found)
+            thread = threads.Thread("kvpoll http look-up", look_up, lambda reason: found.set_exception(OSError(reason)))
             try:
-                threading.Thread(target=look_up, name="kvpoll http look-up", daemon=True).start()
+                thread.start()
             except RuntimeError:  # Python 3.12 starts none at exit
-                look_up()
+                thread.run()
         return await asyncio.wrap_future(found)
 
     def _look_up(self, host: str, port: int, found: Future[Any]) -> None:
@@ -204,9 +203,10 @@ class Caller:
         self._workers = 0
         self._changing = threading.Lock()
         self._is_open = True
+        self._tasks: set[asyncio.Task[None]] = set()
         self._loop = _EventLoop()
         self._closed = asyncio.Event()
-        self._thread = threading.Thread(target=self._run, name="kvpoll http", daemon=True)
+        self._thread = threads.Thread("kvpoll http", self._run)
         self._thread.start()
 
     def submit(self, server: str, act: Act, then: Callable[[Reply], None]) -> bool:
@@ -222,7 +222,7 @@ class Caller:
             if len(line) == 1:
                 self._ready.append(server)
                 if self._workers < SERVERS_MAX:
-                    asyncio.run_coroutine_threadsafe(self._work(), self._loop).add_done_callback(_note)
+                    self._loop.call_soon_threadsafe(self._start_worker)
                     self._workers += 1
             return True
 
@@ -235,8 +235,18 @@ class Caller:
         self._thread.join(CLOSE_LIMIT_S)
 
     def _run(self) -> None:
-        with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
-            runner.run(self._closed.wait())
+        with asyncio.Runner(loop_factory=lambda: self._loop):
+            try:
+                closed = self._loop.create_task(self._closed.wait())
+                threads.repeat(lambda: self._loop.run_until_complete(closed), lambda: not closed.done())
+            finally:
+                with self._changing:
+                    self._is_open = False
+
+    def _start_worker(self) -> None:
+        task = self._loop.create_task(self._work())
+        self._tasks.add(task)  # the event loop keeps only a weak reference
+        task.add_done_callback(self._tasks.discard)
 
     def _next(self) -> str | None:
         """A server that waits for a worker; without one this worker ends."""
@@ -249,24 +259,31 @@ class Caller:
     async def _work(self) -> None:
         while (server := self._next()) is not None:
             line = self._lines[server]
-            async with self._connect(server) as client:
-                while line and self._is_open:
-                    act, then = line[0]
-                    try:
-                        reply = await act(client)
-                    except Exception as error:  # a client's calls do not raise; the others must survive one that does
-                        _log.exception("a call to %s raised", server)
-                        reply = Reply(NOT_AN_ANSWER, f"{type(error).__name__} in the call")
-                    self._post(partial(then, reply))
-                    with self._changing:
-                        line.popleft()
-                        if not line:
-                            del self._lines[server]
+            while line and self._is_open:
+                try:
+                    async with self._connect(server) as client:
+                        while line and self._is_open:
+                            act, _ = line[0]
+                            threads.contain(self._finish, server, await act(client))
+                except BaseException as error:  # a defect: it fails one call, and the next one gets a new client
+                    if not self._is_open:
+                        return
+                    threads.note(error)
+                    if line:
+                        threads.contain(
+                            self._finish, server, Reply(NOT_AN_ANSWER, f"{type(error).__name__} in the call")
+                        )
 
-
-def _note(work: Future[None]) -> None:
-    if not work.cancelled() and (error := work.exception()) is not None:
-        _log.error("the bootstrap client has stopped", exc_info=error)
+    def _finish(self, server: str, reply: Reply) -> None:
+        """Hand over the reply to the call that is under way, and take the call out of its line."""
+        line = self._lines[server]
+        try:
+            self._post(partial(line[0][1], reply))
+        finally:
+            with self._changing:
+                line.popleft()
+                if not line:
+                    del self._lines[server]
 
 
 def checked_address(address: str) -> str:

@@ -28,7 +28,8 @@ from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
 from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, Counter, Gauge, generate_latest
 
-from kvpoll.runtime.addresses import Address, is_loopback, parse_host
+from kvpoll.runtime import threads
+from kvpoll.runtime.addresses import Address, is_loopback, listen, parse_host
 from kvpoll.runtime.bootstrap.rows import (
     EPOCH_HEADER,
     TOPOLOGY,
@@ -108,8 +109,10 @@ def _note(loop: asyncio.AbstractEventLoop, about: dict[str, Any]) -> None:
     error = about.get("exception")
     if isinstance(error, OSError) and error.errno in (errno.EMFILE, errno.ENFILE):
         _http.error("cannot accept connections: %s (ulimit -n)", error.strerror)
-    elif not (isinstance(error, ValueError) and "_start_serving" in about["message"]):
+    elif error is None or isinstance(error, OSError):
         loop.default_exception_handler(about)
+    elif not (isinstance(error, ValueError) and "_start_serving" in about["message"]):
+        threads.note(error)
 
 
 class BootstrapServer:
@@ -172,7 +175,9 @@ class BootstrapServer:
         self._thread: threading.Thread | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._stop: asyncio.Event | None = None
-        self._failure: Exception | None = None
+        self._failure: BaseException | None = None
+        self._is_closing = False
+        self.defects = threads.Defects(node)
         self._idle: dict[Any, None] = {}  # connections, in the order in which they fell silent
         self._watch_tables()
 
@@ -193,9 +198,9 @@ class BootstrapServer:
             raise RuntimeError("this server was already started; create a new one")
         self.listen()
         started = threading.Event()
-        self._thread = threading.Thread(
-            target=self._run_thread, args=(self._listener, started), name=f"bootstrap {self.address}", daemon=True
-        )
+        assert self._listener is not None
+        work = partial(self._run_thread, self._listener, started)
+        self._thread = threads.Thread(f"bootstrap {self.address}", work, defects=self.defects)
         self._thread.start()
         if not started.wait(START_LIMIT_S) or self._failure is not None:
             self.close()
@@ -203,16 +208,25 @@ class BootstrapServer:
         return self
 
     def _run_thread(self, listener: socket.socket, started: threading.Event) -> None:
-        try:
-            asyncio.run(self._serve(listener, started.set))
-        except Exception as error:
-            self._failure = error
-            logger.exception("the bootstrap server at %s ended", self.address)
-        finally:
-            started.set()
+        """Serve until ``close``. An event loop that dies is replaced, and the port and the tables stay."""
+
+        def serve() -> None:
+            try:
+                asyncio.run(self._serve(listener, started))
+            except BaseException as error:
+                if not started.is_set():
+                    self._failure = error
+                raise
+
+        with contextlib.ExitStack() as last:
+            last.callback(started.set)
+            last.callback(keep_port_from_children(*listener.getsockname()[:2]))
+            last.callback(listener.close)
+            threads.repeat(serve, lambda: not self._is_closing and self._failure is None)
 
     def close(self) -> None:
         """Stop listening and end the thread, within CLOSE_LIMIT_S. From any thread; twice does no harm."""
+        self._is_closing = self._thread is not None
         loop, stop, thread = self._loop, self._stop, self._thread
         if loop is not None and stop is not None:
             with contextlib.suppress(RuntimeError):  # the loop has ended by itself
@@ -229,15 +243,9 @@ class BootstrapServer:
     def _bind(self) -> socket.socket:
         """A listening socket, made before anything is started, so that a bad address leaves nothing behind."""
         try:
-            found = socket.getaddrinfo(self.host, self.port, type=socket.SOCK_STREAM)
-        except (OSError, ValueError):
-            found = []
-        if not found:
-            raise BadInput(f"{self.host!r}: is not an address or name of this machine; try 127.0.0.1")
-        # A name like localhost may stand for several addresses; peers that try only one try that of IPv4.
-        family, *_, place = min(found, key=lambda each: each[0] != socket.AF_INET)
-        try:
-            listener = socket.create_server(place, family=family, backlog=512, dualstack_ipv6=self.host == "::")
+            listener = listen(self.host, self.port, backlog=512)
+        except socket.gaierror:
+            raise BadInput(f"{self.host!r}: is not an address or name of this machine; try 127.0.0.1") from None
         except OSError as error:
             cause = os.strerror(error.errno) if error.errno is not None else str(error)
             mend = "choose another port, or stop the process that uses it"
@@ -247,10 +255,11 @@ class BootstrapServer:
         self.port = listener.getsockname()[1]
         return listener
 
-    async def _serve(self, listener: socket.socket, listening: Callable[[], None]) -> None:
+    async def _serve(self, listener: socket.socket, started: threading.Event) -> None:
         self._loop = asyncio.get_running_loop()
         self._loop.set_exception_handler(_note)
         self._stop = asyncio.Event()
+        self._idle.clear()
         self.epoch = epoch = next_epoch() if self.epoch is None else self.epoch
         app = web.Application(middlewares=[self._guard], client_max_size=self.limits.body_bytes)
         app.add_routes(
@@ -269,16 +278,18 @@ class BootstrapServer:
             app, logger=_http, access_log=None, shutdown_timeout=HANDLERS_LIMIT_S, auto_decompress=False
         )
         async with contextlib.AsyncExitStack() as last:
-            last.callback(keep_port_from_children(*listener.getsockname()[:2]))
-            last.callback(listener.close)
+            own = last.enter_context(listener.dup())  # asyncio closes it, and the port must outlive this event loop
             last.push_async_callback(runner.cleanup)
             await runner.setup()
             assert runner.server is not None
-            accept = await self._loop.create_server(partial(self._accept, runner.server), sock=listener, backlog=512)
+            accept = await self._loop.create_server(partial(self._accept, runner.server), sock=own, backlog=512)
             last.callback(accept.close)
-            self._tell(NodeStarted(self._now(), self.node, epoch))
-            listening()
-            await self._stop.wait()
+            if not started.is_set():
+                self._tell(NodeStarted(self._now(), self.node, epoch))
+                started.set()
+            if not self._is_closing:
+                await self._stop.wait()
+            listener.close()
         self._tell(NodeStopped(self._now(), self.node, epoch))
 
     def _accept(self, server: web.Server) -> Any:
@@ -308,6 +319,7 @@ class BootstrapServer:
         watch("ranks_expected", "Ranks of the engine; 0 before the first registered.", lambda: self.table.expected or 0)
         watch("ready", "1 when every expected distinct rank is registered.", lambda: float(self._is_complete()))
         watch("dp_entries", "Rooms with a registered DP rank.", lambda: len(self.entries))
+        watch("defects", "Unexpected exceptions in this server.", lambda: self.defects.counts.total())
         watch("epoch", "Process epoch of this server.", lambda: self.epoch or 0)
 
     # -- every request
@@ -316,8 +328,8 @@ class BootstrapServer:
     async def _guard(self, request: web.Request, handler: _Handler) -> web.StreamResponse:
         """Whatever happens becomes an answer with the server's epoch, and is counted."""
         self._idle.pop(request.protocol, None)
-        self.entries.expire()  # also those that nobody asks for any more
         try:
+            self.entries.expire()  # also those that nobody asks for any more
             response = await handler(request)
         except Refused as refusal:
             self._refused.labels(refusal.reason).inc()
@@ -329,8 +341,8 @@ class BootstrapServer:
             response = _error(error.status, error.reason)
             if "Allow" in error.headers:
                 response.headers["Allow"] = error.headers["Allow"]
-        except Exception:
-            logger.exception("internal error in the bootstrap server: %s %s", request.method, request.path)
+        except Exception as error:
+            self.defects.note(error, f"{request.method} {request.path!r}")
             response = _error(500, "internal error in the bootstrap server; see its log")
         self._idle[request.protocol] = None
         response.headers[EPOCH_HEADER] = str(self.epoch)

@@ -19,12 +19,14 @@ by who sent them (``send`` returned False).
 All tables are bounded, and so are ZeroMQ's queues for each connection. Strangers are kept out before their first
 frame: the key pair of every plane follows from the cluster's secret, and who cannot make it does not get through the
 handshake (CurveZMQ), in either direction. A plane without a secret hears anyone, under any name. Host names are
-resolved by ZeroMQ's one I/O thread, where a slow name server delays every channel: advertise addresses.
+resolved by ZeroMQ's one I/O thread, where a slow name server delays every channel: advertise addresses. A name is tried
+in both address families (``channel.FamilySearch``).
 """
 
 from __future__ import annotations
 
 import contextlib
+import errno
 import hashlib
 import itertools
 import logging
@@ -37,7 +39,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from socket import AF_INET, SHUT_RDWR, SOCK_STREAM, fromfd
 from typing import Final
 from urllib.parse import urlsplit
@@ -46,6 +48,7 @@ import zmq
 from msgspec.structs import replace
 from zmq.utils import z85
 
+from kvpoll.runtime.control.channel import FAILED, Channel, FamilySearch, unwatch, watch
 from kvpoll.runtime.control.messages import (
     ENDPOINT,
     MESSAGE_BYTES_MAX,
@@ -108,27 +111,8 @@ heard in the last ``CHANNEL_BUSY_S``."""
 DROPPED: Final = (*RECEIVED_DROPS, *SENT_DROPS)
 BOUNDS: Final = ("too_many_rooms", "queue_full", "too_many_peers")
 
-FAILED: Final = (
-    zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | zmq.EVENT_HANDSHAKE_FAILED_AUTH
-)
 _log = logging.getLogger(__name__)
 _is_endpoint = re.compile(ENDPOINT).match
-
-
-@dataclass(slots=True)
-class _Channel:
-    """One PUSH socket and the last serial that was used on it; when its peer was last heard (or the channel opened);
-    what waits to be sent on it, and for whom. monitor, is_refused, rejections: see ``ControlPlane.is_refused``.
-    """
-
-    socket: zmq.Socket[bytes]
-    serial: int
-    heard: float
-    waiting: list[Message] = field(default_factory=list)
-    target: tuple[str, int | None] = ("", None)
-    monitor: zmq.Socket[bytes] | None = None
-    is_refused: bool = False
-    rejections: int = 0
 
 
 @dataclass(slots=True)
@@ -195,8 +179,9 @@ class ControlPlane:
         self._channels_max = channels_max
         self._senders_max = senders_max
         self._clock = clock
-        self._channels: dict[str, _Channel] = {}
-        self._waiting: dict[str, _Channel] = {}
+        self._channels: dict[str, Channel] = {}
+        self._waiting: dict[str, Channel] = {}
+        self._named: dict[zmq.Socket[bytes], str] = {}  # the monitors of channels to host names, and their endpoints
         self._senders: dict[tuple[str, str], _Sender] = {}  # by name and address
         self._serial_floor = 0
         self._monitors = itertools.count()
@@ -255,7 +240,7 @@ class ControlPlane:
         strangers.connect("inproc://strangers")
         return strangers
 
-    def _channel(self, endpoint: str) -> _Channel | str:
+    def _channel(self, endpoint: str) -> Channel | str:
         """The channel to an endpoint, made if need be; or why there is none, as one of ``SENT_DROPS``."""
         channel = self._channels.get(endpoint)
         if channel is not None:
@@ -264,10 +249,22 @@ class ControlPlane:
             return "unusable_endpoint"
         if len(self._channels) >= (self._channels_max or _channels_for_files()) and not self._evict():
             return "too_many_peers"
+        search = FamilySearch.of(endpoint)
+        opened = self._open(endpoint, search)
+        if isinstance(opened, str):
+            return opened
+        channel = self._channels[endpoint] = Channel(*opened, self._serial_floor, self._clock(), search)
+        return channel
+
+    def _open(
+        self, endpoint: str, search: FamilySearch | None
+    ) -> tuple[zmq.Socket[bytes], zmq.Socket[bytes] | None] | str:
+        """A socket that connects to an endpoint, and its monitor if that is a name; or one of ``SENT_DROPS``."""
         try:
             socket = self._context.socket(zmq.PUSH)
         except zmq.ZMQError:  # others have taken the files
             return "too_many_peers"
+        monitor = None
         try:
             _settle(socket, self._keys)
             if self._keys is not None:
@@ -276,14 +273,31 @@ class ControlPlane:
             socket.setsockopt(zmq.RECONNECT_IVL, 50)
             socket.setsockopt(zmq.RECONNECT_IVL_MAX, 1_000)
             socket.setsockopt(zmq.CONNECT_TIMEOUT, CONNECT_LIMIT_MS)
-            socket.setsockopt(zmq.IPV6, "[" in endpoint)
+            socket.setsockopt(zmq.IPV6, "[" in endpoint if search is None else search.is_ipv6)
+            monitor = None if search is None else watch(socket, next(self._monitors))
             socket.connect(endpoint)
         except zmq.ZMQError as error:
+            unwatch(socket, monitor)
             socket.close(linger=0)
             _log.warning("control plane of %s: cannot connect to %s: %s", self.node, endpoint, error.strerror)
-            return "unusable_endpoint"
-        channel = self._channels[endpoint] = _Channel(socket, self._serial_floor, self._clock())
-        return channel
+            return "too_many_peers" if error.errno == errno.EMFILE else "unusable_endpoint"
+        if monitor is not None:
+            self._named[monitor] = endpoint
+            self._poller.register(monitor, zmq.POLLIN)
+        return socket, monitor
+
+    def _shut(self, channel: Channel, linger_ms: int = 0) -> None:
+        if channel.monitor in self._named:
+            del self._named[channel.monitor]
+            self._poller.unregister(channel.monitor)
+        unwatch(channel.socket, channel.monitor)
+        channel.socket.close(linger=linger_ms)
+
+    def _observe(self, endpoint: str, channel: Channel) -> None:
+        """Read a channel's monitor. If a name cannot be reached in one address family, move to the other."""
+        if channel.observe(self._clock()) and not isinstance(opened := self._open(endpoint, channel.search), str):
+            self._shut(channel)
+            channel.move_to(*opened)
 
     def _evict(self) -> bool:
         """Close the channel whose peer has been silent for longest, if that is ``CHANNEL_BUSY_S`` at all. What was sent
@@ -303,8 +317,7 @@ class ControlPlane:
         self._waiting.pop(endpoint, None)
         channel = self._channels.pop(endpoint, None)
         if channel is not None:
-            _stop_monitor(channel)
-            channel.socket.close(linger=0)
+            self._shut(channel)
             self._serial_floor = max(self._serial_floor, channel.serial)
 
     def is_refused(self, endpoint: str) -> bool:
@@ -317,18 +330,9 @@ class ControlPlane:
             return False
         if channel.monitor is None:
             with contextlib.suppress(zmq.ZMQError):  # out of files: the peer counts as silent
-                address = f"inproc://channel-{next(self._monitors)}"
-                channel.monitor = self._context.socket(zmq.PAIR)
-                channel.monitor.setsockopt(zmq.RCVHWM, 0)
-                channel.socket.monitor(address, zmq.EVENT_CONNECT_RETRIED | zmq.EVENT_CONNECTED | FAILED)
-                channel.monitor.connect(address)
-        channel.rejections = 0
-        while channel.monitor is not None and channel.monitor.poll(0):
-            event, _ = struct.unpack("=HI", channel.monitor.recv_multipart()[0])
-            if event & FAILED:
-                channel.rejections += 1
-            else:
-                channel.is_refused = event == zmq.EVENT_CONNECT_RETRIED
+                channel.monitor = watch(channel.socket, next(self._monitors))
+        self._observe(endpoint, channel)
+        channel.rejections, channel.failed_handshakes = channel.failed_handshakes, 0
         return channel.is_refused
 
     def is_rejected(self, endpoint: str) -> bool:
@@ -380,7 +384,7 @@ class ControlPlane:
         while self._waiting:
             self._flush(*self._waiting.popitem())
 
-    def _flush(self, endpoint: str, channel: _Channel) -> bool:
+    def _flush(self, endpoint: str, channel: Channel) -> bool:
         """Send what waits on a channel, in one frame. False when it was dropped."""
         messages, channel.waiting = channel.waiting, []
         if not messages:
@@ -394,6 +398,8 @@ class ControlPlane:
             for message in messages:
                 self.drop(reason, f"{type(message).__name__} for {channel.target[0]}: {error}")
             return False
+        if channel.search is not None:
+            channel.search.keep(frame)
         self.sent += len(messages)
         return True
 
@@ -486,7 +492,7 @@ class ControlPlane:
         if channel is not None:
             channel.heard = now
             if channel.monitor is not None:
-                _stop_monitor(channel)
+                channel.stop_suspecting()
         self.missed += gap
         return gap
 
@@ -534,6 +540,9 @@ class ControlPlane:
             for plane in self._waits_for:
                 if ready.pop(plane._strangers, 0):
                     plane._look_at_connections()
+            for monitor in [each for each in ready if each in self._named]:
+                del ready[monitor]
+                self._observe(self._named[monitor], self._channels[self._named[monitor]])
             if ready or time.monotonic() >= end_s:
                 break
         self.clear_wake()
@@ -572,8 +581,7 @@ class ControlPlane:
         self._closed, self._wake = True, None
         linger_ms = int(1000 * min(max(0.0, linger_s), CLOSE_BOUND_S / 2))
         for channel in self._channels.values():
-            _stop_monitor(channel)
-            channel.socket.close(linger=linger_ms)
+            self._shut(channel, linger_ms)
         self._channels.clear()
         self._pull.disable_monitor()
         self._strangers.close(linger=0)
@@ -593,13 +601,6 @@ class ControlPlane:
             self._owner = here
         elif self._owner != here:
             raise RuntimeError(f"the control plane of {self.node} is used by two threads; only wake() may be")
-
-
-def _stop_monitor(channel: _Channel) -> None:
-    if channel.monitor is not None:
-        channel.socket.disable_monitor()
-        channel.monitor.close(linger=0)
-        channel.monitor, channel.is_refused = None, False
 
 
 def _channels_for_files() -> int:

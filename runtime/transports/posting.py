@@ -8,7 +8,6 @@ the secret that admits a writer, so it is as confidential as the memory itself.
 from __future__ import annotations
 
 import hmac
-import logging
 import threading
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
@@ -16,10 +15,10 @@ from typing import Annotated, Final, Literal, TypeVar
 
 import msgspec
 
+from kvpoll.runtime import threads
 from kvpoll.runtime.transports.interface import DONE, PENDING, Progress, Tag, TransportError, Wake
 from kvpoll.runtime.transports.ranges import Plan, Planned
 
-LOG: Final = logging.getLogger(__name__)
 VERSION: Final = 3
 """Of all that is said between two transports."""
 _BYTES_MAX: Final = 1 << 20
@@ -274,8 +273,8 @@ class PostedWrites:
         """Call ``wake``. What it raises is logged: it must not end the thread that happened to call it."""
         try:
             self._wake()
-        except Exception:
-            LOG.exception("the wake function that the transport was given raised")
+        except Exception as error:
+            threads.note(error, "the transport's wake function")
 
     def _changed(self, write: Write, after: Progress) -> bool:
         """Let the write end as ``after`` if it was pending, else let it drain if nobody holds it. The lock is held."""

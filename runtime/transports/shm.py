@@ -19,7 +19,6 @@ the end of this transport. So a write that was told to stop is quiet one piece l
 from __future__ import annotations
 
 import contextlib
-import logging
 import math
 import os
 import secrets
@@ -30,13 +29,16 @@ import struct
 import threading
 import time
 from collections.abc import Iterator, Sequence
+from functools import partial
 from typing import Final
 
 import msgspec
 import numpy as np
 
+from kvpoll.runtime import threads
 from kvpoll.runtime.forks import keep_from_children
 from kvpoll.runtime.transports.compact import CompactCopies
+from kvpoll.runtime.transports.discards import Discards
 from kvpoll.runtime.transports.interface import Caps, Copies, Death, Region, Tag, TransportError, Wake
 from kvpoll.runtime.transports.memcpy import copy
 from kvpoll.runtime.transports.posting import (
@@ -87,7 +89,6 @@ class Answer(msgspec.Struct, array_like=True, frozen=True):
 
 # -- the owner
 
-LOG: Final = logging.getLogger(__name__)
 _STRANGERS_MAX: Final = 64
 """Connections that have not greeted yet. The oldest of them makes room: a writer greets at once."""
 
@@ -102,9 +103,10 @@ class _Client:
 
 
 class Listener:
-    """Listens for writers. ``files``: descriptors of the shareable regions."""
+    """Listens for writers. ``files``: descriptors of the shareable regions. discards: counts refused writers."""
 
-    def __init__(self, files: Sequence[int], on_death: Death) -> None:
+    def __init__(self, files: Sequence[int], on_death: Death, discards: Discards) -> None:
+        self._discards = discards
         self.secret = secrets.token_bytes(SECRET_BYTES)
         self._files = list(files)
         self._on_death = on_death
@@ -119,7 +121,7 @@ class Listener:
         self._socket.listen(128)
         self._socket.setblocking(False)
         self._wake = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
-        self._thread = threading.Thread(target=self._run, name="kvpoll-shm-owner", daemon=True)
+        self._thread = threads.Thread("kvpoll-shm-owner", self._run)
         self._thread.start()
 
     def close(self) -> None:
@@ -129,6 +131,12 @@ class Listener:
         self._thread.join(2.0)
         if not self._thread.is_alive():
             os.close(self._wake)
+            self._close_sockets()  # a thread that has died leaves them open, so that ``fence`` stays truthful
+
+    def _close_sockets(self) -> None:
+        for client in self._clients:
+            client.connection.close()
+        self._socket.close()
 
     # --- the thread ---------------------------------------------------------------------------------
 
@@ -136,28 +144,33 @@ class Listener:
         with selectors.DefaultSelector() as selector:
             selector.register(self._socket, selectors.EVENT_READ)
             selector.register(self._wake, selectors.EVENT_READ)
-            while not self._stopping:
-                for key, _ in selector.select():
-                    if key.fileobj is self._socket:
-                        self._accept(selector)
-                    elif isinstance(key.data, _Client):
-                        self._hear(selector, key.data)
-                    else:  # by a forked child, unless this is the end
-                        os.eventfd_read(self._wake)
-            for client in self._clients:
-                client.connection.close()
-        self._socket.close()
+            threads.repeat(partial(self._step, selector), lambda: not self._stopping)
+        self._close_sockets()
+
+    def _step(self, selector: selectors.BaseSelector) -> None:
+        """Handle what has arrived. An exception never drops an admitted writer, which may still be writing."""
+        for key, _ in selector.select():
+            if key.fileobj is self._socket:
+                self._accept(selector)
+            elif not isinstance(key.data, _Client):  # by a forked child, unless this is the end
+                os.eventfd_read(self._wake)
+            elif key.data in self._clients:
+                self._hear(selector, key.data)
 
     def _accept(self, selector: selectors.BaseSelector) -> None:
         if (connection := accept(self._socket)) is None:
             return
-        strangers = [client for client in self._clients if client.life is None]
-        if len(strangers) >= _STRANGERS_MAX:
-            self._let_go(selector, strangers[0])
-        connection.setblocking(False)
-        client = _Client(connection)
+        try:
+            strangers = [client for client in self._clients if client.life is None]
+            if len(strangers) >= _STRANGERS_MAX:
+                self._let_go(selector, strangers[0])
+            connection.setblocking(False)
+            client = _Client(connection)
+            selector.register(connection, selectors.EVENT_READ, client)
+        except BaseException:
+            connection.close()  # so that its writer does not wait for an answer
+            raise
         self._clients[client] = None
-        selector.register(connection, selectors.EVENT_READ, client)
 
     def _hear(self, selector: selectors.BaseSelector, client: _Client) -> None:
         try:
@@ -174,11 +187,22 @@ class Listener:
             client.said_bye = True
 
     def _admit(self, selector: selectors.BaseSelector, client: _Client, message: bytes) -> None:
-        hello = heard(message, Hello)
+        is_welcome = False
+        try:
+            is_welcome = self._answer(client, heard(message, Hello))
+        finally:
+            if not is_welcome:  # it has not been given the memory
+                client.life = None
+                self._let_go(selector, client)
+
+    def _answer(self, client: _Client, hello: Hello | None) -> bool:
+        """Answer a hello. True if the writer is admitted, and has been sent the files."""
         with self._admitting:  # before it is given the memory, ``fence`` knows of it
             refusal = self._refusal_of(client.connection, hello)
             if refusal is None and hello is not None:
                 client.life = (hello.node, hello.epoch)
+        if refusal is not None and hello is not None:
+            self._discards.add("not_admitted", hello.node, None, refusal)
         files = self._files if refusal is None else []
         answer = msgspec.msgpack.encode(Answer(refusal, len(files)))
         try:
@@ -187,9 +211,8 @@ class Listener:
             else:
                 client.connection.send(answer)
         except OSError:
-            client.life = None
-        if client.life is None:
-            self._let_go(selector, client)
+            return False
+        return refusal is None
 
     def fence(self, node: str, epoch: int) -> bool:
         """Let this life of a writer in no more; has it none of this memory? From any thread."""
@@ -217,10 +240,7 @@ class Listener:
             return  # it may come again; one that was fenced may not, and this is the end that ``fence`` had waited for
         if any(other.life == client.life for other in self._clients):
             return  # it connected again before its old connection was seen to end
-        try:
-            self._on_death(*client.life)
-        except Exception:  # it must not end the watch over the other writers
-            LOG.exception("the on_death function that the transport was given raised")
+        threads.contain(self._on_death, *client.life)
 
 
 # -- the writer
@@ -322,6 +342,10 @@ class ShmPeer(Peer):
         if not copy(copies, self._source, pool.space, is_long=True):
             raise Refused("a range is in no registered region")
 
+    def interrupt(self, reason: str) -> bool:
+        """Nothing to stop: this thread does the copying itself."""
+        return True
+
     def close(self) -> None:
         """Let go of the owner's memory."""
         with self._placing:
@@ -411,7 +435,7 @@ class ShmTransport(PostingTransport[ShmPeer]):
             )
         for file in files:
             seal(file)
-        self._listener = Listener(files, self._on_death)
+        self._listener = Listener(files, self._on_death, self.discards)
         sizes, shared = [region.nbytes for region in regions], [region.file is not None for region in regions]
         return Descriptor(
             self.node, self.epoch, self._listener.address, self._listener.secret, sizes, shared

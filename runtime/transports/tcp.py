@@ -18,13 +18,14 @@ import select
 import socket
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache, partial
 from typing import Any, Final
 
 import msgspec
 
-from kvpoll.runtime.addresses import WILDCARDS, parse_host, resolve
+from kvpoll.runtime.addresses import WILDCARDS, listening_host, parse_host, resolve_all
 from kvpoll.runtime.forks import keep_from_children
 from kvpoll.runtime.transports import tcp_owner as wire
 from kvpoll.runtime.transports.bounce import Bounces
@@ -33,12 +34,15 @@ from kvpoll.runtime.transports.payload import Payload
 from kvpoll.runtime.transports.posting import Hello, PostedWrites, Write, encode
 from kvpoll.runtime.transports.ranges import Plan, Planned, Space, cut
 from kvpoll.runtime.transports.writer_thread import Peer, PostingTransport, Refused
+from kvpoll.spec.source import BadInput
 from kvpoll.spec.vocabulary import Incarnation
 
 FRAME_BYTES: Final = 16 << 20
 LONG_FRAME_BYTES: Final = 64 << 20
 RANGES_MAX: Final = 1 << 15
 _CONNECT_LIMIT_S: Final = wire.STALL_S
+_ADDRESS_LIMIT_S: Final = 2.0
+"""How long one address of a name may take to accept a connection before the next one is tried."""
 _ABORT_LIMIT_S: Final = 1.0
 """So long an owner that stands still may take to answer when all that is under way to it was aborted."""
 _TICK_S: Final = 0.5
@@ -66,6 +70,10 @@ class _Parts:
 
 class _Lost(Exception):
     """The connection is over, or there is none."""
+
+
+class _Silent(_Lost):
+    """Nothing came from the owner in time."""
 
 
 class TcpPeer(Peer):
@@ -100,7 +108,7 @@ class TcpPeer(Peer):
         if self._connection is None:
             try:
                 self._connection = self._connect()
-            except Exception as error:  # also a TypeError, for what is no host name; nothing has been sent
+            except (OSError, BadInput, _Lost) as error:  # nothing has been sent
                 reason = f"{self._owner} cannot be reached: {error}"
                 while self._queue:  # each of them would wait for as long
                     self._writes.fail(self._queue.popleft(), reason)
@@ -124,6 +132,14 @@ class TcpPeer(Peer):
         reason = self._lost[1] if answer is None else answer.refusal
         if reason is not None:
             raise Refused(reason)
+        return True
+
+    def interrupt(self, reason: str) -> bool:
+        """Reset the connection, which may be in the middle of a frame. The next write makes a new one."""
+        self._lose(reason)
+        self._answers = {
+            each.ticket: self._answers[each.ticket] for each in self._flying if each.ticket in self._answers
+        }
         return True
 
     def close(self) -> None:
@@ -195,16 +211,29 @@ class TcpPeer(Peer):
     # --- connecting --------------------------------------------------------------------------------
 
     def _connect(self) -> socket.socket:
-        """Connect and greet, or raise."""
-        address = self._descriptor
+        """Connect and greet, or raise. The owner may listen on only one of the addresses of its name."""
         until_s = time.monotonic() + _CONNECT_LIMIT_S
-        host = resolve(address.host)
+        hosts = deque(resolve_all(self._descriptor.host))
+        while True:
+            host = hosts.popleft()
+            accept_by_s = min(until_s, time.monotonic() + _ADDRESS_LIMIT_S) if hosts else until_s
+            try:
+                return self._connect_to(host, accept_by_s, until_s)
+            except (OSError, _Lost) as error:
+                if not hosts or self._gone is not None or time.monotonic() >= until_s:
+                    raise
+                if isinstance(error, _Silent):
+                    hosts.append(host)
+
+    def _connect_to(self, host: str, accept_by_s: float, until_s: float) -> socket.socket:
+        address = self._descriptor
+        self._heard.clear()
         connection = keep_from_children(socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET))
         try:
             wire.tune(connection)
             failed = connection.connect_ex((host, address.port))
             if failed == errno.EINPROGRESS:
-                self._await(connection, select.POLLOUT, until_s)
+                self._await(connection, select.POLLOUT, accept_by_s)
                 failed = connection.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
             if failed:
                 raise _Lost(os.strerror(failed))
@@ -225,7 +254,7 @@ class TcpPeer(Peer):
             if self._gone is not None:
                 raise _Lost(self._gone)
             if time.monotonic() >= until_s:
-                raise _Lost(f"no answer within {_CONNECT_LIMIT_S:g} s")
+                raise _Silent(f"no answer within {_CONNECT_LIMIT_S:g} s")
 
 
 class TwoConnections(TcpPeer):
@@ -285,7 +314,8 @@ class TcpTransport(PostingTransport[TcpPeer]):
                 f"the address at which they reach this host"
             )
         super().__init__(node, epoch, wake)
-        self._host, self._port, self._advertise = host, port, advertise or host
+        self._port, self._advertise = port, advertise or host
+        self._host = listening_host(host, advertise) if host in WILDCARDS else host
         self._writer = os.urandom(8)
         self._receiver: wire.Receiver | None = None
         self._invitation = lru_cache(_INVITED_MAX)(self._invite)
@@ -297,7 +327,8 @@ class TcpTransport(PostingTransport[TcpPeer]):
 
     def _listen(self, regions: Sequence[Region], lane: Callable[..., wire.Lane]) -> wire.Descriptor:
         sizes = [region.nbytes for region in regions]
-        self._receiver = wire.Receiver(Space(sizes, [each.address for each in regions]), lane, self._host, self._port)
+        space = Space(sizes, [each.address for each in regions])
+        self._receiver = wire.Receiver(space, lane, self._host, self._port, self.discards)
         self._body = wire.Descriptor(
             self.node, self.epoch, self._advertise, self._receiver.port, self._receiver.cookie, sizes
         )

@@ -21,17 +21,31 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Annotated, Final
 
 import msgspec
 import numpy as np
 
-from kvpoll.runtime import linux
+from kvpoll.runtime import linux, threads
+from kvpoll.runtime.addresses import listen
 from kvpoll.runtime.forks import keep_from_children
 from kvpoll.runtime.transports.bounce import Bounces
+from kvpoll.runtime.transports.discards import Discards
 from kvpoll.runtime.transports.interface import Allows, Copies, TransportError
 from kvpoll.runtime.transports.payload import Payload
-from kvpoll.runtime.transports.posting import MISHEARD, SECRET_BYTES, Body, Hello, M, Secret, Sizes, heard, refusal_of
+from kvpoll.runtime.transports.posting import (
+    MISHEARD,
+    SECRET_BYTES,
+    Body,
+    Hello,
+    M,
+    Secret,
+    Sizes,
+    heard,
+    one_line,
+    refusal_of,
+)
 from kvpoll.runtime.transports.ranges import Integers, Space
 from kvpoll.runtime.transports.writer_thread import accept
 from kvpoll.spec.vocabulary import Incarnation
@@ -119,13 +133,24 @@ _BIN: Final = memoryview(bytearray(1 << 20))
 """What is thrown away is received into this, by all threads; nobody reads it."""
 
 
+class _Invalid(Exception):
+    """What a writer has sent ends its connection. reason: one of ``discards.REASONS``."""
+
+    def __init__(self, reason: str, detail: object) -> None:
+        super().__init__(str(detail))
+        self.reason = reason
+
+
 class Receiver:
     """Listens, admits writers and keeps what all connections share: the regions' space and accepted incarnations.
 
-    lane: what serves a connection.
+    lane: what serves a connection. discards: counts the writes that are not placed.
     """
 
-    def __init__(self, space: Space, lane: Callable[[Receiver, socket.socket], Lane], host: str, port: int) -> None:
+    def __init__(
+        self, space: Space, lane: Callable[[Receiver, socket.socket], Lane], host: str, port: int, discards: Discards
+    ) -> None:
+        self.discards = discards
         self.cookie = secrets.token_bytes(SECRET_BYTES)
         self.space = space
         self._lane = lane
@@ -136,33 +161,33 @@ class Receiver:
         self._open: dict[Lane, None] = {}  # in the order in which they came
         self.closing = False
         try:
-            family = socket.AF_INET6 if ":" in host else socket.AF_INET
-            listener = socket.create_server((host, port), family=family, backlog=128, dualstack_ipv6=host == "::")
-            self._listener = keep_from_children(listener)
+            self._listener = keep_from_children(listen(host, port))
         except OSError as error:
             raise TransportError(
                 f"tcp: cannot listen on {host} port {port}: {error.strerror or error}: name an address of this host "
                 f"and a free port (0 lets the system choose)"
             ) from None
         self.port: int = self._listener.getsockname()[1]
-        self._thread = threading.Thread(target=self._accept, name="kvpoll-tcp-owner", daemon=True)
+        self._thread = threads.Thread(
+            "kvpoll-tcp-owner", partial(threads.repeat, self._accept, lambda: not self.closing)
+        )
         self._thread.start()
 
     def _accept(self) -> None:
-        while not self.closing:
-            if (connection := accept(self._listener)) is None:
-                continue
+        """Give the next connection a lane. If that fails it is closed, which fails its writes."""
+        if (connection := accept(self._listener)) is None:
+            return
+        with contextlib.ExitStack() as undo:
+            undo.callback(connection.close)
             lane = self._lane(self, connection)
+            undo.callback(self.left, lane)
             with self._lock:
                 self._open[lane] = None
                 strangers = [other for other in self._open if not other.node]
             if len(strangers) > _STRANGERS_MAX:
                 strangers[0].end(_RETIRE_LIMIT_S)
-            try:
-                lane.thread.start()
-            except RuntimeError:  # there is no thread to have now; the next writer may find one
-                connection.close()
-                self.left(lane)
+            lane.thread.start()
+            undo.pop_all()
 
     # --- called by lanes ---------------------------------------------------------------------------
 
@@ -232,7 +257,8 @@ class Lane:
         self._ending = False
         self.node, self.memory = "", b""
         self._placing: Incarnation | None = None
-        self.thread = threading.Thread(target=self._run, name="kvpoll-tcp-lane", daemon=True)
+        self._arriving: Incarnation | None = None  # of the frame that is being received
+        self.thread = threads.Thread("kvpoll-tcp-lane", self._run, threads.no_recovery)  # the writer sees the end
 
     def stop_placing(self, incarnation: Incarnation) -> None:
         """Wait for the end of the turn that may place for this incarnation; the thread finds it revoked at the next."""
@@ -255,39 +281,57 @@ class Lane:
     def _run(self) -> None:
         try:
             tune(self._connection)
-            self._greet()
-            while True:
-                self._take_frame()
-        except (OSError, ValueError):  # the connection has ended, or what came was none of ours
-            pass
+            if self._greet():
+                while True:
+                    self._take_frame()
+        except _Invalid as error:
+            self._discard(error.reason, str(error))
+        except OSError as error:  # the connection has ended
+            if self._arriving is not None:
+                is_wanted = self._arriving in self._receiver.accepted and not self._receiver.closing
+                self._discard("interrupted" if is_wanted else "revoked", one_line(error))
         finally:
             # Closed only here, after the last placement: the writer reads the connection's end as "nothing more".
             self._connection.close()
             self._receiver.left(self)
 
-    def _greet(self) -> None:
+    def _discard(self, reason: str, detail: str) -> None:
+        self._receiver.discards.add(reason, self.node, self._arriving, detail)
+
+    def _greet(self) -> bool:
+        """Receive the hello and answer it. True if the writer is admitted."""
         try:
             hello = self._hear(Hello, _HELLO_LIMIT_S)
-        except ValueError:
+        except _Invalid:  # not a writer, so no write is lost
             self._answer(MISHEARD)
-            raise
+            return False
         refusal = self._receiver.admit(self, hello)
-        self._answer(refusal)
         if refusal is not None:
-            raise ValueError(refusal)
-        self.node, self.memory = hello.node, hello.memory
+            self._receiver.discards.add("not_admitted", hello.node, None, refusal)
+        self._answer(refusal)
+        if refusal is None:
+            self.node, self.memory = hello.node, hello.memory
+        return refusal is None
 
     def _take_frame(self) -> None:
         receiver, frame = self._receiver, self._hear(Frame, None)
-        ranges = Copies(*(np.frombuffer(column, np.int64) for column in (frame.source, frame.target, frame.nbytes)))
-        regions = receiver.space.regions_of("target", ranges.target, ranges.nbytes)
+        self._arriving = frame.room
+        try:
+            ranges = Copies(*(np.frombuffer(each, np.int64) for each in (frame.source, frame.target, frame.nbytes)))
+            regions = receiver.space.regions_of("target", ranges.target, ranges.nbytes)
+        except ValueError as error:
+            raise _Invalid("bad_range", error) from None
         allows = receiver.accepted.get(frame.room)
         if allows is not None and not allows(ranges.target, ranges.nbytes):
-            raise ValueError("bytes for pages that were not published")
+            raise _Invalid("unpublished_pages", "bytes for pages that were not published")
         if self.node not in receiver.writers.get(frame.room, (self.node,)):
-            raise ValueError("bytes for pages that were published to another")
+            raise _Invalid("wrong_writer", "bytes for pages that were published to another rank")
         self._placing = frame.room
-        self._answer(self._place(ranges, regions, frame.room if allows is not None else None), frame.number)
+        refusal = self._place(ranges, regions, frame.room if allows is not None else None)
+        if refusal is not None:
+            self._discard("revoked" if refusal == REVOKED else "copy_failed", refusal)
+        self._arriving = None
+        self._answer(refusal, frame.number)
 
     def _place(self, ranges: Copies, regions: Integers, room: Incarnation | None) -> str | None:
         """Place the bytes of a frame behind the gate, while their incarnation ``_may_place``; without one, nothing.
@@ -300,11 +344,11 @@ class Lane:
         return room in self._receiver.accepted and not self._ending
 
     def _hear(self, form: type[M], limit_s: float | None) -> M:
-        """The next message. Raises ValueError for what is none of this form."""
+        """The next message. Raises _Invalid for what is none of this form."""
         length = int.from_bytes(self._take(4, limit_s), "little")
         message = heard(self._take(length, STALL_S), form) if length <= MESSAGE_BYTES_MAX else None
         if message is None:
-            raise ValueError(f"no {form.__name__}")
+            raise _Invalid("malformed", f"a {form.__name__} was expected")
         return message
 
     def _take(self, nbytes: int, limit_s: float | None) -> bytes:

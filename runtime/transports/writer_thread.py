@@ -21,8 +21,10 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, ClassVar, Final, Generic, NamedTuple, TypeVar
 
 from kvpoll.compat.runtime import AcceptsReleasedOptions
+from kvpoll.runtime import threads
 from kvpoll.runtime.forks import keep_from_children
 from kvpoll.runtime.transports.compact import CompactCopies, CompactPlan
+from kvpoll.runtime.transports.discards import Discards
 from kvpoll.runtime.transports.interface import Allows, Caps, Copies, Progress, Region, Tag, TransportError, Wake
 from kvpoll.runtime.transports.posting import NODE_BYTES_MAX, Body, PostedWrites, Write, decode, encode, one_line
 from kvpoll.runtime.transports.ranges import BadRange, Planned, Space, plan_of
@@ -98,7 +100,7 @@ class Peer:
         self._thread: threading.Thread | None = None
         self._wake = -1
         self._current: Write | None = None
-        self._parts: Iterator[Any] = iter(())
+        self._parts: Iterator[Any] | None = None
         self._flying: list[_Flight] = []
         self._broken: list[Write] = []
         self._is_written_off = False
@@ -112,6 +114,10 @@ class Peer:
     def landed(self, ticket: Any) -> bool:
         """Is the part placed, every byte, for certain? Does not block. True where ``begin`` has waited for it."""
         return True
+
+    def interrupt(self, reason: str) -> bool:
+        """Stop all parts after an unexpected exception, if that is possible. True proves that none moves any more."""
+        return False
 
     def close(self) -> None:
         """After the last part, and only if every part has landed: an engine must not lose what it still works on."""
@@ -172,7 +178,7 @@ class Peer:
         """See that there is a thread. Why there can be none now, or None."""
         if self._wake >= 0:
             return None
-        thread = threading.Thread(target=self._run, name=self._name, daemon=True)
+        thread = threads.Thread(self._name, self._run)
         try:
             self._wake = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
             thread.start()
@@ -187,22 +193,37 @@ class Peer:
     # --- the thread --------------------------------------------------------------------------------
 
     def _run(self) -> None:
-        self._work()
-        with self._lock:
-            left = list(self._queue)
+        try:
+            self._work()
+        finally:
+            self._take_no_more(f"the thread that writes to {self._owner} has died")  # unless there is a reason already
+            with self._lock:
+                os.close(self._wake)
+                self._wake = -1
+            self._fail_all()
             self._queue.clear()
-            os.close(self._wake)
-            self._wake = -1
-        for write in left:
-            self._writes.fail(write, str(self._gone))
 
     def _work(self) -> None:
-        while self._gone is None or self._current or (self._flying and time.monotonic() < self._until_s):
-            if self._gone is not None:
-                self._fail_all()
-            if not self._begin_next() | self._look():
-                self._rest()
-        self._close_if_quiet()
+        threads.repeat(self._step, self._has_work, self._recover)
+        threads.contain(self._close_if_quiet)
+
+    def _has_work(self) -> bool:
+        return self._gone is None or bool(self._current or (self._flying and time.monotonic() < self._until_s))
+
+    def _step(self) -> None:
+        if self._gone is not None:
+            self._fail_all()
+        if not self._begin_next() | self._look():
+            self._rest()
+
+    def _recover(self, reason: str) -> None:
+        """Fail the writes under way after an unexpected exception. Parts in flight still hold theirs until they end."""
+        current = [] if self._current is None else [self._current]
+        self._writes.fail_each([*current, *(flight.write for flight in self._flying)], reason)
+        self.interrupt(reason)
+        self._current = None
+        for write in current:
+            self._writes.release(write)
 
     def _close_if_quiet(self) -> None:
         if self._is_written_off:
@@ -228,11 +249,11 @@ class Peer:
                 return False
             write = self._queue.popleft()
             if self._writes.begin(write):  # held by us until its last part is begun
-                self._current, self._parts = write, write.parts or self._cut(write.plan)
+                self._current, self._parts = write, None
             return True
         if write.is_pending and sum(flight.write.is_pending for flight in self._flying) >= self._depth:
             return False
-        part = next(self._parts, None) if write.is_pending else None
+        part = self._next_part(write) if write.is_pending else None
         if part is None:
             self._current = None
             self._writes.release(write)
@@ -241,28 +262,46 @@ class Peer:
         self.holds += 1
         try:
             self._flying.append(_Flight(write, self.begin(part, write.tag), time.monotonic()))
-        except Exception as error:
+        except BaseException as error:
             self._part_failed(write, error)
         return True
 
+    def _next_part(self, write: Write) -> Any:
+        """The next part of the current write, or None. If it cannot be planned, only this write fails."""
+        try:
+            if self._parts is None:
+                self._parts = write.parts or self._cut(write.plan)
+            return next(self._parts, None)
+        except BaseException as error:
+            self._writes.fail(write, threads.note(error))
+            return None
+
     def _look(self) -> bool:
         """Which parts have landed? True if any is over."""
-        still = []
-        for flight in self._flying:
-            try:
-                if self.landed(flight.ticket):
+        count, left, still = len(self._flying), deque(self._flying), []
+        try:
+            while left:
+                flight = left.popleft()
+                try:
+                    has_landed = self.landed(flight.ticket)
+                except BaseException as error:
+                    self._part_failed(flight.write, error)
+                    continue
+                if has_landed:
                     self._part_over(flight.write)
                 else:
                     still.append(flight)
-            except Exception as error:
-                self._part_failed(flight.write, error)
-        moved, self._flying = len(still) < len(self._flying), still
-        return moved
+        finally:  # a part that is over must never be released twice
+            self._flying = [*still, *left]
+        return len(still) < count
 
-    def _part_failed(self, write: Write, error: Exception) -> None:
-        """Whether nothing of it moves any more, only ``Refused`` tells."""
+    def _part_failed(self, write: Write, error: BaseException) -> None:
+        """Fail a part's write. The part keeps its hold unless it was ``Refused``, or can be interrupted."""
+        is_expected = isinstance(error, Refused | Broken)
+        if not is_expected:
+            threads.note(error)
         self._writes.fail(write, one_line(error))
-        if isinstance(error, Refused):
+        if isinstance(error, Refused) or (not is_expected and self.interrupt(one_line(error))):
             self._part_over(write)
         else:
             self._broken.append(write)
@@ -305,6 +344,7 @@ class PostingTransport(Generic[P], metaclass=AcceptsReleasedOptions):
         if not 0 < len(node.encode()) <= NODE_BYTES_MAX:
             raise TransportError(f"{self.name}: the node's name {node!r} must have 1 to {NODE_BYTES_MAX} bytes")
         self.node, self.epoch, self.writes = node, epoch, PostedWrites(wake)
+        self.discards = Discards(node, epoch)
         self.regions: tuple[Region, ...] = ()
         self.space = Space([])
         self._instances: dict[tuple[str, int], dict[bytes, P]] = {}  # by descriptor
@@ -418,6 +458,8 @@ class PostingTransport(Generic[P], metaclass=AcceptsReleasedOptions):
             plan = self._plan(copies, peer)
         except BadRange as bad:
             return self.writes.add_ended(tag, str(bad))
+        except Exception as error:  # no byte has moved yet
+            return self.writes.add_ended(tag, threads.note(error))
         if not plan.total:
             return self.writes.add_ended(tag)
         if self._closed:

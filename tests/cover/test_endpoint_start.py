@@ -517,7 +517,7 @@ print(*sys.modules)
     loaded = set(told.stdout.split())
     assert "kvpoll.runtime.endpoint" in loaded, told.stderr
     rooms = {name.split(".")[1] for name in loaded if name.startswith("kvpoll.")}
-    assert rooms == {"runtime", "spec", "statemachine", "compat"}
+    assert rooms == {"runtime", "spec", "statemachine", "compat", "lazy"}
     assert {name for name in loaded if name.startswith("kvpoll.compat.")} == {
         f"kvpoll.compat.{name}" for name in ("runtime", "rules", "traces")
     }

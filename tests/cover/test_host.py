@@ -81,6 +81,7 @@ class Rank:
         self.peers = PeerTable(self)
         self.told: list[Any] = []
         self.busy_with: set[str] = set()
+        self.entries: dict[Any, Any] = {}
 
     def concerns(self, node: str, epoch: int) -> bool:
         return node in self.busy_with

@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple
 
 from kvpoll import __version__
 from kvpoll.runtime import transports
-from kvpoll.runtime.addresses import Address, advertised, is_loopback, parse_host, resolve
+from kvpoll.runtime.addresses import Address, advertised, is_loopback, listening_host, parse_host, resolve
 from kvpoll.runtime.bootstrap.client import BootstrapClient, ask
 from kvpoll.runtime.bootstrap.rows import Endpoint, Topology
 from kvpoll.runtime.control import messages as wire
@@ -144,7 +144,7 @@ class PeerCheck:
         return ", ".join(sorted({_address(rank).host for rank in self._ranks}))
 
     def _authenticate(self) -> str:
-        self._host = resolve(parse_host(self.host or self._own))
+        self._host = listening_host(self.host or self._own, self.advertise)
         self._advertised = advertised(self._host, self.advertise, self.server.host)
         name, secret = f"doctor@{os.getpid()}", self.secret or own_secret()
         self._plane = ControlPlane(name, next_epoch(), self._host, advertise=self._advertised, secret=secret)
