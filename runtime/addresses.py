@@ -115,7 +115,7 @@ def _look_up(host: str, port: int | None) -> list[tuple[socket.AddressFamily, An
         raise OSError(errno.EINVAL, "the port must be between 0 and 65535")
     try:
         found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-    except ValueError as error:  # no valid name
+    except (ValueError, TypeError) as error:  # no valid name
         raise socket.gaierror(socket.EAI_NONAME, str(error)) from None
     return sorted(((family, place) for family, *_, place in found), key=lambda each: each[0] != socket.AF_INET)
 

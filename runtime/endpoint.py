@@ -294,7 +294,8 @@ class Endpoint(ABC):
 
     def health(self) -> dict[str, Any]:
         """Whether a request can finish here (``ok``), and why. Any thread. ``runtime.health`` describes the keys."""
-        state = "closed" if not self._thread.is_alive() else "draining" if self.is_draining else None
+        is_ending = self.is_draining or self.is_closed
+        state = "closed" if not self._thread.is_alive() else "draining" if is_ending else None
         return health.report(self.host, state, len(self.transfers), self.waiting_for_rows())
 
     def waiting_for_rows(self) -> int:

@@ -186,7 +186,7 @@ def serve(
     """
     if not 0 <= port <= PORT_MAX:
         raise BadInput(f"metrics: port {port} does not exist; choose one up to {PORT_MAX}, or 0 for any")
-    address = Address(parse_host(host or "*", "metrics: host"), port)
+    address = Address(parse_host(host, "metrics: host"), port)
     try:
         server = MetricsServer(app or make_wsgi_app(registry), *address, defects)
     except OSError as error:

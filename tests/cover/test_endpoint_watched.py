@@ -79,13 +79,13 @@ def test_a_log_in_a_file_with_what_went_wrong(tmp_path: Path) -> None:
     handler = logs.to_json(path)
     try:
         with Stage() as stage:
-            stage.prefill.do(lambda: 1 // 0)
+            stage.prefill.do(lambda: 1 / 0)
             until(lambda: stage.prefill.host.loop.failed, "the defect")
     finally:
         logs.stop(handler)
     told = [json.loads(line) for line in path.read_text(encoding="utf-8").splitlines()]
     assert [(line["level"], line["error"]) for line in said(told, "note")] == [
-        ("error", "ZeroDivisionError: integer division or modulo by zero")
+        ("error", "ZeroDivisionError: division by zero")
     ]
     assert not said(told, "succeeded"), "DEBUG was not asked for"
 

@@ -195,7 +195,7 @@ def test_an_engines_own_tensors_are_adopted_where_they_are() -> None:
 
 
 def test_tensors_that_do_not_fit_are_named() -> None:
-    import torch
+    torch = pytest.importorskip("torch")
 
     good = engine_tensors(LAYOUT)
     here = (3, "v")
@@ -224,7 +224,7 @@ STATES = Layout((3,), pages=4, page_tokens=1, heads=4, head_dim=32, dtype="float
 
 def lies(layout: Layout, how: str) -> tuple[dict[tuple[int, str], Any], list[Region]]:
     """Tensors of an engine: layers end to end, blocks outermost, or a tensor a layer; in memory that has a file or not."""
-    import torch
+    torch = pytest.importorskip("torch")
 
     dtype, count = getattr(torch, layout.dtype), len(layout.planes)
     region = allocate(layout.pages * layout.page_bytes * count)

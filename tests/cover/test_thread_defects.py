@@ -168,6 +168,15 @@ def test_the_closing_thread_closes_the_rest_after_an_exception(fault: Fault) -> 
     endpoint.transport.close()
 
 
+def test_health_is_not_ok_if_the_closing_thread_cannot_start(fault: Fault) -> None:
+    endpoint = DecodeEndpoint(Settings(LAYOUT, name="D"))
+    fault.inject(threads.Thread, "start", "kvpoll D", RuntimeError)
+    endpoint.do(endpoint.close)
+    fault.assert_reported(lambda: endpoint.health()["defects"])
+    assert not endpoint.health()["ok"]
+    endpoint._close()
+
+
 # -- transports
 
 WRITES = {
