@@ -99,7 +99,8 @@ def test_the_suggested_timeouts_are_accepted_and_every_metric_is_documented() ->
     with DecodeEndpoint(Settings(layout, **json.loads(example))) as endpoint:
         metrics = set(re.findall(r"^# TYPE (\S+)(?<!_created) ", endpoint.metrics.text().decode(), re.MULTILINE))
         keys = set(endpoint.health())
-    assert {name.partition("{")[0] for name in first_column(read("docs/monitoring.md"))} == metrics | keys
+    alerts = set(re.findall(r"alert: (\w+)", read("examples/prometheus-alerts.yml")))
+    assert {name.partition("{")[0] for name in first_column(read("docs/monitoring.md"))} == metrics | keys | alerts
 
 
 def test_the_headline_ratios_are_those_of_the_benchmark_page() -> None:

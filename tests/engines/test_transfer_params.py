@@ -30,3 +30,9 @@ def test_a_room_alone_may_be_any_exact_form_of_a_number(room):
 def test_any_other_room_is_refused(room):
     with pytest.raises(BadInput, match="room is"):
         read({"do_remote_decode": True, "room": room}, "kv_producer")
+
+
+@pytest.mark.parametrize("given", ["text", [1], 5])
+def test_parameters_that_are_no_object_are_refused(given):
+    with pytest.raises(BadInput, match="not a JSON object"):
+        read(given, "kv_both")

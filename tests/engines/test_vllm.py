@@ -239,9 +239,6 @@ def test_what_clients_write_into_kv_transfer_params_costs_nobody_a_server(pair: 
         with counting(getattr(pair, name), {"bad_params": 1}):
             got = asyncio.run(getattr(pair, name).complete(asked, COUNT, params))
         assert pair.tokens(got) == wanted, (name, params)
-    with counting(pair.decode, {"bad_params": 1}):  # this way around the API's validation ended the engine
-        got = asyncio.run(pair.decode.complete(asked, COUNT, vllm_xargs={"kv_transfer_params": "text"}))
-    assert pair.tokens(got) == wanted
     assert is_free(pair.prefill) and is_free(pair.decode)
     with counting(pair.decode, {"ok": 1}):
         assert answered(pair, asked, COUNT) == wanted

@@ -39,6 +39,9 @@ ROLES: Final = {"prefill": "kv_producer", "decode": "kv_consumer"}
 EXTRA: Final = "kv_connector_extra_config"
 BLOCK: Final = 32
 
+EAGER_PIPELINE: Final = ("-cc", '{"backend": "eager"}', "--kernel-config", '{"enable_jit_warmup": false}')
+"""In place of ``--enforce-eager``, which hangs a pipeline on a CPU."""
+
 
 def serve(arguments: list[str]) -> None:
     """The main process of a server."""
@@ -72,7 +75,7 @@ class VLLM(Server):
             "--max-model-len", "2048", "--block-size", str(BLOCK), "--max-num-seqs", "8", *more,
         ]  # fmt: skip
         is_pipeline, node = flag(more, "--pipeline-parallel-size") > 1, flag(more, "--node-rank", 0)
-        arguments += ["-cc", '{"backend": "eager"}'] if is_pipeline else ["--enforce-eager"]  # which hangs a pipeline
+        arguments += EAGER_PIPELINE if is_pipeline else ["--enforce-eager"]
         if EXTRA in transfer:
             transfer = {**transfer, EXTRA: on_node(transfer[EXTRA], node)}
         arguments += ["--kv-transfer-config", json.dumps(transfer)] if transfer else []
