@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
 
 import requests
@@ -27,6 +29,18 @@ def until(holds: Callable[[], Any], limit_s: float = 30.0) -> None:
     while not holds():
         assert time.monotonic() < end_s
         time.sleep(0.02)
+
+
+def traced(folder: Path, side: str, event: str) -> list[dict[str, Any]]:
+    """The events of one kind in kvpoll's traces of "prefill" or "decode", of all its ranks and process instances."""
+    lines = (line for file in folder.glob(f"{side}*.jsonl") for line in file.read_text().split("\n")[:-1])
+    return [each for each in map(json.loads, lines) if each.get("event") == event]
+
+
+def metric(url: str, begin: str) -> float:
+    """The sum of the series in a server's /metrics that begin so."""
+    lines = requests.get(f"{url}/metrics", timeout=30).text.splitlines()
+    return sum(float(line.rpartition(" ")[2]) for line in lines if line.startswith(begin))
 
 
 @contextmanager

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import re
 from concurrent.futures import ThreadPoolExecutor
+from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +24,9 @@ from kvpoll.staging.servers.sglang import SGLang, SGLangPair
 
 TP2, PP2, DP2 = (["--" + name + "-size", "2"] for name in ("tp", "pp", "dp"))
 NODES = [*TP2, "--nnodes", "2"]
-DP_ATTENTION = [*TP2, "--attn-dp-size", "2", "--no-enable-tp-lm-head-all-to-all"]
+IS_0_5_21 = version("sglang") == "0.5.21"
+ATTENTION_RANKS = [*DP2, "--enable-dp-attention"] if IS_0_5_21 else ["--attn-dp-size", "2"]
+DP_ATTENTION = [*TP2, *ATTENTION_RANKS, "--no-enable-tp-lm-head-all-to-all"]
 FLAGS = {"lfm2": ["--disable-radix-cache"]}
 
 
@@ -54,6 +57,8 @@ def models(tmp_path_factory: pytest.TempPathFactory) -> Models:
 
 
 def deployed(models: Models, name: str, folder: Path, prefill: list[str], decode: list[str], **more: Any) -> Any:
+    if IS_0_5_21 and "--pp-size" in prefill + decode:
+        pytest.skip("refused on this release: see test_sglang_releases.py")
     arguments = {"prefill": prefill + FLAGS.get(name, []), "decode": decode + FLAGS.get(name, [])}
     more = {"mistake": "probed_sender", "arguments": arguments, "has_single": False, **more}
     return running(SGLangPair(models.path(name), folder, **more))

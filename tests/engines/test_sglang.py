@@ -19,7 +19,7 @@ import pytest
 import requests
 from asking import alone, answered, is_free
 from page_bytes import SEEN, compare_pages
-from sglang_legs import until
+from sglang_legs import traced, until
 
 from kvpoll.commands.engine import stage
 from kvpoll.commands.plan import Plan, prepare
@@ -47,8 +47,9 @@ def pair(model: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pair
 @pytest.mark.parametrize("length", [5, 16, 100, 301])
 def test_the_tokens_are_those_of_a_single_server(pair: Pair, length: int) -> None:
     """Pages have 16 tokens, and prefill computes and sends 128 at a time."""
-    asked = prompt(length)
+    asked, before = prompt(length), len(traced(pair.folder, "decode", "Committed"))
     assert answered(pair, asked, COUNT) == alone(pair, asked, COUNT)
+    until(lambda: len(traced(pair.folder, "decode", "Committed")) == before + 1)
 
 
 def test_only_the_answer_of_a_single_server_is_within_rounding_of_the_best(pair: Pair) -> None:
@@ -213,7 +214,7 @@ def test_what_is_not_supported_is_refused_by_name(monkeypatch: pytest.MonkeyPatc
     from kvpoll.engines import sglang
     from kvpoll.spec.source import BadInput
 
-    parallel = SimpleNamespace(attn_cp_size=2, dcp_size=1, enable_kv_cache_sharding=False)
+    parallel = SimpleNamespace(attn_cp_size=2, dcp_size=1, pp_size=1, enable_kv_cache_sharding=False)
     disagg = SimpleNamespace(enable_pd_role_switch=True, disaggregation_decode_allocation_policy="early")
     monkeypatch.setattr(sglang, "get_disagg", lambda: disagg)
     monkeypatch.setattr(sglang, "get_parallel", lambda: parallel)
@@ -228,31 +229,6 @@ def test_what_is_not_supported_is_refused_by_name(monkeypatch: pytest.MonkeyPatc
         "--enable-pd-role-switch",
     ):
         assert name in str(told.value)
-
-
-def test_an_sglang_without_the_hooked_functions_is_refused_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
-    from sglang.srt.managers.scheduler import Scheduler
-    from sglang.srt.mem_cache import common
-
-    from kvpoll.engines.sglang import Manager
-    from kvpoll.spec.source import BadInput
-
-    monkeypatch.delattr(Scheduler, "ingest_requests")
-    monkeypatch.setattr(common, "release_kv_cache", lambda tree_cache, req: None)
-    with pytest.raises(BadInput) as told:
-        Manager(None, None, None)
-    for part in ("Scheduler.ingest_requests is missing", "release_kv_cache takes (tree_cache, req)", "install SGLang"):
-        assert part in str(told.value)
-
-
-def test_a_renamed_gpu_event_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    from kvpoll.engines import sglang_hooks
-    from kvpoll.spec.source import BadInput
-
-    source = inspect.getsource
-    monkeypatch.setattr(inspect, "getsource", lambda each: source(each).replace("_send_wait_event", "_fence"))
-    with pytest.raises(BadInput, match=r"sets an unknown sender\._\w+_fence"):
-        sglang_hooks.check_internals()
 
 
 def test_the_digest_of_a_prompt_covers_its_adapter_and_images() -> None:
@@ -352,14 +328,18 @@ NOT_ASKED_OF_US = {
 }  # fmt: skip
 """What SGLang's scheduler may ask of a backend, but not of one that has no such thing."""
 
+UNUSED_PARAMETERS = {"dest_tp_ranks", "pp_rank"}
+"""SGLang 0.5.21 passes these to a sender, by keyword."""
+
 
 def test_sglang_is_as_the_adapter_knows_it() -> None:
     """None of this is promised by SGLang; here it says when it has moved."""
+    from sglang import version
     from sglang.srt.disaggregation import decode, prefill, utils
     from sglang.srt.disaggregation.base import conn
     from sglang.srt.managers import disagg_service, scheduler
 
-    from kvpoll.engines import sglang_hooks
+    from kvpoll.engines import sglang_hooks, sglang_releases
     from kvpoll.engines.sglang import CLASSES
     from kvpoll.runtime import KVPoll
 
@@ -370,7 +350,7 @@ def test_sglang_is_as_the_adapter_knows_it() -> None:
     assert list(inspect.signature(utils.get_kv_class).parameters) == ["transfer_backend", "class_type"]
     assert "kv_bootstrap_server_class(\n            host=" in inspect.getsource(disagg_service)
     bases = (conn.BaseKVManager, conn.BaseKVSender, conn.BaseKVReceiver, conn.BaseKVBootstrapServer)
-    sglang_hooks.check_internals()
+    sglang_releases.check()
     for loop in ("normal", "overlap"):  # the quarantine is checked there, once per step
         for side in ("prefill", "decode"):
             step = inspect.getsource(getattr(scheduler.Scheduler, f"event_loop_{loop}_disagg_{side}"))
@@ -378,9 +358,11 @@ def test_sglang_is_as_the_adapter_knows_it() -> None:
     for theirs, ours in zip(bases, CLASSES.values(), strict=True):
         for name in theirs.__abstractmethods__:
             wanted, found = (list(inspect.signature(getattr(each, name)).parameters) for each in (theirs, ours))
+            wanted = [each for each in wanted if each not in UNUSED_PARAMETERS]
             assert wanted == found[: len(wanted)], f"{ours.__name__}.{name}"
     modules = "".join(inspect.getsource(module) for module in (decode, prefill, utils, scheduler))
     asked = set(re.findall(r"\b(?:disagg_kv_sender|kv_receiver|kv_manager|kv_mgr|sender)\.(?=(\w+))", modules))
     own = "".join(inspect.getsource(inspect.getmodule(CLASSES[each])) for each in ("manager", "sender"))
     has = {name for name in asked if f"self.{name}" in own or any(hasattr(each, name) for each in CLASSES.values())}
-    assert asked - has - {*sglang_hooks.WAIT_EVENTS} == NOT_ASKED_OF_US
+    differing = {"conclude_state", "is_abort_release_safe"} if version.__version__ == "0.5.21" else set()
+    assert asked - has - {*sglang_hooks.WAIT_EVENTS} == NOT_ASKED_OF_US ^ differing

@@ -23,6 +23,7 @@ import os
 import socket
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -37,9 +38,19 @@ from sglang.srt.disaggregation.base.conn import BaseKVBootstrapServer, BaseKVMan
 from sglang.srt.environ import envs
 from sglang.srt.runtime_context import get_device, get_disagg, get_exec, get_observability, get_parallel, get_serving
 
-from kvpoll.engines import identity, options, sglang_caches, sglang_hooks, sglang_recompute, sglang_timeouts
+from kvpoll.engines import (
+    dynamo_sglang,
+    identity,
+    options,
+    sglang_caches,
+    sglang_hooks,
+    sglang_recompute,
+    sglang_releases,
+    sglang_timeouts,
+)
+from kvpoll.engines.sglang_errors import logged
 from kvpoll.engines.sglang_quarantine import Quarantine
-from kvpoll.engines.sglang_stages import Stages, relay_failures
+from kvpoll.engines.sglang_stages import Stages
 from kvpoll.engines.sglang_transfers import Receiver, Sender, Transfer
 from kvpoll.runtime import DecodeEndpoint, PrefillEndpoint, logs
 from kvpoll.runtime.addresses import Address, advertised
@@ -72,7 +83,7 @@ class Manager(BaseKVManager):
     """The endpoint of one scheduler, and the memory that SGLang gives it.
 
     prefill_dp: the DP rank that the request names whose sender or receiver is being created. copies: on a GPU, the
-    thread that waits for page numbers, so that the scheduler need not.
+    thread that waits for page numbers, so that the scheduler need not. unreleased: transfers whose release has raised.
     """
 
     deferred_bootstrap = None
@@ -83,12 +94,13 @@ class Manager(BaseKVManager):
     def __init__(
         self, args: Any, disaggregation_mode: Any, server_args: Any, is_mla_backend: bool | None = False
     ) -> None:
-        sglang_hooks.check_internals()
         _check(args)
         self.kv_args = args
         self.is_hybrid_mla_backend = args.is_hybrid_mla_backend
         self.prefill_info_table = _AnyPrefill()
         self.prefill_dp: int | None = None
+        self.unreleased = deque[Transfer]()
+        self._has_prefix_cache = get_disagg().disaggregation_decode_enable_radix_cache
         given, parallel = read_options(), get_parallel()
         pool = sglang_caches.adopt(args, server_args, given, bool(is_mla_backend or args.is_hybrid_mla_backend))
         self.copies = None if get_device().device == "cpu" else ThreadPoolExecutor(1, "kvpoll page numbers")
@@ -99,9 +111,10 @@ class Manager(BaseKVManager):
         sglang_hooks.install(self.quarantine.hooks | {
             sglang_hooks.CREATE_SENDER: self._create_sender, sglang_hooks.CREATE_RECEIVER: self._create_receiver,
             sglang_hooks.INGEST_REQUESTS: self._begin_step, sglang_hooks.PREPARE_ABORT: self._prepare_abort,
-            sglang_hooks.RETIRE_TRANSFERS: relay_failures, sglang_hooks.MATCH_PREFIX: self._match_prefix,
+            sglang_hooks.RETIRE_TRANSFERS: sglang_releases.relay_failures,
+            **sglang_releases.match_prefix_hook(self._prefix_limit),
         })  # fmt: skip
-        epoch, machine, port, address = parallel.world_group.broadcast_object(_of_first_rank(given), src=0)
+        epoch, machine, name, port, address = parallel.world_group.broadcast_object(_of_first_rank(given), src=0)
         options.check_node(given, machine)
         place = _place(args, epoch)
         self.endpoint: Any
@@ -109,7 +122,7 @@ class Manager(BaseKVManager):
             settings = options.settings(given, pool, bootstrap=address, place=place)
             self.endpoint = PrefillEndpoint(replace(settings, http_port=port))
         else:
-            self.endpoint = DecodeEndpoint(options.settings(given, pool, name=f"{machine}:{port}", place=place))
+            self.endpoint = DecodeEndpoint(options.settings(given, pool, name=name, place=place))
         logging.getLogger(logs.NAME).setLevel(logging.WARNING)  # SGLang has a line for each request already
         self.admin = options.begin([self.endpoint], given, place)
         if get_observability().enable_metrics:
@@ -121,12 +134,13 @@ class Manager(BaseKVManager):
 
     def should_verify_kv_checksum(self, bootstrap_addr: str) -> bool:
         """Prefill's checksum is one of the whole prompt, decode's of what it had not in its cache."""
-        return not get_disagg().disaggregation_decode_enable_radix_cache
+        return not self._has_prefix_cache
 
     def submit_prefill_recompute(self, kv_receiver: Receiver, payload: dict[str, Any]) -> None:
         """Have prefill compute a retracted request again. Every rank is called, and the first one asks for all."""
-        if not self.endpoint.settings.tp and not self.endpoint.settings.pp:
-            self.recomputes.submit(sglang_recompute.recompute, kv_receiver, payload, self.endpoint.host.profile)
+        if isinstance(kv_receiver, Receiver) and not self.endpoint.settings.tp and not self.endpoint.settings.pp:
+            with kv_receiver.failing_on_error():
+                self.recomputes.submit(sglang_recompute.recompute, kv_receiver, payload, self.endpoint.host.profile)
 
     def shared_cause(self, own: str | None) -> str | None:
         """A request's cause of failure on this rank, or else on the first TP rank that has one. A collective."""
@@ -138,7 +152,8 @@ class Manager(BaseKVManager):
     def _export_metrics(self) -> None:
         exporter = Exporter()
         while True:
-            exporter.apply(snapshot(self.endpoint.metrics, self.endpoint.node))
+            with logged("exporting metrics"):
+                exporter.apply(snapshot(self.endpoint.metrics, self.endpoint.node))
             time.sleep(EXPORT_S)
 
     # -- hooks
@@ -160,30 +175,41 @@ class Manager(BaseKVManager):
     def _attach(self, queue: Any, req: Any, transfer: Any) -> None:
         if not isinstance(transfer, Transfer):  # warm-up and health checks use SGLang's fake backend
             return
-        if not hasattr(self, "rows"):
-            self.rows = sglang_caches.Rows(self.kv_args, queue.metadata_buffers.output_ids.device.type)
-        transfer.contained(lambda: setattr(transfer, "prompt", prompt_digest(req, queue.scheduler)))
-        self.quarantine.watch(req, transfer)
-        if self.stages is not None:
-            self.stages.watch(transfer)
+        with transfer.failing_on_error():
+            if self.stages is not None:  # first, because all ranks must number the same transfers
+                self.stages.watch(transfer)
+            self.quarantine.watch(req, transfer)
+            if not hasattr(self, "rows"):
+                self.rows = sglang_caches.Rows(self.kv_args, queue.metadata_buffers.output_ids.device.type)
+            transfer.prompt = prompt_digest(req, queue.scheduler)
 
-    def _begin_step(self, ingest: Callable[..., Any], *arguments: Any, **more: Any) -> Any:
+    def _begin_step(self, ingest: Callable[..., Any], scheduler: Any, *rest: Any, **more: Any) -> Any:
         """Every scheduler loop reads its input once per step, even while it is paused."""
-        self.quarantine.release_free()
-        received = ingest(*arguments, **more)
-        return received if self.stages is None else self.stages.step(received)
+        for _ in range(len(self.unreleased)):
+            self.unreleased.popleft().release()
+        with logged("checking quarantined pages"):
+            self.quarantine.release_free()
+        received = ingest(scheduler, *rest, **more)
+        with logged("reporting the scheduler's progress"):
+            if not sglang_releases.is_paused(scheduler):
+                self.endpoint.progressed()
+        if self.stages is not None:
+            with logged("merging the pipeline stages"):
+                received = self.stages.step(received)
+        return received
 
-    def _match_prefix(self, match: Callable[..., Any], req: Any, *rest: Any, **more: Any) -> Any:
+    def _prefix_limit(self, req: Any) -> int | None:
         """Keep the last page out of decode's cache hit. A transfer has at least one, and it brings the first token."""
         transfer = self.quarantine.user_of(req)
         if isinstance(transfer, Receiver) and not transfer.was_given_pages:
-            limits = more.get("max_prefix_len"), len(req.origin_input_ids) - 1
-            more["max_prefix_len"] = min(each for each in limits if each is not None)
-        return match(req, *rest, **more)
+            with transfer.failing_on_error():
+                return len(req.origin_input_ids) - 1
+        return None
 
     def _prepare_abort(
-        self, prepare: Callable[..., None], req: Any, error_message: str, status_code: Any = None
-    ) -> None:
+        self, prepare: Callable[..., None], req: Any, error_message: str, status_code: Any = None, *rest: Any,
+        **more: Any,
+    ) -> None:  # fmt: skip
         """SGLang reports every failed transfer as HTTP 500.
 
         In a decode pipeline it also marks an aborted request at once. A later stage would drop that request although
@@ -194,7 +220,7 @@ class Manager(BaseKVManager):
         if self.stages is not None and is_waiting_for_pages and status_code is None:
             return
         is_client_error = isinstance(transfer, Transfer) and transfer.is_client_error
-        prepare(req, error_message, HTTPStatus.BAD_REQUEST if is_client_error else status_code)
+        prepare(req, error_message, HTTPStatus.BAD_REQUEST if is_client_error else status_code, *rest, **more)
 
 
 class _AnyPrefill:
@@ -209,6 +235,8 @@ class Server(BaseKVBootstrapServer):
 
     def __init__(self, host: str, port: int) -> None:
         given = read_options()
+        if dynamo_sglang.worker_id():
+            dynamo_sglang.publish_host(given, get_parallel().dist_init_addr)
         address = Address(options.host(given), port)
         self.server = options.start_bootstrap(given, address, "--disaggregation-bootstrap-port")
 
@@ -249,13 +277,15 @@ def _beside_tokens(req: Any, scheduler: Any) -> Iterator[str | bytes]:
         yield torch.as_tensor(req.input_embeds, dtype=torch.float32).cpu().numpy().tobytes()
 
 
-def _of_first_rank(given: dict[str, Any]) -> tuple[int, str, int, str]:
-    """What the ranks of all nodes take from the first one: the epoch, its host name and API port, and the address of
-    the bootstrap server.
+def _of_first_rank(given: dict[str, Any]) -> tuple[int, str, str, int | None, str]:
+    """What the ranks of all nodes take from the first one: the epoch, its host name, decode's default name, the API
+    port (a Dynamo worker has none), and the address of the bootstrap server.
     """
     host = advertised(options.host(given), given.get("advertise"))
     address = Address(host, get_disagg().disaggregation_bootstrap_port)
-    return _parent_start_us(), socket.gethostname(), get_serving().port, str(address)
+    machine, worker = socket.gethostname(), dynamo_sglang.worker_id()
+    port = None if worker else get_serving().port
+    return _parent_start_us(), machine, f"{machine}:{worker or port}", port, str(address)
 
 
 def _parent_start_us() -> int:
@@ -267,7 +297,7 @@ def _parent_start_us() -> int:
 
 def _place(args: Any, epoch: int) -> options.Place:
     parallel = get_parallel()
-    sizes = Sizes(parallel.dp_size * parallel.attn_dp_size, parallel.pp_size, parallel.attn_tp_size)
+    sizes = Sizes(sglang_releases.dp_size(parallel), parallel.pp_size, parallel.attn_tp_size)
     dp = parallel.attn_dp_rank if parallel.attn_dp_size > 1 else args.system_dp_rank or 0
     follows_room = parallel.load_balance_method == "follow_bootstrap_room"
     is_queried = envs.SGLANG_DISAGGREGATION_FORCE_QUERY_PREFILL_DP_RANK.get()
@@ -284,15 +314,12 @@ def _check(args: Any) -> None:
     refused = {
         f"context parallelism (--attn-cp-size {parallel.attn_cp_size})": parallel.attn_cp_size > 1,
         f"decode context parallelism (--dcp-size {parallel.dcp_size})": parallel.dcp_size > 1,
-        "--enable-kv-cache-sharding": parallel.enable_kv_cache_sharding,
         **{STATES.get(each, f"the state component {each!r}"): each != "mamba" for each in states},
         "a model or pipeline stage with only attention or only Mamba layers in a hybrid pool": is_hybrid_stage,
         "speculative decoding with a draft model (--speculative-algorithm)": args.num_draft_entries,
         "--enable-memory-saver": get_exec().features.enable_memory_saver,
         "--enable-pd-role-switch": disagg.enable_pd_role_switch,
-        "--disaggregation-decode-allocation-policy prefill_complete": (
-            disagg.disaggregation_decode_allocation_policy == "prefill_complete"
-        ),
+        **sglang_releases.unsupported(parallel, disagg),
     }
     if found := [name for name, is_used in refused.items() if is_used]:
         raise BadInput(f"--disaggregation-transfer-backend kvpoll does not support: {', '.join(found)}")

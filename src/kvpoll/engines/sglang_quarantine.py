@@ -16,14 +16,14 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable
-from functools import partial
 from typing import Any, NamedTuple, Protocol
 from weakref import WeakKeyDictionary
 
 import torch
 import torch.distributed as dist
 
-from kvpoll.engines import sglang_hooks
+from kvpoll.engines import sglang_hooks, sglang_releases
+from kvpoll.engines.sglang_errors import logged
 from kvpoll.spec.protocol import REFERENCE, load
 from kvpoll.statemachine.agreement import free_in_group
 
@@ -41,10 +41,11 @@ class PageUser(Protocol):
 
 
 class _Held(NamedTuple):
-    """A postponed release. release: returns the pages to SGLang."""
+    """A postponed release. owner: the SGLang request that has the pages. release: returns an owner's pages."""
 
     user: PageUser
-    release: Callable[[], None]
+    owner: Any
+    release: Callable[[Any], None]
 
 
 class Quarantine:
@@ -55,6 +56,7 @@ class Quarantine:
         self._profile = load().profile(REFERENCE)
         self._users: WeakKeyDictionary[Any, PageUser] = WeakKeyDictionary()
         self._held: list[_Held] = []
+        self._has_lost_pages = False
 
     @property
     def hooks(self) -> dict[str, Callable[..., Any]]:
@@ -67,22 +69,29 @@ class Quarantine:
 
     def user_of(self, req: Any) -> PageUser | None:
         """The sender or receiver of a request, if it is kvpoll's."""
-        return self._users.get(req)
+        with logged("looking up a request"):
+            return self._users.get(req)
+        return None
 
-    def _release_or_hold(self, release: Callable[..., None], req: Any, tree_cache: Any, **how: Any) -> None:
+    def _release_or_hold(self, release: Callable[..., None], req: Any, tree_cache: Any, *rest: Any, **how: Any) -> None:
         """Every path on which SGLang frees a request's pages ends here: failure, abort and success."""
-        user = self._users.get(req)
+        user = self.user_of(req)
         if user is None or not user.needs_quarantine or not req.kv.holds_kv:
-            release(req, tree_cache, **how)
+            release(req, tree_cache, *rest, **how)
             return
-        if tree_cache.claim_kv_row(req):  # a streaming session keeps the pages, so the allocator does not get them
+        if any(each.owner is req for each in self._held):
             return
-        # A copy takes over the pages and the cache lock. SGLang must see the request itself as released, or it would
-        # retire it a second time when an overlapped batch finishes.
-        owner = copy.copy(req)
-        owner.kv, owner.session = req.detach_kv(), None
-        req.lock = None
-        self._held.append(_Held(user, partial(release, owner, tree_cache, **how)))
+        owner = req  # if it cannot be copied, the request itself keeps the pages, and this rank still holds them
+        with logged("quarantining pages"):
+            if tree_cache.claim_kv_row(req):  # a streaming session keeps the pages, so the allocator does not get them
+                return
+            # A copy takes over the pages and the cache lock. SGLang must see the request itself as released, or it
+            # would retire it a second time when an overlapped batch finishes.
+            duplicate = copy.copy(req)
+            duplicate.kv, duplicate.session = req.detach_kv(), None
+            owner = duplicate
+            sglang_releases.drop_cache_lock(req)
+        self._held.append(_Held(user, owner, lambda owner: release(owner, tree_cache, *rest, **how)))
 
     def release_free(self) -> None:
         """Release what has become free. To be called once per scheduler step."""
@@ -90,8 +99,15 @@ class Quarantine:
             held, is_free = self._held, self._free_on_all_ranks()
             self._held = [each for each, free in zip(held, is_free, strict=True) if not free]
             for each, free in zip(held, is_free, strict=True):
-                if free:
-                    each.release()
+                if free and not self._release(each):
+                    self._has_lost_pages = True
+
+    def _release(self, held: _Held) -> bool:
+        """Returns False if the release raised. It is not repeated, because that could free a page twice."""
+        with logged("releasing quarantined pages, which stay allocated until the server is restarted"):
+            held.release(held.owner)
+            return True
+        return False
 
     def _free_on_all_ranks(self) -> list[bool]:
         """For each held request, whether the group may reuse its pages. A collective."""
@@ -108,4 +124,5 @@ class Quarantine:
         """A scheduler that holds pages is not idle. An idle one takes them for a leak and exits, and it lets
         ``/flush_cache`` reset the allocator. Health checks ask only whether a batch is running.
         """
-        return is_idle(scheduler, for_health_check, *rest, **more) and (for_health_check or not self._held)
+        holds_pages = bool(self._held) or self._has_lost_pages
+        return is_idle(scheduler, for_health_check, *rest, **more) and (for_health_check or not holds_pages)

@@ -20,8 +20,11 @@ AT_ONCE: Final = 16
 
 def recompute(receiver: Receiver, payload: dict[str, Any], profile: Profile) -> None:
     """Post a request to its prefill and wait for the answer. If that fails, so does the transfer."""
-    if receiver.cause is None and (problem := _post(receiver.bootstrap_addr, payload, profile)):
-        receiver.recompute_failed(problem)
+    try:
+        if receiver.cause is None and (problem := _post(receiver.bootstrap_addr, payload, profile)):
+            receiver.recompute_failed(problem)
+    except Exception as error:  # the executor would keep it in a future that nobody reads
+        receiver.recompute_failed(error)
 
 
 def _post(bootstrap: str, payload: dict[str, Any], profile: Profile) -> str | None:
@@ -30,7 +33,7 @@ def _post(bootstrap: str, payload: dict[str, Any], profile: Profile) -> str | No
     if reply.status != 200:
         return f"the bootstrap server {bootstrap} answered {reply.status}"
     if reply.body.prefill_http_port is None:
-        return "prefill has not registered its port; upgrade kvpoll there"
+        return "prefill has not registered its port: it is a Dynamo worker, or its kvpoll needs an upgrade"
     url = f"http://{parse_address(bootstrap)._replace(port=reply.body.prefill_http_port)}/generate"
     try:
         answer = requests.post(url, json=payload, timeout=(profile.number("http_timeout_s"), profile.limit_s))

@@ -9,15 +9,17 @@ step's requests. The scheduler sees only these verdicts: the same ones, in the s
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
+from contextlib import AbstractContextManager
 from itertools import count
 from typing import Any, Final, NamedTuple, Protocol
 
 import torch.distributed as dist
-from sglang.srt.disaggregation.pp_consensus_store import PPConsensusStore
 from sglang.srt.managers.io_struct import AbortReq
 from sglang.srt.runtime_context import get_parallel
 
+from kvpoll.engines import sglang_releases
+from kvpoll.engines.sglang_errors import logged
 from kvpoll.runtime import KVPoll
 from kvpoll.spec.protocol import REFERENCE, load
 from kvpoll.statemachine.agreement import Report, free_in_group, merge_by_request
@@ -47,6 +49,9 @@ class Staged(Protocol):
     def accept(self, verdict: Verdict) -> None:
         """Take the verdict of all ranks."""
 
+    def failing_on_error(self) -> AbstractContextManager[None]:
+        """Fail the request if the block raises, and continue after the block."""
+
 
 class Stages:
     """The undecided transfers of one rank, by a number that is the same on all ranks. Creating it is a collective."""
@@ -54,7 +59,7 @@ class Stages:
     def __init__(self) -> None:
         parallel = get_parallel()
         self._is_first, self._group = parallel.pp_rank == 0, parallel.attn_tp_group.cpu_group
-        self._store = PPConsensusStore(parallel.pp_size, parallel.pp_rank, parallel.pp_group)
+        self._store = sglang_releases.stage_store(parallel)
         self._profile = load().profile(REFERENCE)
         self._numbers = count()
         self._open: dict[int, tuple[Staged, Verdict]] = {}
@@ -67,14 +72,16 @@ class Stages:
     def step(self, received: list[Any]) -> list[Any]:
         """Report, and apply the new verdicts. Takes this step's requests, and returns those for the next stage."""
         for number, (transfer, _) in self._open.items():
-            own = transfer.own_verdict()
-            if self._store.get(number) != (code := own.poll * 2 + own.is_quiet):  # the store carries integers
-                self._store[number] = code
+            with transfer.failing_on_error():
+                own = transfer.own_verdict()
+                if self._store.get(number) != (code := own.poll * 2 + own.is_quiet):  # the store carries integers
+                    self._store[number] = code
         if self._is_first and (changes := self._decide()):
             received = [*received, AbortReq(rid=CARRIER, abort_message=json.dumps(changes))]
         for carrier in (each for each in received if isinstance(each, AbortReq) and each.rid == CARRIER):
             for number, *fields in json.loads(carrier.abort_message or "[]"):
-                self._apply(number, Verdict(*fields))
+                with logged("applying the verdict of the pipeline stages"):
+                    self._apply(number, Verdict(*fields))
         return received
 
     def _apply(self, number: int, verdict: Verdict) -> None:
@@ -88,24 +95,22 @@ class Stages:
         """The verdicts that have changed. A collective of stage 0; each of its TP ranks has the reports of a column."""
         if not self._open:
             return []
-        columns = [{number: self._store.collect(number) for number in self._open}] * dist.get_world_size(self._group)
+        columns = [{number: self._collect(number) for number in self._open}] * dist.get_world_size(self._group)
         if len(columns) > 1:
             dist.all_gather_object(columns, columns[0], group=self._group)
-        merged = {number: self._merge([code for each in columns for code in each[number]]) for number in self._open}
+        merged = dict.fromkeys(self._open, Verdict(int(KVPoll.Failed)))
+        for number, (transfer, _) in self._open.items():
+            with transfer.failing_on_error():
+                merged[number] = self._merge([code for each in columns for code in each[number]])
         return [(number, *verdict) for number, verdict in merged.items() if verdict != self._open[number][1]]
+
+    def _collect(self, number: int) -> Sequence[int | None]:
+        """The reports of this rank's column. If they cannot be read, the transfer has failed and is not quiet."""
+        with self._open[number][0].failing_on_error():
+            return list(self._store.collect(number))
+        return [int(KVPoll.Failed) * 2]
 
     def _merge(self, codes: Sequence[int | None]) -> Verdict:
         ranks = [Verdict() if code is None else Verdict(code // 2, bool(code % 2)) for code in codes]
         poll = merge_by_request([{"": Report(each.poll)} for each in ranks])[""].poll
         return Verdict(poll, free_in_group(self._profile, [each.is_quiet for each in ranks]))
-
-
-def relay_failures(retire: Callable[..., Any], scheduler: Any, release_rids: Any) -> Any:
-    """Hook: a decode stage tells the next one which transfers it has ended. SGLang 0.5.23 names only the successes, so
-    later stages would keep every failed request and its pages. Later releases pass outcomes, in a dict.
-    """
-    ended = retire(scheduler, release_rids)
-    if not isinstance(ended, list):
-        return ended
-    waiting = {each.req.rid for each in scheduler.disagg_decode_transfer_queue.queue}
-    return [rid for rid in release_rids if rid not in waiting]

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final
 
@@ -13,6 +14,7 @@ from sglang.srt.disaggregation.common.conn import KVTransferError
 
 from kvpoll.engines import identity, sglang_hooks
 from kvpoll.engines.sglang_caches import state_pages
+from kvpoll.engines.sglang_errors import logged
 from kvpoll.engines.sglang_stages import Verdict
 from kvpoll.runtime import KVPoll
 from kvpoll.runtime.transfer import OTHER_PROMPT, numbers
@@ -25,9 +27,13 @@ SAME_ROOM: Final = ": another request has it; give each request a bootstrap_room
 CLIENT_ERRORS: Final = ("room_in_use", "bad_room", "bad_address", "dp_conflict", OTHER_PROMPT)
 """Causes that lie in the request. They get HTTP 400, which a router neither retries nor holds against the server."""
 
+ADAPTER_CAUSES: Final = ("internal_error", "not_computed", "recompute_failed")
+"""Causes that arise in the adapter. They are counted even if the endpoint has no live transfer to count them for."""
+
 
 class Transfer:
-    """What sender and receiver have in common. A defect of kvpoll costs this one request.
+    """What sender and receiver have in common. A defect of kvpoll costs this one request:
+    no method that SGLang calls raises, except ``failure_exception``.
 
     prompt: its digest. verdict: of all pipeline stages, if there are several; the scheduler then sees only that.
     """
@@ -42,8 +48,9 @@ class Transfer:
         self.transfer: Any = None
         self.was_given_pages = self.was_dropped = False  # by the scheduler, so on all ranks alike
         self._ending = threading.RLock()  # a sender's pages may be sent by another thread
-        admit = partial(manager.endpoint.admit, room, *where, prefill_dp=manager.prefill_dp)
-        self.contained(lambda: setattr(self, "transfer", admit()))
+        self._has_logged = False
+        with self.failing_on_error():
+            self.transfer = manager.endpoint.admit(room, *where, prefill_dp=manager.prefill_dp)
 
     @property
     def needs_quarantine(self) -> bool:
@@ -61,29 +68,67 @@ class Transfer:
         return self.cause is not None and self.cause.startswith(CLIENT_ERRORS)
 
     def _is_quiet(self) -> bool:
-        return self.transfer is None or bool(self.transfer.pages_free)
+        with self.failing_on_error():
+            return self.transfer is None or bool(self.transfer.pages_free)
+        return False
 
     def contained(self, order: Callable[[], Any]) -> None:
         """Carry out an order of the scheduler, unless the request was given up. What it raises fails the request."""
-        with self._ending:
-            try:
-                if self.cause is None:
-                    order()
-            except Exception as error:
-                logger.exception("room %s", self.room)
-                self.give_up(f"{type(error).__name__}: {error}")
+        with self._ending, self.failing_on_error():
+            if self.cause is None:
+                order()
+
+    @contextmanager
+    def failing_on_error(self) -> Iterator[None]:
+        """Fail the request if the block raises, and continue after the block."""
+        try:
+            yield
+        except Exception as error:
+            self.give_up(self.report(error))
+
+    def report(self, error: Exception) -> str:
+        """Log an unexpected exception with the room, once per request. Returns it as a cause of failure."""
+        if not self._has_logged:
+            self._has_logged = True
+            logger.error("kvpoll: internal_error in room %s", self.room, exc_info=error)
+        return f"internal_error: {type(error).__name__}: {error}"
 
     def give_up(self, cause: str) -> None:
         """The request has failed, whatever the other side says; unless it had failed before, for this cause."""
         with self._ending:
+            is_first, self.cause = self.cause is None, self.cause or cause
+            try:
+                if is_first:
+                    self._abort(cause)
+            except Exception as error:
+                self.report(error)
+            self.release()
+
+    def _abort(self, cause: str) -> None:
+        transfer = self.transfer
+        if transfer is not None:
+            self.cause = transfer.failure or cause
+            transfer.abort(self.cause)
+        if cause.startswith(ADAPTER_CAUSES) and (transfer is None or transfer.poll() == KVPoll.Success):
+            self.kv_mgr.endpoint.note_failure(cause, (self.room, 0) if transfer is None else transfer.pair)
+
+    def release(self) -> None:
+        """Release the endpoint's transfer. If that raises, the manager repeats it in the next step, because the
+        endpoint would refuse these pages to every later request.
+        """
+        try:
             if self.transfer is not None:
-                cause = self.transfer.failure or cause
-                self.transfer.abort(cause)
                 self.transfer.release()
-            self.cause = self.cause or cause
+        except Exception as error:
+            self.report(error)
+            self.kv_mgr.unreleased.append(self)
 
     def _own_poll(self) -> int:
-        return int(KVPoll.Failed if self.cause is not None else self.transfer.poll())
+        try:  # no context manager, because this runs for every request in every step
+            return int(KVPoll.Failed if self.cause is not None else self.transfer.poll())
+        except Exception as error:
+            self.give_up(self.report(error))
+            return int(KVPoll.Failed)
 
     def poll(self) -> int:
         """One of the five numbers, which SGLang counts as kvpoll does."""
@@ -109,8 +154,11 @@ class Transfer:
         SGLang calls this only after a merged poll of Failed, so all ranks enter the collective together.
         """
         self.was_dropped = True
-        own = self.cause or self.transfer.failure
-        self.give_up(self.kv_mgr.shared_cause(own) or "given up by SGLang")
+        own = None
+        with self.failing_on_error():
+            own = self.cause or self.transfer.failure
+        with self.failing_on_error():
+            self.give_up(self.kv_mgr.shared_cause(own or self.cause) or "given up by SGLang")
         raise KVTransferError(self.room, str(self.cause) + (SAME_ROOM if self.cause == "room_in_use" else ""))
 
     def abort(self) -> None:
@@ -121,7 +169,7 @@ class Transfer:
     def clear(self) -> None:
         """SGLang is done with the transfer."""
         if self._own_poll() == KVPoll.Success:
-            self.transfer.release()
+            self.release()
         else:
             self.give_up("given up by SGLang")
 
@@ -130,8 +178,9 @@ class Sender(Transfer, BaseKVSender):
     """A request on prefill."""
 
     def __init__(
-        self, mgr: Any, bootstrap_addr: str, bootstrap_room: int, req_has_disagg_prefill_dp_rank: bool = False
-    ) -> None:
+        self, mgr: Any, bootstrap_addr: str, bootstrap_room: int, req_has_disagg_prefill_dp_rank: bool = False,
+        **unused: Any,
+    ) -> None:  # fmt: skip
         self.pages = self.sent = 0
         self.supports_host_tensor_indices = mgr.copies is not None
         super().__init__(mgr, bootstrap_room)
@@ -179,10 +228,16 @@ class Sender(Transfer, BaseKVSender):
             self.transfer.send(new, payload is not None, payload=payload or b"", after=after)
 
     def get_transfer_metric(self) -> Any:
+        """The size of a transfer that has succeeded. SGLang leaves an unknown size out of its metrics."""
+        with logged("measuring a transfer"):
+            return KVTransferMetric(transfer_total_bytes=self._total_bytes())
+        return KVTransferMetric()
+
+    def _total_bytes(self) -> int:
         layout = self.kv_mgr.endpoint.settings.layout
         counts = [max(0, (self.transfer.wanted or 0) - len(layout.more)), *[1] * len(layout.more)]
         groups = zip(counts, (layout, *layout.more), strict=True)
-        return KVTransferMetric(transfer_total_bytes=sum(n * each.page_bytes * len(each.planes) for n, each in groups))
+        return int(sum(n * each.page_bytes * len(each.planes) for n, each in groups))
 
 
 class Receiver(Transfer, BaseKVReceiver):
@@ -207,11 +262,12 @@ class Receiver(Transfer, BaseKVReceiver):
         states = state_pages(self.kv_mgr.endpoint.settings.layout, state_indices)
         self.transfer.publish([*numbers(kv_indices), *states], expect=self.prompt)
 
-    def recompute_failed(self, problem: str) -> None:
+    def recompute_failed(self, problem: str | Exception) -> None:
         """Give the request up, unless the scheduler has been told that its KV is here. From any thread."""
+        defect = self.report(problem) if isinstance(problem, Exception) else None
         with self._ending:
             if not self.is_told:
-                self.give_up(f"recompute_failed: {problem}")
+                self.give_up(defect if defect else f"recompute_failed: {problem}")
 
     def _own_poll(self) -> int:
         poll = super()._own_poll()

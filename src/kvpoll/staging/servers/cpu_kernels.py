@@ -6,6 +6,7 @@ This concerns computing alone. Scheduling, memory pools and disaggregation stay 
 from __future__ import annotations
 
 import json
+from collections import defaultdict
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -19,6 +20,7 @@ def install(model: Path) -> None:
 
     TorchNativeAttnBackend.get_cpu_graph_seq_len_fill_value = lambda self: 1  # DP attention pads idle ranks with it
     torch.cuda.Event = _Event  # type: ignore[misc,assignment]
+    _replace_allocation_kernels()
     config = model / "config.json"
     kind = json.loads(config.read_text(encoding="utf-8"))["model_type"] if config.exists() else ""
     if kind == "deepseek_v3":
@@ -38,6 +40,22 @@ class _Event:
     def __init__(self, *_: Any, **__: Any) -> None:
         self.record = self.synchronize = self.wait = lambda *_: None
         self.query = lambda: True
+
+
+def _replace_allocation_kernels() -> None:
+    """SGLang 0.5.21 allocates pages only with Triton kernels, which are called as ``kernel[grid](...)``."""
+    from sglang.srt.mem_cache.allocator import paged
+
+    if hasattr(paged, "alloc_decode_naive"):
+        return
+
+    def extend(prefix_lens: Any, seq_lens: Any, last: Any, free: Any, out: Any, _: int, page_size: int) -> None:
+        paged.alloc_extend_naive(prefix_lens, seq_lens, last, free, out, page_size, "cpu")
+
+    def decode(seq_lens: Any, *rest: Any) -> None:
+        extend(seq_lens - 1, seq_lens, *rest)
+
+    paged.alloc_extend_kernel, paged.alloc_decode_kernel = defaultdict(lambda: extend), defaultdict(lambda: decode)
 
 
 def _declare_missing_operators() -> None:
