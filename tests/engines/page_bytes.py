@@ -55,9 +55,9 @@ def noted_send(self: PrefillTransfer, pages: Any, *rest: Any, **more: Any) -> bo
     return send(self, pages, *rest, **more)
 
 
-def noted_publish(self: Any, pages: Any) -> bool:
+def noted_publish(self: Any, pages: Any, **more: Any) -> bool:
     self.noted = numbers(pages)
-    return publish(self, pages)
+    return publish(self, pages, **more)
 
 
 def noted_commit(self: Any) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -38,9 +39,9 @@ def traced(folder: Path, side: str, event: str) -> list[dict[str, Any]]:
 
 
 def metric(url: str, begin: str) -> float:
-    """The sum of the series in a server's /metrics that begin so."""
+    """The sum of the series in a server's /metrics whose beginning matches a regular expression."""
     lines = requests.get(f"{url}/metrics", timeout=30).text.splitlines()
-    return sum(float(line.rpartition(" ")[2]) for line in lines if line.startswith(begin))
+    return sum(float(line.rpartition(" ")[2]) for line in lines if re.match(begin, line))
 
 
 @contextmanager

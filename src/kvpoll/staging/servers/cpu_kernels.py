@@ -28,7 +28,7 @@ def install(model: Path) -> None:
 
         deepseek_v2.DeepseekV2AttentionMLA.dispatch_attn_forward_method = lambda *_: deepseek_v2.AttnForwardMethod.MLA
     if kind == "lfm2":
-        _declare_missing_operators()
+        declare_missing_operators()
         from sglang.srt.models import lfm2
 
         lfm2.causal_conv1d_fn, lfm2.causal_conv1d_update = _convolve_prompts, _convolve_tokens
@@ -58,11 +58,12 @@ def _replace_allocation_kernels() -> None:
     paged.alloc_extend_kernel, paged.alloc_decode_kernel = defaultdict(lambda: extend), defaultdict(lambda: decode)
 
 
-def _declare_missing_operators() -> None:
-    """SGLang's linear attention looks these up when it is imported. The model never calls them."""
+def declare_missing_operators() -> None:
+    """SGLang's linear attention and Qwen3.5 look these up when they are imported. The tiny models never call them."""
     for name in (
         "causal_conv1d_fwd", "causal_conv1d_update", "chunk_gated_delta_rule", "fused_gdn_gating",
-        "fused_sigmoid_gating_delta_rule_update", "fused_qkvzba_split_reshape_cat",
+        "fused_sigmoid_gating_delta_rule_update", "fused_qkvzba_split_reshape_cat", "fused_sigmoid_mul",
+        "fused_qk_gemma_rmsnorm", "fused_qk_gemma_rmsnorm_with_gate", "fused_qkvzba_split_reshape_cat_contiguous",
     ):  # fmt: skip
         setattr(torch.ops.sgl_kernel, f"{name}_cpu", None)
 

@@ -1,0 +1,139 @@
+"""Runs the commands of docs/dynamo.md: the frontend, and two workers of the engine that is installed.
+
+Only the model's path is replaced. The flags that a small CPU needs are added, and options with which tests observe kvpoll.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import re
+import shlex
+import subprocess
+import sys
+from contextlib import closing
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+import requests
+from guides import MODEL, commands
+from sglang_legs import metric
+
+from kvpoll.staging.cluster.launcher import free_port
+from kvpoll.staging.servers.server import Server, Tokens
+
+IS_VLLM = find_spec("vllm") is not None
+if IS_VLLM:
+    from kvpoll.staging.servers.vllm import VLLM
+else:
+    from kvpoll.staging.servers.sglang import CPU, MODES, SGLang
+
+PAGE = "dynamo.md"
+COUNT = 8
+VLLM_CPU = [
+    "--dtype",
+    "float32",
+    "--max-model-len",
+    "2048",
+    "--block-size",
+    "32",
+    "--max-num-seqs",
+    "8",
+    "--enforce-eager",
+]
+
+LOOPBACK = dict.fromkeys(
+    ("DYN_SYSTEM_HOST", "DYN_TCP_RPC_HOST", "DYN_TCP_RESPONSE_STREAM_HOST", "DYN_EVENT_PLANE_HOST"), "127.0.0.1"
+)
+"""Dynamo looks for a network interface, and the tests' namespace has none."""
+
+
+def single_answers(model: Path, folder: Path, prompts: list[Tokens]) -> list[Tokens]:
+    """What one server of the engine generates, without Dynamo and kvpoll."""
+    with closing(VLLM("single", model, folder, {}, []) if IS_VLLM else SGLang("single", model, folder, [], {})) as one:
+        one.wait_ready()
+        answers = [asyncio.run(one.complete(each, COUNT)) for each in prompts]
+    return [each["choices"][0]["token_ids"] if IS_VLLM else each["output_ids"] for each in answers]
+
+
+def words(tokens: Tokens) -> list[str]:
+    """The text of the tiny model's tokens. The first four are special, and have none."""
+    return [f"w{each}" for each in tokens if each > 3]
+
+
+class Process(Server):
+    """One ``python`` command. It is ready when its /health is."""
+
+    def __init__(self, name: str, folder: Path) -> None:
+        super().__init__(name, folder)
+        text = (Path(__file__).parents[2] / "docs" / PAGE).read_text()
+        exported = dict(shlex.split(each)[0].split("=", 1) for each in re.findall(r"^export (.*)", text, re.MULTILINE))
+        own = {"DYN_FILE_KV": str(folder / "discovery"), "XDG_CACHE_HOME": str(folder / "cache")}
+        self.environment = os.environ | LOOPBACK | exported | own
+        self.environment.pop("SGLANG_HOST_IP", None)  # the guide does not set it
+
+    def run(self, *arguments: str) -> None:
+        with self.log.open("a") as log:
+            self.child = subprocess.Popen(
+                [sys.executable, "-m", *arguments], stdout=log, stderr=log, env=self.environment, start_new_session=True
+            )
+        self.pid = self.child.pid
+
+    def has_ended(self) -> bool:
+        return self.child.poll() is not None
+
+    def read_held(self, text: str) -> int:
+        raise AssertionError("not asked")
+
+
+class Worker(Process):
+    """kvpoll_url: of kvpoll's metrics. url: of Dynamo's health and the engine's metrics."""
+
+    def __init__(self, side: str, model: Path, folder: Path) -> None:
+        super().__init__(side, folder)
+        options = {"trace": str(folder / f"{side}.jsonl"), "metrics_port": free_port()}
+        self.kvpoll_url = f"http://127.0.0.1:{options['metrics_port']}"
+        site = str(Path(__file__).with_name("dynamo_site"))
+        self.environment |= {
+            "PYTHONPATH": f"{site}{os.pathsep}{os.environ['PYTHONPATH']}",
+            "DYN_SYSTEM_PORT": str(self.port),
+        }
+        module = "dynamo.vllm" if IS_VLLM else "kvpoll.engines.dynamo_sglang"
+        (given,) = (each for each in commands(PAGE, f"python -m {module}", {}) if side in each)
+        given = [str(model) if each == MODEL else each for each in given]
+        if IS_VLLM:
+            transfer = json.loads(given.pop())
+            transfer["kv_connector_extra_config"] = transfer.get("kv_connector_extra_config", {}) | options
+            self.run(module, *given, json.dumps(transfer), *VLLM_CPU)
+        else:
+            self.environment |= {"KVPOLL_OPTIONS": json.dumps(options), "SGLANG_MODEL_ON_CPU": str(model)}
+            self.run(module, *given, *CPU, *MODES[side][2:], "--enable-metrics")
+
+    def transfers(self, cause: str) -> float:
+        return metric(self.kvpoll_url, f'kvpoll_transfers_total{{cause="{cause}"')
+
+    def cache_usage(self) -> float:
+        """The share of its KV cache that requests hold, as the engine reports it."""
+        name = "vllm:kv_cache_usage_perc{" if IS_VLLM else "sglang:token_usage{"
+        assert name in requests.get(f"{self.url}/metrics", timeout=30).text
+        return metric(self.url, name)
+
+
+class Frontend(Process):
+    def __init__(self, model: Path, folder: Path) -> None:
+        super().__init__("frontend", folder)
+        self.model = str(model)
+        self.run("dynamo.frontend", *commands(PAGE, "python -m dynamo.frontend", {8000: self.port})[0])
+
+    def streamed(self, prompt: Tokens) -> list[str] | str:
+        """The words of a streamed chat response, or the error that the client got."""
+        message = {"role": "user", "content": " ".join(words(prompt))}
+        sampling = {"temperature": 0, "max_tokens": COUNT, "ignore_eos": True}
+        body = {"model": self.model, "messages": [message], "stream": True, **sampling}
+        answer = requests.post(f"{self.url}/v1/chat/completions", json=body, timeout=60)
+        events: list[Any] = [json.loads(line[5:]) for line in answer.text.split("\n") if line.startswith("data: {")]
+        if not answer.ok or "event: error" in answer.text or any("error" in each for each in events):
+            return f"{answer.status_code}: {answer.text}"
+        return "".join(choice["delta"].get("content") or "" for each in events for choice in each["choices"]).split()

@@ -1,0 +1,13 @@
+"""Python imports this in every process of a Dynamo worker under test. Dynamo spawns them, so they inherit no patches."""
+
+import os
+from pathlib import Path
+
+import gated_send  # noqa: F401
+
+if model := os.environ.get("SGLANG_MODEL_ON_CPU"):
+    import kvpoll.staging.servers.cpu_stubs  # noqa: F401
+    from kvpoll.staging.servers import cpu_kernels
+
+    cpu_kernels.declare_missing_operators()  # Dynamo imports models that look them up
+    cpu_kernels.install(Path(model))

@@ -1,0 +1,24 @@
+"""Fault for prefill in either engine: while the file ``gate`` exists, a transfer stops halfway through its last pages.
+
+The first half is written as usual, and the endpoint's thread goes on. The files are in the folder of the trace.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+from kvpoll.runtime.transfer import PrefillTransfer, numbers
+
+send = PrefillTransfer.send
+
+
+def send_gated(self: PrefillTransfer, pages: Any, last: bool = False, **more: Any) -> bool:
+    gate, pages = Path(self.endpoint.settings.trace).with_name("gate"), numbers(pages)
+    if not last or len(pages) < 2 or not gate.exists():
+        return send(self, pages, last, **more)
+    send(self, pages[: len(pages) // 2], after=more.get("after"))
+    return send(self, pages[len(pages) // 2 :], True, **more | {"after": lambda: not gate.exists()})
+
+
+PrefillTransfer.send = send_gated

@@ -1,0 +1,57 @@
+"""Fault for SGLang's servers: a function that the adapter calls raises, on one rank, for as long as a file exists.
+
+The file is ``raise.SIDE.RANK.NAME`` beside the logs, where RANK counts TP ranks and stages. ``raised.NAME`` appears when
+it has happened. The endpoint's own thread is never affected.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import multiprocess_metrics  # noqa: F401
+from sglang.srt.runtime_context import get_disagg, get_parallel
+
+from kvpoll.engines import sglang, sglang_caches, sglang_quarantine, sglang_recompute, sglang_releases, sglang_stages
+from kvpoll.runtime import DecodeEndpoint, PrefillEndpoint
+from kvpoll.runtime.endpoint import Endpoint
+from kvpoll.runtime.transfer import DecodeTransfer, PrefillTransfer, Transfer
+from kvpoll.staging.servers.server import DELAY
+
+THREADS = ("MainThread", "kvpoll metrics", "kvpoll recompute")
+
+
+def raising(name: str, function: Any) -> Any:
+    def call(*arguments: Any, **more: Any) -> Any:
+        if threading.current_thread().name.startswith(THREADS):
+            folder, parallel = Path(os.environ[DELAY]).parent, get_parallel()
+            rank = parallel.pp_rank * parallel.tp_size + parallel.tp_rank
+            if (folder / f"raise.{get_disagg().disaggregation_mode}.{rank}.{name}").exists():
+                (folder / f"raised.{name}").touch()
+                raise RuntimeError(f"injected into {name}")
+        return function(*arguments, **more)
+
+    return call
+
+
+def raising_store(parallel: Any, make: Any = sglang_releases.stage_store) -> Any:
+    store = make(parallel)
+    store.get, store.collect = raising("report", store.get), raising("collect", store.collect)
+    return store
+
+
+for owner, names in (
+    (Transfer, "poll abort release"), (PrefillTransfer, "send"), (DecodeTransfer, "publish commit"),
+    (PrefillEndpoint, "admit"), (DecodeEndpoint, "admit"), (Endpoint, "progressed"),
+    (sglang_caches.Rows, "read write"), (sglang, "prompt_digest snapshot"), (sglang.Sender, "_total_bytes"),
+    (sglang_quarantine.Quarantine, "watch"), (sglang_quarantine, "free_in_group"), (sglang_recompute, "_post"),
+    (sglang_stages, "merge_by_request"),
+):  # fmt: skip
+    for each in names.split():
+        setattr(owner, each, raising(each, getattr(owner, each)))
+Transfer.pages_free = property(raising("pages_free", Transfer.pages_free.fget))
+sglang_quarantine.copy = SimpleNamespace(copy=raising("copy", sglang_quarantine.copy.copy))
+sglang_releases.stage_store = raising_store

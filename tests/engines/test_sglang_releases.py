@@ -1,0 +1,152 @@
+"""The start-up check on SGLang: an untested release gets a warning or a refusal by name, and other backends still work."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+import sys
+from collections import defaultdict
+from contextlib import closing
+from enum import Enum
+from importlib.metadata import version
+from importlib.util import find_spec
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+if find_spec("sglang") is None:
+    pytest.skip("needs SGLang: make test-sglang", allow_module_level=True)
+
+from kvpoll.engines import sglang_plugin, sglang_releases
+from kvpoll.spec.source import BadInput
+from kvpoll.staging.cluster.launcher import free_port
+from kvpoll.staging.servers.server import prompt
+from kvpoll.staging.servers.sglang import SGLang
+
+
+def manager_class() -> Any:
+    """Ask the plugin for its manager, as the scheduler of a new process does."""
+    sglang_plugin._classes.cache_clear()
+    return sglang_plugin.kv_class(print, SimpleNamespace(value="kvpoll"), SimpleNamespace(value="manager"))
+
+
+def own_log(caplog: pytest.LogCaptureFixture) -> list[str]:
+    return [each.getMessage() for each in caplog.records if each.name.startswith("kvpoll")]
+
+
+def kvpoll_prefill(model: Path, folder: Path, *more: str, mistake: str = "") -> closing[SGLang]:
+    flags = ["--disaggregation-transfer-backend", "kvpoll", "--disaggregation-bootstrap-port", str(free_port())]
+    return closing(SGLang("prefill", model, folder, [*flags, *more], {}, mistake))
+
+
+def test_only_an_untested_release_gets_a_warning(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.WARNING)
+    assert manager_class().__name__ == "Manager" and own_log(caplog) == []
+    monkeypatch.setattr("sglang.__version__", "0.5.22")
+    sglang_releases.check_plugin()
+    assert own_log(caplog) == [], "a server with another backend"
+    assert manager_class().__name__ == "Manager"
+    (warning,) = own_log(caplog)
+    assert "has not been tested with SGLang 0.5.22" in warning and "0.5.21, 0.5.23, 1.0.1" in warning
+
+
+def test_missing_internals_are_refused_by_name_before_the_adapter_is_imported(monkeypatch: pytest.MonkeyPatch) -> None:
+    from sglang.srt.disaggregation.base import conn
+    from sglang.srt.managers.scheduler import Scheduler
+    from sglang.srt.mem_cache import common
+
+    for name in ("sglang", "sglang_transfers"):
+        monkeypatch.delitem(sys.modules, f"kvpoll.engines.{name}", raising=False)
+    monkeypatch.delattr(conn, "BaseKVManager")
+    monkeypatch.delattr(Scheduler, "ingest_requests")
+    monkeypatch.setattr(common, "release_kv_cache", lambda tree_cache, req: None)
+    with pytest.raises(BadInput) as told:
+        manager_class()
+    for part in (
+        "conn.BaseKVManager is missing",
+        "Scheduler.ingest_requests is missing",
+        "release_kv_cache takes (tree_cache, req)",
+        "install SGLang 0.5.21, 0.5.23 or 1.0.1",
+    ):
+        assert part in str(told.value)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "says"),
+    [
+        ("_send_wait_event", "_fence", r"sets an unknown sender\._\w+_fence"),
+        ("disagg_prefill_dp_rank", "prefill_rank", r"Req\.disagg_prefill_dp_rank is missing"),
+    ],
+    ids=["gpu event", "request attribute"],
+)
+def test_a_renamed_attribute_is_refused(monkeypatch: pytest.MonkeyPatch, old: str, new: str, says: str) -> None:
+    source = inspect.getsource
+    monkeypatch.setattr(inspect, "getsource", lambda each: source(each).replace(old, new))
+    with pytest.raises(BadInput, match=says):
+        sglang_releases.check()
+
+
+class BackendWithMethod(Enum):
+    MOONCAKE = "mooncake"
+
+    def is_rdma(self) -> bool:
+        return True
+
+
+@pytest.mark.parametrize("change", ["missing import", "other enum"])
+def test_a_plugin_that_cannot_run_logs_why_and_hooks_nothing(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, change: str
+) -> None:
+    from sglang.srt.arg_groups import choices
+    from sglang.srt.disaggregation import utils
+    from sglang.srt.plugins.hook_registry import HookRegistry
+
+    monkeypatch.setattr(HookRegistry, "_hooks", defaultdict(list))
+    if change == "missing import":
+        monkeypatch.delattr(choices, "add_disagg_transfer_backend_choices")
+    else:
+        monkeypatch.setattr(utils, "TransferBackend", BackendWithMethod)
+    sglang_plugin.register()
+    (error,) = own_log(caplog)
+    assert ("backend_choices is missing" if change == "missing import" else "not a plain Enum") in error
+    assert HookRegistry._hooks == {}
+
+
+def test_the_hooks_of_the_plugin_only_pass_on_the_calls_of_another_backend(monkeypatch: pytest.MonkeyPatch) -> None:
+    settings = SimpleNamespace(disaggregation_transfer_backend="nixl", disaggregation_mode="prefill")
+    monkeypatch.setattr("sglang.srt.runtime_context.get_disagg", lambda: settings)
+
+    def original(*arguments: Any, **more: Any) -> Any:
+        return arguments, more
+
+    nixl, pool, samples = (
+        SimpleNamespace(value="nixl"),
+        SimpleNamespace(owner=1),
+        SimpleNamespace(parallel_sample_num=2),
+    )
+    assert sglang_plugin.kv_class(original, nixl, None, new=1) == ((nixl, None), {"new": 1})
+    assert sglang_plugin.note_pool(original, None, storage=pool) == ((None,), {"storage": pool})
+    assert sglang_plugin.refuse_samples(original, samples) == ((samples,), {})
+
+
+def test_a_real_server_of_an_unfit_release_refuses_kvpoll_and_serves_without_it(model: Path, tmp_path: Path) -> None:
+    with kvpoll_prefill(model, tmp_path, mistake="untested_sglang") as prefill, pytest.raises(RuntimeError):
+        prefill.wait_ready()
+    log = prefill.log.read_text()
+    for part in ("cannot run in SGLang 9.9.9", "KVTransferMetric is missing", "build_rebootstrap_payload is missing"):
+        assert part in log
+    with closing(SGLang("single", model, tmp_path, [], {}, "untested_sglang")) as single:
+        single.wait_ready()
+        assert len(asyncio.run(single.complete(prompt(20), 4))["output_ids"]) == 4
+
+
+@pytest.mark.skipif(version("sglang") != "0.5.21", reason="later releases serve pipelines")
+def test_0_5_21_refuses_a_pipeline_by_name(model: Path, tmp_path: Path) -> None:
+    with kvpoll_prefill(model, tmp_path, "--pp-size", "2") as prefill, pytest.raises(RuntimeError):
+        prefill.wait_ready()
+    assert "does not support: --pp-size 2 in SGLang 0.5.21" in prefill.log.read_text()

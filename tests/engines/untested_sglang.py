@@ -1,0 +1,8 @@
+"""Makes SGLang look like an unknown release that lacks two internals: one that the adapter imports, one that it calls."""
+
+import sglang
+from sglang.srt.disaggregation.base import conn
+from sglang.srt.managers.schedule_batch import Req
+
+sglang.__version__ = "9.9.9"
+del conn.KVTransferMetric, Req.build_rebootstrap_payload
