@@ -5,8 +5,9 @@ from pathlib import Path
 
 import gated_send  # noqa: F401
 
+from kvpoll.staging.servers import cpu_stubs  # noqa: F401  # Dynamo imports torchvision with either engine
+
 if model := os.environ.get("SGLANG_MODEL_ON_CPU"):
-    import kvpoll.staging.servers.cpu_stubs  # noqa: F401
     from kvpoll.staging.servers import cpu_kernels
 
     cpu_kernels.declare_missing_operators()  # Dynamo imports models that look them up
