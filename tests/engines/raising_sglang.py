@@ -29,7 +29,10 @@ def raising(name: str, function: Any) -> Any:
         if threading.current_thread().name.startswith(THREADS):
             folder, parallel = Path(os.environ[DELAY]).parent, get_parallel()
             rank = parallel.pp_rank * parallel.tp_size + parallel.tp_rank
-            if (folder / f"raise.{get_disagg().disaggregation_mode}.{rank}.{name}").exists():
+            file = folder / f"raise.{get_disagg().disaggregation_mode}.{rank}.{name}"
+            if file.exists():
+                if name == "report":  # only once: while a stage can report nothing, only a timeout ends the request
+                    file.unlink()
                 (folder / f"raised.{name}").touch()
                 raise RuntimeError(f"injected into {name}")
         return function(*arguments, **more)

@@ -15,6 +15,15 @@ import requests
 
 from kvpoll.staging.servers.server import Pair, Refused, Server, Tokens
 
+ADMIN_KEY = ["--admin-api-key", "sesame"]
+"""SGLang 1.0 pauses only with a key."""
+
+
+def administer(server: Server, route: str, **body: Any) -> None:
+    """Post to a server that was started with ADMIN_KEY."""
+    key = {"Authorization": f"Bearer {ADMIN_KEY[1]}"}
+    requests.post(f"{server.url}/{route}", json=body, headers=key, timeout=30).raise_for_status()
+
 
 def leg(pair: Pair, server: Any, asked: Tokens, count: int, **more: Any) -> Tokens | str:
     """Send a request to one server. Returns its tokens or its error."""

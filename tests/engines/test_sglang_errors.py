@@ -4,7 +4,6 @@ raises (``raising_sglang``), so a rank that skipped a collective would hang the 
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -24,7 +23,7 @@ if find_spec("sglang") is None:
 import requests
 from asking import answered, is_free
 from deployments import running
-from sglang_legs import leg, metric, until
+from sglang_legs import ADMIN_KEY, administer, leg, metric, until
 
 from kvpoll.runtime import Layout
 from kvpoll.staging.servers.server import prompt
@@ -33,14 +32,13 @@ from kvpoll.staging.servers.sglang import SGLangPair
 COUNT = 4
 ASKED = prompt(40)
 ROOMS = count(880001)
-ADMIN = {"Authorization": "Bearer sesame"}
 
 
 @contextmanager
 def serving(model: Path, folder: Path, dimension: str) -> Iterator[Any]:
     """A pair with two ranks on each side. ``wanted`` is its answer to ASKED without a fault."""
     flags = [f"--{dimension}-size", "2", "--enable-metrics"]
-    arguments = {"prefill": flags, "decode": [*flags, "--admin-api-key", "sesame"]}
+    arguments = {"prefill": flags, "decode": [*flags, *ADMIN_KEY]}
     # If one side cannot even admit a request, the other one learns of it only by a timeout.
     variables = {f"SGLANG_DISAGGREGATION_{name}_TIMEOUT": "5" for name in ("BOOTSTRAP", "WAITING")}
     more = {"mistake": "raising_sglang", "variables": variables, "arguments": arguments, "has_single": False}
@@ -62,7 +60,7 @@ def raising(pair: Any, side: str, name: str, ranks: tuple[int, ...] = (1,)) -> I
         until(raised.exists)
     finally:
         for each in files:
-            each.unlink()
+            each.unlink(missing_ok=True)
     assert answered(pair, ASKED, COUNT) == pair.wanted
     assert is_free(pair.prefill, 20) and is_free(pair.decode, 20)
 
@@ -124,7 +122,7 @@ class TestTensorParallel:
         with raising(pair, "decode", name, ranks), ThreadPoolExecutor(1) as pool:
             answer = pool.submit(leg, pair, pair.decode, ASKED, COUNT, rid=name, **pair.meeting())
             until(pair.decode.held)
-            asyncio.run(pair.abort("decode", name))
+            administer(pair.decode, "abort_request", rid=name)
             assert "aborted" in answer.result()
             if name in ("pages_free", "free_in_group"):
                 until((pair.folder / f"raised.{name}").exists)
@@ -137,8 +135,8 @@ class TestTensorParallel:
             pair.decode.slow_down(0.1)
             answer = pool.submit(answered, pair, ASKED, 200)
             until(lambda: requests.get(f"{url}/v1/loads", timeout=30).json()["loads"][0]["num_running_reqs"])
-            for route, body in (("pause_generation", {"mode": "retract"}), ("continue_generation", {})):
-                requests.post(f"{url}/{route}", json=body, headers=ADMIN, timeout=30).raise_for_status()
+            administer(pair.decode, "pause_generation", mode="retract")
+            administer(pair.decode, "continue_generation")
             pair.decode.slow_down(0)
             assert "internal_error: RuntimeError: injected into _post" in answer.result()
         until(lambda: internal_errors(pair, "decode", 0) == before + 1)

@@ -8,6 +8,7 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from importlib.util import find_spec
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +20,7 @@ if find_spec("sglang") is None:
 import requests
 from asking import alone, answered, is_free
 from deployments import running
-from sglang_legs import leg, traced, until
+from sglang_legs import ADMIN_KEY, administer, leg, traced, until
 
 from kvpoll.staging.servers.server import Server, Tokens, prompt
 from kvpoll.staging.servers.sglang import SGLangPair
@@ -27,19 +28,22 @@ from kvpoll.staging.servers.sglang import SGLangPair
 COUNT = 8
 TIMEOUT_S = 6
 STALL_S = 2
-ADMIN = {"Authorization": "Bearer sesame"}
-SMALL_DECODE = {
-    "decode": ["--max-total-tokens", "512", "--num-reserved-decode-tokens", "8", "--admin-api-key", "sesame"]
-}
+SMALL_DECODE = {"decode": ["--max-total-tokens", "512", "--num-reserved-decode-tokens", "8", *ADMIN_KEY]}
 
 
-def both_legs(pool: ThreadPoolExecutor, pair: SGLangPair, asked: Tokens) -> list[Future[Any]]:
+def both_legs(pool: ThreadPoolExecutor, pair: SGLangPair, asked: Tokens, room: int | None = None) -> list[Future[Any]]:
     """Send a request to prefill and decode, and wait until kvpoll has it on both."""
-    meeting = pair.meeting()
+    meeting = pair.meeting(room)
     legs = [pool.submit(leg, pair, side, asked, COUNT, **meeting) for side in (pair.prefill, pair.decode)]
     for side in ("prefill", "decode"):
         until(lambda side=side: str(meeting["bootstrap_room"]) in str(traced(pair.folder, side, "Stepped")))
     return legs
+
+
+def sent_pages(pair: SGLangPair, room: int) -> int:
+    """How many pages prefill has computed and handed to kvpoll."""
+    chunks = traced(pair.folder, "prefill", "Computed")
+    return sum(len(each["pages"]) for each in chunks if each["incarnation"][0] == room)
 
 
 def load(server: Server) -> dict[str, Any]:
@@ -79,14 +83,11 @@ class TestRenewal:
 
     def test_a_paused_decode_lets_prefills_request_end(self, pair: SGLangPair, pool: ThreadPoolExecutor) -> None:
         on_prefill, on_decode = both_legs(pool, pair, prompt(250, "paused"))
-        url = pair.decode.url
-        requests.post(
-            f"{url}/pause_generation", json={"mode": "in_place"}, headers=ADMIN, timeout=30
-        ).raise_for_status()
+        administer(pair.decode, "pause_generation", mode="in_place")
         try:
             assert "_timeout" in on_prefill.result(STALL_S + 4 * TIMEOUT_S)
         finally:
-            requests.post(f"{url}/continue_generation", json={}, headers=ADMIN, timeout=30).raise_for_status()
+            administer(pair.decode, "continue_generation")
         assert "_timeout" in on_decode.result()
 
     def test_a_hung_decode_lets_prefills_request_end(self, pair: SGLangPair, pool: ThreadPoolExecutor) -> None:
@@ -100,24 +101,30 @@ class TestRenewal:
 
 def test_sigterm_to_prefill_loses_no_admitted_request(model: Path, tmp_path: Path) -> None:
     """One request is in transfer, one is being computed, one is queued on prefill, and one waits for decode's memory.
-    Each stays there for longer than SGLang's interval of 5 s between two checks whether it may exit.
+    They are still at these stages when SGLang has begun to drain.
     """
-    asked = {
-        "in transfer": prompt(100, 1), "computing": prompt(200, 2), "queued": prompt(100, 3), "no memory": prompt(300, 4)
-    }  # fmt: skip
-    pair = SGLangPair(model, tmp_path, mistake="gated_send", arguments=SMALL_DECODE)
-    with running(pair), ThreadPoolExecutor(8) as pool:
+    lengths = {"in transfer": 96, "computing": 1024, "queued": 112, "no memory": 400}
+    asked, rooms = {stage: prompt(length) for stage, length in lengths.items()}, dict(zip(lengths, count(770000001)))
+    small = {"decode": ["--max-total-tokens", "1536", "--num-reserved-decode-tokens", "8"]}
+    with (
+        running(SGLangPair(model, tmp_path, mistake="gated_send", arguments=small)) as pair,
+        ThreadPoolExecutor(8) as pool,
+    ):
         wanted = {stage: alone(pair, each, COUNT) for stage, each in asked.items()}
         (tmp_path / "gate").touch()
-        legs = {"in transfer": both_legs(pool, pair, asked["in transfer"])}
+        legs = {"in transfer": both_legs(pool, pair, asked["in transfer"], rooms["in transfer"])}
         until(lambda: traced(tmp_path, "prefill", "WriteSettled"))
-        pair.prefill.slow_down(3.0)
-        legs |= {stage: both_legs(pool, pair, asked[stage]) for stage in ("computing", "queued", "no memory")}
+        pair.prefill.slow_down(2.0)
+        legs["computing"] = both_legs(pool, pair, asked["computing"], rooms["computing"])
+        until(lambda: sent_pages(pair, rooms["computing"]))
+        legs |= {stage: both_legs(pool, pair, asked[stage], rooms[stage]) for stage in ("queued", "no memory")}
         pair.prefill.slow_down(12.0)
-        until(lambda: pair.decode.held() == 112 + 208 + 112)  # the pages of all but the last request
 
         os.kill(pair.prefill.pid, signal.SIGTERM)
         until(lambda: "Remaining number of requests 4" in pair.prefill.log.read_text())
+        in_transfer, computing, queued, no_memory = (sent_pages(pair, room) for room in rooms.values())
+        assert (in_transfer, queued, no_memory) == (6, 0, 0) and 0 < computing < 64
+        assert pair.decode.held() == 96 + 1024 + 112, "the pages of all but the last request"
         assert not any(each.done() for both in legs.values() for each in both)
         assert requests.get(f"{pair.prefill.url}/health", timeout=30).status_code == 503
         pair.prefill.slow_down(0)
