@@ -14,6 +14,8 @@ collect_ignore_glob = ["test_*vllm*.py"] if find_spec("vllm") is None else []
 collect_ignore = (
     ["test_sglang.py", "test_deployments_sglang.py", "test_guide_sglang.py"] if find_spec("sglang") is None else []
 )
+if find_spec("sglang") is not None:  # before transformers, which remembers a missing torchvision that SGLang 1.0 needs
+    import kvpoll.staging.servers.cpu_stubs  # noqa: F401
 # Servers import their injected faults from here, and kvpoll from where the tests do.
 os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [str(Path(__file__).parent), os.environ.get("PYTHONPATH")]))
 

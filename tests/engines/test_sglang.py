@@ -328,6 +328,12 @@ NOT_ASKED_OF_US = {
 }  # fmt: skip
 """What SGLang's scheduler may ask of a backend, but not of one that has no such thing."""
 
+DIFFERING = {
+    "0.5.21": {"conclude_state", "is_abort_release_safe"},  # not there yet; deferred release
+    "1.0.1": {"send_counts", "set_draft_kv_tensors"},  # asked only of SGLang's own managers
+}
+"""How NOT_ASKED_OF_US differs in other releases."""
+
 UNUSED_PARAMETERS = {"dest_tp_ranks", "pp_rank"}
 """SGLang 0.5.21 passes these to a sender, by keyword."""
 
@@ -364,5 +370,4 @@ def test_sglang_is_as_the_adapter_knows_it() -> None:
     asked = set(re.findall(r"\b(?:disagg_kv_sender|kv_receiver|kv_manager|kv_mgr|sender)\.(?=(\w+))", modules))
     own = "".join(inspect.getsource(inspect.getmodule(CLASSES[each])) for each in ("manager", "sender"))
     has = {name for name in asked if f"self.{name}" in own or any(hasattr(each, name) for each in CLASSES.values())}
-    differing = {"conclude_state", "is_abort_release_safe"} if version.__version__ == "0.5.21" else set()
-    assert asked - has - {*sglang_hooks.WAIT_EVENTS} == NOT_ASKED_OF_US ^ differing
+    assert asked - has - {*sglang_hooks.WAIT_EVENTS} == NOT_ASKED_OF_US ^ DIFFERING.get(version.__version__, set())

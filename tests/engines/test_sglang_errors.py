@@ -173,6 +173,18 @@ def test_an_exception_in_the_page_number_thread_fails_its_request_and_the_thread
     assert second.cause is None and working.send.call_args.args == ([5], True)
 
 
+def test_an_argument_of_a_newer_sglang_fails_the_request_by_name() -> None:
+    from kvpoll.engines.sglang import Receiver, Sender
+
+    transfer = mock.Mock(failure=None)
+    manager = mock.Mock(**{"endpoint.admit.return_value": transfer})
+    sender, receiver = Sender(manager, "", 1), Receiver(manager, "", 1)
+    sender.send([5], new=True)
+    receiver.send_metadata([5], new=True)
+    assert sender.cause == receiver.cause == "internal_error: TypeError: SGLang passed the unknown argument new"
+    assert not transfer.send.called and not transfer.publish.called
+
+
 def test_a_quarantined_release_that_raises_spares_the_others_and_sglangs_leak_check() -> None:
     """An idle scheduler that misses pages exits."""
     from kvpoll.engines import sglang_hooks

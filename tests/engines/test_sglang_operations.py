@@ -123,7 +123,8 @@ def test_sigterm_to_prefill_loses_no_admitted_request(model: Path, tmp_path: Pat
         os.kill(pair.prefill.pid, signal.SIGTERM)
         until(lambda: "Remaining number of requests 4" in pair.prefill.log.read_text())
         in_transfer, computing, queued, no_memory = (sent_pages(pair, room) for room in rooms.values())
-        assert (in_transfer, queued, no_memory) == (6, 0, 0) and 0 < computing < 64
+        assert (in_transfer, queued, no_memory) == (3, 0, 0), "the gate holds back half of the first request"
+        assert 0 < computing < 64
         assert pair.decode.held() == 96 + 1024 + 112, "the pages of all but the last request"
         assert not any(each.done() for both in legs.values() for each in both)
         assert requests.get(f"{pair.prefill.url}/health", timeout=30).status_code == 503

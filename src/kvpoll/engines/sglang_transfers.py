@@ -86,6 +86,11 @@ class Transfer:
         except Exception as error:
             self.give_up(self.report(error))
 
+    def _fail_if_any(self, unknown: dict[str, Any]) -> None:
+        """An unknown keyword argument may change what the pages mean, so it cannot be ignored."""
+        if unknown:
+            self.give_up(self.report(TypeError(f"SGLang passed the unknown argument {', '.join(unknown)}")))
+
     def report(self, error: Exception) -> str:
         """Log an unexpected exception with the room, once per request. Returns it as a cause of failure."""
         if not self._has_logged:
@@ -190,10 +195,12 @@ class Sender(Transfer, BaseKVSender):
         self.pages, self.row = num_kv_indices, aux_index
 
     def send(
-        self, kv_indices: Any, state_indices: Any = None, num_kv_tokens: int | None = None, indices_event: Any = None
-    ) -> None:
+        self, kv_indices: Any, state_indices: Any = None, num_kv_tokens: int | None = None, indices_event: Any = None,
+        **unknown: Any,
+    ) -> None:  # fmt: skip
         """The next pages, int32 [pages]. With ``indices_event``, their numbers are still being copied from the GPU."""
         self.was_given_pages = True
+        self._fail_if_any(unknown)
         self.contained(partial(self._order, kv_indices, state_indices, indices_event))
 
     def _order(self, pages: Any, state_indices: Any, copied: Any) -> None:
@@ -252,10 +259,11 @@ class Receiver(Transfer, BaseKVReceiver):
 
     def send_metadata(
         self, kv_indices: Any, aux_index: int = -1, state_indices: Any = None,
-        decode_prefix_len: int | None = None, destination: Any = None,
+        decode_prefix_len: int | None = None, destination: Any = None, **unknown: Any,
     ) -> None:  # fmt: skip
         """There is room for the pages that decode has not in its cache, int32 [pages]."""
         self.row, self.was_given_pages = aux_index, True
+        self._fail_if_any(unknown)
         self.contained(partial(self._publish, kv_indices, state_indices))
 
     def _publish(self, kv_indices: Any, state_indices: Any) -> None:
