@@ -4,6 +4,7 @@ raises (``raising_sglang``), so a rank that skipped a collective would hang the 
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -115,11 +116,9 @@ class TestTensorParallel:
             before = metric(pair.decode.url, ok)
         until(lambda: metric(pair.decode.url, ok) >= before + 2)
 
-    @pytest.mark.parametrize(
-        ("name", "ranks"), [("abort", (1,)), ("pages_free", (1,)), ("copy", (1,)), ("free_in_group", (0, 1))]
-    )
-    def test_an_exception_during_an_abort_loses_no_pages(self, pair: Any, name: str, ranks: tuple[int, ...]) -> None:
-        with raising(pair, "decode", name, ranks), ThreadPoolExecutor(1) as pool:
+    @pytest.mark.parametrize("name", ["abort", "pages_free", "copy", "free_in_group"])
+    def test_an_exception_during_an_abort_loses_no_pages(self, pair: Any, name: str) -> None:
+        with raising(pair, "decode", name), ThreadPoolExecutor(1) as pool:
             answer = pool.submit(leg, pair, pair.decode, ASKED, COUNT, rid=name, **pair.meeting())
             until(pair.decode.held)
             administer(pair.decode, "abort_request", rid=name)
@@ -153,6 +152,17 @@ class TestPipelineParallel:
     @pytest.mark.parametrize(("name", "stage"), [("poll", 1), ("report", 1), ("collect", 0), ("merge_by_request", 0)])
     def test_an_exception_fails_only_its_request(self, pair: Any, side: str, name: str, stage: int) -> None:
         fails_as_internal_error(pair, side, name, stage)
+
+
+@pytest.mark.skipif(version("sglang") == "0.5.21", reason="pipelines are refused")
+def test_the_tp_ranks_of_stage_0_keep_one_verdict_when_only_one_of_them_raises(model: Path, tmp_path: Path) -> None:
+    arguments = {"prefill": ["--tp-size", "2", "--pp-size", "2", "--enable-metrics"], "decode": ["--enable-metrics"]}
+    more = {"arguments": arguments, "has_single": False}
+    with running(SGLangPair(model, tmp_path, mistake="raising_sglang", **more)) as pair:
+        pair.wanted = answered(pair, ASKED, COUNT)
+        assert isinstance(pair.wanted, list)
+        with raising(pair, "prefill", "merge_by_request"):
+            assert re.search("internal_error|another pipeline stage", answered(pair, ASKED, COUNT))
 
 
 def test_an_exception_in_the_page_number_thread_fails_its_request_and_the_thread_goes_on() -> None:

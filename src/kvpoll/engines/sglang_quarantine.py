@@ -116,7 +116,13 @@ class Quarantine:
         if (size := dist.get_world_size(self._group)) > 1:
             ranks = [torch.empty_like(own) for _ in range(size)]
             dist.all_gather(ranks, own, group=self._group)
-        return [free_in_group(self._profile, flags) for flags in torch.stack(ranks, dim=1).bool().tolist()]
+        decided = torch.zeros_like(own)
+        with logged("deciding which quarantined pages are free"):
+            rows = torch.stack(ranks, dim=1).bool().tolist()
+            decided = own.new_tensor([free_in_group(self._profile, flags) for flags in rows])
+        if size > 1:  # if one rank could not decide, all must go on holding
+            dist.all_reduce(decided, op=dist.ReduceOp.MIN, group=self._group)
+        return [bool(each) for each in decided.tolist()]
 
     def _is_fully_idle(
         self, is_idle: Callable[..., bool], scheduler: Any, for_health_check: bool = False, *rest: Any, **more: Any

@@ -102,6 +102,10 @@ class Stages:
         for number, (transfer, _) in self._open.items():
             with transfer.failing_on_error():
                 merged[number] = self._merge([code for each in columns for code in each[number]])
+        if len(columns) > 1:  # all ranks take the first one's result, in case a merge has raised on some of them
+            results = [merged] * len(columns)
+            dist.all_gather_object(results, merged, group=self._group)
+            merged = results[0]
         return [(number, *verdict) for number, verdict in merged.items() if verdict != self._open[number][1]]
 
     def _collect(self, number: int) -> Sequence[int | None]:
