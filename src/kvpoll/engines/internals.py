@@ -12,6 +12,7 @@ import logging
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cache
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -98,8 +99,14 @@ def _find(name: str) -> Any:
 
 def _declares(kind: type, attribute: str) -> bool:
     """Does the source of a class annotate this attribute, or assign it to ``self``?"""
+    pattern = rf"^ {{4}}{attribute}: |\bself\.{attribute}(: [^=\n]+)? = "
+    return re.search(pattern, _source(kind), re.MULTILINE) is not None
+
+
+@cache
+def _source(kind: type) -> str:
+    """The source of a class, or "". Finding it parses its whole module."""
     try:
-        source = inspect.getsource(kind)
+        return inspect.getsource(kind)
     except (OSError, TypeError):
-        return False
-    return re.search(rf"^ {{4}}{attribute}: |\bself\.{attribute}(: [^=\n]+)? = ", source, re.MULTILINE) is not None
+        return ""

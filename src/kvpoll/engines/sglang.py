@@ -48,7 +48,7 @@ from kvpoll.engines import (
     sglang_releases,
     sglang_timeouts,
 )
-from kvpoll.engines.sglang_errors import logged
+from kvpoll.engines.containment import logged
 from kvpoll.engines.sglang_quarantine import Quarantine
 from kvpoll.engines.sglang_stages import Stages
 from kvpoll.engines.sglang_transfers import Receiver, Sender, Transfer

@@ -14,7 +14,7 @@ from functools import cache
 from typing import Any, Final
 
 from kvpoll.engines import sglang_releases
-from kvpoll.engines.sglang_errors import logged
+from kvpoll.engines.containment import logged
 from kvpoll.spec.source import BadInput
 
 logger = logging.getLogger(__name__)

@@ -23,7 +23,7 @@ import torch
 import torch.distributed as dist
 
 from kvpoll.engines import sglang_hooks, sglang_releases
-from kvpoll.engines.sglang_errors import logged
+from kvpoll.engines.containment import logged
 from kvpoll.spec.protocol import REFERENCE, load
 from kvpoll.statemachine.agreement import free_in_group
 

@@ -17,8 +17,8 @@ from pkgutil import resolve_name
 from typing import Any, Final
 
 from kvpoll.engines import sglang_hooks
+from kvpoll.engines.containment import logged
 from kvpoll.engines.internals import Internals
-from kvpoll.engines.sglang_errors import logged
 
 logger = logging.getLogger(__name__)
 

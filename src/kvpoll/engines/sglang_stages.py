@@ -19,7 +19,7 @@ from sglang.srt.managers.io_struct import AbortReq
 from sglang.srt.runtime_context import get_parallel
 
 from kvpoll.engines import sglang_releases
-from kvpoll.engines.sglang_errors import logged
+from kvpoll.engines.containment import logged
 from kvpoll.runtime import KVPoll
 from kvpoll.spec.protocol import REFERENCE, load
 from kvpoll.statemachine.agreement import Report, free_in_group, merge_by_request

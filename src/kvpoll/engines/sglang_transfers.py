@@ -13,8 +13,8 @@ from sglang.srt.disaggregation.base.conn import BaseKVReceiver, BaseKVSender, KV
 from sglang.srt.disaggregation.common.conn import KVTransferError
 
 from kvpoll.engines import identity, sglang_hooks
+from kvpoll.engines.containment import cause_of, logged
 from kvpoll.engines.sglang_caches import state_pages
-from kvpoll.engines.sglang_errors import logged
 from kvpoll.engines.sglang_stages import Verdict
 from kvpoll.runtime import KVPoll
 from kvpoll.runtime.transfer import OTHER_PROMPT, numbers
@@ -96,7 +96,7 @@ class Transfer:
         if not self._has_logged:
             self._has_logged = True
             logger.error("kvpoll: internal_error in room %s", self.room, exc_info=error)
-        return f"internal_error: {type(error).__name__}: {error}"
+        return cause_of(error)
 
     def give_up(self, cause: str) -> None:
         """The request has failed, whatever the other side says; unless it had failed before, for this cause."""

@@ -48,7 +48,7 @@ from vllm.v1.core.sched.interface import PauseState, SchedulerInterface
 from vllm.v1.request import RequestStatus
 
 from kvpoll.engines import identity, options, vllm_caches, vllm_dynamo, vllm_internals, vllm_params, vllm_timeouts
-from kvpoll.engines.vllm_containment import contained
+from kvpoll.engines.containment import contained
 from kvpoll.engines.vllm_metrics import PromMetrics, Stats
 from kvpoll.engines.vllm_params import Params
 from kvpoll.engines.vllm_workers import DecodeWorker, Orders, PrefillWorker, Quarantine, logger
@@ -100,6 +100,9 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
 
     def __init__(self, vllm_config: Any, role: KVConnectorRole, kv_cache_config: Any) -> None:
         super().__init__(vllm_config, role, kv_cache_config)
+        for handler in logging.getLogger("vllm").handlers:  # vLLM shows what its own loggers say, and nobody else's
+            logging.getLogger("kvpoll").addHandler(handler)
+        logging.getLogger(logs.NAME).setLevel(logging.WARNING)
         self.extra = dict(self._kv_transfer_config.kv_connector_extra_config)
         self.kv_role = self._kv_transfer_config.kv_role
         vllm_internals.check_hooks(KvpollConnector)
@@ -335,9 +338,6 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
     # -- in the worker
 
     def register_kv_caches(self, kv_caches: dict[str, Any]) -> None:
-        for handler in logging.getLogger("vllm").handlers:  # vLLM shows what its own loggers say, and nobody else's
-            logging.getLogger(logs.NAME).addHandler(handler)
-        logging.getLogger(logs.NAME).setLevel(logging.WARNING)
         config, tp, pp = self._vllm_config, get_tp_group(), get_pp_group()
         ranks = tp.rank_in_group, tp.world_size
         caches = vllm_caches.Caches(kv_caches, config, self._kv_cache_config, self._identify(), ranks)

@@ -7,7 +7,7 @@ from typing import Any
 
 from vllm.distributed.kv_transfer.kv_connector.v1.metrics import KVConnectorPromMetrics, KVConnectorStats
 
-from kvpoll.engines.vllm_containment import contained
+from kvpoll.engines.containment import contained
 from kvpoll.runtime.metrics_export import LATENCY, Exporter
 
 

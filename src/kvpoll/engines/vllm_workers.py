@@ -10,8 +10,8 @@ from typing import Any, Final
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorMetadata, KVConnectorWorkerMetadata
 from vllm.logger import init_logger
 
+from kvpoll.engines.containment import contained
 from kvpoll.engines.vllm_caches import Block, Caches
-from kvpoll.engines.vllm_containment import contained
 from kvpoll.runtime import DecodeEndpoint, KVPoll, PrefillEndpoint, Settings
 
 logger = init_logger("vllm.kvpoll")

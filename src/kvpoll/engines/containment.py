@@ -1,0 +1,56 @@
+"""Keeps an adapter's exceptions out of the engine's loop, where they would end the server."""
+
+from __future__ import annotations
+
+import functools
+import logging
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any, Final, TypeVar, cast
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+REPEAT_S: Final = 60.0
+"""An exception that recurs in every scheduler step is logged at this interval."""
+
+logger = logging.getLogger(__name__)
+_logged_s: dict[tuple[str, type], float] = {}
+
+
+def cause_of(error: Exception) -> str:
+    """An unexpected exception as the cause of a failed request."""
+    return f"internal_error: {type(error).__name__}: {error}"
+
+
+@contextmanager
+def logged(activity: str) -> Iterator[None]:
+    """Log an exception of the block, and continue after the block."""
+    try:
+        yield
+    except Exception as error:
+        _log(activity, error)
+
+
+def contained(fallback: Callable[..., Any] = lambda *arguments, **more: None) -> Callable[[F], F]:
+    """Decorate a method so that an exception is logged, and the caller gets ``fallback(self, cause, *arguments)``."""
+
+    def decorate(method: F) -> F:
+        @functools.wraps(method)
+        def call(self: Any, *arguments: Any, **more: Any) -> Any:
+            try:
+                return method(self, *arguments, **more)
+            except Exception as error:
+                _log(f"running {method.__qualname__}", error)
+                return fallback(self, cause_of(error), *arguments, **more)
+
+        return cast(F, call)
+
+    return decorate
+
+
+def _log(activity: str, error: Exception) -> None:
+    kind, now_s = (activity, type(error)), time.monotonic()
+    if kind not in _logged_s or now_s - _logged_s[kind] >= REPEAT_S:
+        _logged_s[kind] = now_s
+        logger.error("kvpoll: internal_error while %s", activity, exc_info=error)
