@@ -31,6 +31,7 @@ from __future__ import annotations
 import hashlib
 import itertools
 import logging
+import math
 import os
 import socket
 import threading
@@ -284,7 +285,7 @@ class Endpoint(ABC):
         """
         now_s = time.monotonic()
         if now_s >= self._progress_due_s:
-            self._progress_due_s = now_s + self.profile.number("engine_stall_s") / PROGRESS_REPORTS
+            self._progress_due_s = now_s + (self.profile.number("engine_stall_s") or math.inf) / PROGRESS_REPORTS
             self.do(self.rank.progressed)
 
     def note_failure(self, cause: str, pair: Pair | None = None, rid: str | None = None) -> None:

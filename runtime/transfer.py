@@ -249,7 +249,8 @@ class Transfer:
         self._is_released = self._was_refused = self.is_finished = True
         self._cause, self._poll = cause, KVPoll.Failed
         with contextlib.suppress(TransferError):
-            self.endpoint.note_failure(cause, self.pair, self.rid)
+            if self.given_up_as is None:  # else it was declined, which is no failure
+                self.endpoint.note_failure(cause, self.pair, self.rid)
             if self.on_poll is not None:
                 self.endpoint.do(self._tell, self.on_poll, self, KVPoll.Failed)
 

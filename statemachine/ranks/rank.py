@@ -183,8 +183,8 @@ class Rank(ABC):
         """Is the engine paused or hung? Its rank then neither sends nor answers keep-alives, so that its requests
         time out and the other side gets its memory back.
         """
-        since_s = self._progressed_s
-        return since_s is not None and self.timers.clock_s() - since_s > self.host.profile.number("engine_stall_s")
+        since_s, limit_s = self._progressed_s, self.host.profile.number("engine_stall_s")
+        return since_s is not None and 0 < limit_s < self.timers.clock_s() - since_s
 
     @property
     def is_drained(self) -> bool:

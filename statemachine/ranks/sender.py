@@ -262,7 +262,9 @@ class Sender(Rank):
         if room is None or room.local.cause not in (None, EPOCH_CONFLICT):
             return False
         own, known = room.incarnation, self.destinations.get(self.key(room.incarnation), {})
-        siblings = [each for each in known.values() if self._is_live_sibling(each, destination)]
+        askers = self.askers.get(self.key(own), {}) if room.local.cause else {}
+        aborted = [destination._replace(node=node, incarnation=its, bit=bit) for bit, (node, its) in askers.items()]
+        siblings = [each for each in (*known.values(), *aborted) if self._is_live_sibling(each, destination)]
         odd = next((each for each in siblings if each.epoch != destination.epoch), None)
         if destination.bit in known or not (odd or (siblings and room.local.cause)):
             return False
@@ -281,12 +283,20 @@ class Sender(Rank):
         return True
 
     def _is_live_sibling(self, known: Destination, new: Destination) -> bool:
-        """Are both for the same attempt of one TP group, and is there no sign that ``known`` has restarted?"""
-        is_same_group = known.node.rpartition("/tp")[0] == new.node.rpartition("/tp")[0]
+        """Are both for the same attempt of one TP group, and is there no sign that ``known`` has restarted?
+
+        The ranks of a group may give their engine different names. So they count as one group, unless either is known
+        to have a sibling of its own in the other's place.
+        """
         peer = self.peers.find(known.node, known.epoch)
-        is_live = peer is not None and not peer.is_replaced and not peer.state.misses
-        has_successor = self.peers.find(known.node, new.epoch) not in (None, peer)
-        return is_same_group and known.incarnation.attempt == new.incarnation.attempt and is_live and not has_successor
+        if peer is None or peer.is_replaced or peer.state.misses:
+            return False
+        for one, other in ((known, new), (new, known)):
+            sibling = f"{one.node.rpartition('/tp')[0]}/tp{other.bit}", one.epoch
+            if sibling != (other.node, other.epoch) and self.peers.find(*sibling) is not None:
+                return False
+        is_same_replica = use_of(*known[:2])[0] == use_of(*new[:2])[0]
+        return is_same_replica and known.incarnation.attempt == new.incarnation.attempt
 
     def receive_abort(self, told: Incarnation, index: int, node: str, theirs: Incarnation, cause: str | None) -> None:
         """A decode rank has given up. The abort applies to this instance even if decode addressed its predecessor."""

@@ -102,3 +102,10 @@ def test_a_request_is_renewed_only_while_both_schedulers_take_steps(paused):
         for endpoint in sides.values():
             endpoint.progressed()
         stage.served()
+
+
+def test_a_stall_time_of_zero_sets_no_limit():
+    with Stage(numbers={"engine_stall_s": 0}) as stage:
+        stage.decode.progressed()
+        stage.ready()
+        assert stage.decode.health()["ok"]

@@ -58,3 +58,9 @@ def test_everything_that_is_missing_is_named_in_one_error():
 
 def test_the_imports_of_an_adapter_are_read_from_its_source():
     assert "vllm.v1.request:RequestStatus" in set(Internals("vLLM", "vllm", ()).imports())
+
+
+def test_members_of_a_newer_release_are_needed_only_where_it_is_installed():
+    needs = {"toy.core:Request.step": {"toy.core:Request.steps": ()}, "toy.core:Newer": {"toy.core:Newer.field": ()}}
+    with pytest.raises(BadInput, match=r"Toy 1\.0: toy\.core\.Request\.steps is missing; install"):
+        Internals("Toy", "toy", ("0.3", "1.0"), if_present=needs).check("1.0", logging.getLogger("toy"))

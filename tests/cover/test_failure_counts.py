@@ -52,6 +52,7 @@ def test_the_side_that_aborts_counts_the_cause_that_it_gave(given, label):
 
 def test_a_transfer_that_cannot_begin_is_logged_and_counted(caplog):
     with Stage() as stage:
+        stage.decode.decline(4, "no address")
         stage.decode.admit(5, "no address")
         stage.decode.admit(0, stage.address)
         until(lambda: counted(stage.decode) == {"bad_address": 1, "bad_room": 1}, "both being counted")

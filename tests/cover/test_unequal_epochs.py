@@ -25,14 +25,15 @@ def publish(transfer, poll):
         transfer.publish([1])
 
 
+@pytest.mark.parametrize("name", ["d", ""])
 @pytest.mark.parametrize("attempt", [None, 0])
 @pytest.mark.parametrize("first", ["prefill", "decode"])
 @pytest.mark.parametrize("epochs", [(100, 200), (200, 200, 100, 100)])
-def test_decode_ranks_with_unequal_epochs_fail_at_once(epochs, first, attempt):
+def test_decode_ranks_with_unequal_epochs_fail_at_once(epochs, first, attempt, name):
     with ExitStack() as stack:
         address = stack.enter_context(BootstrapServer(PROTOCOL, REFERENCE, port=0)).address
         [prefill] = ranks(stack, PrefillEndpoint, [1], bootstrap=address)
-        decodes = ranks(stack, DecodeEndpoint, epochs, name="d")
+        decodes = ranks(stack, DecodeEndpoint, epochs, name=name)
         for room in (1, 2):
             source = prefill.admit(room, attempt) if first == "prefill" else None
             targets = [each.admit(room, address, attempt, on_poll=publish) for each in decodes]
@@ -60,3 +61,18 @@ def test_prefill_ranks_with_unequal_epochs_serve(epochs):
             source.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S)
             source.send([1], last=True)
         assert target.wait(timeout_s=LIMIT_S) == KVPoll.Success
+
+
+def test_the_same_room_is_served_once_decode_has_restarted_with_one_epoch():
+    with ExitStack() as stack:
+        address = stack.enter_context(BootstrapServer(PROTOCOL, REFERENCE, port=0)).address
+        [prefill] = ranks(stack, PrefillEndpoint, [1], bootstrap=address)
+        for epochs, wanted in (((100, 200), KVPoll.Failed), ((300, 300), KVPoll.Success)):
+            with ExitStack() as running:
+                source = prefill.admit(
+                    1, on_poll=lambda each, poll: poll == KVPoll.WaitingForInput and each.send([1], last=True)
+                )
+                decodes = ranks(running, DecodeEndpoint, epochs, name="d")
+                targets = [each.admit(1, address, on_poll=publish) for each in decodes]
+                assert {each.wait(timeout_s=LIMIT_S) for each in (source, *targets)} == {wanted}, source.failure
+                over(source, *targets)

@@ -114,11 +114,10 @@ class Worker(Process):
     def transfers(self, cause: str) -> float:
         return metric(self.kvpoll_url, f'kvpoll_transfers_total{{cause="{cause}"')
 
-    def cache_usage(self) -> float:
-        """The share of its KV cache that requests hold, as the engine reports it."""
+    def cache_usage(self) -> float | None:
+        """The share of its KV cache that requests hold. None before the engine's first periodic report."""
         name = "vllm:kv_cache_usage_perc{" if IS_VLLM else "sglang:token_usage{"
-        assert name in requests.get(f"{self.url}/metrics", timeout=30).text
-        return metric(self.url, name)
+        return metric(self.url, name) if name in requests.get(f"{self.url}/metrics", timeout=30).text else None
 
 
 class Frontend(Process):

@@ -110,7 +110,31 @@ def test_what_is_not_supported_is_refused_by_name() -> None:
     ],
 )  # fmt: skip
 def test_the_bootstrap_address_that_the_second_dp_rank_gives_to_decode(extra: dict[str, str], told: str) -> None:
-    """The scheduler's half opens no socket."""
+    assert schedulers_half(extra).bootstrap == told
+
+
+def test_blocks_whose_pins_have_raised_are_not_given_back_to_vllm_until_they_are_pinned() -> None:
+    from kvpoll.engines.vllm_workers import Quarantine
+
+    connector, pool = schedulers_half({}), mock.Mock(blocks=range(9))
+    pool.touch.side_effect = [None, MemoryError, MemoryError, None]
+    connector.bind_gpu_block_pool(pool)
+
+    def step(quarantine: Any, finished: set[str], failed: set[str]) -> set[str]:
+        output = SimpleNamespace(kv_connector_worker_meta=quarantine, finished_recving=finished, failed_recving=failed)
+        connector.update_connector_output(output)
+        return output.finished_recving
+
+    assert step(Quarantine([1, 2]), set(), set()) == set(), "the first of two TP ranks"
+    assert step(Quarantine(unpin=[1]), {"failed", "loaded"}, {"failed"}) == {"loaded"}
+    pool.free_blocks.assert_not_called()
+    assert step(None, set(), set()) == {"failed"} and connector.has_pending_push_work()
+    assert step(Quarantine(unpin=[2]), set(), set()) == set() and not connector.has_pending_push_work()
+    assert pool.free_blocks.call_args_list == [mock.call([1]), mock.call([2])]
+
+
+def schedulers_half(extra: dict[str, str]) -> Any:
+    """A connector of the second DP rank. This half opens no socket."""
     from kvpoll.engines.vllm import KvpollConnector
 
     sizes = dict.fromkeys((f"{name}_parallel_size" for name in ("pipeline", "decode_context", "prefill_context")), 1)
@@ -119,7 +143,7 @@ def test_the_bootstrap_address_that_the_second_dp_rank_gives_to_decode(extra: di
         parallel_config=SimpleNamespace(data_parallel_index=1, **sizes), speculative_config=None,
         model_config=SimpleNamespace(enable_sleep_mode=False), num_prefill_lookahead_tokens=0,
     )  # fmt: skip
-    assert KvpollConnector(config, None, SimpleNamespace(kv_cache_groups=[])).bootstrap == told
+    return KvpollConnector(config, None, SimpleNamespace(kv_cache_groups=[]))
 
 
 @pytest.mark.parametrize(

@@ -19,6 +19,8 @@ from typing import Any
 
 from kvpoll.spec.source import BadInput
 
+Members = Mapping[str, Sequence[str]]
+
 
 @dataclass(frozen=True)
 class Internals:
@@ -26,20 +28,25 @@ class Internals:
 
     engine: its name in messages. package: its import name, with which the adapter's files begin. tested: the releases
     that have run. members: "module:Class.member" -> the parameters that it must start with, or () for any member.
-    Members that differ between releases are written as alternatives: "module:old|module:new".
+    Members that differ between releases are written as alternatives: "module:old|module:new". if_present: members
+    that are needed only by a release that has the member under which they are listed.
     """
 
     engine: str
     package: str
     tested: tuple[str, ...]
-    members: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    members: Members = field(default_factory=dict)
+    if_present: Mapping[str, Members] = field(default_factory=dict)
 
     def check(self, version: str, log: logging.Logger, problems: Iterable[str] = ()) -> None:
         """Raises BadInput, naming everything that is missing and these further problems. Warns about a release that
         has all of it but is untested.
         """
         needed = dict.fromkeys(self.imports(), ()) | dict(self.members)
+        for feature, members in self.if_present.items():
+            needed |= members if _problem(feature, ()) is None else {}
         found = [problem for name, parameters in needed.items() if (problem := _problem(name, parameters))]
+        _source.cache_clear()
         if found := [*found, *problems]:
             raise self.refusal(version, found)
         if not any(re.match(rf"{re.escape(each)}(?!\d)", version) for each in self.tested):

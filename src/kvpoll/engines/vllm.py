@@ -93,7 +93,8 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
     """What vLLM calls; see ``KVConnectorBase_V1`` for when. Every public method is one of its hooks.
 
     rooms: of the requests that prefill computes. families: the room of the first sample of each request with ``n`` > 1.
-    loading: the request that has claimed each room on decode. known: rooms that have been used.
+    loading: the request that has claimed each room on decode. known: rooms that have been used. owed: pins
+    that are still to be changed. withheld: failed loads that vLLM does not know to be over.
     """
 
     _cache_hit_source = vllm_releases.cache_hit_source()
@@ -120,6 +121,8 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         self.scheduler = _scheduler_under_construction()
         self.block_pool: Any = None
         self.pins = 0
+        self.owed = Quarantine()
+        self.withheld: set[str] = set()
         self.sender: PrefillWorker | None = None
         self.receiver: DecodeWorker | None = None
         self.workers: list[PrefillWorker | DecodeWorker] = []
@@ -317,23 +320,34 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
     def bind_gpu_block_pool(self, gpu_block_pool: Any) -> None:
         self.block_pool = gpu_block_pool
 
-    def _keep_failed_blocks(self, cause: str, connector_output: Any) -> None:
-        """Blocks that could not be pinned may still be written, so vLLM must never learn that their loads are over."""
-        finished = connector_output.finished_recving or set()
-        connector_output.finished_recving = finished - connector_output.failed_recving
-
-    @contained(_keep_failed_blocks)
+    @contained()
     def update_connector_output(self, connector_output: Any) -> None:
-        """Pin and unpin blocks. vLLM calls this before it frees the blocks of the loads that the same step finished."""
-        quarantine, pool = connector_output.kv_connector_worker_meta, self.block_pool
-        if quarantine is not None:
-            pool.touch([pool.blocks[number] for number in quarantine.pin])
-            pool.free_blocks([pool.blocks[number] for number in quarantine.unpin])
-            self.pins += len(quarantine.pin) - len(quarantine.unpin)
+        """Pin and unpin blocks. vLLM calls this before it frees the blocks of the loads that the same step finished.
+
+        If pinning raises, it is retried in later steps. Until then vLLM must not learn that a failed load is over.
+        """
+        if connector_output.kv_connector_worker_meta is not None:
+            self.owed = self.owed.aggregate(connector_output.kv_connector_worker_meta)
+        self._change_pins()
+        finished = connector_output.finished_recving or set()
+        if self.owed.pin:
+            self.withheld |= finished & connector_output.failed_recving
+            connector_output.finished_recving = finished - self.withheld
+        elif self.withheld:
+            connector_output.finished_recving, self.withheld = finished | self.withheld, set()
+
+    @contained()
+    def _change_pins(self) -> None:
+        pool = self.block_pool
+        for numbers, change, count in ((self.owed.pin, pool.touch, 1), (self.owed.unpin, pool.free_blocks, -1)):
+            while numbers:
+                change([pool.blocks[numbers[-1]]])
+                numbers.pop()
+                self.pins += count
 
     def has_pending_push_work(self) -> bool:
         """Keep an idle engine stepping while blocks are pinned: workers can report only in a step."""
-        return self.pins > 0
+        return self.pins > 0 or bool(self.owed.pin)
 
     # -- in the worker
 

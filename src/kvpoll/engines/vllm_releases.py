@@ -52,10 +52,26 @@ INTERNALS: Final = Internals(
         **_members("v1.kv_cache_interface:AttentionSpec", "block_size num_head_slots num_kv_heads"),
         **_members("v1.kv_cache_interface:MambaSpec", "shapes dtypes"),
         f"{_GROUP}.manager_config|{_GROUP}Spec.kv_cache_spec": (),
-        f"{_GROUP}.distinct_specs|{_GROUP}Spec.layer_names": (),
-        f"{_GROUP}.host_resident|{_GROUP}Spec.host_resident": (),
-        "vllm.v1.core.single_type_kv_cache_manager:MambaManager.Params.num_speculative_blocks"
-        "|vllm.v1.kv_cache_interface:MambaSpec.num_speculative_blocks": (),
+    },
+    if_present={
+        f"{_GROUP}Spec": {
+            **_members("v1.kv_cache_interface:KVCacheGroupSpec", "layer_names host_resident"),
+            **_members("v1.kv_cache_interface:MambaSpec", "num_speculative_blocks"),
+        },
+        f"{_GROUP}.manager_config": {
+            **_members("v1.kv_cache_interface:KVCacheGroup", "kv_cache_specs distinct_specs block_size host_resident"),
+            **_members("v1.kv_cache_interface:ManagerConfig", "manager_cls params"),
+            **_members("v1.core.single_type_kv_cache_manager:MambaManager.Params", "num_speculative_blocks"),
+        },
+        f"{_REQUEST}.truncate_block_hashes": {
+            f"{_REQUEST}.truncate_block_hashes": ("self", "hash_block_size", "num_hash_lookahead_tokens"),
+            **_members("v1.kv_cache_interface:KVCacheConfig", "hash_block_size"),
+            **_members("config:VllmConfig", "num_hash_lookahead_tokens"),
+        },
+        "vllm.v1.metrics:cache_hit_source": _members("v1.metrics.cache_hit_source:CacheHitSource", "P2P"),
+        "vllm.distributed.kv_transfer.kv_connector.v1.base:KVConnectorBase_V1.kv_cache_access": _members(
+            "config.kv_transfer:KVCacheAccess", "IN_PROCESS REGISTERS EXPORTS_FABRIC LEGACY_IPC"
+        ),
     },
 )  # fmt: skip
 

@@ -239,5 +239,7 @@ class DecodeWorker(Worker):
             self.lost.update(numbers)
         if transfer is not None and transfer.given_up_as != CLIENT_LEFT:
             cause = transfer.failure or transfer.given_up_as
+            if transfer.poll() == KVPoll.Success:  # the endpoint has seen no failure
+                self.endpoint.note_failure(cause, transfer.pair, rid)
             logger.warning("%s, room %d: its KV did not arrive: %s", rid, transfer.pair[0], cause)
         return True
