@@ -132,8 +132,7 @@ def test_decode_aborts_and_holds_nothing(pair: Pair) -> None:
 @pytest.mark.parametrize("tp", [1, 2], ids=["tp1", "tp2"])
 def test_requests_that_decode_retracts_are_computed_again(pair: Pair, other_decode: Any, tp: int) -> None:
     """As in a weight update: decode drops the KV of what it runs, and asks prefill itself for it."""
-    if tp > 1:
-        other_decode("--tp-size", str(tp), "--admin-api-key", "sesame")  # SGLang 1.0 pauses only with a key
+    other_decode("--tp-size", str(tp), "--admin-api-key", "sesame")  # SGLang 1.0 pauses only with a key
     asked, count = [prompt(length, 21) for length in (40, 200)], 48
     wanted, url = [alone(pair, each, count) for each in asked], pair.decode.url
     admin = {"Authorization": "Bearer sesame"}
