@@ -41,6 +41,8 @@ class Options(TypedDict, total=False):
     """Decisions, timeouts and limits to override (``--set``)."""
     invariants: Sequence[Invariant]
     """Your own invariants, checked beside the built-in ones (``--check``)."""
+    adapter: str
+    """Use the settings of this engine adapter: "vllm" or "sglang" (``--adapter``)."""
     workload: str | os.PathLike[str]
     """A workload file to take the requests from (``--trace``). Not for ``explore``, nor are the following."""
     time_unit: str
@@ -146,6 +148,7 @@ def _prepared(scenario: ScenarioLike, options: Options) -> Prepared:
         options.get("minutes"),
         options.get("faults"),
         options.get("time_unit"),
+        adapter=options.get("adapter"),
     )
     return prepare(plan, invariants, text)
 

@@ -23,6 +23,7 @@ from kvpoll.sim.scenario import Expectation, Scenario, find, knowing, parse_scen
 from kvpoll.sim.swarm import draw_swarm
 from kvpoll.sim.workload import Arrival, Played, WorkloadFile
 from kvpoll.sim.workload_formats import TIME_UNITS
+from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.invariants import Invariant
 from kvpoll.spec.protocol import Profile, Protocol, labelled, load
 from kvpoll.spec.source import BadInput, Source, nearest
@@ -50,7 +51,8 @@ class Plan:
 
     changes: "name=value" each. defects: by name or path. trace: path of a workload file, whose times are in
     time_unit. minutes: length of the hostile phase. faults: one of FAULT_MODES, or SWARM. checks: the user's own
-    invariants, "FILE.py:NAME" each. None means the default, or what the file says.
+    invariants, "FILE.py:NAME" each. adapter: whose settings replace the scenario's.
+    None means the default, or what the file says.
     """
 
     scenario: str = MAIN
@@ -62,6 +64,7 @@ class Plan:
     faults: str | None = None
     time_unit: str | None = None
     checks: Sequence[str] = ()
+    adapter: str | None = None
 
     @property
     def fault_mode(self) -> str:
@@ -73,7 +76,7 @@ class Plan:
         """The scenario and the options that `kvpoll run` and `kvpoll explore` share."""
         options = {
             "--profile": filter(None, [self.profile]), "--defect": self.defects, "--set": self.changes,
-            "--check": self.checks,
+            "--check": self.checks, "--adapter": filter(None, [self.adapter]),
         }  # fmt: skip
         return [
             self.scenario,
@@ -147,9 +150,14 @@ class Prepared:
     def says(self) -> str:
         """Which profile is played, and which defects of the scenario are not in it."""
         left = [each.name for each in self.scenario.defects if each not in self.profile.defects]
-        return f"profile {self.profile.name}" + (
-            f" (without {', '.join(left)}, which the file defines)" if left else ""
-        )
+        without = f" (without {', '.join(left)}, which the file defines)" if left else ""
+        return f"profile {self.name}{without}"
+
+    @property
+    def name(self) -> str:
+        """The profile, with the adapter if there is one: "reference as vLLM"."""
+        adapter = self.scenario.topology.adapter
+        return f"{self.profile.name} as {ADAPTERS[adapter].title}" if adapter else self.profile.name
 
     @property
     def identity(self) -> dict[str, Any]:
@@ -159,7 +167,7 @@ class Prepared:
             "spec": self.profile.digest,
             "simulator": simulator_digest(),
             "scenario": f"{self.scenario.name} {self.scenario.digest}",
-            "profile": self.profile.name,
+            "profile": self.name if self.plan.adapter else self.profile.name,
             "hostile_s": self.scenario.timing.hostile_s,
             "faults": self.plan.fault_mode,
             "workload": workload,
@@ -196,8 +204,9 @@ def prepare(plan: Plan, invariants: Sequence[Invariant] = (), text: str | None =
         timing = replace(scenario.timing, hostile_s=plan.minutes * 60)
         scenario = replace(scenario, timing=timing)
     plan = replace(plan, profile=scenario.profile_named(plan.profile or scenario.profile))
-    protocol = protocol.with_defects(scenario.defects)
-    profile = chosen_profile(protocol, str(plan.profile), plan.defects, plan.changes, path.parent)
+    scenario = scenario if plan.adapter is None else scenario.as_adapter(plan.adapter)
+    protocol, adapter = protocol.with_defects(scenario.defects), scenario.topology.adapter
+    profile = chosen_profile(protocol, str(plan.profile), plan.defects, plan.changes, path.parent, adapter)
     file = scenario.workload if plan.trace is None else WorkloadFile(plan.trace)
     played = None
     if isinstance(file, WorkloadFile):
@@ -222,8 +231,9 @@ def _check_options(plan: Plan) -> None:
 
 
 def chosen_profile(
-    protocol: Protocol, label: str, defects: Iterable[str] = (), changes: Iterable[str] = (), folder: Path = Path()
-) -> Profile:
+    protocol: Protocol, label: str, defects: Iterable[str] = (), changes: Iterable[str] = (), folder: Path = Path(),
+    adapter: str = "",
+) -> Profile:  # fmt: skip
     """What --profile, --defect and --set say together. A defect is known, a file, or NAME.toml in the folder."""
     for change in changes:
         if "=" not in change:
@@ -231,7 +241,7 @@ def chosen_profile(
     files = [defect for defect in defects if defect.endswith(".toml")]
     names = [Path(defect).stem if defect in files else defect for defect in defects]
     label = labelled(label, [*names, *changes])
-    return protocol.sound(knowing(protocol.with_files(files), [label], folder).profile(label))
+    return protocol.sound(knowing(protocol.with_files(files), [label], folder).profile(label, adapter))
 
 
 def _expectation(plan: Plan, scenario: Scenario, profile: Profile) -> Expectation | None:

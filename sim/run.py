@@ -19,7 +19,7 @@ from kvpoll.sim.scenario import Scenario, Timing
 from kvpoll.sim.workload import Arrival
 from kvpoll.sim.world import World
 from kvpoll.spec.protocol import Profile, Protocol
-from kvpoll.spec.trace import Healed, Stream, Violated, encode
+from kvpoll.spec.trace import WITH_ASSIGNED, Healed, Stream, Violated, encode
 
 UP_S = 5.0
 """By then every rank of a cluster that starts undisturbed has registered."""
@@ -106,6 +106,9 @@ class Run:
     check: bool = True
     listen: Callable[[Stream], None] | None = None
 
+    def __post_init__(self) -> None:
+        self.profile = self.scenario.tuned(self.profile)
+
     @collecting_rarely()
     def __call__(self) -> Outcome:
         """Simulate. An interrupt ends the run early; what was recorded so far stays readable."""
@@ -177,8 +180,9 @@ class Run:
     def header(self, arrivals: list[Arrival]) -> dict[str, Any]:
         """What the trace says of itself."""
         workload = hashlib.sha256(repr([tuple(arrival) for arrival in arrivals]).encode()).hexdigest()[:12]
-        return {
-            "kvpoll_trace": 1,
+        topology = self.scenario.topology
+        return ({"adapter": topology.adapter} if topology.adapter else {}) | {
+            "kvpoll_trace": 1 if topology.counts_attempts else WITH_ASSIGNED,
             "spec": self.profile.digest,
             "scenario": self.scenario.name,
             "scenario_digest": self.scenario.digest,

@@ -23,10 +23,11 @@ from kvpoll.compat.scenarios import upgraded
 from kvpoll.sim.faults import CONSULTED, FOR_EVER_S, Fault, Kind, draw_fault, engine_kinds, kinds
 from kvpoll.sim.mechanisms.model import PULL_SETTINGS, Model
 from kvpoll.sim.ordered import is_known
-from kvpoll.sim.topology import CHOICES, TRANSPORTS, Topology
+from kvpoll.sim.topology import CHOICES, TRANSPORTS, Topology, settings_of
 from kvpoll.sim.triggers import check_trigger
 from kvpoll.sim.workload import Arrival, WorkloadFile, bursts, fixed, poisson, synthetic
 from kvpoll.sim.workload_formats import TIME_UNITS, TOKENS_MAX
+from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.defects import Defect
 from kvpoll.spec.protocol import REFERENCE, Profile, Protocol, labelled
 from kvpoll.spec.source import BadInput, Place, Source, nearest
@@ -117,6 +118,28 @@ class Scenario:
         """Identifies the file's text in traces."""
         return hashlib.sha256(self.source.text.encode()).hexdigest()[:12]
 
+    def as_adapter(self, name: str) -> Scenario:
+        """This scenario with the settings of an engine adapter: "vllm" or "sglang". Raises BadInput.
+
+        What a file expects is true of its own settings. With others, only this remains: where the reference protocol
+        holds, it still does, and the same faults fire.
+        """
+        topology = self.topology.as_adapter(name)
+        if topology == self.topology:
+            return self
+        if self.order:
+            told = f"an `order` names steps of its own settings, so it cannot run with adapter {name!r}"
+            raise self.source.error(("order",), f"{told}; leave the adapter out")
+        kept = [
+            Expectation(said.profile, (), (), tuple(mark for mark in said.marks if mark.startswith("fault:")), ())
+            for said in self.expectations if said.profile.name == REFERENCE and not said.violates
+        ]  # fmt: skip
+        return dataclasses.replace(self, topology=topology, expectations=tuple(kept))
+
+    def tuned(self, profile: Profile) -> Profile:
+        """A profile with the timeouts and limits of this scenario's adapter, if it has one."""
+        return profile.with_adapter(self.topology.adapter)
+
     def schedule(self, seed: int) -> tuple[Fault, ...]:
         """The faults of a run: those of the file and, where it has a budget instead, as many as that allows, drawn."""
         if self.faults or self.order or not self.budget:
@@ -195,7 +218,7 @@ def parse_scenario(source: Source, protocol: Protocol, name: str) -> Scenario:
     labels += [labelled(said["profile"], said.get("defects", ())) for said in expected]
     protocol = knowing(protocol, labels, Path(source.name).parent)
     with source.blames(("profile",)):
-        profile = protocol.sound(protocol.profile(labels[0])).name
+        profile = protocol.sound(protocol.profile(labels[0], topology.adapter)).name
     faults = tuple(_fault(source, n, entry, protocol, topology) for n, entry in enumerate(data.get("fault", ())))
     workload, is_listed = _workload(source, data["workload"]), data["workload"]["kind"] == "requests"
     return Scenario(
@@ -211,7 +234,9 @@ def parse_scenario(source: Source, protocol: Protocol, name: str) -> Scenario:
         timing=Timing(**timing),
         workload=workload,
         faults=faults,
-        expectations=tuple(_expectation(source, ("expect", n), said, protocol) for n, said in enumerate(expected)),
+        expectations=tuple(
+            _expectation(source, ("expect", n), said, protocol, topology.adapter) for n, said in enumerate(expected)
+        ),
         profile=profile,
         defects=tuple(defect for name, defect in protocol.defects.items() if name not in shipped),
         seed=data.get("seed", 0),
@@ -282,9 +307,10 @@ def _topology(source: Source) -> Topology:
     place, entry = ("topology",), dict(source.data.get("topology", {}))
     source.require_forms(place, entry, {**_scalars(Topology), "prefill": dict, "decode": dict, "transport": str})
     prefill, decode = (_shape(source, side, entry.pop(side, {})) for side in ("prefill", "decode"))
-    for name, choices in (*CHOICES.items(), ("transport", tuple(TRANSPORTS))):
+    for name, choices in (*CHOICES.items(), ("transport", tuple(TRANSPORTS)), ("adapter", tuple(ADAPTERS))):
         source.require_known((*place, name), [entry.get(name, choices[0])], choices, name)
-    entry = TRANSPORTS[entry.pop("transport", "shm")] | entry
+    proofs = {"fences_writes": False} | TRANSPORTS[entry.pop("transport")] if "transport" in entry else {}
+    entry = (settings_of(entry["adapter"]) if "adapter" in entry else {}) | proofs | entry
     _require_above_0(source, place, entry, MAY_BE_ZERO)
     topology = Topology(prefill, decode, **entry)
     if problem := topology.check():
@@ -390,9 +416,11 @@ def knowing(protocol: Protocol, labels: Iterable[str], folder: Path) -> Protocol
     return protocol.with_files([str(file) for file in files if file.is_file()])
 
 
-def _expectation(source: Source, place: Place, entry: Mapping[str, Any], protocol: Protocol) -> Expectation:
+def _expectation(
+    source: Source, place: Place, entry: Mapping[str, Any], protocol: Protocol, adapter: str
+) -> Expectation:
     with source.blames((*place, "profile")):
-        profile = protocol.profile(entry["profile"])
+        profile = protocol.profile(entry["profile"], adapter)
     source.require_known((*place, "defects"), entry.get("defects", ()), protocol.defects, "defect")
     values = protocol.read_values(source, place)
     with source.blames(place):

@@ -17,6 +17,7 @@ import tomli_w
 from kvpoll.sim.faults import FOR_EVER_S, Fault
 from kvpoll.sim.run import Outcome, Run
 from kvpoll.sim.scenario import Scenario, parse_scenario
+from kvpoll.sim.topology import Topology
 from kvpoll.sim.workload import Arrival
 from kvpoll.spec.protocol import Protocol
 from kvpoll.spec.source import Source
@@ -40,7 +41,7 @@ def document_of(run: Run) -> Document:
         "profile": run.profile.name,
         "seed": seed,
         "order": list(scenario.order),
-        "topology": _changed(scenario.topology),
+        "topology": _topology(scenario.topology),
         "model": _changed(scenario.model),
         "workload": {"kind": "requests", "requests": list(map(_request, arrivals))},
         "timing": _changed(scenario.timing),
@@ -51,9 +52,16 @@ def document_of(run: Run) -> Document:
     return {key: value for key, value in document.items() if value}
 
 
-def _changed(value: Any) -> dict[str, Any]:
+def _topology(topology: Topology) -> dict[str, Any]:
+    """The table [topology], without the settings that its adapter implies."""
+    if not topology.adapter:
+        return _changed(topology)
+    return {"adapter": topology.adapter} | _changed(topology, Topology().as_adapter(topology.adapter))
+
+
+def _changed(value: Any, plain: Any = None) -> dict[str, Any]:
     """The fields of a dataclass that are not as they are anyway; parallel sizes stand among those of their engine."""
-    plain, found = type(value)(), dict[str, Any]()
+    plain, found = plain or type(value)(), dict[str, Any]()
     for name in (each.name for each in dataclasses.fields(value)):
         now = getattr(value, name)
         if isinstance(now, Sizes):

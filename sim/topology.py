@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Iterator
-from dataclasses import dataclass, field
-from typing import Final
+from dataclasses import dataclass, field, replace
+from typing import Any, Final
 
+from kvpoll.spec.adapters import adapter_named
 from kvpoll.statemachine.mapping import Mapping, map_ranks
 from kvpoll.statemachine.ranks.engine import EngineShape
 from kvpoll.statemachine.ranks.host import Plan, replica_names
@@ -30,9 +31,6 @@ CHOICES: Final = {
 }
 """The values of a topology's fields that are names."""
 
-NEED_ATTEMPTS: Final = ("S6", "S9", "L2", "L7")
-"""Invariants that match a request across both sides by its attempt number, which is local if engines give none."""
-
 
 @dataclass(frozen=True)
 class Topology:
@@ -44,7 +42,8 @@ class Topology:
     dp_attention: data-parallel attention (True) or plain replicas. load_balance: how prefill's controller picks
     a DP rank: "follow_bootstrap_room", "total_requests" or "total_tokens". dispatch: the router sends both legs at once
     (SGLang), or decode's when prefill has answered (vLLM). scheduler: the engines' model, see ``sim/schedulers``.
-    counts_attempts: engines pass attempt numbers to their ranks.
+    counts_attempts: engines pass attempt numbers to their ranks. adapter: the engine adapter whose timeouts and limits
+    apply (``as_adapter``), or "".
 
     What the transport can prove (``TRANSPORTS``): refuses_writes: decode places the bytes, and can refuse them.
     proves_exit: a rank can observe that a peer's process is gone. settles_writes: a write that was cut off is
@@ -70,16 +69,16 @@ class Topology:
     scheduler: str = "batch"
     counts_attempts: bool = True
     fences_writes: bool = False
+    adapter: str = ""
+
+    def as_adapter(self, name: str) -> Topology:
+        """The same engines, with the settings of an adapter of ``spec/adapters.toml``. Raises BadInput."""
+        return replace(self, **settings_of(name))
 
     @property
     def prefill_first(self) -> bool:
         """Does decode get a request only when prefill has answered?"""
         return self.dispatch == "prefill_first"
-
-    @property
-    def unjudged(self) -> tuple[str, ...]:
-        """The invariants that cannot be checked in this cluster."""
-        return () if self.counts_attempts else NEED_ATTEMPTS
 
     @functools.cached_property
     def plan(self) -> Plan:
@@ -124,6 +123,13 @@ class Topology:
         if self.scheduler == "direct" and any(shape.sizes[1:] != (1, 1, 1) for shape in (self.prefill, self.decode)):
             return 'scheduler = "direct" has no collectives; set pp, tp and cp to 1, or use scheduler = "batch"'
         return None
+
+
+def settings_of(adapter: str) -> dict[str, Any]:
+    """The fields of a topology that an adapter sets. Raises BadInput for an unknown one."""
+    found = adapter_named(adapter)
+    settings = {"adapter": adapter, "counts_attempts": found.counts_attempts, "dispatch": found.dispatch}
+    return {**settings, "fences_writes": False, **TRANSPORTS[found.transport]}
 
 
 def rank_names(side: str, shape: EngineShape) -> Iterator[str]:

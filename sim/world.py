@@ -109,8 +109,7 @@ class World(Simulated):
         self.wants = stream.wants
         self.emit = stream.emit  # to invariants and recorder
         self.bounds = protocol.bounds_of(profile)
-        checked = protocol.invariants.keys() - topology.unjudged if check else ()
-        self.watch = Watch(stream, self.bounds, checked, protocol.invariants)
+        self.watch = Watch(stream, self.bounds, None if check else (), protocol.invariants)
         self.machines = Machines(protocol, profile, self.watch.heeds)
         self.network = Network(self)
         self.marks: dict[str, int] = {}

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from kvpoll.compat.rules import RULES, rules_among
+from kvpoll.spec.adapters import adapter_named
 from kvpoll.spec.defects import SHIPPED, Defect, patched, read_defect
 from kvpoll.spec.invariants import INVARIANTS, Bounds, Invariant
 from kvpoll.spec.rows import WORDS
@@ -102,6 +103,16 @@ class Profile:
         name = labelled(self.name, [f"{key}={value}" for key, value in sorted(values.items())])
         return dataclasses.replace(self, name=name, chosen={**self.chosen, **values}, values={**self.values, **values})
 
+    def with_adapter(self, name: str, given: Iterable[str] = ()) -> Profile:
+        """This profile with the numbers of an adapter, except those that it has chosen itself. "" is no adapter.
+
+        given: numbers that are about to be chosen too.
+        """
+        own = {*self.chosen, *(key for defect in self.defects for key in defect.values)}
+        defaults = adapter_named(name).defaults([*own, *given]) if name else {}
+        changed = {key: value for key, value in defaults.items() if key not in own and self.values[key] != value}
+        return dataclasses.replace(self, values={**self.values, **changed}) if changed else self
+
     def with_defects(self, defects: Iterable[Defect]) -> Profile:
         """This profile with more defects in it. Raises BadInput where two contradict each other, naming both."""
         profile = self
@@ -164,14 +175,15 @@ class Protocol:
         """The tables of the reference, by role."""
         return self.profiles[REFERENCE].roles
 
-    def profile(self, label: str) -> Profile:
-        """The profile of that name, with the changes that the label adds. Raises BadInput."""
+    def profile(self, label: str, adapter: str = "") -> Profile:
+        """The profile of that name, with an adapter's numbers and the changes that the label adds. Raises BadInput."""
         name, _, more = label.partition("+")
         if name not in self.profiles:
             raise BadInput(f"unknown profile {name!r}{nearest(name, self.profiles)}")
         changes = [change.partition("=") for change in more.split(",") if change]
         defects = [name for name, equals, _ in changes if not equals]
-        return self.changed(self.profiles[name], defects, {name: value for name, equals, value in changes if equals})
+        values = {name: value for name, equals, value in changes if equals}
+        return self.changed(self.profiles[name].with_adapter(adapter, values), defects, values)
 
     def changed(
         self, profile: Profile, defects: Iterable[str] = (), values: Mapping[str, object] | None = None

@@ -27,6 +27,10 @@ from kvpoll.spec.vocabulary import Incarnation
 TraceError = BadInput
 """The name that release 324105f gave the errors of this module."""
 
+WITH_ASSIGNED: Final = 3
+VERSIONS: Final = (1, WITH_ASSIGNED)
+"""The values of ``kvpoll_trace``. The third format adds ``Assigned``; a trace that cannot have that event keeps 1."""
+
 Pair = tuple[int, int]
 """(room, attempt): what both sides of one request have in common."""
 
@@ -87,6 +91,16 @@ class Admitted(Event, frozen=True):
     decode: tuple[str, ...]
     writers: tuple[tuple[str, ...], ...] = ()
     share: float = 0.0
+
+
+class Assigned(Event, frozen=True):
+    """An engine that gives its ranks no attempt numbers admitted the router's ``request`` as ``incarnation``.
+
+    The rank never sees ``request``. Without this event, room and attempt are the same in both.
+    """
+
+    incarnation: Incarnation
+    request: Pair
 
 
 class Stepped(Event, frozen=True):
@@ -460,7 +474,7 @@ def read_header(line: str, where: str = "trace") -> dict[str, Any]:
         header = json.loads(line)
     except json.JSONDecodeError:
         header = None
-    if not isinstance(header, dict) or header.get("kvpoll_trace") != 1:
+    if not isinstance(header, dict) or header.get("kvpoll_trace") not in VERSIONS:
         raise BadInput(f'{where}: a kvpoll trace starts with a header line {{"kvpoll_trace": 1, ...}}')
     return header
 

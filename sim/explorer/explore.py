@@ -26,8 +26,6 @@ COMMONPLACE: Final = frozenset({Stepped, Admitted, NodeStarted, NodeStopped, Fau
 UNENDED: Final = "the search did not end, so that nothing can be said of what must come true"
 """Why a promise is not judged."""
 
-UNCOUNTED: Final = "it compares attempt numbers across both sides, and these engines give none"
-
 NEEDS: Final[Mapping[str, type[Any]]] = {"S10": Stepped, "L2": Stepped, "L4": Healed}
 """What must have happened for a monitor to have had something to judge: S10 listens for what must never happen."""
 
@@ -84,6 +82,7 @@ def explore(
     reductions: frozenset[str] = ALL,
 ) -> Explored:
     """Try every order. ``progress`` may set ``search.stop``. Raises BadInput for what cannot be explored."""
+    profile = scenario.tuned(profile)
     scenario.require_plain(profile, "the explorer", has_pull=True)
     scenario.check_topology(profile, scenario.faults)
     if scenario.requests is None:
@@ -97,13 +96,13 @@ def explore(
     cluster = kind(protocol, profile, scenario.topology, asks, dict(scenario.budget), reductions)
     known = protocol.invariants
     wanted = known.keys() & (limits.only or known)
-    judged = judges(protocol.bounds_of(profile), tuple(wanted - set(scenario.topology.unjudged)), known)
+    judged = judges(protocol.bounds_of(profile), tuple(wanted), known)
     search = Search(cluster.system(scenario.name, add_faults), judged, limits.liveness, limits.memory_bytes)
     search.run(lambda now: progress(now, search), limits.states, limits.steps, limits.depth, limits.first)
     is_whole = limits.liveness and not search.stopped
     broken = search.found | (broken_promises(search, limits.only) if is_whole else {})
     marks = search.marks()
-    unjudged = _unjudged(search, is_whole, known) | dict.fromkeys(scenario.topology.unjudged, UNCOUNTED)
+    unjudged = _unjudged(search, is_whole, known)
     unjudged |= {name: "it was not asked for" for name in known if name not in wanted}
     fired = {"total", *AT_START, *ALWAYS_TRIED, *(mark.removeprefix("fault ") for mark in marks)}
     return Explored(

@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from typing import Any, Final, Protocol
 
 from kvpoll.sim.schedulers.memory import KVMemory
-from kvpoll.spec.trace import Committed, Computed, Pair, Surveyed
+from kvpoll.spec.trace import Assigned, Committed, Computed, Pair, Surveyed
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine import roles
 from kvpoll.statemachine.ranks.client import Entry, RankConfig
@@ -102,7 +102,10 @@ class Worker(ABC):
 
     def pair_of(self, request: Request) -> Pair:
         """The (room, attempt) under which the rank admits a request."""
-        return self.rank.pair_of(request.pair[0], request.pair[1] if self.engine.counts_attempts else None)
+        pair = self.rank.pair_of(request.pair[0], request.pair[1] if self.engine.counts_attempts else None)
+        if not self.engine.counts_attempts and (pair[1] or request.pair[1]):
+            self.host.emit(Assigned(self.host.now, self.node, Incarnation(*pair, self.rank.epoch), request.pair))
+        return pair
 
     def give_up(self, request: Request, cause: str) -> bool:
         """Abort a request on this rank alone. Returns False if the rank does not have it."""

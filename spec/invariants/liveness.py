@@ -11,6 +11,7 @@ from kvpoll.spec.invariants.monitor import (
     Monitor,
     MortalMonitor,
     Recent,
+    RequestMonitor,
     TimedMonitor,
     ends,
 )
@@ -30,7 +31,7 @@ class _Ending:
         self.resulted = self.renewed = False
 
 
-class BoundedEnd(MortalMonitor, TimedMonitor):
+class BoundedEnd(RequestMonitor, MortalMonitor, TimedMonitor):
     """L1. Within ``end_s`` of Admitted every prefill and decode rank of it has come to an end for the pair:
     Success, Failed, Retired, or from a numbered poll to Absent; and the client has its answer. The violation is at the
     deadline, on the rank, or on the router. A request whose timeout was renewed in that time gets another ``end_s``,
@@ -57,7 +58,7 @@ class BoundedEnd(MortalMonitor, TimedMonitor):
         return before != after and before not in TERMINAL_POLLS and ends(step)
 
     def on_stepped(self, event: trace.Stepped) -> None:
-        opened, pair = event.poll_after in LIVE_POLLS, event.incarnation[:2]
+        opened, pair = event.poll_after in LIVE_POLLS, self.request_of(event.node, event.incarnation)
         ending = self._endings.get(pair)
         if ending is None or event.node not in ending.pending:
             return
@@ -150,7 +151,7 @@ class NonBlocking(Monitor):
             self.violate(event.t, event.node, None, text)
 
 
-class HonestTimer(MortalMonitor):
+class HonestTimer(RequestMonitor, MortalMonitor):
     """L7. Judged are Stepped by DeadlineReached that change the poll. With detail "waiting" on a receiver, it
     comes after an Addressed of that node and pair: before that the peer had nowhere to write. With detail
     "bootstrap" on a sender, no receiver of the pair is in WaitingForInput without having Addressed: such a
@@ -169,7 +170,7 @@ class HonestTimer(MortalMonitor):
 
     def on_addressed(self, event: trace.Addressed) -> None:
         """From here on the prefill side can act."""
-        pair = event.incarnation[:2]
+        pair = self.request_of(event.node, event.incarnation)
         self._addressed.remember((event.node, pair), None)
         self._let_go(pair, event.node)
 
@@ -183,7 +184,7 @@ class HonestTimer(MortalMonitor):
             self._judge(event)
         if event.role != "receiver":
             return
-        pair, after = event.incarnation[:2], event.poll_after
+        pair, after = self.request_of(event.node, event.incarnation), event.poll_after
         if after in LIVE_POLLS:
             self._opened_t.setdefault((event.node, pair), event.t)
         if after == "WaitingForInput":
@@ -196,7 +197,7 @@ class HonestTimer(MortalMonitor):
             self._opened_t.pop((event.node, pair), None)
 
     def _judge(self, event: trace.Stepped) -> None:
-        pair = event.incarnation[:2]
+        pair = self.request_of(event.node, event.incarnation)
         if event.role == "receiver":
             if event.detail == "waiting" and (event.node, pair) not in self._addressed:
                 text = "gave up waiting for a peer that had not been told where to write"
@@ -240,7 +241,7 @@ class _Load:
             self.total, self.was_full = 0.0, False
 
 
-class Served(Monitor):
+class Served(RequestMonitor):
     """L8. A Resulted that is not ok belongs to a request that was GivenUp, or whose room another one has had; or there
     has been a fault, or a rank has stopped; or one of its ranks has been asked for more than it can serve at once since
     it was last without requests. Load excuses no timeout before ``limit_s``: a request that waits its turn is healthy.
@@ -278,7 +279,7 @@ class Served(Monitor):
     def on_released(self, event: trace.Released) -> None:
         load = self._loads.get(event.node)
         if load is not None and event.pool == "kv":
-            load.drop(event.incarnation[:2])
+            load.drop(self.request_of(event.node, event.incarnation))
 
     def on_given_up(self, event: trace.GivenUp) -> None:
         self._given_up.add(event.pair)

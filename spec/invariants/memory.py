@@ -6,7 +6,7 @@ from collections import defaultdict
 from typing import Any
 
 from kvpoll.spec import trace
-from kvpoll.spec.invariants.monitor import STALE_RESUME, Monitor, Recent, said
+from kvpoll.spec.invariants.monitor import STALE_RESUME, Monitor, Recent, RequestMonitor, said
 from kvpoll.spec.trace import Contents, Pair, engine_of
 from kvpoll.spec.vocabulary import Incarnation
 
@@ -164,7 +164,7 @@ class PageLifetime(Monitor):
         _forget(self._owners, node)
 
 
-class CompleteSuccess(Monitor):
+class CompleteSuccess(RequestMonitor):
     """S5. On Committed: every page of the prompt holds, of each prefill rank that has to write to the node, a tag with
     the committing pair and that part of the prompt; and the aux row was filled for that pair by the one of them that
     has the first token. Who that is says the admission; where it does not, decode's own word is taken for it.
@@ -185,7 +185,7 @@ class CompleteSuccess(Monitor):
 
     def on_committed(self, event: trace.Committed) -> None:
         pair, components = event.incarnation.pair, event.components
-        admitted = self._admitted.get(pair)
+        admitted = self._admitted.get(self.request_of(event.node, event.incarnation))
         if admitted is not None and event.node in admitted.decode:
             components = admitted.writers[admitted.decode.index(event.node)]
         wrong = None if event.contents is None else _wrong_page(event.contents, components, pair)

@@ -12,8 +12,19 @@ from operator import attrgetter
 from typing import Any, ClassVar, Final, NamedTuple, TypeVar
 
 from kvpoll.spec.source import nearest
-from kvpoll.spec.trace import EVENTS, FaultBegan, FaultEnded, NodeStarted, NodeStopped, Pair, Stepped, Violated, covers
-from kvpoll.spec.vocabulary import POLL_NUMBERS, TERMINAL_POLLS
+from kvpoll.spec.trace import (
+    EVENTS,
+    Assigned,
+    FaultBegan,
+    FaultEnded,
+    NodeStarted,
+    NodeStopped,
+    Pair,
+    Stepped,
+    Violated,
+    covers,
+)
+from kvpoll.spec.vocabulary import POLL_NUMBERS, TERMINAL_POLLS, Incarnation
 
 LIVE_POLLS: Final[frozenset[str]] = frozenset(POLL_NUMBERS) - TERMINAL_POLLS
 """The numbered polls from which a room still has to come to an end."""
@@ -185,6 +196,25 @@ class TimedMonitor(Monitor, ABC):
     def finish(self, t: float) -> None:
         """Let every deadline up to and including ``t`` lapse; those after it are nobody's fault."""
         self.advance(math.nextafter(t, math.inf))
+
+
+class RequestMonitor(Monitor):
+    """A monitor that follows requests across ranks by the router's id, even where each rank counts attempts itself."""
+
+    def __init__(self, *arguments: Any) -> None:
+        self._requests: Recent[tuple[str, Incarnation], Pair] = Recent()
+        super().__init__(*arguments)
+
+    def on_assigned(self, event: Assigned) -> None:
+        """Note which request a rank's attempt number stands for."""
+        if event.incarnation.pair == event.request:
+            self._requests.pop((event.node, event.incarnation), None)
+        else:
+            self._requests.remember((event.node, event.incarnation), event.request)
+
+    def request_of(self, node: str, incarnation: Incarnation) -> Pair:
+        """The router's (room, attempt) of what a rank calls ``incarnation``."""
+        return self._requests.get((node, incarnation), incarnation[:2]) if self._requests else incarnation[:2]
 
 
 class MortalMonitor(Monitor):

@@ -5,11 +5,11 @@ from __future__ import annotations
 import math
 
 from kvpoll.spec import trace
-from kvpoll.spec.invariants.monitor import LIVE_POLLS, Kind, Recent, TimedMonitor, shows_prefill_first
+from kvpoll.spec.invariants.monitor import LIVE_POLLS, Kind, Recent, RequestMonitor, TimedMonitor, shows_prefill_first
 from kvpoll.spec.trace import Pair, covers, engine_of
 
 
-class Propagate(TimedMonitor):
+class Propagate(RequestMonitor, TimedMonitor):
     """L2. Within ``propagate_s`` of the first Failed on one side, every rank of the other side that holds the
     pair in a live poll has left it. The violation is at the deadline, on the rank that still holds it.
 
@@ -56,10 +56,10 @@ class Propagate(TimedMonitor):
         if after == "Failed":
             self._fail(event)
         if before in LIVE_POLLS:
-            self._let_go(event.incarnation[:2], event.node)
+            self._let_go(self.request_of(event.node, event.incarnation), event.node)
 
     def _progress(self, event: trace.Stepped) -> None:
-        pair = event.incarnation[:2]
+        pair = self.request_of(event.node, event.incarnation)
         if event.role == "receiver" and event.poll_after != "Bootstrapping":
             self._searching.get(pair, set()).discard(event.node)
             if event.fact == "MetadataSent" and pair in self._unrelayed:
@@ -77,7 +77,7 @@ class Propagate(TimedMonitor):
         return bool(self._searching.get(pair))
 
     def _open(self, event: trace.Stepped) -> None:
-        pair = event.incarnation[:2]
+        pair = self.request_of(event.node, event.incarnation)
         self._holders.setdefault(pair, {})[event.node] = event.role
         if event.role == "receiver":
             self._searching.setdefault(pair, set()).add(event.node)
@@ -95,7 +95,7 @@ class Propagate(TimedMonitor):
                 self._admitted.pop(pair, None)
 
     def _fail(self, event: trace.Stepped) -> None:
-        pair = event.incarnation[:2]
+        pair = self.request_of(event.node, event.incarnation)
         failed = self._failed.get(pair)
         if failed is None:
             failed = {}

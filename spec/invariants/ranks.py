@@ -6,7 +6,7 @@ from collections import defaultdict, deque
 from typing import Any, Final
 
 from kvpoll.spec import trace
-from kvpoll.spec.invariants.monitor import Kind, Monitor, MortalMonitor, Recent, TimedMonitor, ends
+from kvpoll.spec.invariants.monitor import Kind, Monitor, MortalMonitor, Recent, RequestMonitor, TimedMonitor, ends
 from kvpoll.spec.trace import Pair, engine_of
 
 AGREEMENT_WINDOW: Final = 4_096
@@ -27,7 +27,7 @@ class _Waiting:
         self.decode = set(event.decode)
 
 
-class RightPeer(MortalMonitor, TimedMonitor):
+class RightPeer(RequestMonitor, MortalMonitor, TimedMonitor):
     """S6. Decode's pages (DestinationRegistered) are *accepted by the wrong peer* when a sender takes them
     that is no prefill rank of the pair's admission, or is in another process epoch than they were meant for.
     Then every decode rank of the pair has ended within ``propagate_s``: decode may ask the wrong peer, but it
@@ -54,7 +54,7 @@ class RightPeer(MortalMonitor, TimedMonitor):
 
     def on_stepped(self, event: trace.Stepped) -> None:
         if event.role == "receiver":
-            self._strike(event.incarnation[:2], event.node)
+            self._strike(self.request_of(event.node, event.incarnation), event.node)
         elif _accepts(event):
             self._judge(event)
 
@@ -66,7 +66,7 @@ class RightPeer(MortalMonitor, TimedMonitor):
                 del self._waiting[pair]
 
     def _judge(self, event: trace.Stepped) -> None:
-        pair, meant = event.fact_incarnation.pair, event.fact_incarnation.epoch
+        pair, meant = self.request_of(event.node, event.fact_incarnation), event.fact_incarnation.epoch
         waiting = self._waiting.get(pair)
         if waiting is None:
             return

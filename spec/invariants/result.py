@@ -6,7 +6,16 @@ import math
 from typing import Final
 
 from kvpoll.spec import trace
-from kvpoll.spec.invariants.monitor import OPENING, REJECTION, Kind, Monitor, MortalMonitor, Recent, shows_prefill_first
+from kvpoll.spec.invariants.monitor import (
+    OPENING,
+    REJECTION,
+    Kind,
+    Monitor,
+    MortalMonitor,
+    Recent,
+    RequestMonitor,
+    shows_prefill_first,
+)
 from kvpoll.spec.trace import Pair
 
 ENDED: Final = ("Success", "Failed")
@@ -35,7 +44,7 @@ class _Running:
         self.is_relayed = True
 
 
-class TruthfulResult(MortalMonitor):
+class TruthfulResult(RequestMonitor, MortalMonitor):
     """S9. Resulted ok: every decode rank of the admission has Committed, and no rank of the pair has turned
     Failed. Resulted not ok: the cause is the first one, or came within ``propagate_s`` of it, when its news could still
     be under way. Causes are: that somebody gave the request up, that a rank refused the room, that one stopped or was
@@ -59,7 +68,7 @@ class TruthfulResult(MortalMonitor):
         self._running.remember(event.pair, running)
 
     def on_committed(self, event: trace.Committed) -> None:
-        running = self._running.get(event.incarnation.pair)
+        running = self._running.get(self.request_of(event.node, event.incarnation))
         if running is not None:
             running.committed.add(event.node)
 
@@ -69,18 +78,19 @@ class TruthfulResult(MortalMonitor):
         return is_over if step.poll_before != step.poll_after else step.fact in (OPENING, "ProgressMade")
 
     def on_stepped(self, event: trace.Stepped) -> None:
+        pair = self.request_of(event.node, event.incarnation)
         if event.poll_after == "Failed" != event.poll_before:
-            running = self._running.get(event.incarnation.pair)
+            running = self._running.get(pair)
             if running is not None:
                 running.failed.setdefault(event.node, event.cause)
                 if event.fact not in HEARSAY or not running.causes or event.cause in REFUSALS:
                     running.causes.append((event.t, _head(event.cause)))
         elif event.poll_after == "Retired" != event.poll_before and event.poll_before not in ENDED and event.cause:
-            self._blame(event.t, event.incarnation.pair, event.cause)  # over before its request came
+            self._blame(event.t, pair, event.cause)  # over before its request came
         elif event.fact == OPENING and REJECTION in event.actions:
-            self._blame(event.t, event.fact_incarnation.pair, "room_in_use")
-        elif shows_prefill_first(event.fact, event.poll_after) and event.incarnation.pair in self._running:
-            self._running[event.incarnation.pair].is_relayed = False
+            self._blame(event.t, self.request_of(event.node, event.fact_incarnation), "room_in_use")
+        elif shows_prefill_first(event.fact, event.poll_after) and pair in self._running:
+            self._running[pair].is_relayed = False
 
     def on_given_up(self, event: trace.GivenUp) -> None:
         self._blame(event.t, event.pair, event.cause)

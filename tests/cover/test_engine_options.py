@@ -8,9 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from kvpoll.engines import identity, options
+from kvpoll.engines import identity, options, vllm_timeouts
 from kvpoll.runtime import KVPool, Layout
 from kvpoll.runtime.pools.layout import mismatch
+from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.source import BadInput
 from kvpoll.statemachine.mapping import Sizes
 
@@ -27,18 +28,19 @@ def test_what_is_given_becomes_settings_and_the_rest_has_its_default(tmp_path: P
     (tmp_path / "secret").write_text("abc\n")
     pool = KVPool.on_host(Layout((0,), 4, 16, 1, 8))
     given = {"secret_file": str(tmp_path / "secret"), "numbers": {"waiting_timeout_s": 30}, "trace": "here.jsonl"}
+    given |= {"transport": "tcp", "numbers": vllm_timeouts.numbers(given["numbers"])}
     decode = options.settings(given, pool, name="host:30000")
     assert (decode.name, decode.bootstrap, decode.transport) == ("host:30000", "", "tcp")
     assert (decode.secret, decode.token, decode.trace) == (b"abc", None, Path("here.jsonl"))
-    assert decode.numbers == {"waiting_timeout_s": 30, "heartbeat_retry_s": 0.2}
+    assert decode.numbers == {"waiting_timeout_s": 30, **ADAPTERS["vllm"].numbers}
     prefill = options.settings({"name": "of decode", "transport": "shm"}, pool, bootstrap="127.0.0.1:8998")
     assert (prefill.name, prefill.bootstrap, prefill.transport) == ("", "127.0.0.1:8998", "shm")
 
 
 @pytest.mark.parametrize("chosen", ["heartbeat_interval_s", "heartbeat_max_failure", "heartbeat_retry_s"])
 def test_quick_retries_do_not_shorten_a_wait_that_the_operator_has_chosen(chosen: str) -> None:
-    pool = KVPool.on_host(Layout((0,), 4, 16, 1, 8))
-    assert options.settings({"numbers": {chosen: 15}}, pool, name="D0").numbers == {chosen: 15}
+    numbers = vllm_timeouts.numbers({chosen: 15})
+    assert {name: value for name, value in numbers.items() if name.startswith("heartbeat")} == {chosen: 15}
 
 
 def test_a_secret_is_any_bytes_in_a_file_that_can_be_read(tmp_path: Path) -> None:

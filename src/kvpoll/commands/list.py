@@ -58,7 +58,9 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
         if name not in SECTIONS:
             raise BadInput(f"unknown section {name!r}{nearest(name, (*SECTIONS, 'races'))}")
     protocol = load()
-    profile = chosen_profile(protocol, arguments.profile, arguments.defects, arguments.changes)
+    profile = chosen_profile(
+        protocol, arguments.profile, arguments.defects, arguments.changes, adapter=arguments.adapter or ""
+    )
     protocol = protocol.with_defects(profile.defects)
     found = {name: entries(name, protocol, profile) for name in arguments.sections or SECTIONS}
     if arguments.json:

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import IO, Any, Final, NoReturn
 
+from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.source import BadInput, nearest
 
 NEEDS: Final = {
@@ -57,8 +58,15 @@ def add_defects(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--defect", metavar="NAME", action="append", default=[], dest="defects", help=says)
 
 
+def add_adapter(parser: argparse.ArgumentParser) -> None:
+    """--adapter NAME"""
+    says = "use the settings of this engine adapter: its attempt numbers, dispatch order, transport and timeouts"
+    parser.add_argument("--adapter", choices=tuple(ADAPTERS), help=says)
+
+
 def add_changes(parser: argparse.ArgumentParser) -> None:
-    """--defect NAME, --set NAME=VALUE"""
+    """--adapter NAME, --defect NAME, --set NAME=VALUE"""
+    add_adapter(parser)
     add_defects(parser)
     parser.add_argument(
         "--set", metavar="NAME=VALUE", action="append", default=[], dest="changes",

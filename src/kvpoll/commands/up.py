@@ -113,7 +113,7 @@ def node_of(name: str, topology: Topology) -> str:
 
 def line(arguments: argparse.Namespace) -> str:
     """The command that does it again. Real processes: the same load and deeds, not the same interleaving."""
-    words = repeated(arguments, "scenario", "profile", "defects", "changes", "minutes", "transport")
+    words = repeated(arguments, "scenario", "profile", "adapter", "defects", "changes", "minutes", "transport")
     for deed in arguments.deeds:
         words += [f"--{deed['what']}", deed["name"]]
         words += [word for name in ("at", "for") if name in deed for word in (f"--{name}", f"{deed[name]:g}")]

@@ -72,7 +72,7 @@ def _profile(protocol: Protocol, trace: Trace | Traces, arguments: argparse.Name
     """That of the options, or else that which the trace names. Raises BadInput."""
     try:
         named = arguments.profile or trace.header.get("profile", REFERENCE)
-        return chosen_profile(protocol, str(named), arguments.defects)
+        return chosen_profile(protocol, str(named), arguments.defects, adapter=str(trace.header.get("adapter", "")))
     except BadInput as error:
         if arguments.profile:
             raise

@@ -112,7 +112,7 @@ def _read(
     name, profile = str(label or trace.header.get("profile", REFERENCE)), None
     has_forbidden_step = False  # steps that were inferred or left out may fail to replay, but are not forbidden
     try:
-        profile = chosen_profile(protocol, name, defects, changes)
+        profile = chosen_profile(protocol, name, defects, changes, adapter=str(trace.header.get("adapter", "")))
     except BadInput:
         if label or defects or changes:
             raise

@@ -31,9 +31,6 @@ SWITCH_S: Final = 0.0005
 long, and a hand-over needs several turns on either side.
 """
 
-RETRY_S: Final = 0.2
-"""The default of ``heartbeat_retry_s``, unless the operator has chosen how long a peer may be away."""
-
 
 class Place(NamedTuple):
     """Where a rank stands in its server; its TP rank is in its layout.
@@ -94,8 +91,6 @@ def settings(
     secret, tp = read(given, "secret"), pool.layout.tp_rank
     place = place or Place(Sizes())
     more = {option: given[option] for option in AS_THEY_ARE if option in given}
-    if not given.get("numbers", {}).keys() & {"heartbeat_interval_s", "heartbeat_max_failure"}:
-        more["numbers"] = {"heartbeat_retry_s": RETRY_S} | given.get("numbers", {})
     name = "" if bootstrap else given.get("name", name)
     trace = Path(given["trace"]) if given.get("trace") else None
     rank = "".join(
@@ -107,7 +102,7 @@ def settings(
         token=read(given, "token"), monitored=bool(given.get("monitored")),
         trace=trace and trace.with_name(f"{trace.stem}{rank}{trace.suffix}"),
         sizes=place.sizes, dp=place.dp, pp=place.pp, tp=tp, epoch=place.epoch, follows_room=place.follows_room,
-        **{"transport": "tcp", **more},
+        **more,
     )  # fmt: skip
 
 

@@ -55,6 +55,7 @@ from kvpoll.engines.sglang_transfers import Receiver, Sender, Transfer
 from kvpoll.runtime import DecodeEndpoint, PrefillEndpoint, logs
 from kvpoll.runtime.addresses import Address, advertised
 from kvpoll.runtime.metrics_export import Exporter, snapshot
+from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.source import BadInput
 from kvpoll.statemachine.mapping import Sizes
 
@@ -62,15 +63,6 @@ logger = logging.getLogger(__name__)
 
 VARIABLE: Final = "KVPOLL_OPTIONS"
 """Names the environment variable with the options, as JSON: SGLang has no place for those of a backend."""
-
-LOOKUPS: Final = {
-    "dp_query_retry_s": 0.02, "topology_attempts": 8, "register_backoff_max_s": 2.0, "register_slow_retry_s": 2.0
-}  # fmt: skip
-"""Quicker than the runtime's, because both legs of a request arrive at once and the bootstrap server is in prefill.
-
-Decode often asks for a DP rank just before prefill has registered it. If the server is gone, so is prefill's leg, and
-a longer search would only find a restarted prefill that never got the request.
-"""
 
 EXPORT_S: Final = 1.0
 """The interval at which metrics are copied to SGLang's."""
@@ -257,8 +249,7 @@ def read_options() -> dict[str, Any]:
         raise BadInput(f'{VARIABLE} is no JSON object; give {{"NAME": VALUE, ...}}')
     options.check(given, VARIABLE)
     numbers = sglang_timeouts.numbers(given.get("numbers", {}))
-    is_tuned = any(name.startswith(("http_", "topology_", "register_")) for name in numbers)  # they are related
-    return given | {"numbers": numbers if is_tuned else LOOKUPS | numbers}
+    return {"transport": ADAPTERS["sglang"].transport, **given, "numbers": numbers}
 
 
 def prompt_digest(req: Any, scheduler: Any) -> bytes:

@@ -1,7 +1,4 @@
-"""The adapter's default timeouts, taken from SGLang so that a request may wait as long as with its own backends.
-
-Keep-alives cannot cover a request that prefill's scheduler has not read yet, for example during one long step. Only
-the plain timeouts do, so they must be no shorter than SGLang's.
+"""The SGLang adapter's timeouts: those of ``spec/adapters.toml``, adjusted to SGLang's variables and the options.
 
 Two variables with similar names are not read. ``..._DEFERRED_DECODE_KV_RELEASE_TIMEOUT`` frees pages on a timer, which
 kvpoll never does. ``..._BOOTSTRAP_ENTRY_CLEANUP_INTERVAL`` belongs to SGLang's own bootstrap server.
@@ -14,16 +11,16 @@ from typing import Any, Final
 
 from sglang.srt.environ import envs
 
+from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
 
-ADMISSION_SHARE: Final = 0.95
-"""Decode's wait for memory, as a share of prefill's bootstrap timeout, which is what limits that wait in SGLang.
-Decode must give up first, so that the error names the lack of memory.
-"""
+DEFAULTS: Final = ADAPTERS["sglang"].numbers
 
-ANNOUNCED_MARGIN_S: Final = 10.0
-"""Prefill remembers decode's pages this much longer than decode waits for them to be filled."""
+ADMISSION_SHARE: Final = DEFAULTS["admission_timeout_s"] / DEFAULTS["bootstrap_timeout_s"]
+"""Decode's wait for memory, as a share of prefill's bootstrap timeout, which is what limits that wait in SGLang."""
+
+ANNOUNCED_MARGIN_S: Final = DEFAULTS["announced_timeout_s"] - DEFAULTS["waiting_timeout_s"]
 
 HEARTBEAT_INTERVAL_MIN_S: Final = 2.0
 """SGLang raises a shorter interval to this one."""
@@ -37,24 +34,25 @@ def numbers(given: Mapping[str, Any]) -> dict[str, Any]:
     own = {name: load().value(name, value) for name, value in given.items()}
     bootstrap_s = own.get("bootstrap_timeout_s")
     if bootstrap_s is None:
-        bootstrap_s = _timeout(envs.SGLANG_DISAGGREGATION_BOOTSTRAP_TIMEOUT)
+        bootstrap_s = _timeout(envs.SGLANG_DISAGGREGATION_BOOTSTRAP_TIMEOUT, "bootstrap_timeout_s")
         if (admission_s := float(own.get("admission_timeout_s", 0))) >= bootstrap_s:
             bootstrap_s = admission_s / ADMISSION_SHARE
     waiting_s = own.get("waiting_timeout_s")
     if waiting_s is None:
-        waiting_s = _timeout(envs.SGLANG_DISAGGREGATION_WAITING_TIMEOUT)
+        waiting_s = _timeout(envs.SGLANG_DISAGGREGATION_WAITING_TIMEOUT, "waiting_timeout_s")
     timeouts = {
         "bootstrap_timeout_s": bootstrap_s,
         "admission_timeout_s": float(bootstrap_s) * ADMISSION_SHARE,
         "waiting_timeout_s": waiting_s,
         "announced_timeout_s": float(waiting_s) + ANNOUNCED_MARGIN_S,
     }
-    return timeouts | _heartbeats() | own
+    chosen = {**_heartbeats(), **own}
+    return {**ADAPTERS["sglang"].defaults(chosen), **timeouts, **chosen}
 
 
-def _timeout(variable: Any) -> float:
-    """The seconds in one of SGLang's variables, or SGLang's default for it."""
-    seconds = float(variable.get())
+def _timeout(variable: Any, name: str) -> float:
+    """The seconds in one of SGLang's variables, or the default of the number ``name``."""
+    seconds = float(variable.get() if variable.is_set() else DEFAULTS[name])
     if seconds <= 0:
         raise BadInput(f"{variable.name} is {seconds:g}; set it to a positive number of seconds")
     return seconds

@@ -57,6 +57,7 @@ from kvpoll.runtime.addresses import WILDCARDS, Address, advertised, parse_addre
 from kvpoll.runtime.bootstrap.server import PORT
 from kvpoll.runtime.metrics_export import snapshot
 from kvpoll.runtime.own_host import next_epoch
+from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.source import BadInput
 from kvpoll.statemachine.mapping import Sizes
 from kvpoll.statemachine.ranks.receiver import DECLINED
@@ -104,7 +105,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         for handler in logging.getLogger("vllm").handlers:  # vLLM shows what its own loggers say, and nobody else's
             logging.getLogger("kvpoll").addHandler(handler)
         logging.getLogger(logs.NAME).setLevel(logging.WARNING)
-        self.extra = dict(self._kv_transfer_config.kv_connector_extra_config)
+        self.extra = {"transport": ADAPTERS["vllm"].transport, **self._kv_transfer_config.kv_connector_extra_config}
         self.kv_role = self._kv_transfer_config.kv_role
         vllm_internals.check_hooks(KvpollConnector)
         options.check(self.extra, "kv_connector_extra_config", "bootstrap")
@@ -140,7 +141,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         """How vLLM must allocate the cache so that the transport can reach it."""
         from vllm.config.kv_transfer import KVCacheAccess
 
-        transport = kv_transfer_config.kv_connector_extra_config.get("transport", "tcp")
+        transport = kv_transfer_config.kv_connector_extra_config.get("transport", ADAPTERS["vllm"].transport)
         if transport in ("tcp", "shm"):
             return KVCacheAccess.IN_PROCESS
         if transport == "nixl":

@@ -18,7 +18,7 @@ from typing import Any, Final
 from kvpoll.judge.sglang import PROFILE
 from kvpoll.judge.sglang_trace import read_line
 from kvpoll.spec.source import BadInput
-from kvpoll.spec.trace import decoder
+from kvpoll.spec.trace import VERSIONS, decoder
 
 LINE_MAX: Final = 64 * 2**20
 """A line is cut at so many bytes, so that no input can take all memory."""
@@ -63,7 +63,7 @@ class Trace:
             found = json.loads(line)
         except (ValueError, RecursionError):
             found = None
-        if isinstance(found, dict) and found.get("kvpoll_trace") == 1:
+        if isinstance(found, dict) and found.get("kvpoll_trace") in VERSIONS:
             return found
         if isinstance(found, dict) and found.keys() >= {"seq", "ev"}:
             self.format, self._lines = "sglang", itertools.chain([line], self._lines)

@@ -1,0 +1,59 @@
+"""The settings with which each engine adapter runs the protocol, read from ``adapters.toml``."""
+
+from __future__ import annotations
+
+import tomllib
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from kvpoll.spec.source import BadInput, nearest
+
+
+@dataclass(frozen=True)
+class Adapter:
+    """The default settings of one adapter, which scenarios can run with too.
+
+    counts_attempts: the engine passes attempt numbers to its ranks. dispatch: "concurrent" or "prefill_first".
+    numbers: the timeouts and limits that differ from the reference protocol's.
+    """
+
+    name: str
+    title: str
+    counts_attempts: bool
+    dispatch: str
+    transport: str
+    numbers: Mapping[str, float]
+
+    def defaults(self, given: Iterable[str]) -> dict[str, float]:
+        """The numbers that apply beside those that an operator has ``given``.
+
+        Some only make sense together, so a choice of one leaves its relatives to the reference protocol.
+        """
+        names = list(given)
+        dropped = [group for chosen, group in RELATED if any(name.startswith(chosen) for name in names)]
+        return {name: value for name, value in self.numbers.items() if not any(name in each for each in dropped)}
+
+
+RELATED: Final = (
+    (("heartbeat_interval_s", "heartbeat_max_failure"), ("heartbeat_retry_s",)),
+    (
+        ("http_", "topology_", "register_"),
+        ("dp_query_retry_s", "topology_attempts", "register_backoff_max_s", "register_slow_retry_s"),
+    ),
+)
+"""Prefixes of numbers that an operator may choose, and the adapter's numbers that then no longer apply."""
+
+ADAPTERS: Final = {
+    name: Adapter(name, **entry)
+    for name, entry in tomllib.loads(Path(__file__).with_suffix(".toml").read_text(encoding="utf-8")).items()
+}
+"""Every adapter by its name."""
+
+
+def adapter_named(name: str) -> Adapter:
+    """The adapter of that name. Raises BadInput with the nearest one."""
+    if name not in ADAPTERS:
+        raise BadInput(f"unknown adapter {name!r}{nearest(name, ADAPTERS)}")
+    return ADAPTERS[name]
