@@ -26,7 +26,7 @@ def report(host: Host, ending: str | None, transfers: int, waiting: int) -> dict
     version, peer_versions: the kvpoll release of this rank and of its peers; None for 0.1.0, which reports none.
     """
     rank = host.rank
-    is_blocked = host.writes.is_blocked or (isinstance(rank, Receiver) and rank.is_starved)
+    is_blocked = isinstance(rank, Sender | Receiver) and rank.is_starved
     is_stalled = rank.is_stalled and transfers > 0
     used_up = host.plane.used_up + ["aux_rows"] * bool(waiting) + ["quarantine"] * is_blocked
     is_able = rank.can_serve() and not is_blocked and not is_stalled and "too_many_peers" not in used_up

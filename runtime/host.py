@@ -432,14 +432,12 @@ class Host:
         return {peer.name: self._releases.get((peer.own_name, peer.epoch)) for peer in peers}
 
     def unwatch_peer(self, node: str, peer: PeerInstance) -> None:
-        """Release what a peer costs. The writes to one that has ended are over, whatever the transport says."""
+        """Release what a peer costs."""
         self._heartbeats.unwatch(peer)
         self._unsent.discard(peer)
         self._hang_up(peer.address)
-        if peer.has_ended:
-            self.writes.end(peer.name, peer.epoch)
-            if self.presumed is not None:
-                self.presumed.peer_ended()
+        if peer.has_ended and self.presumed is not None:
+            self.presumed.peer_ended()
         self.writes.forget(peer.name, peer.epoch)
 
     def _hang_up(self, address: str) -> None:
@@ -566,7 +564,11 @@ class Host:
     def post(self, rank: Writer, own: Incarnation, destination: Destination, chunk: int, first: int,
              pages: tuple[int, ...], last: bool, aux: Any = None) -> None:  # fmt: skip
         """Write pages of a prompt to decode's."""
-        self.writes.post(own, destination, chunk, first, pages, last, aux)
+        self.writes.post(rank, own, destination, chunk, first, pages, last, aux)
+
+    def settle_writes(self, node: str, peer: PeerInstance) -> None:
+        """Report the failed writes to a peer as settled."""
+        self.writes.settle(peer.name, peer.epoch)
 
     def abandon(self, own: Incarnation) -> None:
         """Ask for the end of a failed room's writes."""

@@ -2,13 +2,12 @@
 
 A transport says three things of a write (``transports.interface``), and this hands them on one by one: "completed";
 or "failed", and perhaps much later "settled", when it is proven that no byte moves any more. What never settles stays
-here, and with it the source memory.
+here, and with it the source memory. The rank decides which write gets an aux row (``statemachine.ranks.aux_rows``).
 """
 
 from __future__ import annotations
 
 import logging
-from collections import Counter, deque
 from functools import lru_cache
 from typing import Any, Final, NamedTuple, Protocol
 
@@ -26,7 +25,8 @@ from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import WriteLanded, WritePosted, WriteSettled
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.mapping import unwritten_layers
-from kvpoll.statemachine.ranks.host import Destination, Host, is_of
+from kvpoll.statemachine.ranks.aux_rows import RowWrite
+from kvpoll.statemachine.ranks.host import Destination, Host, Writer
 from kvpoll.statemachine.ranks.sender import Sender
 
 Pair = tuple[int, int]
@@ -52,26 +52,14 @@ class Reach(NamedTuple):
     epoch: int
 
 
-class _Order(NamedTuple):
-    """Pages to write, as they were ordered. own: this rank's room."""
-
-    own: Incarnation
-    destination: Destination
-    chunk: int
-    first: int
-    pages: tuple[int, ...]
-    last: bool
-    aux: AuxRow | None
-
-
 class _Write(NamedTuple):
-    """One write: its number in the trace, this rank's room, where it goes, and its aux row here (or None)."""
+    """One write: its number in the trace, this rank's room, where it goes, and to whom its end is reported."""
 
     serial: int
     own: Incarnation
     destination: Destination
     pages: tuple[int, ...]
-    row: int | None
+    writer: Writer
     nbytes: int
 
 
@@ -92,11 +80,8 @@ class Writes:
         self._serial = 0
         self._pending: dict[int, _Write] = {}
         self._unsettled: dict[int, _Write] = {}
-        self._rows = list(range(pool.layout.rows))
-        self._rows_used: Counter[str] = Counter()
         self._copier = lru_cache(PEERS_KEPT)(lambda encoded: Copier(pool.layout, Layout.from_bytes(encoded)))
         self._judged = lru_cache(PEERS_KEPT)(self._judge)
-        self._waiting: dict[str, deque[_Order]] = {}
         self._given_up: set[int] = set()
         self._is_polling = False
 
@@ -106,13 +91,8 @@ class Writes:
 
     @property
     def waiting(self) -> int:
-        """Writes that wait for an aux row."""
-        return sum(map(len, list(self._waiting.values())))
-
-    @property
-    def is_blocked(self) -> bool:
-        """Is every aux row held by a failed write that has not settled? Then no request can finish. Any thread."""
-        return 0 < self.pool.layout.rows <= sum(write.row is not None for write in list(self._unsettled.values()))
+        """Writes that the rank holds back until they get an aux row."""
+        return self.rank.rows.waiting_count if hasattr(self, "rank") else 0
 
     def problem(self, destination: Destination) -> str | None:
         """Why this rank cannot write to a destination's memory: one line, or None. Nothing is sent."""
@@ -138,20 +118,11 @@ class Writes:
             if write.own.pair == pair:
                 self._given_up.add(handle)
                 self.transport.abort(handle)
-        for queue in self._waiting.values():
-            for order in [order for order in queue if order.own.pair == pair]:
-                queue.remove(order)
-                self.host.loop.soon(self._refused, order.own)
 
-    def owners(self) -> set[tuple[str, int]]:
-        """The lives to which a write has failed and not settled."""
-        return {(write.destination.node, write.destination.epoch) for write in self._unsettled.values()}
-
-    def end(self, node: str, epoch: int) -> None:
-        """This life of an owner is over. Whatever an engine still reads for it, nobody receives."""
-        self._poll()
+    def settle(self, node: str, epoch: int) -> None:
+        """Report the failed writes to an instance as settled, without waiting for the transport."""
         for handle, write in list(self._unsettled.items()):
-            if is_of(write.destination.node, node) and write.destination.epoch == epoch:
+            if write.destination.node == node and write.destination.epoch == epoch:
                 self._drained(handle, write)
 
     def fenced(self, node: str, epoch: int, below: int) -> None:
@@ -161,6 +132,7 @@ class Writes:
 
     def forget(self, node: str, epoch: int) -> None:
         """Nothing concerns this instance any more. What it may still be reading or placing stays, with its memory."""
+        self._poll()
         writes = (*self._pending.values(), *self._unsettled.values())
         busy = {write.destination.epoch for write in writes if write.destination.node == node}
         if not busy:
@@ -169,25 +141,14 @@ class Writes:
             disconnect(node, epoch)
 
     def post(
-        self, own: Incarnation, destination: Destination, chunk: int, first: int, pages: tuple[int, ...], last: bool,
-        aux: AuxRow | None = None,
+        self, writer: Writer, own: Incarnation, destination: Destination, chunk: int, first: int,
+        pages: tuple[int, ...], last: bool, aux: AuxRow | None = None,
     ) -> None:  # fmt: skip
-        """Write pages of a prompt to the destination's, and with the last of them the aux row, if this rank fills it.
-
-        That one waits for an aux row. The last quarter of them is for peers that use none: one that stands still leaves
-        something to the others.
-        """
-        fills = last and destination.row is not None and self.pool.layout.rows > 0
-        if fills and not self._has_row_for(destination.node):
-            order = _Order(own, destination, chunk, first, pages, last, aux)
-            self._waiting.setdefault(destination.node, deque()).append(order)
-            return
+        """Write pages of a prompt to the destination's, and the aux row if the write holds one."""
         self._serial += 1
         serial, host = self._serial, self.host
         targets = self._targets(own, destination, first, pages)
-        row = self._rows.pop() if fills else None
-        if fills:
-            self._rows_used[destination.node] += 1
+        row = writer.row if isinstance(writer, RowWrite) else None
         if host.wants(WritePosted):
             target_row = destination.row if last else None
             theirs, to = destination.incarnation, destination.node
@@ -204,10 +165,9 @@ class Writes:
                 host.loop.note(error)
             _log.warning("%s: write %d to %s cannot be posted: %s", host.node, serial, destination.node, error)
             host.explain(own, str(error))
-            self._free(row, destination.node)
-            host.loop.soon(self._refused, own, serial)
+            host.loop.soon(self._refused, writer, own, serial)
             return
-        write = self._pending[handle] = _Write(serial, own, destination, targets, row, ranges.total)
+        write = self._pending[handle] = _Write(serial, own, destination, targets, writer, ranges.total)
         progress = self.transport.poll(handle)
         if progress.state != "pending":  # it was small, and is over already
             host.loop.soon(self._ended, handle, write, progress)
@@ -228,13 +188,12 @@ class Writes:
             found += wanted[done : done + now].tolist()
         return tuple(found)
 
-    def _refused(self, own: Incarnation, serial: int | None = None) -> None:
+    def _refused(self, writer: Writer, own: Incarnation, serial: int) -> None:
         """Nothing was sent, so nothing is in flight: failed and settled are one moment."""
         self.failed += 1
-        self.rank.write_ended(own, "failed")
-        if serial is not None:
-            self._settle(serial, False)
-        self.rank.write_ended(own, "settled")
+        writer.write_ended(own, "failed")
+        self._settle(serial, False)
+        writer.write_ended(own, "settled")
 
     def _ranges(
         self, own: Incarnation, destination: Destination, pages: tuple[int, ...], targets: tuple[int, ...],
@@ -290,11 +249,10 @@ class Writes:
         self._given_up.discard(handle)
         self.transport.forget(handle)
         self.bytes_done += write.nbytes
-        self._free(write.row, destination.node)
         if host.wants(WriteLanded):
             host.emit(WriteLanded(host.now, destination.node, write.serial, destination.incarnation, (*write.pages,)))
         self._settle(write.serial, True)
-        self.rank.write_ended(write.own, "completed")
+        write.writer.write_ended(write.own, "completed")
 
     def _failed(self, handle: int, write: _Write, reason: str | None, drained: bool) -> None:
         self.failed += 1
@@ -303,38 +261,17 @@ class Writes:
         self._unsettled[handle] = write
         if reason is not None:
             self.host.explain(write.own, reason)
-        self.rank.write_ended(write.own, "failed")
+        write.writer.write_ended(write.own, "failed")
         if drained:
             self._drained(handle, write)
 
     def _drained(self, handle: int, write: _Write) -> None:
-        del self._unsettled[handle]
+        if self._unsettled.pop(handle, None) is None:
+            return  # the rank has had it settled meanwhile
         self._given_up.discard(handle)
         self.transport.forget(handle)
-        self._free(write.row, write.destination.node)
         self._settle(write.serial, False)
-        self.rank.write_ended(write.own, "settled")
-
-    def _has_row_for(self, node: str) -> bool:
-        kept = self.pool.layout.rows // 4 or self.pool.layout.rows > 1
-        return bool(self._rows) and (len(self._rows) > kept or not self._rows_used[node])
-
-    def _free(self, row: int | None, node: str) -> None:
-        if row is not None:
-            self._rows.append(row)
-            self._rows_used[node] -= 1
-            if not self._rows_used[node]:
-                del self._rows_used[node]
-            if self._waiting:
-                self.host.loop.soon(self._go_on)
-
-    def _go_on(self) -> None:
-        """Rows have come back: go on with the writes that waited for one."""
-        for node, queue in list(self._waiting.items()):
-            while queue and self._has_row_for(node):
-                self.post(*queue.popleft())
-            if not queue:
-                del self._waiting[node]
+        write.writer.write_ended(write.own, "settled")
 
     def _settle(self, serial: int, ok: bool) -> None:
         if self.host.wants(WriteSettled):

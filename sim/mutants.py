@@ -306,6 +306,11 @@ def forget_at_once(profile: Any) -> dict[str, float]:
     return {**REAL["prefill_timers"](profile), "tombstone": 0.0}
 
 
+def keep_failed_rows(self: Any, write: Any, outcome: str) -> None:
+    if outcome != "settled":
+        REAL["ended"](self, write, outcome)
+
+
 class Mutant(NamedTuple):
     """One mistake: the invariant that must catch it, what it is, in which scenario it shows, where it is made, and what
     is done there instead.
@@ -376,6 +381,10 @@ _ROWS: tuple[tuple[str, str, str, str, Callable[..., Any]], ...] = (
      RANKS + "sender.Sender._withdraw", unregister_at_once),
     ("R1", "a finished transfer keeps its source pages", "one request",
      RANKS + "sender.Sender.release_pages", nothing),
+    ("R1", "a failed write keeps its aux row for ever", "writes fail",
+     RANKS + "aux_rows.AuxRows.ended", keep_failed_rows),
+    ("L4", "writes that wait for an aux row are never posted", "prefill-rows",
+     RANKS + "aux_rows.AuxRows._start_waiting", nothing),
     ("R2", "an announced room waits for its owner for ever", "prefill never hears of a request",
      RANKS + "sender.Sender.arm_deadline", announce_for_ever),
     ("R3", "a server is asked again a hundred times a second", "a server is asked for a rank that it does not know",

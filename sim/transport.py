@@ -18,7 +18,7 @@ from kvpoll.sim.simulated import is_fenced, is_refused
 from kvpoll.sim.world import World
 from kvpoll.spec.trace import WriteLanded, WritePosted, WriteSettled, covers, engine_of
 from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.statemachine.ranks.host import Destination, Writer
+from kvpoll.statemachine.ranks.host import Destination, PeerInstance, Writer
 
 
 class Write(NamedTuple):
@@ -46,6 +46,7 @@ class Transport:
         self.orphans: dict[int, Write] = {}
         self._worker = worker
         self._unsettled: dict[int, Write] = {}
+        self._failed: dict[int, Write] = {}
         self.slow: list[tuple[str, float]] = []
         self.faults: list[Any] = []
         self.refused: set[tuple[str, Incarnation]] = set()
@@ -166,7 +167,10 @@ class Transport:
         """Report a write as failed. It settles later; if its end is not confirmed, only where the transport can."""
         if self.is_writer_gone(write):
             return
+        self._failed[write.serial] = write
         write.source.write_ended(write.own, "failed")
+        if write.serial not in self._failed:
+            return
         if is_confirmed or self.world.topology.settles_writes:
             self.world.after(settle_s, self._settle_failed, write)
         elif self.world.topology.fences_writes:
@@ -183,8 +187,14 @@ class Transport:
         else:
             world.after(world.profile.number("heartbeat_interval_s"), self.await_fence, write)
 
+    def settle_writes(self, node: str, peer: PeerInstance) -> None:
+        """Report the failed writes of a rank to a peer as settled, whether their end is confirmed or not."""
+        for write in list(self._failed.values()):
+            if (write.source.node, write.destination.node, write.epochs[1]) == (node, peer.name, peer.epoch):
+                self._settle_failed(write)
+
     def _settle_failed(self, write: Write) -> None:
-        if not self.is_writer_gone(write):
+        if self._failed.pop(write.serial, None) is not None and not self.is_writer_gone(write):
             self._settle(write, False)
             write.source.write_ended(write.own, "settled")
 

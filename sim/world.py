@@ -42,6 +42,9 @@ class Nodes(Interface):
              pages: tuple[int, ...], last: bool) -> None:  # fmt: skip
         """Start a write."""
 
+    def settle_writes(self, node: str, peer: PeerInstance) -> None:
+        """Report the failed writes of a rank to a peer as settled."""
+
     def refuse(self, node: str, own: Incarnation) -> None:
         """Place no more bytes for this room."""
 
@@ -151,6 +154,9 @@ class World(Simulated):
     def post(self, rank: Writer, own: Incarnation, destination: Destination, chunk: int, first: int,
              pages: tuple[int, ...], last: bool, aux: Any = None) -> None:  # fmt: skip
         self.cluster.post(rank, own, destination, chunk, first, pages, last)
+
+    def settle_writes(self, node: str, peer: PeerInstance) -> None:
+        self.cluster.settle_writes(node, peer)
 
     def refuse(self, node: str, own: Incarnation) -> bool:
         if self.topology.refuses_writes:

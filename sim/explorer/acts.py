@@ -131,9 +131,7 @@ def call(process: Process, node: str, name: str) -> None:
 
 def end_write(process: Process, number: int, outcome: str) -> None:
     """The writer hears "completed", or "settled" of a write that had failed: no byte of it moves any more."""
-    write = process.writes.pop(number)
-    process.body.host.emit(WriteSettled(0.0, write.source, number, outcome == "completed"))
-    process.body.ranks[write.source].write_ended(write.own, outcome)
+    process.end_write(number, outcome)
 
 
 def mark_write(process: Process, number: int, state: str, is_told: bool) -> None:
@@ -141,7 +139,7 @@ def mark_write(process: Process, number: int, state: str, is_told: bool) -> None
     write = process.writes[number]
     process.writes[number] = write._replace(state=state)
     if is_told:
-        process.body.ranks[write.source].write_ended(write.own, "failed")
+        process.writer_of(write).write_ended(write.own, "failed")
 
 
 def place(process: Process, write: Write) -> None:

@@ -21,7 +21,7 @@ from kvpoll.sim.simulated import Simulated
 from kvpoll.sim.topology import Topology
 from kvpoll.spec.invariants import Watch
 from kvpoll.spec.protocol import Profile, Protocol
-from kvpoll.spec.trace import Requested, Stream, WritePosted
+from kvpoll.spec.trace import Requested, Stream, WritePosted, WriteSettled
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.agreement import FAILED, REPORTS, SUCCESS
 from kvpoll.statemachine.machine import Machine, RoomMachine
@@ -141,6 +141,19 @@ class Process:
         self.calls: list[tuple[str, int | None, str, str, Any, Callable[..., None]]] = []
         self.writes = {number: write for number, write in self.writes.items() if write.state == "orphan"}
         self.timers: list[Timers] = []
+
+    def writer_of(self, write: Write) -> Writer:
+        """To whom the end of a write is reported: the holder of its aux row, or else its rank."""
+        rank, key = self.body.ranks[write.source], (write.own, write.destination.node)
+        holders = [each for each in rank.rows.in_use.values() if write.last and (each.own, each.target) == key]
+        writer: Writer = holders[0] if holders else rank
+        return writer
+
+    def end_write(self, number: int, outcome: str) -> None:
+        """Report a write as "completed" or "settled"."""
+        write = self.writes.pop(number)
+        self.body.host.emit(WriteSettled(0.0, write.source, number, outcome == "completed"))
+        self.writer_of(write).write_ended(write.own, outcome)
 
     def settle(self) -> None:
         """In which order it was asked to go on with two things does not matter: each may come first."""
@@ -384,6 +397,17 @@ class Host(Simulated):
         """Post a write."""
         placed = destination.pages[first : first + len(pages)]
         self.start_transfer(rank.node, Write(rank.node, own, destination, chunk, first, placed, last), pages)
+
+    def settle_writes(self, node: str, peer: PeerInstance) -> None:
+        """Report the failed writes of a rank to a peer as settled."""
+        for number, write in list(self.process.writes.items()):
+            is_to_peer = (write.source, write.destination.node, write.destination.epoch) == (
+                node,
+                peer.name,
+                peer.epoch,
+            )
+            if is_to_peer and write.state in ("failed", "over", "unconfirmed", "cut"):
+                self.process.end_write(number, "settled")
 
     def start_transfer(self, poster: str, write: Write, source_pages: tuple[int, ...]) -> int:
         """Record a write or a read of a rank. Returns its number: the lowest that is free, so numbers do not grow."""

@@ -244,6 +244,9 @@ class Host(Protocol):
     def abandon(self, own: Incarnation) -> None:
         """A room of this process has failed: ask for the end of its writes. When they are quiet is heard as ever."""
 
+    def settle_writes(self, node: str, peer: PeerInstance) -> None:
+        """Stop waiting for the transport: report every failed write of rank ``node`` to this instance as settled."""
+
     def watch_peer(self, node: str, peer: PeerInstance) -> None:
         """Start to send heartbeats to a peer, and report the results to the peer table of rank ``node``."""
 

@@ -10,6 +10,7 @@ from kvpoll.spec.trace import Pair
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine import decisions
 from kvpoll.statemachine.machine import Room
+from kvpoll.statemachine.ranks.aux_rows import AuxRows, LastChunk
 from kvpoll.statemachine.ranks.backlog import Backlog
 from kvpoll.statemachine.ranks.client import Client, Entry, RankConfig
 from kvpoll.statemachine.ranks.engine import prefill_timers
@@ -57,6 +58,7 @@ class Sender(Rank):
         self.askers: dict[tuple[int, ...], dict[int, tuple[str, Incarnation]]] = {}
         self.registrar = Registrar(self, self._part)
         self.backlog = Backlog()
+        self.rows = AuxRows(self, config.rows)
         self._writes = 0
         self._counts_pages = decisions.counts_pages(host.profile)
         self._stops_writes = decisions.stops_writes(host.profile)
@@ -64,11 +66,17 @@ class Sender(Rank):
     def kept(self) -> dict[str, int]:
         return super().kept() | {
             "destinations": len(self.destinations), "askers": len(self.askers), "early": self.backlog.early_count,
-            "untold": len(self.registrar.untold),
+            "untold": len(self.registrar.untold), "aux_rows": len(self.rows.in_use),
+            "waiting_writes": self.rows.waiting_count,
         }  # fmt: skip
 
     def can_serve(self) -> bool:
-        return self.registrar.state == "Registered" and not self.stopped
+        return self.registrar.state == "Registered" and not self.stopped and not self.is_starved
+
+    @property
+    def is_starved(self) -> bool:
+        """Is every aux row held by a failed write that has not settled? Any thread."""
+        return self.rows.is_starved
 
     @property
     def is_quiet(self) -> bool:
@@ -224,12 +232,26 @@ class Sender(Rank):
         for destination in targets:
             if self.poll(entry) in SENDING and self.deliver("WritePosted", own, last and destination is targets[-1]):
                 self._writes += 1
-                self.host.post(self, own, destination, entry.chunks - 1, first, pages, last, aux)
+                if last and destination.row is not None and self.rows.size:
+                    self.rows.post(LastChunk(own, destination, entry.chunks - 1, first, pages, last, aux))
+                else:
+                    self.host.post(self, own, destination, entry.chunks - 1, first, pages, last, aux)
 
     def write_ended(self, incarnation: Incarnation, outcome: str) -> None:
         """Take the host's report on a write: "completed"; or "failed", and later "settled" when no byte can move."""
         self._writes -= outcome != "failed"
         self.deliver(f"Write{outcome.capitalize()}", incarnation)
+        if outcome == "failed":
+            for each in list(self.destinations.get(self.key(incarnation), {}).values()):
+                self._settle_if_ended(each.node, each.epoch)
+
+    def _settle_if_ended(self, name: str, epoch: int) -> None:
+        """Failed writes to a process that has ended are over, whatever the transport reports: nobody receives what it
+        may still read. A successor or silence is no proof of that end.
+        """
+        peer = self.peers.find(name, epoch)
+        if self._writes and peer is not None and peer.has_ended:
+            self.host.settle_writes(self.node, peer)
 
     # -- messages from decode
 
@@ -400,6 +422,7 @@ class Sender(Rank):
         if poll == "Failed" and (entry := self.entries.get(own[:2])) is not None and entry.asked:
             self._stop_waiting(entry, ())
         if poll == "Failed" and self._stops_writes:
+            self.rows.cancel(own)
             self.host.abandon(own)
         elif self.backlog.early_count and poll in ("Retired", "Absent"):
             for message in self.backlog.resume(own.room):
@@ -498,3 +521,4 @@ class Sender(Rank):
         for room in self.rooms_of(name, epoch):
             if any(each.pages for each in self.others(room)):
                 self.deliver("PeerDied", room.incarnation)
+        self._settle_if_ended(name, epoch)

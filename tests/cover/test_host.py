@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -26,6 +27,7 @@ from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.staging.cluster.launcher import Launcher
 from kvpoll.statemachine.ranks.host import Destination, Listing
 from kvpoll.statemachine.ranks.peers import PeerTable
+from kvpoll.statemachine.ranks.sender import Sender
 
 PROTOCOL = load()
 PROFILE = PROTOCOL.profile("reference").with_values({"heartbeat_interval_s": 0.2})
@@ -205,11 +207,13 @@ def test_what_was_dropped_for_want_of_a_channel_is_said_again_when_there_is_one(
 def test_a_write_that_never_drains_is_over_with_its_owner_also_where_that_has_a_successor(host: Any) -> None:
     """Only the present life of a silent peer was looked after: source pages were kept for good after a quick restart."""
     own, stuck = Incarnation(1, 0, 1), Progress("failed", False, "broken off")
-    host.writes.rank = SimpleNamespace(write_ended=lambda own, outcome: host.rank.told.append(outcome))
+    writer = SimpleNamespace(write_ended=lambda own, outcome: host.rank.told.append(outcome))
+    host.rank._writes = 1
+    host.rank.declare_dead = partial(Sender._settle_if_ended, host.rank)
     host.plane.hear("D", wire.Abort(own, 0, own))
     host.writes.transport = Mock(poll=lambda handle: stuck)
     host.writes.post(
-        own, Destination("D", own, 0, (1,), None, memory=Reach(b"", LAYOUT.to_bytes(), 1)), 0, 0, (1,), True
+        writer, own, Destination("D", own, 0, (1,), None, memory=Reach(b"", LAYOUT.to_bytes(), 1)), 0, 0, (1,), True
     )
     host.plane.hear("D", wire.Abort(own, 0, own), epoch=2)
     turn(host, 0.15)

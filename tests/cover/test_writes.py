@@ -1,4 +1,4 @@
-"""The writes of a prefill rank, with a transport that does what it is told: who gets an aux row, and who gives up."""
+"""The writes of a prefill rank, with a transport that does what it is told."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from endpoint_stage import LAYOUT
 
 from kvpoll.runtime.pools.pool import KVPool
-from kvpoll.runtime.transports.interface import DONE, PENDING, Progress
+from kvpoll.runtime.transports.interface import PENDING, Progress
 from kvpoll.runtime.writes import Reach, Writes
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.ranks.host import Destination
@@ -51,14 +51,14 @@ class Stage:
         )
         self.transport: Any = Still()
         self.writes = Writes(host, KVPool.on_host(LAYOUT), self.transport)
-        self.writes.rank = SimpleNamespace(
-            unique_index=0, write_ended=lambda own, outcome: self.told.setdefault(own.room, []).append(outcome)
+        self.writer: Any = SimpleNamespace(
+            write_ended=lambda own, outcome: self.told.setdefault(own.room, []).append(outcome)
         )
 
-    def send(self, node: str, room: int, row: int | None = 0) -> None:
+    def send(self, node: str, room: int) -> None:
         memory = Reach(b"", LAYOUT.to_bytes(), 1)
         own = Incarnation(room, 0, 1)
-        self.writes.post(own, Destination(node, own, 0, (1,), row, memory=memory), 0, 0, (1,), True)
+        self.writes.post(self.writer, own, Destination(node, own, 0, (1,), None, memory=memory), 0, 0, (1,), True)
 
     def settle(self, progress: Progress) -> None:
         """All that is under way ends so."""
@@ -74,32 +74,6 @@ def stage() -> Stage:
     return Stage()
 
 
-def test_a_peer_that_stands_still_leaves_rows_to_the_others(stage: Stage) -> None:
-    """One stopped decode process with as many requests as there are aux rows stopped prefill for everybody."""
-    for room in range(1, 21):
-        stage.send("stopped", room)
-    assert (len(stage.transport.progress), stage.writes.waiting) == (6, 14), "6 of the 8 rows"
-    stage.send("healthy", 100)
-    assert len(stage.transport.progress) == 7
-    stage.settle(DONE)
-    assert stage.told[100] == stage.told[1] == ["completed"]
-    for _ in range(8):
-        stage.settle(DONE)
-    assert set(map(tuple, stage.told.values())) == {("completed",)} and not len(stage.writes)
-
-
-def test_a_write_that_never_began_is_given_up_with_its_request(stage: Stage) -> None:
-    """It was sent after all when a row came free, and decode kept its pages for so long."""
-    for room in range(1, 9):
-        stage.send("slow", room)
-    stage.writes.abort((8, 0))
-    assert stage.writes.waiting == 1
-    for _ in range(4):
-        stage.settle(DONE)
-    assert stage.told[8] == ["failed", "settled"] and stage.told[7] == ["completed"]
-    assert len(stage.transport.progress) == 7
-
-
 def test_a_peer_is_let_go_when_nothing_is_written_to_it(stage: Stage) -> None:
     stage.send("slow", 1)
     stage.writes.forget("slow", 1)
@@ -109,9 +83,12 @@ def test_a_peer_is_let_go_when_nothing_is_written_to_it(stage: Stage) -> None:
     assert stage.transport.left == ["slow"] and stage.told[1] == ["failed", "settled"]
 
 
-def test_nothing_is_kept_of_a_peer_whose_row_another_rank_fills() -> None:
-    """Its name stayed for ever, and by default each decode process has a new one."""
-    stage = Stage()
-    stage.send("D", 1, row=None)
-    stage.settle(DONE)
-    assert stage.told == {1: ["completed"]} and not stage.writes._rows_used
+def test_only_failed_writes_to_that_instance_are_settled_on_request(stage: Stage) -> None:
+    stage.send("gone", 1)
+    stage.send("other", 2)
+    stage.settle(Progress("failed", False, "broken off"))
+    stage.send("gone", 3)
+    stage.writes.settle("gone", 2)
+    assert stage.told == {1: ["failed"], 2: ["failed"]}
+    stage.writes.settle("gone", 1)
+    assert stage.told == {1: ["failed", "settled"], 2: ["failed"]} and len(stage.writes) == 2

@@ -1,0 +1,121 @@
+"""Prefill's aux rows: which write gets one, which has to wait, and when a row may be used again.
+
+The last write to a decode rank carries the first token and the token counts in an aux row of prefill's own memory. The
+transport reads that row until the write has completed or settled.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from heapq import heappop, heappush
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.statemachine.ranks.host import Destination
+
+if TYPE_CHECKING:
+    from kvpoll.statemachine.ranks.sender import Sender
+
+
+class LastChunk(NamedTuple):
+    """A write that needs an aux row, as ``Host.post`` takes it."""
+
+    own: Incarnation
+    destination: Destination
+    chunk: int
+    first: int
+    pages: tuple[int, ...]
+    last: bool
+    aux: Any
+
+
+class RowWrite:
+    """A posted write that holds an aux row. The host reports its end here, and not to the rank (``Writer``)."""
+
+    __slots__ = ("epoch", "has_failed", "node", "own", "row", "rows", "target", "unique_index")
+
+    def __init__(self, rows: AuxRows, row: int, own: Incarnation, target: str) -> None:
+        self.rows, self.row, self.own, self.target = rows, row, own, target
+        self.node, self.epoch, self.unique_index = rows.rank.node, rows.rank.epoch, rows.rank.unique_index
+        self.has_failed = False
+
+    def write_ended(self, incarnation: Incarnation, outcome: str) -> None:
+        """Take the host's report, and pass it on to the rank."""
+        self.rows.ended(self, outcome)
+        self.rows.rank.write_ended(incarnation, outcome)
+
+
+class AuxRows:
+    """The aux rows of one prefill rank.
+
+    in_use: the write that holds each row. waiting: writes without a row, by decode rank. waiting_count: their number.
+    is_starved: every row is held by a failed write that has not settled, so no request can finish. Any thread may read
+    the last two.
+    """
+
+    def __init__(self, rank: Sender, size: int) -> None:
+        self.rank, self.size = rank, size
+        self.in_use: dict[int, RowWrite] = {}
+        self.waiting: dict[str, deque[LastChunk]] = {}
+        self.waiting_count = 0
+        self.is_starved = False
+        self._reserved = size // 4 or int(size > 1)
+        self._returned: list[int] = []  # a heap; rows above all of these and all in use have never been taken
+
+    def settle(self) -> None:
+        """Bring the free rows into one order, so that the explorer sees equal ranks as equal."""
+        self._returned = [row for row in range(max(self.in_use, default=0)) if row not in self.in_use]
+
+    def post(self, write: LastChunk) -> None:
+        """Post a write now if it can have a row, or else when it can."""
+        target = write.destination.node
+        if target not in self.waiting and self._has_row_for(target):
+            self._start(write)
+        else:
+            self.waiting.setdefault(target, deque()).append(write)
+            self.waiting_count += 1
+            self.rank.host.mark(self.rank.node, "prefill_rows_full")
+
+    def _has_row_for(self, target: str) -> bool:
+        """The last quarter of the rows is for decode ranks that hold none, so that a paused one cannot take all."""
+        free = self.size - len(self.in_use)
+        return free > self._reserved or (free > 0 and all(each.target != target for each in self.in_use.values()))
+
+    def _start(self, write: LastChunk) -> None:
+        row = heappop(self._returned) if self._returned else len(self.in_use)
+        writer = self.in_use[row] = RowWrite(self, row, write.own, write.destination.node)
+        self.rank.host.post(writer, *write)
+
+    def ended(self, write: RowWrite, outcome: str) -> None:
+        """A failed write keeps its row until it has settled."""
+        if outcome == "failed":
+            write.has_failed = True
+        else:
+            del self.in_use[write.row]
+            heappush(self._returned, write.row)
+            if self.waiting:
+                self.rank.host.after(0.0, self._start_waiting)
+        is_starved = len(self.in_use) == self.size and all(each.has_failed for each in self.in_use.values())
+        if is_starved != self.is_starved:
+            self.is_starved = is_starved
+            self.rank.client.health_changed()
+
+    def _start_waiting(self) -> None:
+        for target in [] if self.rank.stopped else list(self.waiting):
+            while target in self.waiting and self._has_row_for(target):
+                self._start(self._take(self.waiting[target][0]))
+
+    def _take(self, write: LastChunk) -> LastChunk:
+        queue = self.waiting[write.destination.node]
+        queue.remove(write)
+        self.waiting_count -= 1
+        if not queue:
+            del self.waiting[write.destination.node]
+        return write
+
+    def cancel(self, own: Incarnation) -> None:
+        """A request has failed: its writes that still wait are never posted."""
+        for write in [write for queue in self.waiting.values() for write in queue if write.own == own]:
+            self._take(write)
+            for outcome in ("failed", "settled"):
+                self.rank.host.after(0.0, self.rank.write_ended, own, outcome)
