@@ -18,7 +18,7 @@ from kvpoll.sim.scenario import Scenario, find, load_scenario, names_available, 
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import Source
 from kvpoll.spec.trace import Violated
-from kvpoll.statemachine.agreement import Decision
+from kvpoll.statemachine.agreement import FAILED
 from kvpoll.statemachine.ranks.pool import Pool
 from kvpoll.statemachine.ranks.receiver import Receiver
 from kvpoll.statemachine.ranks.router import Router
@@ -46,12 +46,7 @@ kv_pages = 12
 """
 """The second request waits for the memory of the first."""
 
-SMALL: dict[str, str] = {
-    "one request": ONE,
-    "a prompt of two chunks": ONE.replace("4000", "12000"),
-    "two pipeline stages": ONE + "[topology.prefill]\npp = 2\n",
-    "two data-parallel replicas": ONE + "[topology.prefill]\ndp = 2\n",
-    "a late write, and its request is given up": TWO + """
+LATE_WRITE = """
 [[fault]]
 kind = "write_late"
 target = "P0"
@@ -63,7 +58,17 @@ kind = "prefill_abort"
 for_s = 1.4
 share = 1.0
 after_s = 0.2
-""",
+"""
+
+SMALL: dict[str, str] = {
+    "one request": ONE,
+    "a prompt of two chunks": ONE.replace("4000", "12000"),
+    "two pipeline stages": ONE + "[topology.prefill]\npp = 2\n",
+    "two data-parallel replicas": ONE + "[topology.prefill]\ndp = 2\n",
+    "a late write, and its request is given up": TWO + LATE_WRITE,
+    "a late write of one of two stages": TWO.replace("kv_pages = 12", "pp = 2\nkv_pages = 12", 1).replace(
+        "decode]\nkv_pages = 12", "decode]\nkv_pages = 24"
+    ) + LATE_WRITE.replace('"P0"', '"P0/pp1"'),
     "rooms are used again while they are alive": """
 [workload]
 kind = "poisson"
@@ -236,8 +241,14 @@ def publish_unreserved(self: Receiver, entry: Any, pages: Any) -> None:
     self.deliver("MetadataSent", entry.incarnation)
 
 
-def drop_what_failed_here(profile: Any, ring: Any, queue: Any, failed: dict[str, str]) -> list[Decision]:
-    return [*(Decision(rid, "drop") for rid in failed), *(each for each in ring.decisions if each.rid not in failed)]
+def see_own_failures(self: Any, changes: Any) -> Any:
+    seen = REAL["take_verdicts"](self, changes)
+    return seen | {rid: own for rid, job in self.jobs.items() if (own := self.report(job)).poll == FAILED}
+
+
+def final_when_failed(*given: Any) -> Any:
+    verdict = REAL["merge"](*given)
+    return verdict._replace(is_quiet=verdict.poll == FAILED)
 
 
 def post_the_whole_prompt(self: Sender, entry: Any, targets: Any, first: int, pages: Any, last: bool, aux: Any) -> None:
@@ -324,6 +335,7 @@ class Mutant(NamedTuple):
 
 
 RANKS, LATE = "statemachine.ranks.", "a late write, and its request is given up"
+LATE_STAGE = "a late write of one of two stages"
 REUSED = "rooms are used again while they are alive"
 
 _ROWS: tuple[tuple[str, str, str, str, Callable[..., Any]], ...] = (
@@ -331,6 +343,10 @@ _ROWS: tuple[tuple[str, str, str, str, Callable[..., Any]], ...] = (
      "guard all_have_drained", yes),
     ("S1", "source pages go back under running writes", LATE,
      "guard no_write_outstanding", yes),
+    ("S1", "a verdict of Failed frees the pages of every stage", LATE_STAGE,
+     "statemachine.verdicts.Verdicts.merge", final_when_failed),
+    ("S1", "a group reuses the pages of a dropped request at once", LATE_STAGE,
+     "sim.schedulers.scheduler.needs_quarantine", no),
     ("S2", "what was meant for another attempt is taken", REUSED,
      "statemachine.machine.RoomMachine._take_foreign", take_the_fact),
     ("S3", "the end of a failed write brings its room back", "writes fail",
@@ -344,7 +360,7 @@ _ROWS: tuple[tuple[str, str, str, str, Callable[..., Any]], ...] = (
     ("S6", "decode looks on the next DP rank", "two data-parallel replicas",
      "update resolve_by_room", lambda state, detail: state._replace(rank=(detail[2] + 1) % detail[0])),
     ("S7", "a stage drops what has failed with itself", "sglang-34572",
-     "sim.schedulers.prefill.stage_decisions", drop_what_failed_here),
+     "sim.schedulers.scheduler.Scheduler.take_verdicts", see_own_failures),
     ("S8", "a page is lost with every release", "one request",
      RANKS + "pool.Pool.release", release_and_lose_one),
     ("S8", "pages are released twice", "writes fail",

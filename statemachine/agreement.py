@@ -4,8 +4,8 @@ Polls merge by minimum: Failed (0) dominates, Success (4) needs everyone. Ranks 
 per iteration, keyed by request, so neither queue order nor an empty queue matters; an engine may exchange one vector
 per queue instead and zip it with its own queue (decision ``agreement``).
 
-Pipeline stages take their decisions from stage 0. How, is the decision ``pp_decision``; its two ``consensus_*`` answers
-are the ring of sglang#27028 before and after its fix.
+Pipeline stages share the verdicts of stage 0 (``verdicts.py``). The other answers to the decision ``pp_decision`` are
+defects, and are modelled here; the two ``consensus_*`` are the ring of sglang#27028 before and after its fix.
 """
 
 from __future__ import annotations
@@ -66,6 +66,14 @@ def free_in_group(profile: Profile, free: Iterable[bool]) -> bool:
     The ranks of a group share one page allocator, so a page that one rank still holds is not free on any of them.
     """
     return all(free) if waits_for_every_rank(profile) else any(free)
+
+
+def needs_quarantine(was_given_pages: bool, was_dropped: bool) -> bool:
+    """Must a scheduler keep the pages of a request until they are ``free_in_group``?
+
+    The answer has to be the same on all ranks, so it depends on the scheduler's own calls and never on a transfer.
+    """
+    return was_given_pages and was_dropped
 
 
 def merge_by_position(vectors: Sequence[Sequence[int]]) -> list[int]:
@@ -148,9 +156,7 @@ class Ring(NamedTuple):
 def stage_decisions(
     profile: Profile, ring: Ring, queue: Sequence[str], failed: Mapping[str, str | None]
 ) -> list[Decision]:
-    """What a later stage applies to its bootstrap queue, given stage 0's step and its own local failures."""
-    if stage0_decides_by_id(profile):
-        return list(ring.decisions)
+    """Without verdicts: what a later stage applies to its bootstrap queue, given stage 0's step and its failures."""
     if stage0_decides_by_position(profile):
         return _zip_positions(ring, queue)
     dropped: list[Decision] = []

@@ -9,7 +9,7 @@ from kvpoll.sim.schedulers.scheduler import NOTHING_TO_DO, Commands, Scheduler
 from kvpoll.sim.schedulers.worker import Home, Job, rank_config
 from kvpoll.spec.trace import Decided, Pair
 from kvpoll.statemachine.agreement import Memory, Report, decide_bootstrap, decide_decode, fits, given_up
-from kvpoll.statemachine.decisions import queues_at_arrival
+from kvpoll.statemachine.decisions import agrees_by_request_id, queues_at_arrival, stage0_decides_by_id
 from kvpoll.statemachine.ranks.client import Entry
 from kvpoll.statemachine.ranks.host import Request
 from kvpoll.statemachine.ranks.receiver import Receiver
@@ -27,7 +27,9 @@ class DecodeScheduler(Scheduler):
     }
 
     def __init__(self, engine: Home, group: Group, node: str, index: int) -> None:
-        super().__init__(engine, node, group, group.turns, index)
+        profile = engine.host.profile
+        has_verdicts = engine.shape.sizes.pp > 1 and stage0_decides_by_id(profile) and agrees_by_request_id(profile)
+        super().__init__(engine, node, group, group.turns, index, has_verdicts)
         pp, tp = divmod(index, engine.shape.sizes.tp)
         self.rank = Receiver(self.host, self, rank_config(engine, node, group.dp, pp, tp))
         self.waiting: dict[str, Job] = {}
@@ -79,7 +81,10 @@ class DecodeScheduler(Scheduler):
             return
         taken = len(self.jobs) - [job.state[0] for job in self.waiting.values()].count("Preallocation")
         memory = Memory(len(self.kv.free), len(self.rank.aux.free), self.engine.shape.slots - taken)
-        self.agree({rid: self.report(job) for rid, job in self.waiting.items()}, memory)
+        if self.verdicts is None:
+            self.agree({rid: self.report(job) for rid, job in self.waiting.items()}, memory)
+        else:  # the ranks of all stages are in one collective
+            self.agree_on_verdicts(range(0), memory)
 
     def turn(self, commands: Commands, reports: dict[str, Report], memory: Memory) -> None:
         self._obey(commands)
@@ -177,6 +182,7 @@ class DecodeScheduler(Scheduler):
 
     def _grant(self, job: Job, needed: int) -> None:
         self._move(job, "MemoryGranted")
+        job.was_given_pages = True
         if self.rank.poll(job.entry) != "WaitingForInput":
             return  # failed since the ranks agreed; the next turn drops it everywhere
         pages = self.kv.reserve(job.own, needed)

@@ -6,7 +6,7 @@ from collections import deque
 from typing import Any, ClassVar, Final, NamedTuple
 
 from kvpoll.sim.schedulers.lockstep import Group
-from kvpoll.sim.schedulers.scheduler import NOTHING_TO_DO, Commands, Scheduler
+from kvpoll.sim.schedulers.scheduler import NOTHING_TO_DO, Changes, Commands, Scheduler
 from kvpoll.sim.schedulers.worker import Home, Job, rank_config
 from kvpoll.spec.trace import CollectiveEntered, Decided, Pair
 from kvpoll.spec.vocabulary import NOBODY, Incarnation
@@ -29,6 +29,7 @@ from kvpoll.statemachine.decisions import awaits_prefill, stage0_decides_by_id
 from kvpoll.statemachine.ranks.host import Request
 from kvpoll.statemachine.ranks.rank import LIVE
 from kvpoll.statemachine.ranks.sender import Sender
+from kvpoll.statemachine.verdicts import UNDECIDED, Verdict
 
 OF_STAGES: Final = {"StageStatus": "receive_stage_status", "Step": "receive_step", "Agreed": "receive_agreed"}
 """Messages between the schedulers of pipeline stages, and their handlers."""
@@ -44,11 +45,12 @@ class Work(NamedTuple):
 
 
 class Step(NamedTuple):
-    """What one stage hands to the next with each turn of the pipeline."""
+    """What one stage hands to the next with each turn of the pipeline: verdicts, or under a defect the ring."""
 
     commands: Commands
     ring: Ring
     batch: tuple[Work, ...]
+    verdicts: Changes = ()
 
 
 NOTHING = Step((), Ring(), ())
@@ -74,7 +76,8 @@ class PrefillScheduler(Scheduler):
     def __init__(self, engine: Home, group: Group, node: str, tp: int, cp: int) -> None:
         pp, profile = group.pp, engine.host.profile
         turns = group.turns if pp == 0 else group.stage_turns()
-        super().__init__(engine, node, group, turns, cp * engine.shape.sizes.tp + tp)
+        has_verdicts = engine.shape.sizes.pp > 1 and stage0_decides_by_id(profile)
+        super().__init__(engine, node, group, turns, cp * engine.shape.sizes.tp + tp, has_verdicts)
         self.rank = Sender(self.host, self, rank_config(engine, node, group.dp, pp, tp, cp))
         self.pp, self.column = pp, group.names[self.index :: group.collectives.size]
         self.stages = len(self.column)
@@ -123,11 +126,43 @@ class PrefillScheduler(Scheduler):
     def _replicate(self, job: Job) -> None:
         """Report the poll of a request on this stage to stage 0."""
         job.entry = self.rank.entries[job.own.pair]  # its admission may not have returned yet
-        self.host.send(self.node, self.column[0], "StageStatus", job.own, self.pp, job.request.rid, self.report(job))
+        if self.verdicts is None:
+            self._send_status(job.own, job.request.rid, self.report(job))
+        else:
+            self._report(job.request.rid)
 
-    def receive_stage_status(self, incarnation: Incarnation, stage: int, rid: str, report: Report) -> None:
-        """A later stage's poll, replicated to stage 0."""
-        if rid in self.jobs:
+    def _send_status(self, own: Incarnation, rid: str, report: Report | Verdict) -> None:
+        self.host.send(self.node, self.column[0], "StageStatus", own, self.pp, rid, report)
+
+    def _report(self, rid: str) -> None:
+        """Send this rank's own verdict to stage 0, if it is news."""
+        staged = self.verdicts.open.get(rid) if self.verdicts else None
+        if staged is not None:
+            own = staged.own_verdict()
+            if own != staged.reports.get(self.pp, UNDECIDED) and (own.is_quiet or not staged.has_failed):
+                staged.reports[self.pp] = own
+                self._send_status(staged.own, rid, own)
+
+    def report_again(self, rid: str) -> None:
+        if self.pp == 0:
+            super().report_again(rid)
+        else:
+            self._report(rid)
+
+    def pages_freed(self, own: Incarnation, pages: tuple[int, ...], were_taken: bool) -> None:
+        if self.verdicts is None or self.pp == 0:
+            super().pages_freed(own, pages, were_taken)
+        else:
+            for rid in [rid for rid, each in self.verdicts.open.items() if each.own == own and each.job is None]:
+                self._report(rid)
+
+    def receive_stage_status(self, incarnation: Incarnation, stage: int, rid: str, report: Any) -> None:
+        """A later stage's report: its own verdict, or without verdicts its poll."""
+        staged = self.verdicts.open.get(rid) if self.verdicts else None
+        if staged is not None and (report.is_quiet or not staged.has_failed):
+            staged.reports[stage] = report
+            self.turns.wake()
+        elif self.verdicts is None and rid in self.jobs:
             self.stage_reports[stage][rid] = report
             self.turns.wake()
 
@@ -152,16 +187,20 @@ class PrefillScheduler(Scheduler):
         """Stage 0 says what it has; a later stage takes the next step of the stage before it."""
         if self.rank.stopped:
             return
-        if self.pp == 0:
+        if self.pp == 0 and self.verdicts is not None:
+            self.agree_on_verdicts(range(1, self.stages), Memory(len(self.kv.free), 0, 0))
+        elif self.pp == 0:
             reports = {rid: self.report(job) for rid, job in self.jobs.items()}
             self.agree(merge_by_request([reports, *self.stage_reports[1:]]), Memory(self._free_pages(), 0, 0))
+        elif self.steps and self.verdicts is not None:
+            self._follow_verdicts(self.steps.popleft())
         elif self.steps:
             self._follow(self.steps.popleft())
         else:
             self._rest()
 
     def _free_pages(self) -> int:
-        """Pages for requests that have not begun. Of those that have, every stage must have its pages back first."""
+        """Pages for requests that have not begun. Without verdicts, the stages get theirs back at different times."""
         begun = sum(len(job.pages) for job in self.jobs.values()) if self.stages > 1 else 0
         return min(len(self.kv.free), self.kv.size - begun)
 
@@ -169,14 +208,13 @@ class PrefillScheduler(Scheduler):
         """One turn of stage 0: what the ranks agree on is decided, handed on and computed."""
         queue = self.queue("Bootstrap")
         agreed, self.agreed = self.agreed, ()
-        bootstrap = stage0_decisions(reports, queue, agreed if self._uses_ring else None)
-        transfer = [d for rid in self._watched() if (d := decide_transfer(rid, reports.get(rid, UNKNOWN))) is not None]
+        bootstrap, transfer = self._decisions(reports, queue, agreed)
         said = self._said(queue, bootstrap, transfer, agreed) if self.stages > 1 else None
         self._obey(commands)
         self._apply([*bootstrap, *transfer])
         batch = self._pick(memory.pages)
         if said:
-            self._hand_on(Step(commands, said, batch))
+            self._hand_on(Step(commands, said, batch, self.changes))
         if not batch:
             if (bootstrap or transfer) and self.queue("Waiting"):
                 self.turns.again(self.index)  # what was decided may have made room
@@ -186,13 +224,20 @@ class PrefillScheduler(Scheduler):
             self._enter_pipe(batch, batch)
         self._compute(batch)
 
+    def _decisions(
+        self, reports: dict[str, Report], queue: list[str], agreed: tuple[str, ...] = ()
+    ) -> tuple[list[Decision], list[Decision]]:
+        """What these polls mean for the bootstrap queue, and for the requests past it."""
+        transfer = [d for rid in self._watched() if (d := decide_transfer(rid, reports.get(rid, UNKNOWN))) is not None]
+        return stage0_decisions(reports, queue, agreed if self._uses_ring else None), transfer
+
     def _said(
         self, queue: list[str], bootstrap: list[Decision], transfer: list[Decision], agreed: tuple[str, ...]
     ) -> Ring:
-        """What stage 0 says to the others of this turn."""
+        """What stage 0 sends to the others of this turn, if it sends no verdicts."""
+        if self.verdicts is not None:
+            return NOTHING.ring
         decisions = (*bootstrap, *transfer)
-        if stage0_decides_by_id(self.host.profile):
-            return Ring(decisions)
         ready = tuple(rid for rid in queue if self.report(self.jobs[rid]).poll == WAITING)
         return Ring(tuple(transfer) if self._uses_ring else decisions, tuple(queue), ready, agreed)
 
@@ -205,7 +250,7 @@ class PrefillScheduler(Scheduler):
 
     def _hand_on(self, step: Step) -> None:
         """Give a step to the next stage; one that says nothing is left out where stages need not meet in every step."""
-        if step == NOTHING and stage0_decides_by_id(self.host.profile):
+        if step == NOTHING and self.verdicts is not None:
             return
         if self.pp + 1 < self.stages:
             self.host.send(self.node, self.column[self.pp + 1], "Step", NOBODY, step)
@@ -224,8 +269,16 @@ class PrefillScheduler(Scheduler):
             self.agreed += tuple(rid for rid in fresh if rid not in self.agreed)
             self.turns.wake()
 
+    def _follow_verdicts(self, step: Step) -> None:
+        """One turn of a later stage: decide from the same verdicts as stage 0, and compute the same batch."""
+        bootstrap, transfer = self._decisions(self.take_verdicts(step.verdicts), self.queue("Bootstrap"))
+        self._obey(step.commands)
+        self._apply([*bootstrap, *transfer])
+        self._hand_on(step)
+        self._compute_step(step, step.batch)
+
     def _follow(self, step: Step) -> None:
-        """One turn of a later stage: apply what stage 0 decided, compute the same batch."""
+        """One turn of a later stage without verdicts: apply what the ring carries, and pick a batch."""
         profile = self.host.profile
         queue = self.queue("Bootstrap")
         polls = {rid: self.report(self.jobs[rid]) for rid in queue}
@@ -236,10 +289,11 @@ class PrefillScheduler(Scheduler):
         self._obey(step.commands)
         self._apply(decisions)
         ready = tuple(rid for rid in step.ring.candidates if rid in polls and polls[rid].poll == WAITING)
-        batch = step.batch
-        if not stage0_decides_by_id(profile):
-            batch = self._pick(len(self.kv.free))
+        batch = self._pick(len(self.kv.free))
         self._hand_on(step._replace(ring=step.ring._replace(candidates=ready)))
+        self._compute_step(step, batch)
+
+    def _compute_step(self, step: Step, batch: tuple[Work, ...]) -> None:
         if self._pipeline_agrees(step, batch) and step.batch:
             self._compute(step.batch)
         else:
@@ -366,9 +420,12 @@ class PrefillScheduler(Scheduler):
         self._rest()
 
     def _reserve(self, job: Job) -> None:
-        """Allocate source pages for the whole prompt. A rank that cannot fails the request, and the group follows."""
+        """Allocate source pages for the whole prompt. A rank that cannot fails the request, and the group follows.
+
+        With verdicts every rank allocates, because its scheduler does not see that the transfer has failed here.
+        """
         poll = self.rank.poll(job.entry)
-        if poll not in LIVE or (poll == "Bootstrapping" and not self.engine.prefill_first):
+        if self.verdicts is None and (poll not in LIVE or (poll == "Bootstrapping" and not self.engine.prefill_first)):
             return
         pages = self.kv.reserve(job.own, self.pages_of(job.request))
         if pages is None:
@@ -379,7 +436,7 @@ class PrefillScheduler(Scheduler):
 
     def _send_chunk(self, job: Job, work: Work) -> None:
         page_tokens = self.host.topology.page_tokens
-        job.computed = work.first + work.tokens
+        job.computed, job.was_given_pages = work.first + work.tokens, True
         first = work.first // page_tokens
         pages = job.pages[first : -(-job.computed // page_tokens)]
         self.compute(job, first, pages)

@@ -9,37 +9,51 @@ from functools import partial
 from typing import Any, ClassVar, Final
 
 from kvpoll.sim.schedulers.lockstep import Group, Turns
+from kvpoll.sim.schedulers.stages import StagedJob
 from kvpoll.sim.schedulers.worker import Home, Job, Worker
 from kvpoll.spec.trace import Queued
 from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.statemachine.agreement import Ballot, Memory, Report, free_in_group, merge_by_request, tightest
+from kvpoll.statemachine.agreement import (
+    Ballot,
+    Memory,
+    Report,
+    free_in_group,
+    merge_by_request,
+    needs_quarantine,
+    tightest,
+)
 from kvpoll.statemachine.decisions import agrees_by_request_id
 from kvpoll.statemachine.machine import Machine
 from kvpoll.statemachine.ranks.host import Request
+from kvpoll.statemachine.verdicts import UNDECIDED, Verdict, Verdicts
 
 NOTHING_TO_DO: Final = frozenset({"Absent", "Announced", "Bootstrapping", "Transferring", "Retired"})
 """Polls on which no scheduler acts. A turn that would see only these is skipped."""
 
 Commands = tuple[tuple[Any, ...], ...]
+Changes = tuple[tuple[str, Verdict], ...]
 
 
 class Scheduler(Worker):
     """A worker whose loop turns with those of its group. Rank 0 receives the router's commands and shares them.
 
-    dropped: failed requests whose pages wait until the group agrees that they are free. QUEUES: the queues that are
-    agreed on one after another where ranks vote by position. GAUGES: queue -> SGLang's metric for it.
+    dropped: failed requests whose pages wait until the group agrees that they are free. verdicts: in a pipeline, all
+    that the scheduler sees of its transfers. changes: those of the turn that is being taken. QUEUES: the queues that
+    are agreed on one after another where ranks vote by position. GAUGES: queue -> SGLang's metric for it.
     """
 
     QUEUES: ClassVar[tuple[str, ...]] = ()
     GAUGES: ClassVar[Mapping[str, str]] = {}
 
-    def __init__(self, engine: Home, node: str, group: Group, turns: Turns, index: int) -> None:
+    def __init__(self, engine: Home, node: str, group: Group, turns: Turns, index: int, has_verdicts: bool) -> None:
         super().__init__(engine, node)
         self.group, self.collectives, self.turns, self.index = group, group.collectives, turns, index
         self.commands: deque[tuple[Any, ...]] = deque()
         self.dropped: dict[str, Incarnation] = {}
         self._by_request_id = agrees_by_request_id(self.host.profile)
-        self._frees_in_group = self._by_request_id and group.collectives.size > 1 and group.pp == 0
+        self.verdicts: Verdicts[str, StagedJob] | None = Verdicts() if has_verdicts else None
+        self.changes: Changes = ()
+        self._frees_in_group = has_verdicts or (self._by_request_id and group.collectives.size > 1 and group.pp == 0)
 
     def accept(self, command: tuple[Any, ...]) -> None:
         self.commands.append(command)
@@ -55,16 +69,14 @@ class Scheduler(Worker):
         return {name: states.count(state) for state, name in self.GAUGES.items()}
 
     def kept(self) -> dict[str, int]:
-        return super().kept() | {"commands": len(self.commands), "dropped": len(self.dropped)}
+        verdicts = len(self.verdicts.open) if self.verdicts else 0
+        return super().kept() | {"commands": len(self.commands), "dropped": len(self.dropped), "verdicts": verdicts}
 
     # -- agreement
 
     def agree(self, mine: dict[str, Report], memory: Memory) -> None:
         """Agree with the other ranks on commands, polls, free pages and the tightest memory; then take the turn."""
-        commands: Commands = ()
-        if self.commands:
-            commands = tuple(self.commands)
-            self.commands.clear()
+        commands = self._take_commands() if self.commands else ()
         if not self._by_request_id:
             self._enter("requests", "fixed", commands, partial(self._vote, Ballot(mine, self.QUEUES), memory))
         elif self.collectives.size == 1:
@@ -73,6 +85,41 @@ class Scheduler(Worker):
             held = self.rank.held
             free = tuple([rid for rid, own in self.dropped.items() if own[:2] not in held]) if self.dropped else ()
             self._enter("step", "fixed", (commands, mine, memory, free), self._merge)
+
+    def _take_commands(self) -> Commands:
+        commands = tuple(self.commands)
+        self.commands.clear()
+        return commands
+
+    def agree_on_verdicts(self, stages: range, memory: Memory) -> None:
+        """As ``agree``, in a pipeline. Each rank brings its own report, and those that these stages have sent it."""
+        assert self.verdicts is not None
+        column = {rid: (each.own_verdict(), *map(each.reports.get, stages)) for rid, each in self.verdicts.open.items()}
+        payload = (self._take_commands(), column, memory)
+        if self.collectives.size == 1:
+            self._merge_columns([payload])
+        else:
+            self._enter("step", "fixed", payload, self._merge_columns)
+
+    def _merge_columns(self, payloads: list[Any]) -> None:
+        assert self.verdicts is not None
+        commands, columns, memories = zip(*payloads, strict=True)
+        reports = {rid: [report for each in columns for report in each.get(rid, (None,))] for rid in self.verdicts.open}
+        merged = {rid: self.verdicts.merge(self.host.profile, each) for rid, each in reports.items()}
+        self.changes = self.verdicts.changes(merged)
+        self.turn(commands[0], self.take_verdicts(self.changes), tightest(memories))
+        self.changes = ()
+
+    def take_verdicts(self, changes: Changes) -> dict[str, Report]:
+        """Apply changed verdicts, and free the pages that waited for them. Returns what the scheduler now sees."""
+        assert self.verdicts is not None
+        seen = dict(self.verdicts.open)
+        for rid, verdict in changes:
+            self.verdicts.apply(rid, verdict)
+            if verdict.is_final and rid in self.dropped:
+                self._free(self.dropped.pop(rid))
+        jobs = [(rid, job, seen[rid].verdict or UNDECIDED) for rid, job in self.jobs.items() if rid in seen]
+        return {rid: Report(verdict.poll, job.aborted) for rid, job, verdict in jobs}
 
     def _enter(self, kind: str, shape: Any, payload: Any, then: Callable[[list[Any]], None]) -> None:
         self.collectives.enter(self.index, self.node, kind, shape, payload, then)
@@ -113,6 +160,8 @@ class Scheduler(Worker):
         """Record a request that is about to be admitted."""
         pair = self.pair_of(request)
         job = self.by_pair[pair] = Job(request, Incarnation(*pair, self.rank.epoch))
+        if self.verdicts is not None:
+            self.verdicts.watch(request.rid, StagedJob(self, job.own))
         return job
 
     def queue(self, name: str) -> list[str]:
@@ -139,9 +188,19 @@ class Scheduler(Worker):
         """The group has dropped a request."""
         self.rank.abort(job.own.pair, cause)
         self.rank.release(job.own.pair)
-        if self._frees_in_group:
+        if not self._frees_in_group:
+            return
+        is_open = self.verdicts is not None and job.request.rid in self.verdicts.open
+        if needs_quarantine(job.was_given_pages, True) and (is_open or self.verdicts is None):
             self.dropped[job.request.rid] = job.own
-            self.turns.again(self.index)
+        else:
+            self._free(job.own)
+        if is_open or job.request.rid in self.dropped:
+            self.report_again(job.request.rid)
+
+    def report_again(self, rid: str) -> None:
+        """The group has to learn whether the pages of a dropped request are free on this rank."""
+        self.turns.again(self.index)
 
     def finish(self, job: Job) -> None:
         """A request has succeeded on every rank of the group, so no rank holds its pages after this."""

@@ -9,6 +9,7 @@ from kvpoll.sim.schedulers.memory import KVMemory
 from kvpoll.spec.trace import Assigned, Committed, Computed, Pair, Surveyed
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine import roles
+from kvpoll.statemachine.agreement import Report
 from kvpoll.statemachine.ranks.client import Entry, RankConfig
 from kvpoll.statemachine.ranks.engine import EngineShape
 from kvpoll.statemachine.ranks.host import Host, Request
@@ -64,8 +65,8 @@ class Job:
     """A request in an engine.
 
     own: its incarnation on this rank. entry: the rank's record, once admitted. state: its scheduler queue. pages: its
-    source pages. computed, chunks: the tokens that prefill has computed, and in how many chunks. aborted: why decode's
-    scheduler was told to give it up.
+    source pages. computed, chunks: the tokens that prefill has computed, and in how many chunks. aborted: why the
+    scheduler was told to give it up. was_given_pages: the scheduler has come to the step that hands pages to the rank.
     """
 
     entry: Entry
@@ -77,6 +78,7 @@ class Job:
         self.pages: tuple[int, ...] = ()
         self.computed = self.chunks = 0
         self.aborted: str | None = None
+        self.was_given_pages = False
 
 
 class Worker(ABC):
@@ -106,6 +108,10 @@ class Worker(ABC):
         if not self.engine.counts_attempts and (pair[1] or request.pair[1]):
             self.host.emit(Assigned(self.host.now, self.node, Incarnation(*pair, self.rank.epoch), request.pair))
         return pair
+
+    def report(self, job: Job) -> Report:
+        """How a request stands on this rank."""
+        return self.rank.report(job.entry)
 
     def give_up(self, request: Request, cause: str) -> bool:
         """Abort a request on this rank alone. Returns False if the rank does not have it."""

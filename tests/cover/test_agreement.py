@@ -136,11 +136,6 @@ RING = Ring(
 )
 
 
-def test_by_request_id_a_later_stage_does_what_stage_0_says() -> None:
-    for queue in (["a", "b", "c"], ["c", "b"], []):
-        assert stage_decisions(REFERENCE, RING, queue, {"c": "own failure"}) == list(RING.decisions)
-
-
 def test_by_position_a_later_stage_does_it_to_whoever_stands_there() -> None:
     """C7: nobody checks whether the third request here is the third request there."""
     profile = rules(pp_decision="rank0_by_position")

@@ -51,7 +51,7 @@ for owner, names in (
     (PrefillEndpoint, "admit"), (DecodeEndpoint, "admit"), (Endpoint, "progressed"),
     (sglang_caches.Rows, "read write"), (sglang, "prompt_digest snapshot"), (sglang.Sender, "_total_bytes"),
     (sglang_quarantine.Quarantine, "watch"), (sglang_quarantine, "free_in_group"), (sglang_recompute, "_post"),
-    (sglang_stages, "merge_by_request"),
+    (sglang_stages.Verdicts, "merge"),
 ):  # fmt: skip
     for each in names.split():
         setattr(owner, each, raising(each, getattr(owner, each)))

@@ -149,7 +149,7 @@ class TestPipelineParallel:
             yield found
 
     @pytest.mark.parametrize("side", ["prefill", "decode"])
-    @pytest.mark.parametrize(("name", "stage"), [("poll", 1), ("report", 1), ("collect", 0), ("merge_by_request", 0)])
+    @pytest.mark.parametrize(("name", "stage"), [("poll", 1), ("report", 1), ("collect", 0), ("merge", 0)])
     def test_an_exception_fails_only_its_request(self, pair: Any, side: str, name: str, stage: int) -> None:
         fails_as_internal_error(pair, side, name, stage)
 
@@ -161,7 +161,7 @@ def test_the_tp_ranks_of_stage_0_keep_one_verdict_when_only_one_of_them_raises(m
     with running(SGLangPair(model, tmp_path, mistake="raising_sglang", **more)) as pair:
         pair.wanted = answered(pair, ASKED, COUNT)
         assert isinstance(pair.wanted, list)
-        with raising(pair, "prefill", "merge_by_request"):
+        with raising(pair, "prefill", "merge"):
             assert re.search("internal_error|another pipeline stage", answered(pair, ASKED, COUNT))
 
 

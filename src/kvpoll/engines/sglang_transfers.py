@@ -15,9 +15,10 @@ from sglang.srt.disaggregation.common.conn import KVTransferError
 from kvpoll.engines import identity, sglang_hooks
 from kvpoll.engines.containment import cause_of, logged
 from kvpoll.engines.sglang_caches import state_pages
-from kvpoll.engines.sglang_stages import Verdict
 from kvpoll.runtime import KVPoll
 from kvpoll.runtime.transfer import OTHER_PROMPT, numbers
+from kvpoll.statemachine.agreement import needs_quarantine
+from kvpoll.statemachine.verdicts import Verdict, own_verdict
 
 logger = logging.getLogger(__name__)
 
@@ -55,7 +56,7 @@ class Transfer:
     @property
     def needs_quarantine(self) -> bool:
         """True if the scheduler gave this transfer pages and then dropped it."""
-        return self.was_given_pages and self.was_dropped
+        return needs_quarantine(self.was_given_pages, self.was_dropped)
 
     @property
     def pages_free(self) -> bool:
@@ -145,13 +146,12 @@ class Transfer:
 
     def own_verdict(self) -> Verdict:
         """How it stands on this rank."""
-        return Verdict(self._own_poll(), self.cause is not None and self._is_quiet())
+        poll, is_given_up = self._own_poll(), self.cause is not None
+        return own_verdict(poll, is_given_up, is_given_up and self._is_quiet())
 
-    def accept(self, verdict: Verdict) -> None:
-        """Take the verdict of all stages."""
-        self.verdict = verdict
-        if verdict.poll == KVPoll.Failed:
-            self.give_up(ELSEWHERE)
+    def failed_in_pipeline(self, cause: str | None) -> None:
+        """The verdict of all stages is Failed."""
+        self.give_up(cause or ELSEWHERE)
 
     def failure_exception(self) -> None:
         """Raises the cause of the failure. The client reads that of rank 0, which may not be the rank that failed.

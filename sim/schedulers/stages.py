@@ -1,0 +1,43 @@
+"""A simulated request as ``statemachine.verdicts`` sees it."""
+
+from __future__ import annotations
+
+from kvpoll.sim.schedulers.worker import Job, Worker
+from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.statemachine.agreement import FAILED
+from kvpoll.statemachine.verdicts import UNDECIDED, Verdict, own_verdict
+
+
+class StagedJob:
+    """One rank's part of a request in a pipeline, until the verdict is final. That may be long after its drop.
+
+    reports: by stage. Prefill's stage 0 keeps what the later ranks of its column have sent; they keep their own last.
+    """
+
+    def __init__(self, worker: Worker, own: Incarnation) -> None:
+        self.worker, self.own = worker, own
+        self.verdict: Verdict | None = None
+        self.reports: dict[int, Verdict] = {}
+
+    @property
+    def job(self) -> Job | None:
+        """None once the scheduler has dropped it."""
+        return self.worker.by_pair.get(self.own.pair)
+
+    @property
+    def has_failed(self) -> bool:
+        """Is the verdict Failed? Then only a report that a rank is quiet is news."""
+        return (self.verdict or UNDECIDED).poll == FAILED
+
+    def own_verdict(self) -> Verdict:
+        """How it stands on this rank."""
+        job = self.job
+        poll, cause = (FAILED, None) if job is None else self.worker.report(job)
+        return own_verdict(poll, job is None or self.has_failed, self.own.pair not in self.worker.rank.held, cause)
+
+    def failed_in_pipeline(self, cause: str | None) -> None:
+        """Give the transfer up on this rank. The scheduler drops the request in the same turn."""
+        self.reports = {stage: report for stage, report in self.reports.items() if report.is_quiet}
+        if (job := self.job) is not None:
+            job.aborted = job.aborted or cause or "failed"
+            self.worker.rank.abort(self.own.pair, job.aborted)

@@ -1,0 +1,89 @@
+"""One verdict on each transfer for all pipeline stages, as the SGLang adapter and the simulated pipelines reach it.
+
+If one stage succeeded and another failed, one would run the request and the other drop it. If they freed its pages in
+different steps, they would form different batches. So every rank reports to stage 0, which merges the reports and
+sends each change down the pipeline. A scheduler sees only these verdicts. How they travel is the caller's business.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from operator import attrgetter
+from typing import Final, Generic, NamedTuple, Protocol, TypeVar
+
+from kvpoll.spec.protocol import Profile
+from kvpoll.statemachine.agreement import BOOTSTRAPPING, FAILED, SUCCESS, TRANSFERRING, WAITING, free_in_group
+
+
+class Verdict(NamedTuple):
+    """How a transfer stands, on one rank or on all.
+
+    is_quiet: it has been given up, and nothing can read or write its pages any more. cause: why it has failed, where
+    the caller's messages can carry that.
+    """
+
+    poll: int = BOOTSTRAPPING
+    is_quiet: bool = False
+    cause: str | None = None
+
+    @property
+    def is_final(self) -> bool:
+        """True if it cannot change any more. Only then may the scheduler reuse the pages of a dropped request."""
+        return self.is_quiet or self.poll == SUCCESS
+
+
+UNDECIDED: Final = Verdict()
+"""The first verdict on every transfer, and the report of a rank that has not reported yet."""
+
+
+def own_verdict(poll: int, is_given_up: bool, pages_free: bool, cause: str | None = None) -> Verdict:
+    """What one rank reports. Free pages count only once it has given the transfer up, and so takes no more.
+
+    No scheduler acts on the step from WaitingForInput to Transferring, so that step is not reported.
+    """
+    if is_given_up:
+        return Verdict(FAILED, pages_free, cause)
+    return Verdict(WAITING if poll == TRANSFERRING else poll, False, cause)
+
+
+class Staged(Protocol):
+    """One rank's part of a transfer. verdict: the last one of all ranks."""
+
+    verdict: Verdict | None
+
+    def failed_in_pipeline(self, cause: str | None) -> None:
+        """Give the transfer up on this rank. Some rank has failed, perhaps this one."""
+
+
+Key = TypeVar("Key")
+Part = TypeVar("Part", bound=Staged)
+
+
+class Verdicts(Generic[Key, Part]):
+    """The transfers of one rank whose verdict is not final, under a key that is the same on all ranks."""
+
+    def __init__(self) -> None:
+        self.open: dict[Key, Part] = {}
+
+    def watch(self, key: Key, transfer: Part) -> None:
+        """Add a transfer."""
+        self.open[key] = transfer
+        transfer.verdict = UNDECIDED
+
+    def merge(self, profile: Profile, reports: Sequence[Verdict | None]) -> Verdict:
+        """On stage 0: the verdict that follows from the report of every rank. None: a rank has not reported."""
+        ranks = [each or UNDECIDED for each in reports]
+        least = min(ranks, key=attrgetter("poll"))
+        return least._replace(is_quiet=free_in_group(profile, [each.is_quiet for each in ranks]))
+
+    def changes(self, merged: Mapping[Key, Verdict]) -> tuple[tuple[Key, Verdict], ...]:
+        """On stage 0: those of the merged verdicts that have to go down the pipeline."""
+        known = {key: self.open[key].verdict or UNDECIDED for key in merged}
+        return tuple([(key, verdict) for key, verdict in merged.items() if verdict[:2] != known[key][:2]])
+
+    def apply(self, key: Key, verdict: Verdict) -> None:
+        """On every rank, in the same scheduler step: take a changed verdict."""
+        transfer = self.open.pop(key) if verdict.is_final else self.open[key]
+        transfer.verdict = verdict._replace(cause=None)
+        if verdict.poll == FAILED:
+            transfer.failed_in_pipeline(verdict.cause)
