@@ -114,8 +114,8 @@ LARGER_WITHOUT = {
 
 
 def of_shape(shape: str, profile: str, reductions: frozenset[str]) -> Explored:
-    """One request, and where there is a single rank on each side a client that may leave."""
-    faults = "[faults]\nclient_abort = 1" if shape == "plain" else ""
+    """One request, which a client may leave if each side has a single rank, and a pipeline stage may abort."""
+    faults = {"plain": "[faults]\nclient_abort = 1", "pipeline stages": "[faults]\npp_abort = 1"}.get(shape, "")
     text = f"""
 title = "{shape}"
 {SHAPES[shape]}
