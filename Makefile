@@ -21,7 +21,7 @@ VENV_PYTHON := $(VENV)/bin/python
 HERE := $(shell pwd | cksum | cut -d' ' -f1)
 DEMO_STAMP := $(VENV)/.kvpoll-demo-$(HERE)
 FULL_STAMP := $(VENV)/.kvpoll-full-$(HERE)
-BUILT_FROM := pyproject.toml setup.py Makefile runtime/transports/_memcpy.c
+BUILT_FROM := pyproject.toml setup.py Makefile runtime/transports/_memcpy.c $(wildcard sim/explorer/*.c)
 
 # -P keeps this directory off sys.path; otherwise spec, sim and the others could be imported under a second name.
 RUN := $(VENV_PYTHON) -P -m

@@ -16,14 +16,17 @@ for room in ("spec", "statemachine", "sim", "runtime", "reports"):
         folders[f"kvpoll.{room}"] = room
         packages += [f"kvpoll.{room}", *(f"kvpoll.{room}.{name}" for name in find_packages(room))]
 
-# Optional: without a compiler shm copies more slowly, and `kvpoll doctor` says so.
-memcpy = Extension(
-    "kvpoll.runtime.transports._memcpy",
-    ["runtime/transports/_memcpy.c"],
-    extra_compile_args=["-O3"],
-    optional=True,
-    py_limited_api=True,
-)
+# Optional: without a compiler shm copies more slowly, which `kvpoll doctor` says, and the explorer is slower.
+extensions = [
+    Extension(
+        "kvpoll." + source.removesuffix(".c").replace("/", "."),
+        [source],
+        extra_compile_args=["-O3"],
+        optional=True,
+        py_limited_api=True,
+    )
+    for source in ("runtime/transports/_memcpy.c", "sim/explorer/_freezer.c")
+]
 setup(
-    packages=packages, package_dir=folders, ext_modules=[memcpy], options={"bdist_wheel": {"py_limited_api": "cp311"}}
+    packages=packages, package_dir=folders, ext_modules=extensions, options={"bdist_wheel": {"py_limited_api": "cp311"}}
 )

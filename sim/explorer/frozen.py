@@ -6,6 +6,8 @@ processes share (tables, profile, topology, the host) is named once by its type,
 
 Two frozen processes are equal if nobody could tell them apart: tables by number (of rooms) are in order of their keys,
 sets too, and objects are numbered in the order in which they are met. Whoever waits by name keeps his place.
+
+The walk exists twice: here, and in ``_freezer.c``, which is many times faster. Both treat a type as ``_How`` says.
 """
 
 from __future__ import annotations
@@ -13,47 +15,72 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
+from importlib import import_module
 from operator import itemgetter
 from types import MethodType
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 Text = tuple[Any, ...]
 """(the function that makes it again, what it holds ...). Anything that is not a plain tuple stands for itself."""
 
+try:
+    compiled: Any = import_module("kvpoll.sim.explorer._freezer")
+except ImportError:
+    compiled = None
 
-SPARE_MAX: Final = 16
-"""How many things that have become equal are kept to be taken out again; when they are used up, one is made."""
+
+class Freezer(Protocol):
+    """Turns things into hashable texts and back. Only texts of the same freezer can be compared."""
+
+    def freeze(self, thing: Any, orderless: type[Any], /) -> Any:
+        """The text of a thing. orderless: the keys of those dictionaries whose order does not count."""
+
+    def thaw(self, text: Any, /) -> Any:
+        """A new thing that has this text."""
+
+    def scrap(self) -> None:
+        """Free the thing that was thawed last. It must not be used again."""
+
+
+class PythonFreezer:
+    """The freezer of an installation without a compiler."""
+
+    def freeze(self, thing: Any, orderless: type[Any]) -> Any:
+        """The root, and what each object holds."""
+        walk = _Freezing(orderless)
+        return walk.text(thing), tuple(walk.objects)
+
+    def thaw(self, text: Any) -> Any:
+        """Create the objects first, because they refer to each other."""
+        root, objects = text
+        return _fill([each[0].__new__(each[0]) for each in objects], root, objects)
+
+    def scrap(self) -> None:
+        """No-op: the garbage collector frees it."""
+
+
+def new_freezer() -> Freezer:
+    """The fastest freezer that is installed. It keeps every constant that it has met alive."""
+    return PythonFreezer() if compiled is None else compiled.Freezer(_describe)  # type: ignore[no-any-return]
 
 
 class Frozen:
     """A thing that stands still. It may be taken out as often as one likes."""
 
-    __slots__ = ("_hash", "_objects", "_root", "_spare")
+    __slots__ = ("_freezer", "_hash", "_text")
 
-    def __init__(self, thing: Any, orderless: type[Any] = int) -> None:
-        """orderless: the keys of those dictionaries whose order does not count."""
-        walk = _Freezing(orderless)
-        self._spare = [thing]
-        self._root = walk.text(thing)
-        self._objects = tuple(walk.objects)
-        self._hash = hash((self._root, self._objects))
+    def __init__(self, thing: Any, orderless: type[Any] = int, freezer: Freezer | None = None) -> None:
+        """orderless: as in ``Freezer.freeze``. freezer: by default one that lives as long as the program."""
+        self._freezer = freezer or _LASTING
+        self._text = self._freezer.freeze(thing, orderless)
+        self._hash = hash(self._text)
 
     def thaw(self) -> Any:
         """The thing again, to be changed at will."""
-        if self._spare:
-            return self._spare.pop()
-        return _fill([text[0].__new__(text[0]) for text in self._objects], self._root, self._objects)
-
-    def join(self, other: Frozen) -> None:
-        """Another thing has become equal to this one."""
-        if other is not self and len(self._spare) < SPARE_MAX:
-            self._spare += other._spare
+        return self._freezer.thaw(self._text)
 
     def __eq__(self, other: object) -> bool:
-        if self is other:
-            return True
-        is_like = isinstance(other, Frozen) and self._hash == other._hash
-        return is_like and self._root == other._root and self._objects == other._objects  # type: ignore[attr-defined]
+        return isinstance(other, Frozen) and self._text == other._text and self._freezer is other._freezer
 
     def __hash__(self) -> int:
         return self._hash
@@ -273,6 +300,21 @@ def _is_constant(kind: type[Any]) -> bool:
 
 
 _HOW: Final = _How({set: _set, frozenset: _set, defaultdict: _defaults, MethodType: _method, partial: _partial})
+
+
+_KINDS: Final = (None, tuple, _sequence, _set, _mapping, _named_mapping, _defaults, _method, _partial, _Objects)
+"""The ways to freeze a type, as ``_freezer.c`` numbers them. ``tuple`` stands for named tuples."""
+
+
+def _describe(kind: type[Any]) -> tuple[Any, ...]:
+    """For ``_freezer.c``: how a type is frozen, its slots, its forgettable attributes, and its ``settle``."""
+    how = _HOW[kind]
+    if isinstance(how, _Objects):
+        return _KINDS.index(_Objects), how.slots, tuple(how.forgettable), how.settle
+    return (_KINDS.index(tuple if how is None and issubclass(kind, tuple) else how),)
+
+
+_LASTING: Final = new_freezer()
 
 
 class _Changed(dict[tuple[type[Any], ...], list[Any]]):

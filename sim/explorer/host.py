@@ -14,7 +14,7 @@ from typing import Any, ClassVar, Final, NamedTuple
 
 from kvpoll.sim import cluster
 from kvpoll.sim.engines import places_of, process_name
-from kvpoll.sim.explorer.frozen import Frozen, share
+from kvpoll.sim.explorer.frozen import Freezer, Frozen, new_freezer, share
 from kvpoll.sim.ordered import name_of
 from kvpoll.sim.schedulers.scheduler import Scheduler
 from kvpoll.sim.simulated import Simulated
@@ -194,8 +194,8 @@ class State(Frozen):
         "writes",
     )
 
-    def __init__(self, process: Process) -> None:
-        super().__init__(process)
+    def __init__(self, process: Process, freezer: Freezer) -> None:
+        super().__init__(process, int, freezer)
 
     def look(self, process: Process) -> None:
         """Note what may happen to it: once, for the first of all equal ones."""
@@ -272,6 +272,7 @@ class Host(Simulated):
         self.survivors: dict[str, int] = {}
         self._clear()
         share([Machine, RoomMachine])
+        self.freezer = new_freezer()
 
     def _clear(self) -> None:
         self.sent: list[tuple[str, Any]] = []
@@ -300,6 +301,7 @@ class Host(Simulated):
         found = self.learned.get(key)
         if found is None:
             found = self.learned[key] = self._run(state.thaw(), lives, act, *arguments)
+            self.freezer.scrap()
         return found
 
     def _run(self, process: Process, lives: Lives, act: Callable[..., None], *arguments: Any) -> Step:
@@ -322,12 +324,10 @@ class Host(Simulated):
     def keep(self, process: Process) -> State:
         """Put a process away."""
         self.tidy(process)
-        state = State(process)
+        state = State(process, self.freezer)
         known = self.known.setdefault(state, state)
         if known is state:
             state.look(process)
-        else:
-            known.join(state)
         return known
 
     # -- telling

@@ -19,7 +19,6 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from kvpoll.sim.explorer.frozen import Frozen
 from kvpoll.sim.explorer.system import AT_ONCE, Cell, Move, Outcome
 
 Ints = npt.NDArray[np.signedinteger[Any]]
@@ -75,8 +74,6 @@ class Values:
             digest = hashlib.blake2b(f"{self.cell.name}={known}".encode(), digest_size=8).digest()
             self.hashes.extend([int.from_bytes(digest, "little")])
             self.violated.extend([getattr(value, "violated", None) is not None])
-        elif isinstance(value, Frozen):
-            self.values[known].join(value)
         return known
 
 
