@@ -98,7 +98,7 @@ def perform(task: Task, states: int = STATES) -> dict[str, Any]:
         broken = {name: round(violated.t, 3) for name, violated in outcome.violations.items()}
         judged = [name for name, (_, is_judged) in CLOCKED.items() if any(map(is_judged, events))]
         return {**task._asdict(), "broken": broken, "judged": judged}
-    limits = Limits(steps=STEPS_OF_REFERENCE) if _is_reference(task) else Limits(states)
+    limits = Limits() if _is_reference(task) else Limits(states)
     explored = explore(scenario, protocol, profile, limits)
     gc.collect()
     dreamt = [name for name, each in explored.broken.items() if write(protocol, explored, each) is None]

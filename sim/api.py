@@ -88,7 +88,7 @@ def explore(
     known = prepared.protocol.invariants
     for name in only:
         _require_invariant(name, known)
-    limits = Limits(states, math.inf, int(memory_gib * 2**30), liveness, depth or math.inf, first, tuple(only) or None)
+    limits = Limits(states, int(memory_gib * 2**30), liveness, depth or math.inf, first, tuple(only) or None)
     explored = search(prepared.scenario, prepared.protocol, prepared.profile, limits, tell)
     found = tuple(
         Counterexample(Violation.of(known, broken.invariant, broken.text), order_of(broken.prefix))

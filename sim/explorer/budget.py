@@ -16,6 +16,9 @@ Budget = tuple[tuple[str, int], ...]
 HEALED: Final[Budget] = (("total", -1),)
 """No fault will come any more. Where none could come from the beginning, this is still to be said."""
 
+SPENT: Final[Budget] = (("total", 0),)
+"""The last fault has come. Which kinds were not used decides nothing."""
+
 
 def budget(faults: Mapping[str, int]) -> Budget:
     """The budget that a model states."""
@@ -28,7 +31,14 @@ def spend(left: Budget, kind: str) -> Budget | None:
     counts = dict(left)
     if counts.get(kind, 0) < 1 or counts["total"] < 1:
         return None
+    if counts["total"] == 1:
+        return SPENT
     return tuple(sorted({**counts, kind: counts[kind] - 1, "total": counts["total"] - 1}.items()))
+
+
+def is_spent(left: Budget) -> bool:
+    """Can no fault come any more?"""
+    return dict(left)["total"] < 1
 
 
 def fault(name: str, kind: str, scope: tuple[str, ...], act: Callable[..., Iterable[Outcome]]) -> Move:

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import math
+import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
+from kvpoll.sim.explorer import proof
 from kvpoll.sim.explorer.faults import ALWAYS_TRIED, AT_START, add_faults
 from kvpoll.sim.explorer.judges import NOT_JUDGED, judges
 from kvpoll.sim.explorer.moves import Cluster
 from kvpoll.sim.explorer.properties import broken_promises
 from kvpoll.sim.explorer.pull import PullCluster, check_pull
 from kvpoll.sim.explorer.reductions import ALL
-from kvpoll.sim.explorer.search import Broken, Progress, Search
+from kvpoll.sim.explorer.search import Broken, Progress, Search, Witnessed
 from kvpoll.sim.ordered import asks_of
 from kvpoll.sim.scenario import Scenario
 from kvpoll.spec.invariants import Invariant
@@ -32,18 +34,18 @@ NEEDS: Final[Mapping[str, type[Any]]] = {"S10": Stepped, "L2": Stepped, "L4": He
 
 @dataclass(frozen=True)
 class Limits:
-    """How far to go. steps: different ones of single processes, which take most of the time. liveness: also judge what
-    must come true, which needs every edge and a search that ends. first: stop at the first depth at which
-    anything breaks. only: the invariants to check; None is all.
+    """How far to go. liveness: also judge what must come true, which needs a search that ends. first: stop at the first
+    depth at which anything breaks. only: the invariants to check; None is all. breadth_first: after so many states
+    without a violation, the depth-first search takes over.
     """
 
     states: int = 2_000_000
-    steps: float = math.inf
     memory_bytes: int = 8 << 30
     liveness: bool = True
     depth: float = math.inf
     first: bool = False
     only: tuple[str, ...] | None = None
+    breadth_first: float = 3_000
 
 
 @dataclass(frozen=True)
@@ -51,7 +53,7 @@ class Explored:
     """What came of it. broken: the shortest behaviour that breaks each invariant. unjudged: invariant -> why not.
 
     unfired: kinds of faults that never could strike. stopped: why the search did not end ("limit", "depth", "memory",
-    "interrupted", or "").
+    "interrupted", or ""). depth: of the breadth-first search, or of the longest path of the depth-first one.
     """
 
     scenario: Scenario
@@ -98,23 +100,46 @@ def explore(
     wanted = known.keys() & (limits.only or known)
     judged = judges(protocol.bounds_of(profile), tuple(wanted), known)
     search = Search(cluster.system(scenario.name, add_faults), judged, limits.liveness, limits.memory_bytes)
-    search.run(lambda now: progress(now, search), limits.states, limits.steps, limits.depth, limits.first)
-    is_whole = limits.liveness and not search.stopped
-    broken = search.found | (broken_promises(search, limits.only) if is_whole else {})
-    marks = search.marks()
-    unjudged = _unjudged(search, is_whole, known)
+    began = time.monotonic()
+    reached, stopped, broken, seen = _searched(search, limits, lambda now: progress(now, search))
+    unjudged = _unjudged(seen.kinds | set(map(type, search.system.start)), limits.liveness and not stopped, known)
     unjudged |= {name: "it was not asked for" for name in known if name not in wanted}
-    fired = {"total", *AT_START, *ALWAYS_TRIED, *(mark.removeprefix("fault ") for mark in marks)}
+    fired = {"total", *AT_START, *ALWAYS_TRIED, *(mark.removeprefix("fault ") for mark in seen.marks)}
     return Explored(
-        scenario, profile, search.visited.count, search.edge_count, search.depth, search.seconds, search.bytes(),
-        search.stopped, broken, unjudged, tuple(sorted(scenario.budget.keys() - fired)), marks,
+        scenario, profile, reached.states, reached.edges, reached.depth, time.monotonic() - began, reached.bytes,
+        stopped, broken, unjudged, tuple(sorted(scenario.budget.keys() - fired)), frozenset(seen.marks),
     )  # fmt: skip
 
 
-def _unjudged(search: Search, is_whole: bool, known: Mapping[str, Invariant]) -> dict[str, str]:
-    """Invariants of which nothing can be said here, and why."""
-    heard = {type(event) for group in search.groups for event in group.witnessed()}
-    heard |= {type(event) for event in search.system.start}
+class _Searched(NamedTuple):
+    reached: Progress
+    stopped: str
+    broken: dict[str, Broken]
+    witnessed: Witnessed
+
+
+def _searched(search: Search, limits: Limits, progress: Callable[[Progress], None]) -> _Searched:
+    """Begin breadth first, since most defects show early. If none does, the depth-first search shows that there is
+    none. If it finds one, or reaches the limit, the breadth-first search goes on to find the shortest counterexamples.
+    """
+    found: dict[str, Broken] = {}
+    if proof.compiled is not None and limits.depth == math.inf and limits.breadth_first < limits.states:
+        search.run(progress, limits.breadth_first, until_first=True)
+        if search.stopped == "limit" and not search.found and search.visited.count < limits.states:
+            deep = proof.Proof(search, progress, limits.states)
+            deep.run(limits.only)
+            if deep.stopped not in (proof.FOUND, "limit"):
+                return _Searched(deep.reached, deep.stopped, {}, deep.witnessed)
+            found = deep.found
+    if search.stopped in ("", "limit", "depth"):
+        search.run(progress, limits.states, limits.depth, limits.first)
+    promises = broken_promises(search, limits.only) if limits.liveness and not search.stopped else {}
+    reached = Progress(search.visited.count, search.edge_count, search.depth, 0, search.seconds, search.bytes())
+    return _Searched(reached, search.stopped, found | search.found | promises, search.witnessed())
+
+
+def _unjudged(heard: set[type[Any]], is_whole: bool, known: Mapping[str, Invariant]) -> dict[str, str]:
+    """Invariants of which nothing can be said here, and why. heard: the types of all events that have happened."""
     reasons: dict[str, str] = {}
     for name, invariant in known.items():
         if invariant.monitor is None:

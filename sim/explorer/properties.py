@@ -8,7 +8,7 @@ what the bound says: within seconds (L2, S6) no deadline may be waited for, so t
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple
 
 import numpy as np
@@ -35,13 +35,19 @@ class Promise(NamedTuple):
 def broken_promises(search: Search, only: tuple[str, ...] | None = None) -> dict[str, Broken]:
     """Invariants that some fair behaviour breaks for ever. The search must have kept its whole graph."""
     assert search.keep_graph and not search.stopped, "liveness needs the whole graph"
-    fair = FairGraph(graph_of(search))
-    rows = np.concatenate(search.rows)
+    return broken_in(search, graph_of(search), np.concatenate(search.rows), only, lambda state: [])
+
+
+def broken_in(
+    search: Search, graph: Graph, rows: Any, only: tuple[str, ...] | None, path_to: Callable[[int], list[Taken]]
+) -> dict[str, Broken]:
+    """The same for a part of the graph. States after the last row owe nothing. path_to: leads to an initial one."""
+    fair = FairGraph(graph)
     found: dict[str, Broken] = {}
     for promise in (*_pending(search, rows), *_recovery(search, rows), *_holdings(search, rows)):
         if promise.invariant in search.found or (only is not None and promise.invariant not in only):
             continue
-        broken = _break(search, fair, rows, promise)
+        broken = _break(search, fair, rows, promise, path_to) if promise.owing.any() else None
         if broken is not None and (promise.invariant not in found or broken.depth < found[promise.invariant].depth):
             found[promise.invariant] = broken
     return found
@@ -71,21 +77,24 @@ def _recovery(search: Search, rows: Any) -> Iterator[Promise]:
 def _holdings(search: Search, rows: Any) -> Iterator[Promise]:
     """R1 is judged on idle nodes; a node that is never idle and never empty is worse."""
     for place, cell in enumerate(search.system.cells):
-        surveys = [search.system.survey(cell.name, value) for value in search.values[place].values]
-        held = [any(entries for event in events for _, entries in event.tables) for events in surveys]
-        if any(held):
-            text = f"{cell.name} never comes to rest, and holds something for ever"
-            yield Promise("R1", np.array(held, np.bool_)[rows[:, place]], text)
+        held = np.zeros(len(search.values[place].values), np.bool_)
+        for value in np.unique(rows[:, place]).tolist():
+            held[value] = any(entries for event in search.survey(place, value) for _, entries in event.tables)
+        if held.any():
+            yield Promise("R1", held[rows[:, place]], f"{cell.name} never comes to rest, and holds something for ever")
 
 
-def _break(search: Search, fair: FairGraph, rows: Any, promise: Promise) -> Broken | None:
+def _break(
+    search: Search, fair: FairGraph, rows: Any, promise: Promise, path_to: Callable[[int], list[Taken]]
+) -> Broken | None:
     allowed = None
     if promise.invariant in PROMPT:
         allowed = np.array([move.kind == "step" for move in search.system.moves], np.bool_)
-    lasso = fair.leads_to(promise.owing, ~promise.owing, allowed)
+    owing = np.concatenate([promise.owing, np.zeros(fair.graph.states - len(rows), np.bool_)])
+    lasso = fair.leads_to(owing, ~owing, allowed)
     if lasso is None:
         return None
-    steps = (_taken(search, rows, lasso.prefix), _taken(search, rows, lasso.cycle))
+    steps = (path_to(lasso.start) + _taken(search, rows, lasso.prefix), _taken(search, rows, lasso.cycle))
     text, place = promise.text, search.places.get(promise.invariant)
     if place is not None:
         pending = search.values[place].values[rows[lasso.knot, place]].pending
@@ -98,9 +107,13 @@ def graph_of(search: Search) -> Graph:
     source, target, move = np.concatenate(
         [np.stack(edge) for edge in search.edges] or [np.zeros((3, 0), np.int32)], axis=1
     )
-    classes = np.array([number if each.fair else -1 for number, each in enumerate(search.system.moves)], np.int16)
     start, hasty = np.zeros(1, np.int64), np.concatenate(search.hasty)
-    return Graph(search.visited.count, start, source, target, move, classes, hasty)
+    return Graph(search.visited.count, start, source, target, move, classes_of(search), hasty)
+
+
+def classes_of(search: Search) -> npt.NDArray[np.int16]:
+    """The fairness class of each move: every fair move is one of its own."""
+    return np.array([number if each.fair else -1 for number, each in enumerate(search.system.moves)], np.int16)
 
 
 def _taken(search: Search, rows: Any, steps: list[tuple[int, int, int]]) -> list[Taken]:

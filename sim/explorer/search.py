@@ -8,10 +8,12 @@ anything that is found is as short as any.
 
 from __future__ import annotations
 
+import itertools
 import math
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 import numpy as np
@@ -21,8 +23,9 @@ from kvpoll.sim.collector import collecting_rarely
 from kvpoll.sim.explorer import budget
 from kvpoll.sim.explorer.judges import Judge, cell_of
 from kvpoll.sim.explorer.system import Cell, Move, Outcome, System
-from kvpoll.sim.explorer.tables import Effects, Group, Growing, Hashes, Ints, Values
+from kvpoll.sim.explorer.tables import Effects, Group, Growing, Hashes, Ints, Orders, Values
 from kvpoll.sim.explorer.visited import Visited
+from kvpoll.spec.trace import Surveyed
 
 BLOCK: Final = 1 << 15
 """States expanded at a time: large enough for numpy, small enough for the processor's cache."""
@@ -35,6 +38,8 @@ GROUP_BITS: Final = 16
 
 SURVEY: Final = Move("survey", "step", (), lambda: ())
 """The last step of a path to a state that a look at an idle node found broken; nothing moves."""
+
+_ANY_SURVEY: Final = Surveyed(0.0, "", (), (), 0)
 
 Rows = npt.NDArray[np.int32]
 
@@ -75,6 +80,19 @@ class Broken:
         return len(self.prefix)
 
 
+class Witnessed:
+    """What some behaviour has shown: marks, and the types of events."""
+
+    def __init__(self) -> None:
+        self.marks: set[str] = set()
+        self.kinds: set[type[Any]] = set()
+
+    def add(self, marks: Iterable[str], kinds: Iterable[type[Any]]) -> None:
+        """Note those of one outcome."""
+        self.marks.update(marks)
+        self.kinds.update(kinds)
+
+
 class _Batch(NamedTuple):
     """Successors of one block by one group: parents (rows of the block), outcomes, their own rows, hashes."""
 
@@ -105,9 +123,10 @@ class Search:
         self.values = [Values(cell) for cell in cells]
         self.effects = [Effects(values) for values in self.values]
         self.places = {cell.name: place for place, cell in enumerate(cells)}
+        self.orders = Orders(self.effects, list(enumerate(self.judges, len(system.cells))))
         self.groups = self._grouped()
         self.is_owed = np.array([move.fair for move in system.moves], np.bool_)
-        self.is_waited_for = self.is_owed & np.array([move.kind != "late" for move in system.moves], np.bool_)
+        self.is_waited_for = np.array([move.is_waited_for for move in system.moves], np.bool_)
         self.keep_graph = keep_graph
         self.memory_bytes = memory_bytes
         self.visited = Visited()
@@ -125,6 +144,7 @@ class Search:
         self._next_rows: list[Rows] = []
         self._next_hashes: list[Hashes] = []
         self._violations: dict[int, tuple[int, int]] = {}
+        self._surveys: dict[tuple[int, int], tuple[Any, ...]] = {}
         self.stop = False
 
     def _grouped(self) -> list[Group]:
@@ -133,8 +153,7 @@ class Search:
             scope = tuple(self.places[name] for name in move.scope)
             key = (PATIENCE.get(move.kind, 0), scope, move.needs and move.needs[0])
             together.setdefault(key, []).append((number, move))
-        judges = list(enumerate(self.judges, len(self.system.cells)))
-        groups = [Group(scope, moves, self.values, self.effects, judges) for (_, scope, _), moves in together.items()]
+        groups = [Group(scope, moves, self.values, self.orders) for (_, scope, _), moves in together.items()]
         self.by_patience = [
             [place for place, (patience, *_) in enumerate(together) if patience == level]
             for level in range(1 + len(PATIENCE))
@@ -160,12 +179,12 @@ class Search:
     @collecting_rarely()
     def run(
         self, progress: Callable[[Progress], None] = lambda progress: None, max_states: float = math.inf,
-        max_steps: float = math.inf, max_depth: float = math.inf, until_first: bool = False,
+        max_depth: float = math.inf, until_first: bool = False,
     ) -> None:  # fmt: skip
         """Explore level by level until nothing is left, a limit is reached, memory is full, or ``stop`` is set."""
         self.stopped, began = "", time.monotonic() - self.seconds
         while len(self._frontier) and not self.stopped:
-            if self.visited.count >= max_states or sum(len(group.outcomes) for group in self.groups) >= max_steps:
+            if self.visited.count >= max_states:
                 self.stopped = "limit"
                 break
             if self.depth >= max_depth or (until_first and self.found):
@@ -176,11 +195,13 @@ class Search:
                 self.stopped = "interrupted" if self.stop else "memory"
         self.seconds = time.monotonic() - began
 
-    def marks(self) -> frozenset[str]:
-        """All that was witnessed."""
-        return frozenset(
-            mark for group in self.groups for n in np.flatnonzero(group.used) for mark in group.outcomes[n].marks
-        )
+    def witnessed(self) -> Witnessed:
+        """What the explored behaviours have shown."""
+        seen = Witnessed()
+        for group in self.groups:
+            for number in np.flatnonzero(group.used).tolist():
+                seen.add(group.outcomes[number].marks, map(type, group.outcomes[number].events))
+        return seen
 
     def _progress(self, began: float, left: int) -> Progress:
         seconds = time.monotonic() - began
@@ -198,8 +219,9 @@ class Search:
         frontier = self._frontier
         for first in range(self._position, len(frontier), BLOCK):
             block, batches, quiet = self._expand(first)
-            self._find_quiet(block, quiet, self._first_number + first)
-            rows, hashes = self._merge(block, batches, self._first_number + first)
+            offset = self._first_number + first
+            self.found |= self.broken_when_idle(block, quiet, partial(self._path_from_block, offset))
+            rows, hashes = self._merge(block, batches, offset)
             self._next_rows.append(rows)
             self._next_hashes.append(hashes)
             self._position = first + len(block)
@@ -242,7 +264,7 @@ class Search:
         have none. While a fault may still come everything is tried, since it could take away what the step needs.
         """
         place, left = self.places[budget.CELL], np.ones(len(block), np.bool_)
-        spent = np.array([not dict(each)["total"] for each in self.values[place].values], np.bool_)[block[:, place]]
+        spent = np.array([budget.is_spent(each) for each in self.values[place].values], np.bool_)[block[:, place]]
         batches = []
         for number in self.heard:
             rows, group = np.flatnonzero(left & spent), self.groups[number]
@@ -331,10 +353,13 @@ class Search:
 
     def _said(self, judge: Judge, path: list[Taken]) -> str:
         """What the invariant says of this very behaviour."""
-        events = [event for step in path for event in step.outcome.events]
-        violated = judge.hear([*self.system.start, *events]).violated
-        assert violated is not None, f"{judge.invariant} is not broken by the path that broke it"
-        return violated.text
+        return self.broken_by(path, [judge])[judge.invariant].text
+
+    def broken_by(self, path: list[Taken], judges: Sequence[Judge] = ()) -> dict[str, Broken]:
+        """What these judges, by default all, report of one behaviour."""
+        events = [*self.system.start, *(event for step in path for event in step.outcome.events)]
+        said = {judge.invariant: judge.hear(events).violated for judge in judges or self.judges}
+        return {name: Broken(name, violated.text, path) for name, violated in said.items() if violated is not None}
 
     def _retire(self, place: int) -> None:
         self.closed.add(place)
@@ -342,27 +367,30 @@ class Search:
 
     # -- nodes at rest
 
-    def _find_quiet(self, block: Rows, quiet: Ints, offset: int) -> None:
-        """States in which nothing but a fault can happen: every idle node is surveyed (R1, O1)."""
-        for state in quiet:
-            self._survey(block[state], offset + int(state))
+    def survey(self, place: int, value: int) -> tuple[Any, ...]:
+        """What the nodes of a cell report of themselves when it has this value."""
+        if (place, value) not in self._surveys:
+            values = self.values[place]
+            self._surveys[place, value] = tuple(self.system.survey(values.cell.name, values.values[value]))
+        return self._surveys[place, value]
 
-    def _survey(self, row: Any, state: int) -> None:
-        for cell, number in zip(self.system.cells, row, strict=False):
-            values = self.values[self.places[cell.name]]
-            for event in self.system.survey(cell.name, values.values[number]):
-                self._judge_idle(row, state, event)
-
-    def _judge_idle(self, row: Any, state: int, event: Any) -> None:
-        for place, judge in enumerate(self.judges, len(self.system.cells)):
-            if not judge.hears(event) or place in self.closed or judge.invariant in self.found:
-                continue
-            seen = judge.hear((event,), self.values[place].values[row[place]])
-            if seen.violated is not None:
-                path = self.path_to(state)
-                end = Outcome((), f"{event.node} is idle and is looked at", events=(event,))
-                path.append(Taken(SURVEY, end, state))
-                self.found[judge.invariant] = Broken(judge.invariant, seen.violated.text, path)
+    def broken_when_idle(self, rows: Any, quiet: Ints, path_to: Callable[[int], list[Taken]]) -> dict[str, Broken]:
+        """Survey every node in these rows, in which nothing but a fault can happen (R1, O1). Returns what is new."""
+        found: dict[str, Broken] = {}
+        judges = [each for each in enumerate(self.judges, len(self.system.cells)) if each[1].hears(_ANY_SURVEY)]
+        checked: set[tuple[int, ...]] = set()
+        for state in quiet.tolist():
+            row = rows[state].tolist()
+            for cell, (place, judge) in itertools.product(range(len(self.system.cells)), judges):
+                key, name = (cell, row[cell], place, row[place]), judge.invariant
+                events = () if key in checked or name in self.found else self.survey(cell, row[cell])
+                checked.add(key)
+                for event in events:
+                    violated = judge.hear((event,), self.values[place].values[row[place]]).violated
+                    if violated is not None and name not in found:
+                        end = Outcome((), f"{event.node} is idle and is looked at", events=(event,))
+                        found[name] = Broken(name, violated.text, [*path_to(state), Taken(SURVEY, end, state)])
+        return found
 
     # -- paths and graph
 
@@ -385,6 +413,9 @@ class Search:
             path.append(Taken(move, group.outcomes[outcome], state))
             state = int(parents[state])
         return path[::-1]
+
+    def _path_from_block(self, offset: int, row: int) -> list[Taken]:
+        return self.path_to(offset + row)
 
     def taken_between(self, source: Any, number: int, target: Any, state: int) -> Taken:
         """The outcome of a move that leads from one row to another."""

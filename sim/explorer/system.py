@@ -66,6 +66,11 @@ class Move:
         """Does a behaviour that leaves this possible for ever without taking it not count?"""
         return self.kind != "fault" and not self.optional
 
+    @property
+    def is_waited_for(self) -> bool:
+        """Do more patient moves wait while this one is possible?"""
+        return self.fair and self.kind != "late"
+
 
 def refuse(value: Any, operations: Any) -> Any:
     """The ``apply`` of a cell on which no effect is ever ordered."""

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Callable, Iterator, Sequence, Sized
+from collections.abc import Callable, Sequence, Sized
 from operator import gt
 from typing import Any, Final, NamedTuple
 
@@ -173,16 +173,12 @@ class Effects:
 
     def number(self, operation: Any) -> int:
         """The number of an operation. Those that cannot be hashed are known by their text."""
-        try:
-            known = self._numbers.get(operation)
-            key = operation
-        except TypeError:
-            key = repr(operation)
-            known = self._numbers.get(key)
-        if known is None:
-            known = self._numbers[key] = len(self.operations)
-            self.operations.append(operation)
-        return known
+        return _numbered(self._numbers, self.operations, operation)
+
+    def after(self, value: int, operation: int) -> int:
+        """The number of the value that results from one operation."""
+        values = self.values
+        return values.number(values.cell.apply(values.values[value], self.operations[operation]))
 
     def apply(self, numbers: Ints, operations: Ints) -> Ints:
         """New value numbers, one for each pair."""
@@ -191,22 +187,63 @@ class Effects:
         return after
 
     def _learn(self, pairs: list[tuple[int, ...]]) -> None:
-        apply, known, operations = self.values.cell.apply, self.values.values, self.operations
-        self._after.extend([self.values.number(apply(known[value], operations[each])) for value, each in pairs])
+        self._after.extend([self.after(*pair) for pair in pairs])
+
+
+def _numbered(numbers: dict[Any, int], known: list[Any], things: tuple[Any, ...]) -> int:
+    """The place of a tuple in a list, to which it is added if it is new. Events of two types are never equal."""
+    key: Any = (things, *map(type, things))
+    try:
+        number = numbers.setdefault(key, len(known))
+    except TypeError:
+        number = numbers.setdefault(repr(things), len(known))
+    if number == len(known):
+        known.append(things)
+    return number
+
+
+class Orders:
+    """The operations that an outcome orders on cells outside its scope: its effects, and its events for the judges.
+
+    judges: (cell place, judge) of every monitor.
+    """
+
+    def __init__(self, effects: Sequence[Effects], judges: Sequence[tuple[int, Any]]) -> None:
+        self.places = {each.values.cell.name: place for place, each in enumerate(effects)}
+        self._effects = effects
+        self._judges = judges
+        self._numbers: dict[Any, int] = {}
+        self._events: list[tuple[Any, ...]] = []
+        self._heard: list[list[int]] = []
+
+    def of(self, outcome: Outcome, scope: tuple[int, ...]) -> list[int]:
+        """The place of a cell and the number of its operation, for one cell after the other."""
+        ordered: dict[int, list[Any]] = {}
+        for name, operation in outcome.effects:
+            place = self.places[name]
+            assert place not in scope, f"{outcome.label}: {name} is in the move's scope; write it there"
+            ordered.setdefault(place, []).append(operation)
+        pairs = list[int]()
+        for place, operations in ordered.items():
+            pairs += (place, self._effects[place].number(tuple(operations)))
+        return pairs + self._for_judges(outcome.events) if outcome.events else pairs
+
+    def _for_judges(self, events: tuple[Any, ...]) -> list[int]:
+        number = _numbered(self._numbers, self._events, events)
+        if number == len(self._heard):
+            self._heard.append([])
+            for place, judge in self._judges:
+                if heard := tuple(filter(judge.hears, events)):
+                    self._heard[number] += (place, self._effects[place].number(heard))
+        return self._heard[number]
 
 
 class Group:
-    """All moves of one scope, and what they do, as far as it is known."""
+    """All moves of one scope, and what they do, as far as it is known. needed: the cell of what they all need."""
 
     def __init__(
-        self,
-        scope: tuple[int, ...],
-        moves: Sequence[tuple[int, Move]],
-        cells: Sequence[Values],
-        effects: Sequence[Effects],
-        judges: Sequence[tuple[int, Any]],
+        self, scope: tuple[int, ...], moves: Sequence[tuple[int, Move]], cells: Sequence[Values], orders: Orders
     ) -> None:
-        """judges: (cell place, judge) of every monitor that may hear events of these moves."""
         self.scope = scope
         self.moves = moves
         self.outcomes: list[Outcome] = []
@@ -219,11 +256,9 @@ class Group:
         self.counts = Growing(np.int32)
         self.used: npt.NDArray[np.bool_] = np.zeros(64, np.bool_)
         self._cells = cells
-        self._effects = effects
-        self._places = {values.cell.name: place for place, values in enumerate(cells)}
-        self._judges = judges
+        self._orders = orders
         needs = [move.needs for _, move in moves if move.needs]
-        self._needed = self._places[needs[0][0]] if len(needs) == len(moves) else None
+        self.needed = orders.places[needs[0][0]] if len(needs) == len(moves) else None
         self._tests = [test for _, test in needs]
         self.index = KeyIndex([cells[place].values for place in scope], self._learn)
 
@@ -233,20 +268,18 @@ class Group:
             self.used = np.concatenate([self.used, np.zeros(len(self.outcomes), np.bool_)])
         self.used[outcomes] = True
 
-    def witnessed(self) -> Iterator[Any]:
-        """Every event that some behaviour has shown."""
-        for number in np.flatnonzero(self.used[: len(self.outcomes)]):
-            yield from self.outcomes[number].events
+    def is_possible(self, value: int) -> bool:
+        """Has this value of the needed cell what one of the moves needs?"""
+        return self.needed is None or any(test(self._cells[self.needed].values[value]) for test in self._tests)
 
     def where_possible(self, block: npt.NDArray[np.int32], rows: Ints) -> Ints:
         """Those of these rows of a block in which what one of its moves needs is there."""
-        if self._needed is None:
+        if self.needed is None:
             return rows
-        values = self._cells[self._needed].values
-        if self.possible.size < len(values):
-            fresh = values[self.possible.size :]
-            self.possible.extend([any(test(value) for test in self._tests) for value in fresh])
-        possible: Ints = rows[self.possible.data[block[rows, self._needed]]]
+        count = len(self._cells[self.needed].values)
+        if self.possible.size < count:
+            self.possible.extend([self.is_possible(value) for value in range(self.possible.size, count)])
+        possible: Ints = rows[self.possible.data[block[rows, self.needed]]]
         return possible
 
     def find(self, parts: Sequence[Ints]) -> npt.NDArray[np.int32]:
@@ -269,23 +302,10 @@ class Group:
         self.at_once.extend([AT_ONCE in outcome.marks for outcome in fresh])
         for place, (column, cell) in enumerate(zip(self.after, self.scope, strict=True)):
             column.extend([self._cells[cell].number(outcome.after[place]) for outcome in fresh])
-        ordered = [self._ordered(outcome) for outcome in fresh]
+        pairs = [self._orders.of(outcome, self.scope) for outcome in fresh]
+        ordered = [dict(zip(each[::2], each[1::2], strict=True)) for each in pairs]
         for place in {place for each in ordered for place in each}:
-            effects = self._effects[place]
             column = self.operations.setdefault(place, Growing(np.int32))
-            column.extend([effects.number(tuple(each[place])) if place in each else 0 for each in ordered], first)
+            column.extend([each.get(place, 0) for each in ordered], first)
         for column in self.operations.values():
             column.extend((), len(self.outcomes))
-
-    def _ordered(self, outcome: Outcome) -> dict[int, list[Any]]:
-        """What is ordered of cells outside of the scope, and what the judges hear."""
-        ordered: dict[int, list[Any]] = {}
-        for name, operation in outcome.effects:
-            place = self._places[name]
-            assert place not in self.scope, f"{outcome.label}: {name} is in the move's scope; write it there"
-            ordered.setdefault(place, []).append(operation)
-        for place, judge in self._judges:
-            heard = [event for event in outcome.events if judge.hears(event)]
-            if heard:
-                ordered[place] = heard
-        return ordered

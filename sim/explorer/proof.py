@@ -1,0 +1,170 @@
+"""Shows that nothing breaks, by a depth-first search in C (``_depth_first.c``).
+
+It visits the same states as the breadth-first search, many times faster, and keeps eight bytes of each. It ends at the
+first violation, and its path there is long; ``explore.py`` then lets the breadth-first search find the shortest.
+
+Liveness needs no complete graph. A behaviour that breaks a promise stays for ever in a cycle, or in a state in which no
+step is possible. Only these states, the *core*, are kept with their edges and checked by ``properties.py``.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+from importlib import import_module
+from typing import Any, Final, NamedTuple
+
+import numpy as np
+
+from kvpoll.sim.collector import collecting_rarely
+from kvpoll.sim.explorer import budget
+from kvpoll.sim.explorer.liveness import Graph
+from kvpoll.sim.explorer.properties import broken_in, classes_of
+from kvpoll.sim.explorer.search import Broken, Progress, Search, Taken, Witnessed
+from kvpoll.sim.explorer.system import AT_ONCE, Move
+
+try:
+    compiled: Any = import_module("kvpoll.sim.explorer._depth_first")
+except ImportError:
+    compiled = None
+
+OWED, WAITED_FOR, STEP, HASTY = 1, 2, 4, 8
+"""The flags of outcomes and states, as in ``_depth_first.c``."""
+
+FOUND: Final = "found"
+"""Why the C code stops at a state that breaks an invariant, or that it was asked to find."""
+
+
+class Pass(NamedTuple):
+    """What one call of the C code returns. path: (row, move, which of its outcomes) of each step to where it stopped.
+    witnessed: a flag for each ``Witnessed``. rows, flagged, links: the core, as arrays.
+    """
+
+    ended: str
+    states: int
+    edges: int
+    depth: int
+    held: int
+    path: list[tuple[bytes, int, int]]
+    witnessed: bytes
+    rows: bytes
+    flagged: bytes
+    links: bytes
+
+
+class Proof:
+    """One depth-first search of the system of a ``Search``, whose numbers for values and operations it shares.
+
+    reached: how far it came; its depth is that of the longest path that it followed. stopped: as in ``Search``, or
+    FOUND. found: what breaks, with a path that is not the shortest.
+    """
+
+    def __init__(self, search: Search, progress: Callable[[Progress], None], max_states: float = math.inf) -> None:
+        self.search = search
+        self.groups = [search.groups[place] for level in search.by_patience for place in level]
+        self.found: dict[str, Broken] = {}
+        self.stopped = ""
+        self.reached = Progress(0, 0, 0, 0, 0.0, 0)
+        self.witnessed = Witnessed()
+        self._progress, self._max_states, self._began = progress, max_states, time.monotonic()
+        self._witnesses: dict[tuple[Any, ...], int] = {}
+        self._flags = [_flags_of(move) for move in search.system.moves]
+
+    @collecting_rarely()
+    def run(self, only: tuple[str, ...] | None = None) -> None:
+        """Search, and check idle nodes and promises. only: the invariants to check; None is all."""
+        done = self._pass()
+        self.stopped = self.stopped or done.ended
+        self.reached = Progress(done.states, done.edges, done.depth, 0, 0.0, done.held)
+        for (marks, kinds), is_seen in zip(self._witnesses, done.witnessed, strict=False):
+            if is_seen:
+                self.witnessed.add(marks, kinds)
+        if done.ended == FOUND:
+            self.found = self.search.broken_by(self._steps(done))
+        elif not done.ended:
+            self._check_core(done, only)
+
+    def _pass(self, wanted: int = 1) -> Pass:
+        """wanted: the hash of a state at which to stop; no hash is odd."""
+        search, layout = self.search, list[int]()
+        for patience, level in enumerate(search.by_patience):
+            for place in level:
+                group = search.groups[place]
+                needed = -1 if group.needed is None else group.needed
+                layout += [patience, needed, place in search.heard, len(group.scope), *group.scope]
+        groups, first_row = np.array(layout, np.int32).tobytes(), bytes(4 * len(search.values))
+        budget_cell = search.places[budget.CELL]
+        return Pass(
+            *compiled.search(self, groups, first_row, budget_cell, search.keep_graph, search.memory_bytes, wanted)
+        )
+
+    # -- what the C code asks
+
+    def passes(self, number: int, value: int) -> bool:
+        """Has a group what it needs in this value? After the last group: is this budget spent?"""
+        if number == len(self.groups):
+            return budget.is_spent(self.search.values[self.search.places[budget.CELL]].values[value])
+        return self.groups[number].is_possible(value)
+
+    def outcomes(self, number: int, combination: tuple[int, ...]) -> list[int]:
+        """What the moves of a group lead to: how many outcomes, and then each as ``_depth_first.c`` reads it."""
+        group, cells, witnesses = self.groups[number], self.search.values, self._witnesses
+        values = [cells[cell].values[part] for cell, part in zip(group.scope, combination, strict=True)]
+        numbers = [0]
+        for move_number, move in group.moves:
+            for index, outcome in enumerate(move.act(*values)):
+                writes = list[int]()
+                for cell, before, after in zip(group.scope, values, outcome.after, strict=True):
+                    if after is not before:
+                        writes += (cell, cells[cell].number(after))
+                effects = self.search.orders.of(outcome, group.scope)
+                flags = self._flags[move_number] | HASTY * (AT_ONCE in outcome.marks)
+                witness = witnesses.setdefault((outcome.marks, tuple(map(type, outcome.events))), len(witnesses))
+                numbers += (move_number, index, flags, witness, len(writes) // 2, len(effects) // 2, *writes, *effects)
+                numbers[0] += 1
+        return numbers
+
+    def applied(self, cell: int, value: int, operation: int) -> int:
+        """The number of a value after an operation; its complement if it breaks an invariant."""
+        after = self.search.effects[cell].after(value, operation)
+        return ~after if self.search.values[cell].violated.data[after] else after
+
+    def goes_on(self, states: int, edges: int, depth: int, held: int) -> bool:
+        """Report progress, and check the limits."""
+        if not self.reached.states:
+            self._progress(Progress(states, edges, depth, 0, time.monotonic() - self._began, held))
+            self.stopped = "interrupted" if self.search.stop else "limit" if states >= self._max_states else ""
+            self.stopped = self.stopped or "memory" * (held > self.search.memory_bytes)
+        return not self.stopped
+
+    # -- the core
+
+    def _check_core(self, done: Pass, only: tuple[str, ...] | None) -> None:
+        search = self.search
+        rows = np.frombuffer(done.rows, np.int32).reshape(-1, len(search.values))
+        hashes, flags = np.frombuffer(done.flagged, np.uint64).reshape(-1, 2).T
+
+        def path_to(state: int) -> list[Taken]:
+            return self._steps(self._pass(int(hashes[state])))
+
+        self.found = search.broken_when_idle(rows, np.flatnonzero(flags & np.uint64(OWED) == 0), path_to)
+        if search.keep_graph and len(rows):
+            source, target, move = np.frombuffer(done.links, np.int32).reshape(-1, 3).T
+            target = np.where(target < 0, len(rows), target)  # one more state stands for all others
+            hasty = np.flatnonzero(flags & np.uint64(HASTY))
+            graph = Graph(len(rows) + 1, np.arange(len(rows)), source, target, move, classes_of(search), hasty)
+            self.found = broken_in(search, graph, rows, only, path_to) | self.found
+        self.stopped = FOUND if self.found else ""
+
+    def _steps(self, done: Pass) -> list[Taken]:
+        """The moves and outcomes of a path."""
+        steps = []
+        for row, number, index in done.path:
+            move, cells = self.search.system.moves[number], self.search.cells_of(np.frombuffer(row, np.int32))
+            steps.append(Taken(move, list(move.act(*[cells[name] for name in move.scope]))[index], -1))
+        return steps
+
+
+def _flags_of(move: Move) -> int:
+    return OWED * move.fair | WAITED_FOR * move.is_waited_for | STEP * (move.fair and move.kind == "step")
