@@ -61,7 +61,7 @@ class PythonFreezer:
 
 def new_freezer() -> Freezer:
     """The fastest freezer that is installed. It keeps every constant that it has met alive."""
-    return PythonFreezer() if compiled is None else compiled.Freezer(_describe)  # type: ignore[no-any-return]
+    return PythonFreezer() if compiled is None else compiled.Freezer(_describe)
 
 
 class Frozen:
