@@ -16,8 +16,10 @@
     transfer.release()
 
 One endpoint is one rank: it adds a thread and I/O to a ``Sender`` or ``Receiver``, which makes all decisions. Every
-call of the engine returns at once and may come from any thread (``wait*``, ``drain``, ``close`` and ``check`` wait, for
-as long as they say). What happens is learned by ``poll``, by a callback, or by awaiting. Polls are of this rank alone:
+call of the engine may come from any thread, and is a message to the endpoint's thread (``runtime.rank_client``). Only
+``wait*``, ``drain``, ``close`` and ``check`` wait for more than that thread's answer.
+
+What happens is learned by ``poll``, by a callback, or by awaiting. Polls are of this rank alone:
 ranks of a group merge theirs by minimum, as ``statemachine.agreement`` does it, and reuse pages only when they are free
 on every rank (``free_in_group``).
 
@@ -41,9 +43,8 @@ from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from operator import index
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from kvpoll.runtime import health
 from kvpoll.runtime.addresses import is_loopback, parse_address
@@ -51,22 +52,20 @@ from kvpoll.runtime.bootstrap.client import BootstrapClient, ask, checked_addres
 from kvpoll.runtime.bootstrap.rows import Coordinate, RankInfo, Topology
 from kvpoll.runtime.control.plane import ControlPlane
 from kvpoll.runtime.host import Host, Memory, rank_info
-from kvpoll.runtime.logs import Moments
 from kvpoll.runtime.loop import Loop
 from kvpoll.runtime.metrics import EndpointMetrics, serve
 from kvpoll.runtime.own_host import begin_life, next_epoch, own_secret, own_token
 from kvpoll.runtime.page_trace import PageTrace
-from kvpoll.runtime.pools.aux_row import read_row
 from kvpoll.runtime.pools.layout import Layout, mismatch
+from kvpoll.runtime.rank_client import RankClient
 from kvpoll.runtime.settings import Settings, check, resolved
 from kvpoll.runtime.threads import Thread
 from kvpoll.runtime.trace_file import TraceFile, began, unwritten
 from kvpoll.runtime.transfer import OTHER_PROMPT, DecodeTransfer, KVPoll, PrefillTransfer, Transfer, TransferError
 from kvpoll.runtime.transports import listens
-from kvpoll.spec.protocol import load
+from kvpoll.spec.protocol import Profile, Protocol, load
 from kvpoll.spec.source import BadInput
-from kvpoll.spec.trace import Committed, Computed, NodeStarted, Pair, Reserved, Stream, Violated
-from kvpoll.spec.vocabulary import ROOM_MAX, Incarnation
+from kvpoll.spec.trace import Computed, NodeStarted, Pair, Stream, Violated
 from kvpoll.statemachine.mapping import Sizes, map_ranks
 from kvpoll.statemachine.ranks.client import Entry, RankConfig
 from kvpoll.statemachine.ranks.host import rank_name
@@ -92,52 +91,35 @@ SETTLE_LIMIT_S: Final = 1.0
 NAME_CHARS: Final = 96
 """The longest name of a prefill engine, which leaves room for the indices of its ranks."""
 
-ATTEMPT_MAX: Final = 2**31 - 1
+STATUS_LIMIT_S: Final = 1.0
+"""The longest wait for the endpoint's thread to measure its status."""
 
 PROGRESS_REPORTS: Final = 100
 """``progressed`` wakes the endpoint's thread at most this often per ``engine_stall_s``."""
 
-T = TypeVar("T", bound=Transfer)
-POLLS: Final = {poll.name: poll for poll in KVPoll}
 _numbers = itertools.count()
 
 
-class Endpoint(ABC):
+class Endpoint(RankClient, ABC):
     """What both ends share: the thread, the memory, the transport. Use ``PrefillEndpoint`` or ``DecodeEndpoint``.
 
-    It is the ``Client`` of its rank, and passes the rank's events on to the transfers.
-    node: this rank's name. epoch: this life of it. pool: its memory (``KVPool``). transfers: by (room, attempt), until
-    they are over. violations: what monitored mode has found.
-    callback_errors: callbacks of the engine that raised.
+    node: this rank's name. epoch: this life of it. pool: its memory (``KVPool``). violations: what monitored mode
+    has found. callback_errors: callbacks of the engine that raised.
 
     Raises BadInput, one line with the mend, when it cannot start; then nothing is left of it: no thread, no socket.
     """
 
     side = ""
-    host: Host
-    rank: Sender | Receiver
 
     def __init__(self, settings: Settings) -> None:
         settings = resolved(settings)
         check(settings, self.side)
         self.settings = settings
-        self.protocol = load()
-        self.profile = self.protocol.sound(
-            self.protocol.changed(self.protocol.profile(settings.profile), values=settings.numbers)
-        )
-        self.epoch = settings.epoch if settings.epoch is not None else next_epoch()
+        self.protocol, self.profile = self._load_profile()
         self.name = self._engine_name()
-        sizes = settings.sizes
-        self.node = rank_name(self.name, sizes, settings.dp, settings.pp, settings.tp, settings.cp)
-        self.transfers: dict[tuple[int, int], Transfer] = {}
+        node = rank_name(self.name, settings.sizes, settings.dp, settings.pp, settings.tp, settings.cp)
+        super().__init__(node, settings.epoch if settings.epoch is not None else next_epoch())
         self.violations: list[Violated] = []
-        self.callback_errors = 0
-        self.is_draining = False
-        self.is_closed = False
-        self.log = Moments(self.node, self.epoch)
-        self._counting = threading.RLock()
-        self._process = os.getpid()
-        self._has_ended = False
         self._progress_due_s = 0.0
         self._closing = threading.Lock()  # taken once, and never waited for: a signal handler may be who closes
         self._trace: TraceFile | None = None
@@ -164,13 +146,24 @@ class Endpoint(ABC):
 
     # -- being built
 
+    def _load_profile(self) -> tuple[Protocol, Profile]:
+        protocol, settings = load(), self.settings
+        return protocol, protocol.sound(protocol.changed(protocol.profile(settings.profile), values=settings.numbers))
+
+    def _make_loop(self) -> Loop:
+        return Loop(self._plane)
+
+    def _servers(self) -> dict[str, str]:
+        """The bootstrap addresses of the engines that are known from the start."""
+        return {self.name: self.settings.bootstrap} if self.settings.bootstrap else {}
+
     def _build(self, undo: ExitStack) -> None:
         settings, stream, watch = self.settings, Stream(), None
         if settings.monitored:
             from kvpoll.runtime.live_watch import LiveWatch
 
             watch = LiveWatch(stream, self.protocol.bounds_of(self.profile), self._violated)
-        loop = Loop(self._plane)
+        loop = self._make_loop()
         if settings.trace is not None:
             self._trace = self._record(Path(settings.trace), loop.origin)
             undo.callback(self._trace.close)
@@ -188,9 +181,8 @@ class Endpoint(ABC):
             self.rank = self._make_rank(host, config, watch)
             return self.rank
 
-        servers = {self.name: settings.bootstrap} if settings.bootstrap else {}
         self.host = host = Host(
-            self.protocol, self.profile, self._plane, loop, _Lengths(layout.page_tokens), servers,
+            self.protocol, self.profile, self._plane, loop, _Lengths(layout.page_tokens), self._servers(),
             memory, make_rank,
             seed=self.epoch, token=self._token(), info=self._info(), fits=self._problem, moment=self.log,
             stream=stream, watch=watch,
@@ -202,8 +194,12 @@ class Endpoint(ABC):
         self.pool, self.transport = host.pool, host.transport
         self._page_trace = PageTrace(host, self.node, layout.page_count)
         self.metrics = EndpointMetrics(self)
-        host.emit(NodeStarted(host.now, self.node, self.epoch))
-        host.start()
+        self._start()
+        self._measure()
+
+    def _start(self) -> None:
+        self.host.emit(NodeStarted(self.host.now, self.node, self.epoch))
+        self.host.start()
 
     def _info(self) -> RankInfo | None:
         """What this rank registers as, if it does."""
@@ -227,57 +223,6 @@ class Endpoint(ABC):
 
     # -- from the engine
 
-    def do(self, function: Callable[..., Any], *arguments: Any) -> None:
-        """Have the endpoint's thread call a function; of a closed endpoint, nothing. Raises TransferError in a process
-        that was forked from the endpoint's, where there is no such thread.
-        """
-        if os.getpid() != self._process:
-            raise TransferError(f"{self.node} belongs to process {self._process}; make endpoints after the fork")
-        self.host.loop.post(function, *arguments)
-
-    def contained(self, transfer: Transfer, function: Callable[..., Any], arguments: tuple[Any, ...]) -> None:
-        """Carry out what an engine ordered. A defect of ours on the way fails this transfer and no other."""
-        try:
-            function(*arguments)
-        except Exception:
-            try:
-                self.rank.abort(transfer.pair, "internal_error")
-            finally:
-                if transfer.poll() not in (KVPoll.Failed, KVPoll.Success):
-                    transfer.move(KVPoll.Failed, "internal_error")
-                    self.note_failure("internal_error", transfer.pair, transfer.rid)
-                # What was given and never came as far as the rank.
-                self._give_back(transfer.pair, transfer.pages_held() - len(self.rank.held.get(transfer.pair, ())))
-            raise
-
-    def refuse_own_thread(self, what: str) -> None:
-        """Raises TransferError in the endpoint's thread, which is where callbacks run: it would wait for itself."""
-        if threading.current_thread() is self._thread:
-            raise TransferError(f"{what} was called in a callback and would wait for itself; call it in another thread")
-
-    def _open(self, transfer: T, begin: Callable[..., object], *arguments: Any) -> T:
-        """Have the loop begin a transfer; one that cannot begin has failed."""
-        room, attempt = transfer.pair
-        if not 0 < room <= ROOM_MAX or not 0 <= attempt <= ATTEMPT_MAX:
-            transfer.refuse(
-                f"bad_room: {transfer.pair}; rooms are whole numbers from 1 to 2^64 - 1, attempts from 0 to 2^31 - 1"
-            )
-        elif self.is_closed or self.is_draining:
-            transfer.refuse("endpoint_closed" if self.is_closed else "endpoint_draining")
-        elif self.transfers.setdefault(transfer.pair, transfer) is not transfer:
-            transfer.refuse("room_in_use")
-        elif self._has_ended:  # meanwhile; who ended it may not have seen this transfer
-            del self.transfers[transfer.pair]
-            transfer.refuse("endpoint_closed")
-        else:
-            self.log("admitted", transfer.pair, rid=transfer.rid)
-            self.do(self.contained, transfer, begin, (transfer.pair, *arguments))
-        return transfer
-
-    def _pair(self, room: int, attempt: int | None) -> Pair:
-        with self._counting:
-            return self.rank.pair_of(_whole(room), None if attempt is None else _whole(attempt))
-
     def progressed(self) -> None:
         """Report that the engine's scheduler has taken a step, and is not paused. Cheap enough for every step.
 
@@ -288,20 +233,28 @@ class Endpoint(ABC):
             self._progress_due_s = now_s + (self.profile.number("engine_stall_s") or math.inf) / PROGRESS_REPORTS
             self.do(self.rank.progressed)
 
-    def note_failure(self, cause: str, pair: Pair | None = None, rid: str | None = None) -> None:
-        """Log and count a request that has failed without a transfer, such as one that the engine cannot admit."""
-        self.log("failed", pair, rid=rid, cause=cause)
-        self.do(self.metrics.count_failure, cause, False)
+    def status(self) -> health.Status:
+        """Ask the endpoint's thread how the rank stands, after all calls so far. If that thread has ended, or does not
+        answer within STATUS_LIMIT_S, the rank's part is from its last answer.
+        """
+        if threading.current_thread() is self._thread:
+            self._measure()
+        else:
+            self._catch_up(STATUS_LIMIT_S, self._measure)
+        is_ending, defects = self.is_draining or self.is_closed, self.host.loop.defects
+        return self._status._replace(
+            ending="closed" if not self._thread.is_alive() else "draining" if is_ending else None,
+            transfers=self._count_transfers(), defects=tuple(defects.counts),
+            broken_threads=tuple(defects.broken_names()),
+        )  # fmt: skip
 
     def health(self) -> dict[str, Any]:
         """Whether a request can finish here (``ok``), and why. Any thread. ``runtime.health`` describes the keys."""
-        is_ending = self.is_draining or self.is_closed
-        state = "closed" if not self._thread.is_alive() else "draining" if is_ending else None
-        return health.report(self.host, state, len(self.transfers), self.waiting_for_rows())
+        return health.report(self.status())
 
     def waiting_for_rows(self) -> int:
         """How many transfers wait for an aux row of this rank. Any thread."""
-        return len(self.rank.rowless) if isinstance(self.rank, Receiver) else self.host.writes.waiting
+        return self.status().waiting_writes
 
     def serve_metrics(self, port: int, host: str = "127.0.0.1") -> int:
         """Serve ``metrics.text()`` at /metrics over HTTP until ``close``; port 0 is any. Returns the port.
@@ -333,12 +286,11 @@ class Endpoint(ABC):
             self.is_draining = True
             self.do(self.rank.drain)
         end_s = time.monotonic() + timeout_s
-        while True:
-            if not self.transfers and self.rank.is_quiet:
-                return True
+        while not self.status().is_drained:
             if time.monotonic() >= end_s or not self._thread.is_alive():
                 return False
             time.sleep(0.005)
+        return True
 
     def close(self) -> None:
         """Give up what is not over, tell the peers, and end the thread, the sockets and the transport; within
@@ -370,7 +322,8 @@ class Endpoint(ABC):
 
     def _close_transport(self) -> None:
         self.transport.close()
-        if not len(self.host.writes):  # peers take the end of this instance as proof that it no longer writes
+        # Peers take the end of this instance as proof that it no longer writes.
+        if self._has_ended and not self._status.writes:
             self._end_life()
 
     def __enter__(self) -> Any:
@@ -384,19 +337,17 @@ class Endpoint(ABC):
     def _run(self) -> None:
         with ExitStack() as last:  # all of it, whatever one of them raises; the last one first
             last.callback(self._fail_all)
+            last.callback(self._measure)
             last.callback(self._plane.close, linger_s=0.2)
             last.callback(self.host.close)
             self.host.loop.run(self.host.receive)
 
-    def _fail_all(self) -> None:
-        self._has_ended = True
-        for transfer in list(self.transfers.values()):
-            if transfer.poll() not in (KVPoll.Failed, KVPoll.Success):
-                transfer.move(KVPoll.Failed, "endpoint_closed")
+    def _measure(self) -> None:
+        self._status = health.measure(self.host)
 
     def _end(self) -> None:
         contain = self.host.loop.contain
-        for pair in list(self.transfers):
+        for pair in self._transfers.copy():
             contain(self.rank.abort, pair, "endpoint_closed")
         contain(self.rank.drain)
         self._leave(self.host.now + SETTLE_LIMIT_S)
@@ -409,79 +360,6 @@ class Endpoint(ABC):
             return
         self.host.loop.contain(self.rank.say_goodbye)
         self.host.loop.stop()
-
-    def finish(self, pair: Pair) -> None:
-        """Carry out the engine's ``release``. The transfer is forgotten when its pages are free too."""
-        self.rank.release(pair)
-        transfer = self.transfers.get(pair)
-        if transfer is not None:
-            transfer.is_finished = True
-            self._give_back(pair, 0)
-
-    # -- events of the rank (``statemachine.ranks.client.Client``)
-
-    def polled(self, pair: Pair, poll: str, cause: str | None) -> None:
-        """Pass a new poll state on to its transfer."""
-        found = POLLS.get(poll)
-        transfer = self.transfers.get(pair) if found is not None else None  # nobody polls Announced or Retired
-        if transfer is None or found is None or found is transfer.poll():  # that a room was opened is no news
-            return
-        if found is KVPoll.Success and isinstance(transfer, DecodeTransfer) and not transfer.has_expected_payload():
-            transfer.abort(OTHER_PROMPT)
-            found, cause = KVPoll.Failed, OTHER_PROMPT
-        if cause == "endpoint_draining" and self.is_closed:  # it was admitted just as ``close`` began
-            cause = "endpoint_closed"
-        cause = self._prepare(transfer, found, cause)
-        self.metrics.moved(transfer, found, cause)
-        transfer.move(found, cause)
-        if found is KVPoll.Failed:
-            self.log("failed", pair, rid=transfer.rid, cause=cause)
-            if not transfer.pages_free:
-                self.log("quarantined", pair, rid=transfer.rid, cause=cause, pages=transfer.pages_held())
-        elif found is KVPoll.Success:
-            self.log("succeeded", pair, rid=transfer.rid)
-
-    def _prepare(self, transfer: Transfer, poll: KVPoll, cause: str | None) -> str | None:
-        """Make ready what the engine reads once it sees this poll. Returns the failure text."""
-        return self.host.why(transfer.pair, cause) if poll is KVPoll.Failed and cause is not None else None
-
-    def pages_taken(self, entry: Entry, pages: tuple[int, ...]) -> None:
-        """Trace the pages."""
-        if self.host.wants(Reserved):
-            self._page_trace.taken(entry.incarnation, pages)
-
-    def pages_freed(self, own: Incarnation, pages: tuple[int, ...], were_taken: bool) -> None:
-        """Return pages to the engine."""
-        if were_taken and self.host.wants(Reserved):
-            self._page_trace.freed(pages)
-        self._give_back(own[:2], len(pages))
-
-    def _give_back(self, pair: Pair, count: int) -> None:
-        transfer = self.transfers.get(pair)
-        if transfer is not None:
-            transfer.give_back(count)
-            if count and transfer.poll() is KVPoll.Failed:
-                self.log("released", pair, rid=transfer.rid, pages=count)
-            if transfer.is_finished and transfer.pages_free:
-                self.transfers.pop(pair, None)
-
-    def clear_row(self, row: int) -> None:
-        """Erase an aux row."""
-        self.pool.put_row(row, bytes(self.pool.layout.row_bytes))
-
-    def committed(self, entry: Entry) -> None:
-        """Trace the commit, with what the aux row says. Where the layout has no rows, none can be another's."""
-        rank, own = self.rank, entry.incarnation
-        if self.host.wants(Committed) and isinstance(rank, Receiver):
-            routes = rank.routes.get(rank.key(own), ())
-            owner = read_row(self.pool, entry.row, routes) if entry.row >= 0 else (own.pair, None)
-            self.host.emit(Committed(self.host.now, self.node, own, (), None, *owner))
-
-    def setup_finished(self, entry: Entry) -> None:  # noqa: B027
-        """No-op: the transfer sees the poll."""
-
-    def health_changed(self) -> None:  # noqa: B027
-        """No-op: ``health`` looks when it is asked."""
 
     def _violated(self, event: Violated) -> None:
         self.violations.append(event)
@@ -534,10 +412,10 @@ class PrefillEndpoint(Endpoint):
     def _make_rank(self, host: Host, config: RankConfig, watch: LiveWatch | None) -> Sender:
         return Sender(host, self, config)
 
-    def _prepare(self, transfer: Transfer, poll: KVPoll, cause: str | None) -> str | None:
-        if poll is KVPoll.WaitingForInput and isinstance(transfer, PrefillTransfer):
-            transfer.wanted = self.rank.wanted(transfer.pair)
-        return super()._prepare(transfer, poll, cause) if cause else None
+    def _prepare(self, transfer: Transfer, poll: KVPoll, cause: str | None) -> tuple[KVPoll, str | None]:
+        if poll is KVPoll.WaitingForInput:
+            transfer.pending.wanted = self.rank.wanted(transfer.pending.pair)
+        return super()._prepare(transfer, poll, cause)
 
     def pages_taken(self, entry: Entry, pages: tuple[int, ...]) -> None:
         """Trace the pages as computed, and copy them to where the transport reads, if that is elsewhere."""
@@ -566,7 +444,7 @@ class PrefillEndpoint(Endpoint):
         Never raises: a transfer that cannot begin is Failed, and ``failure`` says why ("room_in_use", "bad_room",
         "endpoint_draining", "endpoint_closed").
         """
-        transfer = PrefillTransfer(self, self.rank, rid, self._pair(room, attempt), on_poll, on_pages_free)
+        transfer = PrefillTransfer(self, self.rank, rid, room, attempt, on_poll, on_pages_free)
         return self._open(transfer, self.rank.admit, computing, prefill_dp)
 
     def wait_registered(self, timeout_s: float) -> None:
@@ -576,8 +454,8 @@ class PrefillEndpoint(Endpoint):
         """
         self.refuse_own_thread("wait_registered")
         address, end_s = self.settings.bootstrap, time.monotonic() + timeout_s
-        while not self.rank.can_serve():
-            answer = self.host.last_answer or "no answer yet"
+        while not (status := self.status()).can_serve:
+            answer = status.last_answer or "no answer yet"
             if answer.startswith(("PUT /route 401", "PUT /route 403")):
                 raise BadInput(f"{address}: this rank may not register ({answer}); give the server's token")
             if answer.startswith("PUT /route 409"):
@@ -604,14 +482,17 @@ class DecodeEndpoint(Endpoint):
         host.presumed = None if watch is None else watch.presumed(rank)
         return rank
 
-    def _prepare(self, transfer: Transfer, poll: KVPoll, cause: str | None) -> str | None:
-        if poll is KVPoll.Success:
-            self.host.bring(self.rank.held.get(transfer.pair, ()))
-        if cause is None:
-            return None
-        entry = self.rank.entries.get(transfer.pair)
-        if entry is not None and cause.startswith(("topology_", "route_")):
-            return f"{cause}: {self.host.misfits.get(entry.engine)}"
+    def _prepare(self, transfer: Transfer, poll: KVPoll, cause: str | None) -> tuple[KVPoll, str | None]:
+        pair = transfer.pending.pair
+        entry = self.rank.entries.get(pair)
+        if poll is KVPoll.Success and isinstance(transfer, DecodeTransfer):
+            transfer.pending.row = -1 if entry is None else entry.row
+            if not transfer.has_expected_payload():
+                transfer.abort(OTHER_PROMPT)
+                return super()._prepare(transfer, KVPoll.Failed, OTHER_PROMPT)
+            self.host.bring(self.rank.held.get(pair, ()))
+        elif entry is not None and cause is not None and cause.startswith(("topology_", "route_")):
+            return poll, f"{cause}: {self.host.misfits.get(entry.engine)}"
         return super()._prepare(transfer, poll, cause)
 
     def _admit(self, pair: Pair, bootstrap: str, prefill_dp: int | None) -> None:
@@ -636,7 +517,7 @@ class DecodeEndpoint(Endpoint):
 
         Never raises, as ``PrefillEndpoint.admit``; an address that is none is "bad_address".
         """
-        transfer = DecodeTransfer(self, self.rank, rid, self._pair(room, attempt), on_poll, on_pages_free)
+        transfer = DecodeTransfer(self, self.rank, rid, room, attempt, on_poll, on_pages_free)
         return self._open_towards(transfer, partial(self._admit, prefill_dp=prefill_dp), str(bootstrap))
 
     def _open_towards(self, transfer: DecodeTransfer, begin: Callable[..., object], bootstrap: str) -> DecodeTransfer:
@@ -649,7 +530,7 @@ class DecodeEndpoint(Endpoint):
 
     def decline(self, room: int, bootstrap: str, attempt: int | None = None) -> None:
         """This engine will not serve a request whose prefill may wait: prefill is told, and counts no failure."""
-        transfer = DecodeTransfer(self, self.rank, None, self._pair(room, attempt))
+        transfer = DecodeTransfer(self, self.rank, None, room, attempt)
         transfer.given_up_as = DECLINED
         self._open_towards(transfer, self.rank.decline, str(bootstrap)).release()
 
@@ -666,14 +547,6 @@ class DecodeEndpoint(Endpoint):
         problem = self._problem(body)
         if problem is not None:
             raise BadInput(f"{bootstrap}: {problem}")
-
-
-def _whole(number: Any) -> int:
-    """As Python's own, whoever made it; what is no whole number is -1, which none may be."""
-    try:
-        return index(number)
-    except TypeError:
-        return -1
 
 
 @dataclass(frozen=True)

@@ -1,8 +1,8 @@
-"""The health report of an endpoint."""
+"""The status of an endpoint, measured in its thread, and the health report that is made from it."""
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, NamedTuple
 
 from kvpoll.runtime.host import Host
 from kvpoll.spec import RELEASE
@@ -10,8 +10,52 @@ from kvpoll.statemachine.ranks.receiver import Receiver
 from kvpoll.statemachine.ranks.sender import Sender
 
 
-def report(host: Host, ending: str | None, transfers: int, waiting: int) -> dict[str, Any]:
-    """The result of ``Endpoint.health``. ending: "draining" or "closed", if so. waiting: transfers without an aux row.
+class Status(NamedTuple):
+    """A rank and its host at one moment. ``report`` describes most fields.
+
+    last_answer: of a bootstrap server. rooms, writes: how many are kept. The fields from ``ending`` on do not depend
+    on the endpoint's thread, so they are current even if it is stuck or gone.
+    """
+
+    can_serve: bool
+    is_drained: bool
+    is_blocked: bool
+    is_stalled: bool
+    is_bootstrap_down: bool
+    state: str
+    last_answer: str | None
+    used_up: tuple[str, ...]
+    quarantined_pages: int
+    waiting_for: dict[tuple[str, int], int]
+    waiting_writes: int
+    peer_versions: dict[str, str | None]
+    rooms: int
+    writes: int
+    bytes_written: int
+    ending: str | None = None
+    transfers: int = 0
+    defects: tuple[str, ...] = ()
+    broken_threads: tuple[str, ...] = ()
+
+
+def measure(host: Host) -> Status:
+    """The status of a host's rank. In the loop's thread."""
+    rank = host.rank
+    is_blocked = isinstance(rank, Sender | Receiver) and rank.is_starved
+    waiting = len(rank.rowless) if isinstance(rank, Receiver) else host.writes.waiting
+    return Status(
+        can_serve=rank.can_serve(), is_drained=rank.is_drained, is_blocked=is_blocked, is_stalled=rank.is_stalled,
+        is_bootstrap_down=host.is_bootstrap_down, last_answer=host.last_answer,
+        state=rank.registrar.state.lower() if isinstance(rank, Sender) else "serving",
+        used_up=(*host.plane.used_up, *["aux_rows"] * bool(waiting), *["quarantine"] * is_blocked),
+        quarantined_pages=rank.quarantined_pages(), waiting_for=rank.quarantined_by_peer(), waiting_writes=waiting,
+        peer_versions=host.peer_releases(), rooms=len(rank.rooms), writes=len(host.writes),
+        bytes_written=host.writes.bytes_done,
+    )  # fmt: skip
+
+
+def report(status: Status) -> dict[str, Any]:
+    """The result of ``Endpoint.health``.
 
     ok: a request can finish here.
     state: prefill's registration ("registered", "registering", "exhausted"), "serving", "draining" or "closed".
@@ -25,27 +69,23 @@ def report(host: Host, ending: str | None, transfers: int, waiting: int) -> dict
     stalled: the engine holds requests and has reported no progress for ``engine_stall_s``.
     version, peer_versions: the kvpoll release of this rank and of its peers; None for 0.1.0, which reports none.
     """
-    rank = host.rank
-    is_blocked = isinstance(rank, Sender | Receiver) and rank.is_starved
-    is_stalled = rank.is_stalled and transfers > 0
-    used_up = host.plane.used_up + ["aux_rows"] * bool(waiting) + ["quarantine"] * is_blocked
-    is_able = rank.can_serve() and not is_blocked and not is_stalled and "too_many_peers" not in used_up
-    broken, is_bootstrap_down = host.loop.defects.broken_names(), host.is_bootstrap_down
+    is_stalled = status.is_stalled and status.transfers > 0
+    is_able = status.can_serve and not status.is_blocked and not is_stalled and "too_many_peers" not in status.used_up
     return {
-        "ok": is_able and ending is None and not broken and not is_bootstrap_down,
-        "state": ending or (rank.registrar.state.lower() if isinstance(rank, Sender) else "serving"),
-        "used_up": used_up,
-        "transfers": transfers,
-        "quarantined_pages": rank.quarantined_pages(),
-        "defects": list(host.loop.failed),
-        "broken_threads": broken,
-        "bootstrap_down": is_bootstrap_down,
-        "waiting_writes": waiting,
+        "ok": is_able and status.ending is None and not status.broken_threads and not status.is_bootstrap_down,
+        "state": status.ending or status.state,
+        "used_up": list(status.used_up),
+        "transfers": status.transfers,
+        "quarantined_pages": status.quarantined_pages,
+        "defects": list(status.defects),
+        "broken_threads": list(status.broken_threads),
+        "bootstrap_down": status.is_bootstrap_down,
+        "waiting_writes": status.waiting_writes,
         "waiting_for": [
             {"engine": engine, "epoch": epoch, "pages": pages}
-            for (engine, epoch), pages in sorted(rank.quarantined_by_peer().items())
+            for (engine, epoch), pages in sorted(status.waiting_for.items())
         ],
         "stalled": is_stalled,
         "version": RELEASE,
-        "peer_versions": host.peer_releases(),
+        "peer_versions": dict(status.peer_versions),
     }

@@ -18,6 +18,7 @@ from prometheus_client import CollectorRegistry, generate_latest, make_wsgi_app
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from kvpoll.runtime import health
 from kvpoll.runtime.addresses import Address, parse_host
 from kvpoll.runtime.host import Host
 from kvpoll.runtime.metrics_server import CONNECTIONS_MAX as CONNECTIONS_MAX
@@ -50,8 +51,7 @@ class Measured(Owner, Protocol):
     host: Host
     violations: list[Violated]
 
-    def health(self) -> dict[str, Any]: ...
-    def waiting_for_rows(self) -> int: ...
+    def status(self) -> health.Status: ...
 
 
 class _Histogram:
@@ -97,7 +97,7 @@ class EndpointMetrics(Collector):
 
     def collect(self) -> Iterator[Metric]:
         """Every metric, as it is now. Any thread."""
-        node = self._endpoint.node
+        node, status = self._endpoint.node, self._endpoint.status()
         for name, when, count in (
             ("bootstrap", "before", self._bootstrap_failed), ("transfer", "after", self._transfer_failed)
         ):  # fmt: skip
@@ -112,7 +112,7 @@ class EndpointMetrics(Collector):
         for cause, count in list(self._outcomes.items()):
             outcomes.add_metric([node, cause], count)
         yield outcomes
-        for name, says, value in self._gauges():
+        for name, says, value in self._gauges(status):
             gauge = GaugeMetricFamily(name, says, labels=["node"])
             gauge.add_metric([node], value)
             yield gauge
@@ -126,20 +126,20 @@ class EndpointMetrics(Collector):
             discarded.add_metric([node, reason], count)
         yield discarded
 
-    def _gauges(self) -> Iterator[tuple[str, str, float]]:
+    def _gauges(self, status: health.Status) -> Iterator[tuple[str, str, float]]:
         endpoint, host = self._endpoint, self._endpoint.host
-        yield "kvpoll_transfers_live", "Transfers in progress.", len(endpoint.transfers)
-        quarantined = host.rank.quarantined_pages()
+        yield "kvpoll_transfers_live", "Transfers in progress.", status.transfers
+        quarantined = status.quarantined_pages
         yield "kvpoll_pages_quarantined", "Pages held because a writer may still be writing.", quarantined
-        yield "kvpoll_writes_unsettled", "Writes posted and not yet known to have drained.", len(host.writes)
-        yield "kvpoll_writes_waiting", "Transfers that wait for an aux row here.", endpoint.waiting_for_rows()
-        yield "kvpoll_bytes_written", "Bytes that this rank has written to peers.", host.writes.bytes_done
-        yield "kvpoll_rooms", "Rooms in the table, tombstones included.", len(host.rank.rooms)
+        yield "kvpoll_writes_unsettled", "Writes posted and not yet known to have drained.", status.writes
+        yield "kvpoll_writes_waiting", "Transfers that wait for an aux row here.", status.waiting_writes
+        yield "kvpoll_bytes_written", "Bytes that this rank has written to peers.", status.bytes_written
+        yield "kvpoll_rooms", "Rooms in the table, tombstones included.", status.rooms
         yield "kvpoll_callback_errors", "Callbacks of the engine that raised.", endpoint.callback_errors
         yield "kvpoll_defects", "Calls inside the endpoint that raised.", host.loop.failed.total()
         yield "kvpoll_messages_missed", "Control messages that never arrived.", host.plane.missed
         yield "kvpoll_violations", "Invariants seen broken, in monitored mode.", len(endpoint.violations)
-        yield "kvpoll_healthy", "1 while a request can finish here.", float(endpoint.health()["ok"])
+        yield "kvpoll_healthy", "1 while a request can finish here.", float(health.report(status)["ok"])
 
     def moved(self, transfer: Transfer, poll: KVPoll, cause: str | None) -> None:
         """A transfer has another poll. From the endpoint's thread."""

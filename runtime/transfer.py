@@ -1,5 +1,7 @@
 """One request's transfer on one rank, as the engine holds it: poll, pages, failure, callbacks.
 
+The engine reads one immutable ``_Shown``, which the endpoint's thread replaces between two steps of the rank.
+
 Every call but ``wait*`` returns at once; the endpoint's thread does what was ordered. A call that cannot mean anything
 raises TransferError where that can be told without asking the thread: it depends only on what this engine did before
 (sent after the last pages, released) or on a poll that never goes back (nothing was published while the poll is
@@ -17,9 +19,10 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
 from enum import IntEnum
 from operator import index
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 from kvpoll.runtime.pools import aux_row
 from kvpoll.runtime.pools.pool import KVPool
@@ -58,24 +61,58 @@ class Owner(Protocol):
     node: str
     settings: Settings
     pool: KVPool
-    transfers: dict[tuple[int, int], Transfer]
     is_closed: bool
     callback_errors: int
 
     def do(self, function: Callable[..., Any], *arguments: Any) -> None: ...
     def contained(self, transfer: Transfer, function: Callable[..., Any], arguments: tuple[Any, ...]) -> None: ...
+    def await_admissions(self) -> None: ...
     def refuse_own_thread(self, what: str) -> None: ...
     def finish(self, pair: tuple[int, int]) -> None: ...
     def note_failure(self, cause: str, pair: tuple[int, int] | None = None, rid: str | None = None) -> None: ...
 
 
+class _Shown(NamedTuple):
+    """What the engine sees of a transfer. The fields are those of ``Pending``."""
+
+    poll: KVPoll = KVPoll.Bootstrapping
+    cause: str | None = None
+    wanted: int | None = None
+    row: int = -1
+    returned: int = 0
+    is_finished: bool = False
+
+
+_ADMITTED: Final = _Shown()
+
+
+@dataclass(slots=True)
+class Pending:
+    """A transfer as the endpoint's thread knows it, which may be in the middle of a step.
+
+    wanted: pages that decode has published, on prefill. row: the aux row, on decode. returned: pages that the rank has
+    given back. is_finished: the rank has carried out the release. is_refused: the rank never got the request.
+    news: the callbacks that are due, each as its poll, or as None for ``on_pages_free``.
+    """
+
+    pair: tuple[int, int]
+    poll: KVPoll = KVPoll.Bootstrapping
+    cause: str | None = None
+    wanted: int | None = None
+    row: int = -1
+    returned: int = 0
+    is_finished: bool = False
+    is_refused: bool = False
+    news: list[KVPoll | None] = field(default_factory=list)
+
+
 class Transfer:
     """One request's transfer on this rank. Made by ``admit``; any thread may use it.
 
-    rid: the engine's name of the request. pair: (room, attempt). is_finished: the rank has carried out its release.
+    room: its number. is_counted: the engine gave an attempt number. has_pair: the attempt number is known.
     ``on_poll(transfer, poll)`` and ``on_pages_free(transfer)`` are called from the endpoint's thread and must not wait
     for anything; what they raise is logged and counted (``endpoint.callback_errors``) and harms nobody. Give them to
-    ``admit``, so that none is missed.
+    ``admit``, so that none is missed. ``on_poll`` gets every poll in order; ``poll()`` may already be a later one.
     """
 
     def __init__(
@@ -83,52 +120,75 @@ class Transfer:
         endpoint: Owner,
         rank: Rank,
         rid: str | None,
-        pair: tuple[int, int],
+        room: int,
+        attempt: int | None,
         on_poll: Callable[[Any, KVPoll], None] | None = None,
         on_pages_free: Callable[[Any], None] | None = None,
     ) -> None:
         self.endpoint = endpoint
-        self._rank = rank
-        self.pair = pair
-        self.rid = rid or f"{pair[0]}/{pair[1]}"
+        self._rank = rank  # only to name the methods that the endpoint's thread will call
+        self._rid = rid
+        self.room = _whole(room)
+        self.is_counted = self.has_pair = attempt is not None
+        self.pending = Pending((self.room, 0 if attempt is None else _whole(attempt)))
         self.on_poll = on_poll
         self.on_pages_free = on_pages_free
         self.admitted_s = time.monotonic()
         self.ready_s: float | None = None
         self.was_exposed = False
         self.given_up_as: str | None = None
-        self._poll = KVPoll.Bootstrapping
-        self._cause: str | None = None
-        # Two counts with one writer each, instead of one that two threads change.
-        self._given = 0
-        self._returned = 0
+        self._shown = _ADMITTED
+        self._given = 0  # the engine counts these, and the endpoint's thread those that are returned
         self._is_released = self._was_refused = False
-        self.is_finished = False
         self._giving = threading.RLock()  # a signal handler may abort what its thread is about to send
         self._waiters: list[Callable[[], None]] = []
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self.rid} {self._poll.name} on {self.endpoint.node}>"
+        return f"<{type(self).__name__} {self.rid} {self.poll().name} on {self.endpoint.node}>"
+
+    @property
+    def pair(self) -> tuple[int, int]:
+        """(room, attempt). If the engine gave no attempt, the endpoint's thread chooses it, so reading this right after
+        ``admit`` waits a moment for that thread.
+        """
+        if not self.has_pair:
+            self.endpoint.await_admissions()
+        return self.pending.pair
+
+    @property
+    def rid(self) -> str:
+        """The engine's name of the request; by default "room/attempt"."""
+        return self._rid or "{}/{}".format(*self.pair)
+
+    @rid.setter
+    def rid(self, rid: str) -> None:
+        self._rid = rid
 
     # -- how it stands
 
     def poll(self) -> KVPoll:
         """How it stands now. Never waits."""
-        return self._poll
+        return self._shown.poll
 
     @property
     def failure(self) -> str | None:
         """Why it failed: the first cause, and what the peer said of it. None unless Failed."""
-        return self._cause
+        return self._shown.cause
 
     def pages_held(self) -> int:
         """How many pages belong to it."""
-        return self._given - self._returned
+        returned = self._shown.returned  # first: both only grow
+        return self._given - returned
 
     @property
     def pages_free(self) -> bool:
         """May the pages be used again? True also before any were given."""
-        return self._given == self._returned
+        return self._shown.returned == self._given
+
+    @property
+    def is_finished(self) -> bool:
+        """Has the rank carried out its release?"""
+        return self._shown.is_finished
 
     @property
     def is_released(self) -> bool:
@@ -138,7 +198,7 @@ class Transfer:
     @property
     def is_over(self) -> bool:
         """Released, with nothing held: the endpoint has forgotten it."""
-        return self.is_finished and self.endpoint.transfers.get(self.pair) is not self
+        return self.is_finished and self.pages_free
 
     def wait(self, *polls: KVPoll, timeout_s: float) -> KVPoll:
         """Block until the poll is one of these, Failed, or Success, or the time is over; returns the poll.
@@ -147,8 +207,8 @@ class Transfer:
         """
         self.endpoint.refuse_own_thread("wait")
         wanted = {*polls, KVPoll.Failed, KVPoll.Success}
-        self._wait_for(lambda: self._poll in wanted, timeout_s)
-        return self._poll
+        self._wait_for(lambda: self._shown.poll in wanted, timeout_s)
+        return self._shown.poll
 
     def wait_pages_free(self, timeout_s: float) -> bool:
         """Block until the pages may be used again, or the time is over. Raises TransferError in a callback."""
@@ -173,8 +233,8 @@ class Transfer:
     async def reached(self, *polls: KVPoll) -> KVPoll:
         """Await one of these polls, Failed or Success. Bound it with ``asyncio.timeout`` where that is wanted."""
         wanted = {*polls, KVPoll.Failed, KVPoll.Success}
-        await self._until(lambda: self._poll in wanted)
-        return self._poll
+        await self._until(lambda: self._shown.poll in wanted)
+        return self._shown.poll
 
     async def pages_returned(self) -> None:
         """Await the moment when the pages may be used again; it may never come (``asyncio.timeout``)."""
@@ -206,7 +266,7 @@ class Transfer:
                 return
             if self.given_up_as is None:
                 self.given_up_as = cause
-        self._order(self._rank.abort, self.pair, cause)
+        self._order(self._rank.abort, cause)
 
     def release(self) -> None:
         """The engine is done with this transfer, and on decode with its pages. Gives up what is not over yet.
@@ -217,7 +277,7 @@ class Transfer:
             if self._is_released:
                 return
             self._is_released = True
-        self._order(self.endpoint.finish, self.pair)
+        self._order(self.endpoint.finish)
 
     def _ending(self) -> contextlib.AbstractContextManager[Any]:
         """The lock, unless the endpoint closes: the signal handler that closes it may have interrupted its holder."""
@@ -230,13 +290,13 @@ class Transfer:
         """May these pages be given now? False: it has failed. Raises TransferError when they never could."""
         if self._is_released and not self._was_refused:
             raise TransferError(f"{what}: {self.rid} was released; admit another transfer")
-        if self._poll == KVPoll.Bootstrapping:
+        if self._shown.poll == KVPoll.Bootstrapping:
             raise TransferError(f"{what}: {self.rid} is Bootstrapping; wait until poll() is WaitingForInput")
         count = self.endpoint.settings.layout.page_count
         if pages and not 0 <= min(pages) <= max(pages) < count:
             outside = next(page for page in pages if not 0 <= page < count)
             raise TransferError(f"{what}: page {outside} is outside the pool of {count} pages")
-        return self._poll != KVPoll.Failed
+        return self._shown.poll != KVPoll.Failed
 
     def _give(self, pages: Sequence[int]) -> None:
         self._given += len(pages)
@@ -246,32 +306,50 @@ class Transfer:
 
     def refuse(self, cause: str) -> None:
         """It could not even begin; nobody else knows it. The callback is called where there is a thread for it."""
-        self._is_released = self._was_refused = self.is_finished = True
-        self._cause, self._poll = cause, KVPoll.Failed
+        self._is_released = self._was_refused = self.has_pair = self.pending.is_refused = True
+        self.pending.poll, self.pending.cause, self.pending.is_finished = KVPoll.Failed, cause, True
+        self.show()
         with contextlib.suppress(TransferError):
             if self.given_up_as is None:  # else it was declined, which is no failure
                 self.endpoint.note_failure(cause, self.pair, self.rid)
             if self.on_poll is not None:
                 self.endpoint.do(self._tell, self.on_poll, self, KVPoll.Failed)
 
+    @property
+    def pages_out(self) -> int:
+        """How many pages the rank has not returned, whether or not the engine can see that yet."""
+        return self._given - self.pending.returned
+
     def give_back(self, count: int) -> None:
-        """So many pages are free again. From the endpoint's thread."""
-        if count:
-            self._returned += count
-            if self.pages_free:
-                self._tell(self.on_pages_free, self)
+        """So many pages are free again."""
+        self.pending.returned += count
+        if not self.pages_out:
+            self.pending.news.append(None)
 
     def move(self, poll: KVPoll, cause: str | None) -> None:
-        """The room has another poll. From the endpoint's thread."""
-        self._cause = cause if poll == KVPoll.Failed else None
-        self._poll = poll  # after the cause, which whoever sees Failed may ask for
-        self._tell(self.on_poll, self, poll)
+        """The room has another poll."""
+        pending = self.pending
+        pending.poll, pending.cause = poll, cause if poll == KVPoll.Failed else None
+        pending.news.append(poll)
 
-    def _tell(self, callback: Callable[..., None] | None, *arguments: Any) -> None:
-        """Something has changed: wake who waits, and call back."""
+    def show(self) -> None:
+        """Let the engine see all that is pending, by one assignment."""
+        now = self.pending
+        self._shown = _Shown(now.poll, now.cause, now.wanted, now.row, now.returned, now.is_finished)
+
+    def call_back(self) -> None:
+        """Wake who waits, and call the engine's callbacks for what was shown."""
         if self._waiters:
             for wake in list(self._waiters):
                 wake()
+        news, self.pending.news = self.pending.news, []
+        for poll in news:
+            if poll is None:
+                self._tell(self.on_pages_free, self)
+            else:
+                self._tell(self.on_poll, self, poll)
+
+    def _tell(self, callback: Callable[..., None] | None, *arguments: Any) -> None:
         if callback is None:
             return
         try:
@@ -289,17 +367,12 @@ class PrefillTransfer(Transfer):
     """
 
     _rank: Sender
-    _wanted: int | None = None
     _sent_last = False
 
     @property
     def wanted(self) -> int | None:
         """None while the poll is Bootstrapping, so an engine that sees a number may ``send``."""
-        return None if self._poll == KVPoll.Bootstrapping else self._wanted
-
-    @wanted.setter
-    def wanted(self, pages: int | None) -> None:
-        self._wanted = pages
+        return self._shown.wanted
 
     def send(
         self,
@@ -333,7 +406,9 @@ class PrefillTransfer(Transfer):
                 raise TransferError(f"send: what {self.rid} says beside its KV goes with the last pages; set last")
             if not self.endpoint.settings.layout.rows:
                 raise TransferError(f"send: the layout has no aux rows for what {self.rid} says; give rows >= 1")
-            row = aux_row.AuxRow(*self.pair, first_token, prompt_tokens, cached_tokens, 0, payload=bytes(payload))
+            row = aux_row.AuxRow(
+                *self.pending.pair, first_token, prompt_tokens, cached_tokens, 0, payload=bytes(payload)
+            )
             try:
                 aux_row.pack(row, self.endpoint.settings.layout.row_bytes)  # refused here, at its author
             except BadInput as error:
@@ -347,12 +422,12 @@ class PrefillTransfer(Transfer):
                 return False
             self._sent_last = last
             self._give(given)
-        self._order(self._rank.send, self.pair, given, last, row, getattr(after, "query", after))
+        self._order(self._rank.send, given, last, row, getattr(after, "query", after))
         return True
 
     def computed(self) -> None:
         """End the computation of a request that was admitted with ``computing=True``: the wait for decode starts."""
-        self._order(self._rank.computed, self.pair)
+        self._order(self._rank.computed)
 
 
 class DecodeTransfer(Transfer):
@@ -389,7 +464,7 @@ class DecodeTransfer(Transfer):
                 return False
             self._is_published, self._expected = True, bytes(expect)
             self._give(given)
-        self._order(self._rank.publish, self.pair, given)
+        self._order(self._rank.publish, given)
         return True
 
     def commit(self) -> None:
@@ -401,12 +476,12 @@ class DecodeTransfer(Transfer):
         with self._giving:
             if self._is_committed:
                 return
-            if self._poll != KVPoll.Success:
-                raise TransferError(f"commit: {self.rid} is {self._poll.name}; its pages are whole when it is Success")
+            if self._shown.poll != KVPoll.Success:
+                raise TransferError(f"commit: {self.rid} is {self.poll().name}; its pages are whole when it is Success")
             if self.given_up_as is not None or self._is_released:
                 raise TransferError(f"commit: {self.rid} was given up before; its pages may belong to another transfer")
             self._is_committed = True
-        self._order(self._rank.commit, self.pair)
+        self._order(self._rank.commit)
 
     def abort(self, cause: str = "aborted") -> None:
         """Give up, unless it is committed. See ``Transfer.abort``."""
@@ -417,17 +492,25 @@ class DecodeTransfer(Transfer):
         """What prefill said with its last pages, from Success until ``release``; None when the row is not this
         request's (S5), and where the layout has none.
         """
-        return self._read_row() if self._poll == KVPoll.Success else None
+        shown = self._shown
+        return self._read_row(shown.row) if shown.poll == KVPoll.Success and not shown.returned else None
 
     def has_expected_payload(self) -> bool:
         """Does prefill's payload begin as ``publish`` expected? Called by the endpoint when all bytes have arrived."""
-        row = self._read_row() if self._expected else None
+        row = self._read_row(self.pending.row) if self._expected else None
         return (b"" if row is None else row.payload).startswith(self._expected)
 
-    def _read_row(self) -> aux_row.AuxRow | None:
-        rows = self._rank.aux.held.get(self.pair)
-        found = aux_row.unpack(self.endpoint.pool.get_row(rows[0])) if rows else None
+    def _read_row(self, row: int) -> aux_row.AuxRow | None:
+        found = aux_row.unpack(self.endpoint.pool.get_row(row)) if row >= 0 else None
         return found if found is not None and found.pair == self.pair else None
+
+
+def _whole(number: Any) -> int:
+    """As Python's own, whoever made it; what is no whole number is -1, which none may be."""
+    try:
+        return index(number)
+    except TypeError:
+        return -1
 
 
 def numbers(pages: Any) -> tuple[int, ...]:

@@ -24,10 +24,10 @@ class Interrupted(dict[Any, Any]):
         super().__init__()
         self.calls = [call]
 
-    def setdefault(self, *given: Any) -> Any:
+    def __setitem__(self, *given: Any) -> None:
         if self.calls:
             self.calls.pop()()
-        return super().setdefault(*given)
+        super().__setitem__(*given)
 
 
 def within_limit(work: Any) -> None:
@@ -108,7 +108,7 @@ def test_close_ends_a_call_to_a_server_that_hangs() -> None:
 def test_nothing_is_admitted_while_the_endpoint_closes() -> None:
     """A request that came between the look and the entry was Bootstrapping for ever."""
     endpoint = DecodeEndpoint(Settings(LAYOUT))
-    endpoint.transfers = Interrupted(endpoint.close)
+    endpoint._arriving = Interrupted(endpoint.close)
     assert endpoint.admit(1, "127.0.0.1:9").failure == "endpoint_closed"
     assert not endpoint.transfers
 

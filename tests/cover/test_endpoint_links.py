@@ -217,8 +217,7 @@ def test_a_room_number_comes_back_to_a_busy_decode() -> None:
     with Stage(numbers={"decode_tombstone_timeout_s": 0.05}) as stage:
         stage.served(room=7)
         until(lambda: 7 not in stage.decode.rank.rooms, "decode having forgotten it")
-        for room in range(1000, 70_000):
-            stage.decode._pair(room, None)
+        stage.decode.do(lambda: [stage.decode.rank.pair_of(room, None) for room in range(1000, 70_000)])
         early = stage.decode.admit(7, stage.address)
         assert early.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput
         early.publish([3])

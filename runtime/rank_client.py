@@ -1,0 +1,291 @@
+"""The boundary between an engine's threads and the endpoint's thread, which alone touches the rank.
+
+An engine's call is posted to that thread. What the rank reports there is collected in ``Transfer.pending``, and is
+published between two steps of the rank. So an engine never sees half a step, and callbacks never run inside one.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Callable
+from typing import Any, Final, TypeVar
+
+from kvpoll.runtime.host import Host
+from kvpoll.runtime.logs import Moments
+from kvpoll.runtime.metrics import EndpointMetrics
+from kvpoll.runtime.page_trace import PageTrace
+from kvpoll.runtime.pools.aux_row import read_row
+from kvpoll.runtime.pools.pool import KVPool
+from kvpoll.runtime.settings import Settings
+from kvpoll.runtime.transfer import KVPoll, Transfer, TransferError
+from kvpoll.spec.trace import Committed, Pair, Reserved
+from kvpoll.spec.vocabulary import ROOM_MAX, Incarnation
+from kvpoll.statemachine.ranks.client import Entry
+from kvpoll.statemachine.ranks.receiver import Receiver
+from kvpoll.statemachine.ranks.sender import Sender
+
+ATTEMPT_MAX: Final = 2**31 - 1
+
+OPEN_LIMIT_S: Final = 5.0
+"""The longest wait for the endpoint's thread to choose an attempt number. It normally takes microseconds."""
+
+POLLS: Final = {poll.name: poll for poll in KVPoll}
+ENDED: Final = (KVPoll.Failed, KVPoll.Success)
+
+T = TypeVar("T", bound=Transfer)
+
+
+class RankClient:
+    """The base of ``Endpoint``: its transfers, and the ``Client`` of its rank.
+
+    _arriving: admitted transfers that the endpoint's thread has not opened yet. _unpublished: transfers with a change
+    that the engine cannot see yet. _waiting: one event for each thread in ``_catch_up``.
+    """
+
+    settings: Settings
+    host: Host
+    rank: Sender | Receiver
+    pool: KVPool
+    metrics: EndpointMetrics
+    _thread: threading.Thread
+    _page_trace: PageTrace
+
+    def __init__(self, node: str, epoch: int) -> None:
+        self.node, self.epoch = node, epoch
+        self.log = Moments(node, epoch)
+        self.callback_errors = 0
+        self.is_draining = self.is_closed = self._has_ended = False
+        self._process = os.getpid()
+        self._transfers: dict[Pair, Transfer] = {}
+        self._arriving: dict[Transfer, bool] = {}
+        self._unpublished: dict[Transfer, None] = {}
+        self._waiting: set[threading.Event] = set()
+        self._overdue: threading.Event | None = None
+
+    # -- from any thread
+
+    @property
+    def transfers(self) -> dict[Pair, Transfer]:
+        """The transfers that are not over, by (room, attempt)."""
+        if self._arriving:
+            self.await_admissions()
+        return self._transfers.copy()
+
+    def do(self, function: Callable[..., Any], *arguments: Any) -> None:
+        """Have the endpoint's thread call a function; of a closed endpoint, nothing. Raises TransferError in a process
+        that was forked from the endpoint's, where there is no such thread.
+        """
+        if os.getpid() != self._process:
+            raise TransferError(f"{self.node} belongs to process {self._process}; make endpoints after the fork")
+        self.host.loop.post(function, *arguments)
+
+    def refuse_own_thread(self, what: str) -> None:
+        """Raises TransferError in the endpoint's thread, which is where callbacks run: it would wait for itself."""
+        if threading.current_thread() is self._thread:
+            raise TransferError(f"{what} was called in a callback and would wait for itself; call it in another thread")
+
+    def note_failure(self, cause: str, pair: Pair | None = None, rid: str | None = None) -> None:
+        """Log and count a request that has failed without a transfer, such as one that the engine cannot admit."""
+        self.log("failed", pair, rid=rid, cause=cause)
+        self.do(self.metrics.count_failure, cause, False)
+
+    def await_admissions(self) -> None:
+        """Wait until the transfers that were admitted so far have their attempt numbers."""
+        if threading.current_thread() is self._thread:
+            self.host.loop.call_posted()
+        else:
+            self._catch_up(OPEN_LIMIT_S)
+
+    def _catch_up(self, limit_s: float, then: Callable[[], None] = lambda: None) -> None:
+        """Wait until the endpoint's thread has done what was posted, and has called ``then``.
+
+        Returns at once if the thread has ended, or has still not answered an earlier caller that gave up on it.
+        """
+        if not self._thread.is_alive() or (self._overdue is not None and not self._overdue.is_set()):
+            return
+        done = threading.Event()
+        self._waiting.add(done)
+        self.do(self._answer, then, done)
+        if not self._has_ended and not done.wait(limit_s):
+            self._overdue = done
+        self._waiting.discard(done)
+
+    def _open(self, transfer: T, begin: Callable[..., object], *arguments: Any) -> T:
+        """Have the endpoint's thread begin a transfer. One that cannot begin has failed."""
+        room, attempt = pair = transfer.pending.pair
+        if not 0 < room <= ROOM_MAX or not 0 <= attempt <= ATTEMPT_MAX:
+            transfer.refuse(
+                f"bad_room: {pair}; rooms are whole numbers from 1 to 2^64 - 1, attempts from 0 to 2^31 - 1"
+            )
+        elif self.is_closed or self.is_draining:
+            transfer.refuse("endpoint_closed" if self.is_closed else "endpoint_draining")
+        elif transfer.is_counted and self._transfers.setdefault(pair, transfer) is not transfer:
+            transfer.refuse("room_in_use")
+        else:
+            self._arriving[transfer] = True
+            self.do(self._begin, transfer, begin, arguments)
+            if self._has_ended:  # meanwhile; the thread may not have seen this transfer
+                self._turn_away(transfer)
+        return transfer
+
+    def _turn_away(self, transfer: Transfer) -> None:
+        """Fail a transfer that the endpoint's thread will never open. Of two threads that try, one does it."""
+        if self._arriving.pop(transfer, False):
+            if transfer.is_counted:
+                del self._transfers[transfer.pending.pair]
+            transfer.refuse("endpoint_closed")
+
+    def _count_transfers(self) -> int:
+        return len({*self._arriving.copy(), *self._transfers.copy().values()})
+
+    # -- the engine's calls, in the endpoint's thread
+
+    def _answer(self, then: Callable[[], None], done: threading.Event) -> None:
+        try:
+            self._publish()
+            then()
+        finally:
+            done.set()
+
+    def _begin(self, transfer: Transfer, begin: Callable[..., object], arguments: tuple[Any, ...]) -> None:
+        """Choose the attempt and open the room in one step, as the simulator and the explorer do."""
+        pair = transfer.pending.pair = self._choose_pair(transfer)
+        is_free = self._transfers.setdefault(pair, transfer) is transfer
+        transfer.has_pair = True
+        del self._arriving[transfer]
+        if is_free:
+            self.log("admitted", pair, rid=transfer.rid)
+            self.contained(transfer, begin, arguments)
+        else:
+            transfer.pending.is_refused = True
+            self._move(transfer, KVPoll.Failed, "room_in_use")
+            self.note_failure("room_in_use", pair, transfer.rid)
+
+    def _choose_pair(self, transfer: Transfer) -> Pair:
+        room, attempt = transfer.pending.pair
+        return self.rank.pair_of(room, attempt if transfer.is_counted else None)
+
+    def contained(self, transfer: Transfer, function: Callable[..., Any], arguments: tuple[Any, ...]) -> None:
+        """Call ``function(pair, *arguments)`` for an engine. An exception fails this transfer and no other."""
+        pending = transfer.pending
+        pair = pending.pair
+        if pending.is_refused:  # its pair may be another transfer's
+            if transfer.is_released and not pending.is_finished:
+                self._change(transfer).pending.is_finished = True
+            return
+        try:
+            function(pair, *arguments)
+        except Exception:
+            try:
+                self.rank.abort(pair, "internal_error")
+            finally:
+                if pending.poll not in ENDED:
+                    self._move(transfer, KVPoll.Failed, "internal_error")
+                    self.note_failure("internal_error", pair, transfer.rid)
+                # What was given and never came as far as the rank.
+                self._give_back(pair, transfer.pages_out - len(self.rank.held.get(pair, ())))
+            raise
+
+    def finish(self, pair: Pair) -> None:
+        """Carry out the engine's ``release``. The transfer is forgotten when its pages are free too."""
+        self.rank.release(pair)
+        transfer = self._transfers.get(pair)
+        if transfer is not None:
+            self._change(transfer).pending.is_finished = True
+
+    def _fail_all(self) -> None:
+        """The thread's last act: nothing will change a transfer any more, or answer a thread that waits."""
+        self._has_ended = True
+        unopened = [transfer for transfer in self._arriving.copy() if self._arriving.pop(transfer, False)]
+        for transfer in (*unopened, *self._transfers.copy().values()):
+            if transfer.pending.poll not in ENDED:
+                transfer.has_pair = True
+                self._move(transfer, KVPoll.Failed, "endpoint_closed")
+        self._publish()
+        for done in self._waiting.copy():
+            done.set()
+
+    # -- publishing changes to the engine
+
+    def _change(self, transfer: Transfer) -> Transfer:
+        """Note that a transfer's ``pending`` is about to change."""
+        if not self._unpublished:
+            self.host.loop.soon(self._publish)
+        self._unpublished[transfer] = None
+        return transfer
+
+    def _move(self, transfer: Transfer, poll: KVPoll, cause: str | None) -> None:
+        self._change(transfer).move(poll, cause)
+
+    def _publish(self) -> None:
+        """Show the engine all changes, and only then call back: a callback may look at another transfer."""
+        changed, self._unpublished = self._unpublished, {}
+        for transfer in changed:
+            pending = transfer.pending
+            if pending.is_finished and not transfer.pages_out and self._transfers.get(pending.pair) is transfer:
+                del self._transfers[pending.pair]
+            transfer.show()
+        for transfer in changed:
+            transfer.call_back()
+
+    # -- events of the rank (``statemachine.ranks.client.Client``)
+
+    def polled(self, pair: Pair, poll: str, cause: str | None) -> None:
+        """Pass a new poll state on to its transfer."""
+        found = POLLS.get(poll)
+        transfer = self._transfers.get(pair) if found is not None else None  # nobody polls Announced or Retired
+        if transfer is None or found is None or found is transfer.pending.poll:  # that a room was opened is no news
+            return
+        if cause == "endpoint_draining" and self.is_closed:  # it was admitted just as ``close`` began
+            cause = "endpoint_closed"
+        found, cause = self._prepare(transfer, found, cause)
+        self.metrics.moved(transfer, found, cause)
+        self._move(transfer, found, cause)
+        if found is KVPoll.Failed:
+            self.log("failed", pair, rid=transfer.rid, cause=cause)
+            if transfer.pages_out:
+                self.log("quarantined", pair, rid=transfer.rid, cause=cause, pages=transfer.pages_out)
+        elif found is KVPoll.Success:
+            self.log("succeeded", pair, rid=transfer.rid)
+
+    def _prepare(self, transfer: Transfer, poll: KVPoll, cause: str | None) -> tuple[KVPoll, str | None]:
+        """Make ready what the engine reads once it sees a poll. Returns the poll to show, and the failure text."""
+        is_explained = poll is KVPoll.Failed and cause is not None
+        return poll, self.host.why(transfer.pending.pair, str(cause)) if is_explained else None
+
+    def pages_taken(self, entry: Entry, pages: tuple[int, ...]) -> None:
+        """Trace the pages."""
+        if self.host.wants(Reserved):
+            self._page_trace.taken(entry.incarnation, pages)
+
+    def pages_freed(self, own: Incarnation, pages: tuple[int, ...], were_taken: bool) -> None:
+        """Return pages to the engine."""
+        if were_taken and self.host.wants(Reserved):
+            self._page_trace.freed(pages)
+        self._give_back(own[:2], len(pages))
+
+    def _give_back(self, pair: Pair, count: int) -> None:
+        transfer = self._transfers.get(pair)
+        if transfer is not None and count:
+            self._change(transfer).give_back(count)
+            if transfer.pending.poll is KVPoll.Failed:
+                self.log("released", pair, rid=transfer.rid, pages=count)
+
+    def clear_row(self, row: int) -> None:
+        """Erase an aux row."""
+        self.pool.put_row(row, bytes(self.pool.layout.row_bytes))
+
+    def committed(self, entry: Entry) -> None:
+        """Trace the commit, with what the aux row says. Where the layout has no rows, none can be another's."""
+        rank, own = self.rank, entry.incarnation
+        if self.host.wants(Committed) and isinstance(rank, Receiver):
+            routes = rank.routes.get(rank.key(own), ())
+            owner = read_row(self.pool, entry.row, routes) if entry.row >= 0 else (own.pair, None)
+            self.host.emit(Committed(self.host.now, self.node, own, (), None, *owner))
+
+    def setup_finished(self, entry: Entry) -> None:
+        """No-op: the transfer sees the poll."""
+
+    def health_changed(self) -> None:
+        """No-op: ``health`` looks when it is asked."""
