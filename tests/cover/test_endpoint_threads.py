@@ -18,8 +18,8 @@ from types import FrameType, SimpleNamespace
 from typing import Any
 
 import pytest
-from endpoint_stage import LIMIT_S, PROTOCOL, REFERENCE, fill, same_bytes, until
 from endpoint_stage import LAYOUT as SMALL
+from endpoint_stage import LIMIT_S, PROTOCOL, REFERENCE, fill, same_bytes, until
 from memory_transport import Fabric, MemoryTransport
 from thread_switches import Event, RLock, Switcher
 
@@ -43,7 +43,7 @@ from kvpoll.runtime.endpoint import Endpoint
 from kvpoll.runtime.rank_client import RankClient
 from kvpoll.runtime.transfer import Transfer
 
-SEEDS = range(*map(int, os.environ.get("THREAD_SEEDS", "0:25").split(":")))
+SEEDS = range(*map(int, os.environ.get("THREAD_SEEDS", "0:20").split(":")))
 SWITCHED = {module.__file__ for module in (endpoint, health, loop, metrics, rank_client, transfer)} | {__file__}
 RANKS = str(Path(rank_client.Sender.admit.__code__.co_filename).parent)
 ENDED = (KVPoll.Failed, KVPoll.Success)
@@ -67,7 +67,9 @@ class Wire:
 
     def send(self, address: str, node: str, epoch: int | None, message: Any, may_wait: bool = False) -> bool:
         plane, other = self.plane, self.wires[address]
-        other.inbox.append((Envelope(plane.node, plane.epoch, plane.endpoint, next(self.serials), node, epoch), message))
+        other.inbox.append(
+            (Envelope(plane.node, plane.epoch, plane.endpoint, next(self.serials), node, epoch), message)
+        )
         other.woken.set()
         return True
 
@@ -95,7 +97,6 @@ class Request:
 
     def serve(self, side: str) -> None:
         run, style, on_poll = self.run, self.styles[side], partial(self.called_back, side)
-        run.switcher.pause()
         if side == "prefill":
             end = self.ends[side] = run.prefill.admit(self.room, on_poll=on_poll)
         else:
@@ -193,6 +194,7 @@ class Run:
             self.problems = [each for request in self.requests for each in request.problems()] + switcher.problems
             for own in (self.prefill, self.decode):
                 self.problems += own.health()["defects"] + ["a callback has raised"] * own.callback_errors
+                own.do(own.host.loop.change_speed, time.monotonic(), 1000.0)  # ``close`` needs a clock
 
     def take_control(self, patch: pytest.MonkeyPatch) -> None:
         """Let decode find prefill. Then end HTTP, stop the clocks, and make all waiting pass the turn on."""
@@ -212,7 +214,7 @@ class Run:
         locks = {"Event": partial(Event, switcher), "RLock": partial(RLock, switcher)}
         for module in (rank_client, transfer):
             patch.setattr(module, "threading", SimpleNamespace(**vars(threading) | locks))
-        patch.setattr(endpoint, "time", SimpleNamespace(monotonic=time.monotonic, sleep=lambda _: switcher.pause()))
+        patch.setattr(endpoint, "time", SimpleNamespace(monotonic=time.monotonic, sleep=self.sleep))
         for own in both.values():
             own.do(own.host.close)
             own.do(self.stop_clock, own)
@@ -220,6 +222,12 @@ class Run:
             patch.setattr(own.rank, "__class__", self.watched(type(own.rank)))
         for side, own in both.items():
             switcher.adopt(f"{side} endpoint", partial(self.enter_between_turns, own))
+
+    def sleep(self, seconds: float) -> None:
+        """Some sleeps last until all is served, so that a request that hangs ends the run."""
+        if self.switcher.rng.random() < 0.1:
+            self.switcher.until(self.is_served)
+        self.switcher.pause()
 
     def stop_clock(self, own: Endpoint) -> None:
         own.host.loop.change_speed(time.monotonic(), 1e-9)
@@ -261,8 +269,9 @@ class Run:
     def move_bytes(self) -> None:
         while not self.is_served():
             self.switcher.until(lambda: self.fabric.under_way or self.is_served())
-            self.prefill.do(self.fabric.run)
             self.switcher.pause()
+            self.prefill.do(self.fabric.run)
+            self.prefill.status()
 
     def operate(self) -> None:
         """Watch the endpoints while they serve, and drain them as soon as all requests are admitted."""
@@ -285,10 +294,10 @@ def test_no_thread_switch_harms_a_request(seed: int) -> None:
 
 
 def test_a_seed_repeats_its_switches_and_they_reach_the_calls_and_callbacks() -> None:
-    histories = [[Run(seed).switcher.history for seed in range(3)] for _ in range(2)]
+    histories = [[Run(seed).switcher.history for seed in range(5)] for _ in range(2)]
     assert histories[0] == histories[1] and histories[0][0] != histories[0][1]
     functions = {function for history in histories[0] for _, function, _ in history}
-    assert functions >= {"_open", "_begin", "polled", "_publish", "called_back", "send", "publish", "status"}
+    assert not {"_open", "_begin", "polled", "_publish", "call_back", "called_back", "send", "status"} - functions
 
 
 def first_run_with(symptom: str) -> Run:

@@ -346,7 +346,7 @@ def test_prefill_is_not_ok_while_its_bootstrap_server_fails(fault: Fault) -> Non
 def test_the_metrics_server_survives_an_exception(fault: Fault, thread: str) -> None:
     with DecodeEndpoint(Settings(LAYOUT)) as endpoint:
         url = f"http://127.0.0.1:{endpoint.serve_metrics(0)}/metrics"
-        owner, name, status = (threads.Thread, "start", None) if "server" in thread else (endpoint, "health", 500)
+        owner, name, status = (threads.Thread, "start", None) if "server" in thread else (endpoint, "status", 500)
         fault.inject(owner, name, thread)
         assert list(map(status_of, itertools.repeat(url, 2))) == [status, 200]
         fault.assert_survived(endpoint)

@@ -16,14 +16,18 @@ from types import FrameType
 from typing import Any
 
 TURNS_MAX = 20_000
-LIMIT_S = 60.0
+LIMIT_S = 30.0
 
 
 @dataclass(eq=False)
 class Runner:
-    """One thread. can_run: what it waits for. resumes_at: the line count until which others are preferred."""
+    """One thread. share: of its lines at which it loses the turn. bits: of the longest pause, in lines of the others.
+    can_run: what it waits for. resumes_at: the line count until which others are preferred.
+    """
 
     name: str
+    share: float
+    bits: int
     turn: threading.Semaphore = field(default_factory=lambda: threading.Semaphore(0))
     can_run: Callable[[], Any] = lambda: True
     resumes_at: int = 0
@@ -41,7 +45,6 @@ class Switcher:
 
     def __init__(self, seed: int, files: Collection[str], on_call: Callable[[str, FrameType], None]) -> None:
         self.rng = Random(seed)
-        self.share = self.rng.choice((0.01, 0.03, 0.1))
         self.files, self.on_call = files, on_call
         self.history: list[tuple[str, str, int]] = []
         self.problems: list[str] = []
@@ -68,17 +71,17 @@ class Switcher:
             except Abandoned:
                 pass
             except Exception as error:
-                self.problems.append(f"{name}: {type(error).__name__}: {error}")
+                self.problems.append(f"{name}: {type(error).__name__}: {error}".splitlines()[0])
             finally:
                 self.leave()
 
-        self._runners.append(runner := Runner(name))
+        runner = self._add(name)
         self._threads.append(threading.Thread(target=live, name=name, daemon=True))
         self._threads[-1].start()
 
     def adopt(self, name: str, post: Callable[[Callable[[], None]], None]) -> None:
         """Add a thread that exists. post: has it call a function. Returns when it has stopped in that function."""
-        self._runners.append(runner := Runner(name))
+        runner = self._add(name)
         stopped = threading.Event()
         post(lambda: (stopped.set(), self._enter(runner)))
         assert stopped.wait(LIMIT_S)
@@ -111,7 +114,7 @@ class Switcher:
 
     def pause(self) -> None:
         """Let others run for a while, if they can."""
-        self._own.runner.resumes_at = self._lines + int(2 ** self.rng.uniform(0, 12))
+        self._delay(self._own.runner)
         self.until(lambda: True)
 
     def leave(self) -> None:
@@ -120,6 +123,14 @@ class Switcher:
         if self.name is not None:
             self._runners.remove(self._own.runner)
             self._pass_on()
+
+    def _add(self, name: str) -> Runner:
+        """Threads differ widely in speed, so that one can overtake all the steps of others within a line."""
+        self._runners.append(Runner(name, self.rng.choice((0.003, 0.02, 0.1)), self.rng.choice((4, 8, 12, 24))))
+        return self._runners[-1]
+
+    def _delay(self, runner: Runner) -> None:
+        runner.resumes_at = self._lines + int(2 ** self.rng.uniform(0, runner.bits))
 
     def _enter(self, runner: Runner) -> None:
         self._own.runner = runner
@@ -136,10 +147,10 @@ class Switcher:
     def _line(self, frame: FrameType, event: str, argument: Any) -> Any:
         if event == "line" and self.is_running:
             self._lines += 1
-            if self.rng.random() < self.share:
+            if self.rng.random() < self._own.runner.share:
                 runner = self._own.runner
                 self.history.append((runner.name, frame.f_code.co_name, frame.f_lineno))
-                runner.resumes_at = self._lines + int(2 ** self.rng.uniform(0, 12))
+                self._delay(runner)
                 self._wait_for_turn(runner)
         return self._line
 
