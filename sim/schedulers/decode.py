@@ -2,14 +2,22 @@
 
 from __future__ import annotations
 
-from typing import ClassVar
+from collections.abc import Sequence
+from typing import Any, ClassVar
 
+from kvpoll.sim.schedulers.blocks import BlockPool
 from kvpoll.sim.schedulers.lockstep import Group
 from kvpoll.sim.schedulers.scheduler import NOTHING_TO_DO, Commands, Scheduler
-from kvpoll.sim.schedulers.worker import Home, Job, rank_config
+from kvpoll.sim.schedulers.worker import ROOM_IN_USE, Home, Job, rank_config
 from kvpoll.spec.trace import Decided, Pair
+from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.agreement import Memory, Report, decide_bootstrap, decide_decode, fits, given_up
-from kvpoll.statemachine.decisions import agrees_by_request_id, queues_at_arrival, stage0_decides_by_id
+from kvpoll.statemachine.decisions import (
+    agrees_by_request_id,
+    queues_at_arrival,
+    stage0_decides_by_id,
+    waits_for_every_rank,
+)
 from kvpoll.statemachine.ranks.client import Entry
 from kvpoll.statemachine.ranks.host import Request
 from kvpoll.statemachine.ranks.receiver import Receiver
@@ -28,8 +36,11 @@ class DecodeScheduler(Scheduler):
 
     def __init__(self, engine: Home, group: Group, node: str, index: int) -> None:
         profile = engine.host.profile
+        has_pins = engine.prefill_first and agrees_by_request_id(profile) and waits_for_every_rank(profile)
         has_verdicts = engine.shape.sizes.pp > 1 and stage0_decides_by_id(profile) and agrees_by_request_id(profile)
-        super().__init__(engine, node, group, group.turns, index, has_verdicts)
+        super().__init__(engine, node, group, group.turns, index, has_verdicts and not has_pins)
+        if has_pins:
+            self.blocks, self._frees_in_group = BlockPool(self._free, self._has_free_pages), True
         pp, tp = divmod(index, engine.shape.sizes.tp)
         self.rank = Receiver(self.host, self, rank_config(engine, node, group.dp, pp, tp))
         self.waiting: dict[str, Job] = {}
@@ -60,6 +71,42 @@ class DecodeScheduler(Scheduler):
 
     def committed(self, entry: Entry) -> None:
         self.read_pages(self.rank, entry)
+
+    # -- the pages of failed loads, with prefill first
+
+    def drop(self, job: Job, cause: str) -> None:
+        if self.blocks is None or not job.was_given_pages:
+            super().drop(job, cause)
+            return
+        self.rank.abort(job.own.pair, cause)
+        self.rank.release(job.own.pair)
+        self.blocks.load_failed(job.own)
+        self._step_pins()
+
+    def pages_freed(self, own: Incarnation, pages: tuple[int, ...], were_taken: bool) -> None:
+        if self.blocks is None:
+            super().pages_freed(own, pages, were_taken)
+        elif own in self.blocks.loads.pinned:
+            self._step_pins()
+
+    def _has_free_pages(self, own: Incarnation) -> bool:
+        return own.pair not in self.rank.held
+
+    def _step_pins(self) -> None:
+        """A group exchanges its pins in the next turn. A single rank has nobody to wait for."""
+        if self.collectives.size > 1:
+            self.turns.wake()
+        elif not self.rank.stopped:
+            self.take_pages([self.report_pages()])
+
+    def report_pages(self) -> Any:
+        return super().report_pages() if self.blocks is None else self.blocks.report()
+
+    def take_pages(self, reports: Sequence[Any]) -> None:
+        if self.blocks is None:
+            super().take_pages(reports)
+        elif not self.blocks.step(reports, self.kv):
+            self.host.after(self.engine.shape.idle_s, self._step_pins)
 
     # -- the scheduler loop: rest, begin, exchange, turn, and again
 
@@ -120,9 +167,13 @@ class DecodeScheduler(Scheduler):
         for job in [job for job in self.by_pair.values() if job.request.rid == rid]:
             self.drop(job, cause)
             del self.by_pair[job.own.pair]
+            self.leave_room(job)
             self.report_failure(job.request, cause)
 
     def _open(self, request: Request) -> None:
+        if not self.claim_room(request):
+            self.report_failure(request, ROOM_IN_USE)
+            return
         job = self.new_job(request)
         if self._queues_at_arrival:
             self.enqueue(job)
@@ -143,6 +194,7 @@ class DecodeScheduler(Scheduler):
         if is_gone:
             self.jobs.pop(job.request.rid, None)
             self.by_pair.pop(job.own.pair, None)
+            self.leave_room(job)
 
     def _decide(self, reports: dict[str, Report]) -> None:
         """Apply what the merged polls say: drop what failed, commit what succeeded."""

@@ -11,7 +11,8 @@ from abc import abstractmethod
 from collections.abc import Callable
 from typing import Any, ClassVar
 
-from kvpoll.sim.schedulers.worker import Home, Job, Worker, rank_config
+from kvpoll.sim.schedulers.blocks import BlockPool
+from kvpoll.sim.schedulers.worker import ROOM_IN_USE, Home, Job, Worker, rank_config
 from kvpoll.spec.trace import GivenUp, Pair
 from kvpoll.spec.vocabulary import NOBODY, Incarnation
 from kvpoll.statemachine.agreement import FAILED, SUCCESS
@@ -107,6 +108,7 @@ class PrefillCall(Call):
 
     def admit(self) -> None:
         if self.is_open and not self.is_admitted:
+            self.request = self.worker.offer_room(self.request)
             self.entry = self.worker.rank.admit(self.begin(), self.worker.engine.prefill_first)
             if self.worker.engine.prefill_first:
                 self.start()
@@ -174,6 +176,12 @@ class DecodeCall(Call):
 
     def ended(self, cause: str | None) -> None:
         self.answer("decode", cause or self.aborted or "released")
+        worker = self.worker
+        worker.leave_room(self)
+        if worker.blocks is not None and self.pages and not self.entry.is_committed:
+            self.pages = ()  # they are the pool's to free
+            worker.blocks.load_failed(self.own)
+            worker.step_pins()
 
 
 class DirectWorker(Worker):
@@ -220,11 +228,15 @@ class DirectWorker(Worker):
         if call.is_released and not call.given and self.jobs.pop(call.request.rid, None) is not None:
             del self.by_pair[call.own.pair]
             if call.pages:
-                self.kv.release(call.own)
-            hungry, self.hungry = self.hungry, []
-            for each in hungry:
-                if each.is_open:
-                    each.due(each.start)
+                self.free(call.own)
+
+    def free(self, own: Incarnation) -> None:
+        """Reuse the pages of a request."""
+        self.kv.release(own)
+        hungry, self.hungry = self.hungry, []
+        for each in hungry:
+            if each.is_open:
+                each.due(each.start)
 
     def pages_freed(self, own: Incarnation, pages: tuple[int, ...], were_taken: bool) -> None:
         call = self.by_pair.get(own.pair)
@@ -261,6 +273,29 @@ class DirectDecode(DirectWorker):
     def __init__(self, engine: Home, node: str, dp: int) -> None:
         super().__init__(engine, node)
         self.rank = Receiver(self.host, self, rank_config(engine, node, dp, 0, 0))
+        if engine.prefill_first:
+            self.blocks = BlockPool(self.free, self._has_free_pages)
+
+    def accept(self, command: tuple[Any, ...]) -> None:
+        if command[0] == "open" and not self.claim_room(command[1]):
+            self.host.leg_answered(self.node, command[1], "decode", ROOM_IN_USE)
+        else:
+            super().accept(command)
+
+    def _has_free_pages(self, own: Incarnation) -> bool:
+        call = self.by_pair.get(own.pair)
+        return call is None or not call.given
+
+    def pages_freed(self, own: Incarnation, pages: tuple[int, ...], were_taken: bool) -> None:
+        super().pages_freed(own, pages, were_taken)
+        if self.blocks is not None and own in self.blocks.loads.pinned:
+            self.step_pins()
+
+    def step_pins(self) -> None:
+        """Pin and unpin blocks, and try again later if that fails."""
+        blocks = self.blocks
+        if blocks is not None and not self.rank.stopped and not blocks.step([blocks.report()], self.kv):
+            self.host.after(self.engine.shape.idle_s, self.step_pins)
 
     def polled(self, pair: Pair, poll: str, cause: str | None) -> None:
         call = self.by_pair.get(pair)

@@ -331,7 +331,7 @@ class PrefillScheduler(Scheduler):
                 self.rank.abort(self.jobs[command[1]].own.pair, command[2])
 
     def _open(self, request: Request) -> None:
-        job = self.jobs[request.rid] = self.new_job(request)
+        job = self.jobs[request.rid] = self.new_job(self.offer_room(request))
         self._move(job, "RequestArrived")
         job.entry = self.rank.admit(job.own.pair, self.engine.prefill_first)
         if self.report(job).poll != BOOTSTRAPPING:  # it was ready, or over, before: no change of poll will tell

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, ClassVar, Final
 
@@ -82,9 +82,18 @@ class Scheduler(Worker):
         elif self.collectives.size == 1:
             self.turn(commands, mine, memory)
         else:
-            held = self.rank.held
-            free = tuple([rid for rid, own in self.dropped.items() if own[:2] not in held]) if self.dropped else ()
-            self._enter("step", "fixed", (commands, mine, memory, free), self._merge)
+            self._enter("step", "fixed", (commands, mine, memory, self.report_pages()), self._merge)
+
+    def report_pages(self) -> Any:
+        """What this rank tells its group about the pages of dropped requests: those that are free here."""
+        held = self.rank.held
+        return tuple([rid for rid, own in self.dropped.items() if own[:2] not in held]) if self.dropped else ()
+
+    def take_pages(self, reports: Sequence[Any]) -> None:
+        """Free the pages that the ``report_pages`` of all ranks allow."""
+        for rid in list(self.dropped):
+            if free_in_group(self.host.profile, [rid in each for each in reports]):
+                self._free(self.dropped.pop(rid))
 
     def _take_commands(self) -> Commands:
         commands = tuple(self.commands)
@@ -126,9 +135,7 @@ class Scheduler(Worker):
 
     def _merge(self, payloads: list[Any]) -> None:
         commands, reports, memories, free = zip(*payloads, strict=True)
-        for rid in list(self.dropped):
-            if free_in_group(self.host.profile, [rid in each for each in free]):
-                self._free(self.dropped.pop(rid))
+        self.take_pages(free)
         self.turn(commands[0], merge_by_request(reports), tightest(memories))
 
     def _vote(self, ballot: Ballot, memory: Memory, commands: list[Any]) -> None:

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from typing import Any, Final, Protocol
+from zlib import crc32
 
+from kvpoll.sim.schedulers.blocks import BlockPool
 from kvpoll.sim.schedulers.memory import KVMemory
-from kvpoll.spec.trace import Assigned, Committed, Computed, Pair, Surveyed
+from kvpoll.spec.trace import Assigned, Committed, Computed, GivenUp, Pair, Surveyed
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine import roles
 from kvpoll.statemachine.agreement import Report
@@ -15,8 +17,10 @@ from kvpoll.statemachine.ranks.engine import EngineShape
 from kvpoll.statemachine.ranks.host import Host, Request
 from kvpoll.statemachine.ranks.rank import Rank
 from kvpoll.statemachine.ranks.receiver import Receiver
+from kvpoll.statemachine.room_choice import RoomChoice
 
 UNQUEUED: Final = roles.Queued()
+ROOM_IN_USE: Final = "room_in_use"
 
 
 class EngineHost(Host, Protocol):
@@ -82,9 +86,14 @@ class Job:
 
 
 class Worker(ABC):
-    """One rank's share of an engine, and its ``Client``. jobs: by request id. by_pair: by the rank's attempt."""
+    """One rank's share of an engine, and its ``Client``. jobs: by request id. by_pair: by the rank's attempt.
+
+    choice: of rooms, if the engine runs as vLLM does. blocks: the pins of a decode engine behind prefill first.
+    """
 
     rank: Rank
+    choice: RoomChoice | None = None
+    blocks: BlockPool | None = None
 
     def __init__(self, engine: Home, node: str) -> None:
         self.engine = engine
@@ -93,6 +102,8 @@ class Worker(ABC):
         self.kv = KVMemory(self.host, node, engine.shape.kv_pages)
         self.jobs: dict[str, Job] = {}
         self.by_pair: dict[Pair, Job] = {}
+        if engine.prefill_first and not engine.counts_attempts:
+            self.choice = RoomChoice()
 
     @abstractmethod
     def accept(self, command: tuple[Any, ...]) -> None:
@@ -104,10 +115,34 @@ class Worker(ABC):
 
     def pair_of(self, request: Request) -> Pair:
         """The (room, attempt) under which the rank admits a request."""
-        pair = self.rank.pair_of(request.pair[0], request.pair[1] if self.engine.counts_attempts else None)
+        room = request.handover or request.pair[0]
+        pair = self.rank.pair_of(room, request.pair[1] if self.engine.counts_attempts else None)
         if not self.engine.counts_attempts and (pair[1] or request.pair[1]):
             self.host.emit(Assigned(self.host.now, self.node, Incarnation(*pair, self.rank.epoch), request.pair))
         return pair
+
+    def offer_room(self, request: Request) -> Request:
+        """Prefill: the request as its answer will carry it to decode, with another room if the router's is used up."""
+        if self.choice is None:
+            return request
+        dp = self.engine.shape.sizes.dp  # every rank draws the same, and a room of its own replica
+        room = self.choice.offer(
+            request.pair[0], lambda: request.pair[0] % dp + dp * (1 + crc32(b"%r" % (request.pair,)))
+        )
+        return request if room == request.pair[0] else request._replace(handover=room)
+
+    def claim_room(self, request: Request) -> bool:
+        """Decode: may the request load from its room? If not, it has been given up, and the caller answers it."""
+        if self.choice is None or self.choice.claim(request.handover or request.pair[0], request.rid):
+            return True
+        self.host.mark(self.node, "room_not_claimed")
+        self.host.emit(GivenUp(self.host.now, self.node, request.pair, ROOM_IN_USE))
+        return False
+
+    def leave_room(self, job: Job) -> None:
+        """Decode: a request has left the engine."""
+        if self.choice is not None:
+            self.choice.finish(job.own.room, job.request.rid)
 
     def report(self, job: Job) -> Report:
         """How a request stands on this rank."""
@@ -178,7 +213,12 @@ class Worker(ABC):
 
     def kept(self) -> dict[str, int]:
         """The size of every per-request table of the engine and its rank. All are 0 when idle (R1)."""
-        return self.rank.kept() | {"requests": len(self.jobs), "kv_pages": self.kv.size - len(self.kv.free)}
+        kept = self.rank.kept() | {"requests": len(self.jobs), "kv_pages": self.kv.size - len(self.kv.free)}
+        if self.choice is not None:
+            kept["claims"] = len(self.choice.claims)
+        if self.blocks is not None:
+            kept["pins"] = len(self.blocks.references) + self.blocks.pins.has_work
+        return kept
 
     def survey(self) -> Surveyed:
         """What is left on this rank, and what its gauges report."""

@@ -105,17 +105,18 @@ def test_an_order_says_which_of_two_servers_answers() -> None:
 
 
 SHAPES = {"plain": "", "tensor ranks": "[topology.decode]\ntp = 2", "pipeline stages": "[topology.prefill]\npp = 2"}
+SHAPES["a stage aborts"] = SHAPES["pipeline stages"]
 LARGER_WITHOUT = {
     "answered": "plain", "commands": "plain", "repeats": "plain", "retired": "plain", "silent": "plain",
     "unheeded": "plain",
     "rounds": "tensor ranks",
-    "statuses": "pipeline stages", "steps": "pipeline stages",
+    "statuses": "a stage aborts", "steps": "pipeline stages",
 }  # fmt: skip
 
 
 def of_shape(shape: str, profile: str, reductions: frozenset[str]) -> Explored:
     """One request, which a client may leave if each side has a single rank, and a pipeline stage may abort."""
-    faults = {"plain": "[faults]\nclient_abort = 1", "pipeline stages": "[faults]\npp_abort = 1"}.get(shape, "")
+    faults = {"plain": "[faults]\nclient_abort = 1", "a stage aborts": "[faults]\npp_abort = 1"}.get(shape, "")
     text = f"""
 title = "{shape}"
 {SHAPES[shape]}

@@ -60,7 +60,9 @@ from kvpoll.runtime.own_host import next_epoch
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.source import BadInput
 from kvpoll.statemachine.mapping import Sizes
+from kvpoll.statemachine.pins import Pins
 from kvpoll.statemachine.ranks.receiver import DECLINED
+from kvpoll.statemachine.room_choice import RoomChoice, remember
 
 vllm_dynamo.register("KvpollConnector")
 
@@ -75,9 +77,6 @@ of ``kv_transfer_params``, so blocks that were kept for these would never be fet
 
 IDLE_S: Final = 0.002
 """While blocks wait for a hand-over vLLM steps without work; such a step waits so long for news instead of spinning."""
-
-KNOWN_MAX: Final = 4096
-"""So many numbers of rooms are known that have been used."""
 
 DONE: Final = (RequestStatus.FINISHED_LENGTH_CAPPED, RequestStatus.FINISHED_STOPPED)
 """How a request ends on prefill when its KV is whole."""
@@ -94,8 +93,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
     """What vLLM calls; see ``KVConnectorBase_V1`` for when. Every public method is one of its hooks.
 
     rooms: of the requests that prefill computes. families: the room of the first sample of each request with ``n`` > 1.
-    loading: the request that has claimed each room on decode. known: rooms that have been used. owed: pins
-    that are still to be changed. withheld: failed loads that vLLM does not know to be over.
+    choice, pins: which rooms may be used, and which blocks must stay allocated; ``statemachine`` decides both.
     """
 
     _cache_hit_source = vllm_releases.cache_hit_source()
@@ -117,13 +115,10 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         self.orders = Orders()
         self.rooms: dict[str, int] = {}
         self.families: dict[str, int] = {}
-        self.loading: dict[int, str] = {}
-        self.known: dict[int, None] = {}
+        self.choice = RoomChoice()
         self.scheduler = _scheduler_under_construction()
         self.block_pool: Any = None
-        self.pins = 0
-        self.owed = Quarantine()
-        self.withheld: set[str] = set()
+        self.pins: Pins[str, int] = Pins()
         self.sender: PrefillWorker | None = None
         self.receiver: DecodeWorker | None = None
         self.workers: list[PrefillWorker | DecodeWorker] = []
@@ -192,8 +187,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
     def _abandon(self, cause: str, request: Any, blocks: Any = None, num_external_tokens: int = 0) -> None:
         """After an exception in a hook, forget the request. If vLLM now waits for its load, that load fails."""
         rid = request.request_id
-        claimed = next((room for room, each in self.loading.items() if each == rid), 0)
-        self.loading.pop(claimed, None)
+        claimed = self.choice.abandon(rid)
         self.orders.send.pop(rid, None)
         if num_external_tokens > 0:
             self.orders.receive[rid] = [], b""
@@ -217,8 +211,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         (sends, loads, room, bootstrap), rid = self._params(request), request.request_id
         if sends:
             self._offer(request, room)
-        elif loads and room not in self.loading and room not in self.known:
-            self.loading[room] = rid
+        elif loads and self.choice.claim(room, rid):
             self.orders.expect[rid] = room, bootstrap
 
     def _offer(self, request: Any, room: int) -> None:
@@ -226,11 +219,9 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         rid, family = request.request_id, _family(request)
         if family in self.families or LATER_PROMPT.fullmatch(rid) or not self.bootstrap or not self._shorten(request):
             return
-        # Two requests with one number would get each other's KV.
-        self.rooms[rid] = room = vllm_params.draw_room() if not room or room in self.known else room
-        _remember(self.known, room, None)
+        self.rooms[rid] = room = self.choice.offer(room, vllm_params.draw_room)
         if family is not None:
-            _remember(self.families, family, room)
+            remember(self.families, family, room)
 
     def _shorten(self, request: Any) -> bool:
         """Take the tokens that are left to decode off a prompt. Returns False for a prompt that has to stay whole."""
@@ -247,7 +238,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
     def _awaits_blocks(self, request: Any) -> bool:
         """Has this request claimed a room, and neither started nor declined its load?"""
         params = self._params(request)
-        return params.loads and self.loading.get(params.room) == request.request_id
+        return params.loads and self.choice.has_claimed(params.room, request.request_id)
 
     @contained(_abandon_load)
     def get_num_new_matched_tokens(self, request: Any, num_computed_tokens: int) -> tuple[int | None, bool]:
@@ -305,9 +296,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         room, rid = self._params(request).room, request.request_id
         if self._awaits_blocks(request):
             self.orders.give_up[rid] = room, DECLINED
-        if self.loading.get(room) == rid:
-            del self.loading[room]
-            _remember(self.known, room, None)
+        self.choice.finish(room, rid)
         own = self.rooms.pop(rid, None)
         named = own or self.families.get(_family(request) or "")
         if named is None or request.status not in DONE:
@@ -327,28 +316,22 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
 
         If pinning raises, it is retried in later steps. Until then vLLM must not learn that a failed load is over.
         """
-        if connector_output.kv_connector_worker_meta is not None:
-            self.owed = self.owed.aggregate(connector_output.kv_connector_worker_meta)
+        if (reported := connector_output.kv_connector_worker_meta) is not None:
+            self.pins.add(reported.pin, reported.unpin)
         self._change_pins()
-        finished = connector_output.finished_recving or set()
-        if self.owed.pin:
-            self.withheld |= finished & connector_output.failed_recving
-            connector_output.finished_recving = finished - self.withheld
-        elif self.withheld:
-            connector_output.finished_recving, self.withheld = finished | self.withheld, set()
+        finished, failed = connector_output.finished_recving or set(), connector_output.failed_recving
+        connector_output.finished_recving = self.pins.finished(finished, failed)
 
     @contained()
     def _change_pins(self) -> None:
         pool = self.block_pool
-        for numbers, change, count in ((self.owed.pin, pool.touch, 1), (self.owed.unpin, pool.free_blocks, -1)):
-            while numbers:
-                change([pool.blocks[numbers[-1]]])
-                numbers.pop()
-                self.pins += count
+        self.pins.change(
+            lambda number: pool.touch([pool.blocks[number]]), lambda number: pool.free_blocks([pool.blocks[number]])
+        )
 
     def has_pending_push_work(self) -> bool:
         """Keep an idle engine stepping while blocks are pinned: workers can report only in a step."""
-        return self.pins > 0 or bool(self.owed.pin)
+        return self.pins.has_work
 
     # -- in the worker
 
@@ -455,7 +438,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
     def build_connector_worker_meta(self) -> Quarantine | None:
         if self.receiver is None:
             return None
-        quarantine, self.receiver.quarantine = self.receiver.quarantine, Quarantine()
+        quarantine = Quarantine(*self.receiver.loads.report())
         return quarantine if quarantine.pin or quarantine.unpin else None
 
     def get_block_ids_with_load_errors(self) -> set[int]:
@@ -467,7 +450,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
 
     @contained()
     def get_kv_connector_stats(self) -> Stats | None:
-        unpins = self.receiver is not None and self.receiver.quarantine.unpin
+        unpins = self.receiver is not None and self.receiver.loads.unpin
         if not self.workers or (time.monotonic() < self._stats_due_s and not unpins):
             return None
         self._stats_due_s = time.monotonic() + STATS_S
@@ -495,12 +478,6 @@ def _family(request: Any) -> str | None:
     """The id of the request of which this one is a sample, if ``n`` > 1."""
     found = SAMPLE.fullmatch(request.request_id)
     return found[1] if found else None
-
-
-def _remember(table: dict[Any, Any], key: Any, value: Any) -> None:
-    if len(table) >= KNOWN_MAX:
-        del table[next(iter(table))]
-    table[key] = value
 
 
 def _scheduler_under_construction() -> Any:

@@ -13,6 +13,7 @@ from vllm.logger import init_logger
 from kvpoll.engines.containment import contained
 from kvpoll.engines.vllm_caches import Block, Caches
 from kvpoll.runtime import DecodeEndpoint, KVPoll, PrefillEndpoint, Settings
+from kvpoll.statemachine.pins import FailedLoads
 
 logger = init_logger("vllm.kvpoll")
 
@@ -43,12 +44,7 @@ class Orders(KVConnectorMetadata):
 
 @dataclass
 class Quarantine(KVConnectorWorkerMetadata):
-    """From decode's workers to the scheduler: blocks of failed loads that prefill may still write.
-
-    vLLM recomputes a prompt only after its load is reported as finished, and that must not wait for a prefill that may
-    never answer. So each rank pins the blocks, with a reference of its own in vLLM's block pool, until they are free on
-    that rank. The request continues in other blocks.
-    """
+    """From decode's workers to the scheduler: the blocks to pin and to unpin (``statemachine.pins``)."""
 
     pin: list[int] = field(default_factory=list)
     unpin: list[int] = field(default_factory=list)
@@ -187,22 +183,21 @@ class PrefillWorker(Worker):
 class DecodeWorker(Worker):
     """Admits a request when it arrives, and publishes its blocks when vLLM has allocated them and prefill is found.
 
-    pinned: blocks of failed loads that are not free yet. failed, lost, quarantine: for the next report; lost are the
-    blocks of the failed loads.
+    loads: the failed ones whose blocks are not free yet. failed, lost: the requests and the blocks of failed loads, for
+    the next report.
     """
 
     def __init__(self, settings: Settings, caches: Caches, news: threading.Event) -> None:
         super().__init__(caches, news)
         self.endpoint = DecodeEndpoint(settings)
-        self.pinned: dict[Any, list[int]] = {}
+        self.loads: FailedLoads[Any, int] = FailedLoads()
         self.failed: set[str] = set()
         self.lost: set[int] = set()
-        self.quarantine = Quarantine()
 
     @property
     def is_waiting(self) -> bool:
         """Is a transfer open, or a block pinned?"""
-        return bool(self.live or self.pinned)
+        return bool(self.live or self.loads.pinned)
 
     def carry_out(self, orders: Orders) -> None:
         self.awaited |= orders.receive
@@ -218,8 +213,7 @@ class DecodeWorker(Worker):
     def finished(self, ended: set[str]) -> set[str]:
         for rid in ended & self.awaited.keys():
             self._abort(CLIENT_LEFT, rid)
-        for transfer in [each for each in self.pinned if each.pages_free]:
-            self.quarantine.unpin += self.pinned.pop(transfer)
+        self.loads.unpin_free(lambda transfer: transfer.pages_free)
         return self._settled()
 
     def _settle(self, rid: str, transfer: Any) -> bool:
@@ -231,9 +225,7 @@ class DecodeWorker(Worker):
         numbers = [block.number for block in self.awaited[rid][0]]
         if transfer is not None:
             transfer.release()
-            if not transfer.pages_free:
-                self.pinned[transfer] = numbers
-                self.quarantine.pin += numbers
+            self.loads.add(transfer, numbers, transfer.pages_free)
         self.failed.add(rid)
         if transfer is None or transfer.given_up_as != CLIENT_LEFT:
             self.lost.update(numbers)

@@ -1,0 +1,82 @@
+"""Keeps the blocks of a failed load out of an engine's pool while prefill may still write them.
+
+vLLM recomputes a prompt only after its load is reported as finished, and that must not wait for a prefill that may
+never answer. So each rank pins the blocks, with a reference of its own in the block pool, until they are free on that
+rank. The request continues in other blocks. The vLLM adapter and the simulated prefill-first engines run this code.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Generic, TypeVar
+
+Load = TypeVar("Load")
+Block = TypeVar("Block")
+
+
+class FailedLoads(Generic[Load, Block]):
+    """A decode rank's half. pinned: each failed load whose blocks are not free yet. pin, unpin: its next report."""
+
+    def __init__(self) -> None:
+        self.pinned: dict[Load, list[Block]] = {}
+        self.pin: list[Block] = []
+        self.unpin: list[Block] = []
+
+    def add(self, load: Load, blocks: list[Block], pages_free: bool) -> None:
+        """A load has failed and is released. It must be reported as finished no earlier than its pins."""
+        if not pages_free:
+            self.pinned[load] = blocks
+            self.pin += blocks
+
+    def unpin_free(self, pages_free: Callable[[Load], bool]) -> None:
+        """Let go of the loads whose blocks nothing can write any more."""
+        for load in [each for each in self.pinned if pages_free(each)]:
+            self.unpin += self.pinned.pop(load)
+
+    def report(self) -> tuple[list[Block], list[Block]]:
+        """Take the blocks to pin and to unpin."""
+        taken, self.pin, self.unpin = (self.pin, self.unpin), [], []
+        return taken
+
+
+class Pins(Generic[Load, Block]):
+    """The scheduler's half. A block is pinned once for each rank.
+
+    count: the references that are held. to_pin, to_unpin: changes that the pool has not taken yet. withheld: failed
+    loads that the engine does not know to be over.
+    """
+
+    def __init__(self) -> None:
+        self.count = 0
+        self.to_pin: list[Block] = []
+        self.to_unpin: list[Block] = []
+        self.withheld: set[Load] = set()
+
+    @property
+    def has_work(self) -> bool:
+        """Must the engine go on stepping? Ranks can report only in a step."""
+        return self.count > 0 or bool(self.to_pin)
+
+    def add(self, pin: Iterable[Block], unpin: Iterable[Block]) -> None:
+        """Take a report of one or more ranks."""
+        self.to_pin += pin
+        self.to_unpin += unpin
+
+    def change(self, pin: Callable[[Block], None], unpin: Callable[[Block], None]) -> None:
+        """Change the pool's references, pins first. If the pool raises, the rest is left for the next call."""
+        for blocks, change, count in ((self.to_pin, pin, 1), (self.to_unpin, unpin, -1)):
+            while blocks:
+                change(blocks[-1])
+                blocks.pop()
+                self.count += count
+
+    def finished(self, loads: set[Load], failed: set[Load]) -> set[Load]:
+        """The loads whose blocks the engine may free now, given those that have just finished.
+
+        While a pin is missing, no failed load is among them.
+        """
+        if self.to_pin:
+            self.withheld |= loads & failed
+            return loads - self.withheld
+        loads, self.withheld = loads | self.withheld, set()
+        return loads
