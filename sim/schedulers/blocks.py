@@ -48,7 +48,7 @@ class BlockPool:
                 memory.host.mark(memory.node, "allocation_failed")
                 raise MemoryError
             memory.host.mark(memory.node, "blocks_pinned")
-            self.references[own] += 1
+            self.references[own] = self.references.get(own, 0) + 1
 
         for report in reports:
             self.pins.add(*report)

@@ -106,7 +106,7 @@ class DecodeScheduler(Scheduler):
         if self.blocks is None:
             super().take_pages(reports)
         elif not self.blocks.step(reports, self.kv):
-            self.host.after(self.engine.shape.idle_s, self._step_pins)
+            self.host.after(self.engine.shape.iteration_s, self._step_pins)
 
     # -- the scheduler loop: rest, begin, exchange, turn, and again
 

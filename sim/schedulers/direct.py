@@ -295,7 +295,7 @@ class DirectDecode(DirectWorker):
         """Pin and unpin blocks, and try again later if that fails."""
         blocks = self.blocks
         if blocks is not None and not self.rank.stopped and not blocks.step([blocks.report()], self.kv):
-            self.host.after(self.engine.shape.idle_s, self.step_pins)
+            self.host.after(self.engine.shape.iteration_s, self.step_pins)
 
     def polled(self, pair: Pair, poll: str, cause: str | None) -> None:
         call = self.by_pair.get(pair)

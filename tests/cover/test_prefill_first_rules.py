@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from sim_stage import Played
 
-from kvpoll.spec.trace import Released, Stepped, WriteSettled
 from kvpoll.sim.scenario import find
+from kvpoll.spec.trace import Released, Stepped, WriteSettled
 from kvpoll.statemachine.pins import FailedLoads, Pins
 from kvpoll.statemachine.room_choice import KNOWN_MAX, RoomChoice
 
