@@ -117,7 +117,7 @@ class Worker(ABC):
         """The (room, attempt) under which the rank admits a request."""
         room = request.handover or request.pair[0]
         pair = self.rank.pair_of(room, request.pair[1] if self.engine.counts_attempts else None)
-        if not self.engine.counts_attempts and (pair[1] or request.pair[1]):
+        if not self.engine.counts_attempts and (pair[1] or request.pair[1] or request.handover):
             self.host.emit(Assigned(self.host.now, self.node, Incarnation(*pair, self.rank.epoch), request.pair))
         return pair
 
