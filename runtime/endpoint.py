@@ -110,6 +110,7 @@ class Endpoint(RankClient, ABC):
     """
 
     side = ""
+    _has_dp_attention = False
 
     def __init__(self, settings: Settings) -> None:
         settings = resolved(settings)
@@ -174,7 +175,7 @@ class Endpoint(RankClient, ABC):
         memory = Memory(layout, settings.transport, options, settings.pool, fallback)
         config = RankConfig(
             self.name, self.node, self.epoch, settings.sizes, layout.page_count, layout.rows, settings.dp, settings.pp,
-            settings.tp, settings.cp, layout.all_layers, settings.follows_room,
+            settings.tp, settings.cp, layout.all_layers, settings.follows_room, self._has_dp_attention,
         )  # fmt: skip
 
         def make_rank(host: Host) -> Sender | Receiver:
@@ -402,7 +403,7 @@ class PrefillEndpoint(Endpoint):
     def _info(self) -> RankInfo:
         settings = self.settings
         place = Coordinate(settings.dp, settings.cp, settings.tp, settings.pp)
-        where = (settings.sizes, place, settings.follows_room, False)
+        where = (settings.sizes, place, settings.follows_room, self._has_dp_attention)
         info = rank_info(self._plane, settings.layout, *where, settings.http_port)
         if is_loopback(info.rank_ip) and not is_loopback(settings.bootstrap.rpartition(":")[0]):
             told = "%s: others will look for this rank at %s, where only this host finds it; give host, or advertise"
@@ -420,7 +421,7 @@ class PrefillEndpoint(Endpoint):
     def pages_taken(self, entry: Entry, pages: tuple[int, ...]) -> None:
         """Trace the pages as computed, and copy them to where the transport reads, if that is elsewhere."""
         super().pages_taken(entry, pages)
-        if self.host.wants(Computed):
+        if self._page_trace is not None and self.host.wants(Computed):
             self.host.emit(Computed(self.host.now, self.node, entry.incarnation, entry.chunks, pages))
         self.host.fetch(pages)
 

@@ -49,7 +49,7 @@ class RankClient:
     pool: KVPool
     metrics: EndpointMetrics
     _thread: threading.Thread
-    _page_trace: PageTrace
+    _page_trace: PageTrace | None
 
     def __init__(self, node: str, epoch: int) -> None:
         self.node, self.epoch = node, epoch
@@ -256,12 +256,12 @@ class RankClient:
 
     def pages_taken(self, entry: Entry, pages: tuple[int, ...]) -> None:
         """Trace the pages."""
-        if self.host.wants(Reserved):
+        if self._page_trace is not None and self.host.wants(Reserved):
             self._page_trace.taken(entry.incarnation, pages)
 
     def pages_freed(self, own: Incarnation, pages: tuple[int, ...], were_taken: bool) -> None:
         """Return pages to the engine."""
-        if were_taken and self.host.wants(Reserved):
+        if were_taken and self._page_trace is not None and self.host.wants(Reserved):
             self._page_trace.freed(pages)
         self._give_back(own[:2], len(pages))
 

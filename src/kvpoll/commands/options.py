@@ -104,7 +104,9 @@ def add_real(parser: argparse.ArgumentParser) -> None:
     group.add_argument("--real", action="store_true", help="run on real processes, sockets and memory")
     speed = "with --real: clock speedup over wall time (default: the scenario's, or 20)"
     group.add_argument("--speed", metavar="X", type=lasting, help=speed)
-    group.add_argument("--transport", choices=("shm", "tcp"), help="with --real: KV transport (default: shm)")
+    group.add_argument(
+        "--transport", choices=("shm", "tcp"), help="with --real: KV transport (default: the adapter's, or shm)"
+    )
 
 
 def add_engine(parser: argparse.ArgumentParser) -> None:

@@ -48,7 +48,7 @@ def add(parser: argparse.ArgumentParser) -> None:
     add_changes(parser)
     add_seed(parser)
     parser.add_argument("--minutes", metavar="N", type=lasting, help="duration of the load (default: the scenario's)")
-    parser.add_argument("--transport", choices=("shm", "tcp"), help="KV transport (default: shm)")
+    parser.add_argument("--transport", choices=("shm", "tcp"), help="KV transport (default: the adapter's, or shm)")
     parser.add_argument("--record", metavar="FILE", help="write the merged trace, for `kvpoll validate`")
     says = "serve Prometheus metrics on this loopback port; 0 picks a free one"
     parser.add_argument("--metrics", metavar="PORT", type=whole, help=says)

@@ -1,7 +1,7 @@
 """Test clusters of real processes, and the faults injected into them. Nothing here is loaded in production.
 
 =================== ====================================================================================
-``cluster``         a launcher, and ranks that run the simulator's schedulers over the real runtime
+``cluster``         a launcher, and engines that run the simulator's schedulers on real endpoints
 ``real_run``        one scenario on such a cluster (``kvpoll run --real``)
 ``supervised``      the same run with live checks, restarting what is killed by hand (``kvpoll up``)
 ``servers``         a prefill and a decode server of vLLM or SGLang on this machine's CPU

@@ -24,6 +24,7 @@ from kvpoll.sim.plan import Prepared
 from kvpoll.sim.run import PROBE, PROBE_GAP_S, Outcome, Recorder, Run
 from kvpoll.sim.scenario import Timing
 from kvpoll.sim.workload import Arrival
+from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.invariants import Bounds, Watch
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import EVENTS, FaultBegan, Healed, Marked, Resulted, Stream
@@ -217,10 +218,10 @@ class Staging(Run):
             prefill=prefill, decode=decode, folder=folder, seed=str(self.scenario.seed + int(self.seed)),
             lengths=Lengths(
                 topology.page_tokens, topology.chunk_tokens, topology.follows_room, topology.load_balance,
-                topology.dp_attention, topology.mla, topology.prefill_first,
+                topology.dp_attention, topology.mla, topology.prefill_first, topology.counts_attempts,
             ),
             layout=replace(layout, layers=tuple(range(max(len(PAGE.layers), prefill.sizes.pp)))),
-            speed=self.speed, transport=self.transport,
+            speed=self.speed, transport=self.transport, adapter=topology.adapter,
             awaits=tuple(dict(each.trigger) for each in self.schedule if each.trigger is not None),
             s_per_token=topology.kv_bytes_per_token / topology.link_bytes_per_s,
         )  # fmt: skip
@@ -268,8 +269,8 @@ class Staging(Run):
             raise source.error(("topology", "prefill", "cp"), told)
         if self.scenario.topology.decode.sizes.pp > 1:
             raise source.error(("topology", "decode", "pp"), "--real does not support decode pipelines; use pp = 1")
-        if self.scenario.topology.scheduler != "batch" or not self.scenario.topology.counts_attempts:
-            told = "--real runs the batch scheduler, with attempt numbers; remove scheduler and counts_attempts"
+        if self.scenario.topology.scheduler != "batch":
+            told = "--real runs the batch scheduler; remove scheduler"
             raise source.error(("topology",), told)
         for index, fault in enumerate(faults):
             if (fault.trigger or {}).get("node", "")[:1] == "B":
@@ -281,10 +282,16 @@ class Staging(Run):
             raise source.error(("fault", min(unstaged.values())), f"{told}; remove them, or pass --faults none")
 
 
-def real_run(prepared: Prepared, seed: int, speed: float | None = None, transport: str = "shm") -> Staging:
-    """The run of one seed on real processes. Raises BadInput, before anything starts, if they cannot run it."""
+def real_run(prepared: Prepared, seed: int, speed: float | None = None, transport: str | None = None) -> Staging:
+    """The run of one seed on real processes. Raises BadInput, before anything starts, if they cannot run it.
+
+    transport: by default that of the scenario's adapter, or else shm.
+    """
+    adapter = prepared.scenario.topology.adapter
+    default = ADAPTERS[adapter].transport if adapter else "shm"
+    transport = transport or default
     speed = prepared.scenario.timing.real_speed if speed is None else speed
-    more = ["--real", "--speed", f"{speed:g}"] + (["--transport", transport] if transport != "shm" else [])
+    more = ["--real", "--speed", f"{speed:g}"] + (["--transport", transport] if transport != default else [])
     staging = Staging(**vars(prepared.run(seed)), speed=speed, transport=transport)
     staging.line = prepared.plan.line(seed, *more)
     staging.require_stageable()

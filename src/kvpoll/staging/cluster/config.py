@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from kvpoll.runtime.pools.layout import Layout
+from kvpoll.spec.protocol import Profile, Protocol, load
 from kvpoll.statemachine.ranks.engine import EngineShape
 from kvpoll.statemachine.ranks.host import rank_name
 
@@ -16,7 +17,7 @@ LAUNCHER: Final = "R"
 
 @dataclass(frozen=True)
 class Lengths:
-    """Sizes that prefill and decode have in common, and how requests find their DP rank."""
+    """Sizes that prefill and decode have in common, how requests find their DP rank, and how they are admitted."""
 
     page_tokens: int
     chunk_tokens: int
@@ -25,6 +26,7 @@ class Lengths:
     dp_attention: bool = True
     mla: bool = False
     prefill_first: bool = False
+    counts_attempts: bool = True
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -32,7 +34,7 @@ class Plan:
     """The cluster to start. layout: the whole model's memory, of which ranks keep their slices; pages are per rank.
 
     folder: where traces and the log go. awaits: trace events that faults wait for. s_per_token: how long a card
-    would move one, for links that are to be slow.
+    would move one, for links that are to be slow. adapter: whose timeouts and limits apply, or "".
     """
 
     prefill: EngineShape
@@ -46,6 +48,7 @@ class Plan:
     transport_options: dict[str, Any] = field(default_factory=dict)
     awaits: tuple[dict[str, Any], ...] = ()
     s_per_token: float = 0.0
+    adapter: str = ""
 
     def layout_of(self, shape: EngineShape, pp: int, tp: int) -> Layout:
         """The slice of the model's memory that one rank keeps."""
@@ -79,6 +82,12 @@ class ProcessConfig:
     defects: tuple[str, ...]
     trace: Path
     control_port: int = 0
+    adapter: str = ""
+
+    def load_profile(self) -> tuple[Protocol, Profile]:
+        """The protocol and the profile that the launcher has."""
+        protocol = load().with_files(self.defects)
+        return protocol, protocol.profile(self.profile).with_adapter(self.adapter)
 
 
 @dataclass(frozen=True, kw_only=True)

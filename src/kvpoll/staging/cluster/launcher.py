@@ -72,7 +72,7 @@ class Member:
         self.endpoint, self.has_begun, self.stats = None, False, {}
         return config(
             node=self.node, epoch=self.epoch + 1, launcher=launcher.plane.endpoint, origin=launcher.origin,
-            speed=launcher.loop.speed, profile=launcher.profile.name,
+            speed=launcher.loop.speed, profile=launcher.profile.name, adapter=launcher.plan.adapter,
             defects=tuple(own.file for own in launcher.profile.defects if not own.is_shipped),
             trace=launcher.new_trace(self.node, self.epoch + 1), control_port=self.control_port, **more,
         )  # fmt: skip

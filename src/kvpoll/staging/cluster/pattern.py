@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import functools
 import struct
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 import numpy as np
@@ -26,7 +26,7 @@ from kvpoll.runtime.pools.pool import KVPool
 from kvpoll.runtime.pools.share import Share, share
 from kvpoll.sim.schedulers.memory import KVMemory, RowOwner
 from kvpoll.spec.source import BadInput
-from kvpoll.spec.trace import Contents, PageTag
+from kvpoll.spec.trace import Contents, PageTag, Pair
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.staging.cluster.config import place
 from kvpoll.statemachine.ranks.finder import PeerRank
@@ -141,19 +141,26 @@ class PatternPool(KVMemory):
     simulator's pool remembers what was placed in a page; this one looks, so that S5 judges memory, not book-keeping.
 
     sources: layouts of the prefill ranks, by the part of their names that follows the replica ("pp0/tp1").
+    request_of: the router's (room, attempt) of this rank's. Pages carry the router's, since the two sides may count
+    differently. committing: both pairs of the request that is being read; ``read`` reports in this rank's terms.
     bytes_verified: bytes of the pages that were read so far and whose every byte is what some rank wrote.
     """
 
-    def __init__(self, host: Any, node: str, memory: KVPool, sources: dict[str, Layout]) -> None:
+    def __init__(
+        self, host: Any, node: str, memory: KVPool, sources: dict[str, Layout],
+        request_of: Callable[[Pair], Pair] = lambda pair: pair,
+    ) -> None:  # fmt: skip
         super().__init__(host, node, memory.layout.pages)
         self.memory = memory
         self.sources = sources
+        self.request_of = request_of
+        self.committing: tuple[Pair, ...] = ()
         self.bytes_verified = 0
 
     def computed(self, incarnation: Incarnation, source: str, chunk: int, first: int, pages: tuple[int, ...]) -> None:
         """The forward pass has filled these pages, the prompt's from ``first`` on."""
         for part, page in enumerate(pages, first):
-            fill(self.memory, page, PageTag(incarnation.pair, source, part, chunk))
+            fill(self.memory, page, PageTag(self.request_of(incarnation.pair), source, part, chunk))
 
     def clear_row(self, row: int) -> None:
         """Zero an aux row."""
@@ -169,4 +176,8 @@ class PatternPool(KVMemory):
         found = [read(self.memory, page, layouts) for page in pages]
         sound = sum(bool(tags) and not any(map(is_corrupt, tags.values())) for tags in found)
         self.bytes_verified += sound * self.memory.layout.page_bytes * len(self.memory.layout.planes)
+        swapped = dict(zip(self.committing, reversed(self.committing), strict=True))
+        found = [
+            {name: tag._replace(pair=swapped.get(tag.pair, tag.pair)) for name, tag in tags.items()} for tags in found
+        ]
         return {name: tuple([tags.get(name) for tags in found]) for name in sources}

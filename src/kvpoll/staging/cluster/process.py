@@ -1,26 +1,30 @@
-"""The processes of the cluster: a bootstrap server that can be told to be slow or to fail, and the ranks of an engine,
-which run the schedulers of ``sim.schedulers``, each on a real host of its own.
+"""The processes of the cluster: a bootstrap server that can be told to be slow or to fail, and an engine.
+
+An engine's main thread runs the schedulers of ``sim.schedulers``. Each of its ranks is a real endpoint with a thread of
+its own, which also carries the rank's trace and its messages from and to the launcher.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import random
 import signal
 import sys
+import threading
 from collections import Counter
+from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, cast
 
-import msgspec
 from aiohttp import web
 
 from kvpoll.runtime.bootstrap.server import BootstrapServer
 from kvpoll.runtime.control import messages as wire
 from kvpoll.runtime.control.messages import Envelope
 from kvpoll.runtime.control.plane import ControlPlane
-from kvpoll.runtime.host import Host, Memory, coordinate, rank_info
+from kvpoll.runtime.host import Host
 from kvpoll.runtime.loop import Loop
 from kvpoll.runtime.own_host import own_secret, own_token
 from kvpoll.runtime.trace_file import TraceFile
@@ -28,54 +32,47 @@ from kvpoll.sim.schedulers.decode import DecodeScheduler
 from kvpoll.sim.schedulers.lockstep import Group
 from kvpoll.sim.schedulers.prefill import PrefillScheduler
 from kvpoll.sim.schedulers.scheduler import Scheduler
-from kvpoll.spec.protocol import load
+from kvpoll.sim.schedulers.worker import Worker
+from kvpoll.spec.protocol import Profile
 from kvpoll.spec.source import BadInput
-from kvpoll.spec.trace import NodeStarted, Surveyed
+from kvpoll.spec.trace import WITH_ASSIGNED, Pair
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.staging.cluster.config import LAUNCHER, ProcessConfig, RankConfig
+from kvpoll.staging.cluster.endpoint_rank import EndpointRank
+from kvpoll.staging.cluster.endpoints import open_endpoint, request_of
 from kvpoll.staging.cluster.pattern import PatternPool
-from kvpoll.staging.cluster.staged import Staged
+from kvpoll.staging.cluster.staged import Staged, order_in, request_in, tell_launcher
+from kvpoll.statemachine.ranks.client import Entry
 from kvpoll.statemachine.ranks.host import Request
-from kvpoll.statemachine.ranks.rank import Rank
+from kvpoll.statemachine.ranks.receiver import Receiver
+from kvpoll.statemachine.ranks.timers import Timers
+from kvpoll.statemachine.roles import Machines
+
+SWITCH_S: Final = 0.0005
+"""Python's thread switch interval in an engine, as the adapters set it."""
 
 _log: Final = logging.getLogger("kvpoll.runtime")
 
 
+def _prepare_process() -> None:
+    logging.basicConfig(stream=sys.stderr, level=logging.WARNING, format="%(asctime)s %(name)s %(message)s")
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+
+
+def _open_trace(config: ProcessConfig, profile: Profile, **more: Any) -> TraceFile:
+    header = {"node": config.node, "part": True, "epoch": config.epoch, "profile": config.profile}
+    return TraceFile(config.trace, {**header, "spec": profile.digest, **more})
+
+
 class Station:
-    """The plane and trace of one node, and the loop of its process, before anything of the protocol runs on them.
+    """The plane, loop and trace of a bootstrap server's process."""
 
-    loop: of a former node of this process.
-    """
-
-    def __init__(self, config: ProcessConfig, loop: Loop | None = None) -> None:
-        logging.basicConfig(stream=sys.stderr, level=logging.WARNING, format="%(asctime)s %(name)s %(message)s")
-        self.config = config
-        self.protocol = load().with_files(config.defects)
-        self.profile = self.protocol.profile(config.profile)
+    def __init__(self, config: ProcessConfig) -> None:
+        _prepare_process()
+        self.protocol, self.profile = config.load_profile()
         self.plane = listen(config)
-        self.loop = loop or Loop(self.plane, config.origin, config.speed)
-        if loop is not None:
-            loop.plane.wait_for(self.plane)
-        header = {"node": config.node, "part": True, "epoch": config.epoch, "profile": config.profile}
-        self.trace = TraceFile(config.trace, {**header, "spec": self.profile.digest})
-        signal.signal(signal.SIGINT, signal.SIG_IGN)
-
-    def begin(self) -> None:
-        """This life begins."""
-        self.trace(NodeStarted(self.loop.now, self.config.node, self.config.epoch))
-
-    def tell_launcher(self, kind: str, **content: Any) -> None:
-        """Send the launcher a message of the cluster's own: "hello", "health", "stats", ..."""
-        self.plane.send(self.config.launcher, LAUNCHER, None, wire.Command(kind, msgspec.json.encode(content)))
-
-    def ordered(self, envelope: Envelope, message: Any) -> tuple[str, Any]:
-        """What the launcher orders: kind and content; "" for what is none. How fast time runs is changed here."""
-        if envelope.node != LAUNCHER or not isinstance(message, wire.Command):
-            return "", None
-        content = msgspec.json.decode(message.payload)
-        if message.kind == "speed":
-            self.loop.change_speed(**content)
-        return message.kind, content
+        self.loop = Loop(self.plane, config.origin, config.speed)
+        self.trace = _open_trace(config, self.profile)
 
 
 def listen(config: ProcessConfig) -> ControlPlane:
@@ -112,174 +109,241 @@ def run_server(config: ProcessConfig, port: int) -> None:
 
     def receive() -> None:
         for envelope, message in station.plane.receive():
-            kind, content = station.ordered(envelope, message)
+            kind, content = order_in(envelope, message)
             if kind == "begin":
                 station.loop.origin = content["origin"]
                 server.start()
+            elif kind == "speed":
+                station.loop.change_speed(**content)
             elif kind == "disturb":
                 server.slow_s, server.error_share = content["slow_s"] / station.loop.speed, content["error_share"]
 
     server.listen()  # a port that is taken ends this process before it says hello
-    station.tell_launcher("hello")
+    tell_launcher(station.plane, config.launcher, "hello")
     station.loop.run(receive)
 
 
-class SiblingHost(Host):
-    """That of a rank whose siblings live in the same thread, by name."""
+class _Alarm:
+    """What the engine's loop sleeps on in place of a control plane: everything is posted to it."""
 
-    worker: Scheduler
+    def __init__(self, node: str) -> None:
+        self.node = node
+        self._woken = threading.Event()
 
-    def __init__(self, siblings: dict[str, SiblingHost], launcher: str, *given: Any, **named: Any) -> None:
-        super().__init__(*given, **named)
-        self.launcher = launcher
-        self.siblings = siblings
-        siblings[self.node] = self
+    def wake(self) -> None:
+        self._woken.set()
+
+    def wait(self, timeout_s: float) -> None:
+        self._woken.wait(timeout_s)
+        self._woken.clear()
+
+    def flush(self) -> None:
+        """No-op: it sends nothing."""
+
+
+class SiblingHost:
+    """The host of one rank's scheduler, in the engine's thread. siblings: the schedulers of this process, by name.
+
+    What it traces or sends is posted to the endpoint's thread, in order with the scheduler's calls on the endpoint.
+    """
+
+    write_guard = ""
+
+    def __init__(self, member: Member, loop: Loop, siblings: dict[str, Scheduler]) -> None:
+        self.loop, self.siblings, self.endpoint = loop, siblings, member.endpoint
+        self._host, config = member.endpoint.host, member.config
+        self.profile, self.topology, self.wants = self._host.profile, config.plan.lengths, self._host.wants
+        self.machines = Machines(self._host.protocol, self.profile)
+        self.after = self.later = loop.after
+        self._rng = random.Random(f"{config.plan.seed}/{config.node}/{config.epoch}/scheduler")
+
+    @property
+    def now(self) -> float:
+        """Seconds since the start of the trace."""
+        return self.loop.now
+
+    def emit(self, event: Any) -> None:
+        """Trace an event. From either thread."""
+        if threading.current_thread() is threading.main_thread():
+            self.endpoint.do(self._host.emit, event)
+        else:
+            self._host.emit(event)
+
+    def mark(self, node: str, mark: str) -> None:
+        """Witness something that a scenario waits for."""
+        self.endpoint.do(self._host.mark, node, mark)
+
+    def jitter(self, node: str, delay_s: float, low: float, high: float) -> float:
+        """``delay_s`` times a factor between two."""
+        return delay_s * self._rng.uniform(low, high)
+
+    def timers(self, durations_s: dict[str, float], fire: Callable[[Incarnation, str], None]) -> Timers:
+        """For the rank that a scheduler's constructor makes, and that ``Member`` replaces."""
+        return Timers(self, durations_s, fire)  # type: ignore[arg-type]
 
     def send(self, node: str, to: str, message: str, incarnation: Incarnation, *arguments: Any) -> None:
-        """Send a control message to another rank."""
-        if to in self.siblings:
-            self.loop.soon(self.siblings[to].worker.receive, message, incarnation, *arguments)
-        else:
-            super().send(node, to, message, incarnation, *arguments)
+        """Send a message to the scheduler of another pipeline stage."""
+        self.loop.soon(self.siblings[to].receive, message, incarnation, *arguments)
 
     def leg_answered(self, node: str, request: Request, side: Any, cause: str | None) -> None:
         """Answer the router's leg."""
-        is_sent = self.plane.send(self.launcher, LAUNCHER, None, wire.Reply(request.rid, side, cause))
-        message = "FirstToken" if cause is None else "Error"
-        self.trace_sent(LAUNCHER, self.launcher, message, Incarnation(*request.pair, 0), is_sent)
+        self.endpoint.do(self._answer, request, side, cause)
+
+    def _answer(self, request: Request, side: Any, cause: str | None) -> None:
+        launcher, message = self.endpoint.config.launcher, "FirstToken" if cause is None else "Error"
+        is_sent = self._host.plane.send(launcher, LAUNCHER, None, wire.Reply(request.rid, side, cause))
+        self._host.trace_sent(LAUNCHER, launcher, message, Incarnation(*request.pair, 0), is_sent)
+
+
+class _OnEndpoint(Worker):
+    """A scheduler whose rank is an ``EndpointRank``. The endpoint chooses the attempt as it admits a request."""
+
+    def pair_of(self, request: Request) -> Pair:
+        return cast(EndpointRank, self.rank).open(request)
+
+
+class _Prefill(_OnEndpoint, PrefillScheduler):
+    """Prefill's scheduler on an endpoint."""
+
+
+class _Decode(_OnEndpoint, DecodeScheduler):
+    """Decode's scheduler on an endpoint."""
 
 
 class Member:
-    """A rank, its memory, its transport, and the launcher's commands. To the rank it is its engine, as seen from inside
-    (``Home`` of ``sim.schedulers.worker``); what is true of the engine as a whole, the launcher puts together.
+    """One rank: its endpoint, its scheduler, its memory, and the launcher's commands. To the scheduler it is the engine
+    (``Home`` of ``sim.schedulers.worker``); the launcher puts together what is true of the engine as a whole.
 
-    siblings: the hosts of this process. groups: its groups, by replica and stage.
+    loop: the engine's. siblings, groups: the schedulers of this process, and their groups by replica and stage.
     """
 
-    host: SiblingHost
-    counts_attempts = True
-
-    def __init__(self, config: RankConfig, siblings: dict[str, SiblingHost], groups: dict[Any, Group]) -> None:
-        self.config = config
+    def __init__(
+        self, config: RankConfig, loop: Loop, siblings: dict[str, Scheduler], groups: dict[Any, Group], *keys: Any
+    ) -> None:
+        self.config, self.loop = config, loop
         self.name, self.epoch = config.engine, config.epoch
-        self.station = station = Station(config, next((host.loop for host in siblings.values()), None))
-        plan, is_prefill = config.plan, config.engine[0] == "P"
+        plan, lengths, is_prefill = config.plan, config.plan.lengths, config.engine[0] == "P"
         self.shape = plan.prefill if is_prefill else plan.decode
-        self.dp_attention, self.follows_room = plan.lengths.dp_attention, plan.lengths.follows_room
-        self.prefill_first = plan.lengths.prefill_first
-        layout, place = plan.layout_of(self.shape, config.pp, config.tp), coordinate(config.node)
-        info = rank_info(station.plane, layout, self.shape.sizes, place, self.follows_room, self.dp_attention)
-        SiblingHost(
-            siblings, config.launcher, station.protocol, station.profile, station.plane, station.loop, plan.lengths,
-            config.servers, Memory(layout, plan.transport, plan.transport_options), partial(self._make_rank, groups),
-            seed=plan.seed, token=own_token(), info=info if is_prefill else None, on_command=self._command,
-        )  # fmt: skip
-        self.host.stream.subscribe_all(station.trace)
-        self.staged = Staged(self.host, station.tell_launcher, plan.awaits if config.epoch == 0 else ())
-        (region,) = self.host.pool.regions()
-        station.tell_launcher("hello", memory=(region.address, region.nbytes))
-
-    # -- the rank
-
-    def _make_rank(self, groups: dict[Any, Group], host: SiblingHost) -> Rank:
-        config, self.host = self.config, host
+        self.dp_attention, self.follows_room = lengths.dp_attention, lengths.follows_room
+        self.prefill_first, self.counts_attempts = lengths.prefill_first, lengths.counts_attempts
+        self.endpoint = endpoint = open_endpoint(config, self, *keys)
+        self.host: Any = SiblingHost(self, loop, siblings)
         group = groups.setdefault((config.dp, config.pp), Group(self, config.dp, config.pp))
-        if host.info is not None:
-            host.worker = PrefillScheduler(self, group, config.node, config.tp, 0)
-        else:
-            host.worker = DecodeScheduler(self, group, config.node, config.tp)
-        self.memory = host.worker.kv = PatternPool(host, config.node, host.pool, config.plan.sources())
-        return host.worker.rank
+        place = (group, config.node, config.tp)
+        self.worker = siblings[config.node] = _Prefill(self, *place, 0) if is_prefill else _Decode(self, *place)
+        self.rank = EndpointRank(endpoint, self.worker, loop)
+        self.memory = PatternPool(self.host, config.node, endpoint.pool, plan.sources(), self._request_of)
+        self.worker.rank, self.worker.kv = cast(Any, self.rank), self.memory
+        endpoint.do(self._join, endpoint.host)
 
-    def start(self) -> None:
-        """Time has begun."""
-        self.host.start()
-        self._stats()
+    # -- in the engine's thread
 
-    # -- the launcher
-
-    def _command(self, envelope: Envelope, message: wire.Command) -> None:
-        kind, content = self.station.ordered(envelope, message)
-        if not self.staged.order(kind, content):
-            self._order(kind, content)
-
-    def _order(self, order: str, content: Any) -> None:
-        """A command that needs the rank."""
-        worker, host = self.host.worker, self.host
-        if order == "work":
-            kind, *rest = content["command"]
-            worker.accept((kind, msgspec.convert(rest[0], Request)) if kind == "open" else (kind, *rest))
-        elif order == "abort_room":
-            entry = worker.rank.entries.get(tuple(content["pair"]))
-            if entry is not None and entry.rejected is None:
-                host.mark(host.node, f"staged:{content['cause']}")
-                worker.rank.abort(entry.incarnation.pair, content["cause"])
-        elif order == "survey":
-            host.after(0.0, self._survey)  # behind every timer that is due, however late this process is
-
-    def _survey(self) -> None:
-        """Say what is left on this rank, and of its writes."""
-        found: Surveyed = self.host.worker.survey()
-        self.host.emit(found._replace(tables=(*found.tables, ("writes", len(self.host.writes)))))
-        self.station.tell_launcher("surveyed")
+    def _request_of(self, pair: Pair) -> Pair:
+        return request_of(self.rank.transfers[pair])
 
     def pace(self, node: str) -> float:
         """No rank is slowed down here."""
         return 1.0
 
     def report_health(self) -> None:
-        """Say what is true of this rank; health is the engine's."""
-        self.station.tell_launcher("health", **self._standing())
+        """Send the launcher what is true of this rank; health is the engine's."""
+        self.endpoint.do(partial(self._tell, "health", **self._standing()))
 
     def _standing(self) -> dict[str, bool]:
-        worker = self.host.worker
-        return {"registered": worker.rank.can_serve(), "running": worker.is_running}
+        return {"registered": self.rank.can_serve(), "running": self.worker.is_running}
 
-    def _stats(self) -> None:
+    def _take_health(self, is_able: bool, has_stopped: bool) -> None:
+        self.rank.is_able = is_able
+        self.rank.has_stopped |= has_stopped
+        self.report_health()
+
+    def send_stats(self) -> None:
         """Twice a second of wall time, how things stand; the launcher shows it."""
-        host = self.host
-        host.after(0.5 * self.station.loop.speed, self._stats)
-        rank = host.rank
-        self.station.tell_launcher(
-            "stats", polls=Counter(room.local.poll for room in rank.rooms.values()), **self._standing(),
+        self.loop.after(0.5 * self.loop.speed, self.send_stats)
+        memory = {"free": len(self.memory.free), "size": self.memory.size}
+        self.endpoint.do(
+            self._tell_stats, self._standing() | memory | {"queues": self.worker.gauges}, [*self.loop.failed]
+        )
+
+    def _survey(self, tables: dict[str, int], overdue: int) -> None:
+        self.rank.tables, self.rank.late_timers = tables, overdue
+        self.host.emit(self.worker.survey())
+        self.endpoint.do(self._tell, "surveyed")
+
+    # -- in the endpoint's thread
+
+    def _join(self, host: Host) -> None:
+        config = self.config
+        more = {} if self.counts_attempts else {"kvpoll_trace": WITH_ASSIGNED}
+        host.stream.subscribe_all(_open_trace(config, host.profile, **more))
+        host.on_command = self._command
+        self.staged = Staged(host, self._tell, config.plan.awaits if config.epoch == 0 else ())
+        self.loop.post(self._take_health, host.rank.can_serve(), False)
+        (region,) = host.pool.regions()
+        self._tell("hello", memory=(region.address, region.nbytes))
+
+    def _tell(self, kind: str, **content: Any) -> None:
+        tell_launcher(self.endpoint.host.plane, self.config.launcher, kind, **content)
+
+    def _command(self, envelope: Envelope, message: wire.Command) -> None:
+        host, (order, content) = self.endpoint.host, order_in(envelope, message)
+        if order == "speed":
+            host.loop.change_speed(**content)
+            self.loop.post(setattr, self.loop, "clock", host.loop.clock)
+        elif order == "work":
+            kind, *rest = content["command"]
+            self.loop.post(self.worker.accept, (kind, request_in(rest[0])) if kind == "open" else (kind, *rest))
+        elif order == "abort_room":
+            for transfer in self.endpoint.transfers.values():
+                if request_of(transfer) == tuple(content["pair"]) and not transfer.is_released:
+                    host.mark(host.node, f"staged:{content['cause']}")
+                    transfer.abort(content["cause"])
+        elif order == "survey":
+            host.after(0.0, self._count_tables)  # behind every timer that is due, however late this process is
+        else:
+            self.staged.order(order, content)
+
+    def _count_tables(self) -> None:
+        host, rank = self.endpoint.host, self.endpoint.rank
+        tables = rank.kept() | {"writes": len(host.writes), "transfers": len(self.endpoint.transfers)}
+        self.loop.post(self.loop.after, 0.0, self._survey, tables, rank.timers.overdue())
+
+    def _tell_stats(self, of_engine: dict[str, Any], defects: list[str]) -> None:
+        host, rank = self.endpoint.host, self.endpoint.rank
+        self._tell(
+            "stats", polls=Counter(room.local.poll for room in rank.rooms.values()), **of_engine,
             bytes=host.writes.bytes_done, verified=self.memory.bytes_verified,
-            failed=list(self.station.loop.failed)[-3:],
-            quarantined=sum(map(len, rank.pages_in("Quarantined").values())), free=len(self.memory.free),
-            size=self.memory.size, queues=host.worker.gauges,
+            failed=[*defects, *host.loop.failed][-3:], quarantined=sum(map(len, rank.pages_in("Quarantined").values())),
         )  # fmt: skip
+
+    def committed(self, entry: Entry, request: Pair) -> None:
+        """Trace what the pages of a request hold."""
+        self.memory.committing = entry.incarnation.pair, request
+        self.worker.read_pages(cast(Receiver, self.endpoint.rank), entry)
+
+    def setup_finished(self, entry: Entry) -> None:
+        """Under a defect, the scheduler queues a request only now."""
+        self.loop.post(self.worker.setup_finished, entry)
+
+    def health_changed(self) -> None:
+        """Pass the rank's health on to the engine's thread."""
+        self.loop.post(self._take_health, self.endpoint.rank.can_serve(), self.endpoint.rank.stopped)
 
 
 def run_engine(configs: tuple[RankConfig, ...]) -> None:
-    """The ranks of an engine, which live and die together, in one thread, until the launcher ends this process."""
-    siblings: dict[str, SiblingHost] = {}
+    """The ranks of an engine, which live and die together, until the launcher ends this process."""
+    _prepare_process()
+    sys.setswitchinterval(SWITCH_S)
+    first, keys = configs[0], (own_secret(), own_token())
+    # Every cluster has a "P0" of epoch 0, so the files that prove the end of a process must be this cluster's own.
+    os.environ["XDG_STATE_HOME"] = str(first.plan.folder)
+    loop = Loop(cast(ControlPlane, _Alarm(first.engine)), first.origin, first.speed)
+    siblings: dict[str, Scheduler] = {}
     groups: dict[Any, Group] = {}
-    ranks = [Member(config, siblings, groups) for config in configs]
-    loop = ranks[0].station.loop
-
-    def receive() -> None:
-        for rank in ranks:
-            rank.host.receive()
-
-    early = _wait_to_begin(ranks)
-    for rank in ranks:
-        rank.station.begin()
-    for rank in ranks:
-        rank.start()
-    for host, envelope, message in early:
-        loop.contain(host.take, envelope, message)
-    loop.run(receive)
-
-
-def _wait_to_begin(ranks: list[Member]) -> list[tuple[SiblingHost, Envelope, Any]]:
-    """Until the launcher tells the origin of time. Returns what has come meanwhile, since peers may begin sooner."""
-    has_begun, early = False, []
-    while not has_begun:
-        ranks[0].station.plane.wait(1.0)
-        for rank in ranks:
-            for envelope, message in rank.station.plane.receive():
-                kind, content = rank.station.ordered(envelope, message)
-                if kind == "begin" and not has_begun:
-                    has_begun, rank.station.loop.origin = True, content["origin"]
-                elif kind != "speed":
-                    early.append((rank.host, envelope, message))
-    return early
+    members = [Member(config, loop, siblings, groups, *keys) for config in configs]
+    for member in members:
+        member.endpoint.has_begun.wait()
+    loop.clock = members[0].endpoint.host.loop.clock
+    for member in members:
+        loop.post(member.send_stats)
+    loop.run(lambda: None)

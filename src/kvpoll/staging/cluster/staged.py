@@ -6,10 +6,10 @@ one has begun or ended. Messages suffer where they arrive, writes where they are
 
 from __future__ import annotations
 
-import os
 import signal
 import time
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from itertools import count
 from typing import TYPE_CHECKING, Any, Final
 
@@ -20,9 +20,10 @@ from kvpoll.runtime.control.messages import Envelope
 from kvpoll.runtime.transports.interface import PENDING, Copies, Progress, Tag
 from kvpoll.spec.trace import EVENTS, Lost, covers, encode
 from kvpoll.staging.cluster.config import LAUNCHER
-from kvpoll.statemachine.ranks.host import engine_of
+from kvpoll.statemachine.ranks.host import Request, engine_of
 
 if TYPE_CHECKING:
+    from kvpoll.runtime.control.plane import ControlPlane
     from kvpoll.runtime.host import Host
 
 ORDERS_S: Final = 5.0
@@ -30,6 +31,23 @@ ORDERS_S: Final = 5.0
 
 CUT: Final = {"places": 0.0, "settle_s": 1.0, "late_s": 0.0}
 """What befalls a write over a link that is cut."""
+
+
+def tell_launcher(plane: ControlPlane, launcher: str, kind: str, /, **content: Any) -> None:
+    """Send the launcher a message of the cluster's own: "hello", "health", "stats", ..."""
+    plane.send(launcher, LAUNCHER, None, wire.Command(kind, msgspec.json.encode(content)))
+
+
+def order_in(envelope: Envelope, message: Any) -> tuple[str, Any]:
+    """The kind and content of a command of the launcher; "" for any other message."""
+    if envelope.node != LAUNCHER or not isinstance(message, wire.Command):
+        return "", None
+    return message.kind, msgspec.json.decode(message.payload)
+
+
+def request_in(content: Any) -> Request:
+    """The request that a command carries."""
+    return msgspec.convert(content, Request)
 
 
 class Faults:
@@ -122,7 +140,9 @@ class Staged:
                     self.tell("happened", event=encode(event))
                     self._hear_orders()
                 else:
-                    os.kill(os.getpid(), signal.SIGSTOP)
+                    signal.raise_signal(
+                        signal.SIGSTOP
+                    )  # to this thread, which must not go on until another has stopped
                 return
 
     def _hear_orders(self) -> None:
@@ -273,14 +293,11 @@ class StruckTransport:
 
 def join(host: Host, launcher: str) -> None:
     """Have whoever listens there stage faults in a process whose endpoint is an engine's. In the loop's thread."""
-
-    def tell(kind: str, **content: Any) -> None:
-        host.plane.send(launcher, LAUNCHER, None, wire.Command(kind, msgspec.json.encode(content)))
+    tell = partial(tell_launcher, host.plane, launcher)
+    staged = Staged(host, tell)
 
     def heard(envelope: Envelope, message: wire.Command) -> None:
-        if envelope.node == LAUNCHER:
-            staged.order(message.kind, msgspec.json.decode(message.payload))
+        staged.order(*order_in(envelope, message))
 
-    staged = Staged(host, tell)
     host.on_command = heard
     tell("hello")
