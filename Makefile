@@ -30,7 +30,7 @@ PYTEST = $(RUN) pytest -n $(WORKERS) --dist worksteal
 # Some container images set this. Each of the hundreds of processes that the tests start would recompile kvpoll.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo test test-slow engines backends serve-vllm test-vllm serve-sglang test-sglang test-deployments test-newest test-dynamo test-pythons incidents lint format bench attack soak soak-hosts test-gpu delays threads figures docs matrix mutants tlc clean
+.PHONY: help demo test test-slow engines backends serve-vllm test-vllm serve-sglang test-sglang test-deployments test-newest test-dynamo test-pythons incidents lint format bench attack soak soak-hosts test-gpu delays threads differential figures docs matrix mutants tlc clean
 
 help:
 	@echo 'make demo          install what the demo needs and run it'
@@ -56,6 +56,7 @@ help:
 	@echo 'make test-gpu      check and time every transport on a GPU, with the torch of PYTHON'
 	@echo 'make delays        quick and slow tests with random thread delays (DELAY_S=0.3, OF=engines)'
 	@echo 'make threads       500 seeds of forced thread switches in two endpoints (THREAD_SEEDS=17:18 selects)'
+	@echo 'make differential  compare generated scenarios in the simulator and on real endpoints (SEEDS="0 20", ten minutes)'
 	@echo 'make figures       draw every race before and after its fix, into reports/figures (needs chromium)'
 	@echo 'make docs          generate docs/protocol.md, docs/diagrams, docs/commands.md and the table of docs/races.md'
 	@echo 'make matrix        check every invariant under every profile, into reports/matrix.md (15+ minutes)'
@@ -84,6 +85,10 @@ delays: $(FULL_STAMP)
 THREAD_SEEDS ?= 0:500
 threads: $(FULL_STAMP)
 	@THREAD_SEEDS=$(THREAD_SEEDS) $(PYTEST) tests/cover/test_endpoint_threads.py $(ARGS)
+
+SEEDS ?= 0 20
+differential: $(FULL_STAMP)
+	@$(VENV_PYTHON) tests/conformance/differential.py $(SEEDS) $(ARGS)
 
 figures: $(FULL_STAMP)
 	@$(RUN) kvpoll.reports.races reports/figures

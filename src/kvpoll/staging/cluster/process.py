@@ -186,7 +186,10 @@ class SiblingHost:
         self.loop.soon(self.siblings[to].receive, message, incarnation, *arguments)
 
     def leg_answered(self, node: str, request: Request, side: Any, cause: str | None) -> None:
-        """Answer the router's leg."""
+        """Answer the router's leg, once the other ranks of the replica have traced what led to the answer."""
+        for name in self.siblings[node].group.names:
+            if name != node:
+                cast(EndpointRank, self.siblings[name].rank).endpoint.read(lambda: None)
         self.endpoint.do(self._answer, request, side, cause)
 
     def _answer(self, request: Request, side: Any, cause: str | None) -> None:
