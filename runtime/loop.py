@@ -73,7 +73,7 @@ class Loop:
         heapq.heappush(self._due, (self.now + delay_s, next(self._order), function, arguments))
 
     def soon(self, function: Callable[..., Any], *arguments: Any) -> None:
-        """Call a function at the next turn."""
+        """Call a function after the one that is running, before any timer."""
         self._soon.append((function, arguments))
 
     # -- from any thread
@@ -107,6 +107,7 @@ class Loop:
         """
         self._thread = threading.get_ident()
         self.contain(receive)
+        self._call(self._soon)  # callbacks for what has arrived, so that what they post needs no further turn
         self.call_posted()
         self._call(self._soon)
         now = self.now
