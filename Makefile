@@ -86,9 +86,10 @@ THREAD_SEEDS ?= 0:500
 threads: $(FULL_STAMP)
 	@THREAD_SEEDS=$(THREAD_SEEDS) $(PYTEST) tests/cover/test_endpoint_threads.py $(ARGS)
 
+# Not run as a script, which every process of every cluster would import again.
 SEEDS ?= 0 20
 differential: $(FULL_STAMP)
-	@$(VENV_PYTHON) tests/conformance/differential.py $(SEEDS) $(ARGS)
+	@PYTHONPATH=tests/conformance $(VENV_PYTHON) -P -c 'import differential, sys; sys.exit(differential.main(*sys.argv[1:]))' $(SEEDS) $(ARGS)
 
 figures: $(FULL_STAMP)
 	@$(RUN) kvpoll.reports.races reports/figures

@@ -99,7 +99,7 @@ class Rank(ABC):
     def pair_of(self, room: int, attempt: int | None) -> Pair:
         """The (room, attempt) to admit. If the engine gives no attempt number, the rank counts the uses of the room.
 
-        Any thread may call this, but only one at a time.
+        Call ``admit`` in the same step: a message in between may change which attempt is meant.
         """
         if attempt is None:
             return room, self.uses.begin(room, self.rooms.get(room), self.timers.clock_s())
@@ -171,7 +171,7 @@ class Rank(ABC):
         peer.last_notice = message
         self.host.send(self.node, peer.name, message, Incarnation(0, 0, peer.epoch), self.node, self.epoch)
 
-    # -- what the engine reads; any thread may
+    # -- what the engine reads
 
     @property
     def is_quiet(self) -> bool:

@@ -1,6 +1,6 @@
 """Plays generated scenarios in the simulator and on real endpoints, and compares what became of each request.
 
-    python tests/conformance/differential.py FIRST LAST [reference|vllm|sglang ...]
+    make differential SEEDS="FIRST LAST" ARGS="[reference] [vllm] [sglang]"
 
 A scenario is a random cluster and a few episodes, each some requests and at most one fault. The simulator plays it
 with several timings, from much quicker than real processes to much slower. An outcome that is the same in all of them
@@ -10,7 +10,6 @@ clock, because a process may have waited for a core; only what differs again is 
 
 from __future__ import annotations
 
-import sys
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import replace
@@ -32,7 +31,7 @@ SPEEDS: Final = (20.0, 5.0)
 """Of the first real run, and of its repetition."""
 
 TIMINGS: Final = 8
-EPISODE_S: Final = 16.0
+START_S, EPISODE_S = 10.0, 16.0
 PAGE_TOKENS, KV_PAGES, TOKENS_PER_S = 256, 32, 1000
 LONG: Final = 6000
 """Tokens of a prompt that is computed for six seconds, in three chunks. Faults strike in the middle of that."""
@@ -89,7 +88,7 @@ def generate(seed: int, episodes: Iterable[str] | None = None) -> Document:
     chosen = list(episodes or rng.choices(possible, k=4))
     requests, faults = [], []
     for number, episode in enumerate(chosen):
-        at_s, rooms = 4.0 + number * EPISODE_S, rng.sample(range(1, 5), 4)
+        at_s, rooms = START_S + number * EPISODE_S, rng.sample(range(1, 5), 4)
         asked, done = _episode(episode, rng, prefill["pp"])
         requests += [
             {"at_s": at_s + after_s, "input_tokens": tokens, "output_tokens": 4, "room": rooms[room]}
@@ -98,7 +97,7 @@ def generate(seed: int, episodes: Iterable[str] | None = None) -> Document:
         faults += [fault | {"at_s": at_s + fault["at_s"]} for fault in done]
     return {
         "title": ", ".join(chosen), "topology": topology, "workload": {"kind": "requests", "requests": requests},
-        "fault": faults, "timing": {"hostile_s": 4.0 + len(chosen) * EPISODE_S, "grace_s": 5, "probes": 1, "quiet_s": 50},
+        "fault": faults, "timing": {"hostile_s": START_S + len(chosen) * EPISODE_S, "grace_s": 5, "probes": 1, "quiet_s": 50},
     }  # fmt: skip
 
 
@@ -124,7 +123,7 @@ def scenario_of(document: Document, settings: str) -> Scenario:
 
 
 def retimed(scenario: Scenario, number: int) -> Scenario:
-    """The same scenario, with other delays of messages, HTTP and scheduler loops. Number 0 changes nothing."""
+    """The same scenario, with other delays of messages, HTTP, scheduler loops and restarts. Number 0 changes nothing."""
     rng, topology = Random(number), scenario.topology
     if not number:
         return scenario
@@ -132,7 +131,11 @@ def retimed(scenario: Scenario, number: int) -> Scenario:
         replace(each, idle_s=rng.choice((0.001, 0.03, 0.2))) for each in (topology.prefill, topology.decode)
     )
     delays = {name: rng.choice((0.0002, 0.02, 0.2)) for name in ("latency_s", "http_latency_s")}
-    return replace(scenario, topology=replace(topology, prefill=prefill, decode=decode, **delays))
+    start_s = rng.choice((0.0, 1.0, 4.0))
+    faults = [
+        replace(each, for_s=each.for_s + start_s * (each.kind.effect == "process_down")) for each in scenario.faults
+    ]
+    return replace(scenario, topology=replace(topology, prefill=prefill, decode=decode, **delays), faults=tuple(faults))
 
 
 # -- outcomes
@@ -209,7 +212,3 @@ def main(first: str, last: str, *chosen: str) -> int:
                 print(f"  kvpoll run {path}{adapter} --real", flush=True)
     print(f"{dict(totals)}\nresults that were compared: {dict(results.most_common())}")
     return int(totals["different"] > 0)
-
-
-if __name__ == "__main__":
-    sys.exit(main(*sys.argv[1:]))

@@ -14,7 +14,7 @@ from kvpoll.staging.cluster import launcher, process
 
 EPISODES = {
     "reference": ("write_partial", "burst"),
-    "vllm": ("client_abort", "burst"),
+    "vllm": ("client_abort", "rival"),
     "sglang": ("rival", "decode_abort"),
 }
 

@@ -42,7 +42,7 @@ class EndpointRank:
     def open(self, request: Request) -> Pair:
         """Admit a request to the endpoint. Returns the (room, attempt) that it has there."""
         endpoint, lengths = self.endpoint, self.endpoint.config.plan.lengths
-        room, attempt = request.pair[0], request.pair[1] if lengths.counts_attempts else None
+        room, attempt = request.handover or request.pair[0], request.pair[1] if lengths.counts_attempts else None
         told = rid_of(request), partial(self.loop.post, self._polled), partial(self.loop.post, self._pages_freed)
         transfer: Transfer
         if isinstance(endpoint, StagedPrefill):

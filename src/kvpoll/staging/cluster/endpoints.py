@@ -43,13 +43,14 @@ class Observer(Protocol):
 
 
 def rid_of(request: Request) -> str:
-    """The name under which an engine admits a request. It carries the router's attempt, which the rank may not see."""
-    return f"{request.rid}#{request.pair[1]}"
+    """The name under which an engine admits a request. It carries the router's pair, which the rank may not see."""
+    return f"{request.rid}#{request.pair[0]}#{request.pair[1]}"
 
 
 def request_of(transfer: Transfer) -> Pair:
     """The router's (room, attempt) of a transfer."""
-    return transfer.room, int(transfer.rid.rpartition("#")[2])
+    _, room, attempt = transfer.rid.rsplit("#", 2)
+    return int(room), int(attempt)
 
 
 class StagedEndpoint(Endpoint):

@@ -226,6 +226,7 @@ class Launcher:
         self.world = self
         self.origin: float | None = None
         self._surveyed: set[str] = set()
+        self._handovers: dict[str, Any] = {}  # each is sent just before the answer that it belongs to
         self._trace = TraceFile(self.new_trace(LAUNCHER, 0), {"node": LAUNCHER})
         self.servers = [Server(self, number) for number in range(plan.prefill.count)]
         self.prefill = [Engine(self, "P", number) for number in range(plan.prefill.count)]
@@ -369,8 +370,11 @@ class Launcher:
             member = self.members.get(envelope.node)
             if member is None or envelope.epoch != member.epoch or member.pid is None:
                 continue
-            if isinstance(message, wire.Reply) and message.rid in self.router.active:
-                self.router.leg_answered(self.router.active[message.rid][0], message.side, message.cause)
+            if isinstance(message, wire.Reply):
+                handover = self._handovers.pop(message.rid, None)
+                if message.rid in self.router.active:
+                    request = self.router.active[message.rid][0]._replace(handover=handover)
+                    self.router.leg_answered(request, message.side, message.cause)
             elif isinstance(message, wire.Command):
                 content = json.loads(message.payload)
                 if message.kind == "hello":
@@ -383,6 +387,8 @@ class Launcher:
     def _told(self, member: Member, kind: str, content: dict[str, Any]) -> None:
         if kind == "surveyed":
             self._surveyed.add(member.node)
+        elif kind == "handover":
+            self._handovers[content["rid"]] = content["handover"]
         elif kind == "struck":
             self.network.struck(content["fault"])
         elif kind == "happened":

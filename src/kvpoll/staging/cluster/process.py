@@ -194,6 +194,8 @@ class SiblingHost:
 
     def _answer(self, request: Request, side: Any, cause: str | None) -> None:
         launcher, message = self.endpoint.config.launcher, "FirstToken" if cause is None else "Error"
+        if request.handover is not None and side == "prefill" and cause is None:
+            tell_launcher(self._host.plane, launcher, "handover", rid=request.rid, handover=request.handover)
         is_sent = self._host.plane.send(launcher, LAUNCHER, None, wire.Reply(request.rid, side, cause))
         self._host.trace_sent(LAUNCHER, launcher, message, Incarnation(*request.pair, 0), is_sent)
 
