@@ -97,7 +97,8 @@ def answer(process: Process, place: int, status: int | str, body: tuple[Any, ...
 
 
 def disturb(process: Process, target: str) -> None:
-    """Something happened to another process."""
+    """Something happened to another process. If that is a server, every call that is under way will be refused."""
+    process.calls = [(target, None, *call[2:]) if call[0] == target else call for call in process.calls]
     process.body.disturb(target)
 
 

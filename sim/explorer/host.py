@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from operator import itemgetter
 from typing import Any, ClassVar, Final, NamedTuple
 
 from kvpoll.sim import cluster
@@ -156,11 +157,12 @@ class Process:
         self.writer_of(write).write_ended(write.own, outcome)
 
     def settle(self) -> None:
-        """In which order it was asked to go on with two things does not matter: each may come first."""
-        self.soon.sort(key=name_of)
-        self.later.sort(key=name_of)
-        self.again.sort(key=name_of)
-        self.last.sort(key=name_of)
+        """In which order it was asked to go on with two things, or two ranks made calls, does not matter."""
+        for waiting in (self.soon, self.later, self.again, self.last):
+            if len(waiting) > 1:
+                waiting.sort(key=name_of)
+        if len(self.calls) > 1:
+            self.calls.sort(key=itemgetter(2))
         if not (self.later or self.again or self.calls):
             self.tried.clear()
 
@@ -264,7 +266,7 @@ class Host(Simulated):
         self.process_of = {rank: next(part for part in self.parts if is_of(rank, part)) for rank in self.ranks}
         self.fleet = Fleet(self)  # type: ignore[arg-type]
         self.process, self.now = Process(), 0.0
-        self.tidy: Callable[[Process], None] = lambda process: None
+        self.tidying: list[Callable[[Process], None]] = []
         self.alive: dict[str, bool] = {}
         self.epochs: dict[str, int] = {}
         self.known: dict[State, State] = {}
@@ -323,7 +325,8 @@ class Host(Simulated):
 
     def keep(self, process: Process) -> State:
         """Put a process away."""
-        self.tidy(process)
+        for tidy in self.tidying:
+            tidy(process)
         state = State(process, self.freezer)
         known = self.known.setdefault(state, state)
         if known is state:

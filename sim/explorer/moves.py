@@ -16,7 +16,7 @@ from kvpoll.sim.bootstrap import BootstrapServer
 from kvpoll.sim.engines import DecodeEngine, Engine, Place, PrefillEngine
 from kvpoll.sim.explorer import acts, budget
 from kvpoll.sim.explorer.host import REFUSED, SURVIVOR, Host, Lives, State, Step, Write, time_of
-from kvpoll.sim.explorer.reductions import ALL, retire, settle
+from kvpoll.sim.explorer.reductions import ALL, TIDYING, settle
 from kvpoll.sim.explorer.system import AT_ONCE, CLEAR, CLOSED, OWED, Cell, Move, Outcome, System, has_news, send
 from kvpoll.sim.ordered import Ask, call_name, write_name
 from kvpoll.sim.schedulers.prefill import REPLACED_BY_LATER, TAKEN_BY_TURNS
@@ -57,8 +57,7 @@ class Cluster:
         reductions: frozenset[str] = ALL,
     ) -> None:
         self.host = self.HOST(protocol, profile, topology)
-        if "retired" in reductions:
-            self.host.tidy = retire
+        self.host.tidying = [tidy for name, tidy in TIDYING.items() if name in reductions]
         self.topology = topology
         self.asks = asks
         self.faults = faults

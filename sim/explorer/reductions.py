@@ -8,15 +8,20 @@ from __future__ import annotations
 
 from typing import Final
 
+from kvpoll.sim.detectors import ServerDetector
 from kvpoll.sim.explorer import acts
 from kvpoll.sim.explorer.host import Host, Lives, Process, State, Step
 from kvpoll.spec.trace import CollectiveEntered
+from kvpoll.statemachine.ranks.sender import Sender
+from kvpoll.statemachine.roles import Peer, Registration
+
+REGISTERED: Final = Registration("Registered", 1)
 
 TURN: Final = " begin_turn"
 """How the continuation of a scheduler's loop is named."""
 
 ALL: Final = frozenset(
-    {"silent", "rounds", "commands", "answered", "unheeded", "steps", "statuses", "repeats", "retired"}
+    {"silent", "rounds", "commands", "answered", "unheeded", "steps", "statuses", "repeats", "retired", "counts"}
 )
 
 
@@ -37,6 +42,22 @@ def retire(process: Process) -> None:
     for rank in getattr(process.body, "ranks", {}).values():
         for number, room in rank.rooms.items():
             rank.rooms[number] = rank.machine.remembered(room)
+
+
+def forget_counts(process: Process) -> None:
+    """counts: a counter that no later step reads is reset. These are the attempts of a rank that is registered, which
+    begins a new series if it registers again, and the missed probes of a server whose loss nobody acts on.
+    """
+    for rank in getattr(process.body, "ranks", {}).values():
+        if isinstance(rank, Sender) and rank.registrar.state == "Registered":
+            rank.registrar.registration = REGISTERED
+    for detector in getattr(process.body, "detectors", ()):
+        if isinstance(detector, ServerDetector) and detector.state.misses and detector._on_lost is None:
+            detector.state = Peer("Alive", detector.state.epoch)
+
+
+TIDYING: Final = {"retired": retire, "counts": forget_counts}
+"""The reductions that change a process before it is frozen."""
 
 
 def _silent(host: Host, state: State, lives: Lives) -> tuple[State, str] | None:

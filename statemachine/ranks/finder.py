@@ -121,6 +121,7 @@ class Finder:
         asking = {entry: since for entry, since in self._asking.pop(engine).items() if self._is_wanted(entry)}
         if status == 200:
             self._topology.add(engine)
+            del self._attempts[engine]
             self._resolve(engine, list(asking))
             return
         for entry, since in asking.items():
