@@ -30,7 +30,7 @@ PYTEST = $(RUN) pytest -n $(WORKERS) --dist worksteal
 # Some container images set this. Each of the hundreds of processes that the tests start would recompile kvpoll.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo test test-slow engines backends serve-vllm test-vllm serve-sglang test-sglang test-deployments test-newest test-dynamo test-pythons incidents lint format bench attack soak soak-hosts test-gpu delays threads differential figures docs matrix mutants tlc clean
+.PHONY: help demo test test-slow engines backends serve-vllm test-vllm serve-sglang test-sglang test-deployments test-newest test-dynamo test-pythons incidents lint format bench attack soak soak-hosts test-gpu delays threads differential figures docs matrix mutants reductions tlc clean
 
 help:
 	@echo 'make demo          install what the demo needs and run it'
@@ -61,6 +61,7 @@ help:
 	@echo 'make docs          generate docs/protocol.md, docs/diagrams, docs/commands.md and the table of docs/races.md'
 	@echo 'make matrix        check every invariant under every profile, into reports/matrix.md (15+ minutes)'
 	@echo 'make mutants       check that each invariant catches a deliberate mistake'
+	@echo 'make reductions    compare the verdicts of the explorer with and without its reductions (ARGS selects cases)'
 	@echo 'make tlc           check a pair of ranks with TLC and compare with the explorer (ARGS="sglang-0.5.23")'
 	@echo 'make clean         remove caches and build output (.venv stays; make test reinstalls into it)'
 	@echo 'PYTHON=python3.12 creates .venv with that interpreter instead of python3'
@@ -107,6 +108,9 @@ matrix: $(FULL_STAMP)
 
 mutants: $(FULL_STAMP)
 	@$(RUN) pytest -q -s tests/quality/test_mutants.py
+
+reductions: $(FULL_STAMP)
+	@$(VENV_PYTHON) -P tests/quality/unreduced.py $(ARGS)
 
 tlc: $(FULL_STAMP)
 	@$(RUN) kvpoll.reports.tlc $(ARGS)

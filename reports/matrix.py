@@ -21,6 +21,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor, as_completed
 from dataclasses import replace
+from operator import itemgetter
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -29,19 +30,18 @@ from kvpoll.reports import presets
 from kvpoll.sim.explorer.counterexample import write
 from kvpoll.sim.explorer.explore import UNENDED, Limits, explore
 from kvpoll.sim.run import Run
-from kvpoll.sim.scenario import find, load_scenario, names_available
+from kvpoll.sim.scenario import Scenario, find, load_scenario, names_available
 from kvpoll.sim.topology import TRANSPORTS
+from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.invariants import INVARIANTS
-from kvpoll.spec.protocol import Protocol, load
+from kvpoll.spec.protocol import REFERENCE, Protocol, load
 from kvpoll.spec.trace import Requested, Stalled, Stepped, Surveyed
 
 STATES: Final = 4_000
 """How many states of a small scenario are explored at most: what breaks, breaks early."""
 
-STEPS_OF_REFERENCE: Final = 110_000
-"""Where nothing should break only a search that ends can say so of everything: it goes on until it has learned so many
-different steps of single processes, however many states they make.
-"""
+STATES_OF_REFERENCE: Final = 60_000_000
+"""Where nothing should break, only a search that ends can say so of everything. It may take this many states."""
 
 CLOCKED: Final[Mapping[str, tuple[str, Callable[[Any], bool]]]] = {
     "L5": ("an idle node is looked at", lambda event: type(event) is Surveyed),
@@ -56,41 +56,73 @@ CANDIDATES: Final = Path(__file__).with_name("candidates.toml")
 
 
 class Task(NamedTuple):
-    """One scenario under one profile, explored or run. transport: a preset that replaces the scenario's."""
+    """One scenario under one profile, explored or run. transport, adapter: settings that replace the scenario's."""
 
     how: str
     scenario: str
     profile: str
     transport: str = ""
+    adapter: str = ""
+
+
+def task_of(found: Mapping[str, Any]) -> Task:
+    """The task of a result."""
+    return Task(*(found.get(name, "") for name in Task._fields))
 
 
 def tasks(names: Sequence[str], profiles: Iterable[str]) -> list[Task]:
-    """All of them, those with the fewest orders first. Candidates are explored under profiles of their own."""
-    todo = [("run", name) for name in names_available() if name != MAIN]
-    todo += [("explored", name) for name in sorted(names, key=_size_of)]
+    """All of them. Candidates are explored under profiles of their own, and adapters under the reference."""
+    todo = [("run", name) for name in names_available() if name != MAIN] + [("explored", name) for name in names]
     found = [Task(how, name, profile) for how, name in todo for profile in profiles]
+    found += [Task(how, name, REFERENCE, adapter=adapter) for how, name in todo for adapter in ADAPTERS]
     found += [Task("explored", each["model"], profile) for each in candidates() for profile in _profiles_of(each)]
-    found += [Task("explored", name, "reference", transport) for name, transport in presets.cases() if name in names]
-    return list(dict.fromkeys(found))
+    found += [Task("explored", name, REFERENCE, transport) for name, transport in presets.cases() if name in names]
+    return [task for task in dict.fromkeys(found) if not (task.adapter and _loaded(task.scenario).order)]
+
+
+@functools.cache
+def _loaded(name: str) -> Scenario:
+    return load_scenario(find(name), load())
+
+
+def scenario_of(task: Task) -> Scenario:
+    """The scenario of a task, with its transport or adapter."""
+    scenario = _loaded(task.scenario)
+    if task.transport:
+        proofs: Mapping[str, Any] = {"fences_writes": False} | TRANSPORTS[task.transport]
+        scenario = replace(scenario, topology=replace(scenario.topology, **proofs))
+    return scenario.as_adapter(task.adapter) if task.adapter else scenario
+
+
+def batches(todo: Iterable[Task], took_s: Mapping[tuple[str, str], float]) -> list[list[Task]]:
+    """The tasks, with those together that have the same settings and so the same result. The longest come first, which
+    keeps all processes busy to the end. took_s: by (scenario, profile), how long an exploration took last time.
+    """
+    together: dict[tuple[Any, ...], list[Task]] = {}
+    for task in todo:
+        together.setdefault((*task[:3], scenario_of(task).topology), []).append(task)
+
+    def effort(batch: list[Task]) -> tuple[float, int]:
+        how, name, profile, *_ = batch[0]
+        return (took_s.get((name, profile), 0.0), _size_of(name)) if how == "explored" else (0.0, 0)
+
+    return sorted(together.values(), key=effort, reverse=True)
 
 
 def _size_of(name: str) -> int:
-    scenario = load_scenario(find(name), load())
+    scenario = _loaded(name)
     ranks = sum(math.prod(side.sizes) for side in (scenario.topology.prefill, scenario.topology.decode))
     return ranks * len(scenario.requests or ()) * (1 + scenario.budget.get("total", 0))
 
 
-def _is_reference(task: Task) -> bool:
-    return task.profile.startswith("reference")
+def _states_of(task: Task) -> int:
+    """A candidate, which is the reference with a defect, is settled only by a long search."""
+    return Limits.states if task.profile.startswith(REFERENCE) else 0
 
 
 def perform(task: Task, states: int = STATES) -> dict[str, Any]:
     """What came of one: steps (or seconds) until each broken invariant, and why others could not be judged."""
-    protocol = load()
-    scenario = load_scenario(find(task.scenario), protocol)
-    if task.transport:
-        proofs: Mapping[str, Any] = TRANSPORTS[task.transport]
-        scenario = replace(scenario, topology=replace(scenario.topology, **proofs))
+    protocol, scenario = load(), scenario_of(task)
     profile = protocol.with_defects(scenario.defects).profile(task.profile)
     if task.how == "run":
         events: list[Any] = []
@@ -98,7 +130,7 @@ def perform(task: Task, states: int = STATES) -> dict[str, Any]:
         broken = {name: round(violated.t, 3) for name, violated in outcome.violations.items()}
         judged = [name for name, (_, is_judged) in CLOCKED.items() if any(map(is_judged, events))]
         return {**task._asdict(), "broken": broken, "judged": judged}
-    limits = Limits() if _is_reference(task) else Limits(states)
+    limits = Limits(STATES_OF_REFERENCE) if task.profile == REFERENCE else Limits(max(states, _states_of(task)))
     explored = explore(scenario, protocol, profile, limits)
     gc.collect()
     dreamt = [name for name, each in explored.broken.items() if write(protocol, explored, each) is None]
@@ -140,13 +172,17 @@ def make(folder: Path, names: Sequence[str], jobs: int) -> dict[str, Any]:
     former = json.loads(path.read_text(encoding="utf-8")) if path.exists() else {}
     if former.get("code") == matrix["code"]:
         matrix |= {"seconds": former["seconds"], "found": former["found"]}
-    known = {Task(*(each[name] for name in Task._fields)) for each in matrix["found"]}
+    known = set(map(task_of, matrix["found"]))
+    timed = sorted([each for each in former.get("found", ()) if "seconds" in each], key=itemgetter("seconds"))
+    took_s = {(each["scenario"], each["profile"]): each["seconds"] for each in timed}
     distinct = {digest: name for name, digest in reversed(digests.items())}
-    todo = [task for task in tasks(names, distinct.values()) if task not in known]
+    todo = batches([task for task in tasks(names, distinct.values()) if task not in known], took_s)
     began = time.monotonic() - matrix["seconds"]
     with ProcessPoolExecutor(jobs, multiprocessing.get_context("spawn")) as pool:
-        for count, future in enumerate(as_completed([pool.submit(perform, task) for task in todo]), 1):
-            found = sorted([*matrix["found"], future.result()], key=lambda each: [each[name] for name in Task._fields])
+        futures = {pool.submit(perform, batch[0]): batch for batch in todo}
+        for count, future in enumerate(as_completed(futures), 1):
+            results = [future.result() | task._asdict() for task in futures[future]]
+            found = sorted([*matrix["found"], *results], key=task_of)
             seconds = round(time.monotonic() - began)
             matrix |= {"seconds": seconds, "left": len(todo) - count, "found": found}
             path.write_text(json.dumps(matrix, indent=1) + "\n", encoding="utf-8")
@@ -157,7 +193,7 @@ def make(folder: Path, names: Sequence[str], jobs: int) -> dict[str, Any]:
 def _code() -> str:
     """A digest of all that decides what is found."""
     rooms = [Path(str(room.__file__)).parent for room in (spec, statemachine, sim)]
-    files = sorted(path for room in rooms for path in room.rglob("*") if path.suffix in (".py", ".toml"))
+    files = sorted(path for room in rooms for path in room.rglob("*") if path.suffix in (".py", ".toml", ".c"))
     return hashlib.sha256(b"".join(path.read_bytes() for path in files)).hexdigest()[:12]
 
 
@@ -205,10 +241,13 @@ def page(matrix: Mapping[str, Any]) -> str:
     """The matrix for people."""
     by_profile: dict[str, list[Any]] = defaultdict(list)
     profiles = matrix["spec"]
-    for each in (each for each in matrix["found"] if not each.get("transport")):
+    for each in (each for each in matrix["found"] if not each.get("transport") and not each.get("adapter")):
         same = [name for name in profiles if profiles[name] == profiles.get(each["profile"])]
         for name in same or [each["profile"]]:
             by_profile[name].append(each)
+    for each in (each for each in matrix["found"] if each.get("adapter")):
+        by_profile[_as(each["adapter"])].append(each)
+    columns = [REFERENCE, *map(_as, ADAPTERS), *(name for name in profiles if name != REFERENCE)]
     explored = [each for each in matrix["found"] if each["how"] == "explored"]
     names = sorted({each["scenario"] for each in explored if each["profile"] in profiles})
     whole = sum(each["whole"] for each in explored)
@@ -220,20 +259,21 @@ def page(matrix: Mapping[str, Any]) -> str:
         "these results do not cover.", "",
         f"Each profile was explored in {len(names)} small scenarios ({', '.join(names)}) and simulated in the "
         f"{len(names_available()) - 1} others. Of {len(explored)} explorations, {whole} were exhaustive. The rest "
-        f"stopped at {STATES:,} states, or at {STEPS_OF_REFERENCE:,} distinct steps for the reference. They visited "
+        f"stopped at {STATES:,} states, or at {STATES_OF_REFERENCE:,} for the reference. They visited "
         f"{states:,} states in {matrix['seconds']:,} s on {matrix['jobs']} processes."
         + f" {matrix['left']} are not done yet; `make matrix` resumes them." * bool(matrix["left"]), "",
+        "- *as vLLM*, *as SGLang*: the reference with the settings of that adapter (`--adapter`).",
         "- A number is the length of the shortest counterexample, which was also replayed in the simulator.",
         "- **run**: violated in a timed simulation.",
         "- `holds`: no violation was found, and at least one exploration was exhaustive.",
         "- `holds so far`: no violation was found, but no exploration was exhaustive.",
         "- `holds in runs`: no violation in the timed simulations.",
         "- `-`: not checked; see the note.", "",
-        "| | " + " | ".join(name.replace("sglang-", "") for name in profiles) + " |",
-        "|---" * (1 + len(profiles)) + "|",
+        "| | " + " | ".join(name.replace("sglang-", "") for name in columns) + " |",
+        "|---" * (1 + len(columns)) + "|",
     ]  # fmt: skip
     lines += [
-        f"| {name} {invariant.name} | " + " | ".join(cell(by_profile[each], name, notes) for each in profiles) + " |"
+        f"| {name} {invariant.name} | " + " | ".join(cell(by_profile[each], name, notes) for each in columns) + " |"
         for name, invariant in INVARIANTS.items()
     ]
     lines += [
@@ -241,15 +281,21 @@ def page(matrix: Mapping[str, Any]) -> str:
         f"{', '.join(CLOCKED)} need a clock, so they are checked only in timed simulations.",
         *(f"\n[{number}] {why}." for why, number in notes.items()),
         "",
+        *presets.adapters([each for each in matrix["found"] if each["profile"] == REFERENCE]),
+        "",
         *presets.section([each for each in matrix["found"] if each.get("transport")]),
         "",
         "## Commands that reproduce the violations",
         "",
-        *_where(by_profile, profiles),
+        *_where(by_profile, columns),
         "",
         *_candidates(by_profile),
     ]
     return "\n".join(lines) + "\n"
+
+
+def _as(adapter: str) -> str:
+    return f"as {ADAPTERS[adapter].title}"
 
 
 def _where(by_profile: Mapping[str, Sequence[Any]], profiles: Sequence[str]) -> Iterator[str]:
@@ -260,7 +306,8 @@ def _where(by_profile: Mapping[str, Sequence[Any]], profiles: Sequence[str]) -> 
             best = max(by_profile[profile], key=lambda each: (len(left & each["broken"].keys()), each["how"]))
             verb = "explore" if best["how"] == "explored" else "run"
             shown = sorted(left & best["broken"].keys(), key=list(INVARIANTS).index)
-            yield f"- `kvpoll {verb} {best['scenario']} --profile {profile}`: {', '.join(shown)}"
+            flag = f"--adapter {best['adapter']}" if best.get("adapter") else f"--profile {profile}"
+            yield f"- `kvpoll {verb} {best['scenario']} {flag}`: {', '.join(shown)}"
             left -= best["broken"].keys()
 
 

@@ -1,4 +1,4 @@
-"""The matrix's section on transports: what the reference protocol guarantees with the proofs that each one offers."""
+"""The matrix's sections on settings: what the reference protocol guarantees with each adapter and each transport."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from kvpoll.sim.topology import TRANSPORTS
+from kvpoll.spec.adapters import ADAPTERS
 
 SCENARIOS: Final = ("late-write", "false-suspicion", "peer-restart-small", "stale-resume", "write-unsettled", "drain")
 """The small scenarios in which getting pages back depends on the transport."""
@@ -33,8 +34,35 @@ def cases() -> list[tuple[str, str]]:
     return [(scenario, group[0]) for group in groups() for scenario in SCENARIOS]
 
 
+def adapters(found: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+    """The section on adapters. found: the results of the reference."""
+    results = {
+        (each["how"], each["scenario"], each.get("adapter", "")): each for each in found if not each["transport"]
+    }
+    settings = {"": "own settings"} | {name: f"as {adapter.title}" for name, adapter in ADAPTERS.items()}
+    yield "## The reference with each adapter's settings\n"
+    yield "Each cell covers all invariants, and gives the number of states. To repeat one, run"
+    yield "`kvpoll explore SCENARIO --adapter NAME --states N` with a larger N.\n"
+    yield f"| scenario | {' | '.join(settings.values())} |"
+    yield "|---" * (1 + len(settings)) + "|"
+    for how, name in sorted({key[:2] for key in results}):
+        cells = [results.get((how, name, adapter)) for adapter in settings]
+        if how == "explored":
+            yield f"| {name} | {' | '.join(_cell(each) + _size(each) for each in cells)} |"
+        else:
+            yield f"| {name} (simulated) | {' | '.join(map(_run_cell, cells))} |"
+
+
+def _size(result: Mapping[str, Any] | None) -> str:
+    return f" ({result['states']:,})" if result else ""
+
+
+def _run_cell(result: Mapping[str, Any] | None) -> str:
+    return "-" if result is None else ", ".join(f"**{name}**" for name in result["broken"]) or "holds"
+
+
 def section(found: Sequence[Mapping[str, Any]]) -> Iterator[str]:
-    """The lines of the section."""
+    """The section on transports."""
     results = {(each["scenario"], each["transport"]): each for each in found}
     yield "## The reference on each transport\n"
     yield "Each cell covers all invariants. To repeat one, copy the scenario, set `transport` under `[topology]`, and"

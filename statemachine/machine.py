@@ -217,9 +217,11 @@ class RoomMachine(Machine):
     def remembered(self, room: Room) -> Room:
         """The room without what no step will read any more. A row from Retired reads why it failed, whom it had
         contacted, and who has drained; who has arrived or asked it does not, unless the next attempt takes over what
-        the last one knew.
+        the last one knew. A receiver that has failed does not read who has arrived either.
         """
         own, local = room
+        if local.poll == "Failed" and local.contacted and local.arrived and self._strict:  # of a receiver
+            return Room(own, local._replace(arrived=0))
         if local.poll != "Retired" or not self._strict:
             return room
         return Room(own, local._replace(expected=0, arrived=0, outstanding=0, last=False, asked=0))

@@ -17,13 +17,15 @@
 /* A group is a row of numbers: these, then the cells of its scope. */
 enum { PATIENCE, NEEDED, HEARS, SCOPE_SIZE, SCOPE };
 /* An outcome is a row of numbers: these, then (cell, value) for each write, then (cell, operation) for each effect. */
-enum { MOVE, INDEX, FLAGS, WITNESS, WRITES, EFFECTS, PAIRS };
+/* CHANGE is filled in here: the 64 bits that its writes add to the hash. */
+enum { MOVE, INDEX, FLAGS, WITNESS, WRITES, EFFECTS, CHANGE, PAIRS = CHANGE + 2 };
 /* The flags of an outcome, and of a state: there they say what its outcomes have, and AT_ONCE that it has only one. */
 enum { OWED = 1, WAITED_FOR = 2, STEP = 4, AT_ONCE = 8 };
 enum { TICK = 1 << 14, OPEN_BUCKETS = 1 << 18 };
 
 typedef struct { char *data; size_t size, capacity; } Buffer;
-typedef struct { uint64_t key; int64_t value; } Entry;
+/* change: what the step adds to the hash of a state. */
+typedef struct { uint64_t key, change; int32_t value; } Entry;
 typedef struct { Entry *entries; size_t mask, count; } Memo;
 typedef struct { uint64_t hash; int32_t outcome, breaks; } Successor;
 /* A state whose component is not finished. below: the one before it in its bucket. */
@@ -91,12 +93,12 @@ static size_t bytes_held(const Search *s) {
 /* -- what is learned from Python */
 
 static inline Entry *entry_of(const Memo *memo, uint64_t key) {
-    size_t place = key >> 20 & memo->mask;
+    size_t place = key * 0x9E3779B97F4A7C15ull >> 32 & memo->mask;
     while (memo->entries[place].key && memo->entries[place].key != key) place = (place + 1) & memo->mask;
     return &memo->entries[place];
 }
 
-static int64_t remember(Search *s, Memo *memo, uint64_t key, int64_t value) {
+static Entry *remember(Search *s, Memo *memo, Entry entry) {
     if (++memo->count * 2 > memo->mask) {
         Memo larger = {checked(s, calloc(2 * (memo->mask + 1), sizeof(Entry))), 2 * memo->mask + 1, memo->count};
         for (size_t place = 0; place <= memo->mask; place++)
@@ -104,8 +106,7 @@ static int64_t remember(Search *s, Memo *memo, uint64_t key, int64_t value) {
         free(memo->entries);
         *memo = larger;
     }
-    *entry_of(memo, key) = (Entry){key, value};
-    return value;
+    return memcpy(entry_of(memo, entry.key), &entry, sizeof entry);
 }
 
 static long number_from(Search *s, PyObject *answer) {
@@ -121,12 +122,7 @@ static inline int passes(Search *s, int group, int32_t value) {
     return *known == 2;
 }
 
-/* Where the outcomes of a group are in this state: their count, then one after the other. */
-static inline int32_t outcomes_of(Search *s, int number, const int32_t *group, const int32_t *row) {
-    uint64_t key = number + 1;
-    for (int place = 0; place < group[SCOPE_SIZE]; place++) key = mixed(key + ((uint64_t)row[group[SCOPE + place]] << 20));
-    Entry *known = entry_of(&s->steps, key |= 1);
-    if (known->key) return known->value;
+static int32_t learn_outcomes(Search *s, int number, const int32_t *group, const int32_t *row, uint64_t key) {
     PyObject *values = PyTuple_New(group[SCOPE_SIZE]);
     for (int place = 0; values && place < group[SCOPE_SIZE]; place++)
         PyTuple_SetItem(values, place, PyLong_FromLong(row[group[SCOPE + place]]));
@@ -138,41 +134,65 @@ static inline int32_t outcomes_of(Search *s, int number, const int32_t *group, c
     int32_t *numbers = extend(s, &s->outcomes, size * sizeof(int32_t));
     for (Py_ssize_t place = 0; place < size; place++) numbers[place] = PyLong_AsLong(PyList_GetItem(learned, place));
     Py_DECREF(learned);
-    return remember(s, &s->steps, key, first);
+    for (int32_t *outcome = numbers + 1; outcome < numbers + size; outcome += PAIRS + 2 * (outcome[WRITES] + outcome[EFFECTS])) {
+        uint64_t change = 0;
+        for (int32_t *pair = outcome + PAIRS; pair < outcome + PAIRS + 2 * outcome[WRITES]; pair += 2)
+            change += part(pair[0], pair[1]) - part(pair[0], row[pair[0]]);
+        memcpy(outcome + CHANGE, &change, sizeof change);
+    }
+    return remember(s, &s->steps, (Entry){key, 0, numbers[0] ? (int32_t)first : -1})->value;
 }
 
-/* The value after an operation; its complement if it breaks an invariant. */
-static inline int32_t applied(Search *s, int32_t cell, int32_t value, int32_t operation) {
-    uint64_t key = mixed(part(cell, value) + operation) | 1;
+/* Where the outcomes of a group are in this state: their count, then one after the other. -1 if there are none. */
+static inline int32_t outcomes_of(Search *s, int number, const int32_t *group, const int32_t *row) {
+    uint64_t key = 1;
+    for (int place = 0; place < group[SCOPE_SIZE]; place++) key += part(number << 12 | place, row[group[SCOPE + place]]);
+    Entry *known = entry_of(&s->steps, key);
+    return known->key ? known->value : learn_outcomes(s, number, group, row, key);
+}
+
+static Entry *learn_effect(Search *s, int32_t cell, int32_t value, int32_t operation, uint64_t key) {
+    if (cell >> 12 || (value | operation) >> 26) stop(s, "memory");
+    int32_t after = number_from(s, PyObject_CallMethod(s->model, "applied", "iii", cell, value, operation));
+    return remember(s, &s->effects, (Entry){key, part(cell, after < 0 ? ~after : after) - part(cell, value), after});
+}
+
+/* What an operation makes of a value. The new value is given as its complement if it breaks an invariant. */
+static inline Entry *applied(Search *s, int32_t cell, int32_t value, int32_t operation) {
+    uint64_t key = (uint64_t)cell << 52 | (uint64_t)operation << 26 | value;
     Entry *known = entry_of(&s->effects, key);
-    if (known->key) return known->value;
-    long after = number_from(s, PyObject_CallMethod(s->model, "applied", "iii", cell, value, operation));
-    return remember(s, &s->effects, key, after);
+    return known->key ? known : learn_effect(s, cell, value, operation, key);
 }
 
 /* -- the successors of one state */
 
-/* Where an outcome leads. With a second row, which starts as a copy, the new values are written there. */
-static inline Successor follow(Search *s, int32_t at, const int32_t *row, uint64_t hash, int32_t *after) {
-    const int32_t *outcome = AT(s->outcomes, int32_t) + at, *pair = outcome + PAIRS;
-    int breaks = 0;
-    for (int place = 0; place < outcome[WRITES] + outcome[EFFECTS]; place++, pair += 2) {
-        int32_t cell = pair[0], value = place < outcome[WRITES] ? pair[1] : applied(s, cell, row[cell], pair[1]);
-        if (value < 0) breaks = 1, value = ~value;
-        if (value == row[cell]) continue;
-        hash += part(cell, value) - part(cell, row[cell]);
-        if (after) after[cell] = value;
+/* Where an outcome leads. */
+static inline Successor follow(Search *s, int32_t at, const int32_t *row, uint64_t hash) {
+    const int32_t *outcome = AT(s->outcomes, int32_t) + at, *pair = outcome + PAIRS + 2 * outcome[WRITES];
+    uint64_t change;
+    int32_t signs = 0;
+    memcpy(&change, outcome + CHANGE, sizeof change);
+    for (int left = outcome[EFFECTS]; left--; pair += 2) {
+        Entry *effect = applied(s, pair[0], row[pair[0]], pair[1]);
+        change += effect->change, signs |= effect->value;
     }
-    return (Successor){hash, at, breaks};
+    return (Successor){hash + change, at, signs < 0};
+}
+
+/* Changes a row as an outcome says. */
+static inline void take(Search *s, int32_t at, int32_t *row) {
+    const int32_t *outcome = AT(s->outcomes, int32_t) + at, *pair = outcome + PAIRS;
+    for (int left = outcome[WRITES]; left--; pair += 2) row[pair[0]] = pair[1];
+    for (int left = outcome[EFFECTS]; left--; pair += 2) row[pair[0]] = applied(s, pair[0], row[pair[0]], pair[1])->value;
 }
 
 /* Appends the successors by one group; with `only`, the first that has this flag. Returns their flags. */
 static inline int add_group(Search *s, int number, const int32_t *group, const int32_t *row, uint64_t hash, int only) {
     if (group[NEEDED] >= 0 && !passes(s, number, row[group[NEEDED]])) return 0;
     int32_t at = outcomes_of(s, number, group, row), flags = 0;
-    for (int left = AT(s->outcomes, int32_t)[at++]; left--;) {
+    for (int left = at < 0 ? 0 : AT(s->outcomes, int32_t)[at++]; left--;) {
         const int32_t *outcome = AT(s->outcomes, int32_t) + at;
-        Successor next = (outcome[FLAGS] & only) == only ? follow(s, at, row, hash, NULL) : (Successor){hash};
+        Successor next = (outcome[FLAGS] & only) == only ? follow(s, at, row, hash) : (Successor){hash};
         at += PAIRS + 2 * (outcome[WRITES] + outcome[EFFECTS]);
         if (next.hash == hash) continue;
         __builtin_prefetch(&s->seen[next.hash >> 20 & s->seen_mask]);
@@ -246,8 +266,7 @@ static void enter(Search *s, uint64_t hash, int breaks) {
     s->edges += COUNT(s->successors, Successor) - first;
     if (COUNT(s->frames, Frame) > s->depth) s->depth = COUNT(s->frames, Frame);
     *(Frame *)extend(s, &s->frames, sizeof(Frame)) = (Frame){place, place, first, first};
-    if (s->states % TICK == 0 || s->states < TICK) {
-        if (s->states % 512) return;
+    if (s->states % (s->states < TICK ? 512 : TICK) == 0) {
         PyObject *answer = PyObject_CallMethod(s->model, "goes_on", "nnnn", s->states, s->edges, s->depth, bytes_held(s));
         if (!number_from(s, answer)) stop(s, "stopped");
     }
@@ -306,7 +325,7 @@ static void run(Search *s, const int32_t *first_row) {
         uint64_t known = *slot_of(s->seen, s->seen_mask, next.hash);
         if (!known) {
             int32_t *after = extend(s, &s->rows, size), *row = row_at(s, frame->place);
-            follow(s, next.outcome, row, 0, memcpy(after, row, size));
+            take(s, next.outcome, memcpy(after, row, size));
             enter(s, next.hash, next.breaks);
         } else if (known & 1) {
             int32_t place = place_of(s, next.hash);

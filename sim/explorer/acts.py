@@ -117,9 +117,9 @@ def dispatch(process: Process, ask: Ask, shift: int = 0) -> None:
     submit(process.body, ask, shift)
 
 
-def abort_stage(process: Process, node: str, request: Request) -> None:
+def abort_stage(process: Process, node: str, request: Request, cause: str) -> None:
     """A rank gives a request up by itself."""
-    process.body.workers[node].give_up(request, "stage_abort")
+    process.body.workers[node].give_up(request, cause)
 
 
 def call(process: Process, node: str, name: str) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Final, NamedTuple
 
 from kvpoll.sim.explorer import proof
@@ -14,11 +14,11 @@ from kvpoll.sim.explorer.judges import NOT_JUDGED, judges
 from kvpoll.sim.explorer.moves import Cluster
 from kvpoll.sim.explorer.properties import broken_promises
 from kvpoll.sim.explorer.pull import PullCluster, check_pull
-from kvpoll.sim.explorer.reductions import ALL
+from kvpoll.sim.explorer.reductions import ALL, OF_PROOFS
 from kvpoll.sim.explorer.search import Broken, Progress, Search, Witnessed
 from kvpoll.sim.ordered import asks_of
 from kvpoll.sim.scenario import Scenario
-from kvpoll.spec.invariants import Invariant
+from kvpoll.spec.invariants import INVARIANTS, Invariant
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.trace import Admitted, FaultBegan, FaultEnded, Healed, NodeStarted, NodeStopped, Stepped
 
@@ -95,13 +95,21 @@ def explore(
     if pulls:
         check_pull(scenario, profile)
     kind = PullCluster if pulls else Cluster
-    cluster = kind(protocol, profile, scenario.topology, asks, dict(scenario.budget), reductions)
     known = protocol.invariants
     wanted = known.keys() & (limits.only or known)
     judged = judges(protocol.bounds_of(profile), tuple(wanted), known)
-    search = Search(cluster.system(scenario.name, add_faults), judged, limits.liveness, limits.memory_bytes)
-    began = time.monotonic()
-    reached, stopped, broken, seen = _searched(search, limits, lambda now: progress(now, search))
+    if known.keys() - INVARIANTS.keys():  # somebody's own invariant may look at a cause
+        reductions -= {"causes"}
+    settings = (protocol, profile, scenario.topology, asks, dict(scenario.budget))
+    cluster, began = kind(*settings, reductions - OF_PROOFS), time.monotonic()
+
+    def search_of(each: Cluster) -> Search:
+        return Search(each.system(scenario.name, add_faults), judged, limits.liveness, limits.memory_bytes)
+
+    search = search_of(cluster)
+    reached, stopped, broken, seen = _searched(
+        search, lambda: search_of(kind(*settings, reductions, cluster.host)), limits, progress
+    )
     unjudged = _unjudged(seen.kinds | set(map(type, search.system.start)), limits.liveness and not stopped, known)
     unjudged |= {name: "it was not asked for" for name in known if name not in wanted}
     fired = {"total", *AT_START, *ALWAYS_TRIED, *(mark.removeprefix("fault ") for mark in seen.marks)}
@@ -118,24 +126,31 @@ class _Searched(NamedTuple):
     witnessed: Witnessed
 
 
-def _searched(search: Search, limits: Limits, progress: Callable[[Progress], None]) -> _Searched:
-    """Begin breadth first, since most defects show early. If none does, the depth-first search shows that there is
-    none. If it finds one, or reaches the limit, the breadth-first search goes on to find the shortest counterexamples.
+def _searched(
+    search: Search, reduced: Callable[[], Search], limits: Limits, progress: Callable[[Progress, Search], None]
+) -> _Searched:
+    """Begin breadth first, since most defects show early. If none does, the depth-first search of a more reduced system
+    shows that there is none. If it finds one, or reaches the limit, the breadth-first search goes on, to find the
+    shortest counterexamples.
     """
-    found: dict[str, Broken] = {}
+    deep = None
     if proof.compiled is not None and limits.depth == math.inf and limits.breadth_first < limits.states:
-        search.run(progress, limits.breadth_first, until_first=True)
+        search.run(lambda now: progress(now, search), limits.breadth_first, until_first=True)
         if search.stopped == "limit" and not search.found and search.visited.count < limits.states:
-            deep = proof.Proof(search, progress, limits.states)
+            deep = proof.Proof(reduced(), progress, limits.states)
             deep.run(limits.only)
             if deep.stopped not in (proof.FOUND, "limit"):
                 return _Searched(deep.reached, deep.stopped, {}, deep.witnessed)
-            found = deep.found
+            if not deep.found:
+                limits = replace(limits, states=min(limits.states, Limits.states))
     if search.stopped in ("", "limit", "depth"):
-        search.run(progress, limits.states, limits.depth, limits.first)
+        search.run(lambda now: progress(now, search), limits.states, limits.depth, limits.first)
     promises = broken_promises(search, limits.only) if limits.liveness and not search.stopped else {}
     reached = Progress(search.visited.count, search.edge_count, search.depth, 0, search.seconds, search.bytes())
-    return _Searched(reached, search.stopped, found | search.found | promises, search.witnessed())
+    broken = search.found | promises
+    if deep is not None and search.stopped and not broken:  # it lies too deep for the breadth-first search
+        broken, reached = deep.found, max(reached, deep.reached)
+    return _Searched(reached, search.stopped, broken, search.witnessed())
 
 
 def _unjudged(heard: set[type[Any]], is_whole: bool, known: Mapping[str, Invariant]) -> dict[str, str]:

@@ -33,7 +33,7 @@ def _slow(kind: str, cluster: Cluster) -> None:
     stands still is no different: whatever it has to do waits in any order.
     """
     for part in cluster.parts:
-        cluster.add(f"a deadline of {part} passes early", kind, part, partial(cluster.ring, False))
+        cluster.add(f"a deadline of {part} passes early", kind, part, partial(cluster.ring, False, is_early=True))
 
 
 def client_abort(cluster: Cluster) -> None:
@@ -50,7 +50,7 @@ def client_abort(cluster: Cluster) -> None:
 def _abort(kind: str, side: str | None, cluster: Cluster) -> None:
     def act(router: State, lives: Lives) -> Iterator[Outcome]:
         for request in router.active:
-            step = cluster.host.step(router, lives, acts.tell, "cancel", request, side, kind)
+            step = cluster.host.step(router, lives, acts.tell, "cancel", request, side, cluster.cause(kind))
             yield cluster.outcome(step, request.rid)
 
     cluster.add(f"{side or 'everybody'} gives up", kind, "R", act)
@@ -63,7 +63,8 @@ def pp_abort(cluster: Cluster) -> None:
         for worker in state.thaw().body.workers.values() if state.up else ():
             for job in worker.jobs.values():
                 if job.entry.rejected is None:
-                    step = cluster.host.step(state, lives, acts.abort_stage, worker.node, job.request)
+                    cause = cluster.cause("stage_abort")
+                    step = cluster.host.step(state, lives, acts.abort_stage, worker.node, job.request, cause)
                     yield cluster.outcome(step, f"{worker.node} {job.request.rid}")
 
     for part in cluster.parts:

@@ -67,20 +67,19 @@ def new_freezer() -> Freezer:
 class Frozen:
     """A thing that stands still. It may be taken out as often as one likes."""
 
-    __slots__ = ("_freezer", "_hash", "_text")
+    __slots__ = ("_hash", "_text")
 
-    def __init__(self, thing: Any, orderless: type[Any] = int, freezer: Freezer | None = None) -> None:
-        """orderless: as in ``Freezer.freeze``. freezer: by default one that lives as long as the program."""
-        self._freezer = freezer or _LASTING
-        self._text = self._freezer.freeze(thing, orderless)
+    def __init__(self, thing: Any, orderless: type[Any] = int) -> None:
+        """orderless: as in ``Freezer.freeze``."""
+        self._text = _LASTING.freeze(thing, orderless)
         self._hash = hash(self._text)
 
     def thaw(self) -> Any:
         """The thing again, to be changed at will."""
-        return self._freezer.thaw(self._text)
+        return _LASTING.thaw(self._text)
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, Frozen) and self._text == other._text and self._freezer is other._freezer
+        return isinstance(other, Frozen) and self._text == other._text
 
     def __hash__(self) -> int:
         return self._hash

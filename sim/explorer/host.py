@@ -8,14 +8,15 @@ knows what a transfer is.
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable
 from functools import partial
 from operator import itemgetter
-from typing import Any, ClassVar, Final, NamedTuple
+from typing import Any, ClassVar, Final, NamedTuple, TypeVar
 
 from kvpoll.sim import cluster
 from kvpoll.sim.engines import places_of, process_name
-from kvpoll.sim.explorer.frozen import Freezer, Frozen, new_freezer, share
+from kvpoll.sim.explorer.frozen import Freezer, new_freezer, share
 from kvpoll.sim.ordered import name_of
 from kvpoll.sim.schedulers.scheduler import Scheduler
 from kvpoll.sim.simulated import Simulated
@@ -27,6 +28,8 @@ from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.agreement import FAILED, REPORTS, SUCCESS
 from kvpoll.statemachine.machine import Machine, RoomMachine
 from kvpoll.statemachine.ranks.host import Destination, PeerInstance, Request, Writer, engine_of, is_of
+from kvpoll.statemachine.ranks.rank import Rank
+from kvpoll.statemachine.ranks.sender import Sender
 from kvpoll.statemachine.roles import Machines
 
 Lives = tuple[tuple[str, bool, int], ...]
@@ -41,9 +44,23 @@ WRITES_MAX: Final = 100
 """Writes of one rank that can be under way at once."""
 
 
+OVER: Final = frozenset(poll for poll, report in REPORTS.items() if report.poll in (FAILED, SUCCESS))
+"""The polls of a room that has ended."""
+
+Shared = TypeVar("Shared")
+
+
+@functools.lru_cache(maxsize=1 << 10)
 def time_of(lives: Lives) -> float:
     """Explored time, which counts deaths."""
     return float(sum(epoch + (not up) for name, up, epoch in lives if SURVIVOR not in name))
+
+
+@functools.lru_cache(maxsize=1 << 10)
+def _tables_of(lives: Lives) -> tuple[dict[str, bool], dict[str, int], dict[str, int]]:
+    """By name: who is alive, in which epoch, and the epochs of the replaced processes that still live."""
+    survivors = {name.removeprefix(SURVIVOR): epoch for name, up, epoch in lives if up and SURVIVOR in name}
+    return {name: up for name, up, _ in lives}, {name: epoch for name, _, epoch in lives}, survivors
 
 
 class Write(NamedTuple):
@@ -167,20 +184,23 @@ class Process:
             self.tried.clear()
 
 
-class State(Frozen):
+class State:
     """A frozen process, and what may happen to it next. Equal states are one object, so that comparing them is quick.
 
     soon, later, again, last: names of what it goes on with. calls: (server, its life, who asks, route, detail).
     writes: (number, write). timers: (place, (incarnation, name)). up: is it alive? admitted, active: how many requests
-    a router has sent, and those that are not answered. ended: (node, room) of all that is over. waits: how much it
-    waits for.
+    a router has sent, and those that are not answered. ended: (node, room) of all that is over. closed: those of them
+    that a sender has opened, if it has nothing to report on any other room. waits: how much it waits for.
     """
 
     __slots__ = (
+        "_freezer",
+        "_text",
         "active",
         "admitted",
         "again",
         "calls",
+        "closed",
         "draining",
         "ended",
         "is_drained",
@@ -196,35 +216,53 @@ class State(Frozen):
         "writes",
     )
 
-    def __init__(self, process: Process, freezer: Freezer) -> None:
-        super().__init__(process, int, freezer)
-
-    def look(self, process: Process) -> None:
-        """Note what may happen to it: once, for the first of all equal ones."""
+    def __init__(self, process: Process, text: Any, freezer: Freezer) -> None:
+        self._text, self._freezer = text, freezer
         self.soon = tuple(map(name_of, process.soon))
-        self.later = tuple(map(name_of, process.later))
-        self.again = tuple(map(name_of, process.again))
-        self.last = tuple(map(name_of, process.last))
+        self.later = tuple(map(name_of, process.later)) if process.later else ()
+        self.again = tuple(map(name_of, process.again)) if process.again else ()
+        self.last = tuple(map(name_of, process.last)) if process.last else ()
         self.calls = tuple([call[:5] for call in process.calls])
         self.writes = tuple(process.writes.items())
-        self.timers = tuple(
+        self.timers = _one_of(tuple(
             [(place, each) for place, timers in enumerate(process.timers) if not timers.stopped
              for each in sorted(timers.running)]
-        )  # fmt: skip
+        ))  # fmt: skip
         self.name = str(getattr(process.body, "name", "R"))
         self.waits = len(process.soon) + len(process.later) + len(process.calls) + len(process.writes)
         workers = getattr(process.body, "workers", {})
         ranks, self.nodes = [worker.rank for worker in workers.values()], tuple(workers)
         self.is_drained = bool(getattr(process.body, "is_drained", False))
-        self.ended = frozenset(
-            (rank.node, number) for rank in ranks for number, room in rank.rooms.items()
-            if REPORTS[room.local.poll].poll in (FAILED, SUCCESS)
-        )  # fmt: skip
+        self.ended = _one_of(
+            frozenset([(rank.node, n) for rank in ranks for n, room in rank.rooms.items() if room[1].poll in OVER])
+        )
+        self.closed = (
+            _one_of(frozenset([each for rank in ranks for each in _closed(rank)])) if self.ended else self.ended
+        )
         self.is_met = any(isinstance(each, Scheduler) and each.collectives.is_open for each in workers.values())
         self.up = bool(getattr(process.body, "up", True))
         self.draining = bool(getattr(process.body, "draining", ()))
         self.admitted = int(getattr(process.body, "admitted", 0))
         self.active = tuple([request for request, _ in getattr(process.body, "active", {}).values()])
+
+    def thaw(self) -> Any:
+        """The process again, to be changed at will."""
+        return self._freezer.thaw(self._text)
+
+
+def _closed(rank: Rank) -> list[tuple[str, int]]:
+    if not isinstance(rank, Sender):
+        return []
+    unended = {number for number, (_, local) in rank.rooms.items() if local.poll not in OVER or local.outstanding}
+    engaged = unended.intersection([key[0] for key in (*rank.destinations, *rank.askers)])
+    over = [number for number, (_, local) in rank.rooms.items() if local.owned and local.poll in OVER]
+    return [(rank.node, number) for number in over if engaged <= {number}]
+
+
+@functools.lru_cache(maxsize=1 << 14)
+def _one_of(value: Shared) -> Shared:
+    """An equal value that other states hold too, which saves memory."""
+    return value
 
 
 class Step(NamedTuple):
@@ -269,7 +307,7 @@ class Host(Simulated):
         self.tidying: list[Callable[[Process], None]] = []
         self.alive: dict[str, bool] = {}
         self.epochs: dict[str, int] = {}
-        self.known: dict[State, State] = {}
+        self.known: dict[Any, State] = {}
         self.learned: dict[Any, Step] = {}
         self.survivors: dict[str, int] = {}
         self._clear()
@@ -309,13 +347,13 @@ class Host(Simulated):
     def _run(self, process: Process, lives: Lives, act: Callable[..., None], *arguments: Any) -> Step:
         self._clear()
         self.process = process
-        self.alive = {name: up for name, up, _ in lives}
-        self.epochs = {name: epoch for name, _, epoch in lives}
-        self.survivors = {name.removeprefix(SURVIVOR): epoch for name, up, epoch in lives if up and SURVIVOR in name}
+        alive, epochs, survivors = _tables_of(lives)
+        self.alive, self.epochs, self.survivors = alive.copy(), epochs.copy(), survivors.copy()
         self.now = time_of(lives)
         act(process, *arguments)
         self.finish()
-        lives = tuple([(name, self.alive[name], self.epochs[name]) for name, _, _ in lives])
+        if self.alive != alive or self.epochs != epochs:
+            lives = tuple([(name, self.alive[name], self.epochs[name]) for name, _, _ in lives])
         return Step(self.keep(process), lives, tuple(self.sent), tuple(self.events), tuple(self.marks))
 
     def finish(self) -> None:
@@ -327,10 +365,10 @@ class Host(Simulated):
         """Put a process away."""
         for tidy in self.tidying:
             tidy(process)
-        state = State(process, self.freezer)
-        known = self.known.setdefault(state, state)
-        if known is state:
-            state.look(process)
+        text = self.freezer.freeze(process, int)
+        known = self.known.get(text)
+        if known is None:
+            known = self.known[text] = State(process, text, self.freezer)
         return known
 
     # -- telling

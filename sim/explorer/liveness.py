@@ -14,6 +14,7 @@ All of it works on numpy arrays, a level or a column at a time; no loop of Pytho
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable
 from functools import cached_property
 from typing import Final, NamedTuple
@@ -44,6 +45,10 @@ class Graph(NamedTuple):
     """For each move the class whose weak fairness it serves; -1 for a move that nothing obliges, such as a fault."""
     hasty: Ints = np.zeros(0, np.int64)
     """States of which only one step was explored, since all else stays possible after it: they excuse nobody."""
+    patience: Ints = np.zeros(0, np.int64)
+    """For each move its level, if moves have levels: it was not tried in a state that has a move of a lower one."""
+    hurries: Flags = np.zeros(0, np.bool_)
+    """For each move, whether those of higher levels wait for it."""
 
 
 class Lasso(NamedTuple):
@@ -124,11 +129,46 @@ class FairGraph:
         which is not allowed obliges nothing, not even its other moves: who forbids a deadline does not want to hear
         that waiting is unfair.
         """
+        lasso = self._lasso_within(premise, ~np.asarray(goal), allowed)
+        if lasso is None or not lasso.cycle or not self.graph.patience.any():
+            return lasso
+        levels = range(int(self.graph.patience.max()) + 1)
+        lassos = [self._up_to(level)._lasso_within(premise, ~np.asarray(goal), allowed, level) for level in levels]
+        return min(filter(None, lassos), key=lambda each: len(each.prefix), default=None)
+
+    @cached_property
+    def _levels(self) -> Ints:
+        """For each state the highest level of moves that was tried in it."""
+        graph, top = self.graph, self.graph.patience.max()
+        levels = np.full(graph.states, top)
+        np.minimum.at(levels, graph.source, np.where(graph.hurries, graph.patience, top)[graph.move])
+        return levels
+
+    def _up_to(self, level: int) -> FairGraph:
+        """The same graph, for cycles whose most patient state has this level.
+
+        A timer that waits for a step is still running, so a class is not disabled where it was not tried. Otherwise one
+        rank that retries for ever would be excuse enough for all other timers. Higher levels never get their turn.
+        """
+        graph, other = self.graph, copy.copy(self)
+        other.enabled = self.enabled.copy()
+        for each in range(1, int(graph.patience.max()) + 1):
+            words = np.bitwise_or.reduce(self._bits[:, graph.patience == each], axis=1, initial=0)[:, None]
+            if each <= level:
+                other.enabled[:, self._levels < each] |= words
+            else:
+                other.enabled &= ~words
+        return other
+
+    def _lasso_within(
+        self, premise: Flags, outside: Flags, allowed: Flags | None, level: int | None = None
+    ) -> Lasso | None:
+        """outside: the states that are no goal. level: the highest that the states of the cycle may have."""
         moves = self._moves_of(allowed)
-        outside = ~np.asarray(goal)
         opened = np.flatnonzero((self.from_start.depth >= 0) & premise & outside)
         tree = self._tree(opened, self.from_start.depth[opened], outside, moves)
-        region = self._region(tree, moves)
+        is_member = tree.depth >= 0
+        region = self._region(is_member if level is None else is_member & (self._levels <= level), moves)
         obliged = self._obliged(allowed)
         fair = self._fair_components(region, obliged)[region.labels]
         if not fair.any():
@@ -180,9 +220,9 @@ class FairGraph:
             tree.depth[frontier] = level
         return tree
 
-    def _region(self, tree: Tree, moves: Flags) -> Region:
-        """The part of the graph that a tree reached; its edges to the outside are the ones that end in a goal."""
-        members = np.flatnonzero(tree.depth >= 0)
+    def _region(self, is_member: Flags, moves: Flags) -> Region:
+        """A part of the graph; its edges to the outside are the ones that end in a goal."""
+        members = np.flatnonzero(is_member)
         place = np.full(self.graph.states, -1, np.int32)
         place[members] = np.arange(len(members), dtype=np.int32)
         edges, bounds = self.edges_of(members)

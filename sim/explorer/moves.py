@@ -16,7 +16,16 @@ from kvpoll.sim.bootstrap import BootstrapServer
 from kvpoll.sim.engines import DecodeEngine, Engine, Place, PrefillEngine
 from kvpoll.sim.explorer import acts, budget
 from kvpoll.sim.explorer.host import REFUSED, SURVIVOR, Host, Lives, State, Step, Write, time_of
-from kvpoll.sim.explorer.reductions import ALL, TIDYING, settle
+from kvpoll.sim.explorer.reductions import (
+    ALL,
+    INJECTED,
+    OF_PROOFS,
+    TIDYING,
+    applicable,
+    is_receipt,
+    ring_injected,
+    settle,
+)
 from kvpoll.sim.explorer.system import AT_ONCE, CLEAR, CLOSED, OWED, Cell, Move, Outcome, System, has_news, send
 from kvpoll.sim.ordered import Ask, call_name, write_name
 from kvpoll.sim.schedulers.prefill import REPLACED_BY_LATER, TAKEN_BY_TURNS
@@ -54,9 +63,12 @@ class Cluster:
         topology: Topology,
         asks: list[Ask],
         faults: dict[str, int],
-        reductions: frozenset[str] = ALL,
+        reductions: frozenset[str] = ALL - OF_PROOFS,
+        host: Host | None = None,
     ) -> None:
-        self.host = self.HOST(protocol, profile, topology)
+        """host: that of another cluster with the same settings, whose learned steps are then shared."""
+        reductions = applicable(reductions, profile, asks, faults)
+        self.host = host or self.HOST(protocol, profile, topology)
         self.host.tidying = [tidy for name, tidy in TIDYING.items() if name in reductions]
         self.topology = topology
         self.asks = asks
@@ -152,17 +164,22 @@ class Cluster:
         """Add the moves of a fault that acts differently in this kind of cluster. Returns whether it is one."""
         return False
 
+    def cause(self, name: str) -> str:
+        """The cause with which a fault of this name ends a request."""
+        return INJECTED if "causes" in self.reductions else name
+
     def outcome(self, step: Step, label: str, *others: Any) -> Outcome:
         """What becomes of the cells after one step of a process."""
         step, then = settle(self.host, step, self.reductions)
-        return Outcome(
-            (step.state, step.lives, *others), " + ".join([label, *then]), step.sent, step.events, step.marks
-        )
+        label = " + ".join([label, *then]) if then else label
+        return Outcome((step.state, step.lives, *others), label, step.sent, step.events, step.marks)
 
     def with_news(self, outcome: Outcome, before: Lives, own: str, is_planned: bool = False) -> Outcome:
         """The same, and whoever watches a process that has died or begun to live is disturbed; what was sent to it is
         lost. own: the engine that the move itself is about. is_planned: it has drained, so no request waits for it.
         """
+        if outcome.after[1] == before:
+            return outcome
         news: list[tuple[str, Any]] = []
         for (name, was_up, _), (_, is_up, _) in zip(before, outcome.after[1], strict=True):
             if was_up != is_up:
@@ -203,6 +220,8 @@ class Cluster:
         request, _, cause = channel[0]
         step = self.host.step(router, lives, acts.tell, "leg_answered", *channel[0])
         outcome = self.outcome(step, f"{cause or 'first token'} of {request.rid}", channel[1:])
+        if "receipts" in self.reductions and all(request.rid != each.rid for each in router.active):
+            outcome = outcome._replace(marks=(*outcome.marks, AT_ONCE))
         yield self._answered(outcome, own) if "answered" in self.reductions else outcome
 
     def _answered(self, outcome: Outcome, own: str) -> Outcome:
@@ -240,12 +259,13 @@ class Cluster:
         for server in self.servers:
             self.add(f"{server} answers {part}", "step", part, partial(self.answer, server), server, waits="calls")
 
-    def ring(self, memories: bool, state: State, lives: Lives) -> Iterator[Outcome]:
+    def ring(self, memories: bool, state: State, lives: Lives, is_early: bool = False) -> Iterator[Outcome]:
         """One of the deadlines passes that run, or one of the memories ends."""
+        ring = ring_injected if is_early and "causes" in self.reductions else acts.ring
         for number, timer in state.timers:
             if (timer[1] in MEMORIES) == memories:
                 label = f"{timer[1]} of room {timer[0].room}/{timer[0].attempt}"
-                yield self.outcome(self.host.step(state, lives, acts.ring, number, timer), label)
+                yield self.outcome(self.host.step(state, lives, ring, number, timer), label)
 
     def _obey(self, state: State, lives: Lives, channel: tuple[Any, ...]) -> Iterator[Outcome]:
         """commands: what the router has sent is taken in just before the turn that reads it, and any number at once.
@@ -265,11 +285,7 @@ class Cluster:
         everything else. Rooms that are over stay over, so it would never do more. Only where no later request has the
         same room.
         """
-        rooms = [ask.room for ask in self.asks]
-        is_plain = (
-            "unheeded" in self.reductions and len(set(rooms)) == len(rooms) and not self.faults.get("room_reuse", 0)
-        )
-        if is_plain and outcome.after[0] == before and not outcome.effects and not outcome.events:
+        if "unheeded" in self.reductions and outcome.after[0] == before and not outcome.effects and not outcome.events:
             return outcome._replace(marks=(*outcome.marks, AT_ONCE))
         return outcome
 
@@ -283,6 +299,8 @@ class Cluster:
             step = self.host.step(state, lives, acts.hear, to, message, begins)
             outcome = self.outcome(step, str(message[0]), channel[1:])
             is_over = message[0] != acts.LINK_RESTORED and (to, message[1].room) in state.ended
+            if is_over and "receipts" in self.reductions and is_receipt(state, outcome, to, message[1].room):
+                outcome = outcome._replace(marks=(*outcome.marks, AT_ONCE))
             yield self._unheeded(outcome, state) if is_over else outcome
 
     def answer(

@@ -9,7 +9,6 @@ step is possible. Only these states, the *core*, are kept with their edges and c
 
 from __future__ import annotations
 
-import math
 import time
 from collections.abc import Callable
 from importlib import import_module
@@ -19,8 +18,7 @@ import numpy as np
 
 from kvpoll.sim.collector import collecting_rarely
 from kvpoll.sim.explorer import budget
-from kvpoll.sim.explorer.liveness import Graph
-from kvpoll.sim.explorer.properties import broken_in, classes_of
+from kvpoll.sim.explorer.properties import broken_in, with_moves
 from kvpoll.sim.explorer.search import Broken, Progress, Search, Taken, Witnessed
 from kvpoll.sim.explorer.system import AT_ONCE, Move
 
@@ -54,13 +52,13 @@ class Pass(NamedTuple):
 
 
 class Proof:
-    """One depth-first search of the system of a ``Search``, whose numbers for values and operations it shares.
+    """One depth-first search of the system of a ``Search``, which only numbers values and operations for it.
 
     reached: how far it came; its depth is that of the longest path that it followed. stopped: as in ``Search``, or
     FOUND. found: what breaks, with a path that is not the shortest.
     """
 
-    def __init__(self, search: Search, progress: Callable[[Progress], None], max_states: float = math.inf) -> None:
+    def __init__(self, search: Search, progress: Callable[[Progress, Search], None], max_states: float) -> None:
         self.search = search
         self.groups = [search.groups[place] for level in search.by_patience for place in level]
         self.found: dict[str, Broken] = {}
@@ -121,19 +119,20 @@ class Proof:
                 effects = self.search.orders.of(outcome, group.scope)
                 flags = self._flags[move_number] | HASTY * (AT_ONCE in outcome.marks)
                 witness = witnesses.setdefault((outcome.marks, tuple(map(type, outcome.events))), len(witnesses))
-                numbers += (move_number, index, flags, witness, len(writes) // 2, len(effects) // 2, *writes, *effects)
+                numbers += (move_number, index, flags, witness, len(writes) // 2, len(effects) // 2, 0, 0)
+                numbers += writes + effects
                 numbers[0] += 1
         return numbers
 
     def applied(self, cell: int, value: int, operation: int) -> int:
         """The number of a value after an operation; its complement if it breaks an invariant."""
         after = self.search.effects[cell].after(value, operation)
-        return ~after if self.search.values[cell].violated.data[after] else after
+        return ~after if self.search.values[cell].is_violated(after) else after
 
     def goes_on(self, states: int, edges: int, depth: int, held: int) -> bool:
         """Report progress, and check the limits."""
         if not self.reached.states:
-            self._progress(Progress(states, edges, depth, 0, time.monotonic() - self._began, held))
+            self._progress(Progress(states, edges, depth, 0, time.monotonic() - self._began, held), self.search)
             self.stopped = "interrupted" if self.search.stop else "limit" if states >= self._max_states else ""
             self.stopped = self.stopped or "memory" * (held > self.search.memory_bytes)
         return not self.stopped
@@ -153,7 +152,7 @@ class Proof:
             source, target, move = np.frombuffer(done.links, np.int32).reshape(-1, 3).T
             target = np.where(target < 0, len(rows), target)  # one more state stands for all others
             hasty = np.flatnonzero(flags & np.uint64(HASTY))
-            graph = Graph(len(rows) + 1, np.arange(len(rows)), source, target, move, classes_of(search), hasty)
+            graph = with_moves(search, len(rows) + 1, np.arange(len(rows)), (source, target, move), hasty)
             self.found = broken_in(search, graph, rows, only, path_to) | self.found
         self.stopped = FOUND if self.found else ""
 

@@ -16,7 +16,7 @@ import numpy.typing as npt
 
 from kvpoll.sim.explorer.liveness import FairGraph, Graph
 from kvpoll.sim.explorer.moves import HEAL
-from kvpoll.sim.explorer.search import Broken, Search, Taken
+from kvpoll.sim.explorer.search import PATIENCE, Broken, Search, Taken
 
 PROMPT: Final = ("L2", "S6")
 """Bounds of seconds: they must hold without any deadline passing, and without another fault."""
@@ -108,12 +108,15 @@ def graph_of(search: Search) -> Graph:
         [np.stack(edge) for edge in search.edges] or [np.zeros((3, 0), np.int32)], axis=1
     )
     start, hasty = np.zeros(1, np.int64), np.concatenate(search.hasty)
-    return Graph(search.visited.count, start, source, target, move, classes_of(search), hasty)
+    return with_moves(search, search.visited.count, start, (source, target, move), hasty)
 
 
-def classes_of(search: Search) -> npt.NDArray[np.int16]:
-    """The fairness class of each move: every fair move is one of its own."""
-    return np.array([number if each.fair else -1 for number, each in enumerate(search.system.moves)], np.int16)
+def with_moves(search: Search, states: int, initial: Any, edges: tuple[Any, Any, Any], hasty: Any) -> Graph:
+    """A graph of these edges (sources, targets, moves). Every fair move is a fairness class of its own."""
+    moves = search.system.moves
+    classes = np.array([number if each.fair else -1 for number, each in enumerate(moves)], np.int16)
+    patience = np.array([PATIENCE.get(each.kind, 0) for each in moves], np.int8)
+    return Graph(states, initial, *edges, classes, hasty, patience, search.is_waited_for)
 
 
 def _taken(search: Search, rows: Any, steps: list[tuple[int, int, int]]) -> list[Taken]:

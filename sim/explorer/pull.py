@@ -51,7 +51,6 @@ class PullCluster(Cluster):
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
-        self.reductions -= {"silent"}  # registering a lease tells nobody, and yet its moment matters
         self.host.fleet.prefill_first = True
         self.stage = CalmStage(self.host, Model())  # type: ignore[arg-type]
         self.timers = functools.cache(lambda state: [(due_s, name_of(call)) for due_s, call in state.thaw().due])

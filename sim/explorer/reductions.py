@@ -6,12 +6,18 @@ compares the verdicts with and without them.
 
 from __future__ import annotations
 
-from typing import Final
+from collections.abc import Mapping, Sequence
+from operator import attrgetter
+from typing import Any, Final
 
 from kvpoll.sim.detectors import ServerDetector
-from kvpoll.sim.explorer import acts
+from kvpoll.sim.explorer import acts, budget
 from kvpoll.sim.explorer.host import Host, Lives, Process, State, Step
+from kvpoll.sim.explorer.system import Outcome
+from kvpoll.sim.ordered import Ask
+from kvpoll.spec.protocol import Profile
 from kvpoll.spec.trace import CollectiveEntered
+from kvpoll.statemachine.machine import Change, Room, RoomMachine
 from kvpoll.statemachine.ranks.sender import Sender
 from kvpoll.statemachine.roles import Peer, Registration
 
@@ -21,43 +27,154 @@ TURN: Final = " begin_turn"
 """How the continuation of a scheduler's loop is named."""
 
 ALL: Final = frozenset(
-    {"silent", "rounds", "commands", "answered", "unheeded", "steps", "statuses", "repeats", "retired", "counts"}
+    {
+        "silent",
+        "rounds",
+        "commands",
+        "answered",
+        "unheeded",
+        "steps",
+        "statuses",
+        "repeats",
+        "retired",
+        "counts",
+        "contents",
+        "causes",
+        "receipts",
+    }
 )
+
+
+OF_PROOFS: Final = frozenset({"causes", "receipts"})
+"""The reductions that only the depth-first search uses, because they would make counterexamples harder to read."""
+
+INJECTED: Final = "injected"
+INTERCHANGEABLE: Final = frozenset(
+    {"prefill_abort", "decode_abort", "abort_storm", "stage_abort"}
+    | {f"{timer}_timeout" for timer in ("bootstrap", "admission", "waiting", "transfer")}
+)
+"""causes: ranks, schedulers and invariants pass these causes on and compare them with each other, but after a fault
+never with a constant. So where a scenario has one fault, all that end a request with one of these use INJECTED, and
+what follows is explored once. Any other failure keeps its cause.
+"""
+
+
+KEEP_LINKS: Final = frozenset({
+    "total", "client_abort", "prefill_abort", "decode_abort", "abort_storm", "pp_abort", "allocation_failure",
+    "slow_rank", "write_fail", "write_partial", "write_late", "bootstrap_late", "bootstrap_crash", "bootstrap_amnesia",
+    "bootstrap_error", "bootstrap_slow",
+})  # fmt: skip
+"""Faults after which no rank exits, and none sends anything again because a link is back."""
+
+
+def applicable(
+    wanted: frozenset[str], profile: Profile, asks: Sequence[Ask], faults: Mapping[str, int]
+) -> frozenset[str]:
+    """Those of these reductions whose argument holds for a scenario."""
+    if len({ask.room for ask in asks}) < len(asks) or faults.get("room_reuse", 0):
+        wanted -= {"unheeded", "contents", "receipts"}
+    if dict(budget.budget(faults))["total"] != 1:
+        wanted -= {"causes"}
+    if profile.defects or not KEEP_LINKS.issuperset(faults):
+        wanted -= {"receipts"}
+    if profile["transfer"] == "pull":  # registering a lease tells nobody, and yet its moment matters
+        wanted -= {"silent", "contents", *OF_PROOFS}
+    return wanted
+
+
+class _Renaming:
+    """A room machine whose failures have the cause INJECTED."""
+
+    def __init__(self, machine: RoomMachine) -> None:
+        self._machine = machine
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._machine, name)
+
+    def take(self, room: Room, *fact: Any) -> tuple[Room, Any, Change]:
+        after, orders, change = self._machine.take(room, *fact)
+        if room.local.cause is None and after.local.cause in INTERCHANGEABLE:
+            after = after._replace(local=after.local._replace(cause=INJECTED))
+            change = change._replace(told=(*change.told[:4], INJECTED, change.told[5]))
+        return after, orders, change
+
+
+def ring_injected(process: Process, place: int, timer: Any) -> None:
+    """A deadline passes early, under the reduction ``causes``."""
+    rank = process.timers[place].fire.__self__  # type: ignore[attr-defined]
+    machine, rank.machine = rank.machine, _Renaming(rank.machine)
+    acts.ring(process, place, timer)
+    rank.machine = machine
 
 
 def settle(host: Host, step: Step, reductions: frozenset[str]) -> tuple[Step, list[str]]:
     """What comes of a step, with all that follows from it and that nobody could see, and the names of that."""
     state, names = step.state, list[str]()
+    if not state.soon:
+        return step, names
     while "silent" in reductions and (found := _silent(host, state, step.lives)) is not None:
         state, name = found
         names.append(name)
     if "rounds" in reductions and (after := _round(host, state, step.lives)) is not state:
         names += [name for name in state.soon if name.endswith(TURN)]
         state = after
-    return step._replace(state=state), names
+    return (step if state is step.state else step._replace(state=state)), names
 
 
 def retire(process: Process) -> None:
     """retired: of a room that is over and cleared its rank keeps what some later step can read."""
-    for rank in getattr(process.body, "ranks", {}).values():
-        for number, room in rank.rooms.items():
-            rank.rooms[number] = rank.machine.remembered(room)
+    for worker in getattr(process.body, "workers", {}).values():
+        rooms, machine = worker.rank.rooms, worker.rank.machine
+        for number, room in rooms.items():
+            rooms[number] = machine.remembered(room)
 
 
 def forget_counts(process: Process) -> None:
-    """counts: a counter that no later step reads is reset. These are the attempts of a rank that is registered, which
-    begins a new series if it registers again, and the missed probes of a server whose loss nobody acts on.
+    """counts: a prefill rank that is registered forgets how many attempts that took, since it begins a new series the
+    next time. It also forgets the probes that its server has missed, since it acts only on an answer.
     """
-    for rank in getattr(process.body, "ranks", {}).values():
-        if isinstance(rank, Sender) and rank.registrar.state == "Registered":
-            rank.registrar.registration = REGISTERED
+    for worker in getattr(process.body, "workers", {}).values():
+        if isinstance(worker.rank, Sender) and worker.rank.registrar.state == "Registered":
+            worker.rank.registrar.registration = REGISTERED
     for detector in getattr(process.body, "detectors", ()):
-        if isinstance(detector, ServerDetector) and detector.state.misses and detector._on_lost is None:
-            detector.state = Peer("Alive", detector.state.epoch)
+        if isinstance(detector, ServerDetector) and isinstance(detector.rank, Sender):
+            watch = getattr(detector, "_watch", detector)
+            if watch.state.misses:
+                watch.state = Peer("Alive", watch.state.epoch)
 
 
-TIDYING: Final = {"retired": retire, "counts": forget_counts}
+def forget_contents(process: Process) -> None:
+    """contents: a page or aux row that holds bytes of a request without pages here counts as empty. To any other
+    request both are wrong data (S5). Only where each request has a room of its own, so that none is taken for it.
+    """
+    for worker in getattr(process.body, "workers", {}).values():
+        memory = worker.kv
+        if memory.contents or memory.rows:
+            rooms = {room for room, _ in memory.held}
+            kept = {
+                source: {page: placed for page, placed in pages.items() if placed.tag.pair[0] in rooms}
+                for source, pages in sorted(memory.contents.items())
+            }
+            memory.contents = {source: pages for source, pages in kept.items() if pages}
+            memory.rows = {row: owner for row, owner in memory.rows.items() if owner[0][0] in rooms}
+
+
+TIDYING: Final = {"retired": retire, "counts": forget_counts, "contents": forget_contents}
 """The reductions that change a process before it is frozen."""
+
+
+def is_receipt(before: State, outcome: Outcome, node: str, room: int) -> bool:
+    """receipts: a prefill rank hears a message about a room that is over before anything else, if it only notes the
+    sender and answers. It would do the same later, and the answer can still wait on its channel. The answer overtakes
+    nothing, because the rank has no other room to report on (``State.closed``), and hears of none before this message.
+    Likewise the router hears at once of a request that it has answered.
+    """
+    after = outcome.after[0]
+    is_quiet = not outcome.events and not outcome.marks and _awaited(before) == _awaited(after)
+    return is_quiet and (node, room) in before.closed and all(" > D" in cell for cell, _ in outcome.effects)
+
+
+_awaited: Final = attrgetter("soon", "later", "again", "last", "timers", "calls", "writes", "ended")
 
 
 def _silent(host: Host, state: State, lives: Lives) -> tuple[State, str] | None:

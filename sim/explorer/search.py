@@ -144,6 +144,7 @@ class Search:
         self._next_rows: list[Rows] = []
         self._next_hashes: list[Hashes] = []
         self._violations: dict[int, tuple[int, int]] = {}
+        self._violated = [Growing(np.bool_) for _ in cells]
         self._surveys: dict[tuple[int, int], tuple[Any, ...]] = {}
         self.stop = False
 
@@ -163,7 +164,7 @@ class Search:
 
     def _first(self, cells: Sequence[Cell]) -> tuple[Rows, Hashes]:
         row = np.array([[values.number(cell.initial) for values, cell in zip(self.values, cells, strict=True)]])
-        hashes = np.array([sum(int(values.hashes.data[0]) for values in self.values) & (1 << 64) - 1], np.uint64)
+        hashes = np.array([sum(int(values.hashes[0]) for values in self.values) & (1 << 64) - 1], np.uint64)
         self.visited.add(hashes)
         self._remember(np.array([-1], np.int32), np.array([-1], np.int64), row)
         return row.astype(np.int32), hashes
@@ -329,7 +330,7 @@ class Search:
 
     def _write(self, rows: Rows, hashes: Hashes, cell: int, where: Any, after: Any) -> None:
         """A cell of these rows has another value."""
-        parts = self.values[cell].hashes.data
+        parts = self.values[cell].hashes
         hashes[where] += parts[after] - parts[rows[where, cell]]
         rows[where, cell] = after
 
@@ -339,7 +340,9 @@ class Search:
         for place in range(len(self.system.cells), len(self.values)):
             if place in self.closed or place in self._violations:
                 continue
-            bad = np.flatnonzero(self.values[place].violated.data[rows[:, place]])
+            values, known = self.values[place], self._violated[place]
+            known.extend([values.is_violated(number) for number in range(known.size, len(values.values))])
+            bad = np.flatnonzero(known.data[rows[:, place]])
             if len(bad):
                 self._violations[place] = (first + int(bad[0]), int(rows[bad[0], place]))
 

@@ -62,8 +62,7 @@ class Values:
         self.cell = cell
         self.values: list[Any] = []
         self.numbers: dict[Any, int] = {}
-        self.hashes = Growing(np.uint64)
-        self.violated = Growing(np.bool_)
+        self._hashes = Growing(np.uint64)
 
     def number(self, value: Any) -> int:
         """The number of a value; a new one if it has none."""
@@ -71,10 +70,19 @@ class Values:
         if known is None:
             known = self.numbers[value] = len(self.values)
             self.values.append(value)
-            digest = hashlib.blake2b(f"{self.cell.name}={known}".encode(), digest_size=8).digest()
-            self.hashes.extend([int.from_bytes(digest, "little")])
-            self.violated.extend([getattr(value, "violated", None) is not None])
         return known
+
+    def is_violated(self, number: int) -> bool:
+        """Is this the value of a judge that has reported a violation?"""
+        return getattr(self.values[number], "violated", None) is not None
+
+    @property
+    def hashes(self) -> Hashes:
+        """The 64 bits of each value, by its number."""
+        if self._hashes.size < len(self.values):
+            names = [f"{self.cell.name}={number}".encode() for number in range(self._hashes.size, len(self.values))]
+            self._hashes.extend([int.from_bytes(hashlib.blake2b(name, digest_size=8).digest()) for name in names])
+        return self._hashes.data
 
 
 class _Dense(NamedTuple):

@@ -130,6 +130,8 @@ class Finder:
         waiting = {entry: since for entry, since in asking.items() if self._is_wanted(entry)}
         if waiting and status != MISMATCH:
             self._asking[engine] = waiting
+            if not any(map(self._is_open, waiting)):  # only an open request counts answers
+                attempt = self._attempts[engine] = 1
             self.host.later(profile.number("topology_retry_s"), self._ask_topology, engine, attempt + 1)
 
     def _room(self, entry: Entry) -> Local | None:
@@ -269,7 +271,7 @@ class Finder:
         asking = self._fetching[wanted]
         peer = self.rank.peers.find(node, listing.epoch) if listing is not None and standing == "unusable" else None
         for entry, (dp, useless) in list(asking.items()):
-            asking[entry] = (dp, useless + 1)
+            asking[entry] = (dp, useless + 1 if self._is_open(entry) else 1)
             if not self._is_wanted(entry):
                 del asking[entry]
             elif standing == "conflict":

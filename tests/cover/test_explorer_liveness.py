@@ -162,6 +162,24 @@ class TestStories:
         assert {move for _, move, _ in lasso.cycle} == {0, 1, 2}
         assert fair_check(graph, lasso)
 
+    def test_a_retry_that_goes_on_for_ever_is_no_excuse_for_a_timer(self) -> None:
+        """Move 0 retries, move 1 answers it, and move 2 is a timer, which waits for the answer but keeps running."""
+        graph = graph_of(3, [(0, 0, 1), (1, 1, 0), (0, 2, 2)], [0, 1, 2])
+
+        def lasso(*patience: int) -> Lasso | None:
+            timed = graph._replace(patience=np.array(patience), hurries=np.ones(3, np.bool_))
+            return FairGraph(timed).leads_to(flags(3, 0), flags(3, 2))
+
+        assert lasso(1, 0, 1) is None
+        assert lasso(0, 0, 0) is not None, "a step that is disabled again and again is not owed"
+
+    def test_a_cycle_that_never_lets_a_timer_ring_breaks_a_promise(self) -> None:
+        """Steps 0 and 1 can go round between states 1 and 3; only in state 0 the timer, move 2, gets its turn."""
+        graph = graph_of(4, [(0, 3, 1), (1, 0, 3), (3, 1, 1), (3, 1, 0), (0, 2, 2)], [0, 1, 2, 3])
+        timed = graph._replace(patience=np.array([0, 0, 1, 1]), hurries=np.ones(4, np.bool_))
+        lasso = FairGraph(timed).leads_to(flags(4, 0), flags(4, 2))
+        assert lasso is not None and {state for state, _, _ in lasso.cycle} == {1, 3}
+
     def test_a_deadlock_breaks_a_promise_by_stuttering(self) -> None:
         graph = graph_of(4, [(0, 0, 1), (1, 0, 3), (1, 1, 2)], [0, 1])
         lasso = leads_to(graph, flags(4, 0), flags(4, 3))

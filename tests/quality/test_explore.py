@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import math
 from pathlib import Path
 
 import pytest
@@ -11,7 +12,7 @@ import pytest
 from kvpoll.sim.explorer.counterexample import write
 from kvpoll.sim.explorer.explore import Explored, Limits, explore
 from kvpoll.sim.explorer.host import Host
-from kvpoll.sim.explorer.reductions import ALL
+from kvpoll.sim.explorer.reductions import ALL, OF_PROOFS
 from kvpoll.sim.run import Run
 from kvpoll.sim.scenario import find, load_scenario, parse_scenario
 from kvpoll.sim.world import World
@@ -105,10 +106,10 @@ def test_an_order_says_which_of_two_servers_answers() -> None:
 
 
 SHAPES = {"plain": "", "tensor ranks": "[topology.decode]\ntp = 2", "pipeline stages": "[topology.prefill]\npp = 2"}
-SHAPES["a stage aborts"] = SHAPES["pipeline stages"]
+SHAPES |= {"a stage aborts": SHAPES["pipeline stages"], "a late server": ""}
 LARGER_WITHOUT = {
     "answered": "plain", "commands": "plain", "repeats": "plain", "retired": "plain", "silent": "plain",
-    "unheeded": "plain",
+    "unheeded": "plain", "contents": "plain", "counts": "a late server",
     "rounds": "tensor ranks",
     "statuses": "a stage aborts", "steps": "pipeline stages",
 }  # fmt: skip
@@ -117,6 +118,7 @@ LARGER_WITHOUT = {
 def of_shape(shape: str, profile: str, reductions: frozenset[str]) -> Explored:
     """One request, which a client may leave if each side has a single rank, and a pipeline stage may abort."""
     faults = {"plain": "[faults]\nclient_abort = 1", "a stage aborts": "[faults]\npp_abort = 1"}.get(shape, "")
+    faults = "[faults]\nbootstrap_late = 1" if shape == "a late server" else faults
     text = f"""
 title = "{shape}"
 {SHAPES[shape]}
@@ -127,10 +129,10 @@ requests = [{{ at_s = 1, input_tokens = 512, output_tokens = 2 }}]
 probes = 0
 {faults}"""
     scenario = parse_scenario(Source("here.toml", text), PROTOCOL, shape)
-    return explore(scenario, PROTOCOL, PROTOCOL.profile(profile), reductions=reductions)
+    return explore(scenario, PROTOCOL, PROTOCOL.profile(profile), Limits(breadth_first=math.inf), reductions=reductions)
 
 
-@pytest.mark.parametrize("reduction", sorted(ALL))
+@pytest.mark.parametrize("reduction", sorted(ALL - OF_PROOFS))
 def test_a_reduction_leaves_states_out_and_changes_no_verdict(reduction: str) -> None:
     """Running it found an order that no clock allows: the last token before the first."""
     shape = LARGER_WITHOUT[reduction]

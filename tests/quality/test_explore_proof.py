@@ -1,0 +1,85 @@
+"""The parts of the explorer that are written in C, and the reductions of proofs, change no verdict."""
+
+from __future__ import annotations
+
+import math
+from pathlib import Path
+
+import pytest
+from unreduced import PROTOCOL, compared, scenario_of
+
+from kvpoll import spec, statemachine
+from kvpoll.sim import schedulers
+from kvpoll.sim.explorer import frozen, proof
+from kvpoll.sim.explorer.counterexample import write
+from kvpoll.sim.explorer.explore import Explored, Limits, explore
+from kvpoll.sim.explorer.reductions import ALL, INTERCHANGEABLE, OF_PROOFS
+from kvpoll.sim.mutants import MUTANTS, made
+
+pytestmark = pytest.mark.skipif(None in (proof.compiled, frozen.compiled), reason="installed without a C compiler")
+
+DEEP, BROAD = Limits(breadth_first=0), Limits(breadth_first=math.inf)
+
+
+def explored(cluster: str, limits: Limits, reductions: frozenset[str] = ALL, label: str = "reference") -> Explored:
+    return explore(scenario_of(cluster), PROTOCOL, PROTOCOL.profile(label), limits, reductions=reductions)
+
+
+@pytest.mark.parametrize("cluster", ["a pair", pytest.param("a late server", marks=pytest.mark.slow)])
+def test_both_searches_visit_the_same_graph(cluster: str) -> None:
+    deep, broad = (explored(cluster, limits, ALL - OF_PROOFS) for limits in (DEEP, BROAD))
+    assert deep.holds and broad.holds and not deep.stopped
+    assert (deep.states, deep.edges, deep.marks) == (broad.states, broad.edges, broad.marks)
+    assert (deep.unjudged, deep.unfired) == (broad.unjudged, broad.unfired)
+
+
+def test_without_a_compiler_the_same_graph_is_visited(monkeypatch: pytest.MonkeyPatch) -> None:
+    native = explored("a pair", DEEP, ALL - OF_PROOFS)
+    monkeypatch.setattr(proof, "compiled", None)
+    monkeypatch.setattr(frozen, "compiled", None)
+    monkeypatch.setattr(frozen, "_LASTING", frozen.new_freezer())
+    plain = explored("a pair", DEEP)
+    assert (plain.states, plain.edges, plain.holds) == (native.states, native.edges, True)
+
+
+@pytest.mark.parametrize("reduction", sorted(OF_PROOFS))
+def test_a_reduction_of_proofs_leaves_states_out(reduction: str) -> None:
+    reduced, whole = explored("a pair", DEEP), explored("a pair", DEEP, ALL - {reduction})
+    assert reduced.holds and whole.holds and reduced.states < whole.states
+    assert reduced.marks == whole.marks
+
+
+@pytest.mark.parametrize("says", ["messages do not say why", "a failed write keeps its aux row for ever"])
+def test_a_proof_fails_for_a_mutant_wherever_the_plain_search_does(says: str) -> None:
+    with made(next(each for each in MUTANTS if each.says == says)):
+        plain, deep, _ = compared(scenario_of("a pair"), "reference")
+    assert plain == deep and plain
+
+
+@pytest.mark.parametrize("invariant", ["S4", "L2", "R1"])
+def test_a_violation_beyond_the_breadth_first_search_is_reported_and_replays(
+    invariant: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """One of a state, one of a promise and one of an idle node."""
+    monkeypatch.setattr(
+        "kvpoll.sim.explorer.search.Search.run", lambda search, *_, **__: setattr(search, "stopped", "limit")
+    )
+    found = explored("a pair", Limits(only=(invariant,), breadth_first=0), label="sglang-0.5.23")
+    assert found.stopped == "limit" and found.broken.keys() == {invariant}
+    assert write(PROTOCOL, found, found.broken[invariant]) is not None
+
+
+def test_a_proof_stops_at_its_limits_and_when_it_is_asked_to() -> None:
+    assert explored("two stages", Limits(states=600, breadth_first=0)).stopped == "limit"
+    assert explored("two stages", Limits(memory_bytes=200_000, breadth_first=0)).stopped == "memory"
+    reference = PROTOCOL.profile("reference")
+    found = explore(
+        scenario_of("two stages"), PROTOCOL, reference, DEEP, lambda _, search: setattr(search, "stop", True)
+    )
+    assert found.stopped == "interrupted" and "did not end" in found.unjudged["L1"]
+
+
+def test_no_decision_names_a_cause_that_proofs_treat_as_any_other() -> None:
+    folders = [Path(str(package.__file__)).parent for package in (spec, statemachine, schedulers)]
+    texts = {path.name: path.read_text(encoding="utf-8") for folder in folders for path in folder.rglob("*.py")}
+    assert [(name, cause) for name, text in texts.items() for cause in INTERCHANGEABLE if f'"{cause}"' in text] == []
