@@ -76,3 +76,11 @@ def test_the_line_of_a_real_run_stages_it_again() -> None:
     staging = staged(prepare(plan_of(arguments)), arguments)
     assert staging.profile.name == "sglang-0.5.23+waiting_timeout_s=77"
     assert (staging.line, staging.speed, staging.seed) == (line, 20.0, 0)
+
+
+@pytest.mark.parametrize(("more", "transport"), [("", "tcp"), (" --transport shm", "shm")])
+def test_a_real_run_has_its_adapters_transport_unless_another_is_chosen(more: str, transport: str) -> None:
+    line = f"kvpoll run happy --profile reference --adapter vllm --seed 0 --real --speed 20{more}"
+    arguments = verbs.read(line.split()[1:])
+    staging = staged(prepare(plan_of(arguments)), arguments)
+    assert (staging.line, staging.transport) == (line, transport)

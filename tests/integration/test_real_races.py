@@ -9,6 +9,7 @@ import pytest
 from real_cluster import protocol
 
 from kvpoll.sim.scenario import find, load_scenario
+from kvpoll.spec.trace import Admitted, Assigned
 from kvpoll.staging.real_run import Staging
 
 RACES: Final = ["sglang-24772", "sglang-25125"]
@@ -37,3 +38,15 @@ def test_a_race_breaks_with_its_defect_and_holds_without_on_real_processes(race:
     assert set(defect.shows) <= broken.violations.keys() and not broken.unfired
     assert set(defect.causes) <= broken.causes.keys()
     assert {name: found.text for name, found in mended.violations.items()} == {} and not mended.unfired
+
+
+@pytest.mark.slow
+def test_requests_are_followed_across_real_ranks_without_attempt_numbers() -> None:
+    """S6 compares the ranks that the router chose for a request with those that took its pages."""
+    scenario = load_scenario(find("sglang-22901"), protocol())
+    defect, events = scenario.expectations[0].profile, []
+    speed = scenario.timing.real_speed
+    outcome = Staging(protocol(), scenario.as_adapter("sglang"), defect, collect=events, speed=speed, transport="tcp")()
+    assert "S6" in outcome.violations and not outcome.unfired
+    assigned = {event.request for event in events if isinstance(event, Assigned)}
+    assert assigned == {event.pair for event in events if isinstance(event, Admitted)}

@@ -92,13 +92,15 @@ class Stage:
         launcher, injector, timing = self.launcher, self.injector, self.timing
         launcher.start(injector.down_from_the_start())
         for number, arrival in enumerate(arrivals):
-            launcher.after(arrival.t - launcher.now, self._submit, f"r{number}", arrival)
+            self._at(arrival.t, self._submit, f"r{number}", arrival)
             if arrival.leaves_at_s is not None:
-                launcher.after(arrival.leaves_at_s - launcher.now, launcher.router.client_leaves, f"r{number}")
+                self._at(arrival.leaves_at_s, launcher.router.client_leaves, f"r{number}")
         for fault in injector.faults:
             if fault.trigger is not None:
                 self._send_on_after(fault, fault.trigger)
+        after, launcher.after = launcher.after, self._at  # the injector takes this moment for time 0
         injector.schedule()  # hears of an event after those above
+        launcher.after = after
         self.until("load", timing.hostile_s, lambda: self.is_ending)
 
         injector.heal()
@@ -117,6 +119,10 @@ class Stage:
         launcher.change_speed(max(REST_SPEED, launcher.loop.speed))  # only tombstones live: nobody can be late
         self.until("quiet", until_s)
         launcher.survey()
+
+    def _at(self, delay_s: float, function: Callable[..., Any], *arguments: Any) -> None:
+        """Call a function this long after time 0, so that requests and faults keep their order in a late launcher."""
+        self.launcher.loop.after(delay_s - self.launcher.now, function, *arguments)
 
     def _submit(self, rid: str, arrival: Arrival) -> None:
         """A client's request, while the load lasts."""
