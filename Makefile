@@ -60,6 +60,7 @@ help:
 	@echo 'make figures       draw every race before and after its fix, into reports/figures (needs chromium)'
 	@echo 'make docs          generate docs/protocol.md, docs/diagrams, docs/commands.md and the table of docs/races.md'
 	@echo 'make matrix        check every invariant under every profile, into reports/matrix.md (15+ minutes)'
+	@echo 'make sameness      the branches of statemachine/ that only real engines execute, into reports/sameness.md (an hour)'
 	@echo 'make mutants       check that each invariant catches a deliberate mistake'
 	@echo 'make reductions    compare the verdicts of the explorer with and without its reductions (ARGS selects cases)'
 	@echo 'make tlc           check a pair of ranks with TLC and compare with the explorer (ARGS="sglang-0.5.23")'
@@ -197,6 +198,35 @@ test-newest: $(VLLM_RELEASES:%=$(VLLM)/releases/%/.unpacked) $(SGLANG_RELEASES:%
 test-dynamo: $(VLLM)/releases/0.31.0/.unpacked $(SGLANG)/releases/0.5.21/.unpacked $(VLLM)/dynamo/.unpacked $(SGLANG)/dynamo/.unpacked
 	@$(call ON_SGLANG,0.5.21):'$(abspath $(SGLANG))/dynamo' $(ALONE) $(SGLANG)/bin/python -P -m pytest tests/engines/test_dynamo.py $(ARGS)
 	@$(call ON_VLLM,0.31.0):'$(abspath $(VLLM))/dynamo' $(ALONE) $(VLLM)/bin/python -P -m pytest tests/engines/test_dynamo.py $(ARGS)
+
+# Each step stores what it has measured, so they can run separately. ARGS goes to pytest: make sameness-vllm ARGS='-k killed'.
+COVERAGE := $(VENV)/coverage
+SAMENESS := PYTHONPATH='$(abspath $(COVERAGE))' $(VENV_PYTHON) tests/sameness/sameness.py
+$(COVERAGE)/.unpacked: | $(VENV)/pyvenv.cfg
+	@$(VENV_PYTHON) $(BESIDE) $(@D) coverage==7.18.0
+	@touch $@
+
+.PHONY: sameness sameness-vllm sameness-sglang sameness-deployments sameness-simulations sameness-report
+sameness:
+	@for step in vllm sglang deployments simulations report; do $(MAKE) --no-print-directory sameness-$$step || exit 1; done
+
+sameness-vllm: $(VLLM)/.installed $(COVERAGE)/.unpacked
+	@$(SAMENESS) measure reports/sameness/vllm.json $(VLLM)/bin/python -P -m pytest tests/engines/test_vllm*.py $(ARGS)
+
+sameness-sglang: $(SGLANG)/.installed $(COVERAGE)/.unpacked
+	@PYTHONWARNINGS=ignore $(SAMENESS) measure reports/sameness/sglang.json $(SGLANG)/bin/python -P -m pytest \
+	    tests/engines/test_sglang*.py $(ARGS)
+
+sameness-deployments: $(SGLANG)/.installed $(COVERAGE)/.unpacked
+	@PYTHONWARNINGS=ignore $(SAMENESS) measure reports/sameness/deployments.json $(SGLANG)/bin/python -P -m pytest \
+	    tests/engines/test_deployments_sglang.py $(ARGS)
+
+sameness-simulations: $(FULL_STAMP) $(COVERAGE)/.unpacked
+	@PYTHONPATH='$(abspath $(COVERAGE))' $(RUN) pytest tests/sameness/recording_check.py
+	@$(SAMENESS) measure out/sameness.json $(VENV_PYTHON) -P tests/sameness/simulations.py
+
+sameness-report: $(VENV)/pyvenv.cfg
+	@$(SAMENESS) report out/sameness.json
 
 test-pythons:
 	@'$(PYTHON)' tests/pythons/check_pythons.py $(PYTHONS)

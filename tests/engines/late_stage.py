@@ -18,10 +18,10 @@ def admit_late(self: Sender, entry: Any) -> None:
         admit(self, entry)
 
 
-def post_or_fail(self: Writes, own: Any, *rest: Any) -> None:
+def post_or_fail(self: Writes, writer: Any, own: Any, *rest: Any) -> None:
     if self.rank.config.pp and own.room in BROKEN:
         self.rank.fail(own, "transfer_error", "refused by the test")
-    post(self, own, *rest)
+    post(self, writer, own, *rest)
 
 
 Sender._open, Writes.post = admit_late, post_or_fail

@@ -1,0 +1,52 @@
+"""What ``make sameness`` counts as simulated: the reference protocol in every shipped scenario, a few swarm seeds, and
+the beginning of some explorations, each with the scenario's own settings and as both adapters. No unit test is run.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import sys
+from collections.abc import Iterator
+
+from kvpoll.sim.explorer.explore import Limits, explore
+from kvpoll.sim.run import Run
+from kvpoll.sim.scenario import Scenario, find, load_scenario, names_available
+from kvpoll.sim.swarm import draw_swarm
+from kvpoll.spec.adapters import ADAPTERS
+from kvpoll.spec.protocol import REFERENCE, load
+
+PROTOCOL = load()
+PROFILE = PROTOCOL.profile(REFERENCE)
+
+SIMULATED = ("", "engines", "field", "small")
+"""The folders of scenarios. The others have large fleets, the pull protocol, or no end."""
+
+SWARM, SWARM_SEEDS, HOSTILE_S = "main", 3, 40.0
+"""The scenario that gets drawn faults. It is cut short, and stands for no result here."""
+
+EXPLORED = ("one-room-small", "shared-room-small", "any-call", "aux-rows", "drain", "peer-restart-small", "pipeline-small")
+LIMITS = Limits(states=1_000, liveness=False)
+
+
+def variants(name: str) -> Iterator[Scenario]:
+    scenario = load_scenario(find(name), PROTOCOL)
+    if name == SWARM:
+        scenario = dataclasses.replace(scenario, timing=dataclasses.replace(scenario.timing, hostile_s=HOSTILE_S))
+    yield scenario
+    yield from () if scenario.order else map(scenario.as_adapter, ADAPTERS)
+
+
+def main() -> None:
+    runs = [(each, 0) for folder in SIMULATED for name in names_available(folder) if name != SWARM for each in variants(name)]
+    for each in variants(SWARM):
+        runs += [(dataclasses.replace(each, faults=draw_swarm(seed, each).faults), seed) for seed in range(SWARM_SEEDS)]
+    for scenario, seed in runs:
+        Run(PROTOCOL, scenario, PROFILE, seed)()
+    explored = [each for name in EXPLORED for each in variants(name)]
+    for scenario in explored:
+        explore(scenario, PROTOCOL, PROFILE, LIMITS)
+    sys.stdout.write(f"{len(runs)} simulations, {len(explored)} explorations\n")
+
+
+if __name__ == "__main__":
+    main()
