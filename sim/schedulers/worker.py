@@ -133,8 +133,10 @@ class Worker(ABC):
 
     def claim_room(self, request: Request) -> bool:
         """Decode: may the request load from its room? If not, it has been given up, and the caller answers it."""
-        if self.choice is None or self.choice.claim(request.handover or request.pair[0], request.rid):
+        room = request.handover or request.pair[0]
+        if self.choice is None or self.choice.claim(room, request.rid):
             return True
+        self.choice.finish(room, request.rid)
         self.host.mark(self.node, "room_not_claimed")
         self.host.emit(GivenUp(self.host.now, self.node, request.pair, ROOM_IN_USE))
         return False

@@ -8,6 +8,7 @@ import dataclasses
 import sys
 from collections.abc import Iterator
 
+from kvpoll.sim import mutants
 from kvpoll.sim.explorer.explore import Limits, explore
 from kvpoll.sim.run import Run
 from kvpoll.sim.scenario import Scenario, find, load_scenario, names_available
@@ -24,7 +25,15 @@ SIMULATED = ("", "engines", "field", "small")
 SWARM, SWARM_SEEDS, HOSTILE_S = "main", 3, 40.0
 """The scenario that gets drawn faults. It is cut short, and stands for no result here."""
 
-EXPLORED = ("one-room-small", "shared-room-small", "any-call", "aux-rows", "drain", "peer-restart-small", "pipeline-small")
+EXPLORED = (
+    "one-room-small",
+    "shared-room-small",
+    "any-call",
+    "aux-rows",
+    "drain",
+    "peer-restart-small",
+    "pipeline-small",
+)
 LIMITS = Limits(states=1_000, liveness=False)
 
 
@@ -37,7 +46,14 @@ def variants(name: str) -> Iterator[Scenario]:
 
 
 def main() -> None:
-    runs = [(each, 0) for folder in SIMULATED for name in names_available(folder) if name != SWARM for each in variants(name)]
+    runs = [
+        (each, 0)
+        for folder in SIMULATED
+        for name in names_available(folder)
+        if name != SWARM
+        for each in variants(name)
+    ]
+    runs += [(mutants.scenario(name), 0) for name in mutants.SMALL]  # without their mistakes
     for each in variants(SWARM):
         runs += [(dataclasses.replace(each, faults=draw_swarm(seed, each).faults), seed) for seed in range(SWARM_SEEDS)]
     for scenario, seed in runs:

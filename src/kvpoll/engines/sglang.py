@@ -1,7 +1,7 @@
 """kvpoll as a KV-transfer backend of SGLang, which needs no change for it (``docs/sglang.md``).
 
 SGLang's scheduler makes one manager, which owns the endpoint, and for each request a sender on prefill or a receiver on
-decode (``sglang_transfers``). Nothing of the protocol is decided here.
+decode (``sglang_transfers``). The protocol's decisions are made in ``statemachine``.
 
 Rules that no signature of SGLang shows:
 
