@@ -25,7 +25,7 @@ extensions = [
         optional=True,
         py_limited_api=True,
     )
-    for source in ("runtime/transports/_memcpy.c", "sim/explorer/_freezer.c", "sim/explorer/_depth_first.c")
+    for source in ("runtime/transports/_memcpy.c", "sim/explorer/_freezer.c", "sim/explorer/_search.c")
 ]
 setup(
     packages=packages, package_dir=folders, ext_modules=extensions, options={"bdist_wheel": {"py_limited_api": "cp311"}}

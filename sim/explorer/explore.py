@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, NamedTuple
 
-from kvpoll.sim.explorer import proof
+from kvpoll.sim.explorer import native, proof
 from kvpoll.sim.explorer.faults import ALWAYS_TRIED, AT_START, add_faults
 from kvpoll.sim.explorer.judges import NOT_JUDGED, judges
 from kvpoll.sim.explorer.moves import Cluster
@@ -134,7 +134,7 @@ def _searched(
     shortest counterexamples.
     """
     deep = None
-    if proof.compiled is not None and limits.depth == math.inf and limits.breadth_first < limits.states:
+    if native.compiled is not None and limits.depth == math.inf and limits.breadth_first < limits.states:
         search.run(lambda now: progress(now, search), limits.breadth_first, until_first=True)
         if search.stopped == "limit" and not search.found and search.visited.count < limits.states:
             deep = proof.Proof(reduced(), progress, limits.states)

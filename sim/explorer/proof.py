@@ -1,4 +1,4 @@
-"""Shows that nothing breaks, by a depth-first search in C (``_depth_first.c``).
+"""Shows that nothing breaks, by a depth-first search in C (``_search.c``).
 
 It visits the same states as the breadth-first search, many times faster, and keeps eight bytes of each. It ends at the
 first violation, and its path there is long; ``explore.py`` then lets the breadth-first search find the shortest.
@@ -11,24 +11,15 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from importlib import import_module
 from typing import Any, Final, NamedTuple
 
 import numpy as np
 
 from kvpoll.sim.collector import collecting_rarely
-from kvpoll.sim.explorer import budget
+from kvpoll.sim.explorer import native
 from kvpoll.sim.explorer.properties import broken_in, with_moves
 from kvpoll.sim.explorer.search import Broken, Progress, Search, Taken, Witnessed
-from kvpoll.sim.explorer.system import AT_ONCE, Move
-
-try:
-    compiled: Any = import_module("kvpoll.sim.explorer._depth_first")
-except ImportError:
-    compiled = None
-
-OWED, WAITED_FOR, STEP, HASTY = 1, 2, 4, 8
-"""The flags of outcomes and states, as in ``_depth_first.c``."""
+from kvpoll.sim.explorer.system import Outcome
 
 FOUND: Final = "found"
 """Why the C code stops at a state that breaks an invariant, or that it was asked to find."""
@@ -51,7 +42,7 @@ class Pass(NamedTuple):
     links: bytes
 
 
-class Proof:
+class Proof(native.Model):
     """One depth-first search of the system of a ``Search``, which only numbers values and operations for it.
 
     reached: how far it came; its depth is that of the longest path that it followed. stopped: as in ``Search``, or
@@ -59,15 +50,14 @@ class Proof:
     """
 
     def __init__(self, search: Search, progress: Callable[[Progress, Search], None], max_states: float) -> None:
+        super().__init__(search.levels, search.effects, search.orders)
         self.search = search
-        self.groups = [search.groups[place] for level in search.by_patience for place in level]
         self.found: dict[str, Broken] = {}
         self.stopped = ""
         self.reached = Progress(0, 0, 0, 0, 0.0, 0)
         self.witnessed = Witnessed()
         self._progress, self._max_states, self._began = progress, max_states, time.monotonic()
         self._witnesses: dict[tuple[Any, ...], int] = {}
-        self._flags = [_flags_of(move) for move in search.system.moves]
 
     @collecting_rarely()
     def run(self, only: tuple[str, ...] | None = None) -> None:
@@ -85,49 +75,17 @@ class Proof:
 
     def _pass(self, wanted: int = 1) -> Pass:
         """wanted: the hash of a state at which to stop; no hash is odd."""
-        search, layout = self.search, list[int]()
-        for patience, level in enumerate(search.by_patience):
-            for place in level:
-                group = search.groups[place]
-                needed = -1 if group.needed is None else group.needed
-                layout += [patience, needed, place in search.heard, len(group.scope), *group.scope]
-        groups, first_row = np.array(layout, np.int32).tobytes(), bytes(4 * len(search.values))
-        budget_cell = search.places[budget.CELL]
-        return Pass(
-            *compiled.search(self, groups, first_row, budget_cell, search.keep_graph, search.memory_bytes, wanted)
-        )
+        search = self.search
+        return Pass(*native.compiled.search(self.tables, self, search.keep_graph, search.memory_bytes, wanted))
 
     # -- what the C code asks
 
-    def passes(self, number: int, value: int) -> bool:
-        """Has a group what it needs in this value? After the last group: is this budget spent?"""
-        if number == len(self.groups):
-            return budget.is_spent(self.search.values[self.search.places[budget.CELL]].values[value])
-        return self.groups[number].is_possible(value)
-
-    def outcomes(self, number: int, combination: tuple[int, ...]) -> list[int]:
-        """What the moves of a group lead to: how many outcomes, and then each as ``_depth_first.c`` reads it."""
-        group, cells, witnesses = self.groups[number], self.search.values, self._witnesses
-        values = [cells[cell].values[part] for cell, part in zip(group.scope, combination, strict=True)]
-        numbers = [0]
-        for move_number, move in group.moves:
-            for index, outcome in enumerate(move.act(*values)):
-                writes = list[int]()
-                for cell, before, after in zip(group.scope, values, outcome.after, strict=True):
-                    if after is not before:
-                        writes += (cell, cells[cell].number(after))
-                effects = self.search.orders.of(outcome, group.scope)
-                flags = self._flags[move_number] | HASTY * (AT_ONCE in outcome.marks)
-                witness = witnesses.setdefault((outcome.marks, tuple(map(type, outcome.events))), len(witnesses))
-                numbers += (move_number, index, flags, witness, len(writes) // 2, len(effects) // 2, 0, 0)
-                numbers += writes + effects
-                numbers[0] += 1
-        return numbers
+    def witness(self, move: int, outcome: Outcome) -> int:
+        return self._witnesses.setdefault((outcome.marks, tuple(map(type, outcome.events))), len(self._witnesses))
 
     def applied(self, cell: int, value: int, operation: int) -> int:
-        """The number of a value after an operation; its complement if it breaks an invariant."""
-        after = self.search.effects[cell].after(value, operation)
-        return ~after if self.search.values[cell].is_violated(after) else after
+        after = self.effects[cell].after(value, operation)
+        return ~after if self.cells[cell].is_violated(after) else after
 
     def goes_on(self, states: int, edges: int, depth: int, held: int) -> bool:
         """Report progress, and check the limits."""
@@ -147,11 +105,11 @@ class Proof:
         def path_to(state: int) -> list[Taken]:
             return self._steps(self._pass(int(hashes[state])))
 
-        self.found = search.broken_when_idle(rows, np.flatnonzero(flags & np.uint64(OWED) == 0), path_to)
+        self.found = search.broken_when_idle(rows, np.flatnonzero(flags & np.uint64(native.OWED) == 0), path_to)
         if search.keep_graph and len(rows):
             source, target, move = np.frombuffer(done.links, np.int32).reshape(-1, 3).T
             target = np.where(target < 0, len(rows), target)  # one more state stands for all others
-            hasty = np.flatnonzero(flags & np.uint64(HASTY))
+            hasty = np.flatnonzero(flags & np.uint64(native.HASTY))
             graph = with_moves(search, len(rows) + 1, np.arange(len(rows)), (source, target, move), hasty)
             self.found = broken_in(search, graph, rows, only, path_to) | self.found
         self.stopped = FOUND if self.found else ""
@@ -163,7 +121,3 @@ class Proof:
             move, cells = self.search.system.moves[number], self.search.cells_of(np.frombuffer(row, np.int32))
             steps.append(Taken(move, list(move.act(*[cells[name] for name in move.scope]))[index], -1))
         return steps
-
-
-def _flags_of(move: Move) -> int:
-    return OWED * move.fair | WAITED_FOR * move.is_waited_for | STEP * (move.fair and move.kind == "step")

@@ -3,7 +3,7 @@
 A state is a row of value numbers, one for each cell. Expanding a block of rows means: for every group of moves, look
 up what they do to the values in their scope (``tables.py``), apply the effects on other cells, and add up the new
 hash from the cells that changed. Only rows whose hash is new are ever written out. Breadth first, so the path to
-anything that is found is as short as any.
+anything that is found is as short as any. Where ``_search.c`` is installed, it computes the successors (``native.py``).
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ import numpy as np
 import numpy.typing as npt
 
 from kvpoll.sim.collector import collecting_rarely
-from kvpoll.sim.explorer import budget
+from kvpoll.sim.explorer import budget, native
 from kvpoll.sim.explorer.judges import Judge, cell_of
 from kvpoll.sim.explorer.system import Cell, Move, Outcome, System
-from kvpoll.sim.explorer.tables import Effects, Group, Growing, Hashes, Ints, Orders, Values
+from kvpoll.sim.explorer.tables import Effects, Group, Growing, Hashes, Ints, Learned, Orders, Values
 from kvpoll.sim.explorer.visited import Visited
 from kvpoll.spec.trace import Surveyed
 
@@ -125,6 +125,9 @@ class Search:
         self.places = {cell.name: place for place, cell in enumerate(cells)}
         self.orders = Orders(self.effects, list(enumerate(self.judges, len(system.cells))))
         self.groups = self._grouped()
+        self.levels = [[self.groups[place] for place in level] for level in self.by_patience]
+        self._expander = native.compiled and native.Expander(self.levels, self.effects, self.orders)
+        self.learned: Sequence[Learned] = [self._expander.learned] if self._expander else self.groups
         self.is_owed = np.array([move.fair for move in system.moves], np.bool_)
         self.is_waited_for = np.array([move.is_waited_for for move in system.moves], np.bool_)
         self.keep_graph = keep_graph
@@ -159,7 +162,7 @@ class Search:
             [place for place, (patience, *_) in enumerate(together) if patience == level]
             for level in range(1 + len(PATIENCE))
         ]
-        self.heard = [place for place, group in enumerate(groups) if any(m.hears for _, m in group.moves)]
+        self.heard = [place for place, group in enumerate(groups) if group.hears]
         return groups
 
     def _first(self, cells: Sequence[Cell]) -> tuple[Rows, Hashes]:
@@ -199,7 +202,7 @@ class Search:
     def witnessed(self) -> Witnessed:
         """What the explored behaviours have shown."""
         seen = Witnessed()
-        for group in self.groups:
+        for group in self.learned:
             for number in np.flatnonzero(group.used).tolist():
                 seen.add(group.outcomes[number].marks, map(type, group.outcomes[number].events))
         return seen
@@ -245,6 +248,8 @@ class Search:
     def _expand(self, first: int) -> tuple[Rows, list[_Batch], Ints]:
         """One block, its successors, and the rows in which nothing is owed any more."""
         block, hashes = self._frontier[first : first + BLOCK], self._hashes[first : first + BLOCK]
+        if self._expander:
+            return self._expand_natively(block, first)
         batches, left = self._at_once(block, hashes)
         if self.keep_graph:
             self.hasty.append(np.setdiff1d(np.arange(len(block)), left) + self._first_number + first)
@@ -259,6 +264,17 @@ class Search:
                     owes[batch.parent[self.is_owed[moves]]] = True
             idle = left[~waits[left]]
         return block, batches, left[~owes[left]]
+
+    def _expand_natively(self, block: Rows, first: int) -> tuple[Rows, list[_Batch], Ints]:
+        """The same by ``_search.c``, as one batch."""
+        parent, outcome, rows, flags = self._expander.expand(block, self.closed)
+        hashes = np.zeros(len(rows), np.uint64)
+        for place, values in enumerate(self.values):
+            hashes += values.hashes[rows[:, place]]
+        if self.keep_graph:
+            self.hasty.append(np.flatnonzero(flags & native.HASTY) + self._first_number + first)
+        batches = [_Batch(0, parent, outcome, rows, hashes)] if len(rows) else []
+        return block, batches, np.flatnonzero(flags & native.OWED == 0)
 
     def _at_once(self, block: Rows, hashes: Hashes) -> tuple[list[_Batch], Ints]:
         """For each state that has one, a step that may as well come first (``system.AT_ONCE``), and the states that
@@ -285,7 +301,7 @@ class Search:
         order = np.argsort(first, kind="stable")
         numbers, fresh = self.visited.add(distinct[order])
         for batch in batches:
-            self.groups[batch.group].use(batch.outcome)
+            self.learned[batch.group].use(batch.outcome)
         if self.keep_graph:
             self._keep_edges(batches, offset, order, numbers, inverse)
         self.edge_count += len(canonical)
@@ -402,7 +418,7 @@ class Search:
         ranked[order] = numbers
         target = ranked[inverse]
         source = np.concatenate([batch.parent for batch in batches]).astype(np.int32) + np.int32(offset)
-        move = np.concatenate([self.groups[batch.group].move.data[batch.outcome] for batch in batches])
+        move = np.concatenate([self.learned[batch.group].move.data[batch.outcome] for batch in batches])
         self.edges.append((source, target, move))
 
     def path_to(self, state: int) -> list[Taken]:
@@ -411,7 +427,7 @@ class Search:
         path: list[Taken] = []
         while state > 0:
             outcome, place = divmod(int(taken[state]), 1 << GROUP_BITS)
-            group = self.groups[place]
+            group = self.learned[place]
             move = self.system.moves[int(group.move.data[outcome])]
             path.append(Taken(move, group.outcomes[outcome], state))
             state = int(parents[state])

@@ -13,6 +13,7 @@ from __future__ import annotations
 import hashlib
 import math
 from collections.abc import Callable, Sequence, Sized
+from functools import cached_property
 from operator import gt
 from typing import Any, Final, NamedTuple
 
@@ -176,8 +177,11 @@ class Effects:
         self.values = values
         self.operations: list[Any] = [None]
         self._numbers: dict[Any, int] = {}
-        self._index = KeyIndex((values.values, self.operations), self._learn)
         self._after = Growing(np.int32)
+
+    @cached_property
+    def _index(self) -> KeyIndex:
+        return KeyIndex((self.values.values, self.operations), self._learn)
 
     def number(self, operation: Any) -> int:
         """The number of an operation. Those that cannot be hashed are known by their text."""
@@ -246,35 +250,47 @@ class Orders:
         return self._heard[number]
 
 
-class Group:
-    """All moves of one scope, and what they do, as far as it is known. needed: the cell of what they all need."""
+class Learned:
+    """Outcomes by number. move: the number of the move of each. used: whether some behaviour has taken it."""
 
-    def __init__(
-        self, scope: tuple[int, ...], moves: Sequence[tuple[int, Move]], cells: Sequence[Values], orders: Orders
-    ) -> None:
-        self.scope = scope
-        self.moves = moves
+    def __init__(self) -> None:
         self.outcomes: list[Outcome] = []
         self.move = Growing(np.int16)
-        self.at_once = Growing(np.bool_)
-        self.possible = Growing(np.bool_)
-        self.after = [Growing(np.int32) for _ in scope]
-        self.operations: dict[int, Growing] = {}
-        self.starts = Growing(np.int32)
-        self.counts = Growing(np.int32)
         self.used: npt.NDArray[np.bool_] = np.zeros(64, np.bool_)
-        self._cells = cells
-        self._orders = orders
-        needs = [move.needs for _, move in moves if move.needs]
-        self.needed = orders.places[needs[0][0]] if len(needs) == len(moves) else None
-        self._tests = [test for _, test in needs]
-        self.index = KeyIndex([cells[place].values for place in scope], self._learn)
 
     def use(self, outcomes: Ints) -> None:
         """Note that these outcomes have been witnessed."""
         if len(self.used) < len(self.outcomes):
             self.used = np.concatenate([self.used, np.zeros(len(self.outcomes), np.bool_)])
         self.used[outcomes] = True
+
+
+class Group(Learned):
+    """All moves of one scope, and what they do, as far as it is known. needed: the cell of what they all need."""
+
+    def __init__(
+        self, scope: tuple[int, ...], moves: Sequence[tuple[int, Move]], cells: Sequence[Values], orders: Orders
+    ) -> None:
+        super().__init__()
+        self.scope = scope
+        self.moves = moves
+        self.hears = any(move.hears for _, move in moves)
+        self.at_once = Growing(np.bool_)
+        self.possible = Growing(np.bool_)
+        self.after = [Growing(np.int32) for _ in scope]
+        self.operations: dict[int, Growing] = {}
+        self.starts = Growing(np.int32)
+        self.counts = Growing(np.int32)
+        self._cells = cells
+        self._orders = orders
+        needs = [move.needs for _, move in moves if move.needs]
+        self.needed = orders.places[needs[0][0]] if len(needs) == len(moves) else None
+        self._tests = [test for _, test in needs]
+
+    @cached_property
+    def index(self) -> KeyIndex:
+        """The row of each combination of values in the scope."""
+        return KeyIndex([self._cells[place].values for place in self.scope], self._learn)
 
     def is_possible(self, value: int) -> bool:
         """Has this value of the needed cell what one of the moves needs?"""

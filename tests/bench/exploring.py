@@ -17,7 +17,7 @@ TITLE: Final = f"every order of a pair of ranks, {len(tlc.PROFILES)} profiles, {
 def exploring(rounds: Rounds) -> Iterator[Row]:
     """One question to both, in turn."""
     if tlc.missing():
-        yield Row(TITLE, None, "x the speed of TLC", 10, tlc.missing())
+        yield Row(TITLE, None, "x the speed of TLC", 20, tlc.missing())
         return
     protocol, spent_s = load(), dict[str, list[float]](explorer=[], TLC=[])
     for number in range(rounds.count):
@@ -28,4 +28,4 @@ def exploring(rounds: Rounds) -> Iterator[Row]:
         for who, taken in spent_s.items():
             taken.append(sum(each[who].seconds for each in found))
     ours, theirs = median(spent_s["explorer"]), median(spent_s["TLC"])
-    yield Row(TITLE, theirs / ours, "x the speed of TLC", 10, f"{ours:.1f} s against {theirs:.1f} s")
+    yield Row(TITLE, theirs / ours, "x the speed of TLC", 20, f"{ours:.1f} s against {theirs:.1f} s")

@@ -10,13 +10,13 @@ from unreduced import PROTOCOL, compared, scenario_of
 
 from kvpoll import spec, statemachine
 from kvpoll.sim import schedulers
-from kvpoll.sim.explorer import frozen, proof
+from kvpoll.sim.explorer import frozen, native
 from kvpoll.sim.explorer.counterexample import write
 from kvpoll.sim.explorer.explore import Explored, Limits, explore
 from kvpoll.sim.explorer.reductions import ALL, INTERCHANGEABLE, OF_PROOFS
 from kvpoll.sim.mutants import MUTANTS, made
 
-pytestmark = pytest.mark.skipif(None in (proof.compiled, frozen.compiled), reason="installed without a C compiler")
+pytestmark = pytest.mark.skipif(None in (native.compiled, frozen.compiled), reason="installed without a C compiler")
 
 DEEP, BROAD = Limits(breadth_first=0), Limits(breadth_first=math.inf)
 
@@ -34,12 +34,12 @@ def test_both_searches_visit_the_same_graph(cluster: str) -> None:
 
 
 def test_without_a_compiler_the_same_graph_is_visited(monkeypatch: pytest.MonkeyPatch) -> None:
-    native = explored("a pair", DEEP, ALL - OF_PROOFS)
-    monkeypatch.setattr(proof, "compiled", None)
+    fast = explored("a pair", DEEP, ALL - OF_PROOFS)
+    monkeypatch.setattr(native, "compiled", None)
     monkeypatch.setattr(frozen, "compiled", None)
     monkeypatch.setattr(frozen, "_LASTING", frozen.new_freezer())
     plain = explored("a pair", DEEP)
-    assert (plain.states, plain.edges, plain.holds) == (native.states, native.edges, True)
+    assert (plain.states, plain.edges, plain.holds) == (fast.states, fast.edges, True)
 
 
 @pytest.mark.parametrize("reduction", sorted(OF_PROOFS))

@@ -1,7 +1,8 @@
-/* The inner loop of proof.py: a depth-first search over rows of value numbers, with Tarjan's algorithm for cycles.
+/* The explorer's inner loops, over states that are rows of value numbers: the successors of a block of states for
+ * search.py, and for proof.py a depth-first search, with Tarjan's algorithm for cycles.
  *
  * It knows nothing of the protocol. What a group of moves does to a combination of values, and what an operation does
- * to a value, it asks of Python once and remembers. Of a state that is finished it keeps only a 64-bit hash.
+ * to a value, it asks of native.py once and remembers. Of a state that is finished it keeps only a 64-bit hash.
  */
 #define Py_LIMITED_API 0x030B0000
 #define PY_SSIZE_T_CLEAN
@@ -27,7 +28,7 @@ typedef struct { char *data; size_t size, capacity; } Buffer;
 /* change: what the step adds to the hash of a state. */
 typedef struct { uint64_t key, change; int32_t value; } Entry;
 typedef struct { Entry *entries; size_t mask, count; } Memo;
-typedef struct { uint64_t hash; int32_t outcome, breaks; } Successor;
+typedef struct { uint64_t hash; int32_t outcome; int16_t breaks, group; } Successor;
 /* A state whose component is not finished. below: the one before it in its bucket. */
 typedef struct { uint64_t hash; int32_t below, flags; } Open;
 /* A state on the current path: its place among the open ones, and its successors. */
@@ -38,7 +39,7 @@ typedef struct { int32_t place, low; size_t first, next; } Frame;
 
 typedef struct {
     PyObject *model;
-    const int32_t *groups, *groups_end;
+    int32_t *groups, *groups_end;
     int width, budget, keeps_core;
     uint64_t wanted;
     Buffer *tested; /* for each group, and last for the budget, by value: 0 unknown, 1 no, 2 yes */
@@ -195,6 +196,7 @@ static inline int add_group(Search *s, int number, const int32_t *group, const i
         Successor next = (outcome[FLAGS] & only) == only ? follow(s, at, row, hash) : (Successor){hash};
         at += PAIRS + 2 * (outcome[WRITES] + outcome[EFFECTS]);
         if (next.hash == hash) continue;
+        next.group = number;
         __builtin_prefetch(&s->seen[next.hash >> 20 & s->seen_mask]);
         *(Successor *)extend(s, &s->successors, sizeof next) = next;
         *byte_at(s, &s->witnessed, outcome[WITNESS]) = 1;
@@ -302,16 +304,13 @@ static void close_component(Search *s, int32_t root) {
     s->open.size = root * sizeof(Open), s->rows.size = (size_t)root * s->width * sizeof(int32_t);
 }
 
-static void run(Search *s, const int32_t *first_row) {
+static void run(Search *s) {
     size_t size = s->width * sizeof(int32_t);
     uint64_t hash = 0;
-    s->tested = checked(s, calloc(s->tested_count, sizeof(Buffer)));
-    s->steps = (Memo){checked(s, calloc(1024, sizeof(Entry))), 1023};
-    s->effects = (Memo){checked(s, calloc(1024, sizeof(Entry))), 1023};
     s->seen = checked(s, calloc(1 << 14, sizeof *s->seen)), s->seen_mask = (1 << 14) - 1;
     s->buckets = memset(checked(s, malloc(OPEN_BUCKETS * sizeof(int32_t))), -1, OPEN_BUCKETS * sizeof(int32_t));
-    for (int cell = 0; cell < s->width; cell++) hash += part(cell, first_row[cell]);
-    memcpy(extend(s, &s->rows, size), first_row, size);
+    for (int cell = 0; cell < s->width; cell++) hash += part(cell, 0);
+    memset(extend(s, &s->rows, size), 0, size);
     enter(s, hash, 0);
     while (s->frames.size) {
         Frame *frame = AT(s->frames, Frame) + COUNT(s->frames, Frame) - 1;
@@ -351,36 +350,89 @@ static PyObject *path_of(Search *s) {
 
 static PyObject *bytes_of(Buffer *buffer) { return PyBytes_FromStringAndSize(buffer->data, buffer->size); }
 
-static PyObject *search(PyObject *module, PyObject *arguments) {
-    Search *s = calloc(1, sizeof(Search));
-    const char *groups, *row;
-    Py_ssize_t groups_size, row_size;
-    PyObject *result = NULL;
-    if (!s) return PyErr_NoMemory();
-    if (PyArg_ParseTuple(arguments, "Oy#y#ipnK", &s->model, &groups, &groups_size, &row, &row_size, &s->budget,
-                         &s->keeps_core, &s->memory_max, &s->wanted)) {
-        s->groups = (const int32_t *)groups, s->groups_end = (const int32_t *)(groups + groups_size);
-        s->width = row_size / sizeof(int32_t), s->tested_count = 1;
-        for (const int32_t *group = s->groups; group < s->groups_end; group += SCOPE + group[SCOPE_SIZE]) s->tested_count++;
-        if (!setjmp(s->stop)) run(s, (const int32_t *)row);
-    }
-    size_t held = bytes_held(s);
-    free(s->seen);
-    if (s->ended)
-        result = Py_BuildValue("snnnnNNNNN", s->ended, s->states, s->edges, s->depth, held, path_of(s), bytes_of(&s->witnessed),
-                               bytes_of(&s->core_rows), bytes_of(&s->core_states), bytes_of(&s->core_edges));
+/* Drops what one call has gathered, and keeps what it has learned. */
+static void begin_anew(Search *s) {
+    Buffer *all[] = {&s->successors, &s->frames, &s->open, &s->rows, &s->witnessed, &s->core_rows, &s->core_states, &s->core_edges};
+    for (size_t each = 0; each < sizeof all / sizeof *all; each++) free(all[each]->data), *all[each] = (Buffer){0};
+    free(s->seen), free(s->buckets);
+    s->seen = NULL, s->buckets = NULL, s->seen_mask = s->states = s->edges = s->depth = 0;
+}
+
+static void free_search(Search *s) {
+    begin_anew(s);
     for (size_t each = 0; s->tested && each < s->tested_count; each++) free(s->tested[each].data);
-    void *all[] = {s->tested, s->steps.entries, s->effects.entries, s->buckets, s->outcomes.data, s->successors.data,
-                   s->frames.data, s->open.data, s->rows.data, s->witnessed.data, s->core_rows.data, s->core_states.data,
-                   s->core_edges.data, s};
-    for (size_t each = 0; each < sizeof all / sizeof *all; each++) free(all[each]);
+    free(s->tested), free(s->steps.entries), free(s->effects.entries), free(s->outcomes.data), free(s->groups), free(s);
+}
+
+static void destroy(PyObject *capsule) { free_search(PyCapsule_GetPointer(capsule, "tables")); }
+
+static PyObject *tables(PyObject *module, PyObject *arguments) {
+    const char *groups;
+    Py_ssize_t size;
+    int width, budget;
+    if (!PyArg_ParseTuple(arguments, "y#ii", &groups, &size, &width, &budget)) return NULL;
+    Search *s = calloc(1, sizeof(Search));
+    if (!s) return PyErr_NoMemory();
+    s->width = width, s->budget = budget, s->tested_count = 1;
+    if ((s->groups = malloc(size))) s->groups_end = (int32_t *)((char *)memcpy(s->groups, groups, size) + size);
+    for (const int32_t *group = s->groups; group < s->groups_end; group += SCOPE + group[SCOPE_SIZE]) s->tested_count++;
+    s->tested = calloc(s->tested_count, sizeof(Buffer));
+    s->steps = (Memo){calloc(1024, sizeof(Entry)), 1023}, s->effects = (Memo){calloc(1024, sizeof(Entry)), 1023};
+    int has_memory = s->groups && s->tested && s->steps.entries && s->effects.entries;
+    PyObject *capsule = has_memory ? PyCapsule_New(s, "tables", destroy) : PyErr_NoMemory();
+    if (!capsule) free_search(s);
+    return capsule;
+}
+
+static PyObject *search(PyObject *module, PyObject *arguments) {
+    PyObject *capsule = PyTuple_GetItem(arguments, 0), *result = NULL;
+    Search *const s = capsule ? PyCapsule_GetPointer(capsule, "tables") : NULL;
+    if (!s || !PyArg_ParseTuple(arguments, "OOpnK", &capsule, &s->model, &s->keeps_core, &s->memory_max, &s->wanted)) return NULL;
+    if (!setjmp(s->stop)) run(s);
+    if (s->ended)
+        result = Py_BuildValue("snnnnNNNNN", s->ended, s->states, s->edges, s->depth, bytes_held(s), path_of(s),
+                               bytes_of(&s->witnessed), bytes_of(&s->core_rows), bytes_of(&s->core_states), bytes_of(&s->core_edges));
+    begin_anew(s);
+    return result;
+}
+
+/* Gathers (parent, witness, group) and the row of each successor, and the flags of each state. */
+static void expand_all(Search *s, const int32_t *rows, int32_t count) {
+    size_t size = s->width * sizeof(int32_t);
+    s->seen = checked(s, calloc(1, sizeof *s->seen));
+    for (int32_t parent = 0; parent < count; parent++, rows += s->width, s->successors.size = 0) {
+        int32_t flags = expand(s, rows, 0);
+        memcpy(extend(s, &s->core_states, sizeof flags), &flags, sizeof flags);
+        for (size_t each = 0; each < COUNT(s->successors, Successor); each++) {
+            Successor next = AT(s->successors, Successor)[each];
+            memcpy(extend(s, &s->core_edges, 12), (int32_t[]){parent, AT(s->outcomes, int32_t)[next.outcome + WITNESS], next.group}, 12);
+            take(s, next.outcome, memcpy(extend(s, &s->core_rows, size), rows, size));
+        }
+    }
+    s->ended = "";
+}
+
+static PyObject *expand_block(PyObject *module, PyObject *arguments) {
+    PyObject *capsule = PyTuple_GetItem(arguments, 0), *result = NULL;
+    Search *const s = capsule ? PyCapsule_GetPointer(capsule, "tables") : NULL;
+    const char *rows;
+    Py_ssize_t size;
+    int forgets;
+    if (!s || !PyArg_ParseTuple(arguments, "OOy#p", &capsule, &s->model, &rows, &size, &forgets)) return NULL;
+    if (forgets) memset(s->effects.entries, 0, (s->effects.mask + 1) * sizeof(Entry)), s->effects.count = 0;
+    if (!setjmp(s->stop)) expand_all(s, (const int32_t *)rows, size / sizeof(int32_t) / s->width);
+    if (s->ended && *s->ended) PyErr_NoMemory();
+    else if (s->ended) result = Py_BuildValue("NNN", bytes_of(&s->core_edges), bytes_of(&s->core_rows), bytes_of(&s->core_states));
+    begin_anew(s);
     return result;
 }
 
 static PyMethodDef methods[] = {
-    {"search", search, METH_VARARGS, "search(model, groups, row, budget, keeps_core, memory, wanted): see proof.py."},
+    {"tables", tables, METH_VARARGS, "tables(groups, width, budget): what the other two learn and share."},
+    {"search", search, METH_VARARGS, "search(tables, model, keeps_core, memory, wanted): see Pass in proof.py."},
+    {"expand", expand_block, METH_VARARGS, "expand(tables, model, rows, forgets_effects): see Expander in native.py."},
     {NULL},
 };
-static PyModuleDef definition = {PyModuleDef_HEAD_INIT, "_depth_first", "The depth-first search in C.", -1, methods};
+static PyModuleDef definition = {PyModuleDef_HEAD_INIT, "_search", "The explorer's inner loops.", -1, methods};
 
-PyMODINIT_FUNC PyInit__depth_first(void) { return PyModule_Create(&definition); }
+PyMODINIT_FUNC PyInit__search(void) { return PyModule_Create(&definition); }
