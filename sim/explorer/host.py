@@ -19,6 +19,7 @@ from kvpoll.sim.engines import places_of, process_name
 from kvpoll.sim.explorer.frozen import Freezer, new_freezer, share
 from kvpoll.sim.ordered import name_of
 from kvpoll.sim.schedulers.scheduler import Scheduler
+from kvpoll.sim.schedulers.worker import Worker
 from kvpoll.sim.simulated import Simulated
 from kvpoll.sim.topology import Topology
 from kvpoll.spec.invariants import Watch
@@ -28,7 +29,6 @@ from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.agreement import FAILED, REPORTS, SUCCESS
 from kvpoll.statemachine.machine import Machine, RoomMachine
 from kvpoll.statemachine.ranks.host import Destination, PeerInstance, Request, Writer, engine_of, is_of
-from kvpoll.statemachine.ranks.rank import Rank
 from kvpoll.statemachine.ranks.sender import Sender
 from kvpoll.statemachine.roles import Machines
 
@@ -189,8 +189,8 @@ class State:
 
     soon, later, again, last: names of what it goes on with. calls: (server, its life, who asks, route, detail).
     writes: (number, write). timers: (place, (incarnation, name)). up: is it alive? admitted, active: how many requests
-    a router has sent, and those that are not answered. ended: (node, room) of all that is over. closed: those of them
-    that a sender has opened, if it has nothing to report on any other room. waits: how much it waits for.
+    a router has sent, and those that are not answered. ended: (node, room) of all that is over.
+    closed: see ``_closed``. waits: how much it waits for.
     """
 
     __slots__ = (
@@ -236,9 +236,7 @@ class State:
         self.ended = _one_of(
             frozenset([(rank.node, n) for rank in ranks for n, room in rank.rooms.items() if room[1].poll in OVER])
         )
-        self.closed = (
-            _one_of(frozenset([each for rank in ranks for each in _closed(rank)])) if self.ended else self.ended
-        )
+        self.closed = self.ended and _one_of(frozenset([key for each in workers.values() for key in _closed(each)]))
         self.is_met = any(isinstance(each, Scheduler) and each.collectives.is_open for each in workers.values())
         self.up = bool(getattr(process.body, "up", True))
         self.draining = bool(getattr(process.body, "draining", ()))
@@ -250,9 +248,16 @@ class State:
         return self._freezer.thaw(self._text)
 
 
-def _closed(rank: Rank) -> list[tuple[str, int]]:
+def _closed(worker: Worker) -> list[tuple[str, int]]:
+    """The rooms of a rank that are over, where no message about another room can come between their last ones.
+
+    On prefill, no other room has anything left to report. On decode, the room holds all pages, so no other is written.
+    """
+    rank = worker.rank
     if not isinstance(rank, Sender):
-        return []
+        is_alone = len(worker.kv.held) == 1 and not worker.kv.free
+        holders = [rank.rooms.get(number) for number, _ in rank.held] if is_alone else []
+        return [(rank.node, room[0].room) for room in holders if room and room.local.poll == "Failed"]
     unended = {number for number, (_, local) in rank.rooms.items() if local.poll not in OVER or local.outstanding}
     engaged = unended.intersection([key[0] for key in (*rank.destinations, *rank.askers)])
     over = [number for number, (_, local) in rank.rooms.items() if local.owned and local.poll in OVER]

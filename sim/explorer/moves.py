@@ -23,6 +23,7 @@ from kvpoll.sim.explorer.reductions import (
     TIDYING,
     applicable,
     is_receipt,
+    is_relayed,
     ring_injected,
     settle,
 )
@@ -48,6 +49,10 @@ LIVES: Final = "lives"
 Act = Callable[..., Iterator[Outcome]]
 Room = tuple[str, Incarnation]
 """A rank, and its room."""
+
+
+def _at_once(outcome: Outcome) -> Outcome:
+    return outcome._replace(marks=(*outcome.marks, AT_ONCE))
 
 
 class Cluster:
@@ -221,7 +226,7 @@ class Cluster:
         step = self.host.step(router, lives, acts.tell, "leg_answered", *channel[0])
         outcome = self.outcome(step, f"{cause or 'first token'} of {request.rid}", channel[1:])
         if "receipts" in self.reductions and all(request.rid != each.rid for each in router.active):
-            outcome = outcome._replace(marks=(*outcome.marks, AT_ONCE))
+            outcome = _at_once(outcome)
         yield self._answered(outcome, own) if "answered" in self.reductions else outcome
 
     def _answered(self, outcome: Outcome, own: str) -> Outcome:
@@ -278,6 +283,8 @@ class Cluster:
             step = self.host.step(state, lives, acts.obey, taken, "commands" in self.reductions)
             outcome = self.outcome(step, label, channel[count:])
             rooms = {(node, request.pair[0]) for request, _ in taken for node in state.nodes}
+            if rooms <= state.ended and "relays" in self.reductions and is_relayed(state, outcome):
+                outcome = _at_once(outcome)
             yield self._unheeded(outcome, state) if rooms <= state.ended else outcome
 
     def _unheeded(self, outcome: Outcome, before: State) -> Outcome:
@@ -286,7 +293,7 @@ class Cluster:
         same room.
         """
         if "unheeded" in self.reductions and outcome.after[0] == before and not outcome.effects and not outcome.events:
-            return outcome._replace(marks=(*outcome.marks, AT_ONCE))
+            return _at_once(outcome)
         return outcome
 
     def hear(self, to: str, state: State, lives: Lives, channel: tuple[Any, ...]) -> Iterator[Outcome]:
@@ -298,10 +305,12 @@ class Cluster:
             begins = "steps" in self.reductions and message[0] in TAKEN_BY_TURNS
             step = self.host.step(state, lives, acts.hear, to, message, begins)
             outcome = self.outcome(step, str(message[0]), channel[1:])
-            is_over = message[0] != acts.LINK_RESTORED and (to, message[1].room) in state.ended
-            if is_over and "receipts" in self.reductions and is_receipt(state, outcome, to, message[1].room):
-                outcome = outcome._replace(marks=(*outcome.marks, AT_ONCE))
-            yield self._unheeded(outcome, state) if is_over else outcome
+            if begins and "relays" in self.reductions and is_relayed(state, outcome):
+                outcome = _at_once(outcome)
+            if message[0] != acts.LINK_RESTORED and (to, message[1].room) in state.ended:
+                is_noted = "receipts" in self.reductions and is_receipt(state, outcome, to, message[1].room)
+                outcome = _at_once(outcome) if is_noted else self._unheeded(outcome, state)
+            yield outcome
 
     def answer(
         self, name: str, state: State, lives: Lives, server: State, error: int | str | None = None

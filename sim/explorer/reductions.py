@@ -15,6 +15,7 @@ from kvpoll.sim.explorer import acts, budget
 from kvpoll.sim.explorer.host import Host, Lives, Process, State, Step
 from kvpoll.sim.explorer.system import Outcome
 from kvpoll.sim.ordered import Ask
+from kvpoll.sim.schedulers.prefill import TAKEN_BY_TURNS
 from kvpoll.spec.protocol import Profile
 from kvpoll.spec.trace import CollectiveEntered
 from kvpoll.statemachine.machine import Change, Room, RoomMachine
@@ -26,27 +27,13 @@ REGISTERED: Final = Registration("Registered", 1)
 TURN: Final = " begin_turn"
 """How the continuation of a scheduler's loop is named."""
 
-ALL: Final = frozenset(
-    {
-        "silent",
-        "rounds",
-        "commands",
-        "answered",
-        "unheeded",
-        "steps",
-        "statuses",
-        "repeats",
-        "retired",
-        "counts",
-        "contents",
-        "causes",
-        "receipts",
-    }
-)
-
-
-OF_PROOFS: Final = frozenset({"causes", "receipts"})
+OF_PROOFS: Final = frozenset({"causes", "receipts", "relays"})
 """The reductions that only the depth-first search uses, because they would make counterexamples harder to read."""
+
+ALL: Final = OF_PROOFS | {
+    "silent", "rounds", "commands", "answered", "unheeded", "steps", "statuses", "repeats", "retired", "counts",
+    "contents",
+}  # fmt: skip
 
 INJECTED: Final = "injected"
 INTERCHANGEABLE: Final = frozenset(
@@ -72,11 +59,11 @@ def applicable(
 ) -> frozenset[str]:
     """Those of these reductions whose argument holds for a scenario."""
     if len({ask.room for ask in asks}) < len(asks) or faults.get("room_reuse", 0):
-        wanted -= {"unheeded", "contents", "receipts"}
+        wanted -= {"unheeded", "contents", "receipts", "relays"}
     if dict(budget.budget(faults))["total"] != 1:
         wanted -= {"causes"}
     if profile.defects or not KEEP_LINKS.issuperset(faults):
-        wanted -= {"receipts"}
+        wanted -= {"receipts", "relays"}
     if profile["transfer"] == "pull":  # registering a lease tells nobody, and yet its moment matters
         wanted -= {"silent", "contents", *OF_PROOFS}
     return wanted
@@ -164,14 +151,22 @@ TIDYING: Final = {"retired": retire, "counts": forget_counts, "contents": forget
 
 
 def is_receipt(before: State, outcome: Outcome, node: str, room: int) -> bool:
-    """receipts: a prefill rank hears a message about a room that is over before anything else, if it only notes the
-    sender and answers. It would do the same later, and the answer can still wait on its channel. The answer overtakes
-    nothing, because the rank has no other room to report on (``State.closed``), and hears of none before this message.
-    Likewise the router hears at once of a request that it has answered.
+    """receipts: a rank hears a message about a room that is over before anything else, if it only takes note of it.
+
+    Prefill may answer too. It would do the same later, the answer can still wait on its channel, and it overtakes
+    nothing (``State.closed``). Decode notes acknowledgements, of which only the last one has an effect. Likewise the
+    router hears at once of a request that it has answered.
     """
-    after = outcome.after[0]
-    is_quiet = not outcome.events and not outcome.marks and _awaited(before) == _awaited(after)
+    is_quiet = not outcome.events and not outcome.marks and _awaited(before) == _awaited(outcome.after[0])
     return is_quiet and (node, room) in before.closed and all(" > D" in cell for cell, _ in outcome.effects)
+
+
+def is_relayed(before: State, outcome: Outcome) -> bool:
+    """relays: a pipeline stage passes on at once what leaves it as it is: the abort of a request that it has dropped.
+    The later stages have dropped it too by then (S7), so its place among the other steps makes no difference.
+    """
+    is_quiet = outcome.after[0] is before and not outcome.events and not outcome.marks
+    return is_quiet and all(message[0] in TAKEN_BY_TURNS for _, message in outcome.effects)
 
 
 _awaited: Final = attrgetter("soon", "later", "again", "last", "timers", "calls", "writes", "ended")

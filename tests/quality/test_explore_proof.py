@@ -44,7 +44,8 @@ def test_without_a_compiler_the_same_graph_is_visited(monkeypatch: pytest.Monkey
 
 @pytest.mark.parametrize("reduction", sorted(OF_PROOFS))
 def test_a_reduction_of_proofs_leaves_states_out(reduction: str) -> None:
-    reduced, whole = explored("a pair", DEEP), explored("a pair", DEEP, ALL - {reduction})
+    cluster = "a stage aborts" if reduction == "relays" else "a pair"
+    reduced, whole = explored(cluster, DEEP), explored(cluster, DEEP, ALL - {reduction})
     assert reduced.holds and whole.holds and reduced.states < whole.states
     assert reduced.marks == whole.marks
 

@@ -27,6 +27,8 @@ CLUSTERS = {
     "a pair": (1, "", "prefill_abort decode_abort slow_rank write_partial"),
     "two requests": (2, "[topology.decode]\nkv_pages = 2", "decode_abort slow_rank"),
     "two stages": (1, "[topology.prefill]\npp = 2", "pp_abort slow_rank"),
+    "a stage aborts": (1, "[topology.prefill]\npp = 2", "pp_abort"),
+    "two stages, one page": (2, "[topology.prefill]\npp = 2\n[topology.decode]\nkv_pages = 1", "decode_abort"),
     "two decode ranks": (1, "[topology.decode]\ntp = 2", "prefill_abort slow_rank"),
     "a late server": (1, "", "bootstrap_late bootstrap_amnesia slow_rank"),
 }
