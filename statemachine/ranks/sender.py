@@ -59,7 +59,7 @@ class Sender(Rank):
         self.registrar = Registrar(self, self._part)
         self.backlog = Backlog()
         self.rows = AuxRows(self, config.rows)
-        self._writes = 0
+        self._writes = self._unsent_chunks = 0
         self._counts_pages = decisions.counts_pages(host.profile)
         self._stops_writes = decisions.stops_writes(host.profile)
 
@@ -80,7 +80,7 @@ class Sender(Rank):
 
     @property
     def is_quiet(self) -> bool:
-        return not self._writes
+        return not self._writes and not self._unsent_chunks
 
     # -- calls of the engine
 
@@ -158,10 +158,12 @@ class Sender(Rank):
             self.client.pages_freed(Incarnation(*pair, self.epoch), pages, False)
         elif entry.unsent:
             entry.unsent.append((pages, last, aux, is_computed))
+            self._unsent_chunks += 1
         elif self._has_grants(entry) and is_computed is None:
             self._write(entry, pages, last, aux)
         else:
             entry.unsent = deque([(pages, last, aux, is_computed)])
+            self._unsent_chunks += 1
             self._send_computed(entry)
 
     def _has_grants(self, entry: Entry) -> bool:
@@ -195,6 +197,7 @@ class Sender(Rank):
             except BaseException as error:  # raised by the device, or by the engine's function
                 self.fail(entry.incarnation, "not_computed", f"{type(error).__name__}: {error}")
             entry.unsent.popleft()
+            self._unsent_chunks -= 1
             self._write(entry, pages, last, aux)
         entry.unsent = None
 

@@ -530,3 +530,12 @@ def test_a_prefill_that_others_will_look_for_in_vain_is_told_so(caplog: pytest.L
     with PrefillEndpoint(Settings(LAYOUT, bootstrap="localhost.localdomain:1")) as prefill:
         told = f"{prefill.node}: others will look for this rank at 127.0.0.1, where only this host finds it; "
     assert told + "give host, or advertise" in caplog.messages
+
+
+def test_prefill_is_not_drained_while_it_keeps_a_chunk_that_was_never_computed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvpoll.statemachine.ranks.sender.READY_PAUSE_S", 0.3)
+    with Stage() as stage:
+        source, _ = stage.ready()
+        source.send([0], after=lambda: False)
+        source.release()
+        assert stage.prefill.drain(LIMIT_S) and source.is_over
