@@ -100,16 +100,14 @@ def explore(
     judged = judges(protocol.bounds_of(profile), tuple(wanted), known)
     if known.keys() - INVARIANTS.keys():  # somebody's own invariant may look at a cause
         reductions -= {"causes"}
-    settings = (protocol, profile, scenario.topology, asks, dict(scenario.budget))
-    cluster, began = kind(*settings, reductions - OF_PROOFS), time.monotonic()
+    began = time.monotonic()
 
-    def search_of(each: Cluster) -> Search:
-        return Search(each.system(scenario.name, add_faults), judged, limits.liveness, limits.memory_bytes)
+    def search_with(chosen: frozenset[str]) -> Search:
+        cluster = kind(protocol, profile, scenario.topology, asks, dict(scenario.budget), chosen)
+        return Search(cluster.system(scenario.name, add_faults), judged, limits.liveness, limits.memory_bytes)
 
-    search = search_of(cluster)
-    reached, stopped, broken, seen = _searched(
-        search, lambda: search_of(kind(*settings, reductions, cluster.host)), limits, progress
-    )
+    search = search_with(reductions - OF_PROOFS)
+    reached, stopped, broken, seen = _searched(search, lambda: search_with(reductions), limits, progress)
     unjudged = _unjudged(seen.kinds | set(map(type, search.system.start)), limits.liveness and not stopped, known)
     unjudged |= {name: "it was not asked for" for name in known if name not in wanted}
     fired = {"total", *AT_START, *ALWAYS_TRIED, *(mark.removeprefix("fault ") for mark in seen.marks)}

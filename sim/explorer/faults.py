@@ -41,8 +41,7 @@ def client_abort(cluster: Cluster) -> None:
 
     def act(router: State, lives: Lives) -> Iterator[Outcome]:
         for request in router.active:
-            step = cluster.host.step(router, lives, acts.tell, "client_leaves", request.rid)
-            yield cluster.outcome(step, request.rid)
+            yield cluster.outcome(cluster.client_leaves(router, lives, request.rid), request.rid)
 
     cluster.add("a client leaves", "client_abort", "R", act)
 
@@ -77,7 +76,7 @@ def allocation_failure(cluster: Cluster) -> None:
 
     def act(state: State, lives: Lives) -> Iterator[Outcome]:
         for place, name in enumerate(state.soon if state.up else ()):
-            step = cluster.host.step(state, lives, acts.starve, place)
+            step = cluster.fault_step(state, lives, acts.starve, place)
             if "allocation_failed" in step.marks:
                 yield cluster.outcome(step, name)
 

@@ -22,10 +22,11 @@ from kvpoll.sim.explorer.reductions import (
     OF_PROOFS,
     TIDYING,
     applicable,
+    injected,
     is_receipt,
     is_relayed,
-    ring_injected,
     settle,
+    with_injected_aborts,
 )
 from kvpoll.sim.explorer.system import AT_ONCE, CLEAR, CLOSED, OWED, Cell, Move, Outcome, System, has_news, send
 from kvpoll.sim.ordered import Ask, call_name, write_name
@@ -69,11 +70,9 @@ class Cluster:
         asks: list[Ask],
         faults: dict[str, int],
         reductions: frozenset[str] = ALL - OF_PROOFS,
-        host: Host | None = None,
     ) -> None:
-        """host: that of another cluster with the same settings, whose learned steps are then shared."""
         reductions = applicable(reductions, profile, asks, faults)
-        self.host = host or self.HOST(protocol, profile, topology)
+        self.host = self.HOST(protocol, profile, topology)
         self.host.tidying = [tidy for name, tidy in TIDYING.items() if name in reductions]
         self.topology = topology
         self.asks = asks
@@ -173,6 +172,15 @@ class Cluster:
         """The cause with which a fault of this name ends a request."""
         return INJECTED if "causes" in self.reductions else name
 
+    def fault_step(self, state: State, lives: Lives, *act: Any) -> Step:
+        """A step of an engine in which a fault makes a request fail."""
+        return self.host.step(state, lives, *((injected, *act) if "causes" in self.reductions else act))
+
+    def client_leaves(self, router: State, lives: Lives, rid: str) -> Step:
+        """The step of the router in which a client closes its connection."""
+        step = self.host.step(router, lives, acts.tell, "client_leaves", rid)
+        return with_injected_aborts(step) if "causes" in self.reductions else step
+
     def outcome(self, step: Step, label: str, *others: Any) -> Outcome:
         """What becomes of the cells after one step of a process."""
         step, then = settle(self.host, step, self.reductions)
@@ -266,11 +274,11 @@ class Cluster:
 
     def ring(self, memories: bool, state: State, lives: Lives, is_early: bool = False) -> Iterator[Outcome]:
         """One of the deadlines passes that run, or one of the memories ends."""
-        ring = ring_injected if is_early and "causes" in self.reductions else acts.ring
+        step = self.fault_step if is_early else self.host.step
         for number, timer in state.timers:
             if (timer[1] in MEMORIES) == memories:
                 label = f"{timer[1]} of room {timer[0].room}/{timer[0].attempt}"
-                yield self.outcome(self.host.step(state, lives, ring, number, timer), label)
+                yield self.outcome(step(state, lives, acts.ring, number, timer), label)
 
     def _obey(self, state: State, lives: Lives, channel: tuple[Any, ...]) -> Iterator[Outcome]:
         """commands: what the router has sent is taken in just before the turn that reads it, and any number at once.

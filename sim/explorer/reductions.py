@@ -6,7 +6,7 @@ compares the verdicts with and without them.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from operator import attrgetter
 from typing import Any, Final
 
@@ -37,14 +37,13 @@ ALL: Final = OF_PROOFS | {
 
 INJECTED: Final = "injected"
 INTERCHANGEABLE: Final = frozenset(
-    {"prefill_abort", "decode_abort", "abort_storm", "stage_abort"}
+    {"prefill_abort", "decode_abort", "abort_storm", "stage_abort", "client_left", "allocation_failed"}
     | {f"{timer}_timeout" for timer in ("bootstrap", "admission", "waiting", "transfer")}
 )
-"""causes: ranks, schedulers and invariants pass these causes on and compare them with each other, but after a fault
-never with a constant. So where a scenario has one fault, all that end a request with one of these use INJECTED, and
-what follows is explored once. Any other failure keeps its cause.
+"""causes: ranks, schedulers and invariants pass these causes on, and after a fault they treat all of them alike. So
+where a scenario has one fault, every fault that ends a request with one of them uses INJECTED instead, and what follows
+is explored once. Any other failure keeps its cause.
 """
-
 
 KEEP_LINKS: Final = frozenset({
     "total", "client_abort", "prefill_abort", "decode_abort", "abort_storm", "pp_abort", "allocation_failure",
@@ -73,25 +72,36 @@ class _Renaming:
     """A room machine whose failures have the cause INJECTED."""
 
     def __init__(self, machine: RoomMachine) -> None:
-        self._machine = machine
+        self.inner = machine
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._machine, name)
+        return getattr(self.inner, name)
 
     def take(self, room: Room, *fact: Any) -> tuple[Room, Any, Change]:
-        after, orders, change = self._machine.take(room, *fact)
+        after, orders, change = self.inner.take(room, *fact)
         if room.local.cause is None and after.local.cause in INTERCHANGEABLE:
             after = after._replace(local=after.local._replace(cause=INJECTED))
             change = change._replace(told=(*change.told[:4], INJECTED, change.told[5]))
         return after, orders, change
 
 
-def ring_injected(process: Process, place: int, timer: Any) -> None:
-    """A deadline passes early, under the reduction ``causes``."""
-    rank = process.timers[place].fire.__self__  # type: ignore[attr-defined]
-    machine, rank.machine = rank.machine, _Renaming(rank.machine)
-    acts.ring(process, place, timer)
-    rank.machine = machine
+def injected(process: Process, act: Callable[..., None], *arguments: Any) -> None:
+    """Have a fault happen to a process, under the reduction ``causes``."""
+    ranks = [worker.rank for worker in process.body.workers.values()]
+    for rank in ranks:
+        rank.machine = _Renaming(rank.machine)
+    act(process, *arguments)
+    for rank in ranks:
+        rank.machine = rank.machine.inner
+
+
+def with_injected_aborts(step: Step) -> Step:
+    """A step of the router after a client has left, under the reduction ``causes``."""
+    sent = [
+        (cell, (request, (*command[:2], INJECTED) if command[2:] == ("client_left",) else command))
+        for cell, (request, command) in step.sent
+    ]
+    return step._replace(sent=tuple(sent))
 
 
 def settle(host: Host, step: Step, reductions: frozenset[str]) -> tuple[Step, list[str]]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from pathlib import Path
 
 import pytest
@@ -13,8 +14,10 @@ from kvpoll.sim import schedulers
 from kvpoll.sim.explorer import frozen, native
 from kvpoll.sim.explorer.counterexample import write
 from kvpoll.sim.explorer.explore import Explored, Limits, explore
-from kvpoll.sim.explorer.reductions import ALL, INTERCHANGEABLE, OF_PROOFS
+from kvpoll.sim.explorer.reductions import ALL, INJECTED, INTERCHANGEABLE, OF_PROOFS
 from kvpoll.sim.mutants import MUTANTS, made
+from kvpoll.statemachine.decisions import tells_failure
+from kvpoll.statemachine.machine import Local
 
 pytestmark = pytest.mark.skipif(None in (native.compiled, frozen.compiled), reason="installed without a C compiler")
 
@@ -80,7 +83,12 @@ def test_a_proof_stops_at_its_limits_and_when_it_is_asked_to() -> None:
     assert found.stopped == "interrupted" and "did not end" in found.unjudged["L1"]
 
 
-def test_no_decision_names_a_cause_that_proofs_treat_as_any_other() -> None:
+def test_no_decision_tells_the_causes_apart_that_proofs_merge() -> None:
+    """A cause may be named where it arises. The one decision that names one treats it like the others."""
     folders = [Path(str(package.__file__)).parent for package in (spec, statemachine, schedulers)]
-    texts = {path.name: path.read_text(encoding="utf-8") for folder in folders for path in folder.rglob("*.py")}
-    assert [(name, cause) for name, text in texts.items() for cause in INTERCHANGEABLE if f'"{cause}"' in text] == []
+    texts = [path.read_text(encoding="utf-8") for folder in folders for path in folder.rglob("*.py")]
+    named = [line for text in texts for line in text.splitlines() if any(f'"{c}"' in line for c in INTERCHANGEABLE)]
+    compared_in = [line for line in named if not re.search(r"\b(abort|mark|GivenUp)\(", line)]
+    assert len(compared_in) == 2 and all("client_left" in line for line in compared_in), compared_in
+    reference = PROTOCOL.profile("reference")
+    assert all(tells_failure(reference, Local("Failed", cause=cause)) for cause in (INJECTED, *INTERCHANGEABLE))

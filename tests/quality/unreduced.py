@@ -24,7 +24,7 @@ PLAIN = ALL - OF_PROOFS - {"counts", "contents"}
 STATES = 300_000
 
 CLUSTERS = {
-    "a pair": (1, "", "prefill_abort decode_abort slow_rank write_partial"),
+    "a pair": (1, "", "client_abort prefill_abort allocation_failure slow_rank write_partial"),
     "two requests": (2, "[topology.decode]\nkv_pages = 2", "decode_abort slow_rank"),
     "two stages": (1, "[topology.prefill]\npp = 2", "pp_abort slow_rank"),
     "a stage aborts": (1, "[topology.prefill]\npp = 2", "pp_abort"),
