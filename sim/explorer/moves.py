@@ -20,12 +20,12 @@ from kvpoll.sim.explorer.reductions import (
     ALL,
     INJECTED,
     OF_PROOFS,
-    TIDYING,
     applicable,
     injected,
     is_receipt,
     is_relayed,
     settle,
+    tidying,
     with_injected_aborts,
 )
 from kvpoll.sim.explorer.system import AT_ONCE, CLEAR, CLOSED, OWED, Cell, Move, Outcome, System, has_news, send
@@ -73,7 +73,7 @@ class Cluster:
     ) -> None:
         reductions = applicable(reductions, profile, asks, faults)
         self.host = self.HOST(protocol, profile, topology)
-        self.host.tidying = [tidy for name, tidy in TIDYING.items() if name in reductions]
+        self.host.tidying = tidying(reductions, len(asks))
         self.topology = topology
         self.asks = asks
         self.faults = faults

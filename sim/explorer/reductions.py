@@ -7,18 +7,20 @@ compares the verdicts with and without them.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from operator import attrgetter
 from typing import Any, Final
 
 from kvpoll.sim.detectors import ServerDetector
 from kvpoll.sim.explorer import acts, budget
-from kvpoll.sim.explorer.host import Host, Lives, Process, State, Step
+from kvpoll.sim.explorer.host import OVER, Host, Lives, Process, State, Step
 from kvpoll.sim.explorer.system import Outcome
 from kvpoll.sim.ordered import Ask
 from kvpoll.sim.schedulers.prefill import TAKEN_BY_TURNS
 from kvpoll.spec.protocol import Profile
 from kvpoll.spec.trace import CollectiveEntered
 from kvpoll.statemachine.machine import Change, Room, RoomMachine
+from kvpoll.statemachine.ranks.receiver import Receiver
 from kvpoll.statemachine.ranks.sender import Sender
 from kvpoll.statemachine.roles import Peer, Registration
 
@@ -27,8 +29,8 @@ REGISTERED: Final = Registration("Registered", 1)
 TURN: Final = " begin_turn"
 """How the continuation of a scheduler's loop is named."""
 
-OF_PROOFS: Final = frozenset({"causes", "receipts", "relays"})
-"""The reductions that only the depth-first search uses, because they would make counterexamples harder to read."""
+OF_PROOFS: Final = frozenset({"causes", "receipts", "relays", "unneeded"})
+"""The reductions that only the depth-first search uses, so that counterexamples are found without them."""
 
 ALL: Final = OF_PROOFS | {
     "silent", "rounds", "commands", "answered", "unheeded", "steps", "statuses", "repeats", "retired", "counts",
@@ -58,11 +60,11 @@ def applicable(
 ) -> frozenset[str]:
     """Those of these reductions whose argument holds for a scenario."""
     if len({ask.room for ask in asks}) < len(asks) or faults.get("room_reuse", 0):
-        wanted -= {"unheeded", "contents", "receipts", "relays"}
+        wanted -= {"unheeded", "contents", "receipts", "relays", "unneeded"}
     if dict(budget.budget(faults))["total"] != 1:
         wanted -= {"causes"}
     if profile.defects or not KEEP_LINKS.issuperset(faults):
-        wanted -= {"receipts", "relays"}
+        wanted -= {"receipts", "relays", "unneeded"}
     if profile["transfer"] == "pull":  # registering a lease tells nobody, and yet its moment matters
         wanted -= {"silent", "contents", *OF_PROOFS}
     return wanted
@@ -156,8 +158,27 @@ def forget_contents(process: Process) -> None:
             memory.rows = {row: owner for row, owner in memory.rows.items() if owner[0][0] in rooms}
 
 
-TIDYING: Final = {"retired": retire, "counts": forget_counts, "contents": forget_contents}
-"""The reductions that change a process before it is frozen."""
+def forget_unneeded(requests: int, process: Process) -> None:
+    """unneeded: a decode rank that has found prefill for all requests of the scenario forgets its cached routes. Once
+    none of them waits for pages either, the order of its free lists does not matter. No request comes twice.
+    """
+    for worker in getattr(process.body, "workers", {}).values():
+        rank = worker.rank
+        if isinstance(rank, Receiver) and len(rank.rooms) == len(rank.routes) == requests:
+            for engine in rank.host.prefill:  # type: ignore[attr-defined]
+                rank.finder.drop(engine.name)
+            if all(own[:2] in rank.held or local.poll in OVER for own, local in rank.rooms.values()):
+                rank.aux.free.sort()
+                worker.kv.free.sort()
+
+
+def tidying(reductions: frozenset[str], requests: int) -> list[Callable[[Process], None]]:
+    """Those of these reductions that change a process before it is frozen."""
+    known: dict[str, Callable[[Process], None]] = {
+        "retired": retire, "counts": forget_counts, "contents": forget_contents,
+        "unneeded": partial(forget_unneeded, requests),
+    }  # fmt: skip
+    return [tidy for name, tidy in known.items() if name in reductions]
 
 
 def is_receipt(before: State, outcome: Outcome, node: str, room: int) -> bool:
