@@ -40,8 +40,10 @@ from kvpoll.spec.trace import Requested, Stalled, Stepped, Surveyed
 STATES: Final = 4_000
 """How many states of a small scenario are explored at most: what breaks, breaks early."""
 
-STATES_OF_REFERENCE: Final = 60_000_000
-"""Where nothing should break, only a search that ends can say so of everything. It may take this many states."""
+STATES_OF_REFERENCE: Final = 400_000_000
+"""Where nothing should break, only a search that ends can say so of everything. This many states fit into 8 GiB."""
+
+STATES_OF_CANDIDATE: Final = 500_000
 
 CLOCKED: Final[Mapping[str, tuple[str, Callable[[Any], bool]]]] = {
     "L5": ("an idle node is looked at", lambda event: type(event) is Surveyed),
@@ -115,9 +117,14 @@ def _size_of(name: str) -> int:
     return ranks * len(scenario.requests or ()) * (1 + scenario.budget.get("total", 0))
 
 
-def _states_of(task: Task) -> int:
-    """A candidate, which is the reference with a defect, is settled only by a long search."""
-    return Limits.states if task.profile.startswith(REFERENCE) else 0
+def _limits_of(task: Task, states: int) -> Limits:
+    """A candidate, which is the reference with a defect, is explored for its own invariant, until that breaks."""
+    if task.profile == REFERENCE:
+        return Limits(STATES_OF_REFERENCE)
+    asked = [each for each in candidates() if each["model"] == task.scenario and task.profile in _profiles_of(each)]
+    if asked:
+        return Limits(STATES_OF_CANDIDATE, first=True, only=tuple(each["invariant"] for each in asked))
+    return Limits(states)
 
 
 def perform(task: Task, states: int = STATES) -> dict[str, Any]:
@@ -130,8 +137,7 @@ def perform(task: Task, states: int = STATES) -> dict[str, Any]:
         broken = {name: round(violated.t, 3) for name, violated in outcome.violations.items()}
         judged = [name for name, (_, is_judged) in CLOCKED.items() if any(map(is_judged, events))]
         return {**task._asdict(), "broken": broken, "judged": judged}
-    limits = Limits(STATES_OF_REFERENCE) if task.profile == REFERENCE else Limits(max(states, _states_of(task)))
-    explored = explore(scenario, protocol, profile, limits)
+    explored = explore(scenario, protocol, profile, _limits_of(task, states))
     gc.collect()
     dreamt = [name for name, each in explored.broken.items() if write(protocol, explored, each) is None]
     return {

@@ -10,6 +10,7 @@ import pytest
 from kvpoll.reports import matrix
 from kvpoll.sim.explorer.explore import explore
 from kvpoll.sim.scenario import find, load_scenario
+from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.protocol import load
 
 COMMITTED = json.loads(Path(matrix.__file__).with_name("matrix.json").read_text(encoding="utf-8"))
@@ -51,3 +52,24 @@ def test_the_monitors_of_today_find_what_the_matrix_says(name: str) -> None:
     (said,) = [each for each in COMMITTED["found"] if (each["scenario"], each["profile"]) == (name, label)]
     found = explore(load_scenario(find(name), protocol), protocol, protocol.profile(label))
     assert said["whole"] and set(found.broken) == set(said["broken"])
+
+
+def test_every_scenario_has_a_task_for_each_adapter_and_equal_settings_are_explored_once() -> None:
+    todo = matrix.tasks(["late-write", "notices"], ["reference"])
+    for adapter in ADAPTERS:
+        assert matrix.Task("explored", "notices", "reference", adapter=adapter) in todo
+        assert matrix.Task("run", "sglang-21299", "reference", adapter=adapter) in todo
+    batches = matrix.batches(todo, {("notices", "reference"): 100.0})
+    assert sorted(task for batch in batches for task in batch) == sorted(todo)
+    assert [matrix.Task("explored", "late-write", "reference", name) for name in ("", "shm")] in batches
+    assert [batch[0].scenario for batch in batches[:3]] == ["notices"] * 3, "the longest come first"
+
+
+def test_the_page_shows_each_adapter() -> None:
+    todo = [matrix.Task("explored", "one-room-small", "reference", adapter=name) for name in ("", *ADAPTERS)]
+    found = [matrix.perform(task) for task in (*todo, matrix.Task("run", "sglang-24772", "reference", adapter="vllm"))]
+    page = matrix.page({"spec": {"reference": ""}, "found": found, "seconds": 1, "jobs": 1, "left": 0})
+    assert len({each["states"] for each in found[:3]}) == 3
+    assert "| | reference | as vLLM | as SGLang |" in page
+    assert "| one-room-small | " + " | ".join(f"holds ({each['states']:,})" for each in found[:3]) + " |" in page
+    assert "| sglang-24772 (simulated) | - | holds | - |" in page
