@@ -29,12 +29,11 @@ REGISTERED: Final = Registration("Registered", 1)
 TURN: Final = " begin_turn"
 """How the continuation of a scheduler's loop is named."""
 
-OF_PROOFS: Final = frozenset({"causes", "receipts", "relays", "unneeded"})
+OF_PROOFS: Final = frozenset({"causes", "receipts", "relays", "contents", "unneeded"})
 """The reductions that only the depth-first search uses, so that counterexamples are found without them."""
 
 ALL: Final = OF_PROOFS | {
     "silent", "rounds", "commands", "answered", "unheeded", "steps", "statuses", "repeats", "retired", "counts",
-    "contents",
 }  # fmt: skip
 
 INJECTED: Final = "injected"
@@ -66,7 +65,7 @@ def applicable(
     if profile.defects or not KEEP_LINKS.issuperset(faults):
         wanted -= {"receipts", "relays", "unneeded"}
     if profile["transfer"] == "pull":  # registering a lease tells nobody, and yet its moment matters
-        wanted -= {"silent", "contents", *OF_PROOFS}
+        wanted -= {"silent", *OF_PROOFS}
     return wanted
 
 

@@ -109,7 +109,7 @@ SHAPES = {"plain": "", "tensor ranks": "[topology.decode]\ntp = 2", "pipeline st
 SHAPES |= {"a stage aborts": SHAPES["pipeline stages"], "a late server": ""}
 LARGER_WITHOUT = {
     "answered": "plain", "commands": "plain", "repeats": "plain", "retired": "plain", "silent": "plain",
-    "unheeded": "plain", "contents": "plain", "counts": "a late server",
+    "unheeded": "plain", "counts": "a late server",
     "rounds": "tensor ranks",
     "statuses": "a stage aborts", "steps": "pipeline stages",
 }  # fmt: skip

@@ -20,7 +20,7 @@ from kvpoll.spec.protocol import load
 from kvpoll.spec.source import Source
 
 PROTOCOL = load()
-PLAIN = ALL - OF_PROOFS - {"counts", "contents"}
+PLAIN = ALL - OF_PROOFS - {"counts"}
 STATES = 300_000
 
 CLUSTERS = {
