@@ -21,7 +21,7 @@ from kvpoll.spec.source import Source
 
 PROTOCOL = load()
 PLAIN = ALL - OF_PROOFS - {"counts"}
-STATES = 300_000
+STATES = 5_000_000
 
 CLUSTERS = {
     "a pair": (1, "", "client_abort prefill_abort allocation_failure slow_rank write_partial"),
