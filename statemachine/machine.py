@@ -267,6 +267,8 @@ class RoomMachine(Machine):
             self._memo.clear()
             self._interned.clear()
         local = self._interned.setdefault(local, local)
+        if (id(local), kind, detail) in self._memo:  # it was asked for with an equal copy, as the explorer makes them
+            return self._memo[id(local), kind, detail]
         after, orders = self._step(local, kind, detail)
         is_news = self._heeds is None or self._heeds(self.role.name, kind, local.poll, after.poll)
         result = self._interned.setdefault(after, after), orders, _change(local, after, orders, is_news)

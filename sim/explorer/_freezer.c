@@ -50,7 +50,7 @@ static int put(Addresses *table, void *key, long number) {
 typedef struct {
     PyObject_HEAD
     PyObject *describe; /* type -> (kind, slots, forgettable attributes, settle or None) */
-    PyObject *atoms;    /* by number; templates are among them, as (type, dict, names of the other attributes, slots) */
+    PyObject *atoms;    /* by number; templates are among them, as (type, dict, other attributes, slots, key) */
     PyObject *numbers;  /* key of an atom -> its number */
     PyObject *reprs;    /* atom number -> its repr, by which keys are sorted */
     PyObject *plans;    /* (type, what describe returned) */
@@ -58,6 +58,7 @@ typedef struct {
     PyObject *made;     /* the objects of the last thaw */
     PyObject *orderless;
     Addresses atom_at, plan_at, met_at;
+    Addresses template_at; /* by the hash of its parts; the key is compared, so a collision only costs time */
     unsigned char *text;
     size_t length, capacity;
 } Freezer;
@@ -116,6 +117,7 @@ static long tuple_atom(Freezer *f, PyObject *value, int as_it_is) {
 
 /* The number of a value, or MUTABLE. Types count: True is not 1. as_it_is: take it for an atom whatever it is. */
 static long atom(Freezer *f, PyObject *value, int as_it_is) {
+    if (!as_it_is && (PyDict_CheckExact(value) || PyList_CheckExact(value) || PySet_CheckExact(value))) return MUTABLE;
     long number = number_at(&f->atom_at, value);
     int kind;
     if (number >= 0) return number;
@@ -276,7 +278,13 @@ static PyObject *fields_of(PyObject *value, PyObject *slots, PyObject *forgettab
 
 /* parts: the type, then the name and the value of each attribute, as atoms or MUTABLE. */
 static long template_of(Freezer *f, const int32_t *parts, Py_ssize_t size, PyObject *slots) {
-    PyObject *key = PyBytes_FromStringAndSize((const char *)parts, (2 * size + 1) * sizeof(int32_t));
+    size_t length = (2 * size + 1) * sizeof(int32_t);
+    uintptr_t hash = 0;
+    for (Py_ssize_t place = 0; place <= size; place++) hash = (hash ^ hash >> 29) * 0x9E3779B97F4A7C15ull + parts[2 * place];
+    long guess = number_at(&f->template_at, (void *)(hash |= 1));
+    PyObject *key = guess < 0 ? NULL : PyTuple_GetItem(PyList_GetItem(f->atoms, guess), 4);
+    if (key && (size_t)PyBytes_Size(key) == length && !memcmp(PyBytes_AsString(key), parts, length)) return guess;
+    key = PyBytes_FromStringAndSize((const char *)parts, length);
     long number = numbered(f, Py_XNewRef(key), NULL);
     if (number != MUTABLE) return Py_XDECREF(key), number;
     PyObject *fixed = PyDict_New(), *others = PyList_New(0), *template = NULL;
@@ -287,8 +295,9 @@ static long template_of(Freezer *f, const int32_t *parts, Py_ssize_t size, PyObj
         failed = PyDict_SetItem(fixed, name, part < 0 ? Py_None : PyList_GetItem(f->atoms, part)) ||
                  (part < 0 && PyList_Append(others, name));
     }
-    if (!failed) template = PyTuple_Pack(4, PyList_GetItem(f->atoms, parts[0]), fixed, others, slots);
+    if (!failed) template = PyTuple_Pack(5, PyList_GetItem(f->atoms, parts[0]), fixed, others, slots, key);
     number = template ? numbered(f, Py_NewRef(key), template) : FAILED;
+    if (number >= 0 && guess < 0 && put(&f->template_at, (void *)hash, number)) number = FAILED;
     Py_XDECREF(fixed), Py_XDECREF(others), Py_XDECREF(template), Py_DECREF(key);
     return number;
 }
@@ -331,7 +340,7 @@ static int walk_mutable(Freezer *f, PyObject *value) {
     if (kind == SET && type == (PyObject *)&PySet_Type) return walk_set(f, value);
     if (emit(f, kind, atom(f, type, 1))) return FAILED;
     switch (kind) {
-    case SEQUENCE: return walk_items(f, LIST, PySequence_List(value));
+    case SEQUENCE: return PyObject_Size(value) ? walk_items(f, LIST, PySequence_List(value)) : emit(f, LIST, 0);
     case MAPPING: return walk_pairs(f, value, kind);
     case NAMED_MAPPING: return -(walk_new(f, PyObject_GenericGetDict(value, NULL)) || walk_pairs(f, value, kind));
     case DEFAULTS: return -(walk_new(f, PyObject_GetAttr(value, FACTORY)) || walk_pairs(f, value, kind));
@@ -343,7 +352,8 @@ static int walk_mutable(Freezer *f, PyObject *value) {
 
 static int walk(Freezer *f, PyObject *value) {
     int is_list = PyList_CheckExact(value), is_dict = PyDict_CheckExact(value);
-    long number = is_list || is_dict ? MUTABLE : atom(f, value, 0);
+    long number = atom(f, value, 0);
+    if (is_dict && !PyDict_Size(value)) return emit(f, DICT, 0);
     if (number != MUTABLE) return emit(f, ATOM, number);
     if (Py_EnterRecursiveCall(" while freezing")) return FAILED;
     int failed = is_list ? walk_items(f, LIST, Py_NewRef(value)) : is_dict ? walk_pairs(f, value, MAPPING) : walk_mutable(f, value);
@@ -376,8 +386,8 @@ typedef struct { const unsigned char *next, *end; PyObject *atoms, *made; } Read
 static PyObject *read_value(Reader *r);
 
 static PyObject *read_object(Reader *r, PyObject *template) {
-    PyObject *type, *fixed, *others, *slots;
-    if (!template || !PyArg_UnpackTuple(template, "template", 4, 4, &type, &fixed, &others, &slots)) return NULL;
+    PyObject *type, *fixed, *others, *slots, *key;
+    if (!template || !PyArg_UnpackTuple(template, "template", 5, 5, &type, &fixed, &others, &slots, &key)) return NULL;
     PyObject *thing = PyType_GenericAlloc((PyTypeObject *)type, 0), *fields = PyDict_Copy(fixed), *name, *each;
     int has_slots = PyTuple_Size(slots) > 0;
     int failed = !thing || !fields || PyList_Append(r->made, thing) || (!has_slots && PyObject_GenericSetDict(thing, fields, NULL));
@@ -477,7 +487,7 @@ static void destroy(Freezer *f) {
     PyObject_GC_UnTrack(f);
     Py_XDECREF(f->describe), Py_XDECREF(f->atoms), Py_XDECREF(f->numbers);
     Py_XDECREF(f->reprs), Py_XDECREF(f->plans), Py_XDECREF(f->met), Py_XDECREF(f->made);
-    free(f->atom_at.slots), free(f->plan_at.slots), free(f->met_at.slots), free(f->text);
+    free(f->atom_at.slots), free(f->plan_at.slots), free(f->met_at.slots), free(f->template_at.slots), free(f->text);
     PyObject_GC_Del(f);
     Py_DECREF(type);
 }

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from functools import partial
+from functools import cache, partial
 from typing import Final
 
 from kvpoll.sim.explorer.system import Move, Outcome
@@ -26,6 +26,7 @@ def budget(faults: Mapping[str, int]) -> Budget:
     return tuple(sorted({**faults, "total": total}.items()))
 
 
+@cache
 def spend(left: Budget, kind: str) -> Budget | None:
     """The budget after one fault of this kind; None when there is none left."""
     counts = dict(left)

@@ -124,7 +124,8 @@ def retire(process: Process) -> None:
     for worker in getattr(process.body, "workers", {}).values():
         rooms, machine = worker.rank.rooms, worker.rank.machine
         for number, room in rooms.items():
-            rooms[number] = machine.remembered(room)
+            if room.local.poll in OVER:
+                rooms[number] = machine.remembered(room)
 
 
 def forget_counts(process: Process) -> None:
