@@ -46,7 +46,7 @@ def fault(name: str, kind: str, scope: tuple[str, ...], act: Callable[..., Itera
     """A move that costs one fault of its kind. ``act`` sees the scope without the budget, which is written last."""
 
     def spending(*values: object) -> Iterable[Outcome]:
-        rest = spend(values[-1], kind)  # type: ignore[arg-type]
+        rest = spend(values[-1], kind)
         if rest is None:
             return
         for outcome in act(*values[:-1]):
