@@ -61,7 +61,7 @@ from kvpoll.runtime.rank_client import RankClient
 from kvpoll.runtime.settings import Settings, check, resolved
 from kvpoll.runtime.threads import Thread
 from kvpoll.runtime.trace_file import TraceFile, began, unwritten
-from kvpoll.runtime.transfer import OTHER_PROMPT, DecodeTransfer, KVPoll, PrefillTransfer, Transfer, TransferError
+from kvpoll.runtime.transfer import DecodeTransfer, KVPoll, PrefillTransfer, Transfer, TransferError
 from kvpoll.runtime.transports import listens
 from kvpoll.spec.protocol import Profile, Protocol, load
 from kvpoll.spec.source import BadInput
@@ -488,9 +488,6 @@ class DecodeEndpoint(Endpoint):
         entry = self.rank.entries.get(pair)
         if poll is KVPoll.Success and isinstance(transfer, DecodeTransfer):
             transfer.pending.row = -1 if entry is None else entry.row
-            if not transfer.has_expected_payload():
-                transfer.abort(OTHER_PROMPT)
-                return super()._prepare(transfer, KVPoll.Failed, OTHER_PROMPT)
             self.host.bring(self.rank.held.get(pair, ()))
         elif entry is not None and cause is not None and cause.startswith(("topology_", "route_")):
             return poll, f"{cause}: {self.host.misfits.get(entry.engine)}"

@@ -23,7 +23,6 @@ from kvpoll.runtime.control.heartbeat import Heartbeats
 from kvpoll.runtime.control.messages import Envelope, Message, pack_pages, shortened, unpack_pages
 from kvpoll.runtime.control.plane import ControlPlane
 from kvpoll.runtime.guard import Guard
-from kvpoll.runtime.hang_ups import HangUps
 from kvpoll.runtime.loop import Loop
 from kvpoll.runtime.memory import Memory as Memory
 from kvpoll.runtime.memory import open_memory
@@ -31,7 +30,6 @@ from kvpoll.runtime.own_host import has_ended
 from kvpoll.runtime.pools.layout import Layout
 from kvpoll.runtime.pools.published import Published
 from kvpoll.runtime.probes import Probes
-from kvpoll.runtime.server_watch import ServerWatch
 from kvpoll.runtime.writes import Reach, Writes
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.trace import Answered, Delivered, Lost, Marked, Pair, Requested, Sent, Stream
@@ -49,6 +47,7 @@ from kvpoll.statemachine.ranks.host import (
     Writer,
     engine_of,
 )
+from kvpoll.statemachine.ranks.probes import QuickRetries, ServerWatch
 from kvpoll.statemachine.ranks.rank import Rank
 from kvpoll.statemachine.ranks.sender import Sender
 from kvpoll.statemachine.ranks.timers import Timers
@@ -162,7 +161,7 @@ class Host:
         self._servers = servers
         self._server_watches: dict[str, ServerWatch] = {}
         self._plans: dict[str, Plan] = {}
-        self._asking: dict[tuple[str, int], None] = {}  # the prefill instances that can ask for grants
+        self._features: dict[tuple[str, int], tuple[str, ...]] = {}  # what each prefill instance has registered
         self._releases: dict[tuple[str, int], str] = {}  # the kvpoll release of each process that has sent Hello
         self._ended: dict[tuple[str, int], float] = {}
         self._unsent: set[PeerInstance] = set()  # to whom something was dropped; without a channel no gap tells of it
@@ -180,7 +179,8 @@ class Host:
             self.writes: Writes = Writes(self, self.pool, self.transport, info is not None and info.pp_size == 1)
             self.problem = self.writes.problem
             self.rank = make_rank(self)
-            plane.on_hang_up = HangUps(loop, self.rank.peers, self._missed).noticed
+            self._retries = QuickRetries(self.rank, lambda peer: plane.is_refused(peer.address), self._missed)
+            plane.on_hang_up = self._connection_closed
             if isinstance(self.rank, Sender):
                 self.writes.rank = self.rank
             self._caller = Caller(loop.post, lambda address: BootstrapClient(address, timely, token))
@@ -192,7 +192,8 @@ class Host:
         if isinstance(self.rank, Sender):
             self.rank.registrar.register("Started")
             if watches_server(self.profile):
-                self._own_server = ServerWatch(self, self.rank.config.engine, self.rank.registrar.forgotten)
+                self._own_server = ServerWatch(self.rank, self.rank.config.engine)
+                self._check_server(self._own_server)
         else:
             for engine in self._servers:
                 self.watch_server(engine)
@@ -205,7 +206,15 @@ class Host:
     def watch_server(self, engine: str) -> None:
         """Decode has to do with this prefill engine: where ranks are not probed, its bootstrap server is."""
         if not probes_ranks(self.profile) and engine not in self._server_watches:
-            self._server_watches[engine] = ServerWatch(self, engine, suspect=partial(self.rank.suspect, engine))
+            self._server_watches[engine] = ServerWatch(self.rank, engine)
+            self._check_server(self._server_watches[engine])
+
+    def _check_server(self, watch: ServerWatch) -> None:
+        def answered(reply: HttpReply) -> None:
+            watch.answered(reply.status, reply.body if isinstance(reply.body, int) else None)
+
+        self.after(self.profile.number("heartbeat_interval_s"), self._check_server, watch)
+        self.call(watch.engine, lambda client: client.health(self.info), answered)
 
     def fetch(self, pages: tuple[int, ...]) -> None:
         """The engine has filled these pages, and the transport will read them."""
@@ -290,12 +299,14 @@ class Host:
             return form(incarnation, *numbers, own, pages, row, descriptor, self._layout)
         if kind == "Status":
             index, outcome, cause = arguments
-            return wire.Status(incarnation, index, outcome, cause and self.why(incarnation.pair, cause))
+            return wire.Status(incarnation, index, outcome, cause and shortened(cause))
         if kind == "Abort":
             index, _, own, cause = arguments
             return wire.Abort(incarnation, index, own, cause and self.why(own.pair, cause))
         if kind == "AbortAck":
             return wire.AbortAck(incarnation, arguments[0])
+        if kind == "KeepAlive" and arguments[2] and wire.SEES_STALLS in self._features.get((peer.name, peer.epoch), ()):
+            return wire.as_command(wire.PublishedKeepAlive(incarnation, arguments[1]))
         if kind in OWNED:
             return wire.as_command(OWNED[kind](incarnation, arguments[1]))
         if kind == "KeepAliveAck":
@@ -308,8 +319,10 @@ class Host:
         return shortened(cause if reason is None else f"{cause}: {reason}")
 
     def explain(self, own: Incarnation, reason: str) -> None:
-        """Keep the first reason that is given for a room's failure. The oldest are forgotten when there are many."""
-        if own.pair not in self._reasons:
+        """Keep the first reason that is given for a room's failure; "" forgets it, as does a full table."""
+        if not reason:
+            self._reasons.pop(own[:2], None)
+        elif own.pair not in self._reasons:
             _keep(self._reasons, own.pair, reason)
 
     def _cause_in(self, own: Incarnation, told: str | None) -> str | None:
@@ -347,6 +360,8 @@ class Host:
         kind, peers, epoch = type(message), self.rank.peers, envelope.epoch
         if kind is wire.AskingMetadata:
             kind = wire.Metadata
+        elif kind is wire.PublishedKeepAlive:
+            kind = wire.KeepAlive
         elif kind is wire.Ping and self._guard.closed_below:  # repeated with every heartbeat, so a loss does no harm
             closed = wire.as_command(wire.Closed(self._guard.closed_below))
             self.plane.send(envelope.endpoint, envelope.node, epoch, closed)
@@ -396,12 +411,14 @@ class Host:
             cause = message.cause and self._cause_in(incarnation, message.cause)
             self.rank.receive(kind, incarnation, message.index, message.outcome, cause)
         elif kind == "Abort":
-            cause = self._cause_in(incarnation, message.cause)
-            self.rank.receive(kind, incarnation, message.index, node, _of(message, envelope), cause)
+            cause, _, reason = (message.cause or "").partition(": ")
+            self.rank.receive(kind, incarnation, message.index, node, _of(message, envelope), cause or None, reason)
         elif kind == "AbortAck":
             if self.presumed is not None:
                 self.presumed.quiet(incarnation, message.index, envelope.epoch)
             self.rank.receive(kind, incarnation, message.index, envelope.epoch)
+        elif kind == "KeepAlive":
+            self.rank.receive(kind, incarnation, node, _of(message, envelope), type(message) is not wire.KeepAlive)
         elif kind in OWNED:
             self.rank.receive(kind, incarnation, node, _of(message, envelope))
         else:
@@ -454,6 +471,15 @@ class Host:
         if self.plane.send(peer.address, peer.own_name, None, wire.Ping(serial)) and peer in self._unsent:
             self._unsent.remove(peer)
             self.rank.peers.restored(peer.name)
+
+    def _connection_closed(self, address: str) -> None:
+        """A peer has closed its connection. If it lives, its answer to a probe reveals what was lost with it."""
+        for peer in self.rank.peers.instances():
+            if peer.address == address:
+                self._ping(peer, 0)
+                if self._retries.closed(peer):
+                    self.plane.is_refused(address)  # starts to observe the channel
+                    self.plane.wake()  # the loop chose how long to sleep before this timer existed
 
     def _missed(self, peer: PeerInstance) -> None:
         """Report a missed heartbeat. For a prefill rank, also ask its server: a successor may listen elsewhere."""
@@ -533,7 +559,8 @@ class Host:
             return client.topology() if detail is None else client.endpoint(*coordinate(detail))
         if route == "POST /register_dp_rank":
             return client.register_dp_rank(*detail)
-        return client.query_dp_ranks(detail, self.epoch)
+        keys, (_, dp, epoch) = detail
+        return client.query_dp_ranks(keys, epoch + dp)  # engines start at different times, so this names a replica
 
     def _answered(self, engine: str, route: str, detail: Any, answered: Reply, reply: HttpReply) -> None:
         status: int | str = reply.status
@@ -547,8 +574,7 @@ class Host:
                 _keep(self.misfits, engine, problem)
                 status = MISMATCH
         elif status == 200 and route == "GET /route":
-            if wire.ASKS in (body.features or ()):
-                _keep(self._asking, (detail, body.process_epoch or 0), None)
+            _keep(self._features, (detail, body.process_epoch or 0), tuple(body.features or ()))
             body = {detail: listing_of(body)}
         elif route == "GET /route":
             told = f"GET {engine}/route: {status}; is this the address of prefill's bootstrap server?"
@@ -580,7 +606,7 @@ class Host:
 
     def can_ask(self, peer: str, epoch: int) -> bool:
         """Has this instance registered the feature?"""
-        return (peer, epoch) in self._asking
+        return wire.ASKS in self._features.get((peer, epoch), ())
 
     def open_generation(self, node: str, generation: int, then: Callable[[bool], None]) -> None:
         """Start another agent of the transport."""

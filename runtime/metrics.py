@@ -24,11 +24,11 @@ from kvpoll.runtime.host import Host
 from kvpoll.runtime.metrics_server import CONNECTIONS_MAX as CONNECTIONS_MAX
 from kvpoll.runtime.metrics_server import MetricsServer
 from kvpoll.runtime.threads import Defects
-from kvpoll.runtime.transfer import OTHER_PROMPT, KVPoll, Owner, Transfer
+from kvpoll.runtime.transfer import KVPoll, Owner, Transfer
 from kvpoll.runtime.transports.writer_thread import PostingTransport
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import Violated
-from kvpoll.statemachine.ranks.receiver import DECLINED
+from kvpoll.statemachine.ranks.receiver import DECLINED, OTHER_PROMPT
 
 MILLISECONDS: Final = (1, 2, 5, 10, 25, 50, 100, 250, 500, 1000, 2500, 5000, 30_000, 120_000)
 """SGLang's buckets, and two more up to the longest deadline."""

@@ -18,7 +18,7 @@ from kvpoll.runtime.page_trace import PageTrace
 from kvpoll.runtime.pools.aux_row import read_row
 from kvpoll.runtime.pools.pool import KVPool
 from kvpoll.runtime.settings import Settings
-from kvpoll.runtime.transfer import KVPoll, Transfer, TransferError
+from kvpoll.runtime.transfer import DecodeTransfer, KVPoll, Transfer, TransferError
 from kvpoll.spec.trace import Committed, Pair, Reserved
 from kvpoll.spec.vocabulary import ROOM_MAX, Incarnation
 from kvpoll.statemachine.ranks.client import Entry
@@ -283,6 +283,11 @@ class RankClient:
             routes = rank.routes.get(rank.key(own), ())
             owner = read_row(self.pool, entry.row, routes) if entry.row >= 0 else (own.pair, None)
             self.host.emit(Committed(self.host.now, self.node, own, (), None, *owner))
+
+    def has_own_prompt(self, entry: Entry) -> bool:
+        """Compare the payload in the aux row with what ``publish`` expected."""
+        transfer = self._transfers.get(entry.incarnation[:2])
+        return not isinstance(transfer, DecodeTransfer) or transfer.has_expected_payload(entry.row)
 
     def setup_finished(self, entry: Entry) -> None:
         """No-op: the transfer sees the poll."""

@@ -34,12 +34,6 @@ from kvpoll.statemachine.ranks.sender import Sender
 
 _log = logging.getLogger("kvpoll.runtime")
 
-OTHER_PROMPT: Final = (
-    "prefill has computed another prompt: two requests had one room, its answers were mixed up, "
-    "or the LoRA adapter or images differ"
-)
-"""The failure of a transfer whose payload is not the one that ``publish`` expected."""
-
 
 class KVPoll(IntEnum):
     """How a transfer stands on this rank. Ranks merge by minimum."""
@@ -495,9 +489,9 @@ class DecodeTransfer(Transfer):
         shown = self._shown
         return self._read_row(shown.row) if shown.poll == KVPoll.Success and not shown.returned else None
 
-    def has_expected_payload(self) -> bool:
-        """Does prefill's payload begin as ``publish`` expected? Called by the endpoint when all bytes have arrived."""
-        row = self._read_row(self.pending.row) if self._expected else None
+    def has_expected_payload(self, index: int) -> bool:
+        """Does prefill's payload begin as ``publish`` expected? index: of the aux row, which has just been filled."""
+        row = self._read_row(index) if self._expected else None
         return (b"" if row is None else row.payload).startswith(self._expected)
 
     def _read_row(self, row: int) -> aux_row.AuxRow | None:

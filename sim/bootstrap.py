@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable
+from collections.abc import Callable
 from typing import Any
 
 from kvpoll.sim.world import World
 from kvpoll.spec.trace import Answered, NodeStarted, NodeStopped, Requested
-from kvpoll.statemachine.roles import DpEntry, Registry
+from kvpoll.statemachine.dp_table import Asked, DpTable
+from kvpoll.statemachine.roles import Registry
 
 Reply = Callable[[int | str, Any], None]
 
@@ -23,8 +24,8 @@ class BootstrapServer:
         self.slow_s = 0.0
         self.error_share = 0.0
         self.registry = Registry()
-        self.dp_entries: dict[Hashable, DpEntry] = {}
-        self._expiry_s: dict[Hashable, float] = {}
+        self.dp_table = DpTable(world.machines.dp_entry, world.profile)
+        self._is_expiring = False
         self._draw = world.random(f"{name}/errors")
         world.alive[name] = False
 
@@ -39,8 +40,10 @@ class BootstrapServer:
         world.alive[self.name] = True
         if amnesia:
             self.registry = Registry()
-            self.dp_entries, self._expiry_s = {}, {}
+            self.dp_table.filed.clear()
         world.emit(NodeStarted(world.now, self.name, self.epoch))
+        self._is_expiring = False
+        self._expire_later()
 
     def stop(self) -> None:
         """Stop listening, as after a crash."""
@@ -105,26 +108,25 @@ class BootstrapServer:
             self.registry, orders = machines.registry.step(self.registry, "RouteRequested", detail)
             status = {"AnswerRoute": 200, "AnswerNotReady": 503, "AnswerUnknownRank": 404}[orders[0][0]]
             return status, dict(self.registry.ranks) if status == 200 else None
+        table, now_s = self.dp_table, self.world.now
         if route == "POST /register_dp_rank":
-            self._enter_dp_rank(*detail)
+            table.register(_asked(detail[0]), detail[1], now_s)
+            self._expire_later()
             return 200, None
-        return 200, {key: rank for key in detail if (rank := self._dp_rank(key)) is not None}
+        keys, asker = detail
+        return 200, {key: rank for key in keys if (rank := table.rank(_asked(key), asker, now_s)) is not None}
 
-    def _enter_dp_rank(self, key: Hashable, rank: int) -> None:
-        """File where a request runs; the entry carries its own time of expiry, as one with the same rank is equal."""
-        world = self.world
-        entry, _ = world.machines.dp_entry.step(self.dp_entries.get(key, DpEntry()), "DpRankRegistered", rank)
-        timeout_s = world.profile.number("dp_entry_timeout_s")
-        self.dp_entries[key], self._expiry_s[key] = entry, world.now + timeout_s
-        world.forget_after(timeout_s, self._expire, key, world.now + timeout_s)
+    def _expire_later(self) -> None:
+        expiry_s = self.dp_table.next_expiry_s
+        if expiry_s is not None and not self._is_expiring:
+            self._is_expiring = True
+            self.world.forget_after(max(0.0, expiry_s - self.world.now), self._expire, expiry_s)
 
-    def _dp_rank(self, key: Hashable) -> int | None:
-        entry = self.dp_entries.get(key, DpEntry())
-        _, orders = self.world.machines.dp_entry.step(entry, "DpRankQueried")
-        return entry.rank if orders else None
+    def _expire(self, expiry_s: float) -> None:
+        self._is_expiring = False
+        self.dp_table.expire(expiry_s)
+        self._expire_later()
 
-    def _expire(self, key: Hashable, expiry_s: float) -> None:
-        """An entry ages with its table: a process that takes the table over takes its times over too (R1)."""
-        if self._expiry_s.get(key) == expiry_s:
-            self.world.machines.dp_entry.step(self.dp_entries.pop(key), "EntryExpired", None)
-            del self._expiry_s[key]
+
+def _asked(key: int | tuple[int, int]) -> Asked:
+    return key if isinstance(key, tuple) else (key, None)

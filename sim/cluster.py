@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from typing import Any
+from typing import Any, Final
 
 from kvpoll.sim.bootstrap import BootstrapServer
 from kvpoll.sim.engines import DecodeEngine, Engine, PrefillEngine
@@ -16,6 +16,8 @@ from kvpoll.statemachine.ranks.engine import share_of
 from kvpoll.statemachine.ranks.host import PeerInstance, Reply, Request, engine_of
 from kvpoll.statemachine.ranks.rank import Rank
 from kvpoll.statemachine.ranks.router import Router
+
+OVERDUE_CHECK_S: Final = 30.0
 
 
 class Cluster:
@@ -35,7 +37,7 @@ class Cluster:
         self.leg_answered = self.router.leg_answered
         self._engine_of = {rank: self._engines[engine_of(rank)] for rank in self.topology.ranks}
         world.cluster = self
-        world.network.on_restored = self._restored
+        world.network.on_gap = self._gap
 
     # -- the parts, which ``sim/mechanisms`` replaces
 
@@ -153,13 +155,19 @@ class Cluster:
         self.router.engine_crashed(engine)
         self.disturb(engine)
 
-    def _restored(self, left: str, right: str) -> None:
-        for node, peer in ((left, right), (right, left)):
-            rank = self.rank(node)
-            if rank is not None and not rank.stopped:
-                rank.restored(engine_of(peer))
+    def _gap(self, node: str, peer: str) -> None:
+        rank = self.rank(node)
+        if rank is not None and not rank.stopped:
+            rank.peers.restored(peer)
 
-    # -- the end of a run
+    # -- surveys
+
+    def look_for_overdue(self) -> None:
+        """From now on, report entries that have expired and were not removed, also while there is traffic (L5)."""
+        for worker in [worker for engine in self.engines() if engine.up for worker in engine.workers.values()]:
+            if overdue := worker.survey().overdue:
+                self.world.emit(Surveyed(self.world.now, worker.node, (), (), overdue))
+        self.world.after(OVERDUE_CHECK_S, self.look_for_overdue)
 
     def survey(self) -> None:
         """Look at every idle node: nothing should be left."""
@@ -168,7 +176,7 @@ class Cluster:
             for worker in engine.workers.values():
                 self.world.emit(worker.survey())
         for server in self.servers:
-            tables = (("dp_entries", len(server.dp_entries)),)
+            tables = (("dp_entries", len(server.dp_table.filed)),)
             self.world.emit(Surveyed(self.world.now, server.name, tables, (), 0))
 
 

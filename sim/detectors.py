@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 from kvpoll.sim.simulated import Simulated
 from kvpoll.statemachine.ranks.host import PeerInstance
+from kvpoll.statemachine.ranks.probes import QuickRetries, ServerWatch
 from kvpoll.statemachine.ranks.rank import Rank
-from kvpoll.statemachine.roles import Peer
 
 
 class Detector:
     """The heartbeats of one rank to the ranks of one engine, ``target``. The rank's peer table judges the results.
 
     ``disturb`` starts the probes at the next interval boundary; they stop when everyone answers again. A target that
-    has closed its connections is also retried in between (``PeerTable.retry_s``).
+    has closed its connections is also retried in between (``QuickRetries``).
     """
 
     def __init__(self, host: Simulated, rank: Rank, target: str, phase: float) -> None:
@@ -25,7 +23,7 @@ class Detector:
         self._interval_s = host.profile.number("heartbeat_interval_s")
         self._phase_s = phase * self._interval_s
         self._probing = False
-        self._retried: list[PeerInstance] = []
+        self._retries = QuickRetries(rank, self._is_refused, self._refused)
 
     def disturb(self) -> None:
         """Something has happened to the target, or to the link."""
@@ -35,25 +33,14 @@ class Detector:
             periods = int((now - self._phase_s) // self._interval_s) + 1
             self.host.after(self._phase_s + periods * self._interval_s - now, self._probe)
         for peer in self.rank.peers.instances(self.target):
-            if peer not in self._retried:
-                self._retry_later(peer)
+            if self._is_refused(peer):
+                self._retries.closed(peer)
 
-    def _retry_later(self, peer: PeerInstance) -> None:
-        delay_s = self._retry_s(peer)
-        if delay_s is not None:
-            self._retried.append(peer)
-            self.host.after(delay_s, self._retry, peer)
+    def _is_refused(self, peer: PeerInstance) -> bool:
+        return self.host.is_refused(self.rank.node, peer.name)
 
-    def _retry(self, peer: PeerInstance) -> None:
-        self._retried.remove(peer)
-        if self._retry_s(peer) is not None:
-            self.rank.peers.missed(peer, is_refused=True)
-            self._retry_later(peer)
-
-    def _retry_s(self, peer: PeerInstance) -> float | None:
-        host = self.host
-        is_refused = not host.alive.get(self.target, False) and not host.is_silent(self.rank.node, peer.name)
-        return self.rank.peers.retry_s(peer) if is_refused and not self.rank.stopped else None
+    def _refused(self, peer: PeerInstance) -> None:
+        self.rank.peers.missed(peer, is_refused=True)
 
     def _probe(self) -> None:
         if self.rank.stopped:
@@ -75,7 +62,7 @@ class Detector:
             else:
                 all_answer = False
             if (is_silent or not is_up or peer.epoch != epoch) and not peer.has_ended:
-                peers.missed(peer, is_refused=not is_silent)
+                peers.missed(peer, is_refused=not is_silent or self._is_refused(peer))
         return all_answer
 
     def suspect_falsely(self) -> bool:
@@ -92,24 +79,14 @@ class Detector:
 
 
 class ServerDetector(Detector):
-    """The heartbeats of one rank to a bootstrap server. on_lost: it does not answer. on_restart: it has a new epoch."""
+    """The health checks of one rank to the bootstrap server of a prefill engine. ``ServerWatch`` judges the results."""
 
-    def __init__(
-        self, host: Simulated, rank: Rank, target: str, phase: float, on_lost: Callable[[], None] | None = None,
-        on_restart: Callable[[], None] | None = None,
-    ) -> None:  # fmt: skip
-        super().__init__(host, rank, target, phase)
-        self.state = Peer("Alive", host.epochs.get(target, 0))
-        self._on_lost, self._on_restart = on_lost, on_restart
+    def __init__(self, host: Simulated, rank: Rank, engine: str, phase: float) -> None:
+        super().__init__(host, rank, f"B{engine[1:]}", phase)
+        self._watch = ServerWatch(rank, engine, host.epochs.get(self.target, 0))
 
     def observe(self) -> bool:
-        host, node = self.host, self.rank.node
-        answers = host.alive.get(self.target, False) and not host.is_silent(node, self.target)
-        fact, detail = ("ProbeAnswered", host.epochs[self.target]) if answers else ("ProbeMissed", None)
-        self.state, orders = host.machines.peer.step(self.state, fact, detail)
-        for order, _ in orders:
-            is_lost = order == "DeclareSuspected"
-            host.mark(node, "peer_suspected" if is_lost else "peer_died")
-            if (then := self._on_lost if is_lost else self._on_restart) is not None:
-                then()
+        host = self.host
+        answers = host.alive.get(self.target, False) and not host.is_silent(self.rank.node, self.target)
+        self._watch.answered(200 if answers else "refused", host.epochs.get(self.target))
         return answers

@@ -7,7 +7,6 @@ simulator and the explorer run the same engines.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from functools import partial
 from random import Random
 from typing import Any, NamedTuple
 
@@ -211,8 +210,7 @@ class PrefillEngine(Engine):
             assert isinstance(rank, Sender)
             host.after(self._phase(node) * 0.01, rank.registrar.register, "Started")
             if watches_server(host.profile):
-                restarted = partial(rank.registrar.register, "ServerRestarted")
-                self.detectors.append(ServerDetector(host, rank, self.server, self._phase(node), on_restart=restarted))
+                self.detectors.append(ServerDetector(host, rank, self.name, self._phase(node)))
             for number in range(host.topology.decode.count) if probes_ranks(host.profile) else ():
                 self.detectors.append(Detector(host, rank, f"D{number}", self._phase(node)))
 
@@ -234,8 +232,5 @@ class DecodeEngine(Engine):
         host = self.host
         for node, rank in self.ranks.items():
             for number in range(host.topology.prefill.count):
-                if probes_ranks(host.profile):
-                    self.detectors.append(Detector(host, rank, f"P{number}", self._phase(node)))
-                else:
-                    lost = partial(rank.suspect, f"P{number}")
-                    self.detectors.append(ServerDetector(host, rank, f"B{number}", self._phase(node), lost, lost))
+                kind = Detector if probes_ranks(host.profile) else ServerDetector
+                self.detectors.append(kind(host, rank, f"P{number}", self._phase(node)))

@@ -255,12 +255,31 @@ def _server_errors(injector: Injector, fault: Fault) -> Iterator[None]:
 
 def _sever(injector: Injector, fault: Fault) -> Iterator[None]:
     network, pair = injector.world.network, (fault.target, fault.parameters["peer"])
+    refusing = network.refusing if fault.parameters.get("refuses") else []
     network.severed.append(pair)
+    refusing.append(pair)
     injector.cluster.disturb(fault.target)
     injector.fired(fault)
     yield
+    refusing.remove(pair)
     network.restore(*pair)
     injector.cluster.disturb(fault.target)
+
+
+def _lose_messages(injector: Injector, fault: Fault) -> Iterator[None]:
+    struck: list[str] = []
+
+    def strikes(node: str, message: str) -> bool:
+        is_meant = covers(fault.target, node) and message.startswith(fault.parameters["message"])
+        if is_meant and len(struck) < fault.parameters["count"]:
+            struck.append(message)
+            injector.fired(fault)
+            return True
+        return False
+
+    injector.world.network.losing.append(strikes)
+    yield
+    injector.world.network.losing.remove(strikes)
 
 
 def _listed(places: Callable[[Injector], Iterable[list[Any]]], *names: str) -> Effect:
@@ -505,6 +524,7 @@ EFFECTS: Final[dict[str, Effect]] = {
     "delay_messages": _listed(lambda injector: [injector.world.network.delays], "delay_s", "random"),
     "duplicate_messages": _listed(lambda injector: [injector.world.network.duplicating], "share"),
     "sever": _sever,
+    "lose_messages": _lose_messages,
     "strike_writes": _strike_writes,
     "slow_rank": _listed(lambda injector: [engine.slowdowns for engine in injector.cluster.engines()], "factor"),
     "slow_link": _slow_link,

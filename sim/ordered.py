@@ -25,7 +25,7 @@ from kvpoll.sim.schedulers.worker import Worker
 from kvpoll.sim.transport import Write
 from kvpoll.sim.workload import Arrival
 from kvpoll.sim.world import World
-from kvpoll.spec.invariants.monitor import DRAIN, STALE_RESUME
+from kvpoll.spec.invariants.monitor import DRAIN, HELD_BACK, STALE_RESUME
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import FaultBegan, Healed, covers, engine_of
 from kvpoll.statemachine.ranks.rank import Rank
@@ -39,9 +39,12 @@ PROBE: Final = (512, 2)
 STEP_S: Final = 0.001
 """How much time passes with each line, unless it is a deadline that everybody waits for."""
 
+GAP: Final = "a gap"
+"""What a rank hears in place of a message that was lost."""
+
 FAULTS: Final = (
     " (with an error|too late|passes early|fails|stands still|has no memory|is set back|cut off|astray|reuses|twice"
-    "|falsely)"
+    "|falsely|loses)"
 )
 """Words that say that something is done to the cluster."""
 
@@ -184,7 +187,7 @@ class Order:
         """Have one line come true. Raises Missing."""
         what, *then = line.split(" + ")
         if re.search(FAULTS, what):
-            self.world.emit(FaultBegan(self.world.now, "R", what, "order", ()))
+            self.world.emit(FaultBegan(self.world.now, "R", what, HELD_BACK if " early" in what else "order", ()))
         for pattern, act in LINES.items():
             found = re.fullmatch(pattern, what)
             if found is not None:
@@ -260,19 +263,16 @@ class Order:
 
     def hear(self, to: str, node: str, again: str | None, what: str) -> None:
         """A message arrives; a router's commands are taken in by a turn."""
-        if what == "link restored":
+        if what == GAP:  # the order itself names what follows from it
+            channel = self.world.network.channels[node, to]
+            channel.serial, channel.has_gap = channel.serial - 1, False
+        if what in ("link restored", GAP):
             for rank in self._ranks(to):
                 rank.restored(engine_of(node))
             return
 
-        def is_wanted(waits: Waiting) -> bool:
-            if waits.function.__name__ != "_arrive" or len(waits.arguments) != 1:
-                return False
-            sender, target = waits.arguments[0][:2]
-            return bool(covers(node, sender) and covers(to, target))
-
         for _ in what.split(", ") if node == "R" else [what]:
-            heard = self._find(f"{to} hears {node}", is_wanted)
+            heard = self._message(node, to)
             self._take(heard)
             if again:
                 self.world.after(STEP_S, heard.function, *heard.arguments)
@@ -281,6 +281,23 @@ class Order:
                 turn = next((waits for waits in self.world.waiting if waits.function == worker.begin_turn), None)
                 if turn is not None and (worker.commands if node == "R" else worker.node == to):
                     self._take(turn)
+
+    def _message(self, node: str, to: str) -> Waiting:
+        """The first message on a channel."""
+
+        def is_wanted(waits: Waiting) -> bool:
+            if waits.function.__name__ != "_arrive" or len(waits.arguments) != 1:
+                return False
+            sender, target = waits.arguments[0][:2]
+            return bool(covers(node, sender) and covers(to, target))
+
+        return self._find(f"{to} hears {node}", is_wanted)
+
+    def lose(self, node: str, to: str) -> None:
+        """The first message on a channel is lost."""
+        found = self._message(node, to)
+        self.world.waiting.remove(found)
+        self.world.network.lose(*found.arguments)
 
     def answer(self, server: str, engine: str, how: str | None, call: str) -> None:
         """An HTTP request is served and answered, or fails."""
@@ -441,6 +458,9 @@ class Order:
             return _is_over(waits.function) or (is_mail and engine_of(waits.arguments[0][1]) == engine)
 
         self.world.waiting = [waits for waits in self.world.waiting if not is_lost(waits)]
+        channels = self.world.network.channels
+        for key in [key for key in channels if engine_of(key[1]) == engine]:  # so that its successor sees no gap
+            del channels[key]
 
     def start(self, engine: str) -> None:
         """It begins another life."""
@@ -487,6 +507,7 @@ LINES: Final[dict[str, Callable[..., None]]] = {
     rf"{_RANKS} has no memory: (.+)": Order.starve,
     rf"the clock of {_RANKS} is set back": Order.set_back,
     rf"{_NODE} and {_NODE} are cut off": Order.cut,
+    rf"the link from {_RANKS} to {_RANKS} loses: .+": Order.lose,
     rf"{_RANKS} dies": Order.die,
     rf"{_RANKS} starts again": Order.start,
     rf"{_RANKS} restarts(?:: and is back)?": Order.restart,

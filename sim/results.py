@@ -17,7 +17,7 @@ def deviations(outcome: Outcome, said: Expectation) -> list[str]:
     seen, wanted = set(outcome.violations), set(said.violates)
     unseen = [mark for mark in said.marks if not outcome.marks.get(mark)]
     causes = [cause for cause in said.causes if not outcome.causes.get(cause)]
-    surprises = set() if ANY in wanted else seen - wanted
+    surprises = {name for name in seen if not said.allows(name)}
     return [
         *(f"{name} broke and was not expected to" for name in sorted(surprises)),
         *(f"{name} was expected to break and did not" for name in sorted(wanted - seen - {ANY})),

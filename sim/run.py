@@ -20,12 +20,16 @@ from kvpoll.sim.workload import Arrival
 from kvpoll.sim.world import World
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.trace import WITH_ASSIGNED, Healed, Stream, Violated, encode
+from kvpoll.statemachine.ranks.engine import remembered_s
+from kvpoll.statemachine.ranks.rank import EXPIRY_CHECK_S
 
 UP_S = 5.0
 """By then every rank of a cluster that starts undisturbed has registered."""
 PROBE_GAP_S = 0.25
 PROBE = (1024, 8)
 """Tokens of a probe: prompt and answer."""
+GENERATING = ("_first_token", "_last_token", "_end")
+"""The calls that are pending while a simulated decode engine generates tokens."""
 Progress = Callable[[float, float], None]
 
 
@@ -197,6 +201,7 @@ class Run:
         timing = self.scenario.timing
         injector.schedule()
         cluster.start(injector.down_from_the_start())
+        cluster.look_for_overdue()
         world.env.process(_arrive(world, cluster, arrivals))
         for number, arrival in enumerate(arrivals):
             if arrival.leaves_at_s is not None:
@@ -256,13 +261,18 @@ def settle(
 
 
 def _wait_until_quiet(world: World, timing: Timing, advance: Callable[[float], None]) -> None:
-    """Let a quiet time pass in which no timeout is renewed. It is longer where the run has raised its timeouts."""
+    """Let a quiet time pass in which no timeout is renewed, and in whose second half nothing is generated. It is longer
+    where the run has raised its timeouts.
+    """
     quiet_s = timing.quiet_s + world.bounds.end_s - world.protocol.bounds.end_s
     while True:
-        renewals = world.marks.get("deadline_renewed")
+        renewals, generates_until_s = world.marks.get("deadline_renewed"), world.last_due_s(GENERATING)
         advance(world.now + quiet_s)
-        if world.marks.get("deadline_renewed") == renewals:
-            return
+        is_busy = max(generates_until_s, world.last_due_s(GENERATING)) > world.now - quiet_s / 2
+        if world.marks.get("deadline_renewed") == renewals and not is_busy:
+            break
+    if world.last_due_s(["_repeat"]) > world.now and not world.topology.counts_attempts:
+        advance(world.now + remembered_s(world.profile) + EXPIRY_CHECK_S)  # decode still remembers room numbers
 
 
 def _arrive(world: World, cluster: Cluster, arrivals: list[Arrival]) -> Any:

@@ -64,6 +64,10 @@ class Expectation:
     causes: tuple[str, ...]
     label: str = ""
 
+    def allows(self, invariant: str) -> bool:
+        """May this invariant break? L9 may follow any violation, because files of earlier releases cannot list it."""
+        return invariant in self.violates or ANY in self.violates or (invariant == "L9" and bool(self.violates))
+
 
 @dataclass(frozen=True)
 class Timing:
@@ -382,7 +386,7 @@ def _kind(source: Source, place: Place, entry: Mapping[str, Any], valid: Iterabl
 def _require_victim(source: Source, place: Place, kind: Kind, target: str) -> None:
     """A fault of servers, engines or writers needs one of them as its target."""
     wanted, what = VICTIMS.get(kind.draw.get("target", ""), (target[0], ""))
-    if kind.effect == CONSULTED:
+    if kind.effect in (CONSULTED, "lose_messages"):
         wanted, what = SIDES_STRUCK.get(kind.name, ("PD*", "an engine or rank (P0, D0)"))
     if target[0] not in wanted:
         raise source.error((*place, "target"), f"fault {kind.name!r} needs {what} as its target, got {target!r}")

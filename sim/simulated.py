@@ -10,7 +10,7 @@ from typing import Any, Final
 from kvpoll.sim.schedulers.worker import EngineHost
 from kvpoll.sim.topology import Topology
 from kvpoll.spec.protocol import Profile
-from kvpoll.spec.trace import engine_of
+from kvpoll.spec.trace import Pair, engine_of
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.ranks.fence import write_guard
 from kvpoll.statemachine.ranks.host import Destination, PeerInstance, Plan
@@ -60,6 +60,10 @@ class Simulated(EngineHost, ABC):
     @abstractmethod
     def is_silent(self, node: str, other: str) -> bool:
         """Would a heartbeat from one to the other get no answer, and no refusal either?"""
+
+    def is_refused(self, node: str, other: str) -> bool:
+        """Would a new connection from one rank to another be refused?"""
+        return not self.alive.get(engine_of(other), False) and not self.is_silent(node, other)
 
     @abstractmethod
     def crashed(self, engine: str) -> None:
@@ -114,6 +118,9 @@ class Simulated(EngineHost, ABC):
 
     def explain(self, own: Incarnation, reason: str) -> None:
         """No-op: the simulator does not keep failure details."""
+
+    def why(self, pair: Pair, cause: str) -> str:
+        return cause
 
     def log(self, event: str, **fields: Any) -> None:
         """No-op: the trace is the simulator's log."""

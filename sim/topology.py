@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 from kvpoll.spec.adapters import adapter_named
+from kvpoll.spec.invariants import Bounds
 from kvpoll.statemachine.mapping import Mapping, map_ranks
 from kvpoll.statemachine.ranks.engine import EngineShape
 from kvpoll.statemachine.ranks.host import Plan, replica_names
@@ -23,6 +24,9 @@ TRANSPORTS: Final[dict[str, dict[str, bool]]] = {
 """What each shipped transport can prove by itself, without a shared host. The defaults of a topology are shm's.
 "unfenced" is NIXL or Mooncake where their fence does not hold.
 """
+
+STEPS_PER_STALL: Final = 4
+"""How many scheduler steps may lie between two signs of progress of a healthy request."""
 
 CHOICES: Final = {
     "load_balance": ("follow_bootstrap_room", "total_requests", "total_tokens"),
@@ -95,6 +99,11 @@ class Topology:
         """Prompt tokens that a replica computes and sends in a second: one prompt passes stage after stage."""
         stages, cards = self.prefill.sizes.pp, max(self.prefill.sizes.tp, self.decode.sizes.tp)
         return min(self.prefill.tokens_per_s / stages, stages * cards * self.link_bytes_per_s / self.kv_bytes_per_token)
+
+    def bounds(self, bounds: Bounds) -> Bounds:
+        """The bounds of the invariants here: a scheduler acts only between two steps, so long steps add to a stall."""
+        step_s = max(self.prefill.sizes.pp * self.chunk_tokens / self.prefill.tokens_per_s, self.decode.iteration_s)
+        return bounds._replace(stall_s=bounds.stall_s + int(STEPS_PER_STALL * step_s))
 
     @property
     def ranks(self) -> list[str]:

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from kvpoll.sim.schedulers.worker import Worker
 from kvpoll.sim.simulated import is_fenced, is_refused
 from kvpoll.sim.world import World
-from kvpoll.spec.trace import WriteLanded, WritePosted, WriteSettled, covers, engine_of
+from kvpoll.spec.trace import Pair, WriteLanded, WritePosted, WriteSettled, covers, engine_of
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.ranks.host import Destination, PeerInstance, Writer
 
@@ -33,6 +33,7 @@ class Write(NamedTuple):
     pages: tuple[int, ...]
     last: bool
     epochs: tuple[int, int]
+    request: Pair | None = None
 
 
 class Transport:
@@ -71,9 +72,10 @@ class Transport:
             posted = (number, theirs, target, chunk, last, source_pages, pages, row)
             world.emit(WritePosted(world.now, source.node, *posted))
         epochs = (source.epoch, theirs.epoch)
-        write = self._unsettled[number] = Write(
-            self._serial, source, own, destination, chunk, first, pages, last, epochs
-        )
+        worker = None if world.topology.counts_attempts else self._worker(source.node)
+        request = None if worker is None else worker.request_of(own)
+        write = Write(number, source, own, destination, chunk, first, pages, last, epochs, request)
+        self._unsettled[number] = write
         fault = self._fault_for(source.node)
         if fault is None:
             self._begin(write)
@@ -156,7 +158,7 @@ class Transport:
         world = self.world
         target = self._worker(write.destination.node)
         assert target is not None
-        pair, source = write.destination.incarnation.pair, write.source.node
+        pair, source = target.tag_for(write.destination.incarnation, write.request), write.source.node
         target.kv.place(source, pair, write.chunk, write.first, pages)
         if write.last and len(pages) == len(write.pages):
             target.kv.place_row(write.destination.row, pair, source)

@@ -37,11 +37,9 @@ class Adapter:
 
 
 RELATED: Final = (
+    (("dp_query_retry_s",), ("dp_query_quick_s",)),
     (("heartbeat_interval_s", "heartbeat_max_failure"), ("heartbeat_retry_s",)),
-    (
-        ("http_", "topology_", "register_"),
-        ("dp_query_retry_s", "topology_attempts", "register_backoff_max_s", "register_slow_retry_s"),
-    ),
+    (("http_", "topology_", "register_"), ("topology_attempts", "register_backoff_max_s", "register_slow_retry_s")),
 )
 """Prefixes of numbers that an operator may choose, and the adapter's numbers that then no longer apply."""
 

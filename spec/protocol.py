@@ -355,7 +355,7 @@ def parse(source: Source) -> Protocol:
         roles,
     )
     stated = [name for name in Bounds._fields if name not in Bounds._field_defaults]
-    source.require_forms(("bounds",), data["bounds"], dict.fromkeys(stated, float), stated, "bounds")
+    source.require_forms(("bounds",), data["bounds"], dict.fromkeys((*stated, "stall_s"), float), stated, "bounds")
     source.require_known(("limits",), source.texts(("limits",)), INVARIANTS, "invariant")
     for invariant, limit in data["limits"].items():
         source.require_known(("limits", invariant), re.findall(r"\w+", limit), numbers, "number")

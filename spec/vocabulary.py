@@ -35,7 +35,7 @@ MESSAGES: Final = (
     "Request", "Cancel", "FirstToken", "Error", "Metadata", "Abort", "AbortAck", "Status Success", "Status Failed",
     "Drain", "KeepAlive", "KeepAliveAck", "Leaving", "Goodbye", "StageStatus", "Step", "Agreed",
     "Heartbeat", "HeartbeatAck", "Release",
-    "WriteRequest", "WriteGrant",
+    "WriteRequest", "WriteGrant", "Ping", "Missed",
 )  # fmt: skip
 """Control messages as traces name them."""
 

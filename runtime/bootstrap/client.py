@@ -74,8 +74,8 @@ class BootstrapClient:
         await self._session.close()
 
     async def health(self, rank: RankInfo | None = None) -> Reply:
-        """GET /health. body: the server's epoch, None from SGLang's. 404 when it does not list this life of the rank,
-        if one is given; SGLang's server does not tell.
+        """GET /health. body: the server's epoch, None from SGLang's. The status is 404 if a rank is given and the
+        server does not list that instance of it; SGLang's server does not tell.
         """
         query = None if rank is None else {**_query(rank.coordinate), "process_epoch": rank.process_epoch}
         return await self._ask("GET", "/health", query=query)
@@ -128,7 +128,7 @@ class BootstrapClient:
                 headers=self._token if method != "GET" else {},
             ) as response:  # fmt: skip
                 body = await _read(response)
-            if response.status != 200:
+            if response.status != 200 and (response.status, path) != (404, "/health"):
                 return Reply(response.status, _reason(body))
             if form is not None:
                 return Reply(200, msgspec.json.decode(body, type=form))
@@ -139,7 +139,7 @@ class BootstrapClient:
         except (aiohttp.ClientError, OSError, ValueError, RecursionError) as error:
             return _no_answer(error)
         epoch = response.headers.get(EPOCH_HEADER, "")
-        return Reply(200, int(epoch) if epoch.isascii() and epoch.isdigit() else None)
+        return Reply(response.status, int(epoch) if epoch.isascii() and epoch.isdigit() else None)
 
 
 Act = Callable[[BootstrapClient], Awaitable[Reply]]

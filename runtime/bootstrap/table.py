@@ -1,23 +1,23 @@
 """What a bootstrap server knows: its ranks, and which DP rank runs a request.
 
-What is ready, known or stale is the word of the machines of role ``registry`` and ``dp_entry``. This file keeps what
-they do not look at: addresses, the sizes that all ranks of one engine must agree on, and when an entry expires.
+What is ready, known or stale is decided by the ``registry`` machine and by ``statemachine.dp_table``. This file keeps
+what they do not look at: addresses, the sizes that all ranks of one engine must agree on, and size limits.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable
+from collections.abc import Callable
 from functools import reduce
 from itertools import islice, product
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from msgspec.structs import replace
 
 from kvpoll.runtime.bootstrap.rows import Coordinate, Endpoint, RankInfo, Refused, Topology
 from kvpoll.spec.protocol import Profile, Protocol
-from kvpoll.statemachine.decisions import entry_key
+from kvpoll.statemachine.dp_table import Asked, DpTable
 from kvpoll.statemachine.machine import Machine
-from kvpoll.statemachine.roles import DpEntry, Machines, Registry
+from kvpoll.statemachine.roles import Machines, Registry
 
 STEPS_REMEMBERED: Final = 256
 """A machine remembers the steps it took. States of this table are as long as it and rarely come back, and what is
@@ -198,67 +198,31 @@ def _address(info: RankInfo) -> tuple[str, int]:
 
 # -- requests
 
-Asked = tuple[int, int | None]
-"""A room, and the attempt where the client told it; SGLang's does not."""
-
-
-class _Filed(NamedTuple):
-    entry: DpEntry
-    expiry_s: float
-
 
 class DpEntries:
-    """All entries of one server. Every entry lives equally long, so the order of filing is the order of expiry."""
+    """A ``DpTable`` with a clock and a size limit."""
 
     def __init__(self, machine: Machine, profile: Profile, entries_max: int, clock: Callable[[], float]) -> None:
-        self._machine = machine
-        self._profile = profile
+        self._table = DpTable(machine, profile)
         self._entries_max = entries_max
         self._clock = clock
-        self._filed: dict[Hashable, _Filed] = {}
+        self._filed = self._table.filed
 
     def __len__(self) -> int:
         self.expire()
         return len(self._filed)
 
     def register(self, asked: Asked, rank: int) -> None:
-        """File an entry for dp_entry_timeout_s. Raises Refused when the table is full of entries that still live."""
-        self.expire()
-        key = self.key(asked)
-        known = self._filed.get(key)
-        if known is None and len(self._filed) >= self._entries_max:
-            raise Refused(
-                503, "entries_full", f"{len(self._filed)} DP ranks are registered, which is this server's limit"
-            )
-        after, _ = self._machine.step(known.entry if known else DpEntry(), "DpRankRegistered", rank)
-        self._filed.pop(key, None)
-        self._filed[key] = _Filed(after, self._clock() + self._profile.number("dp_entry_timeout_s"))
+        """File an entry. Raises Refused when the table is full of entries that have not expired."""
+        if len(self) >= self._entries_max and self._table.key(asked) not in self._filed:
+            told = f"{len(self._filed)} DP ranks are registered, which is this server's limit"
+            raise Refused(503, "entries_full", told)
+        self._table.register(asked, rank, self._clock())
 
     def rank(self, asked: Asked, epoch: int | None = None) -> int | None:
-        """The DP rank on file, or None. What an engine has filed that does not count uses is under the bare room; it is
-        for the first use by decode, (attempt, epoch), that asks for it: the next one waits for an entry of its own.
-        """
-        key = self.key(asked)
-        if key not in self._filed and epoch is not None:
-            key = (*asked, epoch)
-            if key not in self._filed and asked[0] in self._filed:
-                self._filed[key] = self._filed.pop(asked[0])
-        known = self._filed.get(key)
-        entry, orders = self._machine.step(known.entry if known else DpEntry(), "DpRankQueried")
-        rank: int | None = entry.rank if orders else None
-        return rank
+        """The DP rank on file, or None."""
+        return self._table.rank(asked, epoch, self._clock())
 
     def expire(self) -> None:
         """Drop what is older than dp_entry_timeout_s."""
-        now_s = self._clock()
-        while self._filed:
-            key, filed = next(iter(self._filed.items()))
-            if filed.expiry_s > now_s:
-                return
-            self._machine.step(filed.entry, "EntryExpired")
-            del self._filed[key]
-
-    def key(self, asked: Asked) -> Hashable:
-        """What an entry is filed under; a client that knows no attempts files under the bare room, as in SGLang."""
-        room, attempt = asked
-        return room if attempt is None else entry_key(self._profile, (room, attempt))
+        self._table.expire(self._clock())

@@ -31,7 +31,8 @@ from kvpoll.spec.vocabulary import Incarnation
 
 VERSION: Final = 5
 ASKS: Final = "asks_before_writing"
-FEATURES: Final = (ASKS,)
+SEES_STALLS: Final = "sees_stalls"
+FEATURES: Final = (ASKS, SEES_STALLS)
 """What this release adds to its wire version. A prefill rank registers both with the bootstrap server."""
 
 _OURS: Final = b"KVP" + bytes([VERSION])
@@ -183,6 +184,10 @@ class KeepAlive(_OfRoom, frozen=True):
     owner: Incarnation
 
 
+class PublishedKeepAlive(KeepAlive, frozen=True):
+    """Hint: a ``KeepAlive`` of a rank that has sent its pages. Only for a prefill with the feature ``SEES_STALLS``."""
+
+
 class KeepAliveAck(_OfRoom, frozen=True):
     """Hint, prefill to decode: this request is still queued, computing or being sent."""
 
@@ -228,7 +233,18 @@ class Hello(_Array, frozen=True):
     release: Name
 
 
-Hint = KeepAlive | KeepAliveAck | Leaving | WriteRequest | WriteGrant | Closed | Probe | ProbeResult | Hello
+Hint = (
+    KeepAlive
+    | PublishedKeepAlive
+    | KeepAliveAck
+    | Leaving
+    | WriteRequest
+    | WriteGrant
+    | Closed
+    | Probe
+    | ProbeResult
+    | Hello
+)
 Message = Metadata | AskingMetadata | Abort | Status | AbortAck | Ping | Pong | Goodbye | Command | Reply | Missed
 
 _encode: Final = msgspec.msgpack.Encoder().encode

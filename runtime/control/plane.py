@@ -12,9 +12,8 @@ Messages that may wait travel together, up to ``FRAME_MESSAGES`` in a frame: wha
 there is much to say, and nobody waits longer than to the end of a loop's turn.
 
 A channel keeps its order: serials rise, and a message that was overtaken, which can happen when a connection is made
-anew, is dropped like a duplicate. What was lost is noticed by both ends: a gap in the serials puts a ``Missed`` before
-the message that revealed it, and sends one to the peer. The loss of the very first messages of a channel is seen only
-by who sent them (``send`` returned False).
+anew, is dropped like a duplicate. What was lost is noticed by both ends: a gap in the serials
+(``statemachine/serials.py``) puts a ``Missed`` before the message that revealed it, and sends one to the peer.
 
 All tables are bounded, and so are ZeroMQ's queues for each connection. Strangers are kept out before their first
 frame: the key pair of every plane follows from the cluster's secret, and who cannot make it does not get through the
@@ -39,7 +38,6 @@ import sys
 import threading
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
 from socket import AF_INET, SHUT_RDWR, SOCK_STREAM, fromfd
 from typing import Final
 from urllib.parse import urlsplit
@@ -66,6 +64,7 @@ from kvpoll.runtime.control.messages import (
 from kvpoll.runtime.forks import keep_port_from_children
 from kvpoll.runtime.logs import Moments, is_due
 from kvpoll.spec.source import BadInput
+from kvpoll.statemachine.serials import Serials
 
 CLOSE_BOUND_S: Final = 2.0
 """``close`` ends within this time: sockets do not linger."""
@@ -113,18 +112,6 @@ BOUNDS: Final = ("too_many_rooms", "queue_full", "too_many_peers")
 
 _log = logging.getLogger(__name__)
 _is_endpoint = re.compile(ENDPOINT).match
-
-
-@dataclass(slots=True)
-class _Sender:
-    """The process that last sent from one address, and its last serial. former: the epoch of the one before it, and
-    until when late messages of that one are dropped. Nothing is dropped for good because of a lower epoch: the clocks
-    behind epochs may differ.
-    """
-
-    epoch: int
-    serial: int
-    former: tuple[int, float] = (-1, 0.0)
 
 
 class _WakeFile(int):
@@ -177,12 +164,13 @@ class ControlPlane:
         self._told: dict[str, float] = {}
         self._queue_messages = queue_messages
         self._channels_max = channels_max
-        self._senders_max = senders_max
         self._clock = clock
         self._channels: dict[str, Channel] = {}
         self._waiting: dict[str, Channel] = {}
         self._named: dict[zmq.Socket[bytes], str] = {}  # the monitors of channels to host names, and their endpoints
-        self._senders: dict[tuple[str, str], _Sender] = {}  # by name and address
+        self._serials = Serials(senders_max)
+        self._senders = self._serials.senders  # by name and address
+        self._retired: dict[str, int] = {}  # the last serial of closed channels; of those forgotten, the highest:
         self._serial_floor = 0
         self._monitors = itertools.count()
         self._silent: dict[int, None] = {}  # files of connections, the oldest first
@@ -253,7 +241,8 @@ class ControlPlane:
         opened = self._open(endpoint, search)
         if isinstance(opened, str):
             return opened
-        channel = self._channels[endpoint] = Channel(*opened, self._serial_floor, self._clock(), search)
+        channel = self._channels[endpoint] = Channel(*opened, self.serial_of(endpoint), self._clock(), search)
+        self._retired.pop(endpoint, None)
         return channel
 
     def _open(
@@ -311,14 +300,16 @@ class ControlPlane:
         return True
 
     def retire(self, endpoint: str) -> None:
-        """Close the channel to a peer that is gone; what is queued for it is lost. A later ``send`` opens another. Its
-        serials begin above those of all that were closed: nothing is taken for a duplicate, and a loss is seen.
+        """Close the channel to a peer that is gone; what is queued for it is lost. A later ``send`` opens another,
+        whose serials go on from this one's: nothing is taken for a duplicate, and a loss is seen.
         """
         self._waiting.pop(endpoint, None)
         channel = self._channels.pop(endpoint, None)
         if channel is not None:
             self._shut(channel)
-            self._serial_floor = max(self._serial_floor, channel.serial)
+            self._retired[endpoint] = channel.serial
+            if len(self._retired) > SENDERS_MAX:
+                self._serial_floor = max(self._serial_floor, self._retired.pop(next(iter(self._retired))))
 
     def is_refused(self, endpoint: str) -> bool:
         """Has the connection to a silent peer closed, and can no new one be made? A paused process keeps it open.
@@ -352,7 +343,7 @@ class ControlPlane:
     def serial_of(self, endpoint: str) -> int:
         """The serial of the last message that was sent to an endpoint; for a trace."""
         channel = self._channels.get(endpoint)
-        return self._serial_floor if channel is None else channel.serial
+        return self._retired.get(endpoint, self._serial_floor) if channel is None else channel.serial
 
     # -- sending
 
@@ -473,21 +464,11 @@ class ControlPlane:
             life = f"{envelope.target} epoch {envelope.target_epoch}"
             self.drop("wrong_target", f"for {life}, this is {self.node} epoch {self.epoch}")
             return None
-        key, now = (name, envelope.endpoint), self._clock()
-        seen = self._senders.pop(key, None)
-        if seen is None and len(self._senders) >= self._senders_max:
-            del self._senders[next(iter(self._senders))]  # the one that has been silent for longest
-        seen = self._senders[key] = seen or _Sender(epoch, serial - 1)
-        if epoch != seen.epoch and epoch == seen.former[0] and now < seen.former[1]:
-            self.drop("stale_sender", f"{name} epoch {epoch} after epoch {seen.epoch} at the same address")
+        now = self._clock()
+        gap = self._serials.accept((name, envelope.endpoint), epoch, serial, count, now)
+        if isinstance(gap, str):
+            self.drop(gap, f"{name} epoch {epoch} serial {serial}")
             return None
-        if epoch != seen.epoch:
-            former = (seen.epoch, now + CHANNEL_BUSY_S * (epoch > seen.epoch))  # else this may be the late one
-            seen = self._senders[key] = _Sender(epoch, serial - 1, former)
-        if serial <= seen.serial:
-            self.drop("duplicate", f"{name} epoch {epoch} serial {serial} after {seen.serial}")
-            return None
-        gap, seen.serial = serial - seen.serial - 1, serial + count - 1
         channel = self._channels.get(envelope.endpoint)
         if channel is not None:
             channel.heard = now

@@ -7,9 +7,11 @@ from typing import Any, Final
 
 from kvpoll.sim.bootstrap import BootstrapServer
 from kvpoll.sim.explorer.host import SURVIVOR, Process, Write
-from kvpoll.sim.ordered import Ask, submit, without_memory
+from kvpoll.sim.ordered import GAP, Ask, submit, without_memory
 from kvpoll.spec.trace import WriteSettled
-from kvpoll.statemachine.ranks.host import Request
+from kvpoll.statemachine.ranks.host import Request, engine_of
+from kvpoll.statemachine.ranks.rank import Rank
+from kvpoll.statemachine.serials import Serials
 
 # -- going on
 
@@ -53,12 +55,26 @@ def hear(process: Process, to: str, message: tuple[Any, ...], begins: bool) -> N
     turn that takes it in.
     """
     worker = process.body.workers[to]
-    if message[0] != LINK_RESTORED:
+    if message[0] == GAP:
+        _see_gap(worker.rank, message[2])
+    elif message[0] != LINK_RESTORED:
         worker.receive(*message)
         if begins:
             _begin_turn(process, worker)
     elif not worker.rank.stopped:
         worker.rank.restored(message[1])
+
+
+def _see_gap(rank: Rank, sender: str) -> None:
+    """The heartbeat after a lost message arrives. Serials are not part of the state: only their difference counts,
+    and whether the lost message may have been the first.
+    """
+    serials, is_known = Serials(1), bool(rank.peers.instances(sender))
+    if is_known:
+        serials.accept(sender, 0, 1, 1, 0.0)
+    if serials.accept(sender, 0, 2 + is_known, 1, 0.0) and not rank.stopped:
+        rank.host.send(rank.node, sender, LINK_RESTORED, engine_of(rank.node))  # type: ignore[arg-type]
+        rank.restored(engine_of(sender))
 
 
 def obey(process: Process, commands: tuple[Any, ...], begins: bool) -> None:
@@ -145,7 +161,8 @@ def mark_write(process: Process, number: int, state: str, is_told: bool) -> None
 
 def place(process: Process, write: Write) -> None:
     """Bytes arrive: the pages hold what was written last, whoever owns them now."""
-    memory, pair = process.body.workers[write.destination.node].kv, write.destination.incarnation.pair
+    worker = process.body.workers[write.destination.node]
+    memory, pair = worker.kv, worker.tag_for(write.destination.incarnation, write.request)
     memory.place(write.source, pair, write.chunk, write.first, write.pages)
     if write.last:
         memory.place_row(write.destination.row, pair, write.source)

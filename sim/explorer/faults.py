@@ -15,9 +15,10 @@ from kvpoll.sim.explorer import acts, budget
 from kvpoll.sim.explorer.host import REFUSED, SURVIVOR, Lives, State
 from kvpoll.sim.explorer.moves import LIVES, Cluster, Room
 from kvpoll.sim.explorer.system import Move, Outcome, has_news
-from kvpoll.sim.ordered import write_name
+from kvpoll.sim.ordered import GAP, write_name
 from kvpoll.sim.simulated import is_refused
 from kvpoll.spec.trace import FaultBegan
+from kvpoll.spec.vocabulary import NOBODY
 from kvpoll.statemachine.decisions import follows_wall_clock
 from kvpoll.statemachine.ranks.host import engine_of
 
@@ -108,6 +109,19 @@ def message_duplicate(cluster: Cluster) -> None:
             cluster.add(name, "message_duplicate", cluster.host.process_of[right], partial(act, right), channel)
 
 
+def message_loss(cluster: Cluster) -> None:
+    """One message is lost. In its place its receiver later sees a gap in the serials."""
+
+    def act(sender: str, channel: tuple[Any, ...]) -> Iterator[Outcome]:
+        if has_news(channel) and channel[0][0] not in (acts.LINK_RESTORED, GAP):
+            yield Outcome((((GAP, NOBODY, sender), *channel[1:]),), str(channel[0][0]))
+
+    for left, right in cluster.links() if cluster.faults.get("message_loss", 0) else ():
+        if left[0] != right[0]:
+            name = f"the link from {left} to {right} loses"
+            cluster.moves.append(budget.fault(name, "message_loss", (f"{left} > {right}",), partial(act, left)))
+
+
 def _link_breaks(kind: str, cluster: Cluster) -> None:
     """A link breaks, loses what is on it both ways, and is back."""
 
@@ -158,7 +172,13 @@ def quick_restart(cluster: Cluster) -> None:
         cluster.add(f"{engine} restarts", "quick_restart", *cluster.of_engine(engine, act))
 
 
-def false_suspicion(cluster: Cluster) -> None:
+def connection_refused(cluster: Cluster) -> None:
+    """A link loses what is on it, or its ranks give up on each other; with a budget of two, both."""
+    _link_breaks("connection_refused", cluster)
+    false_suspicion(cluster, "connection_refused")
+
+
+def false_suspicion(cluster: Cluster, kind: str = "false_suspicion") -> None:
     """The ranks of a process consider a live engine lost. Their next heartbeat is answered again."""
 
     def act(target: str, state: State, lives: Lives) -> Iterator[Outcome]:
@@ -168,7 +188,7 @@ def false_suspicion(cluster: Cluster) -> None:
 
     for part in cluster.parts:
         for engine in [each for each in cluster.engines if each[0] != part[0]]:
-            cluster.add(f"{part} falsely suspects {engine}", "false_suspicion", part, partial(act, engine))
+            cluster.add(f"{part} falsely suspects {engine}", kind, part, partial(act, engine))
 
 
 def stale_resume(cluster: Cluster) -> None:
@@ -298,6 +318,8 @@ FAULTS: Final[Mapping[str, Callable[[Cluster], None]]] = {
     "clock_offset": clock_offset,
     "message_duplicate": message_duplicate,
     "message_drop": partial(_link_breaks, "message_drop"),
+    "message_loss": message_loss,
+    "connection_refused": connection_refused,
     "partition": partial(_link_breaks, "partition"),
     "write_fail": partial(_write, "write_fail", "over"),
     "write_partial": partial(_write, "write_partial", "failed"),

@@ -24,7 +24,7 @@ from kvpoll.sim.simulated import Simulated
 from kvpoll.sim.topology import Topology
 from kvpoll.spec.invariants import Watch
 from kvpoll.spec.protocol import Profile, Protocol
-from kvpoll.spec.trace import Requested, Stream, WritePosted, WriteSettled
+from kvpoll.spec.trace import Pair, Requested, Stream, WritePosted, WriteSettled
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.agreement import FAILED, REPORTS, SUCCESS
 from kvpoll.statemachine.machine import Machine, RoomMachine
@@ -76,6 +76,7 @@ class Write(NamedTuple):
     pages: tuple[int, ...]
     last: bool
     state: str = "posted"
+    request: Pair | None = None
 
 
 class Even:
@@ -98,6 +99,8 @@ class Even:
 
 class Timers:
     """The deadlines of one rank, without times."""
+
+    has_clock = False
 
     def __init__(self, fire: Callable[[Incarnation, str], None]) -> None:
         self.fire = fire
@@ -442,7 +445,9 @@ class Host(Simulated):
              pages: tuple[int, ...], last: bool, aux: Any = None) -> None:  # fmt: skip
         """Post a write."""
         placed = destination.pages[first : first + len(pages)]
-        self.start_transfer(rank.node, Write(rank.node, own, destination, chunk, first, placed, last), pages)
+        request = self.process.body.workers[rank.node].request_of(own)
+        write = Write(rank.node, own, destination, chunk, first, placed, last, request=request)
+        self.start_transfer(rank.node, write, pages)
 
     def settle_writes(self, node: str, peer: PeerInstance) -> None:
         """Report the failed writes of a rank to a peer as settled."""
@@ -460,7 +465,7 @@ class Host(Simulated):
         start = WRITES_MAX * self.ranks.index(poster)
         number = next(n for n in range(start + 1, start + WRITES_MAX) if n not in self.process.writes)
         self.process.writes[number] = write
-        source, _, target, chunk, _, placed, last, _ = write
+        source, _, target, chunk, _, placed, last, *_ = write
         posted = (target.incarnation, target.node, chunk, last, source_pages, placed, target.row if last else None)
         self.emit(WritePosted(self.now, source, number, *posted))
         return number

@@ -84,6 +84,8 @@ class Judge:
         deadlines, pending = list(trial._deadlines), dict[Any, Violated]()
         for place, deadline in enumerate(deadlines):
             trial.lapse(*deadline)
+            trial._deadlines.clear()
+            trial.finish(deadline[0])
             if found and deadline not in deadlines[:place]:
                 kept.append(place)
             pending |= {(violated.pair, violated.node): violated for violated in found}

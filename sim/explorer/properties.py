@@ -18,7 +18,7 @@ from kvpoll.sim.explorer.liveness import FairGraph, Graph
 from kvpoll.sim.explorer.moves import HEAL
 from kvpoll.sim.explorer.search import PATIENCE, Broken, Search, Taken
 
-PROMPT: Final = ("L2", "S6")
+PROMPT: Final = ("L2", "S6", "L9")
 """Bounds of seconds: they must hold without any deadline passing, and without another fault."""
 
 RECOVER: Final = "L4"

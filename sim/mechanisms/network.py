@@ -7,8 +7,8 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from kvpoll.sim.mechanisms.stage import Stage
-from kvpoll.sim.world import Network
-from kvpoll.spec.trace import LoopStopped, Lost, engine_of
+from kvpoll.sim.network import Network
+from kvpoll.spec.trace import LoopStopped, engine_of
 from kvpoll.spec.vocabulary import Incarnation
 
 SEND_S: Final = 1e-4
@@ -37,21 +37,24 @@ class FallibleNetwork(Network):
                 self.world.mark(node, "frames_interleaved")
                 self._interleaved |= {serial, self._serial}
 
-    def _arrive(self, parcel: tuple[Any, ...]) -> None:
+    def _ping(self, node: str, to: str) -> None:
+        if (to, self.world.epochs[engine_of(to)]) not in self._deaf:
+            super()._ping(node, to)
+
+    def is_lost(self, parcel: tuple[Any, ...]) -> bool:
         node, to, message, incarnation, serial = parcel[:5]
-        if {node[0], to[0]} == {"P", "D"} and not self._is_read(node, to, message, incarnation, serial):
-            self.world.emit(Lost(self.world.now, to, node, message, incarnation, serial))
-        else:
-            super()._arrive(parcel)
+        return super().is_lost(parcel) or not self._is_read(node, to, message, incarnation, serial)
 
     def _is_read(self, node: str, to: str, message: str, incarnation: Incarnation, serial: int) -> bool:
         world, stage = self.world, self.stage
         epoch = world.epochs[engine_of(to)]
-        if stage.model.ephemeral_ports and to[0] == "P" and incarnation.epoch != epoch:
+        if stage.model.ephemeral_ports and to[0] == "P" and incarnation.epoch != epoch and incarnation.room:
             world.mark(node, "sent_to_old_port")
             return False
-        if (to, epoch) in self._deaf or stage.strikes("message_loss", node, message):
+        if (to, epoch) in self._deaf:
             return False
+        if message in ("Ping", "Missed"):
+            return True
         if serial not in self._interleaved and not stage.strikes("message_malformed", node, message):
             return True
         world.mark(to, "malformed_message")

@@ -177,7 +177,7 @@ class DecodeScheduler(Scheduler):
         job = self.new_job(request)
         if self._queues_at_arrival:
             self.enqueue(job)
-        job.entry = self.rank.admit(job.own.pair, f"P{request.prefill}")
+        job.entry = self.rank.admit(job.own.pair, f"P{request.prefill}", self.named_dp(request))
         self.refuse_too_long(job)
 
     def enqueue(self, job: Job) -> None:

@@ -109,7 +109,9 @@ class PrefillCall(Call):
     def admit(self) -> None:
         if self.is_open and not self.is_admitted:
             self.request = self.worker.offer_room(self.request)
-            self.entry = self.worker.rank.admit(self.begin(), self.worker.engine.prefill_first)
+            self.entry = self.worker.rank.admit(
+                self.begin(), self.worker.engine.prefill_first, self.worker.named_dp(self.request)
+            )
             if self.worker.engine.prefill_first:
                 self.start()
 
@@ -153,12 +155,14 @@ class DecodeCall(Call):
 
     def admit(self) -> None:
         if self.is_open and not self.is_admitted:
-            self.entry = self.worker.rank.admit(self.begin(), f"P{self.request.prefill}")
+            self.entry = self.worker.rank.admit(
+                self.begin(), f"P{self.request.prefill}", self.worker.named_dp(self.request)
+            )
 
     def decline(self) -> None:
         """Decline the request instead of admitting it."""
         self.is_released = True
-        self.worker.rank.decline(self.begin(), f"P{self.request.prefill}")
+        self.worker.rank.decline(self.begin(), f"P{self.request.prefill}", self.worker.named_dp(self.request))
         self.ended(DECLINED)
         self.worker.retire(self)
 

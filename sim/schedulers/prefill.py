@@ -333,7 +333,7 @@ class PrefillScheduler(Scheduler):
     def _open(self, request: Request) -> None:
         job = self.jobs[request.rid] = self.new_job(self.offer_room(request))
         self._move(job, "RequestArrived")
-        job.entry = self.rank.admit(job.own.pair, self.engine.prefill_first)
+        job.entry = self.rank.admit(job.own.pair, self.engine.prefill_first, self.named_dp(job.request))
         if self.report(job).poll != BOOTSTRAPPING:  # it was ready, or over, before: no change of poll will tell
             if self.pp == 0:
                 self.turns.wake()

@@ -22,6 +22,9 @@ from kvpoll.statemachine.room_choice import RoomChoice
 UNQUEUED: Final = roles.Queued()
 ROOM_IN_USE: Final = "room_in_use"
 
+OTHER_REQUEST: Final = -1
+"""The attempt in the tag of bytes that another request with the same room has computed."""
+
 
 class EngineHost(Host, Protocol):
     """The host of a simulated engine, which also carries its answers to the router."""
@@ -58,10 +61,10 @@ class Home(Protocol):
 
 def rank_config(engine: Home, node: str, dp: int, pp: int, tp: int, cp: int = 0) -> RankConfig:
     """The configuration of one rank of an engine."""
-    shape = engine.shape
+    shape, is_told_dp = engine.shape, engine.prefill_first and not engine.counts_attempts  # see ``Worker.named_dp``
     return RankConfig(
         engine.name, node, engine.epoch, shape.sizes, shape.kv_pages, shape.rows, dp, pp, tp, cp,
-        follows_room=engine.follows_room, dp_attention=engine.dp_attention,
+        follows_room=engine.follows_room or is_told_dp, dp_attention=engine.dp_attention,
     )  # fmt: skip
 
 
@@ -131,6 +134,10 @@ class Worker(ABC):
         )
         return request if room == request.pair[0] else request._replace(handover=room)
 
+    def named_dp(self, request: Request) -> int | None:
+        """The prefill DP rank, if both sides are told of it: each one of vLLM has a bootstrap address of its own."""
+        return None if self.choice is None else request.prefill_dp
+
     def claim_room(self, request: Request) -> bool:
         """Decode: may the request load from its room? If not, it has been given up, and the caller answers it."""
         room = request.handover or request.pair[0]
@@ -149,6 +156,19 @@ class Worker(ABC):
     def report(self, job: Job) -> Report:
         """How a request stands on this rank."""
         return self.rank.report(job.entry)
+
+    def request_of(self, own: Incarnation) -> Pair | None:
+        """The router's id of a request, which stands for its prompt. None where attempt numbers tell prompts apart."""
+        job = None if self.engine.counts_attempts else self.by_pair.get(own[:2])
+        return None if job is None else job.request.pair
+
+    def tag_for(self, own: Incarnation, written: Pair | None) -> Pair:
+        """Whose bytes a write to this incarnation holds. written: the ``request_of`` on the writer."""
+        is_foreign = written is not None and self.request_of(own) not in (None, written)
+        return (own.room, OTHER_REQUEST) if is_foreign else own.pair
+
+    def has_own_prompt(self, entry: Entry) -> bool:
+        return self.kv.rows.get(entry.row, (None,))[0] != (entry.incarnation.room, OTHER_REQUEST)
 
     def give_up(self, request: Request, cause: str) -> bool:
         """Abort a request on this rank alone. Returns False if the rank does not have it."""

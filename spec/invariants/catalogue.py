@@ -11,6 +11,7 @@ from kvpoll.spec.invariants.liveness import BoundedEnd, HonestTimer, NonBlocking
 from kvpoll.spec.invariants.memory import CompleteSuccess, Conservation, PageLifetime, ProducerReady
 from kvpoll.spec.invariants.monitor import Monitor
 from kvpoll.spec.invariants.observability import HealthTruth, MetricTruth
+from kvpoll.spec.invariants.progress import NoStall
 from kvpoll.spec.invariants.propagate import Propagate
 from kvpoll.spec.invariants.ranks import RankAgreement, RightPeer
 from kvpoll.spec.invariants.result import Containment, TruthfulResult
@@ -81,8 +82,10 @@ INVARIANTS: Final[dict[str, Invariant]] = {
             "A timeout starts only once the peer that it blames is able to act."),
         Invariant("L8", "no-needless-failure", "liveness", Served,
             "With no fault and within the cluster's capacity, no request fails unless it was aborted."),
+        Invariant("L9", "no-stall", "liveness", NoStall,
+            "A request moves on within seconds unless it waits for memory, computation, a write or an absent peer."),
         Invariant("R1", "quiesce-zero", "leak", QuiesceZero,
-            "Without traffic all per-room tables, queues, slots and pages are back at zero on every rank."),
+            "Pages come back soon after a request has ended; without traffic every per-room table is empty."),
         Invariant("R2", "bounded-maps", "leak", BoundedMaps,
             "Orphan or hostile input cannot make per-room state grow without bound."),
         Invariant("R3", "retry-budget", "leak", RetryBudget,

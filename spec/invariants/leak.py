@@ -6,17 +6,96 @@ from collections import defaultdict, deque
 from typing import Final
 
 from kvpoll.spec import trace
-from kvpoll.spec.invariants.monitor import GONE, OPENING, Kind, Monitor, TimedMonitor
+from kvpoll.spec.invariants.monitor import GONE, OPENING, Kind, Monitor, Recent, TimedMonitor
+from kvpoll.spec.invariants.progress import PatientMonitor
 from kvpoll.spec.trace import Pair
 
 WINDOW_S: Final = 1.0 - 1e-9
 """Half open: two requests that are a second apart, to the nanosecond, are in different windows."""
 
 
-class QuiesceZero(Monitor):
-    """R1. On Surveyed: every table of the node has 0 entries."""
+class _Holding:
+    """An admitted request. holders: the ranks that have KV pages for it. writes: how many have not settled. due: when
+    the pages must be back, once the client has its answer. keeps: the ranks that go on using theirs.
+    """
+
+    __slots__ = ("due", "holders", "keeps", "ranks", "writes")
+
+    def __init__(self, event: trace.Admitted) -> None:
+        self.ranks = (*event.prefill, *event.decode)
+        self.keeps = event.decode
+        self.holders: set[str] = set()
+        self.writes = 0
+        self.due: float | None = None
+
+
+class QuiesceZero(PatientMonitor):
+    """R1. On Surveyed: every table of the node has 0 entries.
+
+    And within ``stall_s`` of a request's answer, and of its last write, its KV pages are Released: on prefill, and on
+    decode if it has failed. That is not due for a request one of whose ranks or servers has been down, cut off or
+    slowed: its pages may have to wait for a timeout or for proof, and are judged by the survey.
+    """
 
     invariant = "R1"
+
+    def begin(self) -> None:
+        self._holdings: Recent[Pair, _Holding] = Recent()
+        self._writes: dict[int, Pair] = {}
+
+    def on_admitted(self, event: trace.Admitted) -> None:
+        holding = _Holding(event)
+        if not self.is_hindered(holding.ranks):
+            self._holdings.remember(event.pair, holding)
+
+    def hindrance_changed(self, t: float) -> None:
+        for pair in [pair for pair, each in self._holdings.items() if self.is_hindered(each.ranks)]:
+            del self._holdings[pair]
+        self._writes = {number: pair for number, pair in self._writes.items() if pair in self._holdings}
+
+    def on_reserved(self, event: trace.Reserved) -> None:
+        pair = self.request_of(event.node, event.incarnation)
+        if event.pool == "kv" and (holding := self._holdings.get(pair)):
+            holding.holders.add(event.node)
+            self._wait(event.t, pair, holding)
+
+    def on_released(self, event: trace.Released) -> None:
+        pair = self.request_of(event.node, event.incarnation)
+        if event.pool == "kv" and (holding := self._holdings.get(pair)):
+            holding.holders.discard(event.node)
+            if holding.due is not None and not holding.holders.difference(holding.keeps):
+                del self._holdings[pair]
+
+    def on_write_posted(self, event: trace.WritePosted) -> None:
+        if holding := self._holdings.get(pair := self.request_of(event.target, event.incarnation)):
+            holding.writes += 1
+            self._writes[event.write] = pair
+
+    def on_write_settled(self, event: trace.WriteSettled) -> None:
+        if (pair := self._writes.pop(event.write, None)) and (holding := self._holdings.get(pair)):
+            holding.writes -= 1
+            self._wait(event.t, pair, holding)
+
+    def on_resulted(self, event: trace.Resulted) -> None:
+        holding = self._holdings.get(event.pair)
+        if holding is not None:
+            holding.keeps = holding.keeps if event.ok else ()
+            if event.ok and not holding.holders.difference(holding.keeps):
+                del self._holdings[event.pair]
+            else:
+                holding.due = self.allow(event.t, event.pair)
+
+    def _wait(self, t: float, pair: Pair, holding: _Holding) -> None:
+        if holding.due is not None:
+            holding.due = self.allow(t, pair)
+
+    def lapse(self, deadline: float, pair: Pair) -> None:
+        holding = self._holdings.get(pair)
+        if holding is not None and holding.due == deadline and not holding.writes:
+            del self._holdings[pair]
+            for node in sorted(holding.holders.difference(holding.keeps)):
+                text = f"its pages are still held {self.bounds.stall_s:g} s after the client got its answer"
+                self.violate(deadline, node, pair, text)
 
     def on_surveyed(self, event: trace.Surveyed) -> None:
         left = [f"{entries} in {name}" for name, entries in event.tables if entries]

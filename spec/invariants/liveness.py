@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 from kvpoll.spec import trace
 from kvpoll.spec.invariants.monitor import (
     DRAIN,
@@ -97,37 +99,91 @@ class BoundedEnd(RequestMonitor, MortalMonitor, TimedMonitor):
             self.violate(deadline, ending.router, pair, f"the client has no answer {age}")
 
 
-class Recover(TimedMonitor):
-    """L4. Every request Admitted after Healed is Resulted ok within ``recover_s`` of its admission. The
-    violation is at the answer when it is not ok, else at the deadline, on the router.
+class Recover(RequestMonitor, TimedMonitor):
+    """L4. Every request Admitted after Healed is Resulted ok within ``recover_s``. The violation is at the answer when
+    it is not ok, else at the deadline, on the router.
+
+    The time counts from its admission, or from when it or an earlier request was last served on one of its ranks
+    (Computed, or between Committed and Released). A request that waits its turn is healthy, even until ``limit_s``.
     """
 
     invariant = "L4"
 
     def begin(self) -> None:
         self._healed = False
-        self._pending: dict[Pair, trace.Admitted] = {}
+        self._pending: dict[Pair, tuple[trace.Admitted, float]] = {}
+        self._decoding: dict[tuple[str, Pair], float] = {}  # with the time of admission, if that was after the heal
+        self._behind: set[Pair] = set()
 
     def on_healed(self, event: trace.Healed) -> None:
         self._healed = True
 
     def on_admitted(self, event: trace.Admitted) -> None:
         if self._healed:
-            self._pending[event.pair] = event
-            self.expect(event.t + self.bounds.recover_s, event)
+            self._wait(event.t, event)
+
+    def _wait(self, t: float, admitted: trace.Admitted) -> None:
+        self._pending[admitted.pair] = admitted, t
+        self._behind.discard(admitted.pair)
+        self.expect(t + self.bounds.recover_s, admitted)
+
+    def _admitted_t(self, event: trace.Committed | trace.Computed) -> float:
+        pending = self._pending.get(self.request_of(event.node, event.incarnation))
+        return -math.inf if pending is None else pending[0].t
+
+    def _served(self, t: float, node: str, admitted_t: float) -> None:
+        for admitted, _ in list(self._pending.values()):
+            if admitted_t <= admitted.t and node in (*admitted.prefill, *admitted.decode):
+                self._wait(t, admitted)
+
+    def on_computed(self, event: trace.Computed) -> None:
+        if self._pending:
+            self._served(event.t, event.node, self._admitted_t(event))
+
+    def on_committed(self, event: trace.Committed) -> None:
+        self._decoding[event.node, event.incarnation[:2]] = self._admitted_t(event) if self._pending else -math.inf
+
+    def on_released(self, event: trace.Released) -> None:
+        admitted_t = self._decoding.pop((event.node, event.incarnation[:2]), None)
+        if admitted_t is not None and self._pending:
+            self._served(event.t, event.node, admitted_t)
+
+    def on_node_stopped(self, event: trace.NodeStopped) -> None:
+        self._decoding = {key: t for key, t in self._decoding.items() if key[0] != event.node}
 
     def on_resulted(self, event: trace.Resulted) -> None:
         """The clock stops; but not at just any answer."""
-        if self._pending.pop(event.pair, None) is not None and not event.ok:
+        admitted, since = self._pending.pop(event.pair, (None, 0.0))
+        self._behind.discard(event.pair)
+        if admitted is None or event.ok:
+            return
+        is_queued = since > max(admitted.t, event.t - self.bounds.recover_s) or self._is_behind(admitted)
+        if not (is_queued and event.t - admitted.t >= self.bounds.limit_s > 0):
             text = f"request {event.rid}, admitted after the faults, failed: {event.cause}"
             self.violate(event.t, event.node, event.pair, text)
 
+    def _is_behind(self, admitted: trace.Admitted) -> bool:
+        """Is one of its decode ranks generating for an earlier request?"""
+        return any(node in admitted.decode and t < admitted.t for (node, _), t in self._decoding.items())
+
     def lapse(self, deadline: float, expected: trace.Admitted) -> None:
-        if self._pending.get(expected.pair) is expected:
-            del self._pending[expected.pair]
-            bound_s = self.bounds.recover_s
-            text = f"request {expected.rid}, admitted after the faults, has no answer after {bound_s:g} s"
-            self.violate(deadline, expected.node, expected.pair, text)
+        admitted, since = self._pending.get(expected.pair, (None, 0.0))
+        if admitted is expected and since + self.bounds.recover_s == deadline:
+            if self._is_behind(expected):
+                self._behind.add(expected.pair)
+            else:
+                self._unanswered(deadline, expected)
+
+    def finish(self, t: float) -> None:
+        """A generation that has not ended by now was no reason to wait."""
+        super().finish(t)
+        for pair in sorted(self._behind & self._pending.keys()):
+            self._unanswered(t, self._pending[pair][0])
+
+    def _unanswered(self, t: float, admitted: trace.Admitted) -> None:
+        del self._pending[admitted.pair]
+        text = f"request {admitted.rid}, admitted after the faults, has no answer after {self.bounds.recover_s:g} s"
+        self.violate(t, admitted.node, admitted.pair, text)
 
 
 class ReaperFree(Monitor):

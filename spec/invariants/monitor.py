@@ -48,6 +48,9 @@ DRAIN: Final = "drain"
 STALE_RESUME: Final = "stale_resume"
 """Kind of the fault in which a paused engine is replaced. It is reported as stopped, but its writes can still land."""
 
+HELD_BACK: Final = "held_back"
+"""Kind of the fault in which an `order` lets time pass while it holds back everything that is under way."""
+
 RENEWALS: Final = frozenset({"KeepAliveReceived", "ProgressMade"})
 """Facts that renew a timeout."""
 
@@ -63,7 +66,8 @@ class Bounds(NamedTuple):
     (L4). step_s: longest wait of one scheduler step (L6). repeats_per_s: repeated HTTP requests of one node
     in any second (R3). ownerless_s, ownerless_rooms: how long, and how many at once, rooms may exist that
     nobody opened (R2). limit_s: the overall limit of a request whose timeouts are renewed (L1, L8).
-    pulls: the pull protocol runs, which always dispatches to prefill first (S9).
+    pulls: the pull protocol runs, which always dispatches to prefill first (S9). stall_s: the longest that a
+    request waits for nothing but messages (L9), and that pages are kept after its answer (R1).
     """
 
     end_s: float
@@ -75,6 +79,7 @@ class Bounds(NamedTuple):
     ownerless_rooms: int
     limit_s: float = 0.0
     pulls: bool = False
+    stall_s: float = 10.0
 
 
 def shows_prefill_first(fact: str, poll: str) -> bool:

@@ -17,7 +17,8 @@ class Propagate(RequestMonitor, TimedMonitor):
     any rank of the pair, nothing is due; when it ends the clock starts again, as it does when such a rank
     stops or starts. (Ranks of a pair: those it was admitted to, that hold it or that failed it; and the bootstrap
     server, while a decode rank has not found its prefill ranks there.) A stopped node owes nothing; a failure known
-    only to stopped nodes cannot be told and obliges nobody (L1 remains).
+    only to stopped nodes cannot be told and obliges nobody (L1 remains). After a message about the room was Lost,
+    the ranks have ``stall_s`` to notice that and to send it again.
 
     With prefill first no router relays a failure, so the clock starts only when the sides can reach each other: for
     prefill when decode has found it, for decode when it has published.
@@ -29,6 +30,7 @@ class Propagate(RequestMonitor, TimedMonitor):
         self._admitted: Recent[Pair, tuple[str, ...]] = Recent()
         self._holders: dict[Pair, dict[str, str]] = {}
         self._failed: Recent[Pair, dict[str, set[str]]] = Recent()
+        self._lost_t: Recent[int, float] = Recent()
         self._owed: dict[tuple[Pair, str], float] = {}
         self._severing: dict[tuple[str, str], tuple[str, ...]] = {}
         self._searching: dict[Pair, set[str]] = {}
@@ -121,6 +123,9 @@ class Propagate(RequestMonitor, TimedMonitor):
         if self._is_out_of_reach(pair, node) or any(self._touches(each, pair) for each in self._severing.values()):
             self._owed[expected] = math.inf
             return
+        if deadline < self._lost_t.get(pair[0], -math.inf) + self.bounds.stall_s:
+            self._owe(deadline, pair, node)
+            return
         del self._owed[expected]
         failed = ", ".join(sorted(set().union(*self._failed.get(pair, {}).values())))
         text = f"still live {self.bounds.propagate_s:g} s after it could know that {failed} failed"
@@ -134,6 +139,10 @@ class Propagate(RequestMonitor, TimedMonitor):
 
     def _touches(self, severs: tuple[str, ...], pair: Pair) -> bool:
         return any(covers(target, node) for node in self._ranks(pair) for target in severs)
+
+    def on_lost(self, event: trace.Lost) -> None:
+        """The news may have been in it."""
+        self._lost_t.remember(event.incarnation.room, event.t)
 
     def on_fault_began(self, event: trace.FaultBegan) -> None:
         if event.severs:

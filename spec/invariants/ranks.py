@@ -17,14 +17,17 @@ TAKEN: Final[frozenset[str]] = frozenset({"Announced", "Bootstrapping", "Waiting
 
 
 class _Waiting:
-    """An admitted request; decode: its decode ranks that have not come to an end."""
+    """An admitted request; decode: its decode ranks that have not come to an end. astray: the other prefill ranks that
+    they have addressed.
+    """
 
-    __slots__ = ("admitted_t", "decode", "prefill")
+    __slots__ = ("admitted_t", "astray", "decode", "prefill")
 
     def __init__(self, event: trace.Admitted) -> None:
         self.admitted_t = event.t
         self.prefill = event.prefill
         self.decode = set(event.decode)
+        self.astray: set[str] = set()
 
 
 class RightPeer(RequestMonitor, MortalMonitor, TimedMonitor):
@@ -58,6 +61,11 @@ class RightPeer(RequestMonitor, MortalMonitor, TimedMonitor):
         elif _accepts(event):
             self._judge(event)
 
+    def on_addressed(self, event: trace.Addressed) -> None:
+        waiting = self._waiting.get(self.request_of(event.node, event.incarnation))
+        if waiting is not None and event.peer not in waiting.prefill:
+            waiting.astray.add(event.peer)
+
     def _strike(self, pair: Pair, node: str) -> None:
         waiting = self._waiting.get(pair)
         if waiting is not None:
@@ -73,6 +81,8 @@ class RightPeer(RequestMonitor, MortalMonitor, TimedMonitor):
         # A room that the message itself made may bear the epoch of the message, not of the process (sglang#36029).
         epoch = max(event.incarnation.epoch, self._epochs.get(event.node, 0))
         if event.node not in waiting.prefill:
+            if self._requests and event.node not in waiting.astray:  # they are of another request with this room
+                return
             mistake = f"{event.node} took the pages"
         elif meant != epoch:
             mistake = f"{event.node} in epoch {epoch} took pages meant for its epoch {meant}"

@@ -34,7 +34,7 @@ UNREACHABLE: Final = ("engine_crashed", "connection_refused")
 class _Running:
     """What one admitted request has shown so far. failed: nodes. causes: what failed by itself, and when."""
 
-    __slots__ = ("admitted", "causes", "committed", "failed", "is_relayed")
+    __slots__ = ("admitted", "causes", "committed", "failed", "is_relayed", "is_shared")
 
     def __init__(self, admitted: trace.Admitted) -> None:
         self.admitted = admitted
@@ -42,6 +42,7 @@ class _Running:
         self.failed: dict[str, str | None] = {}
         self.causes: list[tuple[float, str]] = []
         self.is_relayed = True
+        self.is_shared = False
 
 
 class TruthfulResult(RequestMonitor, MortalMonitor):
@@ -50,6 +51,9 @@ class TruthfulResult(RequestMonitor, MortalMonitor):
     be under way. Causes are: that somebody gave the request up, that a rank refused the room, that one stopped or was
     down; and what a rank said that failed without having heard of a failure from the other side. With prefill first,
     any of these causes may be told: no router relays the first one, so its news has no time limit.
+
+    Ranks without attempt numbers cannot tell two requests with one room apart. For those, whatever the other side
+    reports about the room is a cause.
 
     Ranks that stopped since the admission are not judged; what they said as they failed still counts as a
     cause. What happens after the answer (a late abort) makes no answer untrue. Of a cause only what stands before a
@@ -67,6 +71,12 @@ class TruthfulResult(RequestMonitor, MortalMonitor):
             running.causes += [(event.t, cause) for cause in UNREACHABLE]
         self._running.remember(event.pair, running)
 
+    def on_assigned(self, event: trace.Assigned) -> None:
+        super().on_assigned(event)
+        for attempt in range(event.request[1] + 1) if event.request[1] else ():
+            if (running := self._running.get((event.request[0], attempt))) is not None:
+                running.is_shared = True
+
     def on_committed(self, event: trace.Committed) -> None:
         running = self._running.get(self.request_of(event.node, event.incarnation))
         if running is not None:
@@ -83,7 +93,7 @@ class TruthfulResult(RequestMonitor, MortalMonitor):
             running = self._running.get(pair)
             if running is not None:
                 running.failed.setdefault(event.node, event.cause)
-                if event.fact not in HEARSAY or not running.causes or event.cause in REFUSALS:
+                if event.fact not in HEARSAY or not running.causes or event.cause in REFUSALS or running.is_shared:
                     running.causes.append((event.t, _head(event.cause)))
         elif event.poll_after == "Retired" != event.poll_before and event.poll_before not in ENDED and event.cause:
             self._blame(event.t, pair, event.cause)  # over before its request came

@@ -80,6 +80,9 @@ class Client(Protocol):
     def clear_row(self, row: int) -> None:
         """Erase an aux row that is about to be published."""
 
+    def has_own_prompt(self, entry: Entry) -> bool:
+        """Does the aux row, which prefill has just filled, show the prompt that the engine expects?"""
+
     def committed(self, entry: Entry) -> None:
         """The engine starts to decode from the pages of a request."""
 

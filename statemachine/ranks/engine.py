@@ -57,3 +57,9 @@ def decode_timers(profile: Profile) -> dict[str, float]:
     names: Iterable[str] = ("bootstrap", "admission", "waiting", "drain")
     timers = {name: profile.number(f"{name}_timeout_s") for name in names}
     return timers | {"tombstone": profile.number("decode_tombstone_timeout_s")}
+
+
+def remembered_s(profile: Profile) -> float:
+    """How long prefill may remember a room that decode has stopped renewing."""
+    timers = prefill_timers(profile)
+    return timers.pop("tombstone") + max(timers.values())

@@ -31,6 +31,9 @@ from kvpoll.statemachine.roles import Resolution
 REPEATS_MAX: Final = 3
 """How far repeated queries are counted; they are told apart from first ones, and end with a deadline."""
 
+QUICK_PER_S: Final = 8
+"""How many DP rank queries per second are repeated after ``dp_query_quick_s``. With the slow ones, R3 allows 20."""
+
 Wanted = tuple[str, Entry | None]
 
 
@@ -77,6 +80,7 @@ class Finder:
         self._unanswered: dict[str, dict[Entry, tuple[Resolution, int]]] = {}
         self._fetching: dict[Wanted, dict[Entry, tuple[int, int]]] = {}
         self._asks_again = False
+        self._quick_s: list[float] = []
 
     def searches(self) -> int:
         """How many searches are under way."""
@@ -175,9 +179,9 @@ class Finder:
         if not asking or self.rank.stopped:
             return
         keys = tuple(entry_key(self.host.profile, entry.incarnation.pair) for entry in asking)
-        self._request(
-            engine, "POST /query_dp_ranks", keys, repeat, partial(self._dp_ranks_answered, engine, asking, repeat)
-        )
+        answered = partial(self._dp_ranks_answered, engine, asking, repeat)
+        asker = self.rank.config.engine, self.rank.config.dp, self.rank.epoch
+        self._request(engine, "POST /query_dp_ranks", (keys, asker), repeat, answered)
 
     def _dp_ranks_answered(
         self, engine: str, asking: dict[Entry, Resolution], repeat: int, status: int | str, body: Any
@@ -199,7 +203,17 @@ class Finder:
         """
         if self._unanswered and not self._asks_again:
             self._asks_again = True
-            self.host.later(self.host.profile.number("dp_query_retry_s"), self._ask_again)
+            self.host.later(self._retry_s(), self._ask_again)
+
+    def _retry_s(self) -> float:
+        """The delay of the next repeated query: a quick one, unless those of this second are used up."""
+        profile, timers = self.host.profile, self.rank.timers
+        quick_s, now_s = profile.number("dp_query_quick_s"), timers.clock_s()
+        self._quick_s = [at_s for at_s in self._quick_s if at_s > now_s - 1.0]
+        if not quick_s or not timers.has_clock or len(self._quick_s) >= QUICK_PER_S:
+            return profile.number("dp_query_retry_s")
+        self._quick_s.append(now_s)
+        return quick_s
 
     def _ask_again(self) -> None:
         """Repeat what one server has not answered, all requests in one batch; the servers take turns."""

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple, Protocol
 
 from kvpoll.spec.protocol import Profile
-from kvpoll.spec.trace import Stream
+from kvpoll.spec.trace import Pair, Stream
 from kvpoll.spec.trace import engine_of as engine_of
 from kvpoll.spec.trace import is_of as is_of
 from kvpoll.spec.vocabulary import Incarnation
@@ -147,6 +147,7 @@ class Timers(Protocol):
     """The deadlines of one rank: at most one of each name for a room."""
 
     stopped: bool
+    has_clock: bool
 
     def arm(self, incarnation: Incarnation, name: str) -> None:
         """Start, or start again, the named timer of a room."""
@@ -281,7 +282,10 @@ class Host(Protocol):
         """End all writes through a generation. ``then(True)`` proves that none of them places a byte any more."""
 
     def explain(self, own: Incarnation, reason: str) -> None:
-        """More of why a room fails, for people to read."""
+        """Keep the first reason that is given for a room's failure, for people to read. "" forgets it."""
+
+    def why(self, pair: Pair, cause: str) -> str:
+        """A failure cause of one of this rank's rooms, followed by its reason if the host has kept one."""
 
     def plan(self, engine: str) -> Plan:
         """A prefill engine whose topology has been learned."""

@@ -91,11 +91,6 @@ class PeerTable:
         is_listening = peer is not None and all(each.address != peer.address for each in others)
         return [epoch] * is_listening + [each.epoch for each in others[-1:] if with_successor]
 
-    def retry_s(self, peer: PeerInstance) -> float | None:
-        """How soon to probe an instance whose connection has closed, or None to leave it to the next heartbeat."""
-        is_undecided = not peer.is_replaced and peer.state.state != "Lost"
-        return (self.rank.host.profile.number("heartbeat_retry_s") or None) if is_undecided else None
-
     # -- observations
 
     def meet(self, name: str, listing: Listing) -> PeerInstance:

@@ -13,6 +13,7 @@ from kvpoll.statemachine.agreement import BOOTSTRAPPING, FAILED, REPORTS, Report
 from kvpoll.statemachine.decisions import believes_in_attempts, illegal_fact_stops, renews_deadlines
 from kvpoll.statemachine.machine import IllegalFact, Room, RoomMachine
 from kvpoll.statemachine.ranks.client import Client, Entry, RankConfig
+from kvpoll.statemachine.ranks.engine import remembered_s
 from kvpoll.statemachine.ranks.host import Host, PeerInstance, Problem, engine_of, is_of
 from kvpoll.statemachine.ranks.peers import PeerTable
 from kvpoll.statemachine.ranks.uses import Uses
@@ -22,6 +23,9 @@ LIVE: Final = frozenset({"Bootstrapping", "WaitingForInput", "Transferring"})
 
 RENEWALS_PER_TIMEOUT: Final = 6
 """Keep-alives per shortest timeout. A few may be lost or late without harm."""
+
+EXPIRY_CHECK_S: Final = 10.0
+"""How often remembered room numbers are checked for expiry."""
 
 FORMER_ATTEMPTS: Final = 8
 """How many earlier attempts at a room are remembered, for their failure cause."""
@@ -80,8 +84,8 @@ class Rank(ABC):
         self.entries: dict[Pair, Entry] = {}
         self.held: dict[Pair, tuple[int, ...]] = {}
         self.peers = PeerTable(self)
-        self.uses = Uses(profile.limit_s + profile.timeouts_s + profile.number("tombstone_timeout_s"))
         self.timers = host.timers(timers_s, self._deadline)
+        self.uses = Uses(remembered_s(profile) if self.role == "receiver" and self.timers.has_clock else 0.0)
         self.stopped = self.is_draining = False
         shortest_s = min(profile.number(f"{name}_timeout_s") for name in ("bootstrap", "admission", "waiting"))
         self._renewal_s = shortest_s / RENEWALS_PER_TIMEOUT if renews_deadlines(profile) else 0.0
@@ -102,7 +106,7 @@ class Rank(ABC):
         Call ``admit`` in the same step: a message in between may change which attempt is meant.
         """
         if attempt is None:
-            return room, self.uses.begin(room, self.rooms.get(room), self.timers.clock_s())
+            return room, self.uses.begin(room, self.rooms.get(room))
         self.uses.counted(room)
         return room, attempt
 
@@ -152,6 +156,8 @@ class Rank(ABC):
         del self.entries[pair]
         if entry.rejected is None and not entry.is_committed:
             self.deliver("Cleared", entry.incarnation)
+        elif entry.rejected is not None and pair[0] not in self.rooms:
+            self._forget_number(entry.incarnation)
 
     def progressed(self) -> None:
         """The engine's scheduler has taken a step. From the first call on, renewals depend on it (``is_stalled``)."""
@@ -237,6 +243,7 @@ class Rank(ABC):
         return {
             "rooms": len(self.rooms), "former": len(self.former), "by_pair": len(self.entries),
             "timers": self.timers.armed(), "leases": len(self.held), "rooms_by_peer": len(self._rooms_by_peer),
+            "room_numbers": self.uses.size, "parked": len(self._parked),
         }  # fmt: skip
 
     # -- facts in, actions out
@@ -271,6 +278,7 @@ class Rank(ABC):
                 self.rooms.pop(number, None)
                 self.former.pop(number, None)
                 self.forget(own)
+                self._forget_number(own)
             else:
                 self.rooms[number] = after
         if (change.is_news or host.stream.recording) and host.wants(Stepped):
@@ -283,6 +291,15 @@ class Rank(ABC):
             if self._parked and local.poll in ("Retired", "Absent") and number in self._parked:
                 host.after(0.0, self._unpark, self._parked[number][0])
         return True
+
+    def _forget_number(self, last: Incarnation) -> None:
+        """No room of this number is left, so a later request may get the same attempt number."""
+        self.host.explain(last, "")
+        if self.uses.forget(last.room, self.timers.clock_s()):
+            self.timers.repeat(EXPIRY_CHECK_S, self._expire_numbers)
+
+    def _expire_numbers(self) -> bool:
+        return self.uses.expire(self.timers.clock_s())
 
     def _illegal(self, error: IllegalFact, incarnation: Incarnation) -> None:
         host = self.host

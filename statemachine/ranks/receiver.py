@@ -25,6 +25,12 @@ WRITERS_MAY_WRITE: Final = ("Draining", "Quarantined")
 DECLINED: Final = "declined"
 """The cause of a request that decode never started. It is not counted as a failure."""
 
+OTHER_PROMPT: Final = (
+    "prefill has computed another prompt: two requests had one room, its answers were mixed up, "
+    "or the LoRA adapter or images differ"
+)
+"""The failure of a request whose aux row shows that the KV belongs to another prompt."""
+
 MISROUTED: Final = ("never_opened", "prefill_lost")
 """Causes by which prefill reports that a request may have been meant for another instance."""
 
@@ -71,7 +77,10 @@ class Receiver(Rank):
     def kept(self) -> dict[str, int]:
         rows = self.aux.size - len(self.aux.free)
         searches = self.finder.searches() + len(self.successors.searches)
-        return super().kept() | {"peers": len(self.routes), "searches": searches, "aux_rows": rows}
+        return super().kept() | {"peers": len(self.routes), "searches": searches, "aux_rows": rows} | {
+            "rowless": len(self.rowless), "ungranted": len(self.ungranted or ()),
+            "exposed": 0 if self.generations is None else len(self.generations.exposed),
+        }  # fmt: skip
 
     def can_serve(self) -> bool:
         return not self.stopped and not self.is_starved
@@ -86,9 +95,9 @@ class Receiver(Rank):
         if self.deliver("RequestOpened", entry.incarnation) and entry.rejected is None:
             self.finder.find(entry)
 
-    def decline(self, pair: Pair, engine: str) -> None:
+    def decline(self, pair: Pair, engine: str, prefill_dp: int | None = None) -> None:
         """Report to prefill that this rank will not serve a request."""
-        self.admit(pair, engine)
+        self.admit(pair, engine, prefill_dp)
         self.abort(pair, DECLINED)
         self.release(pair)
 
@@ -165,7 +174,19 @@ class Receiver(Rank):
         """A prefill rank reports how its part of a room has ended."""
         if cause in MISROUTED and (entry := self.entries.get(incarnation.pair)) is not None:
             self.finder.drop(entry.engine)
+        if outcome == "Success" and self._is_of_another_prompt(incarnation, index):
+            self.host.mark(self.node, "other_prompt_refused")
+            outcome, cause = "Failed", OTHER_PROMPT
         self.deliver("StatusReceived", incarnation, (index, outcome, cause))
+
+    def _is_of_another_prompt(self, own: Incarnation, index: int) -> bool:
+        """Has the rank that fills the aux row computed another prompt? Without attempt numbers, nothing else tells two
+        requests with the same room apart when each side has seen only one of them.
+        """
+        entry, routes = self.entries.get(own[:2]), self.routes.get(self.key(own))
+        if entry is None or not entry.pages or not routes or routes[0].bit != index:
+            return False
+        return not self.client.has_own_prompt(entry) and entry.incarnation == own and self.poll(entry) in LIVE
 
     def receive_ack(self, incarnation: Incarnation, index: int, epoch: int) -> None:
         """A prefill instance has no write of this room left. It cannot speak for another instance of its rank."""
@@ -195,7 +216,8 @@ class Receiver(Rank):
             return
         own = entry.incarnation
         for each in self.routes.get(self.key(own), ()):
-            self.host.send(self.node, each.node, "KeepAlive", own._replace(epoch=each.epoch), self.node, own)
+            theirs = own._replace(epoch=each.epoch)
+            self.host.send(self.node, each.node, "KeepAlive", theirs, self.node, own, bool(entry.pages))
 
     # -- actions
 

@@ -14,12 +14,16 @@ from kvpoll.statemachine.roles import Registration
 
 
 class Registrar:
-    """Drives the registration machine of one sender. ``on_left`` is called when it has unregistered."""
+    """Drives the registration machine of one sender. ``on_left`` is called when it has unregistered.
+
+    untold, told: the DP ranks that the server has not accepted yet, and those that it has, while decode may ask.
+    """
 
     def __init__(self, rank: Rank, on_left: Callable[[], None]) -> None:
         self.rank = rank
         self.registration = Registration()
         self.untold: dict[Incarnation, int] = {}
+        self.told: dict[Incarnation, int] = {}
         self._on_left = on_left
         self._tells_later = False
 
@@ -48,13 +52,10 @@ class Registrar:
         if self.state != before:
             host.log(self.state.lower(), server=engine)
             rank.client.health_changed()
-            if self.state == "Left":
+            if self.state == "Registered":
+                self._tell_again()
+            elif self.state == "Left":
                 self._on_left()
-
-    def forgotten(self) -> None:
-        """The server does not list this rank. That is news only if the rank had been registered."""
-        if self.state == "Registered":
-            self.register("ServerRestarted")
 
     def _registered(self, status: int | str, body: Any) -> None:
         self.register("RegistrationAccepted" if status == 200 else "RegistrationFailed")
@@ -75,6 +76,8 @@ class Registrar:
         """Retry failed calls one at a time, however many there are (R3)."""
         host = self.rank.host
         if status == 200:
+            if self._is_sought(own):
+                self.told[own] = dp
             self._tell_next()
         elif decisions.registers_until_heard(host.profile):
             self.untold[own] = dp
@@ -82,14 +85,26 @@ class Registrar:
                 self._tells_later = True
                 host.later(host.profile.number("topology_retry_s"), self._tell_later)
 
+    def _tell_again(self) -> None:
+        """This rank has registered anew, so the server may have lost the DP ranks that it had accepted."""
+        if self.told and decisions.registers_until_heard(self.rank.host.profile):
+            self.untold, self.told = self.told | self.untold, {}
+            self._tell_next()
+
+    def _is_sought(self, own: Incarnation) -> bool:
+        """May decode still ask where this request runs?"""
+        room = self.rank.rooms.get(own.room)
+        return room is not None and room.incarnation == own and room.local.poll == "Bootstrapping"
+
     def _tell_later(self) -> None:
         self._tells_later = False
-        self._tell_next()
+        self._tell_next(repeat=1)
 
-    def _tell_next(self) -> None:
+    def _tell_next(self, repeat: int = 0) -> None:
+        """Only a call to a server that has just failed counts as a repeat; one that answers gets the backlog."""
         while self.untold and not self.rank.stopped:
             own = next(iter(self.untold))
-            dp, room = self.untold.pop(own), self.rank.rooms.get(own.room)
-            if room is not None and room.incarnation == own and room.local.poll == "Bootstrapping":  # decode may ask
-                self.tell_dp_rank(own, dp, 1)
+            dp = self.untold.pop(own)
+            if self._is_sought(own):
+                self.tell_dp_rank(own, dp, repeat)
                 return

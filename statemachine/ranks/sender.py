@@ -66,7 +66,8 @@ class Sender(Rank):
     def kept(self) -> dict[str, int]:
         return super().kept() | {
             "destinations": len(self.destinations), "askers": len(self.askers), "early": self.backlog.early_count,
-            "untold": len(self.registrar.untold), "aux_rows": len(self.rows.in_use),
+            "announced": len(self.backlog.announced),
+            "untold": len(self.registrar.untold) + len(self.registrar.told), "aux_rows": len(self.rows.in_use),
             "waiting_writes": self.rows.waiting_count,
         }  # fmt: skip
 
@@ -297,10 +298,9 @@ class Sender(Rank):
         is_announced = room.local.poll == "Announced" and room.local.cause is None
         if odd is not None:
             epochs = f"{odd.node} has epoch {odd.epoch}, {destination.node} epoch {destination.epoch}"
-            for incarnation in (own, destination.incarnation):
-                self.host.explain(incarnation, f"{epochs}; give all ranks of an engine the same epoch")
+            self.host.explain(own, f"{epochs}; give all ranks of an engine the same epoch")
         for each in (destination, *siblings) if is_announced else (destination,):
-            status = (self.unique_index, "Failed", EPOCH_CONFLICT)
+            status = (self.unique_index, "Failed", self.host.why(own.pair, EPOCH_CONFLICT))
             self.host.send(self.node, each.node, "Status Failed", each.incarnation, *status)
         if is_announced:  # the request then fails when it is admitted
             self.deliver("PeerAborted", own, (siblings[0].bit, EPOCH_CONFLICT), siblings[0][:2])
@@ -323,11 +323,16 @@ class Sender(Rank):
         is_same_replica = use_of(*known[:2])[0] == use_of(*new[:2])[0]
         return is_same_replica and known.incarnation.attempt == new.incarnation.attempt
 
-    def receive_abort(self, told: Incarnation, index: int, node: str, theirs: Incarnation, cause: str | None) -> None:
+    def receive_abort(
+        self, told: Incarnation, index: int, node: str, theirs: Incarnation, cause: str | None, reason: str = ""
+    ) -> None:
         """A decode rank has given up. The abort applies to this instance even if decode addressed its predecessor."""
-        own = self._meant("Abort", told._replace(epoch=self.epoch), node, theirs, (index, node, theirs, cause), 0)
+        arguments = (index, node, theirs, cause, reason)
+        own = self._meant("Abort", told._replace(epoch=self.epoch), node, theirs, arguments, 0)
         if own is None:
             return
+        if reason:
+            self.host.explain(own, reason)
         key = self.key(own)
         self.peers.meet(node, Listing(theirs.epoch))
         self.askers.setdefault(key, {})[index] = (node, theirs)
@@ -335,6 +340,8 @@ class Sender(Rank):
         room = self.rooms.get(own.room)
         if room is None or self.key(room.incarnation) != key:
             self.askers.pop(key, None)
+            if room is None:
+                self._forget_number(own)
         elif room.local.poll == "Announced":
             self._announced(room, node, 0)
 
@@ -346,7 +353,7 @@ class Sender(Rank):
             if any(each[:2] == (node, theirs) for each in known):
                 self._stop_waiting(entry, tuple([each for each in asked if each != node]))
 
-    def receive_keep_alive(self, told: Incarnation, node: str, theirs: Incarnation) -> None:
+    def receive_keep_alive(self, told: Incarnation, node: str, theirs: Incarnation, has_published: bool) -> None:
         """A decode rank still holds a request. This creates no room, and does not decide which attempt is meant."""
         room = self.rooms.get(told.room)
         if room is not None and self._renewal_s and not self.is_stalled:
@@ -355,7 +362,16 @@ class Sender(Rank):
                 self.peers.meet(node, Listing(theirs.epoch))
                 if (entry := self.entries.get(own[:2])) is not None:
                     entry.doubt = None
-                self.deliver("KeepAliveReceived", own, self._is_busy_since(own.room), (node, theirs))
+                if not (has_published and self._waits_for(node, own)):
+                    self.deliver("KeepAliveReceived", own, self._is_busy_since(own.room), (node, theirs))
+
+    def _waits_for(self, node: str, own: Incarnation) -> bool:
+        """Does this rank lack the pages, or the grant, of a decode rank that has published?
+
+        Then a message was lost and each side waits for the other, so neither may renew its timeout.
+        """
+        entry, known = self.entries.get(own[:2]), self.destinations.get(self.key(own), {}).values()
+        return all(each.node != node for each in known) or (entry is not None and node in (entry.asked or ()))
 
     def _is_busy_since(self, number: int) -> bool:
         """Has the engine worked on earlier requests, and admitted none, since this room was announced?
@@ -422,6 +438,8 @@ class Sender(Rank):
 
     def poll_changed(self, own: Incarnation, poll: str, cause: str | None) -> None:
         self.client.polled(own[:2], poll, cause)
+        if self.registrar.told:
+            self.registrar.told.pop(own, None)
         if poll == "Failed" and (entry := self.entries.get(own[:2])) is not None and entry.asked:
             self._stop_waiting(entry, ())
         if poll == "Failed" and self._stops_writes:
@@ -439,12 +457,10 @@ class Sender(Rank):
             self._unindex(destination.node, number)
         self.askers.pop(key, None)
         self.backlog.refund(number)
-        if number not in self.rooms:
-            self.uses.forget(number)
 
     def _send_status(self, destination: Destination, outcome: str, own: Incarnation) -> None:
         if destination.pages:
-            cause = None if outcome == "Success" else self.cause_of(own) or self._unknown(own)
+            cause = None if outcome == "Success" else self.host.why(own.pair, self.cause_of(own) or self._unknown(own))
             told = (destination.incarnation, self.unique_index, outcome, cause)
             self.host.send(self.node, destination.node, f"Status {outcome}", *told)
 
@@ -516,8 +532,9 @@ class Sender(Rank):
 
     def restored(self, name: str) -> None:
         super().restored(name)
-        for entry in [entry for entry in self.entries.values() if entry.asked]:
-            self._ask(entry)
+        for entry in self.entries.values() if decisions.sends_again(self.host.profile) else ():
+            if entry.asked:
+                self._ask(entry)
 
     def declare_dead(self, name: str, epoch: int) -> None:
         """Fail the requests that write to this decode instance. One that wants no pages may have finished and left."""

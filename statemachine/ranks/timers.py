@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable
+from itertools import takewhile
 
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.ranks.host import Host
@@ -14,13 +15,16 @@ class Timers:
     they were armed, and each name needs only one pending call of the host (``_rings``).
     """
 
+    has_clock = True
+
     def __init__(self, host: Host, durations_s: dict[str, float], fire: Callable[[Incarnation, str], None]) -> None:
         self.host = host
         self.durations_s = durations_s
         self._fire = fire
         self._due: dict[str, OrderedDict[Incarnation, float]] = {name: OrderedDict() for name in durations_s}
         self._rings: dict[str, float] = {}
-        self._jumped = self._repeats = False
+        self._jumped = False
+        self._repeats: set[Callable[[], bool]] = set()
         self.stopped = False
 
     def arm(self, incarnation: Incarnation, name: str) -> None:
@@ -44,12 +48,12 @@ class Timers:
         return self.host.now
 
     def repeat(self, interval_s: float, function: Callable[[], bool]) -> None:
-        if not self._repeats:
-            self._repeats = True
+        if function not in self._repeats:
+            self._repeats.add(function)
             self.host.after(interval_s, self._repeat, interval_s, function)
 
     def _repeat(self, interval_s: float, function: Callable[[], bool]) -> None:
-        self._repeats = False
+        self._repeats.remove(function)
         if not self.stopped and function():
             self.repeat(interval_s, function)
 
@@ -70,8 +74,8 @@ class Timers:
         return sum(map(len, self._due.values()))
 
     def overdue(self) -> int:
-        now = self.host.now
-        return sum(at < now - 1e-6 for due in self._due.values() for at in due.values())
+        before = self.host.now - 1e-6
+        return sum(1 for due in self._due.values() for _ in takewhile(lambda at: at < before, due.values()))
 
     def jump(self, offset_s: float) -> None:
         """The wall clock moved: timers that run, and compare it, ring early (or late); later ones do not care."""

@@ -8,10 +8,13 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, Final
 
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.machine import Room
+
+ENDED_MAX: Final = 131_072
+"""With the default tombstone of prefill, this is enough for 870 requests per second and rank."""
 
 Use = tuple[str, Incarnation]
 """One of decode's: which replica has it, and as which incarnation. DP ranks of an engine differ by their names only."""
@@ -37,39 +40,61 @@ def unless_taken(told: Incarnation, node: str, theirs: Incarnation, known: Itera
 
 
 class Uses:
-    """The uses of room numbers that the engine of one rank does not count.
+    """The attempt numbers that one rank has given to rooms, where its engine gives none.
 
-    keep_s: how long a number is remembered after its last use began; longer than a peer can remember a room.
+    keep_s: how long a number is remembered after its room is gone, so that an attempt number is not used again while a
+    peer remembers it. At most ``ENDED_MAX`` such numbers are.
     """
 
     def __init__(self, keep_s: float) -> None:
-        self._keep_s = keep_s
-        self._last: OrderedDict[int, tuple[int, float]] = OrderedDict()  # a dict looks for its first behind all gone
+        self.keep_s = keep_s
+        self._last: dict[int, int] = {}
+        self._ended: OrderedDict[int, float] = OrderedDict()  # a dict looks for its first behind all that are gone
         self._heard: dict[int, dict[Use, int]] = {}
 
     def __contains__(self, number: int) -> bool:
         """Is this number used without being counted by the engine?"""
         return number in self._last
 
-    def begin(self, number: int, room: Room | None, now: float) -> int:
-        """Which use of a number begins now. What decode has announced is the one that it waits for; what it has given
-        up by then is over, and this may be the router's next try.
+    @property
+    def size(self) -> int:
+        """How many entries are kept."""
+        return len(self._last) + len(self._heard)
+
+    def begin(self, number: int, room: Room | None) -> int:
+        """The attempt number of a new request. If decode has announced the room, it is that attempt; unless decode has
+        given it up, because then this may be the router's retry.
         """
-        attempt = self._last.pop(number, (-1, now))[0] + 1
+        attempt = self._last.get(number, -1) + 1
         if room is not None and room.local.poll == "Announced":
             attempt = room.incarnation.attempt + (room.local.cause is not None)
-        while self._last and next(iter(self._last.values()))[1] < now - self._keep_s:
-            self._last.popitem(last=False)
-        self._last[number] = attempt, now
+        self._ended.pop(number, None)
+        self._last[number] = attempt
         return attempt
 
     def counted(self, number: int) -> None:
         """The engine counts the uses of this number."""
-        self._last.pop(number, None)
+        if self._last.pop(number, None) is not None:
+            self._ended.pop(number, None)
 
-    def forget(self, number: int) -> None:
-        """The rank remembers no room of this number."""
+    def forget(self, number: int, now_s: float) -> bool:
+        """The rank has no room of this number any more. Returns whether ``expire`` has to be called later."""
         self._heard.pop(number, None)
+        if not self.keep_s:
+            self._last.pop(number, None)
+        if number not in self._last:
+            return False
+        self._ended.pop(number, None)
+        self._ended[number] = now_s + self.keep_s
+        if len(self._ended) > ENDED_MAX:
+            del self._last[self._ended.popitem(last=False)[0]]
+        return True
+
+    def expire(self, now_s: float) -> bool:
+        """Drop the numbers whose time is over. Returns whether others remain."""
+        while self._ended and next(iter(self._ended.values())) <= now_s:
+            del self._last[self._ended.popitem(last=False)[0]]
+        return bool(self._ended)
 
     def meant(self, room: Room | None, message: str, told: Incarnation, use: Use) -> Incarnation:
         """Map decode's attempt number (``told``) to the local one, and remember the mapping."""
@@ -103,4 +128,6 @@ class Uses:
             return min(later) - 1
         if present in heard.values():
             return present + 1
-        return present if room.local.poll == "Bootstrapping" and (message == "Metadata" or told >= present) else told
+        if room.local.poll == "Bootstrapping":
+            return present if message == "Metadata" or told >= present else told
+        return max(present, told) if message == "Metadata" else told

@@ -16,8 +16,9 @@ from kvpoll.engines import identity, sglang_hooks
 from kvpoll.engines.containment import cause_of, logged
 from kvpoll.engines.sglang_caches import state_pages
 from kvpoll.runtime import KVPoll
-from kvpoll.runtime.transfer import OTHER_PROMPT, numbers
+from kvpoll.runtime.transfer import numbers
 from kvpoll.statemachine.agreement import needs_quarantine
+from kvpoll.statemachine.ranks.receiver import OTHER_PROMPT
 from kvpoll.statemachine.verdicts import Verdict, own_verdict
 
 logger = logging.getLogger(__name__)

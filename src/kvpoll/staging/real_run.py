@@ -170,7 +170,7 @@ def patient(bounds: Bounds, speed: float) -> Bounds:
     otherwise ask for a tenth of a second. It is still sooner than the deadlines that end what nobody was told of.
     """
     wait_s = CORE_WAIT_S * max(speed, REST_SPEED)
-    soon = {name: getattr(bounds, name) + wait_s for name in ("propagate_s", "step_s", "recover_s")}
+    soon = {name: getattr(bounds, name) + wait_s for name in ("propagate_s", "step_s", "recover_s", "stall_s")}
     return bounds._replace(**soon)
 
 

@@ -14,7 +14,6 @@ import pytest
 
 from kvpoll import sim
 from kvpoll.sim.own_invariants import load_invariants
-from kvpoll.sim.scenario import ANY
 from kvpoll.spec.invariants import Invariant
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
@@ -81,8 +80,8 @@ class ScenarioTest(pytest.Item):
             raise pytest.fail.Exception(str(error), pytrace=False) from None
         if result.interrupted:
             raise KeyboardInterrupt
-        expected = result.prepared.expectation.violates if result.prepared.expectation else ()
-        surprises = [each.invariant for each in result.violations if not {each.invariant, ANY} & {*expected}]
+        said = result.prepared.expectation
+        surprises = [each.invariant for each in result.violations if said is None or not said.allows(each.invariant)]
         if surprises:
             pytest.fail(explain(result, surprises[0]), pytrace=False)
         if result.deviations:

@@ -1,0 +1,177 @@
+"""Requests keep moving: L9 no-stall, and the base that it shares with the prompt part of R1."""
+
+from __future__ import annotations
+
+import math
+from abc import abstractmethod
+from collections.abc import Iterable
+from typing import Any, Final
+
+from kvpoll.spec import trace
+from kvpoll.spec.invariants.monitor import HELD_BACK, LIVE_POLLS, Kind, Recent, RequestMonitor, TimedMonitor
+from kvpoll.spec.trace import Pair, covers, engine_of
+
+SLOWING: Final = ("slow_rank", "message_delay", "message_reorder")
+"""Kinds of faults under which their target may take any time."""
+
+
+class PatientMonitor(RequestMonitor, TimedMonitor):
+    """A monitor that allows each request ``stall_s`` per step, and knows which nodes a fault keeps from acting.
+
+    Deadlines are rounded up to whole seconds, so that the steps of a healthy request share one.
+    """
+
+    def __init__(self, *arguments: Any) -> None:
+        self._faults: dict[tuple[str, str], tuple[str, ...]] = {}
+        self._down: set[str] = set()
+        super().__init__(*arguments)
+
+    def allow(self, t: float, pair: Pair) -> float:
+        """Start the clock of a request again. Returns its deadline."""
+        due = math.ceil(t + self.bounds.stall_s), pair
+        if not self._deadlines or self._deadlines[-1] != due:
+            self.expect(*due)
+        return due[0]
+
+    def is_hindered(self, ranks: Iterable[str]) -> bool:
+        """Is one of these ranks, or its bootstrap server, down, cut off or slowed?"""
+        if not self._faults and not self._down:
+            return False
+        nodes = {*ranks, *("B" + engine_of(rank)[1:] for rank in ranks if rank.startswith("P"))}
+        targets = [*self._down, *(target for each in self._faults.values() for target in each)]
+        return any(covers(target, node) for target in targets for node in nodes)
+
+    @abstractmethod
+    def hindrance_changed(self, t: float) -> None:
+        """A fault has begun or ended, or a node has stopped or started."""
+
+    def on_fault_began(self, event: trace.FaultBegan) -> None:
+        targets = ("*",) if event.kind == HELD_BACK else (event.node,) if event.kind in SLOWING else event.severs
+        if targets:
+            self._faults[event.node, event.fault] = targets
+            self.hindrance_changed(event.t)
+
+    def on_fault_ended(self, event: trace.FaultEnded) -> None:
+        if self._faults.pop((event.node, event.fault), None):
+            self.hindrance_changed(event.t)
+
+    def on_node_stopped(self, event: trace.NodeStopped) -> None:
+        self._down.add(event.node)
+        self.hindrance_changed(event.t)
+
+    def on_node_started(self, event: trace.NodeStarted) -> None:
+        if event.node in self._down:
+            self._down.remove(event.node)
+            self.hindrance_changed(event.t)
+
+
+class _Moving:
+    """A request that has not failed or been answered. states: the poll of each rank that has opened it, or "Published"
+    on decode. computed: the prefill ranks that have computed a chunk.
+    """
+
+    __slots__ = ("computed", "decode", "due", "prefill", "states")
+
+    def __init__(self, event: trace.Admitted) -> None:
+        self.prefill, self.decode = event.prefill, event.decode
+        self.states: dict[str, str] = {}
+        self.computed: set[str] = set()
+        self.due = 0.0
+
+
+class NoStall(PatientMonitor):
+    """L9. A request that every rank has opened, and none has failed, takes its next step within ``stall_s`` whenever
+    that step needs only messages: decode finds prefill, prefill learns of the pages that decode has published, starts
+    to write what it has computed, and decode learns of prefill's success.
+
+    Waiting for memory, for a computation or for a write that has started is no stall. Nothing is due while one of the
+    request's ranks or its bootstrap server is down, cut off or slowed by a fault, or while prefill reports that it is
+    not ready. A request ends here when one of its ranks stops; L1 remains.
+    """
+
+    invariant = "L9"
+
+    def begin(self) -> None:
+        self._moving: Recent[Pair, _Moving] = Recent()
+        self._unready: set[str] = set()
+
+    def on_admitted(self, event: trace.Admitted) -> None:
+        self._moving.remember(event.pair, _Moving(event))
+
+    def on_resulted(self, event: trace.Resulted) -> None:
+        self._moving.pop(event.pair, None)
+
+    @staticmethod
+    def heeds(step: Kind) -> bool:
+        before, after = step[2:4]
+        return before != after and (after in LIVE_POLLS or after == "Failed" or before in LIVE_POLLS)
+
+    def on_stepped(self, event: trace.Stepped) -> None:
+        pair = self.request_of(event.node, event.incarnation)
+        if event.poll_after in LIVE_POLLS or event.poll_after == "Success":
+            self._moved(event.t, pair, event.node, event.poll_after)
+        else:
+            self._moving.pop(pair, None)
+
+    def on_addressed(self, event: trace.Addressed) -> None:
+        pair = self.request_of(event.node, event.incarnation)
+        if pair in self._moving and self._moving[pair].states.get(event.node) == "WaitingForInput":
+            self._moved(event.t, pair, event.node, "Published")
+
+    def on_computed(self, event: trace.Computed) -> None:
+        pair = self.request_of(event.node, event.incarnation)
+        moving = self._moving.get(pair)
+        if moving is not None and event.node not in moving.computed:
+            moving.computed.add(event.node)
+            moving.due = self.allow(event.t, pair)
+
+    def _moved(self, t: float, pair: Pair, node: str, state: str) -> None:
+        moving = self._moving.get(pair)
+        if moving is not None:
+            moving.states[node] = state
+            moving.due = self.allow(t, pair)
+
+    def on_health_reported(self, event: trace.HealthReported) -> None:
+        if event.node.startswith("P") and event.healthy == (event.node in self._unready):
+            self._unready ^= {event.node}
+            self.hindrance_changed(event.t)
+
+    def on_node_stopped(self, event: trace.NodeStopped) -> None:
+        for pair in [pair for pair, each in self._moving.items() if event.node in (*each.prefill, *each.decode)]:
+            del self._moving[pair]
+        super().on_node_stopped(event)
+
+    def hindrance_changed(self, t: float) -> None:
+        for pair, moving in self._moving.items():
+            moving.due = self.allow(t, pair)
+
+    def lapse(self, deadline: float, pair: Pair) -> None:
+        moving = self._moving.get(pair)
+        if moving is None or moving.due != deadline or (stall := _stall_of(moving)) is None:
+            return
+        is_unready = any(covers(name, node) for name in self._unready for node in moving.prefill)
+        if not is_unready and not self.is_hindered((*moving.prefill, *moving.decode)):
+            self.violate(deadline, stall[0], pair, f"no progress for {self.bounds.stall_s:g} s: {stall[1]}")
+
+
+def _stall_of(moving: _Moving) -> tuple[str, str] | None:
+    """The rank that waits only for a message, and for which; None if the request waits for something else."""
+    states = moving.states
+    if any(node not in states for node in (*moving.prefill, *moving.decode)):
+        return None
+    for node in moving.decode:
+        if states[node] == "Bootstrapping":
+            return node, "it has not found the prefill ranks that hold the request"
+    if any(states[node] == "WaitingForInput" for node in moving.decode):
+        return None
+    for node in moving.prefill:
+        if states[node] == "Bootstrapping":
+            return node, "it has not received the pages that decode has published"
+    for node in moving.prefill:
+        if states[node] == "WaitingForInput" and node in moving.computed:
+            return node, "it has not started to write what it has computed"
+    if all(states[node] == "Success" for node in moving.prefill):
+        for node in moving.decode:
+            if states[node] != "Success":
+                return node, "it has not heard that prefill succeeded"
+    return None

@@ -1,0 +1,69 @@
+"""The bootstrap server's table of which prefill DP rank runs each request."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from typing import NamedTuple
+
+from kvpoll.spec.protocol import Profile
+from kvpoll.statemachine.decisions import entry_key
+from kvpoll.statemachine.machine import Machine
+from kvpoll.statemachine.roles import DpEntry
+
+Asked = tuple[int, int | None]
+"""A room, and its attempt if the engine counts them."""
+
+
+class _Filed(NamedTuple):
+    entry: DpEntry
+    expiry_s: float
+
+
+class DpTable:
+    """The entries of one server, in the order of their expiry."""
+
+    def __init__(self, machine: Machine, profile: Profile) -> None:
+        self._machine = machine
+        self._profile = profile
+        self.filed: dict[Hashable, _Filed] = {}
+
+    def key(self, asked: Asked) -> Hashable:
+        """What an entry is filed under: the bare room if the engine counts no attempts, as in SGLang."""
+        room, attempt = asked
+        return room if attempt is None else entry_key(self._profile, (room, attempt))
+
+    def register(self, asked: Asked, rank: int, now_s: float) -> None:
+        """File an entry for ``dp_entry_timeout_s``."""
+        known = self.filed.pop(self.key(asked), None)
+        entry, _ = self._machine.step(known.entry if known else DpEntry(), "DpRankRegistered", rank)
+        self._file(self.key(asked), entry, now_s)
+
+    def _file(self, key: Hashable, entry: DpEntry, now_s: float) -> None:
+        self.filed[key] = _Filed(entry, now_s + self._profile.number("dp_entry_timeout_s"))
+
+    def rank(self, asked: Asked, asker: Hashable | None, now_s: float) -> int | None:
+        """The DP rank of a request, or None. asker: identifies the process instance of a decode replica.
+
+        An entry under a bare room belongs to the first attempt of a replica that asks for it. A later request
+        with the same room waits for an entry of its own.
+        """
+        key = self.key(asked)
+        if key not in self.filed and asker is not None:
+            key = (*asked, asker)
+            if asked[0] in self.filed:  # a newer entry wins, in case two askers have the same identity
+                self.filed.pop(key, None)
+                self._file(key, self.filed.pop(asked[0]).entry, now_s)
+        known = self.filed.get(key)
+        entry, orders = self._machine.step(known.entry if known else DpEntry(), "DpRankQueried")
+        rank: int | None = entry.rank if orders else None
+        return rank
+
+    @property
+    def next_expiry_s(self) -> float | None:
+        """When the oldest entry expires; None without entries."""
+        return next((filed.expiry_s for filed in self.filed.values()), None)
+
+    def expire(self, now_s: float) -> None:
+        """Drop the entries whose time is over."""
+        while (expiry_s := self.next_expiry_s) is not None and expiry_s <= now_s:
+            self._machine.step(self.filed.pop(next(iter(self.filed))).entry, "EntryExpired")

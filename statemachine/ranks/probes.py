@@ -1,0 +1,87 @@
+"""What a rank checks besides the heartbeats to its peers: a connection that has closed, and a bootstrap server."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from kvpoll.statemachine.ranks.host import PeerInstance
+from kvpoll.statemachine.ranks.rank import Rank
+from kvpoll.statemachine.ranks.sender import Sender
+from kvpoll.statemachine.roles import Peer
+
+NOT_LISTED: Final = 404
+
+
+class QuickRetries:
+    """Retries of peers that have closed their connection, so that a killed process is found between two heartbeats.
+
+    is_refused: asks the host whether the peer refuses new connections. on_refused: reports that as a missed heartbeat.
+    A peer that connects again is left to the heartbeats.
+    """
+
+    def __init__(
+        self, rank: Rank, is_refused: Callable[[PeerInstance], bool], on_refused: Callable[[PeerInstance], None]
+    ) -> None:
+        self.rank = rank
+        self._is_refused, self._on_refused = is_refused, on_refused
+        self._retried: list[PeerInstance] = []
+
+    def closed(self, peer: PeerInstance) -> bool:
+        """A peer has closed its connection. Returns whether this starts the retries."""
+        return peer not in self._retried and self._retry_later(peer, is_first=True)
+
+    def _delay_s(self, peer: PeerInstance) -> float:
+        """How soon to retry; 0 if there is nothing left to find out."""
+        is_undecided = not peer.is_replaced and peer.state.state != "Lost" and not self.rank.stopped
+        return self.rank.host.profile.number("heartbeat_retry_s") if is_undecided else 0.0
+
+    def _retry_later(self, peer: PeerInstance, is_first: bool) -> bool:
+        if delay_s := self._delay_s(peer):
+            self._retried.append(peer)
+            self.rank.host.after(delay_s, self._retry, peer, is_first)
+        return bool(delay_s)
+
+    def _retry(self, peer: PeerInstance, is_first: bool) -> None:
+        """The first retry may see no refusal yet: the peer's last messages, if read late, look like a sign of life."""
+        self._retried.remove(peer)
+        if self._delay_s(peer):
+            is_refused = self._is_refused(peer)
+            if is_refused:
+                self._on_refused(peer)
+            if is_refused or is_first:
+                self._retry_later(peer, is_first=False)
+
+
+class ServerWatch:
+    """What a rank concludes from the health checks of the bootstrap server of a prefill engine.
+
+    A prefill rank registers again when its server has restarted or does not list it. A decode rank watches a server
+    only where it does not probe ranks, and then takes the server's end for the engine's.
+    """
+
+    def __init__(self, rank: Rank, engine: str, epoch: int | None = None) -> None:
+        """epoch: of the server, if it is known."""
+        self.rank = rank
+        self.engine = engine
+        self.state = Peer("Alive", epoch)
+
+    @property
+    def is_down(self) -> bool:
+        """Has the server missed enough checks in a row to count as lost? Any thread."""
+        return self.state.state == "Lost"
+
+    def answered(self, status: int | str, epoch: int | None) -> None:
+        """Take the result of one check: an HTTP status, "refused" or "timeout", and the server's epoch if given."""
+        rank, host = self.rank, self.rank.host
+        step = ("ProbeAnswered", epoch or 0) if status in (200, NOT_LISTED) else ("ProbeMissed", None)
+        self.state, orders = host.machines.peer.step(self.state, *step)
+        for order, _ in orders:
+            is_lost = order == "DeclareSuspected"
+            host.mark(rank.node, "peer_suspected" if is_lost else "peer_died")
+            if not isinstance(rank, Sender):
+                rank.suspect(self.engine)
+            elif not is_lost:
+                rank.registrar.register("ServerRestarted")
+        if status == NOT_LISTED and isinstance(rank, Sender) and rank.registrar.state == "Registered":
+            rank.registrar.register("ServerRestarted")
