@@ -83,10 +83,10 @@ class ServerDetector(Detector):
 
     def __init__(self, host: Simulated, rank: Rank, engine: str, phase: float) -> None:
         super().__init__(host, rank, f"B{engine[1:]}", phase)
-        self._watch = ServerWatch(rank, engine, host.epochs.get(self.target, 0))
+        self.watch = ServerWatch(rank, engine, host.epochs.get(self.target, 0))
 
     def observe(self) -> bool:
         host = self.host
         answers = host.alive.get(self.target, False) and not host.is_silent(self.rank.node, self.target)
-        self._watch.answered(200 if answers else "refused", host.epochs.get(self.target))
+        self.watch.answered(200 if answers else "refused", host.epochs.get(self.target))
         return answers

@@ -255,15 +255,20 @@ def _server_errors(injector: Injector, fault: Fault) -> Iterator[None]:
 
 def _sever(injector: Injector, fault: Fault) -> Iterator[None]:
     network, pair = injector.world.network, (fault.target, fault.parameters["peer"])
-    refusing = network.refusing if fault.parameters.get("refuses") else []
     network.severed.append(pair)
-    refusing.append(pair)
     injector.cluster.disturb(fault.target)
     injector.fired(fault)
     yield
-    refusing.remove(pair)
     network.restore(*pair)
     injector.cluster.disturb(fault.target)
+
+
+def _refuse_connections(injector: Injector, fault: Fault) -> Iterator[None]:
+    refusing, pair = injector.world.network.refusing, (fault.target, fault.parameters["peer"])
+    refusing.append(pair)
+    for _ in _sever(injector, fault):
+        yield
+        refusing.remove(pair)
 
 
 def _lose_messages(injector: Injector, fault: Fault) -> Iterator[None]:
@@ -524,6 +529,7 @@ EFFECTS: Final[dict[str, Effect]] = {
     "delay_messages": _listed(lambda injector: [injector.world.network.delays], "delay_s", "random"),
     "duplicate_messages": _listed(lambda injector: [injector.world.network.duplicating], "share"),
     "sever": _sever,
+    "refuse_connections": _refuse_connections,
     "lose_messages": _lose_messages,
     "strike_writes": _strike_writes,
     "slow_rank": _listed(lambda injector: [engine.slowdowns for engine in injector.cluster.engines()], "factor"),

@@ -60,6 +60,13 @@ share = 1.0
 after_s = 0.2
 """
 
+LOSS = """
+[[fault]]
+kind = "message_loss"
+target = "{}"
+message = "{}"
+"""
+
 SMALL: dict[str, str] = {
     "one request": ONE,
     "a prompt of two chunks": ONE.replace("4000", "12000"),
@@ -79,6 +86,32 @@ until_s = 3
 [[fault]]
 kind = "room_reuse"
 share = 0.5
+""",
+    "the first message is lost": ONE + LOSS.format("D0", "Metadata"),
+    "the last message is lost": ONE + LOSS.format("P0", "Status"),
+    "a grant is lost": ONE + LOSS.format("D0", "WriteGrant") + '[topology]\ntransport = "unfenced"\n',
+    "the bootstrap server forgets a DP rank": ONE + """
+[topology]
+load_balance = "total_requests"
+prefill = { dp = 2 }
+[[fault]]
+kind = "bootstrap_amnesia"
+target = "B0"
+trigger = { event = "Answered", route = "POST /register_dp_rank" }
+for_s = 1
+""",
+    "each side sees another request of one room": """
+[topology]
+adapter = "sglang"
+load_balance = "total_requests"
+prefill = { dp = 2 }
+decode = { dp = 2 }
+[workload]
+kind = "requests"
+requests = [
+  { at_s = 1.0, input_tokens = 4000, output_tokens = 16, room = 7 },
+  { at_s = 1.0, input_tokens = 4000, output_tokens = 16, room = 7 },
+]
 """,
     "writes fail": ONE + """
 [[fault]]
@@ -399,6 +432,14 @@ _ROWS: tuple[tuple[str, str, str, str, Callable[..., Any]], ...] = (
      RANKS + "pool.Pool.reserve", reserve_seldom),
     ("L8", "a draining sender unregisters at once", "prefill drains before decode has looked it up",
      RANKS + "sender.Sender._withdraw", unregister_at_once),
+    ("L9", "any serial may be the first", "the first message is lost",
+     "statemachine.serials.before_first", lambda serial: serial - 1),
+    ("L9", "nothing is sent again after a gap", "the last message is lost",
+     RANKS + "peers.PeerTable.restored", nothing),
+    ("L9", "a grant is asked for only once", "a grant is lost",
+     RANKS + "sender.Sender.restored", nothing),
+    ("L9", "a restarted server is not told the DP ranks", "the bootstrap server forgets a DP rank",
+     RANKS + "registration.Registrar._tell_again", nothing),
     ("R1", "a finished transfer keeps its source pages", "one request",
      RANKS + "sender.Sender.release_pages", nothing),
     ("R1", "a failed write keeps its aux row for ever", "writes fail",

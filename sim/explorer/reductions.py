@@ -137,7 +137,7 @@ def forget_counts(process: Process) -> None:
             worker.rank.registrar.registration = REGISTERED
     for detector in getattr(process.body, "detectors", ()):
         if isinstance(detector, ServerDetector) and isinstance(detector.rank, Sender):
-            watch = getattr(detector, "_watch", detector)
+            watch = detector.watch
             if watch.state.misses:
                 watch.state = Peer("Alive", watch.state.epoch)
 

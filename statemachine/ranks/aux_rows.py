@@ -8,13 +8,19 @@ from __future__ import annotations
 
 from collections import deque
 from heapq import heappop, heappush
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.statemachine.ranks.host import Destination
+from kvpoll.statemachine.ranks.client import Client
+from kvpoll.statemachine.ranks.host import Destination, Host, Writer
 
-if TYPE_CHECKING:
-    from kvpoll.statemachine.ranks.sender import Sender
+
+class Owner(Writer, Protocol):
+    """The prefill rank that the rows belong to."""
+
+    host: Host
+    client: Client
+    stopped: bool
 
 
 class LastChunk(NamedTuple):
@@ -53,7 +59,7 @@ class AuxRows:
     the last two.
     """
 
-    def __init__(self, rank: Sender, size: int) -> None:
+    def __init__(self, rank: Owner, size: int) -> None:
         self.rank, self.size = rank, size
         self.in_use: dict[int, RowWrite] = {}
         self.waiting: dict[str, deque[LastChunk]] = {}
