@@ -100,18 +100,32 @@ target = "B0"
 trigger = { event = "Answered", route = "POST /register_dp_rank" }
 for_s = 1
 """,
-    "each side sees another request of one room": """
+    "two decode engines wait in one room": """
 [topology]
 adapter = "sglang"
-load_balance = "total_requests"
-prefill = { dp = 2 }
-decode = { dp = 2 }
+decode = { count = 2 }
 [workload]
 kind = "requests"
 requests = [
   { at_s = 1.0, input_tokens = 4000, output_tokens = 16, room = 7 },
   { at_s = 1.0, input_tokens = 4000, output_tokens = 16, room = 7 },
 ]
+[[fault]]
+kind = "message_delay"
+target = "P0"
+for_s = 2
+delay_s = 0.3
+[[fault]]
+kind = "message_delay"
+target = "D0"
+for_s = 2
+delay_s = 0.6
+[[fault]]
+kind = "message_delay"
+target = "R"
+at_s = 1.001
+for_s = 1
+delay_s = 1.0
 """,
     "writes fail": ONE + """
 [[fault]]
@@ -394,6 +408,8 @@ _ROWS: tuple[tuple[str, str, str, str, Callable[..., Any]], ...] = (
      "guard response_completes", lambda state, detail, profile: detail[1] == "Success"),
     ("S5", "a stage without the first token fills the aux row", "two pipeline stages",
      RANKS + "finder.contacts", contact_backwards),
+    ("S5", "the prompt in the aux row is not compared", "two decode engines wait in one room",
+     RANKS + "receiver.Receiver._is_of_another_prompt", nothing),
     ("S6", "decode looks on the next DP rank", "two data-parallel replicas",
      "update resolve_by_room", lambda state, detail: state._replace(rank=(detail[2] + 1) % detail[0])),
     ("S7", "a stage drops what has failed with itself", "sglang-34572",

@@ -6,7 +6,7 @@ from collections.abc import Hashable
 from typing import NamedTuple
 
 from kvpoll.spec.protocol import Profile
-from kvpoll.statemachine.decisions import entry_key
+from kvpoll.statemachine.decisions import believes_in_attempts
 from kvpoll.statemachine.machine import Machine
 from kvpoll.statemachine.roles import DpEntry
 
@@ -24,13 +24,14 @@ class DpTable:
 
     def __init__(self, machine: Machine, profile: Profile) -> None:
         self._machine = machine
-        self._profile = profile
+        self._by_attempt = believes_in_attempts(profile)
+        self._timeout_s = profile.number("dp_entry_timeout_s")
         self.filed: dict[Hashable, _Filed] = {}
 
     def key(self, asked: Asked) -> Hashable:
         """What an entry is filed under: the bare room if the engine counts no attempts, as in SGLang."""
         room, attempt = asked
-        return room if attempt is None else entry_key(self._profile, (room, attempt))
+        return asked if attempt is not None and self._by_attempt else room
 
     def register(self, asked: Asked, rank: int, now_s: float) -> None:
         """File an entry for ``dp_entry_timeout_s``."""
@@ -39,7 +40,7 @@ class DpTable:
         self._file(self.key(asked), entry, now_s)
 
     def _file(self, key: Hashable, entry: DpEntry, now_s: float) -> None:
-        self.filed[key] = _Filed(entry, now_s + self._profile.number("dp_entry_timeout_s"))
+        self.filed[key] = _Filed(entry, now_s + self._timeout_s)
 
     def rank(self, asked: Asked, asker: Hashable | None, now_s: float) -> int | None:
         """The DP rank of a request, or None. asker: identifies the process instance of a decode replica.
