@@ -55,6 +55,7 @@ help:
 	@echo 'make soak-hosts    10,000 requests and 50 faults between two hosts, over tcp, NIXL and Mooncake'
 	@echo 'make test-gpu      check and time every transport on a GPU, with the torch of PYTHON'
 	@echo 'make delays        quick and slow tests with random thread delays (DELAY_S=0.3, OF=engines)'
+	@echo 'make generated     2,000 generated scenarios and 1,000 swarm seeds with the settings of each adapter'
 	@echo 'make threads       500 seeds of forced thread switches in two endpoints (THREAD_SEEDS=17:18 selects)'
 	@echo 'make differential  compare generated scenarios in the simulator and on real endpoints (SEEDS="0 20", ten minutes)'
 	@echo 'make figures       draw every race before and after its fix, into reports/figures (needs chromium)'
@@ -109,6 +110,9 @@ matrix: $(FULL_STAMP)
 
 mutants: $(FULL_STAMP)
 	@$(RUN) pytest -q -s tests/quality/test_mutants.py
+
+generated: $(FULL_STAMP)
+	@$(VENV_PYTHON) -P tests/quality/generated.py $(ARGS)
 
 reductions: $(FULL_STAMP)
 	@$(VENV_PYTHON) -P tests/quality/unreduced.py $(ARGS)

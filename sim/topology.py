@@ -23,6 +23,9 @@ TRANSPORTS: Final[dict[str, dict[str, bool]]] = {
 }
 """What each shipped transport can prove by itself, without a shared host. The defaults of a topology are shm's.
 "unfenced" is NIXL or Mooncake where their fence does not hold.
+
+No preset has the proof by file lock on a shared host, which assumes that bytes land within 5 s of the writer's exit
+(``runtime.host.PLACED_S``).
 """
 
 STEPS_PER_STALL: Final = 4

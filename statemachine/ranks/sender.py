@@ -397,7 +397,13 @@ class Sender(Rank):
         for known in (self.destinations.get(own[:2]), self.askers.get(own[:2])):
             if known:
                 own = unless_taken(own, node, theirs, known.values())
-        if room is None or own[1] <= room[0][1] or not self.machine.is_ahead(room, own):
+        if room is None or own[1] <= room[0][1]:
+            return own
+        if message == "Metadata" and self.uses.was_skipped(room, own) and own.room not in self._parked:
+            self.peers.meet(node, Listing(theirs.epoch))  # its request was rejected, so nobody will open this attempt
+            self.host.send(self.node, node, "Status Failed", theirs, self.unique_index, "Failed", "room_in_use")
+            return None
+        if not self.machine.is_ahead(room, own):
             return own
         if self.backlog.defer(own.room, (message, own, *arguments)):
             self.host.mark(self.node, "attempt_ahead")

@@ -105,6 +105,11 @@ class Uses:
             self._heard[told.room] = heard
         return told if told.attempt == heard[use] else told._replace(attempt=heard[use])
 
+    def was_skipped(self, room: Room, own: Incarnation) -> bool:
+        """Has this rank given that attempt to a request that never got the room, and does one use of decode mean it?"""
+        is_skipped = room.incarnation.attempt < own.attempt <= self._last.get(own.room, -1)
+        return is_skipped and [*self._heard.get(own.room, {}).values()].count(own.attempt) == 1
+
     def presumed(self, room: Room, told: Incarnation, use: Use) -> Incarnation:
         """Like ``meant``, but remember nothing. An unknown use is taken for the one that still waits for decode."""
         attempt = self._heard.get(told.room, {}).get(use)

@@ -11,11 +11,13 @@ from kvpoll.commands.options import add_seed, add_verbose
 from kvpoll.commands.plan import plan_of
 from kvpoll.commands.screen import INTERRUPTED, Screen, plural
 from kvpoll.commands.verbs import read
-from kvpoll.sim.plan import prepare
+from kvpoll.sim.plan import MAIN, Plan, prepare
 from kvpoll.sim.races import Row
 from kvpoll.sim.results import as_object, in_order
 from kvpoll.sim.run import Outcome
 from kvpoll.sim.symptoms import symptom
+from kvpoll.spec.adapters import ADAPTERS
+from kvpoll.spec.protocol import REFERENCE
 
 RUN: Final = ("run",)
 
@@ -38,7 +40,7 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
-    """Reproduce the races, then do the long run. Returns the worse of the two exit statuses."""
+    """Reproduce the races, do the long run, and repeat both as each adapter. Returns the worst exit status."""
     seed = ("--seed", str(arguments.seed))
     races, main = read(["reproduce", *seed]), read([*RUN, *seed])
     rows = reproduce.play(races, screen)
@@ -49,17 +51,45 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
         screen.say("\n3. The reference protocol: ten simulated minutes on 2P2D, one fault of every kind\n", "bold")
     prepared = prepare(plan_of(main))
     outcome = run.play(prepared.run(arguments.seed), None, screen)
+    as_adapters = {} if outcome.interrupted else _play_as_adapters(arguments.seed, screen)
     if arguments.json:
         told_run = as_object(outcome, prepared.expectation)
-        screen.json({"reproduce": [reproduce.as_row(row) for row in rows], "run": told_run})
+        adapters = {name: [as_object(each, None) for each in found] for name, found in as_adapters.items()}
+        screen.json({"reproduce": [reproduce.as_row(row) for row in rows], "run": told_run, "adapters": adapters})
     else:
         if arguments.verbose:
             run.show(prepared, outcome, None, screen)
         else:
             _show_run(outcome, screen)
+        _show_adapters(as_adapters, screen)
         screen.say(NEXT)
         screen.say(f"kvpoll demo --seed {arguments.seed}")
-    return max(reproduce.status(rows), run.status(outcome))
+    outcomes = [outcome, *(each for found in as_adapters.values() for each in found)]
+    return max(reproduce.status(rows), *map(run.status, outcomes))
+
+
+def _play_as_adapters(seed: int, screen: Screen) -> dict[str, list[Outcome]]:
+    """The original races and the long run, under the reference protocol with each adapter's settings."""
+    found: dict[str, list[Outcome]] = {}
+    for adapter in ADAPTERS:
+        for name in (*ORIGINAL, MAIN):
+            outcome = run.play(prepare(Plan(name, REFERENCE, adapter=adapter)).run(seed), None, screen)
+            found.setdefault(adapter, []).append(outcome)
+            if outcome.interrupted:
+                return found
+    return found
+
+
+def _show_adapters(found: dict[str, list[Outcome]], screen: Screen) -> None:
+    if found:
+        screen.say("\n4. The five races and the long run again, with the settings that each adapter uses\n", "bold")
+    for adapter, outcomes in found.items():
+        broken = [each for each in outcomes if not each.holds]
+        verdict = "interrupted" if outcomes[-1].interrupted else "breaks" if broken else "holds"
+        told = f"as {ADAPTERS[adapter].title}: {verdict}; the last run had {run.request_counts(outcomes[-1])}"
+        screen.wrap(told, style="red" if broken else "green")
+        for each in broken:
+            screen.say(f"  {each.line}")
 
 
 def _show_races(rows: Sequence[Row], verbose: bool, screen: Screen) -> None:

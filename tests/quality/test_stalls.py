@@ -1,0 +1,90 @@
+"""Both adapters' settings in the simulator: the original races, lost messages, leaks and load."""
+
+import pytest
+from generated import runs, violations
+
+from kvpoll import sim
+from kvpoll.commands.demo import ORIGINAL
+from kvpoll.spec import trace
+from kvpoll.spec.adapters import ADAPTERS
+from kvpoll.statemachine.ranks import uses
+from kvpoll.testing import assert_holds
+
+
+def requests(count=1, **more):
+    return {"kind": "requests", "requests": [{"at_s": 1.0, "input_tokens": 3000, "output_tokens": 16} | more] * count}
+
+
+def losing(target, message, **topology):
+    fault = {"kind": "message_loss", "target": target, "message": message}
+    return {"topology": topology, "workload": requests(), "fault": [fault], "timing": {"probes": 0}}
+
+
+LOST = [("D0", "Metadata"), ("P0", "WriteRequest"), ("D0", "WriteGrant"), ("P0", "Status")]
+
+
+@pytest.mark.parametrize("adapter", ADAPTERS)
+@pytest.mark.parametrize("race", ORIGINAL)
+def test_the_original_races_break_nothing_with_an_adapters_settings(race, adapter):
+    result = sim.run(race, profile="reference", adapter=adapter)
+    assert_holds(result)
+    assert result.outcome.succeeded >= 4 and f"--adapter {adapter}" in result.repeat
+    if race == "sglang-21299":
+        assert result.outcome.succeeded == result.outcome.requests
+
+
+def test_generated_scenarios_and_swarm_seeds_break_nothing():
+    assert [line for run in runs(15, 3) for line in violations(run)] == []
+
+
+def test_a_number_that_is_set_wins_over_the_adapters_even_if_it_is_the_default():
+    profile = sim.run("happy", adapter="vllm", values={"bootstrap_timeout_s": 120}).prepared.profile
+    assert (profile.number("bootstrap_timeout_s"), profile.number("admission_timeout_s")) == (120, 45)
+
+
+@pytest.mark.parametrize(("target", "message"), LOST)
+def test_a_lost_message_is_repaired_within_a_heartbeat(target, message):
+    outcome = sim.run(losing(target, message, transport="unfenced")).outcome
+    assert (outcome.violations, outcome.unfired, outcome.succeeded) == ({}, [], 1) and outcome.ttft_s[0] < 2.5
+
+
+@pytest.mark.parametrize(("target", "message"), LOST)
+def test_without_the_repair_it_is_a_stall_and_no_keep_alive_prolongs_it(target, message):
+    events = []
+    result = sim.run(losing(target, message, transport="unfenced"), defects=["lost-messages-stay-lost"], events=events)
+    (answer,) = [each for each in events if type(each) is trace.Resulted]
+    assert result.outcome.violations["L9"].t <= 12 and not answer.ok and answer.t < 125
+
+
+def test_a_leak_that_a_lease_ends_later_is_caught():
+    skipped = {"title": "decode is skipped", "router": {"ClientLeft": ["+ Waiting -> Answered: AnswerClient(failed)"]}}
+    scenario = {
+        "topology": {"dispatch": "prefill_first"},
+        "workload": requests(input_tokens=40000, leaves_at_s=1.2),
+        "defect": {"skipped": skipped},
+    }
+    assert_holds(sim.run(scenario, values={"transfer": "pull"}))
+    assert sim.run(scenario, profile="reference+skipped", values={"transfer": "pull"}).outcome.violations["R1"].t < 15
+
+
+@pytest.mark.parametrize(("count", "output_tokens"), [(32, 400), (8, 12_000)])
+def test_load_alone_raises_no_alarm(count, output_tokens):
+    decode = {"slots": 4, "iteration_s": 0.05}
+    result = sim.run({"topology": {"decode": decode}, "workload": requests(count, output_tokens=output_tokens)})
+    assert_holds(result)
+    assert result.outcome.succeeded == count + 4 and max(result.outcome.ttft_s[-4:]) > 60
+
+
+def test_a_slow_scheduler_step_is_no_stall():
+    topology = {"adapter": "vllm", "prefill": {"tokens_per_s": 400}}
+    assert_holds(sim.run({"topology": topology, "workload": requests(3, input_tokens=8000)}))
+
+
+def test_remembered_room_numbers_are_bounded_and_expire(monkeypatch):
+    monkeypatch.setattr(uses, "ENDED_MAX", 100)
+    table = uses.Uses(keep_s=10)
+    for number in range(1, 1000):
+        assert table.begin(number, None) == 0
+        table.forget(number, 0.0)
+    assert table.size == 100 and table.begin(999, None) == 1
+    assert not table.expire(10.0) and table.size == 1
