@@ -159,7 +159,7 @@ class Network:
         if not is_severed and (not world.alive.get(engine_of(to), True) or world.epochs.get(engine_of(to), 0) != epoch):
             world.emit(Lost(world.now, to, node, message, incarnation, serial))
             return
-        is_numbered = node[0] + to[0] in SIDES
+        is_numbered = to != "R" and node[0] + to[0] in SIDES
         if is_severed or (is_numbered and self.is_lost(parcel)):
             self.lose(parcel)
             return
@@ -191,7 +191,7 @@ class Network:
     def _channel(self, node: str, to: str) -> Channel:
         """The channel between the processes that live now. Its serials go on when only the receiver has restarted."""
         epochs = self.world.epochs
-        epoch, receiver_epoch = epochs[engine_of(node)], epochs[engine_of(to)]
+        epoch, receiver_epoch = epochs.get(engine_of(node), 0), epochs.get(engine_of(to), 0)
         channel = self.channels.get((node, to))
         if channel is None or channel.epoch != epoch:
             channel = self.channels[node, to] = Channel(epoch, receiver_epoch)
@@ -211,7 +211,7 @@ class Network:
     def _ping(self, node: str, to: str) -> None:
         """Send a heartbeat on a channel that has lost its last message."""
         channel, world = self.channels.get((node, to)), self.world
-        is_up = world.alive[engine_of(node)] and world.alive[engine_of(to)]
+        is_up = world.alive.get(engine_of(node), True) and world.alive.get(engine_of(to), True)
         if channel is not None and channel.has_gap and is_up and not self.is_severed(node, to):
             self.send(node, to, "Ping", NOBODY, _answer_ping)
 

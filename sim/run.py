@@ -185,7 +185,9 @@ class Run:
         """What the trace says of itself."""
         workload = hashlib.sha256(repr([tuple(arrival) for arrival in arrivals]).encode()).hexdigest()[:12]
         topology = self.scenario.topology
-        return ({"adapter": topology.adapter} if topology.adapter else {}) | {
+        stall_s = topology.bounds(self.protocol.bounds).stall_s
+        more = {"adapter": topology.adapter, "stall_s": stall_s != self.protocol.bounds.stall_s and stall_s}
+        return {key: value for key, value in more.items() if value} | {
             "kvpoll_trace": 1 if topology.counts_attempts else WITH_ASSIGNED,
             "spec": self.profile.digest,
             "scenario": self.scenario.name,
@@ -201,7 +203,8 @@ class Run:
         timing = self.scenario.timing
         injector.schedule()
         cluster.start(injector.down_from_the_start())
-        cluster.look_for_overdue()
+        if world.bounds.pulls:  # only its leases have a reaper; the timers of ranks fire when they are due
+            cluster.look_for_overdue()
         world.env.process(_arrive(world, cluster, arrivals))
         for number, arrival in enumerate(arrivals):
             if arrival.leaves_at_s is not None:

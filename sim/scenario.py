@@ -311,10 +311,10 @@ def _topology(source: Source) -> Topology:
     place, entry = ("topology",), dict(source.data.get("topology", {}))
     source.require_forms(place, entry, {**_scalars(Topology), "prefill": dict, "decode": dict, "transport": str})
     prefill, decode = (_shape(source, side, entry.pop(side, {})) for side in ("prefill", "decode"))
-    for name, choices in (*CHOICES.items(), ("transport", tuple(TRANSPORTS)), ("adapter", tuple(ADAPTERS))):
+    for name, choices in (*CHOICES.items(), ("transport", tuple(TRANSPORTS)), ("adapter", ("", *ADAPTERS))):
         source.require_known((*place, name), [entry.get(name, choices[0])], choices, name)
     proofs = {"fences_writes": False} | TRANSPORTS[entry.pop("transport")] if "transport" in entry else {}
-    entry = (settings_of(entry["adapter"]) if "adapter" in entry else {}) | proofs | entry
+    entry = (settings_of(entry["adapter"]) if entry.get("adapter") else {}) | proofs | entry
     _require_above_0(source, place, entry, MAY_BE_ZERO)
     topology = Topology(prefill, decode, **entry)
     if problem := topology.check():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import math
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
@@ -104,9 +105,9 @@ class Topology:
         return min(self.prefill.tokens_per_s / stages, stages * cards * self.link_bytes_per_s / self.kv_bytes_per_token)
 
     def bounds(self, bounds: Bounds) -> Bounds:
-        """The bounds of the invariants here: a scheduler acts only between two steps, so long steps add to a stall."""
+        """The bounds of the invariants here: a scheduler acts only between two steps, so a stall is longer than a few."""
         step_s = max(self.prefill.sizes.pp * self.chunk_tokens / self.prefill.tokens_per_s, self.decode.iteration_s)
-        return bounds._replace(stall_s=bounds.stall_s + int(STEPS_PER_STALL * step_s))
+        return bounds._replace(stall_s=max(bounds.stall_s, math.ceil(STEPS_PER_STALL * step_s)))
 
     @property
     def ranks(self) -> list[str]:

@@ -34,7 +34,8 @@ class QuiesceZero(PatientMonitor):
 
     And within ``stall_s`` of a request's answer, and of its last write, its KV pages are Released: on prefill, and on
     decode if it has failed. That is not due for a request one of whose ranks or servers has been down, cut off or
-    slowed: its pages may have to wait for a timeout or for proof, and are judged by the survey.
+    slowed, or whose room decode had to refuse, so that it cannot name it to prefill: its pages may have to wait for a
+    timeout or for proof, and are judged by the survey.
     """
 
     invariant = "R1"
@@ -75,6 +76,10 @@ class QuiesceZero(PatientMonitor):
         if (pair := self._writes.pop(event.write, None)) and (holding := self._holdings.get(pair)):
             holding.writes -= 1
             self._wait(event.t, pair, holding)
+
+    def on_given_up(self, event: trace.GivenUp) -> None:
+        if event.cause == "room_in_use":
+            self._holdings.pop(event.pair, None)
 
     def on_resulted(self, event: trace.Resulted) -> None:
         holding = self._holdings.get(event.pair)

@@ -21,6 +21,7 @@ from kvpoll import sim
 from kvpoll.cli import main
 from kvpoll.commands.verbs import parser_of, read
 from kvpoll.compat.rules import RULES
+from kvpoll.sim.mutants import MUTANTS
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
 
@@ -197,7 +198,7 @@ def test_every_flag_of_the_released_help_is_accepted(verb):
     ("line", "shows"),
     [
         ("diagram receiver --profile before-sglang-24772", "poll_Failed --> poll_WaitingForInput"),
-        ("mutants release-undrained", "caught 2 of 2 mutants"),
+        ("mutants release-undrained", "caught {0} of {0} mutants".format(sum(m.invariant == "S1" for m in MUTANTS))),
         ("matrix --model shared-room-small --profile sglang-0.5.23 --max-states 200 --workers 1 --out m", "S12@"),
         ("list models rules", "waiting_timeout_s"),
         ("replay 'kvpoll run happy --seed 3'", "identical"),

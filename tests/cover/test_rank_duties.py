@@ -28,7 +28,7 @@ class Scene(Stage):
         self.refused: list[Any] = []
         world: Any = self.world
         world.problem = lambda destination: problem
-        world.explain = lambda own, reason: self.explained.append(reason)
+        world.explain = lambda own, reason: reason and self.explained.append(reason)
         world.abandon = self.abandoned.append
         world.refuse = lambda node, own: bool(self.refused.append(own)) or refuses
         cluster = self.cluster_of = self.cluster()

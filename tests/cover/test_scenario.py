@@ -259,7 +259,7 @@ ON_THE_LINE = [
     ("no tokens", "output_tokens = 16", "output_tokens = 0", "", "output_tokens must be above 0"),
     ("fault", '"message_delay"', '"message_dealy"', "",
      "unknown fault 'message_dealy' (did you mean 'message_delay'?)"),
-    ("fault type", '"message_delay"', "5", "", "unknown fault '5' (valid: abort_storm, allocation_failure, bootstrap_amnesia, bootstrap_crash, bootstrap_error, bootstrap_late, bootstrap_slow, cache_eviction, client_abort, clock_offset, connection_reset, decode_abort, ...)"),
+    ("fault type", '"message_delay"', "5", "", "unknown fault '5' (valid: abort_storm, allocation_failure, bootstrap_amnesia, bootstrap_crash, bootstrap_error, bootstrap_late, bootstrap_slow, cache_eviction, client_abort, clock_offset, connection_refused, connection_reset, ...)"),
     ("target", '"P0/dp1"', '"P0/dp2"', "", "unknown node 'P0/dp2' (did you mean 'P0/dp1'?)"),
     ("target type", '"P0/dp1"', "0", "", "`target` must be text, got 0"),
     ("fault time", "at_s = 1.5", "at_s = -1.5", "", "`at_s` must be a non-negative number, got -1.5"),
@@ -274,7 +274,7 @@ ON_THE_LINE = [
     ("peer", 'peer = "D0"', 'peer = "D1"', "", "unknown node 'D1' (did you mean 'P1'?)"),
     ("event", '"Answered"', '"Answred"', "", "unknown trace event 'Answred' (did you mean 'Answered'?)"),
     ("event type", '"Answered"', "2", "", "unknown trace event 2 (valid: Addressed, Admitted, Answered, "
-     "CollectiveEntered, Committed, Computed, Decided, Delivered, FaultBegan, FaultEnded, Fenced, GivenUp, ...)"),
+     "CollectiveEntered, Committed, Computed, Decided, Delivered, FaultBegan, FaultEnded, Fenced, ...)"),
     ("event field", "status = 200", "state = 200", "", "unknown field 'state' (did you mean 'status'?)"),
     ("trigger type", 'trigger = { event = "Answered", node = "D0*", status = 200 }', 'trigger = "Answered"', "",
      "`trigger` must be a table, got 'Answered'"),

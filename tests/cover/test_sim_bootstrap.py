@@ -190,11 +190,11 @@ def test_a_new_process_remembers_or_not(client: Client, amnesia: bool) -> None:
     client.server.start(amnesia)
     assert client.server.epoch == client.stage.world.epochs["B0"] == 1
     assert client.ask("GET /route")[0] == (503 if amnesia else 200)
-    assert len(client.server.dp_entries) == (0 if amnesia else 1)
+    assert len(client.server.dp_table.filed) == (0 if amnesia else 1)
 
 
 def dp_ranks(client: Client, *rooms: int) -> Any:
-    status, body = client.ask("POST /query_dp_ranks", rooms)
+    status, body = client.ask("POST /query_dp_ranks", (rooms, "D0"))
     assert status == 200
     return body
 
@@ -211,7 +211,7 @@ def test_it_says_where_a_room_runs_until_the_entry_expires(client: Client) -> No
     assert dp_ranks(client, 17, 18) == {17: 2}
     client.wait(240.0)
     assert dp_ranks(client, 17) == {}
-    assert client.server.dp_entries == {}
+    assert client.server.dp_table.filed == {}
 
 
 def test_entries_of_a_former_life_expire_nobody() -> None:
@@ -234,7 +234,7 @@ def test_entries_that_a_standby_takes_over_expire_in_their_own_time(client: Clie
     client.server.start(amnesia=False)
     assert dp_ranks(client, 17) == ({17: 3} if down_s < 240 else {})
     client.wait(240.0)
-    assert client.server.dp_entries == {}
+    assert client.server.dp_table.filed == {}
 
 
 def test_a_room_that_runs_on_the_same_rank_again_and_again_is_known_from_the_last_time_on(client: Client) -> None:
@@ -245,7 +245,7 @@ def test_a_room_that_runs_on_the_same_rank_again_and_again_is_known_from_the_las
     client.wait(60.0)
     assert dp_ranks(client, 17) == {17: 3}
     client.wait(100.0)
-    assert client.server.dp_entries == {}
+    assert client.server.dp_table.filed == {}
 
 
 # -- whole runs in which the server is the trouble
@@ -280,7 +280,7 @@ def test_rooms_that_nobody_knows_are_asked_for_together(count: int) -> None:
     late = "\n".join(f'[[fault]]\nkind = "bootstrap_late"\ntarget = "B{n}"\nfor_s = 7' for n in range(count))
     arrivals = 'kind = "poisson"\nrate_per_s = 8\ninput_tokens = 4000\noutput_tokens = 16\nuntil_s = 5\n'
     run = Played(BALANCED.format(count=count) + arrivals + late, TOLD_ONCE)
-    assert run.outcome.violations == {}
+    assert set(run.outcome.violations) == {"L9"}, "the requests stall, but R3 holds"
     for node in ("D0/tp0", "D0/tp1"):
         asked = run.of(Requested, node=node, route="POST /query_dp_ranks")
         again = [event.t for event in asked if event.repeat]

@@ -92,7 +92,7 @@ def test_a_severed_channel_loses_what_is_on_the_way_and_both_ends_learn_when_it_
     stage: Stage, mail: Mail
 ) -> None:
     network, told = stage.world.network, []
-    network.on_restored = lambda left, right: told.append((left, right))
+    network.on_gap = lambda left, right: told.append((left, right))
     mail.send("P0/tp0", "D0", 0)  # on the way when the link breaks
     stage.until(0.001)
     network.severed.append(("P0", "D0"))
@@ -102,16 +102,16 @@ def test_a_severed_channel_loses_what_is_on_the_way_and_both_ends_learn_when_it_
     stage.until(0.5)
     assert told == []
     network.restore("P0", "D0")
-    assert told == [("D0", "P0/tp0"), ("D0", "P0/tp1")]
     mail.send("P0/tp0", "D0", 4)
     stage.until(1)
+    assert sorted(told) == [("D0", "P0/tp0"), ("D0", "P0/tp1"), ("P0/tp0", "D0"), ("P0/tp1", "D0")]
     assert mail.arrived == [("P1", "D0", 3), ("P0/tp0", "D0", 4)]
     assert stage.world.marks["message_lost"] == 3
 
 
 def test_a_link_that_lost_nothing_has_nothing_to_tell(stage: Stage, mail: Mail) -> None:
     network, told = stage.world.network, []
-    network.on_restored = lambda left, right: told.append((left, right))
+    network.on_gap = lambda left, right: told.append((left, right))
     network.severed.append(("P0", "D0"))
     stage.until(0.5)
     network.restore("P0", "D0")
@@ -120,7 +120,7 @@ def test_a_link_that_lost_nothing_has_nothing_to_tell(stage: Stage, mail: Mail) 
 
 def test_a_link_is_back_when_the_last_partition_of_it_ends(stage: Stage, mail: Mail) -> None:
     network, told = stage.world.network, []
-    network.on_restored = lambda left, right: told.append((left, right))
+    network.on_gap = lambda left, right: told.append((left, right))
     network.severed += [("P0", "D0"), ("D0", "*")]
     mail.send("P0", "D0", 1)
     stage.until(0.5)
@@ -128,7 +128,8 @@ def test_a_link_is_back_when_the_last_partition_of_it_ends(stage: Stage, mail: M
     assert told == []
     assert network.is_severed("P0", "D0")
     network.restore("D0", "*")
-    assert told == [("D0", "P0")]
+    stage.until(1)
+    assert told == [("D0", "P0"), ("P0", "D0")]
 
 
 def test_links_inside_an_engine_are_reliable(stage: Stage, mail: Mail) -> None:

@@ -82,7 +82,10 @@ def judge(
         stream.subscribe_all(collect)
     part = trace.header.get("part", False)
     checked = set(INVARIANTS if only is None else only) & set(SEEN[part] or only or INVARIANTS)
-    watch = Watch(stream, protocol.bounds_of(profile), checked)
+    bounds = protocol.bounds_of(profile)
+    if isinstance(stall_s := trace.header.get("stall_s"), int | float) and 0 < stall_s < 1e9:
+        bounds = bounds._replace(stall_s=stall_s)
+    watch = Watch(stream, bounds, checked)
 
     def violated(event: Violated) -> None:
         if event.invariant in checked:

@@ -17,16 +17,16 @@ def test_all_ids_and_classes() -> None:
         classes.setdefault(invariant.klass, []).append(ident)
     assert classes == {
         "safety": [f"S{number}" for number in range(1, 13)],
-        "liveness": [f"L{number}" for number in range(1, 9)],
+        "liveness": [f"L{number}" for number in range(1, 10)],
         "leak": ["R1", "R2", "R3"],
         "observability": ["O1", "O2"],
     }
-    assert len(INVARIANTS) == 25
+    assert len(INVARIANTS) == 26
 
 
 def test_values_are_complete() -> None:
     """Names are unique, sentences are sentences, and monitors know their id."""
-    assert len({invariant.name for invariant in INVARIANTS.values()}) == 25
+    assert len({invariant.name for invariant in INVARIANTS.values()}) == 26
     for invariant in INVARIANTS.values():
         assert invariant.sentence.endswith(".")
         assert invariant.monitor is not None and (invariant.waits_for is not None) == (invariant.id == "L3")
