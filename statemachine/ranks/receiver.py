@@ -176,8 +176,9 @@ class Receiver(Rank):
             self.finder.drop(entry.engine)
         if outcome == "Success" and self._is_of_another_prompt(incarnation, index):
             self.host.mark(self.node, "other_prompt_refused")
-            outcome, cause = "Failed", OTHER_PROMPT
-        self.deliver("StatusReceived", incarnation, (index, outcome, cause))
+            self.deliver("AbortRequested", incarnation, OTHER_PROMPT)
+        else:
+            self.deliver("StatusReceived", incarnation, (index, outcome, cause))
 
     def _is_of_another_prompt(self, own: Incarnation, index: int) -> bool:
         """Has the rank that fills the aux row computed another prompt? Without attempt numbers, nothing else tells two

@@ -59,7 +59,7 @@ class Simulated:
             case ("enter", pair, dp_rank):
                 return "POST /register_dp_rank", (entry_key(profile, pair), dp_rank)
             case ("query", pairs):
-                return "POST /query_dp_ranks", tuple(entry_key(profile, pair) for pair in pairs)
+                return "POST /query_dp_ranks", (tuple(entry_key(profile, pair) for pair in pairs), None)
         return "GET /route", None
 
 

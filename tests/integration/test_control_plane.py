@@ -196,7 +196,7 @@ def test_a_bad_message_is_counted_and_the_next_one_arrives(planes: Any, stranger
     stranger = strangers(plane)
     for frame in BAD_FRAMES[reason]:
         stranger.send(frame)
-    stranger.letter(AbortAck(ROOM, 0), serial=50, node="D9", target_epoch=7)
+    stranger.letter(AbortAck(ROOM, 0), serial=1, node="D9", target_epoch=7)
     inbox = read(plane, len(BAD_FRAMES[reason]) + 1)
     assert bodies(inbox) == [AbortAck(ROOM, 0)]
     assert drops(plane) == {reason: len(BAD_FRAMES[reason])}
@@ -268,9 +268,9 @@ def test_a_duplicate_is_dropped(planes: Any, strangers: Any) -> None:
 def test_a_former_life_is_not_heard_any_more(planes: Any, strangers: Any) -> None:
     plane = planes()
     stranger = strangers(plane)
-    stranger.letter(numbered(1), serial=90, epoch=4)
+    stranger.letter(numbered(1), serial=1, epoch=4)
     stranger.letter(numbered(2), serial=1, epoch=5)  # its new life counts from the beginning
-    stranger.letter(numbered(3), serial=91, epoch=4)
+    stranger.letter(numbered(3), serial=2, epoch=4)
     stranger.letter(numbered(4), serial=2, epoch=5)
     assert [int(message.kind) for message in bodies(read(plane, 4))] == [1, 2, 4]
     assert drops(plane) == {"stale_sender": 1}
@@ -288,13 +288,13 @@ def test_both_ends_learn_of_a_gap(planes: Any, strangers: Any) -> None:
     """What a disconnect lost is said again only if somebody knows that it was lost."""
     plane, sender = planes("P0"), planes("D0")
     stranger = strangers(plane)
-    for serial in (5, 6, 9, 13):
+    for serial in (2, 3, 6, 10):
         stranger.letter(numbered(serial), serial, endpoint=sender.endpoint)
     inbox = read(plane, 4)
-    assert bodies(inbox) == [numbered(5), numbered(6), Missed(2), numbered(9), Missed(3), numbered(13)]
-    assert inbox[2][0].node == "D0"
-    assert bodies(read(sender, 2)) == [Missed(2), Missed(3)], "of two gaps in one turn only the later was told"
-    assert plane.missed == 5
+    assert bodies(inbox) == [Missed(1), numbered(2), numbered(3), Missed(2), numbered(6), Missed(3), numbered(10)]
+    assert inbox[0][0].node == "D0"
+    assert bodies(read(sender, 3)) == [Missed(1), Missed(2), Missed(3)], "of two gaps in one turn only the later was told"
+    assert plane.missed == 6
     sender.send(plane.endpoint, "P0", 0, Ping(1))  # the notice is not itself answered by another
     assert not [m for m in bodies(read(plane, 1)) if isinstance(m, Missed)]
 

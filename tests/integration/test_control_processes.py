@@ -164,7 +164,7 @@ def test_a_peer_that_restarts_at_its_address_gets_no_mail_of_its_predecessor(nea
     assert second.endpoint == first.endpoint
     inbox_before = near.received
     reply = ask(near, second, "again")  # on the channel that the first one left behind
-    assert near.received == inbox_before + 1  # no reply to what was meant for the first
+    assert near.received - inbox_before in (1, 2)  # no reply to what was meant for the first, only a Missed
     assert 1 <= int(reply.cause or 0) <= 190  # it did get that mail, and knew that it was not its own
 
 
@@ -174,8 +174,8 @@ def test_a_question_to_any_life_finds_the_new_one(near: ControlPlane, far: Any) 
     first.kill()
     second = far("P0", 4, first.port)
     assert near.send(second.endpoint, "P0", None, Ping(9))
-    envelope, message = hear(near, lambda message: isinstance(message, Pong))[-1]
-    assert (message, envelope.epoch) == (Pong(9), 4)
+    heard = hear(near, lambda message: isinstance(message, Pong))
+    assert [(message, each.epoch) for each, message in heard if isinstance(message, Pong)] == [(Pong(9), 4)]
 
 
 def test_a_peer_that_restarts_elsewhere_is_reached_there(near: ControlPlane, far: Any) -> None:

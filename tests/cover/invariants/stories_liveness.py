@@ -1,4 +1,4 @@
-"""Everything ends in time: L1 to L8."""
+"""Everything ends in time: L1 to L9."""
 
 from __future__ import annotations
 
@@ -227,5 +227,13 @@ STORIES: dict[str, list[Story]] = {
             []),
         Story("a process died by itself",
             [admitted(0, share=0.1), stopped(1, "P0"), resulted(2, False, "lost")], []),
+    ],
+    "L9": [
+        Story("prefill never gets the pages",
+            [admitted(0), *both(0), resolved(1, "D0", A), addressed(2), end(50)], [("L9", 12, "P0", A)]),
+        Story("decode waits for memory", [admitted(0), *both(0), resolved(1, "D0", A), end(50)], []),
+        Story("the clock starts when the link is back",
+            [admitted(0), *both(0), severed(1, "P0"), restored(30), end(50)], [("L9", 40, "D0", A)]),
+        Story("prefill has died", [admitted(0), *both(0), stopped(1, "P0"), end(50)], []),
     ],
 }  # fmt: skip

@@ -37,7 +37,7 @@ def test_watch_of_everything_has_a_monitor_for_each_invariant() -> None:
     [
         ("s1", "(did you mean 'S1'?)"),
         ("L77", "(did you mean 'L7'?)"),
-        ("zzzz", "(valid: L1, L2, L3, L4, L5, L6, L7, L8, O1, O2, R1, R2, ...)"),
+        ("zzzz", "(valid: L1, L2, L3, L4, L5, L6, L7, L8, L9, O1, O2, R1, ...)"),
     ],
 )
 def test_wrong_id_is_told_with_the_nearest(name: str, mend: str) -> None:
@@ -87,6 +87,7 @@ def test_deadlines_of_several_monitors_are_told_in_order_of_time() -> None:
         end(500),
     ]
     assert found(judge(events, BOUNDS)) == [
+        ("L9", 10, "D0", A),
         ("L4", 31.0, "R", B),
         ("L2", 62.0, "D0", A),
         ("R2", 71.0, "P0", (9, 0)),
