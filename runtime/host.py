@@ -411,8 +411,8 @@ class Host:
             cause = message.cause and self._cause_in(incarnation, message.cause)
             self.rank.receive(kind, incarnation, message.index, message.outcome, cause)
         elif kind == "Abort":
-            cause, _, reason = (message.cause or "").partition(": ")
-            self.rank.receive(kind, incarnation, message.index, node, _of(message, envelope), cause or None, reason)
+            cause, _, reason = message.cause.partition(": ") if message.cause else (None, "", "")
+            self.rank.receive(kind, incarnation, message.index, node, _of(message, envelope), cause, reason)
         elif kind == "AbortAck":
             if self.presumed is not None:
                 self.presumed.quiet(incarnation, message.index, envelope.epoch)

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict, deque
 from typing import Any, Final
 
 from kvpoll.spec import trace
 from kvpoll.spec.invariants.monitor import Kind, Monitor, MortalMonitor, Recent, RequestMonitor, TimedMonitor, ends
-from kvpoll.spec.trace import Pair, engine_of
+from kvpoll.spec.trace import Pair, covers, engine_of
 
 AGREEMENT_WINDOW: Final = 4_096
 """How far, in decisions, one rank may lag behind its group and still be compared."""
@@ -37,7 +38,8 @@ class RightPeer(RequestMonitor, MortalMonitor, TimedMonitor):
     must not go on waiting for it. The violation is at that deadline, on the wrong peer.
 
     Judged are the last ``REMEMBERED`` admitted pairs, each until its last decode rank has ended. Decode ranks
-    that are down or stopped since the admission are excused.
+    that are down or stopped since the admission are excused. Only the request's own prefill can end the mistake, so, as
+    in L2, the time does not count while a fault severs one of the request's ranks.
     """
 
     invariant = "S6"
@@ -45,6 +47,7 @@ class RightPeer(RequestMonitor, MortalMonitor, TimedMonitor):
     def begin(self) -> None:
         self._waiting: Recent[Pair, _Waiting] = Recent()
         self._epochs: dict[str, int] = {}
+        self._severed_t: dict[tuple[str, tuple[str, ...]], float] = {}  # by fault and what it severs: until when
 
     def on_admitted(self, event: trace.Admitted) -> None:
         self._waiting.remember(event.pair, _Waiting(event))
@@ -93,10 +96,26 @@ class RightPeer(RequestMonitor, MortalMonitor, TimedMonitor):
     def lapse(self, deadline: float, expected: tuple[str, Pair, _Waiting, str]) -> None:
         node, pair, waiting, mistake = expected
         left = sorted(rank for rank in waiting.decode if not self.excuse(rank, waiting.admitted_t))
-        if left:
+        ranks, since = (*waiting.prefill, *left), deadline - self.bounds.propagate_s
+        severed = [target for (_, targets), t in self._severed_t.items() if t > since for target in targets]
+        if left and any(covers(target, rank) for target in severed for rank in ranks):
+            self.expect(deadline + self.bounds.propagate_s, expected)
+        elif left:
             right = ", ".join(waiting.prefill)
             text = f"{mistake}, the request runs on {right}, and {left[0]} has not ended"
             self.violate(deadline, node, pair, text)
+
+    def on_fault_began(self, event: trace.FaultBegan) -> None:
+        super().on_fault_began(event)
+        if event.severs:
+            self._severed_t[event.fault, event.severs] = math.inf
+
+    def on_fault_ended(self, event: trace.FaultEnded) -> None:
+        super().on_fault_ended(event)
+        self._severed_t = {
+            key: min(t, event.t) if key[0] == event.fault else t
+            for key, t in self._severed_t.items() if t > event.t - 2 * self.bounds.propagate_s
+        }  # fmt: skip
 
     def on_node_started(self, event: trace.NodeStarted) -> None:
         super().on_node_started(event)

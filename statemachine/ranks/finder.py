@@ -31,8 +31,8 @@ from kvpoll.statemachine.roles import Resolution
 REPEATS_MAX: Final = 3
 """How far repeated queries are counted; they are told apart from first ones, and end with a deadline."""
 
-QUICK_PER_S: Final = 8
-"""How many DP rank queries per second are repeated after ``dp_query_quick_s``. With the slow ones, R3 allows 20."""
+QUICK_PER_S: Final = 3
+"""How many DP rank queries per second are repeated after ``dp_query_quick_s``. R3 bounds all repeats together."""
 
 Wanted = tuple[str, Entry | None]
 
