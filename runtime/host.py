@@ -180,7 +180,6 @@ class Host:
             self.problem = self.writes.problem
             self.rank = make_rank(self)
             self._retries = QuickRetries(self.rank, lambda peer: plane.is_refused(peer.address), self._missed)
-            plane.on_hang_up = self._connection_closed
             if isinstance(self.rank, Sender):
                 self.writes.rank = self.rank
             self._caller = Caller(loop.post, lambda address: BootstrapClient(address, timely, token))
@@ -188,6 +187,7 @@ class Host:
 
     def start(self) -> None:
         """Begin to speak to others: register, and probe."""
+        self.plane.on_hang_up = self._connection_closed
         self._tick()
         if isinstance(self.rank, Sender):
             self.rank.registrar.register("Started")

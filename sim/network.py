@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
+from kvpoll.sim.simulated import Simulated
 from kvpoll.spec.trace import Delivered, Lost, Sent, covers, engine_of
 from kvpoll.spec.vocabulary import NOBODY, Incarnation
 from kvpoll.statemachine.decisions import sends_again
 from kvpoll.statemachine.serials import Serials
-
-if TYPE_CHECKING:
-    from kvpoll.sim.world import World
 
 SIDES: Final = ("PD", "DP")
 """The first letters of the two ends of a channel between prefill and decode. Only those channels number messages."""
@@ -45,8 +43,9 @@ class Network:
     connections are refused, as by a dead process.
     """
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: Simulated) -> None:
         self.world = world
+        self._observers = world.stream.observers
         self.severed: list[tuple[str, str]] = []
         self.delays: list[tuple[str, float, bool]] = []
         self.duplicating: list[tuple[str, float]] = []
@@ -122,7 +121,7 @@ class Network:
         world = self.world
         self._serial += 1
         serial = self._serial
-        if world.observers[Sent]:
+        if self._observers[Sent]:
             world.emit(Sent(world.now, node, to, message, incarnation, serial))
         delay_s = self._in_turn(node, to, self.latency_s(node))
         epoch = world.epochs.get(engine_of(to), 0)
@@ -165,7 +164,7 @@ class Network:
             return
         if is_numbered:
             self._count(node, to)
-        if world.observers[Delivered]:
+        if self._observers[Delivered]:
             world.emit(Delivered(world.now, to, node, message, incarnation, serial))
         deliver(*arguments)
 

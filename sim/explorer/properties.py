@@ -17,9 +17,13 @@ import numpy.typing as npt
 from kvpoll.sim.explorer.liveness import FairGraph, Graph
 from kvpoll.sim.explorer.moves import HEAL
 from kvpoll.sim.explorer.search import PATIENCE, Broken, Search, Taken
+from kvpoll.sim.explorer.system import Move
 
 PROMPT: Final = ("L2", "S6", "L9")
 """Bounds of seconds: they must hold without any deadline passing, and without another fault."""
+
+STALL: Final = "L9"
+"""Its bound is longer than the pause between two lookups, so those are repeated."""
 
 RECOVER: Final = "L4"
 
@@ -84,12 +88,18 @@ def _holdings(search: Search, rows: Any) -> Iterator[Promise]:
             yield Promise("R1", held[rows[:, place]], f"{cell.name} never comes to rest, and holds something for ever")
 
 
+def _is_retry(move: Move) -> bool:
+    return move.kind == "retry" or move.name.endswith(" tries again")
+
+
 def _break(
     search: Search, fair: FairGraph, rows: Any, promise: Promise, path_to: Callable[[int], list[Taken]]
 ) -> Broken | None:
     allowed = None
     if promise.invariant in PROMPT:
-        allowed = np.array([move.kind == "step" for move in search.system.moves], np.bool_)
+        retries = promise.invariant == STALL
+        steps_only = [move.kind == "step" or (retries and _is_retry(move)) for move in search.system.moves]
+        allowed = np.array(steps_only, np.bool_)
     owing = np.concatenate([promise.owing, np.zeros(fair.graph.states - len(rows), np.bool_)])
     lasso = fair.leads_to(owing, ~owing, allowed)
     if lasso is None:

@@ -59,7 +59,7 @@ def fault_text(kind: faults.Kind, **more: Any) -> str:
 
 def test_every_kind_of_the_file_has_an_effect_and_every_effect_a_kind() -> None:
     assert {kind.effect for kind in kinds().values()} == EFFECTS.keys()
-    assert len(kinds()) == 33
+    assert len(kinds()) == 35
     for kind in kinds().values():
         assert kind.says and kind.draw
         drawn = kind.draw.keys() - {"target", "at_s", "for_s"}
@@ -345,6 +345,7 @@ def fields_of(hands: Hands) -> dict[str, Any]:
         "fail_next": [list(each.kv.fail_next) for engine in hands.cluster.engines() for each in engine.workers.values()],
         "override": hands.cluster.router.override, "hooks": list(hands.cluster.router.before_dispatch),
         "room": hands.cluster.router.reuse_room, "survivors": dict(world.survivors),
+        "losing": list(world.network.losing), "refusing": list(world.network.refusing),
     }  # fmt: skip
 
 

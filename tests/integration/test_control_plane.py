@@ -293,7 +293,9 @@ def test_both_ends_learn_of_a_gap(planes: Any, strangers: Any) -> None:
     inbox = read(plane, 4)
     assert bodies(inbox) == [Missed(1), numbered(2), numbered(3), Missed(2), numbered(6), Missed(3), numbered(10)]
     assert inbox[0][0].node == "D0"
-    assert bodies(read(sender, 3)) == [Missed(1), Missed(2), Missed(3)], "of two gaps in one turn only the later was told"
+    assert bodies(read(sender, 3)) == [Missed(1), Missed(2), Missed(3)], (
+        "of two gaps in one turn only the later was told"
+    )
     assert plane.missed == 6
     sender.send(plane.endpoint, "P0", 0, Ping(1))  # the notice is not itself answered by another
     assert not [m for m in bodies(read(plane, 1)) if isinstance(m, Missed)]
