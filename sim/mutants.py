@@ -325,7 +325,7 @@ def ring_the_first_only(self: Any, name: str, at: float) -> None:
 
 
 def never_ring(self: Any, incarnation: Any, name: str) -> None:
-    self._repeats = True  # the periodic check, which enforces the overall limit, is never scheduled either
+    self.repeat = nothing  # the periodic check, which enforces the overall limit, is never scheduled either
 
 
 def renew_for_ever(self: Any) -> bool:

@@ -105,7 +105,7 @@ class Topology:
         return min(self.prefill.tokens_per_s / stages, stages * cards * self.link_bytes_per_s / self.kv_bytes_per_token)
 
     def bounds(self, bounds: Bounds) -> Bounds:
-        """The bounds of the invariants here: a scheduler acts only between two steps, so a stall is longer than a few."""
+        """The bounds of the invariants here. A scheduler acts between two steps, so a stall lasts several."""
         step_s = max(self.prefill.sizes.pp * self.chunk_tokens / self.prefill.tokens_per_s, self.decode.iteration_s)
         return bounds._replace(stall_s=max(bounds.stall_s, math.ceil(STEPS_PER_STALL * step_s)))
 

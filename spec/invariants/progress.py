@@ -8,7 +8,16 @@ from collections.abc import Iterable
 from typing import Any, Final
 
 from kvpoll.spec import trace
-from kvpoll.spec.invariants.monitor import HELD_BACK, LIVE_POLLS, Kind, Recent, RequestMonitor, TimedMonitor
+from kvpoll.spec.invariants.monitor import (
+    HELD_BACK,
+    LIVE_POLLS,
+    OPENING,
+    REJECTION,
+    Kind,
+    Recent,
+    RequestMonitor,
+    TimedMonitor,
+)
 from kvpoll.spec.trace import Pair, covers, engine_of
 
 SLOWING: Final = ("slow_rank", "message_delay", "message_reorder")
@@ -104,11 +113,17 @@ class NoStall(PatientMonitor):
     @staticmethod
     def heeds(step: Kind) -> bool:
         before, after = step[2:4]
+        if step.fact == OPENING and before in LIVE_POLLS:
+            return True
         return before != after and (after in LIVE_POLLS or after == "Failed" or before in LIVE_POLLS)
 
     def on_stepped(self, event: trace.Stepped) -> None:
         pair = self.request_of(event.node, event.incarnation)
-        if event.poll_after in LIVE_POLLS or event.poll_after == "Success":
+        if event.fact == OPENING and event.poll_before in LIVE_POLLS:
+            if REJECTION not in event.actions:  # it has taken the room from another request, which is for S12
+                for each in [each for each in self._moving if each[0] == pair[0]]:
+                    del self._moving[each]
+        elif event.poll_after in LIVE_POLLS or event.poll_after == "Success":
             self._moved(event.t, pair, event.node, event.poll_after)
         else:
             self._moving.pop(pair, None)
