@@ -183,6 +183,13 @@ class Order:
         self.failed = Named()
         self.amnesia: dict[str, bool] = {}
 
+    def begin_without(self, servers: Sequence[str]) -> None:
+        """Start the engines. These bootstrap servers start when a line says so."""
+        for server in servers:
+            self.world.emit(FaultBegan(self.world.now, server, "bootstrap_late", "bootstrap_late", ()))
+            self.amnesia[server] = True
+        self.cluster.start(servers)
+
     def play(self, line: str) -> None:
         """Have one line come true. Raises Missing."""
         what, *then = line.split(" + ")
@@ -271,7 +278,9 @@ class Order:
                 rank.restored(engine_of(node))
             return
 
-        for _ in what.split(", ") if node == "R" else [what]:
+        names = [waits.arguments[0][2] for waits in self._messages(node, to)]
+        skipped = names.index(what) if what in names else 0  # repeats that the explorer has left out arrive first
+        for _ in range(len(what.split(", ")) if node == "R" else 1 + skipped):
             heard = self._message(node, to)
             self._take(heard)
             if again:
@@ -284,6 +293,11 @@ class Order:
 
     def _message(self, node: str, to: str) -> Waiting:
         """The first message on a channel."""
+        first = self._messages(node, to)[:1]
+        return self._find(f"{to} hears {node}", lambda waits: waits in first)
+
+    def _messages(self, node: str, to: str) -> list[Waiting]:
+        """The messages on a channel."""
 
         def is_wanted(waits: Waiting) -> bool:
             if waits.function.__name__ != "_arrive" or len(waits.arguments) != 1:
@@ -291,7 +305,7 @@ class Order:
             sender, target = waits.arguments[0][:2]
             return bool(covers(node, sender) and covers(to, target))
 
-        return self._find(f"{to} hears {node}", is_wanted)
+        return list(filter(is_wanted, self.world.waiting))
 
     def lose(self, node: str, to: str) -> None:
         """The first message on a channel is lost."""

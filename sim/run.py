@@ -218,11 +218,14 @@ class Run:
         Where a server may come late, everybody begins with the first line; else the cluster is up by then.
         """
         scenario = self.scenario
-        if "bootstrap_late" not in scenario.budget:
+        late = [server.name for server in cluster.servers] if "bootstrap_late" in scenario.budget else []
+        if not late:
             cluster.start()
             self._advance(world, UP_S)
         world.hold()
         order = Order(world, cluster, asks_of(arrivals, scenario.timing.probes))
+        if late:
+            order.begin_without(late)
         for index, line in enumerate(scenario.order):
             try:
                 order.play(line)

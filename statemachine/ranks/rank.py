@@ -85,7 +85,7 @@ class Rank(ABC):
         self.held: dict[Pair, tuple[int, ...]] = {}
         self.peers = PeerTable(self)
         self.timers = host.timers(timers_s, self._deadline)
-        self.uses = Uses(remembered_s(profile) if self.role == "receiver" and self.timers.has_clock else 0.0)
+        self.uses = Uses(remembered_s(profile) if self.role == "receiver" else 0.0, self.timers.has_clock)
         self.stopped = self.is_draining = False
         shortest_s = min(profile.number(f"{name}_timeout_s") for name in ("bootstrap", "admission", "waiting"))
         self._renewal_s = shortest_s / RENEWALS_PER_TIMEOUT if renews_deadlines(profile) else 0.0

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable
+from operator import attrgetter
 from typing import Any, ClassVar, Final
 
 from kvpoll.spec.trace import Pair
@@ -21,6 +22,8 @@ from kvpoll.statemachine.ranks.uses import unless_taken, use_of
 
 SENDING: Final = ("WaitingForInput", "Transferring")
 """The polls in which pages are written."""
+
+BY_BIT: Final = attrgetter("bit")
 
 EPOCH_CONFLICT: Final = "epoch_conflict"
 
@@ -205,6 +208,7 @@ class Sender(Rank):
     def _write(self, entry: Entry, pages: tuple[int, ...], last: bool, aux: Any) -> None:
         own, first = entry.incarnation, len(entry.pages)
         targets = [each for each in self.destinations.get(self.key(own), {}).values() if each.pages]
+        targets.sort(key=BY_BIT)  # which write gets an aux row first must not depend on the order of their metadata
         if self.poll(entry) not in SENDING or not self._fits(own, targets, first + len(pages), last):
             self.client.pages_freed(own, pages, False)
             return

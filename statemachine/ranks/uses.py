@@ -43,11 +43,11 @@ class Uses:
     """The attempt numbers that one rank has given to rooms, where its engine gives none.
 
     keep_s: how long a number is remembered after its room is gone, so that an attempt number is not used again while a
-    peer remembers it. At most ``ENDED_MAX`` such numbers are.
+    peer remembers it. At most ``ENDED_MAX`` such numbers are. Without a clock they never expire, and are not counted.
     """
 
-    def __init__(self, keep_s: float) -> None:
-        self.keep_s = keep_s
+    def __init__(self, keep_s: float, has_clock: bool = True) -> None:
+        self.keep_s, self._has_clock = keep_s, has_clock
         self._last: dict[int, int] = {}
         self._ended: OrderedDict[int, float] = OrderedDict()  # a dict looks for its first behind all that are gone
         self._heard: dict[int, dict[Use, int]] = {}
@@ -59,7 +59,7 @@ class Uses:
     @property
     def size(self) -> int:
         """How many entries are kept."""
-        return len(self._last) + len(self._heard)
+        return len(self._last) * self._has_clock + len(self._heard)
 
     def begin(self, number: int, room: Room | None) -> int:
         """The attempt number of a new request. If decode has announced the room, it is that attempt; unless decode has
@@ -82,7 +82,7 @@ class Uses:
         self._heard.pop(number, None)
         if not self.keep_s:
             self._last.pop(number, None)
-        if number not in self._last:
+        if number not in self._last or not self._has_clock:
             return False
         self._ended.pop(number, None)
         self._ended[number] = now_s + self.keep_s
