@@ -20,6 +20,7 @@ from typing import Any, Final, NamedTuple
 from kvpoll.sim.cluster import Cluster
 from kvpoll.sim.engines import Engine
 from kvpoll.sim.schedulers.direct import DirectWorker
+from kvpoll.sim.schedulers.prefill import REPLACED_BY_LATER
 from kvpoll.sim.schedulers.scheduler import Scheduler
 from kvpoll.sim.schedulers.worker import Worker
 from kvpoll.sim.transport import Write
@@ -278,6 +279,7 @@ class Order:
                 rank.restored(engine_of(node))
             return
 
+        self._drop_superseded(node, to)
         names = [waits.arguments[0][2] for waits in self._messages(node, to)]
         skipped = names.index(what) if what in names else 0  # repeats that the explorer has left out arrive first
         for _ in range(len(what.split(", ")) if node == "R" else 1 + skipped):
@@ -290,6 +292,17 @@ class Order:
                 turn = next((waits for waits in self.world.waiting if waits.function == worker.begin_turn), None)
                 if turn is not None and (worker.commands if node == "R" else worker.node == to):
                     self._take(turn)
+
+    def _drop_superseded(self, node: str, to: str) -> None:
+        """Leave out a status that a later one on the same channel replaces, as the explorer does."""
+        latest: dict[Any, Waiting] = {}
+        for waits in self._messages(node, to):
+            _, _, message, incarnation, *_, arguments = waits.arguments[0]
+            if message in REPLACED_BY_LATER:
+                subject = incarnation, arguments[-1][:-1]
+                if subject in latest:
+                    self.world.waiting.remove(latest[subject])
+                latest[subject] = waits
 
     def _message(self, node: str, to: str) -> Waiting:
         """The first message on a channel."""
