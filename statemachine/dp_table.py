@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Hashable
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from kvpoll.spec.protocol import Profile
 from kvpoll.statemachine.decisions import believes_in_attempts
 from kvpoll.statemachine.machine import Machine
 from kvpoll.statemachine.roles import DpEntry
+
+DISPLACED: Final = "displaced"
 
 Asked = tuple[int, int | None]
 """A room, and its attempt if the engine counts them."""
@@ -36,6 +38,9 @@ class DpTable:
     def register(self, asked: Asked, rank: int, now_s: float) -> None:
         """File an entry for ``dp_entry_timeout_s``."""
         known = self.filed.pop(self.key(asked), None)
+        if known is not None and asked[1] is None and known.entry.rank != rank:
+            self.filed.pop((asked[0], DISPLACED), None)
+            self._file((asked[0], DISPLACED), known.entry, now_s)
         entry, _ = self._machine.step(known.entry if known else DpEntry(), "DpRankRegistered", rank)
         self._file(self.key(asked), entry, now_s)
 
@@ -46,7 +51,8 @@ class DpTable:
         """The DP rank of a request, or None. asker: identifies the process instance of a decode replica.
 
         An entry under a bare room belongs to the first attempt of a replica that asks for it. A later request
-        with the same room waits for an entry of its own.
+        with the same room waits for an entry of its own. If two requests were registered before either was asked for,
+        the second asker gets the displaced entry: both are then served, or both fail at once, and none waits in vain.
         """
         key = self.key(asked)
         if key not in self.filed and asker is not None:
@@ -54,6 +60,8 @@ class DpTable:
             if asked[0] in self.filed:  # a newer entry wins, in case two askers have the same identity
                 self.filed.pop(key, None)
                 self._file(key, self.filed.pop(asked[0]).entry, now_s)
+            elif key not in self.filed and (asked[0], DISPLACED) in self.filed:
+                self._file(key, self.filed.pop((asked[0], DISPLACED)).entry, now_s)
         known = self.filed.get(key)
         entry, orders = self._machine.step(known.entry if known else DpEntry(), "DpRankQueried")
         rank: int | None = entry.rank if orders else None

@@ -88,3 +88,11 @@ def test_remembered_room_numbers_are_bounded_and_expire(monkeypatch):
         table.forget(number, 0.0)
     assert table.size == 100 and table.begin(999, None) == 1
     assert not table.expire(10.0) and table.size == 1
+
+
+def test_two_requests_with_one_room_on_two_dp_ranks_both_end_at_once():
+    topology = {"adapter": "sglang", "load_balance": "total_requests", "prefill": {"dp": 2}, "decode": {"dp": 2}}
+    for seed in range(5):
+        result = sim.run({"topology": topology, "workload": requests(2, room=7)}, seed=seed)
+        assert_holds(result)
+        assert not any("timeout" in cause for cause in result.outcome.causes)
