@@ -246,8 +246,12 @@ class Endpoint(RankClient, ABC):
         return self._status._replace(
             ending="closed" if not self._thread.is_alive() else "draining" if is_ending else None,
             transfers=self._count_transfers(), defects=tuple(defects.counts),
-            broken_threads=tuple(defects.broken_names()),
+            broken_threads=(*defects.broken_names(), *[self._thread.name] * self._is_stuck()),
         )  # fmt: skip
+
+    def health_changed(self) -> None:
+        """Keep the last answer current, for a caller that finds the endpoint's thread busy."""
+        self.host.loop.soon(self._measure)
 
     def health(self) -> dict[str, Any]:
         """Whether a request can finish here (``ok``), and why. Any thread. ``runtime.health`` describes the keys."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import threading
+import time
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
@@ -29,6 +30,9 @@ ATTEMPT_MAX: Final = 2**31 - 1
 
 OPEN_LIMIT_S: Final = 5.0
 """The longest wait for the endpoint's thread to choose an attempt number. It normally takes microseconds."""
+
+STUCK_S: Final = 10.0
+"""After so long without an answer, the endpoint's thread counts as broken in ``health``."""
 
 POLLS: Final = {poll.name: poll for poll in KVPoll}
 ENDED: Final = (KVPoll.Failed, KVPoll.Success)
@@ -55,13 +59,14 @@ class RankClient:
         self.node, self.epoch = node, epoch
         self.log = Moments(node, epoch)
         self.callback_errors = 0
-        self.is_draining = self.is_closed = self._has_ended = False
+        self.is_draining = self.is_closed = self._has_ended = self._is_nested = False
         self._process = os.getpid()
         self._transfers: dict[Pair, Transfer] = {}
         self._arriving: dict[Transfer, bool] = {}
         self._unpublished: dict[Transfer, None] = {}
         self._waiting: set[threading.Event] = set()
         self._overdue: threading.Event | None = None
+        self._overdue_since_s = 0.0
 
     # -- from any thread
 
@@ -93,7 +98,11 @@ class RankClient:
     def await_admissions(self) -> None:
         """Wait until the transfers that were admitted so far have their attempt numbers."""
         if threading.current_thread() is self._thread:
-            self.host.loop.call_posted()
+            was_nested, self._is_nested = self._is_nested, True
+            try:
+                self.host.loop.call_posted()
+            finally:
+                self._is_nested = was_nested
         else:
             self._catch_up(OPEN_LIMIT_S)
 
@@ -108,8 +117,13 @@ class RankClient:
         self._waiting.add(done)
         self.do(self._answer, then, done)
         if not self._has_ended and not done.wait(limit_s):
-            self._overdue = done
+            self._overdue, self._overdue_since_s = done, time.monotonic()
         self._waiting.discard(done)
+
+    def _is_stuck(self) -> bool:
+        """Has the endpoint's thread left a caller without an answer for ``STUCK_S``?"""
+        is_overdue = self._overdue is not None and not self._overdue.is_set() and self._thread.is_alive()
+        return is_overdue and time.monotonic() - self._overdue_since_s > STUCK_S
 
     def _open(self, transfer: T, begin: Callable[..., object], *arguments: Any) -> T:
         """Have the endpoint's thread begin a transfer. One that cannot begin has failed."""
@@ -143,7 +157,8 @@ class RankClient:
 
     def _answer(self, then: Callable[[], None], done: threading.Event) -> None:
         try:
-            self._publish()
+            if not self._is_nested:  # else a callback is running, and the next one must not overtake it
+                self._publish()
             then()
         finally:
             done.set()
@@ -293,4 +308,4 @@ class RankClient:
         """No-op: the transfer sees the poll."""
 
     def health_changed(self) -> None:
-        """No-op: ``health`` looks when it is asked."""
+        """No-op, unless a subclass keeps a status."""

@@ -125,6 +125,7 @@ class Transfer:
         self.room = _whole(room)
         self.is_counted = self.has_pair = attempt is not None
         self.pending = Pending((self.room, 0 if attempt is None else _whole(attempt)))
+        self._early_pair: tuple[int, int] | None = None
         self.on_poll = on_poll
         self.on_pages_free = on_pages_free
         self.admitted_s = time.monotonic()
@@ -143,11 +144,14 @@ class Transfer:
     @property
     def pair(self) -> tuple[int, int]:
         """(room, attempt). If the engine gave no attempt, the endpoint's thread chooses it, so reading this right after
-        ``admit`` waits a moment for that thread.
+        ``admit`` waits a moment for that thread. If the thread is blocked, the attempt stays 0 for the engine, so that a
+        key made from it remains valid.
         """
         if not self.has_pair:
             self.endpoint.await_admissions()
-        return self.pending.pair
+        if not self.has_pair and self._early_pair is None:
+            self._early_pair = self.room, 0
+        return self._early_pair or self.pending.pair
 
     @property
     def rid(self) -> str:
@@ -496,7 +500,7 @@ class DecodeTransfer(Transfer):
 
     def _read_row(self, row: int) -> aux_row.AuxRow | None:
         found = aux_row.unpack(self.endpoint.pool.get_row(row)) if row >= 0 else None
-        return found if found is not None and found.pair == self.pair else None
+        return found if found is not None and found.pair == self.pending.pair else None
 
 
 def _whole(number: Any) -> int:

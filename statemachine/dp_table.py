@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Hashable
 from typing import Final, NamedTuple
 
@@ -11,6 +12,15 @@ from kvpoll.statemachine.machine import Machine
 from kvpoll.statemachine.roles import DpEntry
 
 DISPLACED: Final = "displaced"
+
+DISPLACED_S: Final = 5.0
+"""How long a displaced entry waits for its asker. One that nobody asks for must not reach a later request."""
+
+SIBLINGS_S: Final = 1.0
+"""How long a claimed entry is kept for the other ranks of a TP group, even if its room has been registered again.
+
+After that the newer entry wins, because two engines that were given the same epoch look like one asker.
+"""
 
 Asked = tuple[int, int | None]
 """A room, and its attempt if the engine counts them."""
@@ -57,15 +67,20 @@ class DpTable:
         key = self.key(asked)
         if key not in self.filed and asker is not None:
             key = (*asked, asker)
-            if asked[0] in self.filed:  # a newer entry wins, in case two askers have the same identity
+            displaced = asked[0], DISPLACED
+            if asked[0] in self.filed and self._age_s(key, now_s) > SIBLINGS_S:
                 self.filed.pop(key, None)
                 self._file(key, self.filed.pop(asked[0]).entry, now_s)
-            elif key not in self.filed and (asked[0], DISPLACED) in self.filed:
-                self._file(key, self.filed.pop((asked[0], DISPLACED)).entry, now_s)
+            elif key not in self.filed and self._age_s(displaced, now_s) < DISPLACED_S:
+                self._file(key, self.filed.pop(displaced).entry, now_s)
         known = self.filed.get(key)
         entry, orders = self._machine.step(known.entry if known else DpEntry(), "DpRankQueried")
         rank: int | None = entry.rank if orders else None
         return rank
+
+    def _age_s(self, key: Hashable, now_s: float) -> float:
+        """How long ago an entry was filed; infinite if there is none."""
+        return now_s - self.filed[key].expiry_s + self._timeout_s if key in self.filed else math.inf
 
     @property
     def next_expiry_s(self) -> float | None:

@@ -31,7 +31,7 @@ from kvpoll.statemachine.roles import Resolution
 REPEATS_MAX: Final = 3
 """How far repeated queries are counted; they are told apart from first ones, and end with a deadline."""
 
-QUICK_PER_S: Final = 3
+QUICK_PER_S: Final = 8
 """How many DP rank queries per second are repeated after ``dp_query_quick_s``. R3 bounds all repeats together."""
 
 Wanted = tuple[str, Entry | None]
@@ -206,11 +206,12 @@ class Finder:
             self.host.later(self._retry_s(), self._ask_again)
 
     def _retry_s(self) -> float:
-        """The delay of the next repeated query: a quick one, unless those of this second are used up."""
+        """The delay of the next repeated query: quick for a request's first repeat, while this second has any left."""
         profile, timers = self.host.profile, self.rank.timers
         quick_s, now_s = profile.number("dp_query_quick_s"), timers.clock_s()
         self._quick_s = [at_s for at_s in self._quick_s if at_s > now_s - 1.0]
-        if not quick_s or not timers.has_clock or len(self._quick_s) >= QUICK_PER_S:
+        is_first = any(repeat == 1 for waiting in self._unanswered.values() for _, repeat in waiting.values())
+        if not quick_s or not is_first or not timers.has_clock or len(self._quick_s) >= QUICK_PER_S:
             return profile.number("dp_query_retry_s")
         self._quick_s.append(now_s)
         return quick_s

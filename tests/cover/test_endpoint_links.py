@@ -280,5 +280,5 @@ def test_a_successor_at_another_port_hears_of_a_request_that_decode_took_to_the_
         stage.prefill.host.loop.stop()  # it crashes
         with PrefillEndpoint(stage.prefill.settings) as successor:
             source = successor.admit(5, 0)
-            assert source.wait(timeout_s=LIMIT_S) == KVPoll.Failed
+            assert source.wait(timeout_s=LIMIT_S) == target.wait(timeout_s=LIMIT_S) == KVPoll.Failed
             assert source.failure == target.failure == "prefill_lost"

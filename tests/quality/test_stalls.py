@@ -7,7 +7,10 @@ from kvpoll import sim
 from kvpoll.commands.demo import ORIGINAL
 from kvpoll.spec import trace
 from kvpoll.spec.adapters import ADAPTERS
+from kvpoll.spec.protocol import load
+from kvpoll.statemachine.dp_table import DpTable
 from kvpoll.statemachine.ranks import uses
+from kvpoll.statemachine.roles import Machines
 from kvpoll.testing import assert_holds
 
 
@@ -77,7 +80,8 @@ def test_load_alone_raises_no_alarm(count, output_tokens):
 
 def test_a_slow_scheduler_step_is_no_stall():
     topology = {"adapter": "vllm", "prefill": {"tokens_per_s": 400}}
-    assert_holds(sim.run({"topology": topology, "workload": requests(3, input_tokens=8000)}))
+    outcome = sim.run({"topology": topology, "workload": requests(3, input_tokens=8000)}).outcome
+    assert outcome.holds and outcome.succeeded == outcome.requests
 
 
 def test_remembered_room_numbers_are_bounded_and_expire(monkeypatch):
@@ -96,3 +100,15 @@ def test_two_requests_with_one_room_on_two_dp_ranks_both_end_at_once():
         result = sim.run({"topology": topology, "workload": requests(2, room=7)}, seed=seed)
         assert_holds(result)
         assert not any("timeout" in cause for cause in result.outcome.causes)
+
+
+def test_the_dp_table_keeps_a_tp_group_together_and_a_stale_entry_from_a_later_request():
+    profile = load().profile("reference")
+    table = DpTable(Machines(load(), profile).dp_entry, profile)
+    table.register((7, None), 0, 0.0)
+    assert table.rank((7, 0), "D0", 0.1) == 0
+    table.register((7, None), 1, 0.2)
+    assert [table.rank((7, 0), "D0", 0.3), table.rank((7, 1), "D0", 0.4)] == [0, 1]
+    table.register((8, None), 0, 1.0)  # nobody ever asks for this one
+    table.register((8, None), 1, 2.0)
+    assert [table.rank((8, 0), "D0", 2.1), table.rank((8, 1), "D0", 30.0)] == [1, None]

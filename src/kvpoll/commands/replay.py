@@ -73,7 +73,7 @@ def _compare(given: argparse.Namespace, name: str, arguments: argparse.Namespace
         screen.say(f"  repeated: {_shown(new)}")
         if number == 1 and old and new:  # a header that differs says why nothing else can be the same
             was, now = json.loads(old), json.loads(new)
-            changed = [name for name in sorted({*was, *now}) if was.get(name) != now.get(name)]
+            changed = [name for name in sorted({*was, *now} - {"stall_s"}) if was.get(name) != now.get(name)]
             screen.say(f"  since the recording: {'; '.join(MEANINGS.get(name, f'{name} differs') for name in changed)}")
     if not arguments.json:
         screen.say(outcome.line)
