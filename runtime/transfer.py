@@ -144,8 +144,8 @@ class Transfer:
     @property
     def pair(self) -> tuple[int, int]:
         """(room, attempt). If the engine gave no attempt, the endpoint's thread chooses it, so reading this right after
-        ``admit`` waits a moment for that thread. If the thread is blocked, the attempt stays 0 for the engine, so that a
-        key made from it remains valid.
+        ``admit`` waits a moment for that thread. If the thread is blocked, the attempt stays 0 for the engine, so that
+        a key made from it remains valid.
         """
         if not self.has_pair:
             self.endpoint.await_admissions()
