@@ -272,6 +272,9 @@ class Sender(Rank):
         if own is None:
             return
         key, peer = self.key(own), self.peers.meet(node, Listing(theirs.epoch))
+        aborted = self.rooms.get(own.room) if self.askers else None
+        if aborted is not None and self.key(aborted.incarnation) not in self.askers:
+            aborted = None
         self.destinations.setdefault(key, {})[destination.bit] = destination
         self.deliver("DestinationRegistered", own, (destination.bit, destination.siblings), destination)
         room = self.rooms.get(own.room)
@@ -281,6 +284,8 @@ class Sender(Rank):
         self._index(node, own.room)
         if room.local.poll == "Announced":
             self._announced(room, node, destination.nbytes)
+            if aborted is not None and aborted.incarnation != own:
+                self._doubt_announcement(room, aborted)
         elif own[:2] in self.entries:
             self._check(own, destination, peer.is_replaced)
 
@@ -346,8 +351,22 @@ class Sender(Rank):
             self.askers.pop(key, None)
             if room is None:
                 self._forget_number(own)
+            elif (former := self.former.get(own.room)) and former[0].incarnation == own:
+                self._doubt_announcement(room, former[0])
         elif room.local.poll == "Announced":
             self._announced(room, node, 0)
+
+    def _doubt_announcement(self, room: Room, former: Room) -> None:
+        """Decode has aborted the previous attempt although it succeeded here. Without attempt numbers, that KV may have
+        gone to an earlier request with the same room. The announced request is then its owner, and will not come again.
+        """
+        if room.local.poll == "Announced" and former.local.cause is None and room.incarnation.room in self.uses:
+            self.host.later(self.host.profile.number("reuse_wait_s"), self._end_announcement, room.incarnation)
+
+    def _end_announcement(self, own: Incarnation) -> None:
+        room = self.rooms.get(own.room)
+        if room is not None and room.incarnation == own and not self.stopped:
+            self._never_open(room, "its KV has gone to another request with this room")
 
     def receive_write_grant(self, own: Incarnation, node: str, theirs: Incarnation) -> None:
         """A decode rank allows the writes to its pages."""
@@ -515,9 +534,9 @@ class Sender(Rank):
             self._never_open(room)
         self._withdraw()
 
-    def _never_open(self, room: Room) -> None:
+    def _never_open(self, room: Room, reason: str = "this prefill drains") -> None:
         if room.local.poll == "Announced":
-            self.host.explain(room.incarnation, "this prefill drains")
+            self.host.explain(room.incarnation, reason)
             self.timers.cancel(room.incarnation, "announced")
             self._deadline(room.incarnation, "announced")
 
