@@ -60,7 +60,7 @@ help:
 	@echo 'make differential  compare generated scenarios in the simulator and on real endpoints (SEEDS="0 20", ten minutes)'
 	@echo 'make figures       draw every race before and after its fix, into reports/figures (needs chromium)'
 	@echo 'make docs          generate docs/protocol.md, docs/diagrams, docs/commands.md and the table of docs/races.md'
-	@echo 'make matrix        check every invariant under every profile, into reports/matrix.md (15+ minutes)'
+	@echo 'make matrix        check every invariant under every profile, into reports/matrix.md (25 minutes)'
 	@echo 'make sameness      the branches of statemachine/ that only real engines execute, into reports/sameness.md (an hour)'
 	@echo 'make mutants       check that each invariant catches a deliberate mistake'
 	@echo 'make reductions    compare the verdicts of the explorer with and without its reductions (ARGS selects cases)'

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from kvpoll.reports import matrix
-from kvpoll.sim.explorer.explore import explore
+from kvpoll.sim.explorer.explore import Limits, explore
 from kvpoll.sim.scenario import find, load_scenario
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.protocol import load
@@ -45,13 +45,13 @@ def test_every_invariant_that_a_defect_is_said_to_break_is_broken_where_it_is() 
         assert not having or set(defect.breaks) <= broken, defect.name
 
 
-@pytest.mark.parametrize("name", ["shared-room-small", "one-room-small"])
-def test_the_monitors_of_today_find_what_the_matrix_says(name: str) -> None:
+@pytest.mark.parametrize(("name", "is_whole"), [("shared-room-small", False), ("one-room-small", True)])
+def test_the_monitors_of_today_find_what_the_matrix_says(name: str, is_whole: bool) -> None:
     """A monitor that has gone blind changes no table."""
     protocol, label = load(), "sglang-0.5.23"
     (said,) = [each for each in COMMITTED["found"] if (each["scenario"], each["profile"]) == (name, label)]
-    found = explore(load_scenario(find(name), protocol), protocol, protocol.profile(label))
-    assert said["whole"] and set(found.broken) == set(said["broken"])
+    found = explore(load_scenario(find(name), protocol), protocol, protocol.profile(label), Limits(matrix.STATES))
+    assert said["whole"] == is_whole and set(found.broken) == set(said["broken"])
 
 
 def test_every_scenario_has_a_task_for_each_adapter_and_equal_settings_are_explored_once() -> None:

@@ -54,6 +54,7 @@ def main() -> None:
         for each in variants(name)
     ]
     runs += [(mutants.scenario(name), 0) for name in mutants.SMALL]  # without their mistakes
+    runs += [(each, seed) for each in variants("any-call") for seed in range(1, 6)]  # its calls come in a drawn order
     for each in variants(SWARM):
         runs += [(dataclasses.replace(each, faults=draw_swarm(seed, each).faults), seed) for seed in range(SWARM_SEEDS)]
     for scenario, seed in runs:
