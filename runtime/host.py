@@ -14,6 +14,7 @@ from functools import partial
 from random import Random
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, TypeVar
+from zlib import crc32
 
 from kvpoll.runtime.bootstrap.client import Act, BootstrapClient, Caller
 from kvpoll.runtime.bootstrap.client import Reply as HttpReply
@@ -559,8 +560,9 @@ class Host:
             return client.topology() if detail is None else client.endpoint(*coordinate(detail))
         if route == "POST /register_dp_rank":
             return client.register_dp_rank(*detail)
-        keys, (_, dp, epoch) = detail
-        return client.query_dp_ranks(keys, epoch + dp)  # engines start at different times, so this names a replica
+        keys, (engine, dp, epoch) = detail
+        is_alone = self.rank.config.sizes[1:] == (1, 1, 1)  # the ranks of a group share only their epoch, not a name
+        return client.query_dp_ranks(keys, (epoch + dp) ^ (crc32(engine.encode()) if is_alone else 0))
 
     def _answered(self, engine: str, route: str, detail: Any, answered: Reply, reply: HttpReply) -> None:
         status: int | str = reply.status

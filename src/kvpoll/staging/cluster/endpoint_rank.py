@@ -45,10 +45,13 @@ class EndpointRank:
         room, attempt = request.handover or request.pair[0], request.pair[1] if lengths.counts_attempts else None
         told = rid_of(request), partial(self.loop.post, self._polled), partial(self.loop.post, self._pages_freed)
         transfer: Transfer
+        named = request.prefill_dp if lengths.prefill_first and attempt is None else None  # as vLLM
         if isinstance(endpoint, StagedPrefill):
-            transfer = endpoint.admit(room, attempt, *told, computing=lengths.prefill_first)
+            transfer = endpoint.admit(room, attempt, *told, computing=lengths.prefill_first, prefill_dp=named)
         else:
-            transfer = endpoint.admit(room, endpoint.config.servers[f"P{request.prefill}"], attempt, *told)
+            transfer = endpoint.admit(
+                room, endpoint.config.servers[f"P{request.prefill}"], attempt, *told, prefill_dp=named
+            )
         self.transfers[transfer.pair] = transfer
         return transfer.pair
 
