@@ -88,10 +88,9 @@ class Network:
         return any(covers(target, node) for target in self.paused for node in nodes)
 
     def keeps(self, nodes: tuple[str, ...], function: Callable[..., None], *arguments: Any) -> bool:
-        """Does one of these stand still? Then the function is called when none does any more.
+        """Is one of these nodes paused? Then the function is called when all of them have resumed.
 
-        A process that stands still hears nothing, is not heard, and moves no byte. Its deadlines pass meanwhile, as
-        they will have when it goes on.
+        A paused process receives and sends nothing, and writes no bytes. Its timeouts keep running.
         """
         if self.paused and self._is_paused(*nodes):
             self._kept.append((nodes, function, arguments))
@@ -99,7 +98,7 @@ class Network:
         return False
 
     def go_on(self, target: str) -> None:
-        """A process that stood still goes on, and hears all that has come for it, in order."""
+        """A paused process resumes, and receives its pending messages in order."""
         self.paused.remove(target)
         kept, self._kept = self._kept, []
         for nodes, function, arguments in kept:
