@@ -176,6 +176,7 @@ class Endpoint(RankClient, ABC):
         config = RankConfig(
             self.name, self.node, self.epoch, settings.sizes, layout.page_count, layout.rows, settings.dp, settings.pp,
             settings.tp, settings.cp, layout.all_layers, settings.follows_room, self._has_dp_attention,
+            layout.rank_groups,
         )  # fmt: skip
 
         def make_rank(host: Host) -> Sender | Receiver:
@@ -372,8 +373,10 @@ class Endpoint(RankClient, ABC):
 
     def _problem(self, topology: Topology) -> str | None:
         """Why a prefill engine cannot serve this rank: one line with the mend, or None."""
-        own = replace(self.settings.layout, more=(), offsets=(), stride=0)
+        own = replace(self.settings.layout, more=(), offsets=(), stride=0, segments=())
         theirs: dict[str, Any] = {"page_tokens": topology.page_size or 0, "dtype": topology.kv_cache_dtype or own.dtype}
+        if own.name:  # the server reports prefill's first group, which may be another one
+            theirs = {}
         try:
             map_ranks(Sizes(pp=topology.pp_size), Sizes(pp=self.settings.sizes.pp), 0)
         except ValueError as error:
@@ -419,7 +422,7 @@ class PrefillEndpoint(Endpoint):
 
     def _prepare(self, transfer: Transfer, poll: KVPoll, cause: str | None) -> tuple[KVPoll, str | None]:
         if poll is KVPoll.WaitingForInput:
-            transfer.pending.wanted = self.rank.wanted(transfer.pending.pair)
+            transfer.pending.wanted = self.rank.wanted_by_group(transfer.pending.pair)
         return super()._prepare(transfer, poll, cause)
 
     def pages_taken(self, entry: Entry, pages: tuple[int, ...]) -> None:

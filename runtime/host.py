@@ -399,12 +399,14 @@ class Host:
             self.emit(Delivered(self.now, self.node, node, name, incarnation, envelope.serial))
         if kind == "Metadata":
             # More pages than this rank has cannot be sent; one more is enough to see that.
-            pages = unpack_pages(message.pages[: 4 * (self.pool.layout.page_count + 1)])
+            groups = self.writes.groups_in(message.layout)
+            pages = unpack_pages(message.pages[: 4 * (self.writes.most_pages(groups) + 1)])
             memory = Reach(message.descriptor, message.layout, envelope.epoch)
-            nbytes = (40 if type(pages) is tuple else 4) * len(pages) + len(message.descriptor) + len(message.layout)
+            is_listed = type(pages) is tuple or groups or self.rank.config.groups
+            nbytes = (40 if is_listed else 4) * len(pages) + len(message.descriptor) + len(message.layout)
             place = (message.index, pages, None if message.row < 0 else message.row, message.required)
             asks = type(message) is wire.AskingMetadata
-            destination = Destination(node, _of(message, envelope), *place, memory, nbytes, 0, asks)
+            destination = Destination(node, _of(message, envelope), *place, memory, nbytes, 0, asks, groups)
             self.rank.receive(kind, incarnation, destination)
         elif kind == "Status":
             if self.presumed is not None and message.outcome == "Success":

@@ -71,7 +71,7 @@ class _Shown(NamedTuple):
 
     poll: KVPoll = KVPoll.Bootstrapping
     cause: str | None = None
-    wanted: int | None = None
+    wanted: tuple[int, ...] | None = None
     row: int = -1
     returned: int = 0
     is_finished: bool = False
@@ -84,15 +84,15 @@ _ADMITTED: Final = _Shown()
 class Pending:
     """A transfer as the endpoint's thread knows it, which may be in the middle of a step.
 
-    wanted: pages that decode has published, on prefill. row: the aux row, on decode. returned: pages that the rank has
-    given back. is_finished: the rank has carried out the release. is_refused: the rank never got the request.
-    news: the callbacks that are due, each as its poll, or as None for ``on_pages_free``.
+    wanted: on prefill, the pages that decode has published for each group. row: the aux row, on decode. returned: pages
+    that the rank has given back. is_finished: the rank has carried out the release. is_refused: the rank never got the
+    request. news: the callbacks that are due, each as its poll, or as None for ``on_pages_free``.
     """
 
     pair: tuple[int, int]
     poll: KVPoll = KVPoll.Bootstrapping
     cause: str | None = None
-    wanted: int | None = None
+    wanted: tuple[int, ...] | None = None
     row: int = -1
     returned: int = 0
     is_finished: bool = False
@@ -370,7 +370,18 @@ class PrefillTransfer(Transfer):
     @property
     def wanted(self) -> int | None:
         """None while the poll is Bootstrapping, so an engine that sees a number may ``send``."""
-        return self._shown.wanted
+        wanted = self._shown.wanted
+        return None if wanted is None else sum(wanted)
+
+    @property
+    def wanted_by_group(self) -> dict[str, int] | None:
+        """``wanted`` by the names of this rank's groups; 0 for a group that decode lacks. Unnamed ones count as one."""
+        wanted, found = self._shown.wanted, dict[str, int]()
+        if wanted is None:
+            return None
+        for group, count in zip(self.endpoint.settings.layout.outline, wanted, strict=True):
+            found[group.name] = found.get(group.name, 0) + count
+        return found
 
     def send(
         self,
@@ -382,6 +393,7 @@ class PrefillTransfer(Transfer):
         cached_tokens: int = 0,
         payload: bytes = b"",
         after: Any = None,
+        optional_payload: bytes = b"",
     ) -> bool:
         """Send the prompt's next pages; ``last`` with the final ones, which may be none.
 
@@ -391,15 +403,16 @@ class PrefillTransfer(Transfer):
         still being computed: an event with ``query()`` (``torch.Event``) or a function, asked until it says True.
         first_token, prompt_tokens, cached_tokens, payload: what decode reads in ``aux()``, with the last pages only;
         payload is the engine's own, and may be as long as ``row_bytes`` of the layout is beyond 64. Say them on every
-        rank of the last pipeline stage: each decode rank hears one of them. Returns False, and takes nothing, when
-        the transfer has failed.
+        rank of the last pipeline stage: each decode rank hears one of them. A payload that is too long for decode's
+        row fails the transfer; optional_payload follows it only where decode's row has room for both.
+        Returns False, and takes nothing, when the transfer has failed.
 
         Raises TransferError: before WaitingForInput, after the last pages, after release; no pages; a page outside the
         pool; a number outside its field; a payload that is too long, or anything to say where the layout has no rows.
         """
         given = numbers(pages)
         row = None
-        if first_token is not None or prompt_tokens or cached_tokens or payload:
+        if first_token is not None or prompt_tokens or cached_tokens or payload or optional_payload:
             if not last:
                 raise TransferError(f"send: what {self.rid} says beside its KV goes with the last pages; set last")
             if not self.endpoint.settings.layout.rows:
@@ -407,8 +420,9 @@ class PrefillTransfer(Transfer):
             row = aux_row.AuxRow(
                 *self.pending.pair, first_token, prompt_tokens, cached_tokens, 0, payload=bytes(payload)
             )
-            try:
-                aux_row.pack(row, self.endpoint.settings.layout.row_bytes)  # refused here, at its author
+            try:  # refused here, at its author
+                whole = row._replace(payload=row.payload + optional_payload) if optional_payload else row
+                aux_row.pack(whole, self.endpoint.settings.layout.row_bytes)
             except BadInput as error:
                 raise TransferError(f"send: {error}") from None
         if not last and not given:
@@ -420,7 +434,8 @@ class PrefillTransfer(Transfer):
                 return False
             self._sent_last = last
             self._give(given)
-        self._order(self._rank.send, given, last, row, getattr(after, "query", after))
+        aux = aux_row.Offer(row, bytes(optional_payload)) if row is not None and optional_payload else row
+        self._order(self._rank.send, given, last, aux, getattr(after, "query", after))
         return True
 
     def computed(self) -> None:

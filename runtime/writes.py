@@ -11,10 +11,8 @@ import logging
 from functools import lru_cache
 from typing import Any, Final, NamedTuple, Protocol
 
-import numpy as np
-
 from kvpoll.runtime.loop import Loop
-from kvpoll.runtime.pools.aux_row import AuxRow, pack
+from kvpoll.runtime.pools.aux_row import AuxRow, Offer, pack
 from kvpoll.runtime.pools.layout import Layout, mismatch
 from kvpoll.runtime.pools.plan import Copier
 from kvpoll.runtime.pools.pool import KVPool
@@ -24,6 +22,7 @@ from kvpoll.runtime.transports.writer_thread import PostingTransport
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import WriteLanded, WritePosted, WriteSettled
 from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.statemachine.groups import Group, required_layers
 from kvpoll.statemachine.mapping import unwritten_layers
 from kvpoll.statemachine.ranks.aux_rows import RowWrite
 from kvpoll.statemachine.ranks.host import Destination, Host, Writer
@@ -81,6 +80,7 @@ class Writes:
         self._pending: dict[int, _Write] = {}
         self._unsettled: dict[int, _Write] = {}
         self._copier = lru_cache(PEERS_KEPT)(lambda encoded: Copier(pool.layout, Layout.from_bytes(encoded)))
+        self.groups_in = lru_cache(PEERS_KEPT)(_groups_in)
         self._judged = lru_cache(PEERS_KEPT)(self._judge)
         self._given_up: set[int] = set()
         self._is_polling = False
@@ -97,16 +97,20 @@ class Writes:
     def problem(self, destination: Destination) -> str | None:
         """Why this rank cannot write to a destination's memory: one line, or None. Nothing is sent."""
         reach: Reach = destination.memory
-        if len(destination.pages) > self.pool.layout.page_count:
+        if len(destination.pages) > self.most_pages(destination.groups):
             return f"decode published more pages than the {self.pool.layout.page_count} of this prefill rank"
         return self._judged(destination.node, reach.descriptor, reach.layout, reach.epoch)
+
+    def most_pages(self, theirs: tuple[Group, ...]) -> int:
+        """How many pages a decode rank with these groups may publish. It may have groups that this rank lacks."""
+        return self.pool.layout.page_count * (1 + sum(bool(each.name) for each in theirs))
 
     def _judge(self, node: str, descriptor: bytes, layout: bytes, epoch: int) -> str | None:
         try:
             ours, theirs = self.pool.layout, Layout.from_bytes(layout)
             found = mismatch(ours, theirs)
             if found is None and self.has_all_layers:
-                found = unwritten_layers(theirs.all_layers, [ours.all_layers])
+                found = unwritten_layers(required_layers(theirs.outline, [ours.all_layers]), [ours.all_layers])
             self.transport.connect(descriptor, node, epoch)
         except (BadInput, TransportError, ValueError) as error:
             return str(error)
@@ -142,12 +146,12 @@ class Writes:
 
     def post(
         self, writer: Writer, own: Incarnation, destination: Destination, chunk: int, first: int,
-        pages: tuple[int, ...], last: bool, aux: AuxRow | None = None,
+        pages: tuple[int, ...], last: bool, aux: AuxRow | Offer | None = None,
     ) -> None:  # fmt: skip
         """Write pages of a prompt to the destination's, and the aux row if the write holds one."""
         self._serial += 1
         serial, host = self._serial, self.host
-        targets = self._targets(own, destination, first, pages)
+        targets = destination.pages[first : first + len(pages)]
         row = writer.row if isinstance(writer, RowWrite) else None
         if host.wants(WritePosted):
             target_row = destination.row if last else None
@@ -155,7 +159,8 @@ class Writes:
             host.emit(WritePosted(host.now, host.node, serial, theirs, to, chunk, last, pages, (*targets,), target_row))
         ranges = None
         try:
-            peer, ranges = self._ranges(own, destination, pages, targets, row, first + len(pages), aux)
+            sent = sum(span.pages for span in destination.spans if span) if destination.spans else first + len(pages)
+            peer, ranges = self._ranges(own, destination, pages, targets, row, sent, aux)
             handle = self.transport.post(peer, ranges, Tag(destination.incarnation, serial))
         except Exception as error:
             if not isinstance(error, BadInput | TransportError | ValueError | LookupError):
@@ -172,22 +177,6 @@ class Writes:
         if progress.state != "pending":  # it was small, and is over already
             host.loop.soon(self._ended, handle, write, progress)
 
-    def _targets(
-        self, own: Incarnation, destination: Destination, first: int, pages: tuple[int, ...]
-    ) -> tuple[int, ...]:
-        """Decode's pages for these ones. Of several groups of caches each goes on where its last chunk has ended."""
-        groups = self.pool.layout.groups
-        if len(groups) == 1:
-            return destination.pages[first : first + len(pages)]
-        sent, found = self.rank.entries[own.pair].pages[:first], []
-        published, *given = (np.asarray(each, np.int64) for each in (destination.pages, sent, pages))
-        theirs = self._copier(destination.memory.layout).target.groups
-        for (here, ours), (there, other) in zip(groups, theirs, strict=True):
-            wanted = published[(published >= there) & (published < there + other.pages)]
-            done, now = (np.count_nonzero((each >= here) & (each < here + ours.pages)) for each in given)
-            found += wanted[done : done + now].tolist()
-        return tuple(found)
-
     def _refused(self, writer: Writer, own: Incarnation, serial: int) -> None:
         """Nothing was sent, so nothing is in flight: failed and settled are one moment."""
         self.failed += 1
@@ -197,7 +186,7 @@ class Writes:
 
     def _ranges(
         self, own: Incarnation, destination: Destination, pages: tuple[int, ...], targets: tuple[int, ...],
-        row: int | None, sent: int, aux: AuxRow | None,
+        row: int | None, sent: int, aux: AuxRow | Offer | None,
     ) -> tuple[Any, Any]:  # fmt: skip
         reach: Reach = destination.memory
         known = self._copier(reach.layout)
@@ -206,9 +195,11 @@ class Writes:
         if row is None or destination.row is None:
             return peer, plan(pages, targets)
         (room, attempt, _), told = destination.incarnation, aux or _NOTHING_SAID
+        if isinstance(told, Offer):
+            told = told.fitted(known.row_bytes)
         tokens = told.first_token, told.prompt_tokens, told.cached_tokens
         whole = AuxRow(room, attempt, *tokens, sent, self.rank.unique_index, told.payload)
-        self.pool.put_row(row, pack(whole, self.pool.layout.row_bytes))
+        self.pool.put_row(row, pack(whole, known.row_bytes))
         return peer, plan(pages, targets, (row, destination.row))
 
     # -- what became of them
@@ -276,3 +267,11 @@ class Writes:
     def _settle(self, serial: int, ok: bool) -> None:
         if self.host.wants(WriteSettled):
             self.host.emit(WriteSettled(self.host.now, self.host.node, serial, ok))
+
+
+def _groups_in(layout: bytes) -> tuple[Group, ...]:
+    """The groups of a peer's layout. One that cannot be read has none; ``problem`` reports it."""
+    try:
+        return Layout.from_bytes(layout).rank_groups
+    except BadInput:
+        return ()

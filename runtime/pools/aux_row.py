@@ -62,6 +62,18 @@ class AuxRow(NamedTuple):
         return self.room, self.attempt
 
 
+class Offer(NamedTuple):
+    """A row, and bytes that follow its payload only where decode's row has room for all of them."""
+
+    row: AuxRow
+    optional: bytes
+
+    def fitted(self, row_bytes: int) -> AuxRow:
+        """What is written to a row of this size."""
+        whole = self.row.payload + self.optional
+        return self.row._replace(payload=whole) if ROW_BYTES + len(whole) <= row_bytes else self.row
+
+
 def pack(row: AuxRow, row_bytes: int = ROW_BYTES) -> bytes:
     """The row's bytes. Raises BadInput when a number does not fit into its field, or the payload into the row."""
     room, attempt, token, *counts, writer, payload = row

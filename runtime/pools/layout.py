@@ -7,8 +7,8 @@ end to end, in order of layers, keys before values, and the aux rows behind them
 may lie otherwise: ``offsets`` says where each plane begins, and ``stride`` how far apart its pages are, which is a
 whole block where blocks are outermost.
 
-Caches with page sizes of their own (sliding windows, states) are further layouts in ``more``. Their page numbers go on
-where those of the layout before end.
+A cache can have several *groups* (``statemachine/groups.py``): the layout itself, and further layouts in ``more``. Each
+has its own pages, page size and way of splitting over TP ranks. Page numbers run on from one group to the next.
 
 A Layout travels in the descriptor that decode publishes, so it is plain data, and what arrives is checked.
 """
@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import functools
 import itertools
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from typing import Any, Final, Literal, NamedTuple
 
@@ -25,6 +25,7 @@ import msgspec
 
 from kvpoll.compat.runtime import ReleasedLayout
 from kvpoll.spec.source import BadInput, nearest
+from kvpoll.statemachine.groups import Group, partners, unmatched
 
 ELEMENT_BYTES: Final = {
     "float16": 2,
@@ -42,6 +43,8 @@ COUNT_MAX: Final = 2**31 - 1  # pages travel as int32 in every engine
 BYTES_MAX: Final = 2**60
 MODEL_CHARS_MAX: Final = 256
 TRAITS_MAX: Final = 32
+GROUPS_MAX: Final = 1024
+SEGMENTS_MAX: Final = 1024
 MAGIC: Final = b"KVL"
 VERSION: Final = 2
 
@@ -71,6 +74,11 @@ class Layout(ReleasedLayout):
     computed and where it is used, in words for people; compared where both sides say it. traits: more
     such settings, as (name, value); each is compared where both sides name it.
 
+    name: by which this group is matched with the other side's; groups without one are matched by position. optional:
+    the other side may lack this group, which is then not transferred. segments: for a state that is not made of heads,
+    the sizes in bytes of the pieces at the start of a page. Each is this rank's even share of a tensor that is split
+    over the TP ranks, and the rest of the page is padding. Such a group has kind "kv" and ``heads = tp_size``.
+
     Raises BadInput when the numbers contradict each other.
     """
 
@@ -93,9 +101,13 @@ class Layout(ReleasedLayout):
     model: str = ""
     weights: str = ""
     traits: tuple[tuple[str, str], ...] = ()
+    name: str = ""
+    optional: bool = False
+    segments: tuple[int, ...] = ()
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "layers", tuple(map(int, self.layers)))  # also of a list, a range, an array
+        object.__setattr__(self, "segments", tuple(map(int, self.segments)))
         problem = _contradiction(self)
         if problem:
             raise BadInput(f"KV layout: {problem}")
@@ -172,6 +184,27 @@ class Layout(ReleasedLayout):
             found.append((page, replace(each, offsets=placed)))
             page, at = page + each.pages, at + each.kv_bytes
         return tuple(found)
+
+    @functools.cached_property
+    def outline(self) -> tuple[Group, ...]:
+        """The groups as the ranks see them."""
+        return tuple(Group(each.name, first, each.pages, each.optional, each.layers) for first, each in self.groups)
+
+    @property
+    def rank_groups(self) -> tuple[Group, ...]:
+        """The same, or nothing for a single group without a name."""
+        return self.outline if self.more or self.name else ()
+
+    def pages_of(self, name: str, indices: Iterable[int]) -> list[int]:
+        """The page numbers, for ``publish`` and ``send``, of these pages of a group. Raises BadInput."""
+        group = next((each for each in self.outline if each.name == name), None)
+        if group is None:
+            raise BadInput(f"KV layout: no group {name!r}{nearest(name, [each.name for each in self.outline])}")
+        found = [*map(int, indices)]
+        if found and not 0 <= min(found) <= max(found) < group.pages:
+            outside = min(found) if min(found) < 0 else max(found)
+            raise BadInput(f"KV layout: page {outside} is outside the {group.pages} pages of group {name!r}")
+        return [group.first + index for index in found]
 
     @functools.cached_property
     def all_layers(self) -> tuple[int, ...]:
@@ -257,10 +290,29 @@ def _contradiction(layout: Layout) -> str | None:
         return f"a layout has at most {TRAITS_MAX} traits, with names and values of up to {MODEL_CHARS_MAX} characters"
     if any(each.more or each.tp_size != layout.tp_size or each.tp_rank != layout.tp_rank for each in layout.more):
         return "further groups are of the same TP rank, and have none of their own"
+    if (problem := _group_contradiction(layout)) is not None:
+        return problem
     planes = [plane for group in (layout, *layout.more) for plane in group.planes]
     if len(set(planes)) < len(planes):
         return "two groups have the same layer; give each cache of a layer a layer id of its own"
     return f"{layout.total_bytes} bytes; that is no memory" if layout.total_bytes > BYTES_MAX else None
+
+
+def _group_contradiction(layout: Layout) -> str | None:
+    names = [each.name for each in (layout, *layout.more) if each.name]
+    if len(layout.more) >= GROUPS_MAX or len(layout.name) > MODEL_CHARS_MAX:
+        return f"a layout has at most {GROUPS_MAX} groups, with names of up to {MODEL_CHARS_MAX} characters"
+    if len(set(names)) < len(names):
+        return f"two groups are named {max(names, key=names.count)!r}; give each a name of its own"
+    if layout.optional and not layout.name:
+        return "an optional group is matched by its name; give it one"
+    if layout.segments and (layout.kind, layout.heads) != ("kv", layout.tp_size):
+        return f'a group with segments has kind "kv" and heads = tp_size, not {layout.kind!r} and {layout.heads}'
+    if len(layout.segments) > SEGMENTS_MAX or min(layout.segments, default=1) < 1:
+        return f"a page has at most {SEGMENTS_MAX} segments, of 1 byte or more"
+    if sum(layout.segments) > layout.page_bytes:
+        return f"segments of {sum(layout.segments)} bytes do not fit into a page of {layout.page_bytes}"
+    return None
 
 
 _MUST_AGREE: Final = (
@@ -270,7 +322,6 @@ _MUST_AGREE: Final = (
     ("order", "page order", "use an attention backend of the same KV layout on both sides"),
     ("heads", "number of KV heads", "serve the same model on both sides"),
     ("head_dim", "head dimension", "serve the same model on both sides"),
-    ("row_bytes", "aux row size (bytes)", "run the same version with the same options on both sides"),
     ("model", "model", "serve the same one with the same version and options of the engine on both sides"),
     ("weights", "weights of the model", "serve the same model on both sides"),
 )
@@ -281,26 +332,49 @@ def mismatch(prefill: Layout, decode: Layout) -> str | None:
 
     Dtypes are compared by name, as SGLang compares them: of equal size is not enough.
     """
-    traits = dict(decode.traits)
-    for name, value in prefill.traits:
-        if traits.get(name, value) != value:
-            return f"{name} differs: prefill has {value}, decode has {traits[name]}; use the same on both sides"
-    if len(prefill.more) != len(decode.more):
-        return (
-            f"groups of caches differ: prefill has {1 + len(prefill.more)}, decode has {1 + len(decode.more)}; "
-            f"serve the same model on both sides"
-        )
-    for here, there in zip(prefill.more, decode.more, strict=True):
-        if (problem := mismatch(here, there)) is not None:
-            return problem
-    for name, what, mend in _MUST_AGREE:
-        ours, theirs = getattr(prefill, name), getattr(decode, name)
-        if ours != theirs and "" not in (ours, theirs):
-            return f"{what} differs: prefill has {ours}, decode has {theirs}; {mend}"
+    if (problem := _differing_trait(prefill, decode) or unmatched(prefill.outline, decode.outline, False)) is not None:
+        return problem
+    for (_, here), (_, there) in paired(prefill, decode):
+        if (problem := _group_mismatch(here, there)) is not None:
+            return f"cache group {here.name!r}: {problem}" if here.name and prefill.more else problem
     if bool(prefill.rows) != bool(decode.rows):
         return (
             f"aux rows differ: prefill has {prefill.rows}, decode has {decode.rows}; give both sides some, or neither"
         )
+    return None
+
+
+def paired(prefill: Layout, decode: Layout) -> list[tuple[tuple[int, Layout], tuple[int, Layout]]]:
+    """The groups that both ranks have, each as in ``Layout.groups``."""
+    found = zip(prefill.groups, partners(prefill.outline, decode.outline), strict=True)
+    return [(here, decode.groups[partner]) for here, partner in found if partner is not None]
+
+
+def is_resharded(prefill: Layout, decode: Layout) -> bool:
+    """Is this group copied segment by segment?"""
+    return bool(prefill.segments and decode.segments) and prefill.tp_size != decode.tp_size
+
+
+def _differing_trait(prefill: Layout, decode: Layout) -> str | None:
+    traits = dict(decode.traits)
+    for name, value in prefill.traits:
+        if traits.get(name, value) != value:
+            return f"{name} differs: prefill has {value}, decode has {traits[name]}; use the same on both sides"
+    return None
+
+
+def _group_mismatch(prefill: Layout, decode: Layout) -> str | None:
+    if (problem := _differing_trait(prefill, decode)) is not None:
+        return problem
+    per_rank = ("heads", "head_dim") if is_resharded(prefill, decode) else ()
+    for name, what, mend in _MUST_AGREE:
+        ours, theirs = getattr(prefill, name), getattr(decode, name)
+        if ours != theirs and "" not in (ours, theirs) and name not in per_rank:
+            return f"{what} differs: prefill has {ours}, decode has {theirs}; {mend}"
+    ours, theirs = ([size * each.tp_size for size in each.segments] for each in (prefill, decode))
+    if ours and theirs and ours != theirs:
+        told = f"state segments differ: over all TP ranks prefill has {ours} bytes, decode has {theirs}"
+        return f"{told}; serve the same model with the same TP size on both sides"
     few, many = sorted((prefill.tp_size, decode.tp_size))
     if many % few:
         return f"TP size differs: prefill has {prefill.tp_size}, decode has {decode.tp_size}; one must divide the other"

@@ -13,8 +13,8 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from kvpoll.runtime.pools.layout import Layout, Plane, mismatch
-from kvpoll.runtime.pools.share import Share, share
+from kvpoll.runtime.pools.layout import Layout, Plane, is_resharded, mismatch, paired
+from kvpoll.runtime.pools.share import Share, segment_shares, share
 from kvpoll.runtime.transports.compact import CompactCopies, Grid, Lattice
 from kvpoll.runtime.transports.interface import Copies, Offsets
 from kvpoll.runtime.transports.ranges import Integers
@@ -40,15 +40,20 @@ class Copier:
         if problem:
             raise BadInput(f"KV layouts: {problem}")
         self.source, self.target = source, target
-        pairs = zip(source.groups, target.groups, strict=True)
-        self._groups = [(here, there, _GroupCopier(ours, theirs)) for (here, ours), (there, theirs) in pairs]
+        self.row_bytes = min(source.row_bytes, target.row_bytes)
+        self._groups = [
+            (here, there, _GroupCopier(ours, theirs, *pieces))
+            for (here, ours), (there, theirs) in paired(source, target) for pieces in _all_pieces(ours, theirs)
+        ]  # fmt: skip
+        self._is_single = len(self._groups) == 1 and not source.more and not target.more
 
     def copies(self, source_pages: Pages, target_pages: Pages, rows: tuple[int, int] | None = None) -> Copies:
         """The ranges that fill ``target_pages`` of the decode rank from ``source_pages`` of the prefill rank, and the
         one that carries aux row ``rows[0]`` to ``rows[1]``. Who of several sends it, the caller decides.
 
         Offsets are those of the two layouts. Ranges do not overlap in the target and never cross from one page into the
-        next. Without pages when ``source`` has no share.
+        next. Without pages when ``source`` has no share. Pages are paired within each group; those of a group that only
+        one side has are left out. Of two aux rows of different sizes, the shorter length is copied.
 
         Raises BadInput when a page or row is outside its pool, a target page is named twice, or the two lists have
         different lengths.
@@ -63,9 +68,9 @@ class Copier:
         source, target, nbytes = [], [], []
         if rows is not None:
             source, target = [self.source.row_offset(rows[0])], [self.target.row_offset(rows[1])]
-            nbytes = [self.source.row_bytes]
-        first = self._groups[0][2]
-        if len(self._groups) == 1 and 0 < len(source_pages) * first.ranges_per_page <= FEW_RANGES:
+            nbytes = [self.row_bytes]
+        first = self._groups[0][2] if self._is_single else None
+        if first is not None and 0 < len(source_pages) * first.ranges_per_page <= FEW_RANGES:
             ours, theirs = first.few(source_pages, target_pages)
             source, target, nbytes = ours + source, theirs + target, [first.nbytes] * len(ours) + nbytes
             return Copies(np.array(source), np.array(target), np.array(nbytes))
@@ -74,24 +79,23 @@ class Copier:
         return compact if sum(grid.ranges for grid in compact.grids) > LISTED_RANGES else compact.expanded()
 
     def _grids(self, source_pages: Pages, target_pages: Pages) -> list[Grid]:
-        """One grid for each group of caches. Each page goes to one of its own group."""
+        """One grid for each group and size of piece that has pages here."""
         ours = _numbers("prefill", source_pages, self.source.page_count)
         theirs = _numbers("decode", target_pages, self.target.page_count)
-        return [
-            group.grid(_within(ours, here, group.source.pages), _within(theirs, there, group.target.pages))
+        found = [
+            (group, _within(ours, here, group.source.pages), _within(theirs, there, group.target.pages))
             for here, there, group in self._groups
         ]
+        return [group.grid(here, there) for group, here, there in found if len(here) or len(there)]
 
 
 class _GroupCopier:
-    """What ``Copier`` does for one group of caches, whose pages count from 0."""
+    """What ``Copier`` does for the equally long pieces of one group, whose pages count from 0."""
 
-    def __init__(self, source: Layout, target: Layout) -> None:
-        self.source, self.target = source, target
-        part = share(source, target)
+    def __init__(self, source: Layout, target: Layout, ours: Offsets, theirs: Offsets, nbytes: int) -> None:
+        self.source, self.target, self.nbytes = source, target, nbytes
         nothing = np.empty(0, dtype=np.int64)
-        ours, theirs, self.nbytes = (nothing, nothing, 0) if part is None else _pieces(source, target, part)
-        planes = [nothing if part is None else _planes(layout, part) for layout in (source, target)]
+        planes = [_planes(layout, source.layers) if nbytes else nothing for layout in (source, target)]
         self._ours = Lattice(planes[0], nothing, source.page_stride, ours)
         self._theirs = Lattice(planes[1], nothing, target.page_stride, theirs)
         self.ranges_per_page = len(planes[0]) * len(ours)
@@ -149,10 +153,21 @@ def _within(pages: Integers, first: int, count: int) -> Integers:
     return pages[(pages >= first) & (pages < first + count)] - first
 
 
-def _planes(layout: Layout, part: Share) -> Offsets:
-    """Where the planes of the share's layers begin."""
-    index = [layout.plane_index[Plane(layer, each)] for layer in part.layers for each in layout.parts]
+def _planes(layout: Layout, layers: Sequence[int]) -> Offsets:
+    """Where the planes of these layers begin."""
+    index = [layout.plane_index[Plane(layer, each)] for layer in layers for each in layout.parts]
     return np.array([layout.starts[each] for each in index], dtype=np.int64)
+
+
+def _all_pieces(source: Layout, target: Layout) -> list[tuple[Offsets, Offsets, int]]:
+    """What ``source`` writes of one page, as ``_pieces`` of each size; one without any if it has no share."""
+    if is_resharded(source, target):
+        shares = np.array(segment_shares(source, target), np.int64).reshape(-1, 3)
+        found = [(*shares[shares[:, 2] == size, :2].T, size) for size in sorted({*shares[:, 2].tolist()})]
+    else:
+        part = share(source, target)
+        found = [] if part is None else [_pieces(source, target, part)]
+    return found or [(np.empty(0, np.int64), np.empty(0, np.int64), 0)]
 
 
 def _pieces(source: Layout, target: Layout, part: Share) -> tuple[Offsets, Offsets, int]:

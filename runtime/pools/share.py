@@ -12,6 +12,7 @@ page between them, where SGLang 0.5.23 lets each of them write all of it.
 from __future__ import annotations
 
 import functools
+from itertools import accumulate
 from typing import NamedTuple
 
 from kvpoll.runtime.pools.layout import Layout
@@ -49,3 +50,21 @@ def share(source: Layout, target: Layout) -> Share | None:
     if begin == end:
         return None
     return Share(source.layers, first - source.first_head, first - target.first_head, heads, begin, end - begin)
+
+
+def segment_shares(source: Layout, target: Layout) -> list[tuple[int, int, int]]:
+    """The share of a group with ``segments``: of each one its offset in prefill's page, in decode's, and its bytes."""
+    ranks = max(source.tp_size, target.tp_size)
+    ours, theirs = (
+        range(ranks * each.tp_rank // each.tp_size, ranks * (each.tp_rank + 1) // each.tp_size)
+        for each in (source, target)
+    )
+    common = max(ours.start, theirs.start)  # counted in the ranks of the larger side
+    if common not in ours or common not in theirs:
+        return []
+    sizes = map(min, source.segments, target.segments)
+    starts = (accumulate(each.segments, initial=0) for each in (source, target))
+    return [
+        (here + (common - ours.start) * size, there + (common - theirs.start) * size, size)
+        for size, here, there in zip(sizes, *starts, strict=False)
+    ]

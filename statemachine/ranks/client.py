@@ -8,6 +8,7 @@ from typing import Any, NamedTuple, Protocol
 
 from kvpoll.spec.trace import Pair
 from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.statemachine.groups import Group
 from kvpoll.statemachine.mapping import Sizes
 
 
@@ -17,6 +18,7 @@ class RankConfig(NamedTuple):
     engine, node: the names of the engine and of this rank. epoch: identifies this process instance. dp, pp, tp, cp:
     the rank's indices within ``sizes``. pages, rows: the sizes of its KV and aux pools. layers: the layer ids that it
     holds; empty where layers are not modelled. follows_room: prefill dispatches to DP rank ``room mod dp``.
+    groups: those of its cache; empty for a single one without a name.
     """
 
     engine: str
@@ -32,6 +34,12 @@ class RankConfig(NamedTuple):
     layers: tuple[int, ...] = ()
     follows_room: bool = True
     dp_attention: bool = False
+    groups: tuple[Group, ...] = ()
+
+    @property
+    def all_groups(self) -> tuple[Group, ...]:
+        """The groups of the cache, even if there is only one."""
+        return self.groups or (Group("", 0, self.pages, False, self.layers),)
 
 
 Chunk = tuple[tuple[int, ...], bool, Any, Callable[[], bool] | None]
@@ -47,8 +55,12 @@ class Entry:
     the last renewal check. is_computing: the engine reports that it is still computing the prompt. doubt: the cause
     with which decode aborted the room before this request came, until decode confirms that it is a retry.
     prefill_dp: the prefill DP rank that the router has named to both sides, if it has. asked: the decode ranks whose
-    grant this request waits for; None before it has asked.
+    grant this request waits for; None before it has asked. sent: with groups, how many pages of each were sent.
+    extra_writes: with groups, the writes beyond one per chunk and destination.
     """
+
+    sent: tuple[int, ...] = ()
+    extra_writes = 0
 
     def __init__(self, incarnation: Incarnation, engine: str, admitted_s: float, prefill_dp: int | None = None) -> None:
         self.incarnation = incarnation

@@ -21,6 +21,7 @@ from kvpoll.statemachine.decisions import (
     still_looks,
     waits_for_http,
 )
+from kvpoll.statemachine.groups import required_layers
 from kvpoll.statemachine.machine import Local
 from kvpoll.statemachine.mapping import Mapping, map_ranks, unwritten_layers
 from kvpoll.statemachine.ranks.client import Entry
@@ -256,7 +257,9 @@ class Finder:
             if peer is None or not peer.layers:
                 return None
             stages.setdefault(each.node.partition("/tp")[2], []).append(peer.layers)
-        return next(filter(None, [unwritten_layers(self.rank.config.layers, each) for each in stages.values()]), None)
+        groups = self.rank.config.all_groups
+        gaps = [unwritten_layers(required_layers(groups, each), each) for each in stages.values()]
+        return next(filter(None, gaps), None)
 
     def _ask_endpoint(self, entry: Entry, node: str, dp: int, useless: int) -> None:
         wanted = (node, None if asks_together(self.host.profile) else entry)

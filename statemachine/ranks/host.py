@@ -17,6 +17,7 @@ from kvpoll.spec.trace import Pair, Stream
 from kvpoll.spec.trace import engine_of as engine_of
 from kvpoll.spec.trace import is_of as is_of
 from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.statemachine.groups import Group, Span
 from kvpoll.statemachine.mapping import Mapping, Sizes
 from kvpoll.statemachine.roles import Machines, Peer
 
@@ -48,7 +49,9 @@ class Destination(NamedTuple):
     ``row`` is None for all prefill ranks but the one that fills it. ``siblings``: how many decode ranks publish to that
     prefill rank. ``memory`` is what the transport needs to reach the pages; the rank hands it on and does not look.
     ``nbytes``: the memory that the message takes, where the host knows it. ``generation``: of decode's transport, and
-    ``asks_first``: prefill needs a grant before it writes (``fence.py``).
+    ``asks_first``: prefill needs a grant before it writes (``fence.py``). ``groups``: of decode's cache, as in
+    ``RankConfig``. ``spans``: where either side has groups, prefill sorts the pages by group and notes here where the
+    targets of each of its own groups are.
     """
 
     node: str
@@ -61,11 +64,18 @@ class Destination(NamedTuple):
     nbytes: int = 0
     generation: int = 0
     asks_first: bool = False
+    groups: tuple[Group, ...] = ()
+    spans: tuple[Span | None, ...] = ()
 
     @property
     def epoch(self) -> int:
         """The life of the decode rank that published it."""
         return self.incarnation.epoch
+
+    @property
+    def all_groups(self) -> tuple[Group, ...]:
+        """The groups of decode's cache, even if there is only one. Its size is then not known."""
+        return self.groups or (Group("", 0, 0),)
 
 
 class Plan(NamedTuple):
@@ -237,7 +247,7 @@ class Host(Protocol):
 
     def post(self, rank: Writer, own: Incarnation, destination: Destination, chunk: int, first: int,
              pages: tuple[int, ...], last: bool, aux: Any = None) -> None:  # fmt: skip
-        """Write ``pages``, the prompt's pages from ``first`` on, and with the last of them the aux row."""
+        """Write ``pages``, all of one group, to the destination's from ``first`` on; if ``last``, the aux row too."""
 
     def problem(self, destination: Destination) -> str | None:
         """Why this process cannot write to a destination's memory, or None. Nothing is sent."""

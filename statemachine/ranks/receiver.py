@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable
+from itertools import chain
 from typing import Any, ClassVar, Final
 
 from kvpoll.spec.trace import Addressed, Fenced, Pair
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.decisions import fences
+from kvpoll.statemachine.groups import is_any_exhausted
 from kvpoll.statemachine.machine import Room
 from kvpoll.statemachine.ranks.client import Client, Entry, RankConfig
 from kvpoll.statemachine.ranks.engine import decode_timers
@@ -40,8 +42,8 @@ class Receiver(Rank):
     ``drain``.
 
     routes: the prefill ranks of each room. aux: the aux rows. rowless: published pages that wait for an aux row.
-    is_starved: all aux rows, or all pages, are quarantined, and no fence will bring them back. generations: where the
-    transport has them. ungranted: published rooms whose writers must ask first, and have not.
+    is_starved: all aux rows, or all pages of a group, are quarantined, and no fence will bring them back. generations:
+    where the transport has them. ungranted: published rooms whose writers must ask first, and have not.
     """
 
     role = "receiver"
@@ -255,11 +257,12 @@ class Receiver(Rank):
         row: int | None = entry.row
         siblings = self.finder.mapping(entry.engine).destinations_required
         guard = (0 if self.generations is None else self.generations.expose(own), self._writers_ask(own))
+        rest = (siblings, None, 0, *guard, self.config.groups)
         for each in self.routes.get(self.key(own), ()):
             if host.wants(Addressed):
                 host.emit(Addressed(host.now, self.node, own, each.node, each.epoch, host.true_epoch(entry.engine)))
             pages = () if each.dummy else entry.pages
-            destination = Destination(self.node, own, self.config.tp, pages, row, siblings, None, 0, *guard)
+            destination = Destination(self.node, own, self.config.tp, pages, row, *rest)
             row = None
             host.send(self.node, each.node, "Metadata", Incarnation(own[0], own[1], each.epoch), destination)
 
@@ -296,14 +299,20 @@ class Receiver(Rank):
     def _reclaim(self) -> None:
         if self.generations is not None:
             self.generations.advance()
-        if not self.aux.free or sum(map(len, self.held.values())) >= self.config.pages:
+        if not self.aux.free or self._exhausts(self.held.values()):
             self._check_starvation()
             self._publish_waiting()
 
+    def _exhausts(self, held: Iterable[tuple[int, ...]]) -> bool:
+        """Do these requests hold all pages of a group?"""
+        if self.config.groups:
+            return is_any_exhausted(self.config.groups, chain.from_iterable(held))
+        return sum(map(len, held)) >= self.config.pages
+
     def _check_starvation(self) -> None:
-        """No request can finish while all aux rows, or all pages, are quarantined (O2)."""
+        """No request can finish while all aux rows, or all pages of a group, are quarantined (O2)."""
         stuck = self.pages_in("Quarantined")
-        is_starved = len(stuck) >= self.aux.size > 0 or sum(map(len, stuck.values())) >= self.config.pages
+        is_starved = len(stuck) >= self.aux.size > 0 or self._exhausts(stuck.values())
         is_starved = is_starved and (self.generations is None or self.generations.has_failed)
         if is_starved != self.is_starved:
             self.is_starved = is_starved

@@ -9,7 +9,7 @@ from typing import Any, ClassVar, Final
 
 from kvpoll.spec.trace import Pair
 from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.statemachine import decisions
+from kvpoll.statemachine import decisions, groups
 from kvpoll.statemachine.machine import Room
 from kvpoll.statemachine.ranks.aux_rows import AuxRows, LastChunk
 from kvpoll.statemachine.ranks.backlog import Backlog
@@ -22,6 +22,9 @@ from kvpoll.statemachine.ranks.uses import unless_taken, use_of
 
 SENDING: Final = ("WaitingForInput", "Transferring")
 """The polls in which pages are written."""
+
+Part = tuple[int, tuple[int, ...]]
+"""One write: where its targets begin among the published pages, and its source pages."""
 
 BY_BIT: Final = attrgetter("bit")
 
@@ -145,9 +148,16 @@ class Sender(Rank):
             self.fail(own, entry.doubt, "decode gave the request up before it reached prefill")
 
     def wanted(self, pair: Pair) -> int:
-        """How many pages decode has published for a request."""
-        known = self.destinations.get(self.key(Incarnation(*pair, self.epoch)), {}).values()
-        return max([len(each.pages) for each in known], default=0)
+        """How many pages decode has published for a request, in the groups that this rank has."""
+        return sum(self.wanted_by_group(pair))
+
+    def wanted_by_group(self, pair: Pair) -> tuple[int, ...]:
+        """How many pages decode has published for each group of this rank; 0 for a group that decode lacks."""
+        wanted = (0,) * (len(self.config.groups) or 1)
+        for each in self.destinations.get(self.key(Incarnation(*pair, self.epoch)), {}).values():
+            counts = [span.pages if span else 0 for span in each.spans] if each.spans else (len(each.pages),)
+            wanted = tuple(map(max, wanted, counts)) if each.pages else wanted
+        return wanted
 
     def send(
         self, pair: Pair, pages: tuple[int, ...], last: bool, aux: Any = None,
@@ -209,7 +219,7 @@ class Sender(Rank):
         own, first = entry.incarnation, len(entry.pages)
         targets = [each for each in self.destinations.get(self.key(own), {}).values() if each.pages]
         targets.sort(key=BY_BIT)  # which write gets an aux row first must not depend on the order of their metadata
-        if self.poll(entry) not in SENDING or not self._fits(own, targets, first + len(pages), last):
+        if self.poll(entry) not in SENDING or not self._fits(entry, targets, pages, last):
             self.client.pages_freed(own, pages, False)
             return
         entry.pages = self.held[own[:2]] = entry.pages + pages
@@ -219,31 +229,58 @@ class Sender(Rank):
         entry.chunks += 1
         self.post(entry, targets, first, pages, last, aux)
 
-    def _fits(self, own: Incarnation, targets: list[Destination], count: int, last: bool) -> bool:
+    def _fits(self, entry: Entry, targets: list[Destination], pages: tuple[int, ...], last: bool) -> bool:
         """Fail a prompt whose length differs from what decode published: pages would stay unwritten (sglang#30233)."""
         for destination in targets if self._counts_pages else ():
-            wanted = len(destination.pages)
-            if count > wanted or (last and count < wanted):
-                more = "" if last else " or more"
-                self.fail(own, "page_count_mismatch", f"prefill has {count} pages{more}, decode published {wanted}")
-                return False
+            counts = [("", len(entry.pages) + len(pages), len(destination.pages))]
+            if destination.spans:
+                counts = [
+                    (f" of group {group.name or index!r}", sent + len(part), span.pages)
+                    for index, (group, sent, part, span) in enumerate(self._by_group(entry, destination, pages)) if span
+                ]  # fmt: skip
+            for where, count, wanted in counts:
+                if count > wanted or (last and count < wanted):
+                    told = f"prefill has {count} pages{'' if last else ' or more'}{where}, decode published {wanted}"
+                    self.fail(entry.incarnation, "page_count_mismatch", told)
+                    return False
         return True
+
+    def _by_group(
+        self, entry: Entry, destination: Destination, pages: tuple[int, ...]
+    ) -> Iterable[tuple[groups.Group, int, tuple[int, ...], groups.Span | None]]:
+        """Each group of this rank, how many of its pages were sent before, those among ``pages``, and its targets."""
+        own = self.config.all_groups
+        return zip(own, entry.sent or (0,) * len(own), groups.split(own, pages), destination.spans, strict=True)
+
+    def parts(self, entry: Entry, destination: Destination, pages: tuple[int, ...]) -> list[Part]:
+        """The writes of a chunk: one for each group that has pages in it and exists on decode, and at least one."""
+        by_group = self._by_group(entry, destination, pages)
+        return [(span.first + sent, part) for _, sent, part, span in by_group if span and part] or [(0, ())]
 
     def post(
         self, entry: Entry, targets: list[Destination], first: int, pages: tuple[int, ...], last: bool, aux: Any
     ) -> None:
-        """Post one write per destination. The final write of a request is its last chunk to the last destination."""
+        """Post one write per destination and group. The last one to a destination carries the aux row."""
         own = entry.incarnation
         if not targets:
             self.deliver("WritePosted", own, last)
             self.deliver("WriteCompleted", own)
         for destination in targets:
-            if self.poll(entry) in SENDING and self.deliver("WritePosted", own, last and destination is targets[-1]):
-                self._writes += 1
-                if last and destination.row is not None and self.rows.size:
-                    self.rows.post(LastChunk(own, destination, entry.chunks - 1, first, pages, last, aux))
-                else:
-                    self.host.post(self, own, destination, entry.chunks - 1, first, pages, last, aux)
+            parts = self.parts(entry, destination, pages) if destination.spans else [(first, pages)]
+            if len(parts) > 1:
+                entry.extra_writes += len(parts) - 1
+            for part in parts:
+                ends = last and part is parts[-1]
+                if self.poll(entry) in SENDING and self.deliver(
+                    "WritePosted", own, ends and destination is targets[-1]
+                ):
+                    self._writes += 1
+                    if ends and destination.row is not None and self.rows.size:
+                        self.rows.post(LastChunk(own, destination, entry.chunks - 1, *part, ends, aux))
+                    else:
+                        self.host.post(self, own, destination, entry.chunks - 1, *part, ends, aux)
+        if targets and targets[0].spans:
+            entry.sent = tuple([sent + len(part) for _, sent, part, _ in self._by_group(entry, targets[0], pages)])
 
     def write_ended(self, incarnation: Incarnation, outcome: str) -> None:
         """Take the host's report on a write: "completed"; or "failed", and later "settled" when no byte can move."""
@@ -275,6 +312,9 @@ class Sender(Rank):
         aborted = self.rooms.get(own.room) if self.askers else None
         if aborted is not None and self.key(aborted.incarnation) not in self.askers:
             aborted = None
+        if destination.pages and (destination.groups or self.config.groups):
+            pages, spans = groups.arranged(self.config.all_groups, destination.all_groups, destination.pages)
+            destination = destination._replace(pages=pages, spans=spans)
         self.destinations.setdefault(key, {})[destination.bit] = destination
         self.deliver("DestinationRegistered", own, (destination.bit, destination.siblings), destination)
         room = self.rooms.get(own.room)
@@ -451,14 +491,20 @@ class Sender(Rank):
         if is_replaced:
             told = f"{destination.node} epoch {destination.epoch} has ended; a restarted process needs a new epoch"
             self.fail(own, "decode_lost", told)
-        elif destination.pages and (problem := self.host.problem(destination)) is not None:
+        elif destination.pages and (problem := self._problem(destination)) is not None:
             self.fail(own, "layout_mismatch", problem)
+
+    def _problem(self, destination: Destination) -> str | None:
+        problem, config = None, self.config
+        if destination.spans:
+            problem = groups.unmatched(config.all_groups, destination.all_groups, config.sizes.pp == 1)
+        return problem or self.host.problem(destination)
 
     def keep_alive(self, entry: Entry) -> None:
         """Renew the timeout of a request that has made progress since the last check."""
         own = entry.incarnation
         destinations = sum(bool(each.pages) for each in self.destinations.get(self.key(own), {}).values())
-        completed = entry.chunks * destinations - self.rooms[own.room].local.outstanding
+        completed = entry.chunks * destinations + entry.extra_writes - self.rooms[own.room].local.outstanding
         if (entry.is_computing and not self.is_stalled) or completed > entry.progress:
             entry.progress = completed
             self.deliver("ProgressMade", own)

@@ -249,7 +249,6 @@ def test_topologies_that_do_not_fit() -> None:
         (replace(LAYOUT, heads=4), "number of KV heads differs: prefill has 2, decode has 4"),
         (replace(LAYOUT, order="HND"), "page order differs"),
         (replace(LAYOUT, layers=(0,)), "layers differ: decode lacks 1"),
-        (replace(LAYOUT, row_bytes=128), "aux row size"),
     ],
 )
 def test_layouts_that_do_not_fit_fail_the_request_before_its_kv_is_computed(decode: Layout, says: str) -> None:

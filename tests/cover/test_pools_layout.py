@@ -131,7 +131,6 @@ def test_ranks_of_different_sizes_stages_and_pools_fit() -> None:
         ({"heads": 4}, "number of KV heads differs: prefill has 8, decode has 4; serve the same model on both sides"),
         ({"kind": "mla", "heads": 1}, "attention kind differs: prefill has mha, decode has mla; serve the same model on both sides"),
         ({"head_dim": 128}, "head dimension differs: prefill has 64, decode has 128; serve the same model on both sides"),
-        ({"row_bytes": 128}, "aux row size (bytes) differs: prefill has 64, decode has 128; run the same version with the same options on both sides"),
         ({"model": "6 layers"}, "model differs: prefill has 4 layers, decode has 6 layers; serve the same one with the same version and options of the engine on both sides"),
         ({"layers": (0, 1, 2, 3, 5)}, "layers differ: decode lacks 4 of this prefill rank; give decode one stage, or prefill's split"),
         ({"layers": (7,)}, "layers differ: decode lacks 4, 5 of this prefill rank; give decode one stage, or prefill's split"),

@@ -182,8 +182,8 @@ def test_an_aux_row_is_one_range_behind_the_pages() -> None:
     assert [column.tolist()[-1] for column in Copier(ONE, ONE).copies([1], [2], (1, 3))] == [
         ONE.kv_bytes + 64, ONE.kv_bytes + 3 * 64, 64
     ]  # fmt: skip
-    with pytest.raises(BadInput, match="aux row size"):
-        Copier(ONE, replace(ONE, row_bytes=128))
+    for source, target in ((ONE, replace(ONE, row_bytes=128)), (replace(ONE, row_bytes=128), ONE)):
+        assert Copier(source, target).copies([], [], (0, 0)).nbytes.tolist() == [ONE.row_bytes]
 
 
 @pytest.mark.parametrize(

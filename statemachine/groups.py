@@ -1,0 +1,98 @@
+"""Cache groups: which of prefill's belongs to which of decode's, and where the pages of each one go.
+
+A cache is a set of groups, such as full attention, a sliding window, a draft model or Mamba's state. Each has its own
+pages. A rank numbers its pages through all of its groups, so a request holds one list of pages, and one lease covers
+them all. Within a group, the n-th page that prefill sends fills the n-th page that decode has published.
+
+Groups are matched by name; those without a name, by position. An optional group may be absent on the other side, and is
+then not transferred.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Collection, Iterable, Sequence
+from functools import partial
+from itertools import count, pairwise
+from typing import NamedTuple
+
+Pages = tuple[int, ...]
+
+
+class Group(NamedTuple):
+    """One group of a rank. first: the number of its first page. layers: its layer ids, where those are modelled."""
+
+    name: str
+    first: int
+    pages: int
+    optional: bool = False
+    layers: tuple[int, ...] = ()
+
+
+class Span(NamedTuple):
+    """Where the pages of one group are in a list of published pages."""
+
+    first: int
+    pages: int
+
+
+def partners(prefill: Sequence[Group], decode: Sequence[Group]) -> list[int | None]:
+    """For each group of prefill, the index of decode's group that it fills, or None."""
+    sides = _keys(prefill, decode), _keys(decode, prefill)
+    return [sides[1].index(key) if key in sides[1] else None for key in sides[0]]
+
+
+def _keys(groups: Sequence[Group], others: Sequence[Group]) -> list[str | int]:
+    """What each group is matched by. A peer that names none of its groups is taken to have the required ones."""
+    is_by_position = not any(each.name for each in others) and len(others) == sum(not each.optional for each in groups)
+    position = count()
+    return [
+        each.name if each.name and (each.optional or not is_by_position) else next(position) for each in groups
+    ]  # fmt: skip
+
+
+def unmatched(prefill: Sequence[Group], decode: Sequence[Group], is_only_stage: bool) -> str | None:
+    """Why these two caches do not fit, or None. One of several pipeline stages may lack a named group of decode."""
+    found = partners(prefill, decode)
+    alone = [("decode", each) for each, partner in zip(prefill, found, strict=True) if partner is None]
+    alone += [("prefill", each) for index, each in enumerate(decode) if index not in found]
+    for side, group in alone:
+        if not group.name:
+            told = f"groups of caches differ: prefill has {len(prefill)}, decode has {len(decode)}"
+            return f"{told}; serve the same model on both sides"
+        if not group.optional and (side == "decode" or is_only_stage):
+            return f"{side} lacks the cache group {group.name!r}; serve the same model with the same options on both"
+        if side == "decode" and any(not set(group.layers).isdisjoint(each.layers) for each in decode):
+            return f"decode has the layers of prefill's cache group {group.name!r} in another group; use the same names"
+    return None
+
+
+def required_layers(groups: Sequence[Group], stages: Iterable[Collection[int]]) -> list[int]:
+    """The layers of a decode rank that need a writer: all but the optional groups of which no stage has any layer."""
+    written = {layer for stage in stages for layer in stage}
+    needed = [each for each in groups if not each.optional or not written.isdisjoint(each.layers)]
+    return [layer for each in needed for layer in each.layers]
+
+
+def split(groups: Sequence[Group], pages: Iterable[int]) -> list[Pages]:
+    """The pages of each group, in their order. A number outside the pool counts for the nearest group."""
+    group_of = partial(bisect_right, [each.first for each in groups[1:]])
+    ordered = tuple(sorted(pages, key=group_of))
+    edges = [bisect_left(ordered, index, key=group_of) for index in range(len(groups) + 1)]
+    return [ordered[begin:end] for begin, end in pairwise(edges)]
+
+
+def arranged(
+    prefill: Sequence[Group], decode: Sequence[Group], pages: Iterable[int]
+) -> tuple[Pages, tuple[Span | None, ...]]:
+    """Published pages group by group, and for each group of prefill where its targets are; None if decode lacks it."""
+    ordered, spans = tuple[int, ...](), []
+    for part in split(decode, pages):
+        spans.append(Span(len(ordered), len(part)))
+        ordered += part
+    return ordered, tuple([None if partner is None else spans[partner] for partner in partners(prefill, decode)])
+
+
+def is_any_exhausted(groups: Sequence[Group], pages: Iterable[int]) -> bool:
+    """Are these all pages of one of the groups?"""
+    return any(len(part) >= each.pages for each, part in zip(groups, split(groups, pages), strict=True))
