@@ -10,6 +10,7 @@ from abc import ABC, abstractmethod
 from random import Random
 from typing import Any, NamedTuple
 
+from kvpoll.sim.cache_groups import CacheGroup
 from kvpoll.sim.detectors import Detector, ServerDetector
 from kvpoll.sim.schedulers.decode import DecodeScheduler
 from kvpoll.sim.schedulers.direct import DirectDecode, DirectPrefill
@@ -77,6 +78,11 @@ class Engine(ABC):
         self.prefill_first, self.counts_attempts = topology.prefill_first, topology.counts_attempts
         host.alive[self.name] = False
         host.epochs[self.name] = 0
+
+    @property
+    def cache_groups(self) -> tuple[CacheGroup, ...]:
+        """The model's cache groups beside its attention cache."""
+        return self.host.topology.groups
 
     @property
     def ranks(self) -> dict[str, Rank]:

@@ -71,6 +71,7 @@ SMALL: dict[str, str] = {
     "one request": ONE,
     "a prompt of two chunks": ONE.replace("4000", "12000"),
     "two pipeline stages": ONE + "[topology.prefill]\npp = 2\n",
+    "two windows": ONE + "[topology.groups]\nnear = { tokens = 512 }\nfar = { tokens = 512 }\n",
     "two data-parallel replicas": ONE + "[topology.prefill]\ndp = 2\n",
     "a late write, and its request is given up": TWO + LATE_WRITE,
     "a late write of one of two stages": TWO.replace("kv_pages = 12", "pp = 2\nkv_pages = 12", 1).replace(
@@ -410,6 +411,10 @@ _ROWS: tuple[tuple[str, str, str, str, Callable[..., Any]], ...] = (
      RANKS + "finder.contacts", contact_backwards),
     ("S5", "the prompt in the aux row is not compared", "two decode engines wait in one room",
      RANKS + "receiver.Receiver._is_of_another_prompt", nothing),
+    ("S5", "the pages of one cache group are not written", "cache-groups",
+     RANKS + "sender.Sender.parts", lambda *arguments: REAL["parts"](*arguments)[:-1]),
+    ("S5", "cache groups are matched by position", "two windows",
+     "statemachine.groups.partners", lambda prefill, decode: [*range(len(prefill))]),
     ("S6", "decode looks on the next DP rank", "two data-parallel replicas",
      "update resolve_by_room", lambda state, detail: state._replace(rank=(detail[2] + 1) % detail[0])),
     ("S7", "a stage drops what has failed with itself", "sglang-34572",

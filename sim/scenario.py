@@ -20,6 +20,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from kvpoll.compat.scenarios import upgraded
+from kvpoll.sim import cache_groups
+from kvpoll.sim.cache_groups import CacheGroup
 from kvpoll.sim.faults import CONSULTED, FOR_EVER_S, Fault, Kind, draw_fault, engine_kinds, kinds
 from kvpoll.sim.mechanisms.model import PULL_SETTINGS, Model
 from kvpoll.sim.ordered import is_known
@@ -309,7 +311,9 @@ MAY_BE_ZERO: Final = ("latency_s", "http_latency_s", "jitter", "skew")
 
 def _topology(source: Source) -> Topology:
     place, entry = ("topology",), dict(source.data.get("topology", {}))
-    source.require_forms(place, entry, {**_scalars(Topology), "prefill": dict, "decode": dict, "transport": str})
+    tables = dict.fromkeys(("prefill", "decode", "groups"), dict)
+    source.require_forms(place, entry, {**_scalars(Topology), **tables, "transport": str})
+    entry["groups"] = _groups(source, entry.get("groups", {}))
     prefill, decode = (_shape(source, side, entry.pop(side, {})) for side in ("prefill", "decode"))
     for name, choices in (*CHOICES.items(), ("transport", tuple(TRANSPORTS)), ("adapter", ("", *ADAPTERS))):
         source.require_known((*place, name), [entry.get(name, choices[0])], choices, name)
@@ -320,6 +324,18 @@ def _topology(source: Source) -> Topology:
     if problem := topology.check():
         raise source.error(place, f"invalid topology: {problem}")
     return topology
+
+
+def _groups(source: Source, entries: Mapping[str, Any]) -> tuple[CacheGroup, ...]:
+    place, forms = ("topology", "groups"), _scalars(CacheGroup)
+    del forms["name"]
+    source.require_forms(place, entries, dict.fromkeys(entries, dict))
+    if len(entries) > cache_groups.GROUPS_MAX or "" in entries:
+        raise source.error(place, f"give at most {cache_groups.GROUPS_MAX} cache groups, each with a name")
+    for name, entry in entries.items():
+        source.require_forms((*place, name), entry, forms)
+        source.require_known((*place, name, "on"), [entry.get("on", "both")], cache_groups.SIDES, "side")
+    return tuple(CacheGroup(name, **entry) for name, entry in entries.items())
 
 
 def _model(source: Source) -> Model:

@@ -14,6 +14,7 @@ from typing import Any
 
 import tomli_w
 
+from kvpoll.sim.cache_groups import CacheGroup
 from kvpoll.sim.faults import FOR_EVER_S, Fault
 from kvpoll.sim.run import Outcome, Run
 from kvpoll.sim.scenario import Scenario, parse_scenario
@@ -66,6 +67,8 @@ def _changed(value: Any, plain: Any = None) -> dict[str, Any]:
         now = getattr(value, name)
         if isinstance(now, Sizes):
             found |= {size: number for size, number in now._asdict().items() if number != 1}
+        elif name == "groups" and now:
+            found[name] = {each.name: _changed(each, CacheGroup(each.name)) for each in now}
         elif now != getattr(plain, name):
             found[name] = _changed(now) if dataclasses.is_dataclass(now) else now
     return found

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
+from kvpoll.sim.cache_groups import CacheGroup
 from kvpoll.spec.adapters import adapter_named
 from kvpoll.spec.invariants import Bounds
 from kvpoll.statemachine.mapping import Mapping, map_ranks
@@ -51,7 +52,7 @@ class Topology:
     a DP rank: "follow_bootstrap_room", "total_requests" or "total_tokens". dispatch: the router sends both legs at once
     (SGLang), or decode's when prefill has answered (vLLM). scheduler: the engines' model, see ``sim/schedulers``.
     counts_attempts: engines pass attempt numbers to their ranks. adapter: the engine adapter whose timeouts and limits
-    apply (``as_adapter``), or "".
+    apply (``as_adapter``), or "". groups: the model's cache groups beside its attention cache.
 
     What the transport can prove (``TRANSPORTS``): refuses_writes: decode places the bytes, and can refuse them.
     proves_exit: a rank can observe that a peer's process is gone. settles_writes: a write that was cut off is
@@ -78,6 +79,7 @@ class Topology:
     counts_attempts: bool = True
     fences_writes: bool = False
     adapter: str = ""
+    groups: tuple[CacheGroup, ...] = ()
 
     def as_adapter(self, name: str) -> Topology:
         """The same engines, with the settings of an adapter of ``spec/adapters.toml``. Raises BadInput."""
@@ -133,6 +135,9 @@ class Topology:
             return str(error)
         if self.chunk_tokens % self.page_tokens:
             return f"chunk_tokens {self.chunk_tokens} is not a multiple of page_tokens {self.page_tokens}"
+        for group in self.groups:
+            if group.on == "decode" and not group.optional and self.prefill.sizes.pp > 1:
+                return f"group {group.name!r} is only on decode; with a prefill pipeline it must be optional"
         if self.scheduler == "direct" and any(shape.sizes[1:] != (1, 1, 1) for shape in (self.prefill, self.decode)):
             return 'scheduler = "direct" has no collectives; set pp, tp and cp to 1, or use scheduler = "batch"'
         return None

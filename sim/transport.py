@@ -74,6 +74,8 @@ class Transport:
         epochs = (source.epoch, theirs.epoch)
         worker = None if world.topology.counts_attempts else self._worker(source.node)
         request = None if worker is None else worker.request_of(own)
+        if destination.spans and (owner := self._worker(source.node)) is not None:
+            first = owner.kv.part_of(own, source_pages, first)
         write = Write(number, source, own, destination, chunk, first, pages, last, epochs, request)
         self._unsettled[number] = write
         fault = self._fault_for(source.node)

@@ -445,7 +445,8 @@ class Host(Simulated):
              pages: tuple[int, ...], last: bool, aux: Any = None) -> None:  # fmt: skip
         """Post a write."""
         placed = destination.pages[first : first + len(pages)]
-        request = self.process.body.workers[rank.node].request_of(own)
+        worker = self.process.body.workers[rank.node]
+        request, first = worker.request_of(own), worker.kv.part_of(own, pages, first) if destination.spans else first
         write = Write(rank.node, own, destination, chunk, first, placed, last, request=request)
         self.start_transfer(rank.node, write, pages)
 

@@ -49,6 +49,8 @@ class Model:
         """Why this model and profile cannot be simulated on the topology, or None."""
         if topology.scheduler != "batch":
             return 'needs scheduler = "batch"'
+        if topology.groups:
+            return "it has only the attention cache; leave [topology.groups] out"
         is_alone = {side: getattr(topology, side).sizes[1:] == (1, 1, 1) for side in ("prefill", "decode")}
         for side, names in (("prefill", ON_PREFILL), ("decode", ON_DECODE)):
             for name in self.in_use:

@@ -246,7 +246,7 @@ class DecodeScheduler(Scheduler):
 
     def publish(self, job: Job, pages: tuple[int, ...]) -> None:
         """Hand the pages of a whole prompt to the rank."""
-        self.rank.publish(job.own.pair, pages)
+        self.rank.publish(job.own.pair, self.kv.spread(pages))
 
     def _drop(self, job: Job, cause: str) -> None:
         self._move(job, "DropAgreed")

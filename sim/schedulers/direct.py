@@ -25,7 +25,7 @@ from kvpoll.statemachine.ranks.sender import Sender
 class Call(Job):
     """A request of a direct engine. ``node`` names it in an order: "P0 r0 send".
 
-    given: pages that the rank has not returned yet. sent: pages given to ``send`` so far.
+    given: pages that the rank has not returned yet. sent: attention pages given to ``send`` so far.
     """
 
     def __init__(self, worker: DirectWorker, request: Request) -> None:
@@ -136,9 +136,10 @@ class PrefillCall(Call):
     def send(self) -> None:
         """Send the next chunk."""
         lengths = self.worker.host.topology
-        pages = self.pages[self.sent : self.sent + lengths.chunk_tokens // lengths.page_tokens]
+        end = min(len(self.pages), self.sent + lengths.chunk_tokens // lengths.page_tokens)
+        pages = self.worker.kv.spread(self.pages, self.sent, end)
         if self.is_open and pages:
-            self.sent, self.given = self.sent + len(pages), self.given + len(pages)
+            self.sent, self.given = end, self.given + len(pages)
             self.worker.rank.send(self.own.pair, pages, self.sent == len(self.pages), None, self.is_computed)
             if self.sent < len(self.pages):
                 self.due(self.send)
@@ -168,8 +169,9 @@ class DecodeCall(Call):
 
     def start(self) -> None:
         if self.allocate():
-            self.given = len(self.pages)
-            self.worker.rank.publish(self.own.pair, self.pages)
+            pages = self.worker.kv.spread(self.pages)
+            self.given = len(pages)
+            self.worker.rank.publish(self.own.pair, pages)
 
     def commit(self) -> None:
         """Decode the first token; the release is then due."""

@@ -6,7 +6,8 @@ from collections.abc import Callable, Iterator
 from itertools import repeat
 from typing import NamedTuple
 
-from kvpoll.spec.trace import Contents, PageTag, Pair
+from kvpoll.sim.cache_groups import RankCache
+from kvpoll.spec.trace import Contents, PageTag, Pair, Released, Reserved
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.ranks.finder import PeerRank
 from kvpoll.statemachine.ranks.host import Host
@@ -26,10 +27,15 @@ class Placed(NamedTuple):
 class KVMemory(Pool):
     """contents: what each prefill rank has written last to each page, whoever owned it. That is how a stale or foreign
     write shows as wrong data. fail_next: each entry makes one allocation fail, and is called when it does.
+    cache: its further groups, if any. ``size``, ``free`` and ``held`` count only the attention pages.
     """
 
-    def __init__(self, host: Host, node: str, size: int) -> None:
+    cache: RankCache | None = None
+
+    def __init__(self, host: Host, node: str, size: int, cache: RankCache | None = None) -> None:
         super().__init__(host, node, "kv", size)
+        if cache is not None:
+            self.cache = cache
         self.contents: dict[str, dict[int, Placed]] = {}
         self.rows: dict[int, RowOwner] = {}
         self.fail_next: list[Callable[[], None]] = []
@@ -38,7 +44,28 @@ class KVMemory(Pool):
         if self.fail_next:
             self.fail_next.pop(0)()
             return None
-        return super().reserve(incarnation, count)
+        pages = super().reserve(incarnation, count)
+        if pages and self.cache is not None:
+            self.host.emit(Reserved(self.host.now, self.node, "kv", incarnation, self.spread(pages)[count:]))
+        return pages
+
+    def release(self, incarnation: Incarnation) -> None:
+        if self.cache is None:
+            super().release(incarnation)
+            return
+        pages = self.held.pop(incarnation[:2], ())
+        self.free.extend(pages)
+        free = self.size * len(self.cache.groups) - sum(len(self.spread(each)) for each in self.held.values())
+        self.host.emit(Released(self.host.now, self.node, "kv", incarnation, self.spread(pages), free))
+
+    def spread(self, prompt: tuple[int, ...], first: int = 0, end: int | None = None) -> tuple[int, ...]:
+        """The attention pages ``prompt[first:end]``, and the pages of the other groups that belong to them."""
+        return prompt[first:end] if self.cache is None else self.cache.spread(prompt, first, end)
+
+    def part_of(self, incarnation: Incarnation, pages: tuple[int, ...], default: int) -> int:
+        """Which of a request's pages, counted through all groups, the first of these source pages really holds."""
+        own = self.spread(self.held.get(incarnation[:2], ()))
+        return own.index(pages[0]) if pages and pages[0] in own else default
 
     def computed(self, incarnation: Incarnation, source: str, chunk: int, first: int, pages: tuple[int, ...]) -> None:
         """The forward pass has filled these source pages. No-op: only real memory has bytes to write."""

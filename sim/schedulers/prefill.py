@@ -457,4 +457,6 @@ class PrefillScheduler(Scheduler):
 
     def send(self, job: Job, first: int, pages: tuple[int, ...], last: bool) -> None:
         """Hand computed pages to the rank. They are the prompt's from page ``first`` on."""
+        if self.kv.cache is not None:
+            pages = self.kv.spread(job.pages, first, first + len(pages))
         self.rank.send(job.own.pair, pages, last)

@@ -6,9 +6,10 @@ from abc import ABC, abstractmethod
 from typing import Any, Final, Protocol
 from zlib import crc32
 
+from kvpoll.sim.cache_groups import CacheGroup, RankCache, rank_cache
 from kvpoll.sim.schedulers.blocks import BlockPool
 from kvpoll.sim.schedulers.memory import KVMemory
-from kvpoll.spec.trace import Assigned, Committed, Computed, GivenUp, Pair, Surveyed
+from kvpoll.spec.trace import Assigned, Committed, Computed, Contents, GivenUp, Pair, Surveyed
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine import roles
 from kvpoll.statemachine.agreement import Report
@@ -52,6 +53,10 @@ class Home(Protocol):
     def host(self) -> EngineHost:
         """The host of its ranks."""
 
+    @property
+    def cache_groups(self) -> tuple[CacheGroup, ...]:
+        """The model's cache groups beside its attention cache."""
+
     def pace(self, node: str) -> float:
         """How much slower than nominal this rank runs now."""
 
@@ -59,12 +64,26 @@ class Home(Protocol):
         """Trace what the engine's health endpoint reports."""
 
 
+def is_last_stage(node: str, stages: int) -> bool:
+    """Is this rank in the last of so many pipeline stages?"""
+    return stages == 1 or f"pp{stages - 1}" in node.split("/")
+
+
+def cache_of(engine: Home, node: str) -> RankCache | None:
+    """The further cache groups of one rank of an engine."""
+    side, shape = "prefill" if engine.name[0] == "P" else "decode", engine.shape
+    is_last = is_last_stage(node, shape.sizes.pp)
+    return rank_cache(engine.cache_groups, side, is_last, shape.kv_pages, engine.host.topology.page_tokens)
+
+
 def rank_config(engine: Home, node: str, dp: int, pp: int, tp: int, cp: int = 0) -> RankConfig:
     """The configuration of one rank of an engine."""
     shape, is_told_dp = engine.shape, engine.prefill_first and not engine.counts_attempts  # see ``Worker.named_dp``
+    cache = cache_of(engine, node)
     return RankConfig(
         engine.name, node, engine.epoch, shape.sizes, shape.kv_pages, shape.rows, dp, pp, tp, cp,
         follows_room=engine.follows_room or is_told_dp, dp_attention=engine.dp_attention,
+        groups=() if cache is None else cache.groups,
     )  # fmt: skip
 
 
@@ -102,7 +121,7 @@ class Worker(ABC):
         self.engine = engine
         self.host = engine.host
         self.node = node
-        self.kv = KVMemory(self.host, node, engine.shape.kv_pages)
+        self.kv = KVMemory(self.host, node, engine.shape.kv_pages, cache_of(engine, node))
         self.jobs: dict[str, Job] = {}
         self.by_pair: dict[Pair, Job] = {}
         if engine.prefill_first and not engine.counts_attempts:
@@ -185,7 +204,12 @@ class Worker(ABC):
 
     def compute(self, job: Job, first: int, pages: tuple[int, ...]) -> None:
         """A forward pass has filled these pages, the prompt's from ``first`` on."""
-        self.kv.computed(job.own, self.node, job.chunks, first, pages)
+        if self.kv.cache is None:
+            self.kv.computed(job.own, self.node, job.chunks, first, pages)
+        else:
+            for run in self.kv.cache.runs(job.pages, first, first + len(pages)):
+                self.kv.computed(job.own, self.node, job.chunks, *run)
+            pages = self.kv.spread(job.pages, first, first + len(pages))
         if self.host.wants(Computed):
             self.host.emit(Computed(self.host.now, self.node, job.own, job.chunks, pages))
         job.chunks += 1
@@ -196,8 +220,17 @@ class Worker(ABC):
         if host.wants(Committed):
             routes = rank.routes.get(rank.key(own), ())
             writers = tuple([each.node for each in routes if not each.dummy])
-            contents, row = self.kv.read(entry.pages, writers), self.kv.read_row(entry.row, routes)
+            contents, row = self.contents(rank, entry, writers), self.kv.read_row(entry.row, routes)
             host.emit(Committed(host.now, self.node, own, writers, contents, *row))
+
+    def contents(self, rank: Receiver, entry: Entry, writers: tuple[str, ...]) -> Contents:
+        """What the pages of a request hold from each prefill rank, in the groups that the model gives that rank."""
+        cache = self.kv.cache
+        if cache is None:
+            return self.kv.read(entry.pages, writers)
+        stages = rank.host.plan(entry.engine).sizes.pp
+        expected = {name: cache.written_by(is_last_stage(name, stages), entry.pages) for name in writers}
+        return {name: self.kv.read(pages, (name,))[name] for name, pages in expected.items()}
 
     # -- events of the rank that most engines ignore
 

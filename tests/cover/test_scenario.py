@@ -8,6 +8,7 @@ import math
 import random
 import re
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +18,7 @@ from hypothesis import strategies as st
 from sim_stage import PROTOCOL
 
 from kvpoll.sim import scenario
+from kvpoll.sim.cache_groups import CacheGroup
 from kvpoll.sim.run import Run
 from kvpoll.sim.scenario import ANY, Expectation, Scenario, Timing, find, load_scenario, names_available, parse_scenario
 from kvpoll.sim.triggers import check_trigger
@@ -620,7 +622,7 @@ def test_the_page_about_scenarios_has_every_key_and_its_default() -> None:
     page = Path(__file__).parents[2].joinpath("docs", "scenarios.md").read_text(encoding="utf-8")
     small, whole, budget = re.findall(r"```toml\n(.*?)```", page, re.DOTALL)
     plain, read, said = parse(small), parse(whole), Source("here.toml", whole).data
-    assert (read.topology, read.timing) == (plain.topology, plain.timing)
+    assert (read.topology, read.timing) == (replace(plain.topology, groups=(CacheGroup("window"),)), plain.timing)
     assert (read.profile, read.seed, read.order) == (plain.profile, plain.seed, plain.order)
     assert parse(small + budget).budget["total"] == 1
     shape = {*vars(read.topology.prefill), *Sizes._fields} - {"sizes"}

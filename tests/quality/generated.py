@@ -40,6 +40,9 @@ def swarm_cluster(number):
         topology["prefill"] |= {"tp": draw.choice([1, 2]), "pp": draw.choice([1, 1, 2])}
         topology["decode"] |= {"tp": draw.choice([1, 2])}
         topology["mla"] = draw.random() < 0.2
+    if draw.random() < 0.25:
+        draft = {"optional": True, "last_stage": True, "on": draw.choice(["both", "prefill", "decode"])}
+        topology["groups"] = {"window": {"tokens": 2048}, "state": {"tokens": 1}, "draft": draft}
     workload = {"kind": "poisson", "rate_per_s": 2, "input_tokens": draw.choice([4000, 12000]), "output_tokens": 8}
     return {"title": "a swarm seed", "topology": topology, "timing": {"hostile_s": 15}, "workload": workload}
 

@@ -227,7 +227,7 @@ class Staging(Run):
                 topology.dp_attention, topology.mla, topology.prefill_first, topology.counts_attempts,
             ),
             layout=replace(layout, layers=tuple(range(max(len(PAGE.layers), prefill.sizes.pp)))),
-            speed=self.speed, transport=self.transport, adapter=topology.adapter,
+            speed=self.speed, transport=self.transport, adapter=topology.adapter, groups=topology.groups,
             awaits=tuple(dict(each.trigger) for each in self.schedule if each.trigger is not None),
             s_per_token=topology.kv_bytes_per_token / topology.link_bytes_per_s,
         )  # fmt: skip

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from kvpoll.runtime.pools.layout import Layout
+from kvpoll.sim.cache_groups import CacheGroup, rank_cache
 from kvpoll.spec.protocol import Profile, Protocol, load
 from kvpoll.statemachine.ranks.engine import EngineShape
 from kvpoll.statemachine.ranks.host import rank_name
@@ -35,6 +36,7 @@ class Plan:
 
     folder: where traces and the log go. awaits: trace events that faults wait for. s_per_token: how long a card
     would move one, for links that are to be slow. adapter: whose timeouts and limits apply, or "".
+    groups: the model's cache groups beside ``layout``.
     """
 
     prefill: EngineShape
@@ -49,13 +51,21 @@ class Plan:
     awaits: tuple[dict[str, Any], ...] = ()
     s_per_token: float = 0.0
     adapter: str = ""
+    groups: tuple[CacheGroup, ...] = ()
 
-    def layout_of(self, shape: EngineShape, pp: int, tp: int) -> Layout:
+    def layout_of(self, shape: EngineShape, pp: int, tp: int, side: str = "prefill") -> Layout:
         """The slice of the model's memory that one rank keeps."""
         sizes, whole = shape.sizes, self.layout
         count = len(whole.layers)
         layers = whole.layers[count * pp // sizes.pp : count * (pp + 1) // sizes.pp]
-        return replace(whole, layers=layers, pages=shape.kv_pages, rows=shape.rows, tp_rank=tp, tp_size=sizes.tp)
+        own = replace(whole, layers=layers, pages=shape.kv_pages, tp_rank=tp, tp_size=sizes.tp)
+        cache = rank_cache(self.groups, side, pp == sizes.pp - 1, shape.kv_pages, self.lengths.page_tokens)
+        more = []
+        for group in cache.groups[1:] if cache else ():
+            band, kind = next((at, each) for at, each in enumerate(self.groups, 1) if each.name == group.name)
+            ids = [band * count + layer for layer in (whole.layers[-1:] if kind.last_stage else layers)]
+            more.append(replace(own, layers=tuple(ids), name=group.name, optional=group.optional))
+        return replace(own, rows=shape.rows, more=tuple(more))
 
     def sources(self) -> dict[str, Layout]:
         """Layouts of the prefill ranks, by their place in a replica."""

@@ -142,7 +142,8 @@ def open_endpoint(config: RankConfig, observer: Observer, secret: bytes, token: 
     shape = plan.prefill if is_prefill else plan.decode
     kind: type[StagedPrefill | StagedDecode] = StagedPrefill if is_prefill else StagedDecode
     settings = Settings(
-        plan.layout_of(shape, config.pp, config.tp), config.servers[config.engine] if is_prefill else "",
+        plan.layout_of(shape, config.pp, config.tp, "prefill" if is_prefill else "decode"),
+        config.servers[config.engine] if is_prefill else "",
         sizes=shape.sizes, dp=config.dp, pp=config.pp, tp=config.tp, follows_room=plan.lengths.follows_room,
         port=config.control_port, transport=plan.transport, options=plan.transport_options, epoch=config.epoch,
         secret=secret, token=token,

@@ -46,7 +46,7 @@ def fill(pool: KVPool, page: int, tag: PageTag) -> None:
     tag.source is the name of the rank whose pool this is. Raises BadInput when the page is outside the pool, the tag
     does not fit into a record, or a head does not hold whole records.
     """
-    layout = pool.layout
+    layout, page = _group_of(pool.layout, page)
     numbers = _numbers(layout)
     content = numbers ^ np.resize(_record(tag), numbers.shape[-1])
     for plane, words in zip(layout.planes, content, strict=True):
@@ -62,16 +62,22 @@ def read(pool: KVPool, page: int, sources: Mapping[str, Layout]) -> dict[str, Pa
     begins with "corrupt" and goes on with where: see ``is_corrupt``. Nothing else is judged: a sound tag may name
     another room, attempt, part or source than the caller expects. Raises BadInput when a layout does not fit.
     """
-    layout = pool.layout
+    layout, page = _group_of(pool.layout, page)
     planes = [pool.get(*plane, page).view(np.uint64).reshape(*layout.page_shape[:2], -1) for plane in layout.planes]
     words = np.stack([plane.swapaxes(0, 1) if layout.order == "HND" else plane for plane in planes])
     found = {}
     for name, theirs in sources.items():
-        part = share(theirs, layout)
+        part = next((share(each, layout) for _, each in theirs.groups if each.name == layout.name), None)
         tag = _read_share(layout, words, part) if part else None
         if tag is not None:
             found[name] = tag
     return found
+
+
+def _group_of(layout: Layout, page: int) -> tuple[Layout, int]:
+    """The group of a page, and the page's number in it."""
+    first, group = next((each for each in reversed(layout.groups) if each[0] <= page), layout.groups[0])
+    return group, page - first
 
 
 def is_corrupt(tag: PageTag) -> bool:

@@ -231,6 +231,7 @@ class Member:
         self.shape = plan.prefill if is_prefill else plan.decode
         self.dp_attention, self.follows_room = lengths.dp_attention, lengths.follows_room
         self.prefill_first, self.counts_attempts = lengths.prefill_first, lengths.counts_attempts
+        self.cache_groups = plan.groups
         self.endpoint = endpoint = open_endpoint(config, self, *keys)
         self.host: Any = SiblingHost(self, loop, siblings)
         group = groups.setdefault((config.dp, config.pp), Group(self, config.dp, config.pp))
@@ -238,6 +239,7 @@ class Member:
         self.worker = siblings[config.node] = _Prefill(self, *place, 0) if is_prefill else _Decode(self, *place)
         self.rank = EndpointRank(endpoint, self.worker, loop)
         self.memory = PatternPool(self.host, config.node, endpoint.pool, plan.sources(), self._request_of)
+        self.memory.cache = self.worker.kv.cache
         self.worker.rank, self.worker.kv = cast(Any, self.rank), self.memory
         endpoint.do(self._join, endpoint.host)
 
