@@ -187,6 +187,7 @@ $(SGLANG)/.deployments: $(SGLANG)/.installed $(VLLM)/.installed
 test-deployments: $(SGLANG)/.deployments $(SGLANG)/releases/1.0.1/.unpacked
 	@$(VLLM)/bin/python -P -m pytest tests/engines/test_*_vllm.py $(ARGS)
 	@PYTHONWARNINGS=ignore $(SGLANG)/bin/python -P -m pytest tests/engines/test_*_sglang.py $(ARGS)
+	@$(call ON_SGLANG,1.0.1) $(ALONE) $(SGLANG)/bin/python -P -m pytest -m engines tests/engines/test_pools_mooncake.py
 	@$(call ON_SGLANG,1.0.1) $(SGLANG)/bin/python -P -m pytest \
 	    tests/engines/test_*_sglang.py 'tests/engines/test_sglang.py::test_requests_that_decode_retracts_are_computed_again[tp2]' $(ARGS)
 
@@ -240,7 +241,7 @@ test-pythons:
 ALONE := unshare -rn sh -ec 'ip link set lo up; exec "$$@"' -
 engines: $(SGLANG)/.installed
 	@$(ALONE) $(SGLANG)/bin/python -P -m pytest -n $(WORKERS) -m engines $(ARGS) \
-	    tests/hosts tests/integration tests/conformance
+	    tests/hosts tests/integration tests/conformance tests/engines/test_pools_mooncake.py
 
 soak-hosts: $(SGLANG)/.installed
 	@for transport in tcp nixl mooncake; do $(SGLANG)/bin/python tests/hosts/host_soak.py $$transport $(ARGS) || exit 1; done

@@ -213,20 +213,21 @@ def test_what_is_not_supported_is_refused_by_name(monkeypatch: pytest.MonkeyPatc
     from kvpoll.engines import sglang
     from kvpoll.spec.source import BadInput
 
-    parallel = SimpleNamespace(attn_cp_size=2, dcp_size=1, pp_size=1, enable_kv_cache_sharding=False)
+    parallel = SimpleNamespace(attn_cp_size=2, dcp_size=2, pp_size=1, enable_dsa_cache_layer_split=True)
     disagg = SimpleNamespace(enable_pd_role_switch=True, disaggregation_decode_allocation_policy="early")
     monkeypatch.setattr(sglang, "get_disagg", lambda: disagg)
     monkeypatch.setattr(sglang, "get_parallel", lambda: parallel)
+    monkeypatch.setattr(sglang, "get_memory", lambda: SimpleNamespace(enable_hisparse=True))
     monkeypatch.setattr(sglang, "get_exec", lambda: SimpleNamespace(features=SimpleNamespace(enable_memory_saver=True)))
+    states = [StateType.SWA, StateType.MAMBA, StateType.BLOCK_SCALE, SimpleNamespace(value="of_tomorrow")]
+    buffers = {"kv_data_ptrs": [1, 2], "num_draft_entries": 2, "state_data_ptrs": [[3]] * len(states)}
     with pytest.raises(BadInput) as told:
-        sglang._check(SimpleNamespace(state_types=[StateType.SWA], num_draft_entries=2, kvpoll_pool=None))
+        sglang._check(SimpleNamespace(state_types=states, mla_compression_ratios=None, kvpoll_pool=None, **buffers))
     for name in (
-        "--attn-cp-size 2",
-        "sliding windows",
-        "speculative",
-        "--enable-memory-saver",
+        "--dcp-size 2", "Mamba state (use --attn-cp-size 1)", "'block_scale' (use a --kv-cache-dtype", "'of_tomorrow'",
+        "or --disable-hybrid-swa-memory", "--enable-dsa-cache-layer-split", "--enable-hisparse", "--enable-memory-saver",
         "--enable-pd-role-switch",
-    ):
+    ):  # fmt: skip
         assert name in str(told.value)
 
 

@@ -44,6 +44,7 @@ class Place(NamedTuple):
     pp: int = 0
     follows_room: bool = True
     replica: int = 0
+    cp: int = 0
 
 
 def check(given: Mapping[str, Any], where: str, *more: str) -> None:
@@ -93,16 +94,15 @@ def settings(
     more = {option: given[option] for option in AS_THEY_ARE if option in given}
     name = "" if bootstrap else given.get("name", name)
     trace = Path(given["trace"]) if given.get("trace") else None
-    rank = "".join(
-        f".{label}{at}" for label, at in (("dp", place.dp + place.replica), ("pp", place.pp), ("tp", tp)) if at
-    )
+    indices = {"dp": place.dp + place.replica, "pp": place.pp, "cp": place.cp, "tp": tp}
+    rank = "".join(f".{label}{at}" for label, at in indices.items() if at)
     return Settings(
         pool.layout, pool=pool, bootstrap=bootstrap, name=name + f".dp{place.replica}" * bool(name and place.replica),
         secret=secret.encode(errors="surrogateescape") if secret else None,
         token=read(given, "token"), monitored=bool(given.get("monitored")),
         trace=trace and trace.with_name(f"{trace.stem}{rank}{trace.suffix}"),
         sizes=place.sizes, dp=place.dp, pp=place.pp, tp=tp, epoch=place.epoch, follows_room=place.follows_room,
-        **more,
+        cp=place.cp, **more,
     )  # fmt: skip
 
 
@@ -116,7 +116,8 @@ def begin(endpoints: Sequence[Endpoint], given: Mapping[str, Any], place: Place)
             endpoint.do(join, endpoint.host, given["stage"])
     if "metrics_port" not in given:
         return None
-    rank = ((place.dp + place.replica) * place.sizes.pp + place.pp) * place.sizes.tp + endpoints[0].settings.tp
+    stage = (place.dp + place.replica) * place.sizes.pp + place.pp
+    rank = (stage * place.sizes.cp + place.cp) * place.sizes.tp + endpoints[0].settings.tp
     return Admin(endpoints, read(given, "token"), given["metrics_port"] + rank, host(given, "metrics_host"))
 
 

@@ -36,7 +36,15 @@ import torch
 import torch.distributed as dist
 from sglang.srt.disaggregation.base.conn import BaseKVBootstrapServer, BaseKVManager
 from sglang.srt.environ import envs
-from sglang.srt.runtime_context import get_device, get_disagg, get_exec, get_observability, get_parallel, get_serving
+from sglang.srt.runtime_context import (
+    get_device,
+    get_disagg,
+    get_exec,
+    get_memory,
+    get_observability,
+    get_parallel,
+    get_serving,
+)
 
 from kvpoll.engines import (
     dynamo_sglang,
@@ -49,6 +57,7 @@ from kvpoll.engines import (
     sglang_timeouts,
 )
 from kvpoll.engines.containment import logged
+from kvpoll.engines.sglang_groups import STATES
 from kvpoll.engines.sglang_quarantine import Quarantine
 from kvpoll.engines.sglang_stages import Stages
 from kvpoll.engines.sglang_transfers import Receiver, Sender, Transfer
@@ -67,8 +76,11 @@ VARIABLE: Final = "KVPOLL_OPTIONS"
 EXPORT_S: Final = 1.0
 """The interval at which metrics are copied to SGLang's."""
 
-STATES: Final = {"swa": "a separate pool for sliding windows", "dsa": "DeepSeek sparse attention (DSA)"}
-"""The usual names of some of SGLang's state components."""
+WORKAROUNDS: Final = {
+    "block_scale": " (use a --kv-cache-dtype without block scales, such as fp8_e4m3)",
+    "draft_ring": " (leave out --speculative-dflash-draft-kv-ring)",
+}
+"""How to avoid some of the state components that are refused."""
 
 
 class Manager(BaseKVManager):
@@ -94,12 +106,14 @@ class Manager(BaseKVManager):
         self.unreleased = deque[Transfer]()
         self._has_prefix_cache = get_disagg().disaggregation_decode_enable_radix_cache
         given, parallel = read_options(), get_parallel()
-        pool = sglang_caches.adopt(args, server_args, given, bool(is_mla_backend or args.is_hybrid_mla_backend))
+        is_mla = bool(is_mla_backend or args.is_hybrid_mla_backend)
+        pool, self.pages = sglang_caches.adopt(args, server_args, given, is_mla)
+        self.is_dummy_cp_rank = parallel.attn_cp_rank > 0  # it has the same cache as the first one, which sends
         self.copies = None if get_device().device == "cpu" else ThreadPoolExecutor(1, "kvpoll page numbers")
         self.recomputes = ThreadPoolExecutor(sglang_recompute.AT_ONCE, "kvpoll recompute")
-        self.group = parallel.attn_tp_group.cpu_group
+        self.group = _scheduler_group()
         self.quarantine = Quarantine(self.group)
-        self.stages = Stages() if parallel.pp_size > 1 else None
+        self.stages = Stages(self.group) if parallel.pp_size > 1 else None
         sglang_hooks.install(self.quarantine.hooks | {
             sglang_hooks.CREATE_SENDER: self._create_sender, sglang_hooks.CREATE_RECEIVER: self._create_receiver,
             sglang_hooks.INGEST_REQUESTS: self._begin_step, sglang_hooks.PREPARE_ABORT: self._prepare_abort,
@@ -135,7 +149,7 @@ class Manager(BaseKVManager):
                 self.recomputes.submit(sglang_recompute.recompute, kv_receiver, payload, self.endpoint.host.profile)
 
     def shared_cause(self, own: str | None) -> str | None:
-        """A request's cause of failure on this rank, or else on the first TP rank that has one. A collective."""
+        """A request's cause of failure on this rank, or else on the first of its group that has one. A collective."""
         causes = [own] * dist.get_world_size(self.group)
         if len(causes) > 1:
             dist.all_gather_object(causes, own, group=self.group)
@@ -172,7 +186,8 @@ class Manager(BaseKVManager):
                 self.stages.watch(transfer)
             self.quarantine.watch(req, transfer)
             if not hasattr(self, "rows"):
-                self.rows = sglang_caches.Rows(self.kv_args, queue.metadata_buffers.output_ids.device.type)
+                hidden = queue.metadata_buffers.output_hidden_states
+                self.rows = sglang_caches.Rows(self.kv_args, hidden.device.type, hidden.data_ptr())
             transfer.prompt = prompt_digest(req, queue.scheduler)
 
     def _begin_step(self, ingest: Callable[..., Any], scheduler: Any, *rest: Any, **more: Any) -> Any:
@@ -288,26 +303,43 @@ def _parent_start_us() -> int:
 
 def _place(args: Any, epoch: int) -> options.Place:
     parallel = get_parallel()
-    sizes = Sizes(sglang_releases.dp_size(parallel), parallel.pp_size, parallel.attn_tp_size)
+    sizes = Sizes(sglang_releases.dp_size(parallel), parallel.pp_size, parallel.attn_tp_size, parallel.attn_cp_size)
     dp = parallel.attn_dp_rank if parallel.attn_dp_size > 1 else args.system_dp_rank or 0
     follows_room = parallel.load_balance_method == "follow_bootstrap_room"
     is_queried = envs.SGLANG_DISAGGREGATION_FORCE_QUERY_PREFILL_DP_RANK.get()
-    return options.Place(sizes, epoch if sizes != Sizes() else None, dp, args.pp_rank, follows_room and not is_queried)
+    place = options.Place(sizes, epoch if sizes != Sizes() else None, dp, args.pp_rank, follows_room and not is_queried)
+    return place._replace(cp=parallel.attn_cp_rank)
+
+
+def _scheduler_group() -> Any:
+    """The CPU process group of the ranks that schedule the same requests in one stage: TP and CP. A collective."""
+    parallel = get_parallel()
+    if parallel.attn_cp_size == 1:
+        return parallel.attn_tp_group.cpu_group
+    own = parallel.pp_rank, parallel.attn_dp_rank
+    places = [own] * dist.get_world_size()
+    dist.all_gather_object(places, own, group=parallel.world_group.cpu_group)
+    members = {place: [rank for rank, each in enumerate(places) if each == place] for place in places}
+    return {place: dist.new_group(ranks, backend="gloo") for place, ranks in members.items()}[own]
 
 
 def _check(args: Any) -> None:
-    """Raises BadInput, at start, naming everything that is not supported."""
+    """Raises BadInput, at start, naming everything that is not supported, and what to do instead."""
     if not hasattr(args, "kvpoll_pool"):
         raise sglang_hooks.not_applied([sglang_hooks.SETUP_STATE])
     parallel, disagg = get_parallel(), get_disagg()
     states = [each.value for each in args.state_types]
-    is_hybrid_stage = states == ["mamba"] and not (args.kv_data_ptrs and args.state_data_ptrs[0])
+    has_both = len(args.kv_data_ptrs) > args.num_draft_entries and all(args.state_data_ptrs)
+    one_kind = "a model or pipeline stage with only one of the two kinds of layer in a hybrid pool"
     refused = {
-        f"context parallelism (--attn-cp-size {parallel.attn_cp_size})": parallel.attn_cp_size > 1,
         f"decode context parallelism (--dcp-size {parallel.dcp_size})": parallel.dcp_size > 1,
-        **{STATES.get(each, f"the state component {each!r}"): each != "mamba" for each in states},
-        "a model or pipeline stage with only attention or only Mamba layers in a hybrid pool": is_hybrid_stage,
-        "speculative decoding with a draft model (--speculative-algorithm)": args.num_draft_entries,
+        "context parallelism with Mamba state (use --attn-cp-size 1)": parallel.attn_cp_size > 1 and "mamba" in states,
+        **{f"the state component {each!r}{WORKAROUNDS.get(each, '')}": each not in STATES for each in states},
+        f"{one_kind} (use fewer stages{' or --disable-hybrid-swa-memory' * ('swa' in states)})": (
+            not has_both and not args.mla_compression_ratios
+        ),
+        "DeepSeek-V4 in a pipeline (use --pp-size 1)": args.mla_compression_ratios and parallel.pp_size > 1,
+        "--enable-hisparse": get_memory().enable_hisparse,
         "--enable-memory-saver": get_exec().features.enable_memory_saver,
         "--enable-pd-role-switch": disagg.enable_pd_role_switch,
         **sglang_releases.unsupported(parallel, disagg),

@@ -60,9 +60,10 @@ def _classes() -> dict[str, Any]:
 
 
 def note_pool(original: Callable[..., Any], *arguments: Any, **more: Any) -> Any:
-    """Let the backend see the KV pool: the addresses that it is given do not say how a page is laid out."""
+    """Let the backend see the KV pools: the addresses that it is given do not say how a page is laid out."""
     if _is_selected():
         kv_args, pool, *_ = *arguments, *more.values()
+        kv_args.kvpoll_draft_pool = arguments[2] if len(arguments) > 2 else more.get("draft_token_to_kv_pool")
         kv_args.kvpoll_pool = sglang_releases.kv_pool(pool)
     return original(*arguments, **more)
 

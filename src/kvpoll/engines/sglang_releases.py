@@ -28,6 +28,14 @@ MATCH_PREFIX: Final = "mem_cache.common.match_kv_cache"
 MATCH_PREFIX_0_5_21: Final = "managers.schedule_policy.match_prefix_for_req"
 STAGE_STORE: Final = "sglang.srt.disaggregation.pp_consensus_store"
 
+SHARDING: Final = (
+    "enable_kv_cache_sharding",
+    "enable_dsa_cache_layer_split",
+    "enable_cp_tp_group_sharing",
+    "cp_kv_layout",
+)
+"""The settings with which the CP ranks of prefill hold different parts of the cache."""
+
 SENDING_MODULES: Final = ("sglang.srt.disaggregation.prefill", "sglang.srt.managers.scheduler_pp_mixin")
 
 PLUGIN_MEMBERS: Final = {
@@ -49,12 +57,13 @@ ATTRIBUTES: Final = {
     "disaggregation.base.conn.BaseKVSender": "init send poll failure_exception get_transfer_metric clear abort",
     "disaggregation.base.conn.KVArgs": "aux_data_ptrs aux_data_lens aux_item_lens kv_data_ptrs kv_data_lens "
     "kv_item_lens kv_layer_ids kv_cache_dtype_str state_types state_data_ptrs state_data_lens state_item_lens "
-    "state_layer_ids page_size pp_rank system_dp_rank num_draft_entries is_hybrid_mla_backend",
+    "state_layer_ids page_size pp_rank system_dp_rank num_draft_entries is_hybrid_mla_backend "
+    "state_dim_per_tensor state_slice_outer_counts state_conv_shard_groups mla_compression_ratios",
     "disaggregation.base.conn.KVTransferMetric": "transfer_total_bytes",
     "disaggregation.decode.DecodePreallocQueue": "scheduler metadata_buffers",
     "disaggregation.decode.DecodeRequest": "req kv_receiver",
     "disaggregation.prefill.PrefillBootstrapQueue": "scheduler metadata_buffers",
-    "disaggregation.utils.MetadataBuffers": "output_ids",
+    "disaggregation.utils.MetadataBuffers": "output_hidden_states",
     "environ.envs": "SGLANG_DISAGGREGATION_BOOTSTRAP_TIMEOUT SGLANG_DISAGGREGATION_WAITING_TIMEOUT "
     "SGLANG_DISAGGREGATION_HEARTBEAT_INTERVAL SGLANG_DISAGGREGATION_HEARTBEAT_MAX_FAILURE "
     "SGLANG_DISAGGREGATION_FORCE_QUERY_PREFILL_DP_RANK SGLANG_MM_SKIP_COMPUTE_HASH",
@@ -148,7 +157,7 @@ def unsupported(parallel: Any, disagg: Any) -> dict[str, bool]:
     """Features that kvpoll refuses and only some releases have or lack, and whether the server uses each one."""
     policy = getattr(disagg, "disaggregation_decode_allocation_policy", None)
     return {
-        "--enable-kv-cache-sharding": getattr(parallel, "enable_kv_cache_sharding", False),
+        **{f"--{name.replace('_', '-')}": getattr(parallel, name, False) for name in SHARDING},
         "--disaggregation-decode-allocation-policy prefill_complete": policy == "prefill_complete",
         f"--pp-size {parallel.pp_size} in SGLang {_version()} (it needs 0.5.23 or later)": (
             parallel.pp_size > 1 and not _has_stage_store()

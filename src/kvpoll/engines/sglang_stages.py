@@ -40,9 +40,9 @@ class Stage(Staged, Protocol):
 class Stages:
     """The undecided transfers of one rank, by a number that is the same on all ranks. Creating it is a collective."""
 
-    def __init__(self) -> None:
+    def __init__(self, group: dist.ProcessGroup) -> None:
         parallel = get_parallel()
-        self._is_first, self._group = parallel.pp_rank == 0, parallel.attn_tp_group.cpu_group
+        self._is_first, self._group = parallel.pp_rank == 0, group
         self._store = sglang_releases.stage_store(parallel)
         self._numbers = count()
         self._profile = load().profile(REFERENCE)

@@ -14,9 +14,7 @@ from sglang.srt.disaggregation.common.conn import KVTransferError
 
 from kvpoll.engines import identity, sglang_hooks
 from kvpoll.engines.containment import cause_of, logged
-from kvpoll.engines.sglang_caches import state_pages
 from kvpoll.runtime import KVPoll
-from kvpoll.runtime.transfer import numbers
 from kvpoll.statemachine.agreement import needs_quarantine
 from kvpoll.statemachine.ranks.receiver import OTHER_PROMPT
 from kvpoll.statemachine.verdicts import Verdict, own_verdict
@@ -29,7 +27,7 @@ SAME_ROOM: Final = ": another request has it; give each request a bootstrap_room
 CLIENT_ERRORS: Final = ("room_in_use", "bad_room", "bad_address", "dp_conflict", OTHER_PROMPT)
 """Causes that lie in the request. They get HTTP 400, which a router neither retries nor holds against the server."""
 
-ADAPTER_CAUSES: Final = ("internal_error", "not_computed", "recompute_failed")
+ADAPTER_CAUSES: Final = ("internal_error", "not_computed", "recompute_failed", "layout_mismatch: metadata row")
 """Causes that arise in the adapter. They are counted even if the endpoint has no live transfer to count them for."""
 
 
@@ -207,9 +205,9 @@ class Sender(Transfer, BaseKVSender):
     def _order(self, pages: Any, state_indices: Any, copied: Any) -> None:
         """Take what the scheduler may change after this call: the metadata row, and the event of the forward pass."""
         first, self.sent = self.sent, self.sent + len(pages)
-        payload = self.prompt + self.kv_mgr.rows.read(self.row) if self.sent == self.pages else None
+        row = self.kv_mgr.rows.read(self.row) if self.sent == self.pages else None
         after = next(filter(None, [self.__dict__.pop(name, None) for name in sglang_hooks.WAIT_EVENTS]), None)
-        send = partial(self._send, first, pages, state_indices, payload, after)
+        send = partial(self._send, first, pages, state_indices, row, after)
         if self.kv_mgr.copies is None:
             send()
         else:
@@ -223,17 +221,16 @@ class Sender(Transfer, BaseKVSender):
             self.give_up(f"not_computed: {type(error).__name__}: {error}")
         self.contained(send)
 
-    def _send(self, first: int, pages: Any, state_indices: Any, payload: bytes | None, after: Any) -> None:
-        """Send the pages that decode lacks, which are the last ones. payload: None before the last chunk."""
-        layout, wanted = self.kv_mgr.endpoint.settings.layout, self.transfer.wanted
+    def _send(self, first: int, pages: Any, state_indices: Any, row: tuple[bytes, bytes] | None, after: Any) -> None:
+        """Send the pages that decode lacks, which are the last ones. row: None before the last chunk."""
+        wanted = self.transfer.wanted_by_group
         if wanted is None:  # it failed before decode published
             return
-        cached = self.pages + len(layout.more) - wanted
-        new = [*numbers(pages[max(0, cached - first) :])]
-        if payload is not None and wanted:
-            new += state_pages(layout, state_indices)
-        if new or payload is not None:
-            self.transfer.send(new, payload is not None, payload=payload or b"", after=after)
+        new = self.kv_mgr.pages.sent(wanted, pages, self.pages - first, state_indices if row else None)
+        if row:
+            self.transfer.send(new, True, payload=self.prompt + row[0], optional_payload=row[1], after=after)
+        elif new:
+            self.transfer.send(new, after=after)
 
     def get_transfer_metric(self) -> Any:
         """The size of a transfer that has succeeded. SGLang leaves an unknown size out of its metrics."""
@@ -242,10 +239,8 @@ class Sender(Transfer, BaseKVSender):
         return KVTransferMetric()
 
     def _total_bytes(self) -> int:
-        layout = self.kv_mgr.endpoint.settings.layout
-        counts = [max(0, (self.transfer.wanted or 0) - len(layout.more)), *[1] * len(layout.more)]
-        groups = zip(counts, (layout, *layout.more), strict=True)
-        return int(sum(n * each.page_bytes * len(each.planes) for n, each in groups))
+        wanted = self.transfer.wanted_by_group
+        return 0 if wanted is None else int(self.kv_mgr.pages.total_bytes(wanted))
 
 
 class Receiver(Transfer, BaseKVReceiver):
@@ -268,8 +263,7 @@ class Receiver(Transfer, BaseKVReceiver):
         self.contained(partial(self._publish, kv_indices, state_indices))
 
     def _publish(self, kv_indices: Any, state_indices: Any) -> None:
-        states = state_pages(self.kv_mgr.endpoint.settings.layout, state_indices)
-        self.transfer.publish([*numbers(kv_indices), *states], expect=self.prompt)
+        self.transfer.publish(self.kv_mgr.pages.published(kv_indices, state_indices), expect=self.prompt)
 
     def recompute_failed(self, problem: str | Exception) -> None:
         """Give the request up, unless the scheduler has been told that its KV is here. From any thread."""
@@ -287,5 +281,9 @@ class Receiver(Transfer, BaseKVReceiver):
         return poll
 
     def _tell(self) -> None:
-        self.kv_mgr.rows.write(self.row, self.transfer.aux().payload[identity.DIGEST_BYTES :])
-        self.transfer.commit()
+        rows, data = self.kv_mgr.rows, self.transfer.aux().payload[identity.DIGEST_BYTES :]
+        if problem := rows.problem(data):
+            self.give_up(f"layout_mismatch: {problem}")
+        else:
+            rows.write(self.row, data)
+            self.transfer.commit()

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 from collections import defaultdict
+from collections.abc import Sequence
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -14,16 +15,27 @@ from typing import Any
 import torch
 
 
-def install(model: Path) -> None:
-    """Patch SGLang in this process, for the model in this folder."""
+def install(model: Path, arguments: Sequence[str] = ()) -> None:
+    """Patch SGLang in this process, for the model in this folder and a server with these arguments."""
     from sglang.srt.layers.attention.torch_native_backend import TorchNativeAttnBackend
 
     TorchNativeAttnBackend.get_cpu_graph_seq_len_fill_value = lambda self: 1  # DP attention pads idle ranks with it
     torch.cuda.Event = _Event  # type: ignore[misc,assignment]
     _replace_allocation_kernels()
+    if "--enable-lora" in arguments:
+        _ignore_pinning()
     config = model / "config.json"
     kind = json.loads(config.read_text(encoding="utf-8"))["model_type"] if config.exists() else ""
-    if kind == "deepseek_v3":
+    if {"--speculative-algorithm", "--enable-prefill-cp"} & {*arguments} or kind in (
+        "gemma2",
+        "gpt_oss",
+        "deepseek_v32",
+    ):
+        from kvpoll.staging.servers import cpu_attention, cpu_drafts
+
+        cpu_attention.install(is_sparse=kind == "deepseek_v32")
+        cpu_drafts.install()
+    if kind in ("deepseek_v3", "deepseek_v32"):
         from sglang.srt.models import deepseek_v2
 
         deepseek_v2.DeepseekV2AttentionMLA.dispatch_attn_forward_method = lambda *_: deepseek_v2.AttnForwardMethod.MLA
@@ -40,6 +52,16 @@ class _Event:
     def __init__(self, *_: Any, **__: Any) -> None:
         self.record = self.synchronize = self.wait = lambda *_: None
         self.query = lambda: True
+
+
+def _ignore_pinning() -> None:
+    """SGLang's LoRA layers ask for pinned memory, which only a machine with a GPU has."""
+
+    def unpinned(make: Any) -> Any:
+        return lambda *arguments, pin_memory=False, **more: make(*arguments, **more)
+
+    vars(torch).update(tensor=unpinned(torch.tensor), zeros=unpinned(torch.zeros))
+    setattr(torch.Tensor, "pin_memory", lambda self, device=None: self)  # noqa: B010
 
 
 def _replace_allocation_kernels() -> None:

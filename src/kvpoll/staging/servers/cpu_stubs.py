@@ -57,5 +57,12 @@ class Finder(MetaPathFinder, Loader):
         """Nothing to run."""
 
 
+def implement(package: str, **functions: Any) -> None:
+    """Make these names of a stub call a function, also where they have been imported already."""
+    for name, function in functions.items():
+        stub = getattr(importlib.import_module(package), name)
+        stub.__new__ = lambda _, *arguments, function=function, **more: function(*arguments, **more)
+
+
 MISSING: Final = [name for name in NAMES if importlib.util.find_spec(name) is None]
 sys.meta_path.append(Finder())

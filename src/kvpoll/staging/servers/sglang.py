@@ -65,7 +65,10 @@ MODES: Final = {
 """What decode would do else with requests that it takes back needs a GPU."""
 
 MODELS: Final = Path(getattr(find_spec("sglang"), "origin", "")).parent / "srt" / "models"
-USED: Final = {"llama", "qwen3", "deepseek_v2", "lfm2", "registry", "utils", "__init__"}
+USED: Final = {
+    "llama", "llama_eagle", "qwen3", "deepseek_v2", "deepseek_nextn", "lfm2", "gemma2", "gpt_oss", "registry", "utils",
+    "__init__",
+}  # fmt: skip
 UNUSED: Final = sorted({each.stem for each in MODELS.glob("*.py")} - USED)
 os.environ.update(QUIET, SGLANG_DISABLED_MODEL_ARCHS=",".join(UNUSED))  # before SGLang is imported
 
@@ -77,7 +80,8 @@ def serve(arguments: list[str], mistake: str) -> None:
     ranks = math.prod(flag(arguments, f"--{name}-size") for name in ("tp", "pp", "dp"))
     if ranks > 1:  # else there may be no more ranks than sockets
         os.environ["SGLANG_CPU_OMP_THREADS_BIND"] = "|".join(["0-1"] * ranks)
-    import_module("kvpoll.staging.servers.cpu_kernels").install(Path(arguments[arguments.index("--model-path") + 1]))
+    model = Path(arguments[arguments.index("--model-path") + 1])
+    import_module("kvpoll.staging.servers.cpu_kernels").install(model, arguments)
     options = json.loads(os.environ.get("KVPOLL_OPTIONS", "{}"))
     if "stage" in options:
         from kvpoll.engines.sglang import CLASSES
