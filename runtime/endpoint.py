@@ -181,6 +181,7 @@ class Endpoint(RankClient, ABC):
 
         def make_rank(host: Host) -> Sender | Receiver:
             self.rank = self._make_rank(host, config, watch)
+            self.rank.uses.on_change = self._publish_upcoming
             return self.rank
 
         self.host = host = Host(
@@ -246,7 +247,7 @@ class Endpoint(RankClient, ABC):
         is_ending, defects = self.is_draining or self.is_closed, self.host.loop.defects
         return self._status._replace(
             ending="closed" if not self._thread.is_alive() else "draining" if is_ending else None,
-            transfers=self._count_transfers(), defects=tuple(defects.counts),
+            transfers=len(self._admitted), defects=tuple(defects.counts),
             broken_threads=(*defects.broken_names(), *[self._thread.name] * self._is_stuck()),
         )  # fmt: skip
 

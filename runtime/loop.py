@@ -128,8 +128,6 @@ class Loop:
     def _call(self, queue: deque[tuple[Callable[..., Any], tuple[Any, ...]]]) -> None:
         """All that is in a queue now; what is added meanwhile waits for the next turn."""
         for _ in range(len(queue)):
-            if not queue:  # one of them has called ``call_posted``
-                return
             function, arguments = queue.popleft()
             self.contain(function, *arguments)
 

@@ -28,9 +28,6 @@ from kvpoll.statemachine.ranks.sender import Sender
 
 ATTEMPT_MAX: Final = 2**31 - 1
 
-OPEN_LIMIT_S: Final = 5.0
-"""The longest wait for the endpoint's thread to choose an attempt number. It normally takes microseconds."""
-
 STUCK_S: Final = 10.0
 """After so long without an answer, the endpoint's thread counts as broken in ``health``."""
 
@@ -43,8 +40,10 @@ T = TypeVar("T", bound=Transfer)
 class RankClient:
     """The base of ``Endpoint``: its transfers, and the ``Client`` of its rank.
 
-    _arriving: admitted transfers that the endpoint's thread has not opened yet. _unpublished: transfers with a change
-    that the engine cannot see yet. _waiting: one event for each thread in ``_catch_up``.
+    _admitted: the transfers that are not over, by the pair that the engine sees. _arriving: those that the endpoint's
+    thread has not opened yet. _transfers: those that it has, by the rank's pair. _unpublished: transfers with a change
+    that the engine cannot see yet. _upcoming: by room, the attempt number that the rank would give next, unless that is
+    0; the endpoint's thread writes it for ``admit`` to read. _waiting: one event for each thread in ``_catch_up``.
     """
 
     settings: Settings
@@ -59,9 +58,11 @@ class RankClient:
         self.node, self.epoch = node, epoch
         self.log = Moments(node, epoch)
         self.callback_errors = 0
-        self.is_draining = self.is_closed = self._has_ended = self._is_nested = False
+        self.is_draining = self.is_closed = self._has_ended = False
         self._process = os.getpid()
+        self._admitted: dict[Pair, Transfer] = {}
         self._transfers: dict[Pair, Transfer] = {}
+        self._upcoming: dict[int, int] = {}
         self._arriving: dict[Transfer, bool] = {}
         self._unpublished: dict[Transfer, None] = {}
         self._waiting: set[threading.Event] = set()
@@ -73,9 +74,7 @@ class RankClient:
     @property
     def transfers(self) -> dict[Pair, Transfer]:
         """The transfers that are not over, by (room, attempt)."""
-        if self._arriving:
-            self.await_admissions()
-        return self._transfers.copy()
+        return self._admitted.copy()
 
     def do(self, function: Callable[..., Any], *arguments: Any) -> None:
         """Have the endpoint's thread call a function; of a closed endpoint, nothing. Raises TransferError in a process
@@ -94,17 +93,6 @@ class RankClient:
         """Log and count a request that has failed without a transfer, such as one that the engine cannot admit."""
         self.log("failed", pair, rid=rid, cause=cause)
         self.do(self.metrics.count_failure, cause, False)
-
-    def await_admissions(self) -> None:
-        """Wait until the transfers that were admitted so far have their attempt numbers."""
-        if threading.current_thread() is self._thread:
-            was_nested, self._is_nested = self._is_nested, True
-            try:
-                self.host.loop.call_posted()
-            finally:
-                self._is_nested = was_nested
-        else:
-            self._catch_up(OPEN_LIMIT_S)
 
     def _catch_up(self, limit_s: float, then: Callable[[], None] = lambda: None) -> None:
         """Wait until the endpoint's thread has done what was posted, and has called ``then``.
@@ -127,16 +115,20 @@ class RankClient:
 
     def _open(self, transfer: T, begin: Callable[..., object], *arguments: Any) -> T:
         """Have the endpoint's thread begin a transfer. One that cannot begin has failed."""
-        room, attempt = pair = transfer.pending.pair
+        room, attempt = pair = transfer.pair
         if not 0 < room <= ROOM_MAX or not 0 <= attempt <= ATTEMPT_MAX:
             transfer.refuse(
                 f"bad_room: {pair}; rooms are whole numbers from 1 to 2^64 - 1, attempts from 0 to 2^31 - 1"
             )
         elif self.is_closed or self.is_draining:
             transfer.refuse("endpoint_closed" if self.is_closed else "endpoint_draining")
-        elif transfer.is_counted and self._transfers.setdefault(pair, transfer) is not transfer:
+        elif transfer.is_counted and self._admitted.setdefault(pair, transfer) is not transfer:
             transfer.refuse("room_in_use")
         else:
+            if not transfer.is_counted:
+                transfer.pair = room, self._upcoming.get(room, 0)
+                while self._admitted.setdefault(transfer.pair, transfer) is not transfer:
+                    transfer.pair = room, transfer.pair[1] + 1
             self._arriving[transfer] = True
             self.do(self._begin, transfer, begin, arguments)
             if self._has_ended:  # meanwhile; the thread may not have seen this transfer
@@ -146,19 +138,14 @@ class RankClient:
     def _turn_away(self, transfer: Transfer) -> None:
         """Fail a transfer that the endpoint's thread will never open. Of two threads that try, one does it."""
         if self._arriving.pop(transfer, False):
-            if transfer.is_counted:
-                del self._transfers[transfer.pending.pair]
+            del self._admitted[transfer.pair]
             transfer.refuse("endpoint_closed")
-
-    def _count_transfers(self) -> int:
-        return len({*self._arriving.copy(), *self._transfers.copy().values()})
 
     # -- the engine's calls, in the endpoint's thread
 
     def _answer(self, then: Callable[[], None], done: threading.Event) -> None:
         try:
-            if not self._is_nested:  # else a callback is running, and the next one must not overtake it
-                self._publish()
+            self._publish()
             then()
         finally:
             done.set()
@@ -167,13 +154,13 @@ class RankClient:
         """Choose the attempt and open the room in one step, as the simulator and the explorer do."""
         pair = transfer.pending.pair = self._choose_pair(transfer)
         is_free = self._transfers.setdefault(pair, transfer) is transfer
-        transfer.has_pair = True
         del self._arriving[transfer]
         if is_free:
             self.log("admitted", pair, rid=transfer.rid)
             self.contained(transfer, begin, arguments)
         else:
             transfer.pending.is_refused = True
+            del self._admitted[transfer.pair]
             self._move(transfer, KVPoll.Failed, "room_in_use")
             self.note_failure("room_in_use", pair, transfer.rid)
 
@@ -215,7 +202,6 @@ class RankClient:
         unopened = [transfer for transfer in self._arriving.copy() if self._arriving.pop(transfer, False)]
         for transfer in (*unopened, *self._transfers.copy().values()):
             if transfer.pending.poll not in ENDED:
-                transfer.has_pair = True
                 self._move(transfer, KVPoll.Failed, "endpoint_closed")
         self._publish()
         for done in self._waiting.copy():
@@ -233,13 +219,19 @@ class RankClient:
     def _move(self, transfer: Transfer, poll: KVPoll, cause: str | None) -> None:
         self._change(transfer).move(poll, cause)
 
+    def _publish_upcoming(self, room: int) -> None:
+        if attempt := self.rank.uses.upcoming(room, self.rank.rooms.get(room)):
+            self._upcoming[room] = attempt
+        elif room in self._upcoming:
+            del self._upcoming[room]
+
     def _publish(self) -> None:
         """Show the engine all changes, and only then call back: a callback may look at another transfer."""
         changed, self._unpublished = self._unpublished, {}
         for transfer in changed:
             pending = transfer.pending
             if pending.is_finished and not transfer.pages_out and self._transfers.get(pending.pair) is transfer:
-                del self._transfers[pending.pair]
+                del self._transfers[pending.pair], self._admitted[transfer.pair]
             transfer.show()
         for transfer in changed:
             transfer.call_back()

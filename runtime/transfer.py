@@ -60,7 +60,6 @@ class Owner(Protocol):
 
     def do(self, function: Callable[..., Any], *arguments: Any) -> None: ...
     def contained(self, transfer: Transfer, function: Callable[..., Any], arguments: tuple[Any, ...]) -> None: ...
-    def await_admissions(self) -> None: ...
     def refuse_own_thread(self, what: str) -> None: ...
     def finish(self, pair: tuple[int, int]) -> None: ...
     def note_failure(self, cause: str, pair: tuple[int, int] | None = None, rid: str | None = None) -> None: ...
@@ -103,7 +102,9 @@ class Pending:
 class Transfer:
     """One request's transfer on this rank. Made by ``admit``; any thread may use it.
 
-    room: its number. is_counted: the engine gave an attempt number. has_pair: the attempt number is known.
+    room: its number. is_counted: the engine gave an attempt number. pair: (room, attempt); ``admit`` sets it, and it
+    never changes. It is the rank's own (``pending.pair``) unless ``admit`` got no attempt number and coincided with a
+    message about the room, or with its expiry.
     ``on_poll(transfer, poll)`` and ``on_pages_free(transfer)`` are called from the endpoint's thread and must not wait
     for anything; what they raise is logged and counted (``endpoint.callback_errors``) and harms nobody. Give them to
     ``admit``, so that none is missed. ``on_poll`` gets every poll in order; ``poll()`` may already be a later one.
@@ -123,9 +124,9 @@ class Transfer:
         self._rank = rank  # only to name the methods that the endpoint's thread will call
         self._rid = rid
         self.room = _whole(room)
-        self.is_counted = self.has_pair = attempt is not None
-        self.pending = Pending((self.room, 0 if attempt is None else _whole(attempt)))
-        self._early_pair: tuple[int, int] | None = None
+        self.is_counted = attempt is not None
+        self.pair = self.room, 0 if attempt is None else _whole(attempt)
+        self.pending = Pending(self.pair)
         self.on_poll = on_poll
         self.on_pages_free = on_pages_free
         self.admitted_s = time.monotonic()
@@ -140,18 +141,6 @@ class Transfer:
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.rid} {self.poll().name} on {self.endpoint.node}>"
-
-    @property
-    def pair(self) -> tuple[int, int]:
-        """(room, attempt). If the engine gave no attempt, the endpoint's thread chooses it, so reading this right after
-        ``admit`` waits a moment for that thread. If the thread is blocked, the attempt stays 0 for the engine, so that
-        a key made from it remains valid.
-        """
-        if not self.has_pair:
-            self.endpoint.await_admissions()
-        if not self.has_pair and self._early_pair is None:
-            self._early_pair = self.room, 0
-        return self._early_pair or self.pending.pair
 
     @property
     def rid(self) -> str:
@@ -304,7 +293,7 @@ class Transfer:
 
     def refuse(self, cause: str) -> None:
         """It could not even begin; nobody else knows it. The callback is called where there is a thread for it."""
-        self._is_released = self._was_refused = self.has_pair = self.pending.is_refused = True
+        self._is_released = self._was_refused = self.pending.is_refused = True
         self.pending.poll, self.pending.cause, self.pending.is_finished = KVPoll.Failed, cause, True
         self.show()
         with contextlib.suppress(TransferError):
@@ -515,7 +504,9 @@ class DecodeTransfer(Transfer):
 
     def _read_row(self, row: int) -> aux_row.AuxRow | None:
         found = aux_row.unpack(self.endpoint.pool.get_row(row)) if row >= 0 else None
-        return found if found is not None and found.pair == self.pending.pair else None
+        if found is None or found.pair != self.pending.pair:
+            return None
+        return found if self.pair == self.pending.pair else found._replace(attempt=self.pair[1])
 
 
 def _whole(number: Any) -> int:

@@ -281,6 +281,8 @@ class Rank(ABC):
                 self._forget_number(own)
             else:
                 self.rooms[number] = after
+            if self.uses.on_change is not None and "Announced" in (before.poll, local.poll):
+                self.uses.on_change(number)
         if (change.is_news or host.stream.recording) and host.wants(Stepped):
             whose = incarnation if own == incarnation else former
             host.emit(Stepped(host.now, self.node, self.role, whose, kind, incarnation, detail, *change.told))

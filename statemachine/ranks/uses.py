@@ -7,7 +7,7 @@ other one was. So prefill remembers which of its uses each of decode's turned ou
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 from kvpoll.spec.vocabulary import Incarnation
@@ -44,7 +44,10 @@ class Uses:
 
     keep_s: how long a number is remembered after its room is gone, so that an attempt number is not used again while a
     peer remembers it. At most ``ENDED_MAX`` such numbers are. Without a clock they never expire, and are not counted.
+    on_change: if set, it is called with each number for which ``upcoming`` may have changed.
     """
+
+    on_change: Callable[[int], None] | None = None
 
     def __init__(self, keep_s: float, has_clock: bool = True) -> None:
         self.keep_s, self._has_clock = keep_s, has_clock
@@ -61,40 +64,52 @@ class Uses:
         """How many entries are kept."""
         return len(self._last) * self._has_clock + len(self._heard)
 
-    def begin(self, number: int, room: Room | None) -> int:
-        """The attempt number of a new request. If decode has announced the room, it is that attempt; unless decode has
-        given it up, because then this may be the router's retry.
+    def upcoming(self, number: int, room: Room | None) -> int:
+        """The attempt number of the next request. If decode has announced the room, it is that attempt; unless decode
+        has given it up, because then this may be the router's retry.
         """
-        attempt = self._last.get(number, -1) + 1
         if room is not None and room.local.poll == "Announced":
-            attempt = room.incarnation.attempt + (room.local.cause is not None)
-        self._ended.pop(number, None)
-        self._last[number] = attempt
+            return room.incarnation.attempt + (room.local.cause is not None)
+        return self._last.get(number, -1) + 1
+
+    def begin(self, number: int, room: Room | None) -> int:
+        """Give a new request the ``upcoming`` attempt number."""
+        attempt = self._last[number] = self.upcoming(number, room)
+        if number in self._ended:
+            del self._ended[number]
+        if self.on_change is not None:
+            self.on_change(number)
         return attempt
 
     def counted(self, number: int) -> None:
         """The engine counts the uses of this number."""
-        if self._last.pop(number, None) is not None:
+        if number in self._last:
             self._ended.pop(number, None)
+            self._drop(number)
 
     def forget(self, number: int, now_s: float) -> bool:
         """The rank has no room of this number any more. Returns whether ``expire`` has to be called later."""
         self._heard.pop(number, None)
-        if not self.keep_s:
-            self._last.pop(number, None)
+        if not self.keep_s and number in self._last:
+            self._drop(number)
         if number not in self._last or not self._has_clock:
             return False
         self._ended.pop(number, None)
         self._ended[number] = now_s + self.keep_s
         if len(self._ended) > ENDED_MAX:
-            del self._last[self._ended.popitem(last=False)[0]]
+            self._drop(self._ended.popitem(last=False)[0])
         return True
 
     def expire(self, now_s: float) -> bool:
         """Drop the numbers whose time is over. Returns whether others remain."""
         while self._ended and next(iter(self._ended.values())) <= now_s:
-            del self._last[self._ended.popitem(last=False)[0]]
+            self._drop(self._ended.popitem(last=False)[0])
         return bool(self._ended)
+
+    def _drop(self, number: int) -> None:
+        del self._last[number]
+        if self.on_change is not None:
+            self.on_change(number)
 
     def meant(self, room: Room | None, message: str, told: Incarnation, use: Use) -> Incarnation:
         """Map decode's attempt number (``told``) to the local one, and remember the mapping."""

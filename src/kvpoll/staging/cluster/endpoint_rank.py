@@ -52,8 +52,10 @@ class EndpointRank:
             transfer = endpoint.admit(
                 room, endpoint.config.servers[f"P{request.prefill}"], attempt, *told, prefill_dp=named
             )
-        self.transfers[transfer.pair] = transfer
-        return transfer.pair
+        if attempt is None:  # the scheduler's trace events must carry the rank's own attempt number
+            endpoint.read(lambda: None)
+        self.transfers[transfer.pending.pair] = transfer
+        return transfer.pending.pair
 
     def admit(self, pair: Pair, *known: Any) -> Entry:
         """The scheduler's record of a request that ``open`` has admitted."""
@@ -94,15 +96,15 @@ class EndpointRank:
     # -- callbacks, posted to the engine's thread
 
     def _polled(self, transfer: Transfer, poll: KVPoll) -> None:
-        self.client.polled(transfer.pair, poll.name, _cause_of(transfer) if poll == KVPoll.Failed else None)
+        self.client.polled(transfer.pending.pair, poll.name, _cause_of(transfer) if poll == KVPoll.Failed else None)
 
     def _pages_freed(self, transfer: Transfer) -> None:
         self._forget(transfer)
-        self.client.pages_freed(Incarnation(*transfer.pair, self.epoch), (), False)
+        self.client.pages_freed(Incarnation(*transfer.pending.pair, self.epoch), (), False)
 
     def _forget(self, transfer: Transfer) -> None:
-        if transfer.pair not in self.entries and transfer.pages_free:
-            self.transfers.pop(transfer.pair, None)
+        if transfer.pending.pair not in self.entries and transfer.pages_free:
+            self.transfers.pop(transfer.pending.pair, None)
 
     # -- what a scheduler reads
 

@@ -10,11 +10,10 @@ import threading
 from collections.abc import Callable
 from dataclasses import replace
 from random import Random
-from typing import Any, Final, Protocol
+from typing import Any, Final, Final, Protocol
 
 from kvpoll.runtime.endpoint import DecodeEndpoint, Endpoint, PrefillEndpoint
 from kvpoll.runtime.loop import Loop
-from kvpoll.runtime.rank_client import OPEN_LIMIT_S
 from kvpoll.runtime.settings import Settings
 from kvpoll.runtime.transfer import Transfer
 from kvpoll.spec import protocol as spec
@@ -27,6 +26,9 @@ from kvpoll.statemachine.ranks.client import Entry
 from kvpoll.statemachine.ranks.host import Request
 
 _log: Final = logging.getLogger("kvpoll.runtime")
+
+READ_LIMIT_S: Final = 5.0
+"""The longest wait for the endpoint's thread to answer ``read``."""
 
 
 class Observer(Protocol):
@@ -117,7 +119,7 @@ class StagedEndpoint(Endpoint):
     def read(self, function: Callable[[], Any]) -> Any:
         """Call a function in the endpoint's thread and return its result; None if that thread does not answer."""
         found = []
-        self._catch_up(OPEN_LIMIT_S, lambda: found.append(function()))
+        self._catch_up(READ_LIMIT_S, lambda: found.append(function()))
         return found[0] if found else None
 
 
