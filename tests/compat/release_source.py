@@ -1,0 +1,20 @@
+"""The source tree of a release, from this repository's history."""
+
+from __future__ import annotations
+
+import subprocess
+from pathlib import Path
+
+import pytest
+
+CHECKOUT = Path(__file__).parents[2]
+
+
+def unpacked(commit: str, folder: Path) -> Path:
+    """Unpack a commit into a folder. Skips the test in a checkout that lacks the commit."""
+    paths = ["spec", "statemachine", "runtime", "sim", "src"]
+    archive = subprocess.run(["git", "-C", CHECKOUT, "archive", commit, *paths], capture_output=True, check=False)
+    if archive.returncode:
+        pytest.skip(f"this checkout has no commit {commit}")
+    subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
+    return folder

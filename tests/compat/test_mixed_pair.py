@@ -1,0 +1,62 @@
+"""An endpoint of 64d13b9 and one of today, each in its own process, in both roles."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+from release_source import unpacked
+
+from kvpoll.runtime import BootstrapServer
+from kvpoll.spec.protocol import load
+
+RANK = Path(__file__).with_name("mixed_rank.py")
+ROLES = ("prefill", "decode")
+RECEIVERS = {"Metadata": "prefill", "Status": "decode"}
+
+CASES = [
+    *[(old, transport, "none") for old in ROLES for transport in ("tcp", "shm")],
+    *[(old, "tcp", message) for old in ROLES for message in RECEIVERS],
+    ("decode", "tcp", "until Metadata"),
+    ("prefill", "tcp", "until Status"),
+]
+"""(the role of 64d13b9, transport, loss). Only today's ranks notice that all first frames of a channel are lost."""
+
+
+@pytest.fixture(scope="module")
+def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return unpacked("64d13b9", tmp_path_factory.mktemp("release")) / "src"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("old", "transport", "loss"), CASES)
+def test_requests_succeed_and_fail_alike_on_both_sides(released: Path, old: str, transport: str, loss: str) -> None:
+    message, protocol = loss.removeprefix("until "), load()
+    with ExitStack() as stack:
+        server = stack.enter_context(BootstrapServer(protocol, protocol.profile("reference"), port=0))
+        ranks = {}
+        for role in ROLES:
+            command = [sys.executable, "-P", RANK, role, server.address, transport]
+            ranks[role] = rank = subprocess.Popen(
+                [*command, loss if RECEIVERS.get(message) == role else "none"], text=True, stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE, env=os.environ | ({"PYTHONPATH": str(released)} if role == old else {}),
+            )  # fmt: skip
+            stack.enter_context(rank)
+            stack.callback(rank.kill)
+        for role, rank in ranks.items():
+            assert json.loads(rank.stdout.readline()).startswith(str(released)) == (role == old)
+
+        for number, (poll, failure) in enumerate([("Success", None), ("Failed", "prefill_abort"), ("Success", None)]):
+            for rank in ranks.values():
+                print(file=rank.stdin, flush=True)
+            found = {role: json.loads(rank.stdout.readline()) for role, rank in ranks.items()}
+            for each in found.values():
+                assert (each["poll"], each["failure"], each["is_free"], each["defects"]) == (poll, failure, True, [])
+            assert found["decode"]["seconds"] < 10, "a loss is repaired by a heartbeat, not by a timeout"
+            assert failure or (found["decode"]["token"], found["decode"]["is_whole"]) == (number, True)
+        assert loss == "none" or message in found[RECEIVERS[message]]["lost"]
