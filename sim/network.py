@@ -159,7 +159,7 @@ class Network:
             return
         is_numbered = to != "R" and node[0] + to[0] in SIDES
         if is_severed or (is_numbered and self.is_lost(parcel)):
-            self.lose(parcel)
+            self.lose(parcel, is_severed or world.topology.numbers_messages)
             return
         if is_numbered:
             self._count(node, to)
@@ -171,15 +171,15 @@ class Network:
         """Does a fault strike this message between prefill and decode?"""
         return bool(self.losing) and any(strikes(parcel[0], parcel[2]) for strikes in self.losing)
 
-    def lose(self, parcel: tuple[Any, ...]) -> None:
-        """A message never arrives, and has used up its serial."""
+    def lose(self, parcel: tuple[Any, ...], is_noticed: bool = True) -> None:
+        """A message never arrives. is_noticed: it has used up a serial, so the next one reveals the loss."""
         node, to, message, incarnation, serial = parcel[:5]
         world = self.world
         world.mark(node, "message_lost")
         world.emit(Lost(world.now, to, node, message, incarnation, serial))
         if "R" in (node, to):
             self._unsent += [parcel] * sends_again(world.profile)
-        elif node[0] + to[0] in SIDES:
+        elif is_noticed and node[0] + to[0] in SIDES:
             channel = self._channel(node, to)
             channel.serial += 1
             if not channel.has_gap or message == "Ping":
@@ -195,6 +195,7 @@ class Network:
             channel = self.channels[node, to] = Channel(epoch, receiver_epoch)
         elif channel.receiver_epoch != receiver_epoch:
             channel.receiver_epoch, channel.serials = receiver_epoch, Serials(1)
+            channel.serial *= self.world.topology.numbers_messages
         return channel
 
     def _count(self, node: str, to: str) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import dataclasses
 from typing import Final
 
+from kvpoll.compat.scenarios import FORMAT
 from kvpoll.sim.scenario import Scenario
 from kvpoll.spec.source import Source
 
@@ -40,11 +41,12 @@ TITLES: Final = {
 def as_recorded(scenario: Scenario, digest: object) -> Scenario:
     """Return ``scenario`` with its released title if that reproduces the recorded ``digest``, else unchanged.
 
-    Only the title is restored, so any other edit of the file still shows as a different digest.
+    Only the title and the missing ``format`` are restored, so any other edit still shows as a different digest.
     """
-    title = TITLES.get(scenario.name)
-    if title is None or digest == scenario.digest:
+    if digest == scenario.digest:
         return scenario
+    title = TITLES.get(scenario.name, scenario.title)
     text = scenario.source.text.replace(f'title = "{scenario.title}"', f'title = "{title}"', 1)
+    text = text.replace(f"format = {FORMAT}\n", "", 1)
     released = dataclasses.replace(scenario, title=title, source=Source(scenario.source.name, text))
     return released if released.digest == digest else scenario

@@ -256,7 +256,7 @@ def parse_scenario(source: Source, protocol: Protocol, name: str) -> Scenario:
 KEYS: Final = {
     "title": str, "story": str, "upstream": str, "race": str, "profile": str, "seed": int, "topology": dict,
     "workload": dict, "timing": dict, "faults": dict, "order": list, "fault": tuple, "expect": tuple, "defect": dict,
-    "analogue": str, "model": dict,
+    "analogue": str, "model": dict, "format": int,
 }  # fmt: skip
 FAULT: Final = {"kind": str, "target": str, "at_s": float, "for_s": float, "trigger": dict}
 EXPECTATION: Final = {

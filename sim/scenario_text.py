@@ -15,6 +15,7 @@ from typing import Any
 import tomli_w
 
 from kvpoll.sim.cache_groups import CacheGroup
+from kvpoll.compat.scenarios import FORMAT
 from kvpoll.sim.faults import FOR_EVER_S, Fault
 from kvpoll.sim.run import Outcome, Run
 from kvpoll.sim.scenario import Scenario, parse_scenario
@@ -37,6 +38,7 @@ def document_of(run: Run) -> Document:
     if arrivals is None:
         arrivals = scenario.workload(random.Random(f"{seed}/workload"), scenario.timing.hostile_s)
     document = {
+        "format": FORMAT,
         "title": scenario.title,
         "story": scenario.story,
         "profile": run.profile.name,

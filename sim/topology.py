@@ -53,6 +53,8 @@ class Topology:
     (SGLang), or decode's when prefill has answered (vLLM). scheduler: the engines' model, see ``sim/schedulers``.
     counts_attempts: engines pass attempt numbers to their ranks. adapter: the engine adapter whose timeouts and limits
     apply (``as_adapter``), or "". groups: the model's cache groups beside its attention cache.
+    apply (``as_adapter``), or "". numbers_messages: serials reveal every lost control message; without them only a
+    broken connection does.
 
     What the transport can prove (``TRANSPORTS``): refuses_writes: decode places the bytes, and can refuse them.
     proves_exit: a rank can observe that a peer's process is gone. settles_writes: a write that was cut off is
@@ -80,6 +82,7 @@ class Topology:
     fences_writes: bool = False
     adapter: str = ""
     groups: tuple[CacheGroup, ...] = ()
+    numbers_messages: bool = True
 
     def as_adapter(self, name: str) -> Topology:
         """The same engines, with the settings of an adapter of ``spec/adapters.toml``. Raises BadInput."""
@@ -107,7 +110,11 @@ class Topology:
         return min(self.prefill.tokens_per_s / stages, stages * cards * self.link_bytes_per_s / self.kv_bytes_per_token)
 
     def bounds(self, bounds: Bounds) -> Bounds:
-        """The bounds of the invariants here. A scheduler acts between two steps, so a stall lasts several."""
+        """The bounds of the invariants here. A scheduler acts between two steps, so a stall lasts several. Without
+        serials, only a timeout ends the wait for a lost message.
+        """
+        if not self.numbers_messages:
+            return bounds._replace(stall_s=bounds.end_s)
         step_s = max(self.prefill.sizes.pp * self.chunk_tokens / self.prefill.tokens_per_s, self.decode.iteration_s)
         return bounds._replace(stall_s=max(bounds.stall_s, math.ceil(STEPS_PER_STALL * step_s)))
 
@@ -147,7 +154,7 @@ def settings_of(adapter: str) -> dict[str, Any]:
     """The fields of a topology that an adapter sets. Raises BadInput for an unknown one."""
     found = adapter_named(adapter)
     settings = {"adapter": adapter, "counts_attempts": found.counts_attempts, "dispatch": found.dispatch}
-    return {**settings, "fences_writes": False, **TRANSPORTS[found.transport]}
+    return {**settings, "numbers_messages": True, "fences_writes": False, **TRANSPORTS[found.transport]}
 
 
 def rank_names(side: str, shape: EngineShape) -> Iterator[str]:

@@ -85,6 +85,7 @@ def explore(
 ) -> Explored:
     """Try every order. ``progress`` may set ``search.stop``. Raises BadInput for what cannot be explored."""
     profile = scenario.tuned(profile)
+    scenario = replace(scenario, topology=replace(scenario.topology, numbers_messages=True))  # as real ranks do
     scenario.require_plain(profile, "the explorer", has_pull=True)
     scenario.check_topology(profile, scenario.faults)
     if scenario.requests is None:

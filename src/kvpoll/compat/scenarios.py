@@ -1,4 +1,4 @@
-"""Scenario, counterexample and explorer model files of 324105f, as the data of today's scenario files."""
+"""Scenario, counterexample and explorer model files of earlier releases, as the data of today's scenario files."""
 
 from __future__ import annotations
 
@@ -9,6 +9,9 @@ from typing import Any, Final
 from kvpoll.spec.source import Source
 
 Document = dict[str, Any]
+
+FORMAT: Final = 3
+"""The format of today's scenario files. The first two had no key ``format``."""
 
 FAULTS: Final = {
     "slowness": "slow_rank", "disconnect": "message_drop", "write_fail": "write_partial",
@@ -35,12 +38,30 @@ REQUEST_KEYS: Final = {"rid": str, "room": int, "attempt": int, "when": str, "pr
 def upgraded(source: Source, bundled: Path) -> Document:
     """The data of a scenario file in today's form. bundled: the folder of the explorer's scenarios. Raises BadInput."""
     data = source.data
+    if "format" in data:
+        if type(data["format"]) is not int or data["format"] != FORMAT:
+            told = f"unknown scenario format {data['format']!r}; this kvpoll reads format = {FORMAT}"
+            raise source.error(("format",), f"{told}, and older files without that key")
+        return data
     if "model" in data and "workload" not in data:
         return _from_model(source)
     if isinstance(data.get("schedule"), dict):
         data = _from_schedule(source, bundled)
     changed = {key: upgrade for key, upgrade in (("expect", _expectation), ("fault", _fault)) if _are_tables(data, key)}
-    return data | {key: [upgrade(each) for each in data[key]] for key, upgrade in changed.items()}
+    return _without_serials(data | {key: [upgrade(each) for each in data[key]] for key, upgrade in changed.items()})
+
+
+def _without_serials(data: Document) -> Document:
+    """Up to format 2, simulated ranks noticed a lost message only if their connection broke. A file that records a
+    failure, or loses a message, may depend on that, and keeps it. An adapter brings its own channels.
+    """
+    expected, faults = (data[key] if _are_tables(data, key) else () for key in ("expect", "fault"))
+    records_failure = any(each.get("shows") or each.get("follows") or each.get("causes") for each in expected)
+    loses_message = any(each.get("kind") in ("message_loss", "message_malformed") for each in faults)
+    topology = data.get("topology", {})
+    if (records_failure or loses_message) and isinstance(topology, dict) and not topology.get("adapter"):
+        return data | {"topology": {"numbers_messages": False} | topology}
+    return data
 
 
 def _are_tables(data: Document, key: str) -> bool:

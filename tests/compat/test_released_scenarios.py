@@ -1,0 +1,66 @@
+"""Every scenario that came with 64d13b9 still does what it says, and the scenario formats are told apart."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from release_source import unpacked
+
+from kvpoll import sim
+from kvpoll.sim.results import deviations
+from kvpoll.sim.run import Run
+from kvpoll.sim.scenario import SCENARIOS, load_scenario
+from kvpoll.sim.scenario_text import document_of, read
+from kvpoll.spec.protocol import load
+from kvpoll.spec.source import BadInput
+
+PROTOCOL = load()
+CHANGED = ["field/sglang-12779", "field/trtllm-17665"]
+"""Those that today's ranks would repair."""
+
+
+@pytest.fixture(scope="module")
+def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return unpacked("64d13b9", tmp_path_factory.mktemp("release")) / "sim" / "scenarios"
+
+
+def surprises(path: Path) -> list[str]:
+    scenario = load_scenario(path, PROTOCOL)
+    found = [
+        (said, Run(PROTOCOL, scenario, said.profile, faults=scenario.schedule(0))()) for said in scenario.expectations
+    ]
+    return [
+        f"{path.stem}, {said.profile.name}: {each}" for said, outcome in found for each in deviations(outcome, said)
+    ]
+
+
+@pytest.mark.slow
+def test_every_bundled_scenario_of_the_release_meets_its_expectations(released: Path) -> None:
+    paths = sorted(released.rglob("*.toml"))
+    assert len(paths) > 120 and [each for path in paths for each in surprises(path)] == []
+
+
+@pytest.mark.parametrize("name", CHANGED)
+def test_a_race_that_needs_an_unnoticed_loss_reproduces_unless_the_file_has_format_3(released: Path, name: str) -> None:
+    path, today = released / f"{name}.toml", released.parent / "today.toml"
+    assert surprises(path) == []
+    today.write_text("format = 3\n" + path.read_text())
+    assert any("was expected to break and did not" in each for each in surprises(today))
+
+
+def test_a_migrated_scenario_keeps_its_meaning_when_it_is_written_again(released: Path) -> None:
+    scenario = load_scenario(released / "field/trtllm-17665.toml", PROTOCOL)
+    document = document_of(Run(PROTOCOL, scenario, PROTOCOL.profile("reference")))
+    assert document["format"] == 3 and not read(document, PROTOCOL).topology.numbers_messages
+    assert scenario.as_adapter("vllm").topology.numbers_messages
+
+
+@pytest.mark.parametrize("number", [2, 4, "3", 3.0])
+def test_another_format_is_refused(number: object) -> None:
+    with pytest.raises(BadInput, match="unknown scenario format .* reads format = 3"):
+        sim.run({"format": number, "workload": {"kind": "synthetic"}})
+
+
+def test_todays_scenarios_name_their_format() -> None:
+    assert [path.name for path in SCENARIOS.rglob("*.toml") if "format = 3\n" not in path.read_text()] == []
