@@ -485,13 +485,11 @@ class Host:
                     self.plane.wake()  # the loop chose how long to sleep before this timer existed
 
     def _missed(self, peer: PeerInstance) -> None:
-        """Report a missed heartbeat. For a prefill rank, also ask its server: a successor may listen elsewhere."""
+        """Report a missed heartbeat."""
         is_refused = self.plane.is_refused(peer.address)
         if self.info is None and not self._heartbeats.has_answered(peer):
             self._explain_silence(peer)
-        self.rank.peers.missed(peer, is_refused)
-        if engine_of(peer.name) in self._plans and not peer.is_replaced and self.rank.concerns(peer.name, peer.epoch):
-            self.call(engine_of(peer.name), partial(self._act, "GET /route", peer.name), partial(self._listed, peer))
+        self.rank.missed(peer, is_refused)
 
     def _explain_silence(self, peer: PeerInstance) -> None:
         """A prefill rank has never answered, which points to the configuration."""
@@ -501,10 +499,6 @@ class Host:
         elif peer.state.misses + 1 == self.profile.number("heartbeat_max_silent"):
             told = "%s: %s has never answered; run `kvpoll doctor --peer %s` on this host"
             _log.warning(told, self.node, peer.name, engine_of(peer.name))
-
-    def _listed(self, peer: PeerInstance, reply: HttpReply) -> None:
-        if reply.status == 200 and (listing := listing_of(reply.body)).epoch != peer.epoch:
-            self.rank.peers.listed(peer.name, listing)
 
     def has_exited(self, peer: PeerInstance, fence: bool) -> bool:
         """Has the peer's process ended on this host, long enough ago for its bytes to have landed? Or, where the writer

@@ -40,7 +40,7 @@ class Detector:
         return self.host.is_refused(self.rank.node, peer.name)
 
     def _refused(self, peer: PeerInstance) -> None:
-        self.rank.peers.missed(peer, is_refused=True)
+        self.rank.missed(peer, is_refused=True)
 
     def _probe(self) -> None:
         if self.rank.stopped:
@@ -57,12 +57,12 @@ class Detector:
         all_answer = is_up and not host.is_silent(node, self.target)
         for peer in peers.instances(self.target):
             is_silent = host.is_silent(node, peer.name)
-            if is_up and not is_silent:
-                peers.heard(peer.name, epoch)  # a successor listens at the same address
+            if is_up and not is_silent and (peer.epoch == epoch or host.keeps_address(self.target)):
+                peers.heard(peer.name, epoch)
             else:
                 all_answer = False
             if (is_silent or not is_up or peer.epoch != epoch) and not peer.has_ended:
-                peers.missed(peer, is_refused=not is_silent or self._is_refused(peer))
+                self.rank.missed(peer, is_refused=not is_silent or self._is_refused(peer))
         return all_answer
 
     def suspect_falsely(self) -> bool:
@@ -73,7 +73,7 @@ class Detector:
             return False
         for peer in live:
             for _ in range(int(max(map(host.profile.number, ("heartbeat_max_silent", "heartbeat_max_failure"))))):
-                peers.missed(peer, is_refused=False)
+                self.rank.missed(peer, is_refused=False)
         self.disturb()
         return True
 

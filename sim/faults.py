@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from kvpoll.sim.schedulers.direct import DirectWorker
+from kvpoll.sim.schedulers.scheduler import Scheduler
 from kvpoll.sim.topology import Topology
 from kvpoll.spec.source import Source
 from kvpoll.spec.trace import EVENTS, FaultBegan, FaultEnded, covers, engine_of
@@ -34,10 +35,18 @@ FORMS: Final[dict[str, type]] = {
 FOR_EVER_S: Final = 1e9
 """How long a fault of a file lasts that does not say; such a fault ends with the hostile phase."""
 
-ABRUPT: Final = ("process_down", "pause", "jump_clock", "replace_process", "drain", "suspect_falsely")
+ABRUPT: Final = (
+    "process_down",
+    "pause",
+    "jump_clock",
+    "replace_process",
+    "drain",
+    "suspect_falsely",
+    "pause_schedulers",
+)
 """Effects on the process in which an event happens; it finishes what it is about first."""
 
-OF_ENGINES: Final = ("process_down", "replace_process", "drain")
+OF_ENGINES: Final = ("process_down", "replace_process", "drain", "pause_schedulers")
 """Effects on the whole engine of their target."""
 
 DRAIN_CHECK_S: Final = 0.05
@@ -230,6 +239,20 @@ def _pause(injector: Injector, fault: Fault) -> Iterator[None]:
     injector.fired(fault)
     yield
     go_on()
+
+
+def _pause_schedulers(injector: Injector, fault: Fault) -> Iterator[None]:
+    """All schedulers of an engine: one that hangs blocks the others in their next collective."""
+    engine = injector.cluster.engine(engine_of(fault.target))
+    workers = engine.workers.values() if engine is not None and engine.up else ()
+    schedulers = [each for each in workers if isinstance(each, Scheduler)]
+    for each in schedulers:
+        each.pause()
+    if schedulers:
+        injector.fired(fault)
+    yield
+    for each in schedulers:
+        each.resume()
 
 
 def _server_slow(injector: Injector, fault: Fault) -> Iterator[None]:
@@ -524,6 +547,7 @@ def _call_early(injector: Injector, fault: Fault) -> Iterator[None]:
 EFFECTS: Final[dict[str, Effect]] = {
     "process_down": _process_down,
     "pause": _pause,
+    "pause_schedulers": _pause_schedulers,
     "server_slow": _server_slow,
     "server_errors": _server_errors,
     "delay_messages": _listed(lambda injector: [injector.world.network.delays], "delay_s", "random"),
@@ -557,8 +581,8 @@ def draw_faults(rng: random.Random, topology: Topology, until_s: float) -> list[
 
 def drawable(topology: Topology) -> list[Kind]:
     """The kinds that a seed draws from in this cluster."""
-    is_direct = topology.scheduler == "direct"
-    return [kind for kind in kinds().values() if kind.draw and (is_direct or kind.effect != "call_early")]
+    impossible = "pause_schedulers" if topology.scheduler == "direct" else "call_early"
+    return [kind for kind in kinds().values() if kind.draw and kind.effect != impossible]
 
 
 MOMENTS: Final = ("at_s", "after_s")

@@ -88,6 +88,14 @@ until_s = 3
 kind = "room_reuse"
 share = 0.5
 """,
+    "a scheduler hangs for ten minutes": ONE.replace("4000", "80000") + """
+[timing]
+hostile_s = 600
+[[fault]]
+kind = "scheduler_pause"
+target = "P0"
+at_s = 1.5
+""",
     "the first message is lost": ONE + LOSS.format("D0", "Metadata"),
     "the last message is lost": ONE + LOSS.format("P0", "Status"),
     "a grant is lost": ONE + LOSS.format("D0", "WriteGrant") + '[topology]\ntransport = "unfenced"\n',
@@ -437,6 +445,8 @@ _ROWS: tuple[tuple[str, str, str, str, Callable[..., Any]], ...] = (
      RANKS + "timers.Timers.arm", never_ring),
     ("L1", "timeouts are renewed without an overall limit", "decode has no memory for an hour",
      RANKS + "rank.Rank._renew", renew_for_ever),
+    ("L1", "a rank renews its requests although its scheduler hangs", "a scheduler hangs for ten minutes",
+     RANKS + "rank.Rank.progressed", nothing),
     ("L2", "the router does not cancel decode's leg", "prefill gives up while decode waits for memory",
      RANKS + "router.Router._cancel", cancel_prefill),
     ("L3", "a request that was computed ahead of decode never gives way", "sglang-31473",

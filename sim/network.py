@@ -79,6 +79,10 @@ class Network:
         """Would one ask the other in vain, both being alive?"""
         return self.is_severed(left, right) or self._is_paused(left, right)
 
+    def keeps_address(self, engine: str) -> bool:
+        """True: an engine restarts at the same address."""
+        return True
+
     def has_sent_all(self, engine: str) -> bool:
         """Is nothing in flight that the ranks of this engine have sent?"""
         is_kept = any(engine_of(nodes[0]) == engine for nodes, *_ in self._kept)

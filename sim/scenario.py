@@ -296,6 +296,7 @@ def _budget(source: Source, faults: tuple[Fault, ...], topology: Topology, reque
         ("dp_override", sizes.dp > 1, "a prefill engine with dp = 2 or more"),
         ("pp_abort", sizes.pp > 1, "a prefill engine with pp = 2 or more"),
         ("engine_call", topology.scheduler == "direct", 'scheduler = "direct" in [topology]'),
+        ("scheduler_pause", topology.scheduler == "batch", 'scheduler = "batch" in [topology]'),
         ("room_reuse", requests > 1, "two requests or more"),
         (TOTAL, entry.get(TOTAL, 0) <= most, f"at least that many faults, but the kinds add up to {most}"),
     ):

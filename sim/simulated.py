@@ -65,6 +65,10 @@ class Simulated(EngineHost, ABC):
         """Would a new connection from one rank to another be refused?"""
         return not self.alive.get(engine_of(other), False) and not self.is_silent(node, other)
 
+    def keeps_address(self, engine: str) -> bool:
+        """Does a successor of this engine listen at the same address, so that it answers its predecessor's probes?"""
+        return True
+
     @abstractmethod
     def crashed(self, engine: str) -> None:
         """An engine has died."""

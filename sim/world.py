@@ -175,6 +175,9 @@ class World(Simulated):
     def is_refused(self, node: str, other: str) -> bool:
         return self.network.is_refusing(node, other) or super().is_refused(node, other)
 
+    def keeps_address(self, engine: str) -> bool:
+        return self.network.keeps_address(engine)
+
     def crashed(self, engine: str) -> None:
         self.cluster.crashed(engine)
 

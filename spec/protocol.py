@@ -219,6 +219,7 @@ class Protocol:
             ownerless_s=self.bounds.ownerless_s + max(0.0, announced_s),
             limit_s=profile.limit_s,
             pulls=profile["transfer"] == "pull",
+            engine_stall_s=profile.number("engine_stall_s"),
         )
 
     def defect(self, name: str) -> Defect:

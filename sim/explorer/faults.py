@@ -334,6 +334,7 @@ FAULTS: Final[Mapping[str, Callable[[Cluster], None]]] = {
     "dp_override": dp_override,
     "room_reuse": room_reuse,
     "rank_pause": partial(_slow, "rank_pause"),
+    "scheduler_pause": partial(_slow, "scheduler_pause"),
     "false_suspicion": false_suspicion,
     "stale_resume": stale_resume,
     "write_unsettled": partial(_write, "write_unsettled", "unconfirmed"),

@@ -37,6 +37,9 @@ class FallibleNetwork(Network):
                 self.world.mark(node, "frames_interleaved")
                 self._interleaved |= {serial, self._serial}
 
+    def keeps_address(self, engine: str) -> bool:
+        return not (self.stage.model.ephemeral_ports and engine[0] == "P")
+
     def _ping(self, node: str, to: str) -> None:
         if (to, self.world.epochs[engine_of(to)]) not in self._deaf:
             super()._ping(node, to)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import Any, ClassVar
 
 from kvpoll.sim.schedulers.blocks import BlockPool
@@ -125,6 +126,9 @@ class DecodeScheduler(Scheduler):
     def begin_turn(self) -> None:
         """Say what this rank has, unless the scheduler stands still in a call."""
         if self.rank.stopped or self.rank.finder.blocks(self.begin_turn):
+            return
+        if self.pauses:
+            self.deferred += (self.begin_turn,)
             return
         taken = len(self.jobs) - [job.state[0] for job in self.waiting.values()].count("Preallocation")
         memory = Memory(len(self.kv.free), len(self.rank.aux.free), self.engine.shape.slots - taken)
@@ -270,6 +274,9 @@ class DecodeScheduler(Scheduler):
         """The first forward pass is over on the leader; it is a collective, so every rank has begun by then."""
         if self.rank.stopped:
             return
+        if self.pauses:
+            self.deferred += (partial(self._first_token, request, step_s),)
+            return
         if self.collectives.size == 1:
             self.host.leg_answered(self.node, request, "decode", None)
         else:
@@ -289,7 +296,7 @@ class DecodeScheduler(Scheduler):
         """The sampled token ends the request in the same iteration on every tensor rank."""
         if self.rank.stopped:
             return
-        if self.collectives.size == 1:
+        if self.collectives.size == 1 and not self.pauses:
             self._generated(rid)
         else:
             self.commands.append(("generated", rid))

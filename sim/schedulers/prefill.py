@@ -187,7 +187,9 @@ class PrefillScheduler(Scheduler):
         """Stage 0 says what it has; a later stage takes the next step of the stage before it."""
         if self.rank.stopped:
             return
-        if self.pp == 0 and self.verdicts is not None:
+        if self.pauses:
+            self.deferred += (self.begin_turn,)
+        elif self.pp == 0 and self.verdicts is not None:
             self.agree_on_verdicts(range(1, self.stages), Memory(len(self.kv.free), 0, 0))
         elif self.pp == 0:
             reports = {rid: self.report(job) for rid, job in self.jobs.items()}

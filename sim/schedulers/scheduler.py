@@ -40,10 +40,13 @@ class Scheduler(Worker):
     dropped: failed requests whose pages wait until the group agrees that they are free. verdicts: in a pipeline, all
     that the scheduler sees of its transfers. changes: those of the turn that is being taken. QUEUES: the queues that
     are agreed on one after another where ranks vote by position. GAUGES: queue -> SGLang's metric for it.
+    pauses: how many faults keep the loop from taking a step. deferred: what it goes on with after them.
     """
 
     QUEUES: ClassVar[tuple[str, ...]] = ()
     GAUGES: ClassVar[Mapping[str, str]] = {}
+    pauses = 0
+    deferred: tuple[Callable[[], None], ...] = ()
 
     def __init__(self, engine: Home, node: str, group: Group, turns: Turns, index: int, has_verdicts: bool) -> None:
         super().__init__(engine, node)
@@ -71,6 +74,29 @@ class Scheduler(Worker):
     def kept(self) -> dict[str, int]:
         verdicts = len(self.verdicts.open) if self.verdicts else 0
         return super().kept() | {"commands": len(self.commands), "dropped": len(self.dropped), "verdicts": verdicts}
+
+    # -- a loop that is paused while its rank lives on
+
+    def pause(self) -> None:
+        """Take no further step until ``resume``. The step that is under way is finished."""
+        if not self.pauses:
+            self.rank.progressed()
+        self.pauses += 1
+
+    def resume(self) -> None:
+        """End one pause."""
+        self.pauses -= 1
+        if not self.pauses:
+            self._report_progress()
+            for call in self.deferred:
+                self.host.after(0.0, call)
+            self.deferred = ()
+
+    def _report_progress(self) -> None:
+        """A real loop reports every step, also an idle one. Those are skipped here, so it reports by the clock."""
+        if not self.pauses and not self.rank.stopped and (stall_s := self.host.profile.number("engine_stall_s")):
+            self.rank.progressed()
+            self.host.after(stall_s / 2, self._report_progress)
 
     # -- agreement
 

@@ -9,6 +9,7 @@ from kvpoll.spec.invariants.monitor import (
     DRAIN,
     LIVE_POLLS,
     RENEWALS,
+    SCHEDULER_PAUSE,
     Kind,
     Monitor,
     MortalMonitor,
@@ -17,7 +18,7 @@ from kvpoll.spec.invariants.monitor import (
     TimedMonitor,
     ends,
 )
-from kvpoll.spec.trace import Pair, covers
+from kvpoll.spec.trace import Pair, covers, engine_of
 from kvpoll.spec.vocabulary import TERMINAL_POLLS
 
 
@@ -37,7 +38,8 @@ class BoundedEnd(RequestMonitor, MortalMonitor, TimedMonitor):
     """L1. Within ``end_s`` of Admitted every prefill and decode rank of it has come to an end for the pair:
     Success, Failed, Retired, or from a numbered poll to Absent; and the client has its answer. The violation is at the
     deadline, on the rank, or on the router. A request whose timeout was renewed in that time gets another ``end_s``,
-    until it is older than ``limit_s``.
+    until it is older than ``limit_s``. A keep-alive does not count as a renewal once the scheduler of a rank that
+    still has the request has been paused for ``engine_stall_s``.
 
     A rank that is down or stopped since the admission is excused. So is one that never opened the room, once
     the client has its answer: nobody will bring the request to it any more.
@@ -47,6 +49,23 @@ class BoundedEnd(RequestMonitor, MortalMonitor, TimedMonitor):
 
     def begin(self) -> None:
         self._endings: dict[Pair, _Ending] = {}
+        self._stalls: dict[tuple[str, str], float] = {}  # by engine and fault: when renewals must stop
+
+    def on_fault_began(self, event: trace.FaultBegan) -> None:
+        super().on_fault_began(event)
+        if event.kind == SCHEDULER_PAUSE and self.bounds.engine_stall_s:
+            self._stalls[engine_of(event.node), event.fault] = event.t + self.bounds.engine_stall_s
+
+    def on_fault_ended(self, event: trace.FaultEnded) -> None:
+        super().on_fault_ended(event)
+        self._stalls.pop((engine_of(event.node), event.fault), None)
+
+    def _is_stalled(self, ending: _Ending, t: float) -> bool:
+        """Is one of its engines paused for too long? One that has restarted since is not."""
+        return any(
+            covers(engine, node) and self.stopped_at(node) < stalled_t - self.bounds.engine_stall_s and stalled_t < t
+            for (engine, _), stalled_t in self._stalls.items() for node in ending.pending
+        )  # fmt: skip
 
     def on_admitted(self, event: trace.Admitted) -> None:
         ending = self._endings[event.pair] = _Ending(event)
@@ -66,7 +85,8 @@ class BoundedEnd(RequestMonitor, MortalMonitor, TimedMonitor):
             return
         if opened:
             ending.pending[event.node] = True
-            ending.renewed = ending.renewed or "RenewDeadline" in event.actions
+            if "RenewDeadline" in event.actions:
+                ending.renewed |= event.fact != "KeepAliveReceived" or not self._is_stalled(ending, event.t)
         elif ends(event):
             del ending.pending[event.node]
             if not ending.pending and ending.resulted:

@@ -39,8 +39,9 @@ REJECTION: Final = "RejectRequest"
 """The order by which a machine refuses a room that is taken, or over."""
 
 PAUSE: Final = "pause"
-PAUSES: Final = (PAUSE, "rank_pause")
-"""Kinds of the faults that make the processes of a node stand still (SIGSTOP) and go on later."""
+SCHEDULER_PAUSE: Final = "scheduler_pause"
+PAUSES: Final = (PAUSE, "rank_pause", SCHEDULER_PAUSE)
+"""Kinds of the faults that pause the processes of a node (SIGSTOP), or only their schedulers, for a while."""
 
 DRAIN: Final = "drain"
 """Kind of the fault in which an engine finishes its requests, exits as planned and starts again."""
@@ -68,6 +69,7 @@ class Bounds(NamedTuple):
     nobody opened (R2). limit_s: the overall limit of a request whose timeouts are renewed (L1, L8).
     pulls: the pull protocol runs, which always dispatches to prefill first (S9). stall_s: the longest that a
     request waits for nothing but messages (L9), and that pages are kept after its answer (R1).
+    engine_stall_s: how long keep-alives may renew a request after one of its schedulers was paused (L1); 0 is no limit.
     """
 
     end_s: float
@@ -80,6 +82,7 @@ class Bounds(NamedTuple):
     limit_s: float = 0.0
     pulls: bool = False
     stall_s: float = 10.0
+    engine_stall_s: float = 0.0
 
 
 def shows_prefill_first(fact: str, poll: str) -> bool:

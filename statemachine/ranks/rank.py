@@ -389,6 +389,10 @@ class Rank(ABC):
     def keep_alive(self, entry: Entry) -> None:
         """Do this side's part to renew the timeouts of a request that is still wanted."""
 
+    def missed(self, peer: PeerInstance, is_refused: bool) -> None:
+        """Take the host's report that a heartbeat was not answered (``PeerTable.missed``)."""
+        self.peers.missed(peer, is_refused)
+
     # -- conclusions of the peer table
 
     @abstractmethod

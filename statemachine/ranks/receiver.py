@@ -16,7 +16,7 @@ from kvpoll.statemachine.ranks.client import Client, Entry, RankConfig
 from kvpoll.statemachine.ranks.engine import decode_timers
 from kvpoll.statemachine.ranks.fence import Generations
 from kvpoll.statemachine.ranks.finder import Finder, PeerRank
-from kvpoll.statemachine.ranks.host import Destination, Host, engine_of, is_of
+from kvpoll.statemachine.ranks.host import Destination, Host, PeerInstance, engine_of, is_of
 from kvpoll.statemachine.ranks.pool import Pool
 from kvpoll.statemachine.ranks.rank import LIVE, Rank
 from kvpoll.statemachine.ranks.successors import Successors
@@ -78,7 +78,7 @@ class Receiver(Rank):
 
     def kept(self) -> dict[str, int]:
         rows = self.aux.size - len(self.aux.free)
-        searches = self.finder.searches() + len(self.successors.searches)
+        searches = self.finder.searches() + len(self.successors.searches) + len(self.successors.checks)
         return super().kept() | {"peers": len(self.routes), "searches": searches, "aux_rows": rows} | {
             "rowless": len(self.rowless), "ungranted": len(self.ungranted or ()),
             "exposed": 0 if self.generations is None else len(self.generations.exposed),
@@ -348,6 +348,10 @@ class Receiver(Rank):
         self.deliver("DeadlineReached", incarnation, name, name)
         if name == "drain" and self.generations is not None:
             self._reclaim()
+
+    def missed(self, peer: PeerInstance, is_refused: bool) -> None:
+        super().missed(peer, is_refused)
+        self.successors.check(peer)
 
     # -- conclusions of the peer table
 

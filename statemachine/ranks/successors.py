@@ -1,4 +1,4 @@
-"""The search for the successor of a prefill instance that has ended, so that it hears of the failed requests.
+"""The search for the successor of a prefill instance that is silent or has ended, so that it hears of failed requests.
 
 Decode caches its routes. After a restart it may address the old instance, although the router gave the request to the
 new one. With prefill first, nobody else can tell the new instance, which would hold the KV until its timeout (L2).
@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from kvpoll.statemachine.decisions import tells_failure
 from kvpoll.statemachine.machine import Room
-from kvpoll.statemachine.ranks.host import Listing, engine_of, is_of
+from kvpoll.statemachine.ranks.host import Listing, PeerInstance, engine_of, is_of
 from kvpoll.statemachine.ranks.rank import Rank
 
 
@@ -25,11 +25,29 @@ class Search(NamedTuple):
 
 
 class Successors:
-    """The searches of one decode rank. searches: by engine; only the first of each has a query under way."""
+    """The searches of one decode rank. searches: by engine; only the first of each has a query under way.
+    checks: the silent ranks that the bootstrap server is being asked about.
+    """
 
     def __init__(self, rank: Rank) -> None:
         self.rank = rank
         self.searches: dict[str, list[Search]] = {}
+        self.checks: set[str] = set()
+
+    def check(self, peer: PeerInstance) -> None:
+        """An instance has missed a heartbeat. Ask its server whether a successor listens at another address."""
+        rank, node = self.rank, peer.name
+        if node not in self.checks and not peer.is_replaced and rank.concerns(node, peer.epoch):
+            self.checks.add(node)
+            rank.host.request(
+                rank.node, engine_of(node), "GET /route", node, 0, partial(self._checked, node, peer.epoch)
+            )
+
+    def _checked(self, node: str, epoch: int, status: int | str, body: Any) -> None:
+        self.checks.remove(node)
+        if status == 200 and not self.rank.stopped and (listing := Listing.of(body[node])).epoch != epoch:
+            self.rank.host.mark(self.rank.node, "successor_listed")
+            self.rank.peers.listed(node, listing)
 
     def is_known(self, node: str, epoch: int) -> bool:
         """Would an abort for this instance also go to a successor?"""

@@ -112,3 +112,34 @@ def test_the_dp_table_keeps_a_tp_group_together_and_a_stale_entry_from_a_later_r
     table.register((8, None), 0, 1.0)  # nobody ever asks for this one
     table.register((8, None), 1, 2.0)
     assert [table.rank((8, 0), "D0", 2.1), table.rank((8, 1), "D0", 30.0)] == [1, None]
+
+
+@pytest.mark.parametrize(("stall_s", "causes"), [(120, {"waiting_timeout": 1, "admission_timeout": 1}), (0, {})])
+def test_the_requests_of_a_paused_scheduler_time_out_after_engine_stall_s(stall_s, causes):
+    outcome = sim.run("scheduler-hangs", values={"engine_stall_s": stall_s}).outcome
+    assert (outcome.violations, outcome.unfired, outcome.causes) == ({}, [], causes)
+
+
+def test_a_scheduler_that_goes_on_renews_its_requests_again():
+    pause = {"kind": "scheduler_pause", "target": "D0", "at_s": 2, "for_s": 130}
+    workload = requests(2, output_tokens=20_000)  # the second waits ten minutes for the memory of the first
+    topology = {"decode": {"kv_pages": 8}}
+    outcome = sim.run(
+        {"topology": topology, "workload": workload, "fault": [pause], "timing": {"hostile_s": 140}}
+    ).outcome
+    assert (outcome.violations, outcome.unfired, outcome.causes) == ({}, [], {})
+
+
+def test_decode_finds_a_successor_at_another_address_after_one_missed_heartbeat():
+    crash = {"kind": "rank_crash", "target": "P0", "at_s": 1.5, "for_s": 0.1}
+    scenario = {"model": {"ephemeral_ports": True}, "workload": requests(input_tokens=80_000), "fault": [crash]}
+    events = []
+    outcome = sim.run(scenario, events=events).outcome
+    marked = {each.mark: each.t for each in reversed(events) if type(each) is trace.Marked and each.node == "D0"}
+    assert outcome.holds and marked["successor_listed"] == marked["peer_died"] < 3.6
+
+
+def test_the_explorer_runs_the_lookup_after_a_missed_heartbeat():
+    scenario = {"workload": requests(input_tokens=512), "faults": {"rank_crash": 1}, "timing": {"probes": 0}}
+    result = sim.explore(scenario)
+    assert result.holds and "successor_listed" in result.explored.marks

@@ -10,7 +10,7 @@ import threading
 from collections.abc import Callable
 from dataclasses import replace
 from random import Random
-from typing import Any, Final, Final, Protocol
+from typing import Any, Final, Protocol
 
 from kvpoll.runtime.endpoint import DecodeEndpoint, Endpoint, PrefillEndpoint
 from kvpoll.runtime.loop import Loop
