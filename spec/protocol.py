@@ -220,6 +220,7 @@ class Protocol:
             limit_s=profile.limit_s,
             pulls=profile["transfer"] == "pull",
             engine_stall_s=profile.number("engine_stall_s"),
+            heartbeat_s=profile.number("heartbeat_interval_s"),
         )
 
     def defect(self, name: str) -> Defect:

@@ -14,7 +14,7 @@ from kvpoll.sim.explorer.judges import NOT_JUDGED, judges
 from kvpoll.sim.explorer.moves import Cluster
 from kvpoll.sim.explorer.properties import broken_promises
 from kvpoll.sim.explorer.pull import PullCluster, check_pull
-from kvpoll.sim.explorer.reductions import ALL, OF_PROOFS
+from kvpoll.sim.explorer.reductions import ALL, OF_PROOFS, reuses_rooms
 from kvpoll.sim.explorer.search import Broken, Progress, Search, Witnessed
 from kvpoll.sim.ordered import asks_of
 from kvpoll.sim.scenario import Scenario
@@ -98,7 +98,8 @@ def explore(
     kind = PullCluster if pulls else Cluster
     known = protocol.invariants
     wanted = known.keys() & (limits.only or known)
-    judged = judges(protocol.bounds_of(profile), tuple(wanted), known)
+    shares = reuses_rooms(asks, scenario.budget) and not scenario.topology.counts_attempts
+    judged = judges(protocol.bounds_of(profile)._replace(reuses_rooms=shares), tuple(wanted), known)
     if known.keys() - INVARIANTS.keys():  # somebody's own invariant may look at a cause
         reductions -= {"causes"}
     began = time.monotonic()

@@ -54,11 +54,16 @@ KEEP_LINKS: Final = frozenset({
 """Faults after which no rank exits, and none sends anything again because a link is back."""
 
 
+def reuses_rooms(asks: Sequence[Ask], faults: Mapping[str, int]) -> bool:
+    """May two requests of a scenario have one room?"""
+    return len({ask.room for ask in asks}) < len(asks) or faults.get("room_reuse", 0) > 0
+
+
 def applicable(
     wanted: frozenset[str], profile: Profile, asks: Sequence[Ask], faults: Mapping[str, int]
 ) -> frozenset[str]:
     """Those of these reductions whose argument holds for a scenario."""
-    if len({ask.room for ask in asks}) < len(asks) or faults.get("room_reuse", 0):
+    if reuses_rooms(asks, faults):
         wanted -= {"unheeded", "contents", "receipts", "relays", "unneeded"}
     if dict(budget.budget(faults))["total"] != 1:
         wanted -= {"causes"}

@@ -15,54 +15,97 @@ WINDOW_S: Final = 1.0 - 1e-9
 
 
 class _Holding:
-    """An admitted request. holders: the ranks that have KV pages for it. writes: how many have not settled. due: when
-    the pages must be back, once the client has its answer. keeps: the ranks that go on using theirs.
+    """An admitted request. holders: the ranks that have KV pages for it. writes: how many have not settled. keeps: the
+    ranks that go on using theirs. since: when the clock last started, once the client has its answer. due: when it is
+    looked at next. is_hindered, was_hindered: a fault holds the clock, or has held it. is_unfound: decode has failed it
+    before it found prefill. is_untold: for another reason, a rank may never hear that the request has ended.
     """
 
-    __slots__ = ("due", "holders", "keeps", "ranks", "writes")
+    __slots__ = (
+        "due",
+        "holders",
+        "is_hindered",
+        "is_unfound",
+        "is_untold",
+        "keeps",
+        "ranks",
+        "since",
+        "was_hindered",
+        "writes",
+    )
 
     def __init__(self, event: trace.Admitted) -> None:
         self.ranks = (*event.prefill, *event.decode)
         self.keeps = event.decode
         self.holders: set[str] = set()
         self.writes = 0
+        self.since = 0.0
         self.due: float | None = None
+        self.is_hindered = self.was_hindered = self.is_unfound = self.is_untold = False
 
 
 class QuiesceZero(PatientMonitor):
     """R1. On Surveyed: every table of the node has 0 entries.
 
     And within ``stall_s`` of a request's answer, and of its last write, its KV pages are Released: on prefill, and on
-    decode if it has failed. That is not due for a request one of whose ranks or servers has been down, cut off or
-    slowed, or whose room decode had to refuse, so that it cannot name it to prefill: its pages may have to wait for a
-    timeout or for proof, and are judged by the survey.
+    decode if it has failed. While one of its ranks or servers is down, cut off or slowed, nothing is due; the clock
+    starts again when that ends.
+
+    The bound is ``end_s``, a timeout, where the news of its end may have no sender: one of its ranks has stopped;
+    decode had to refuse its room, and so cannot name it to prefill; or under such a fault decode never found prefill.
     """
 
     invariant = "R1"
 
     def begin(self) -> None:
         self._holdings: Recent[Pair, _Holding] = Recent()
-        self._writes: dict[int, Pair] = {}
+        self._writes: dict[int, tuple[Pair, str]] = {}
 
     def on_admitted(self, event: trace.Admitted) -> None:
         holding = _Holding(event)
-        if not self.is_hindered(holding.ranks):
-            self._holdings.remember(event.pair, holding)
+        if self._faults or self._down:
+            holding.is_hindered, holding.is_untold = (
+                self.is_hindered(holding.ranks),
+                bool(self._down & {*holding.ranks}),
+            )
+        self._holdings.remember(event.pair, holding)
 
     def hindrance_changed(self, t: float) -> None:
-        for pair in [pair for pair, each in self._holdings.items() if self.is_hindered(each.ranks)]:
-            del self._holdings[pair]
-        self._writes = {number: pair for number, pair in self._writes.items() if pair in self._holdings}
+        for pair, holding in self._holdings.items():
+            was_hindered, holding.is_hindered = holding.is_hindered, self.is_hindered(holding.ranks)
+            holding.was_hindered |= was_hindered
+            if was_hindered and not holding.is_hindered and holding.due is not None:
+                self._wait(t, pair, holding)
+
+    @staticmethod
+    def heeds(step: Kind) -> bool:
+        return (step.role, step.poll_before, step.poll_after) == ("receiver", "Bootstrapping", "Failed")
+
+    def on_stepped(self, event: trace.Stepped) -> None:
+        if holding := self._holdings.get(self.request_of(event.node, event.incarnation)):
+            holding.is_unfound = True
+
+    def on_node_stopped(self, event: trace.NodeStopped) -> None:
+        """Its pages and its writes end with it."""
+        for holding in self._holdings.values():
+            holding.holders.discard(event.node)
+            holding.is_untold |= event.node in holding.ranks
+        for number in [number for number, (_, node) in self._writes.items() if node == event.node]:
+            self.on_write_settled(trace.WriteSettled(event.t, event.node, number, False))
+        super().on_node_stopped(event)
 
     def on_reserved(self, event: trace.Reserved) -> None:
-        pair = self.request_of(event.node, event.incarnation)
-        if event.pool == "kv" and (holding := self._holdings.get(pair)):
+        if event.pool == "kv" and (
+            holding := self._holdings.get(pair := self.request_of(event.node, event.incarnation))
+        ):
             holding.holders.add(event.node)
-            self._wait(event.t, pair, holding)
+            if holding.due is not None:
+                self._wait(event.t, pair, holding)
 
     def on_released(self, event: trace.Released) -> None:
-        pair = self.request_of(event.node, event.incarnation)
-        if event.pool == "kv" and (holding := self._holdings.get(pair)):
+        if event.pool == "kv" and (
+            holding := self._holdings.get(pair := self.request_of(event.node, event.incarnation))
+        ):
             holding.holders.discard(event.node)
             if holding.due is not None and not holding.holders.difference(holding.keeps):
                 del self._holdings[pair]
@@ -70,16 +113,17 @@ class QuiesceZero(PatientMonitor):
     def on_write_posted(self, event: trace.WritePosted) -> None:
         if holding := self._holdings.get(pair := self.request_of(event.target, event.incarnation)):
             holding.writes += 1
-            self._writes[event.write] = pair
+            self._writes[event.write] = pair, event.node
 
     def on_write_settled(self, event: trace.WriteSettled) -> None:
-        if (pair := self._writes.pop(event.write, None)) and (holding := self._holdings.get(pair)):
+        if (write := self._writes.pop(event.write, None)) and (holding := self._holdings.get(write[0])):
             holding.writes -= 1
-            self._wait(event.t, pair, holding)
+            if holding.due is not None:
+                self._wait(event.t, write[0], holding)
 
     def on_given_up(self, event: trace.GivenUp) -> None:
-        if event.cause == "room_in_use":
-            self._holdings.pop(event.pair, None)
+        if event.cause == "room_in_use" and (holding := self._holdings.get(event.pair)):
+            holding.is_untold = True
 
     def on_resulted(self, event: trace.Resulted) -> None:
         holding = self._holdings.get(event.pair)
@@ -88,19 +132,26 @@ class QuiesceZero(PatientMonitor):
             if event.ok and not holding.holders.difference(holding.keeps):
                 del self._holdings[event.pair]
             else:
-                holding.due = self.allow(event.t, event.pair)
+                self._wait(event.t, event.pair, holding)
 
     def _wait(self, t: float, pair: Pair, holding: _Holding) -> None:
-        if holding.due is not None:
-            holding.due = self.allow(t, pair)
+        holding.since, holding.due = t, self.allow(t, pair)
 
     def lapse(self, deadline: float, pair: Pair) -> None:
         holding = self._holdings.get(pair)
-        if holding is not None and holding.due == deadline and not holding.writes:
-            del self._holdings[pair]
-            for node in sorted(holding.holders.difference(holding.keeps)):
-                text = f"its pages are still held {self.bounds.stall_s:g} s after the client got its answer"
-                self.violate(deadline, node, pair, text)
+        if holding is None or holding.due != deadline or holding.writes or holding.is_hindered:
+            return
+        late = sorted(holding.holders.difference(holding.keeps))
+        is_untold = holding.is_untold or (holding.is_unfound and holding.was_hindered)
+        bound_s = self.bounds.end_s if is_untold else self.bounds.stall_s
+        if late and deadline < holding.since + bound_s:
+            holding.due = self.allow(deadline, pair)
+            return
+        del self._holdings[pair]
+        for node in late:
+            self.violate(
+                deadline, node, pair, f"its pages are still held {bound_s:g} s after the client got its answer"
+            )
 
     def on_surveyed(self, event: trace.Surveyed) -> None:
         left = [f"{entries} in {name}" for name, entries in event.tables if entries]

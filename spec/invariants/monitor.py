@@ -5,10 +5,11 @@ from __future__ import annotations
 import math
 import re
 from abc import ABC, abstractmethod
+from bisect import insort
 from collections import deque
 from collections.abc import Callable
 from itertools import islice
-from operator import attrgetter
+from operator import attrgetter, itemgetter
 from typing import Any, ClassVar, Final, NamedTuple, TypeVar
 
 from kvpoll.spec.source import nearest
@@ -70,6 +71,7 @@ class Bounds(NamedTuple):
     pulls: the pull protocol runs, which always dispatches to prefill first (S9). stall_s: the longest that a
     request waits for nothing but messages (L9), and that pages are kept after its answer (R1).
     engine_stall_s: how long keep-alives may renew a request after one of its schedulers was paused (L1); 0 is no limit.
+    heartbeat_s: how long a lost message may go unnoticed (L2). reuses_rooms: two requests may have one room (S9).
     """
 
     end_s: float
@@ -83,6 +85,8 @@ class Bounds(NamedTuple):
     pulls: bool = False
     stall_s: float = 10.0
     engine_stall_s: float = 0.0
+    heartbeat_s: float = 2.0
+    reuses_rooms: bool = True
 
 
 def shows_prefill_first(fact: str, poll: str) -> bool:
@@ -189,6 +193,10 @@ class TimedMonitor(Monitor, ABC):
         if deadline < self.due:
             self.due = deadline
             self._wake(deadline)
+
+    def expect_sooner(self, deadline: float, expected: Any) -> None:
+        """As ``expect``, from ``lapse``, for a deadline that may come before those that were made earlier."""
+        insort(self._deadlines, (deadline, expected), key=itemgetter(0))
 
     @abstractmethod
     def lapse(self, deadline: float, expected: Any) -> None:

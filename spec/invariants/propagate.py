@@ -17,8 +17,8 @@ class Propagate(RequestMonitor, TimedMonitor):
     any rank of the pair, nothing is due; when it ends the clock starts again, as it does when such a rank
     stops or starts. (Ranks of a pair: those it was admitted to, that hold it or that failed it; and the bootstrap
     server, while a decode rank has not found its prefill ranks there.) A stopped node owes nothing; a failure known
-    only to stopped nodes cannot be told and obliges nobody (L1 remains). After a message about the room was Lost,
-    the ranks have ``stall_s`` to notice that and to send it again.
+    only to stopped nodes cannot be told and obliges nobody (L1 remains). When a message about the room is Lost,
+    the clock starts again ``heartbeat_s`` later, when the next heartbeat reveals the loss; and again if that is Lost.
 
     With prefill first no router relays a failure, so the clock starts only when the sides can reach each other: for
     prefill when decode has found it, for decode when it has published.
@@ -30,7 +30,7 @@ class Propagate(RequestMonitor, TimedMonitor):
         self._admitted: Recent[Pair, tuple[str, ...]] = Recent()
         self._holders: dict[Pair, dict[str, str]] = {}
         self._failed: Recent[Pair, dict[str, set[str]]] = Recent()
-        self._lost_t: Recent[int, float] = Recent()
+        self._noticed_t: dict[int, float] = {}  # by room: when its last loss will be noticed
         self._owed: dict[tuple[Pair, str], float] = {}
         self._severing: dict[tuple[str, str], tuple[str, ...]] = {}
         self._searching: dict[Pair, set[str]] = {}
@@ -123,8 +123,9 @@ class Propagate(RequestMonitor, TimedMonitor):
         if self._is_out_of_reach(pair, node) or any(self._touches(each, pair) for each in self._severing.values()):
             self._owed[expected] = math.inf
             return
-        if deadline < self._lost_t.get(pair[0], -math.inf) + self.bounds.stall_s:
-            self._owe(deadline, pair, node)
+        if deadline < (noticed_t := self._noticed_t.get(pair[0], -math.inf)) + self.bounds.propagate_s:
+            self._owed[expected] = later = min(noticed_t, deadline) + self.bounds.propagate_s
+            self.expect_sooner(later, expected)
             return
         del self._owed[expected]
         failed = ", ".join(sorted(set().union(*self._failed.get(pair, {}).values())))
@@ -141,8 +142,10 @@ class Propagate(RequestMonitor, TimedMonitor):
         return any(covers(target, node) for node in self._ranks(pair) for target in severs)
 
     def on_lost(self, event: trace.Lost) -> None:
-        """The news may have been in it."""
-        self._lost_t.remember(event.incarnation.room, event.t)
+        """The news may have been in it. One about no room may have been the heartbeat, or the answer to it."""
+        since, room = event.t - self.bounds.propagate_s, event.incarnation.room
+        self._noticed_t = {each: t for each, t in self._noticed_t.items() if t >= since}
+        self._noticed_t |= dict.fromkeys([room] if room else self._noticed_t, event.t + self.bounds.heartbeat_s)
 
     def on_fault_began(self, event: trace.FaultBegan) -> None:
         if event.severs:

@@ -39,7 +39,7 @@ class RightPeer(RequestMonitor, MortalMonitor, TimedMonitor):
 
     Judged are the last ``REMEMBERED`` admitted pairs, each until its last decode rank has ended. Decode ranks
     that are down or stopped since the admission are excused. Only the request's own prefill can end the mistake, so, as
-    in L2, the time does not count while a fault severs one of the request's ranks.
+    in L2, the clock starts again when a fault that severs one of the request's ranks ends.
     """
 
     invariant = "S6"
@@ -96,10 +96,13 @@ class RightPeer(RequestMonitor, MortalMonitor, TimedMonitor):
     def lapse(self, deadline: float, expected: tuple[str, Pair, _Waiting, str]) -> None:
         node, pair, waiting, mistake = expected
         left = sorted(rank for rank in waiting.decode if not self.excuse(rank, waiting.admitted_t))
-        ranks, since = (*waiting.prefill, *left), deadline - self.bounds.propagate_s
-        severed = [target for (_, targets), t in self._severed_t.items() if t > since for target in targets]
-        if left and any(covers(target, rank) for target in severed for rank in ranks):
-            self.expect(deadline + self.bounds.propagate_s, expected)
+        ranks = (*waiting.prefill, *left)
+        severed = [
+            t for (_, targets), t in self._severed_t.items() if any(covers(a, b) for a in targets for b in ranks)
+        ]
+        later = min(max(severed, default=-math.inf), deadline) + self.bounds.propagate_s
+        if left and later > deadline:
+            self.expect_sooner(later, expected)
         elif left:
             right = ", ".join(waiting.prefill)
             text = f"{mistake}, the request runs on {right}, and {left[0]} has not ended"

@@ -52,8 +52,8 @@ class TruthfulResult(RequestMonitor, MortalMonitor):
     down; and what a rank said that failed without having heard of a failure from the other side. With prefill first,
     any of these causes may be told: no router relays the first one, so its news has no time limit.
 
-    Ranks without attempt numbers cannot tell two requests with one room apart. For those, whatever the other side
-    reports about the room is a cause.
+    Ranks without attempt numbers cannot tell two requests with one room apart. So a cause of the other request counts
+    too, from when a rank hears of it.
 
     Ranks that stopped since the admission are not judged; what they said as they failed still counts as a
     cause. What happens after the answer (a late abort) makes no answer untrue. Of a cause only what stands before a
@@ -64,6 +64,7 @@ class TruthfulResult(RequestMonitor, MortalMonitor):
 
     def begin(self) -> None:
         self._running: Recent[Pair, _Running] = Recent()
+        self._causes: Recent[int, frozenset[str]] = Recent()  # by room: those of all its requests
 
     def on_admitted(self, event: trace.Admitted) -> None:
         running = _Running(event)
@@ -90,17 +91,29 @@ class TruthfulResult(RequestMonitor, MortalMonitor):
     def on_stepped(self, event: trace.Stepped) -> None:
         pair = self.request_of(event.node, event.incarnation)
         if event.poll_after == "Failed" != event.poll_before:
-            running = self._running.get(pair)
+            running, cause = self._running.get(pair), _head(event.cause)
             if running is not None:
                 running.failed.setdefault(event.node, event.cause)
-                if event.fact not in HEARSAY or not running.causes or event.cause in REFUSALS or running.is_shared:
-                    running.causes.append((event.t, _head(event.cause)))
+            if (
+                event.fact not in HEARSAY
+                or event.cause in REFUSALS
+                or self._is_news(running, event.incarnation.room, cause)
+            ):
+                self._blame(event.t, pair, cause)
         elif event.poll_after == "Retired" != event.poll_before and event.poll_before not in ENDED and event.cause:
             self._blame(event.t, pair, event.cause)  # over before its request came
         elif event.fact == OPENING and REJECTION in event.actions:
             self._blame(event.t, self.request_of(event.node, event.fact_incarnation), "room_in_use")
         elif shows_prefill_first(event.fact, event.poll_after) and pair in self._running:
             self._running[pair].is_relayed = False
+
+    def _is_news(self, running: _Running | None, room: int, cause: str) -> bool:
+        """Does a cause count that a rank has only heard of? room: the rank's, which prefill may have chosen."""
+        if running is None or not running.causes:
+            return running is not None
+        return running.is_shared and any(
+            cause in self._causes.get(each, ()) for each in (room, running.admitted.pair[0])
+        )
 
     def on_given_up(self, event: trace.GivenUp) -> None:
         self._blame(event.t, event.pair, event.cause)
@@ -109,6 +122,11 @@ class TruthfulResult(RequestMonitor, MortalMonitor):
         running = self._running.get(pair)
         if running is not None:
             running.causes.append((t, cause))
+        self._note(pair[0], cause)
+
+    def _note(self, room: int, cause: str) -> None:
+        if self.bounds.reuses_rooms:
+            self._causes.remember(room, self._causes.get(room, frozenset()) | {cause})
 
     def on_resulted(self, event: trace.Resulted) -> None:
         running = self._running.pop(event.pair, None)
@@ -117,6 +135,8 @@ class TruthfulResult(RequestMonitor, MortalMonitor):
         lie = self._false_success(running) if event.ok else self._false_cause(running, event.cause)
         if lie:
             self.violate(event.t, event.node, event.pair, lie)
+        elif not event.ok:  # such as the end of a process, which the router passes on to the other side
+            self._note(event.pair[0], _head(event.cause))
 
     def _false_success(self, running: _Running) -> str | None:
         admitted = running.admitted

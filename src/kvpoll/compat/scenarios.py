@@ -53,13 +53,12 @@ def upgraded(source: Source, bundled: Path) -> Document:
 
 def _without_serials(data: Document) -> Document:
     """Up to format 2, simulated ranks noticed a lost message only if their connection broke. A file that records a
-    failure, or loses a message, may depend on that, and keeps it. An adapter brings its own channels.
+    failure, or brings a defect, may depend on that, and keeps it. An adapter brings its own channels.
     """
-    expected, faults = (data[key] if _are_tables(data, key) else () for key in ("expect", "fault"))
+    expected = data["expect"] if _are_tables(data, "expect") else ()
     records_failure = any(each.get("shows") or each.get("follows") or each.get("causes") for each in expected)
-    loses_message = any(each.get("kind") in ("message_loss", "message_malformed") for each in faults)
     topology = data.get("topology", {})
-    if (records_failure or loses_message) and isinstance(topology, dict) and not topology.get("adapter"):
+    if (records_failure or "defect" in data) and isinstance(topology, dict) and not topology.get("adapter"):
         return data | {"topology": {"numbers_messages": False} | topology}
     return data
 
