@@ -307,7 +307,7 @@ def _budget(source: Source, faults: tuple[Fault, ...], topology: Topology, reque
 
 # ------------------------------------------------------------------------------------------------ the cluster
 
-MAY_BE_ZERO: Final = ("latency_s", "http_latency_s", "jitter", "skew")
+MAY_BE_ZERO: Final = ("latency_s", "http_latency_s", "jitter", "skew", "stall_s")
 
 
 def _topology(source: Source) -> Topology:

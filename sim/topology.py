@@ -30,6 +30,9 @@ No preset has the proof by file lock on a shared host, which assumes that bytes 
 (``runtime.host.PLACED_S``).
 """
 
+SERIALS: Final[dict[str, Any]] = {"numbers_messages": True, "stall_s": 0.0}
+"""The channels of real ranks."""
+
 STEPS_PER_STALL: Final = 4
 """How many scheduler steps may lie between two signs of progress of a healthy request."""
 
@@ -54,7 +57,7 @@ class Topology:
     counts_attempts: engines pass attempt numbers to their ranks. adapter: the engine adapter whose timeouts and limits
     apply (``as_adapter``), or "". groups: the model's cache groups beside its attention cache.
     apply (``as_adapter``), or "". numbers_messages: serials reveal every lost control message; without them only a
-    broken connection does.
+    broken connection does. stall_s: raises the bound of L9 and R1, for a loss that only a timeout ends.
 
     What the transport can prove (``TRANSPORTS``): refuses_writes: decode places the bytes, and can refuse them.
     proves_exit: a rank can observe that a peer's process is gone. settles_writes: a write that was cut off is
@@ -83,6 +86,7 @@ class Topology:
     adapter: str = ""
     groups: tuple[CacheGroup, ...] = ()
     numbers_messages: bool = True
+    stall_s: float = 0.0
 
     def as_adapter(self, name: str) -> Topology:
         """The same engines, with the settings of an adapter of ``spec/adapters.toml``. Raises BadInput."""
@@ -110,13 +114,9 @@ class Topology:
         return min(self.prefill.tokens_per_s / stages, stages * cards * self.link_bytes_per_s / self.kv_bytes_per_token)
 
     def bounds(self, bounds: Bounds) -> Bounds:
-        """The bounds of the invariants here. A scheduler acts between two steps, so a stall lasts several. Without
-        serials, only a timeout ends the wait for a lost message.
-        """
-        if not self.numbers_messages:
-            return bounds._replace(stall_s=bounds.end_s)
+        """The bounds of the invariants here. A scheduler acts between two steps, so a stall lasts several."""
         step_s = max(self.prefill.sizes.pp * self.chunk_tokens / self.prefill.tokens_per_s, self.decode.iteration_s)
-        return bounds._replace(stall_s=max(bounds.stall_s, math.ceil(STEPS_PER_STALL * step_s)))
+        return bounds._replace(stall_s=max(bounds.stall_s, self.stall_s, math.ceil(STEPS_PER_STALL * step_s)))
 
     @property
     def ranks(self) -> list[str]:
@@ -154,7 +154,7 @@ def settings_of(adapter: str) -> dict[str, Any]:
     """The fields of a topology that an adapter sets. Raises BadInput for an unknown one."""
     found = adapter_named(adapter)
     settings = {"adapter": adapter, "counts_attempts": found.counts_attempts, "dispatch": found.dispatch}
-    return {**settings, "numbers_messages": True, "fences_writes": False, **TRANSPORTS[found.transport]}
+    return {**settings, **SERIALS, "fences_writes": False, **TRANSPORTS[found.transport]}
 
 
 def rank_names(side: str, shape: EngineShape) -> Iterator[str]:

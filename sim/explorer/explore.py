@@ -18,6 +18,7 @@ from kvpoll.sim.explorer.reductions import ALL, OF_PROOFS, reuses_rooms
 from kvpoll.sim.explorer.search import Broken, Progress, Search, Witnessed
 from kvpoll.sim.ordered import asks_of
 from kvpoll.sim.scenario import Scenario
+from kvpoll.sim.topology import SERIALS
 from kvpoll.spec.invariants import INVARIANTS, Invariant
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.trace import Admitted, FaultBegan, FaultEnded, Healed, NodeStarted, NodeStopped, Stepped
@@ -85,7 +86,7 @@ def explore(
 ) -> Explored:
     """Try every order. ``progress`` may set ``search.stop``. Raises BadInput for what cannot be explored."""
     profile = scenario.tuned(profile)
-    scenario = replace(scenario, topology=replace(scenario.topology, numbers_messages=True))  # as real ranks do
+    scenario = replace(scenario, topology=replace(scenario.topology, **SERIALS))
     scenario.require_plain(profile, "the explorer", has_pull=True)
     scenario.check_topology(profile, scenario.faults)
     if scenario.requests is None:

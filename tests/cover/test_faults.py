@@ -59,7 +59,7 @@ def fault_text(kind: faults.Kind, **more: Any) -> str:
 
 def test_every_kind_of_the_file_has_an_effect_and_every_effect_a_kind() -> None:
     assert {kind.effect for kind in kinds().values()} == EFFECTS.keys()
-    assert len(kinds()) == 35
+    assert len(kinds()) == 36
     for kind in kinds().values():
         assert kind.says and kind.draw
         drawn = kind.draw.keys() - {"target", "at_s", "for_s"}
@@ -346,6 +346,7 @@ def fields_of(hands: Hands) -> dict[str, Any]:
         "override": hands.cluster.router.override, "hooks": list(hands.cluster.router.before_dispatch),
         "room": hands.cluster.router.reuse_room, "survivors": dict(world.survivors),
         "losing": list(world.network.losing), "refusing": list(world.network.refusing),
+        "pauses": [each.pauses for engine in hands.cluster.engines() for each in engine.workers.values()],
     }  # fmt: skip
 
 
@@ -494,7 +495,7 @@ def test_a_seed_draws_one_fault_of_every_kind_and_always_the_same() -> None:
     assert drawn(1) == drawn(1) != drawn(2)
     assert [fault.kind.name for fault in drawn(1)] == [name for name in kinds() if name != "engine_call"]
     direct = draw_faults(random.Random(1), Topology(scheduler="direct"), 100.0)
-    assert [fault.kind.name for fault in direct] == list(kinds())
+    assert [fault.kind.name for fault in direct] == [name for name in kinds() if name != "scheduler_pause"]
 
 
 def test_drawn_faults_lie_in_their_ranges_and_name_nodes_that_exist() -> None:

@@ -96,6 +96,9 @@ class Rank:
         elif kind == "AbortAck":
             self.told.append(incarnation.room)
 
+    def missed(self, peer: Any, is_refused: bool) -> None:
+        self.peers.missed(peer, is_refused)
+
     def suspect(self, name: str, epoch: int) -> None:
         self.told.append(f"{name} is suspected")
 

@@ -37,7 +37,7 @@ def test_encoding_and_line_ending_do_not_change_it(tmp_path: Path, mark: bytes, 
 @pytest.mark.parametrize(
     ("old", "new", "message"),
     [
-        ("title =", "```toml\ntitle =", ":2: not valid TOML: .*; remove the Markdown code fence"),
+        ("title =", "```toml\ntitle =", ":1: not valid TOML: .*; remove the Markdown code fence"),
         ("hostile_s = ", "hostile_s =\u00a0", ":17: not valid TOML: .*U.00A0 NO-BREAK SPACE"),
         ('"P0"', "\u201cP0\u201d", ":21: not valid TOML: .*LEFT DOUBLE QUOTATION MARK"),
         ("hostile_s = 20", 'hostile_s = "20"', ":17: .* got '20'; write it without quotes"),

@@ -10,6 +10,7 @@ from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.protocol import load
 from kvpoll.statemachine.dp_table import DpTable
 from kvpoll.statemachine.ranks import uses
+from kvpoll.statemachine.ranks.successors import Successors
 from kvpoll.statemachine.roles import Machines
 from kvpoll.testing import assert_holds
 
@@ -134,12 +135,18 @@ def test_decode_finds_a_successor_at_another_address_after_one_missed_heartbeat(
     crash = {"kind": "rank_crash", "target": "P0", "at_s": 1.5, "for_s": 0.1}
     scenario = {"model": {"ephemeral_ports": True}, "workload": requests(input_tokens=80_000), "fault": [crash]}
     events = []
-    outcome = sim.run(scenario, events=events).outcome
+    outcome = sim.run(scenario | {"topology": {"transport": "tcp"}}, events=events).outcome
     marked = {each.mark: each.t for each in reversed(events) if type(each) is trace.Marked and each.node == "D0"}
     assert outcome.holds and marked["successor_listed"] == marked["peer_died"] < 3.6
 
 
-def test_the_explorer_runs_the_lookup_after_a_missed_heartbeat():
-    scenario = {"workload": requests(input_tokens=512), "faults": {"rank_crash": 1}, "timing": {"probes": 0}}
-    result = sim.explore(scenario)
-    assert result.holds and "successor_listed" in result.explored.marks
+def test_the_explorer_runs_the_lookup_after_a_missed_heartbeat(monkeypatch):
+    answers, real = set(), Successors._checked
+
+    def _checked(self, node, epoch, status, body):
+        answers.add(status)
+        real(self, node, epoch, status, body)
+
+    monkeypatch.setattr(Successors, "_checked", _checked)
+    scenario = {"workload": requests(input_tokens=512), "faults": {"total": 1, "rank_crash": 1, "false_suspicion": 1}}
+    assert sim.explore(scenario | {"timing": {"probes": 0}}).holds and answers == {200, "refused"}

@@ -13,6 +13,9 @@ Document = dict[str, Any]
 FORMAT: Final = 3
 """The format of today's scenario files. The first two had no key ``format``."""
 
+TIMEOUT_BOUND_S: Final = 240.0
+"""The only bound that format 2 put on a request that waits for a lost message: that of L1."""
+
 FAULTS: Final = {
     "slowness": "slow_rank", "disconnect": "message_drop", "write_fail": "write_partial",
     "route_failure": "bootstrap_error", "http_error": "bootstrap_error", "answer_lost": "bootstrap_slow",
@@ -55,11 +58,12 @@ def _without_serials(data: Document) -> Document:
     """Up to format 2, simulated ranks noticed a lost message only if their connection broke. A file that records a
     failure, or brings a defect, may depend on that, and keeps it. An adapter brings its own channels.
     """
-    expected = data["expect"] if _are_tables(data, "expect") else ()
+    expected, faults = (data[key] if _are_tables(data, key) else () for key in ("expect", "fault"))
     records_failure = any(each.get("shows") or each.get("follows") or each.get("causes") for each in expected)
     topology = data.get("topology", {})
     if (records_failure or "defect" in data) and isinstance(topology, dict) and not topology.get("adapter"):
-        return data | {"topology": {"numbers_messages": False} | topology}
+        loses = any(each.get("kind") in ("message_loss", "message_malformed") for each in faults)
+        return data | {"topology": {"numbers_messages": False, "stall_s": TIMEOUT_BOUND_S * loses} | topology}
     return data
 
 
