@@ -424,7 +424,7 @@ class PrefillEndpoint(Endpoint):
     def _prepare(self, transfer: Transfer, poll: KVPoll, cause: str | None) -> tuple[KVPoll, str | None]:
         if poll is KVPoll.WaitingForInput:
             transfer.pending.wanted = self.rank.wanted_by_group(transfer.pending.pair)
-        return super()._prepare(transfer, poll, cause)
+        return (poll, None) if cause is None else super()._prepare(transfer, poll, cause)
 
     def pages_taken(self, entry: Entry, pages: tuple[int, ...]) -> None:
         """Trace the pages as computed, and copy them to where the transport reads, if that is elsewhere."""
@@ -499,7 +499,7 @@ class DecodeEndpoint(Endpoint):
             self.host.bring(self.rank.held.get(pair, ()))
         elif entry is not None and cause is not None and cause.startswith(("topology_", "route_")):
             return poll, f"{cause}: {self.host.misfits.get(entry.engine)}"
-        return super()._prepare(transfer, poll, cause)
+        return (poll, None) if cause is None else super()._prepare(transfer, poll, cause)
 
     def _admit(self, pair: Pair, bootstrap: str, prefill_dp: int | None) -> None:
         self.host.watch_server(bootstrap)

@@ -11,6 +11,7 @@ import math
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
 from functools import partial
+from operator import attrgetter
 from random import Random
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -229,10 +230,7 @@ class Host:
 
     # -- telling
 
-    @property
-    def now(self) -> float:
-        """Seconds since the start of the trace."""
-        return self.loop.now
+    now = property(attrgetter("loop.now"), doc="Seconds since the start of the trace.")
 
     def emit(self, event: Any) -> None:
         """Tell recorder, monitors and gauges what happened here."""

@@ -92,7 +92,8 @@ class Moments:
         """``pair``: (room, attempt), where it concerns one. ``more``: what else is known; None is left out.
         ``level``: instead of the one in ``LEVELS``.
         """
-        level = level or (logging.INFO if _is_declined(more.get("cause")) else LEVELS.get(event, logging.INFO))
+        is_declined = "cause" in more and _is_declined(more["cause"])
+        level = level or (logging.INFO if is_declined else LEVELS.get(event, logging.INFO))
         if not _log.isEnabledFor(level):
             return
         fields: dict[str, Any] = {"event": event, **self._who}

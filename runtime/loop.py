@@ -129,7 +129,10 @@ class Loop:
         """All that is in a queue now; what is added meanwhile waits for the next turn."""
         for _ in range(len(queue)):
             function, arguments = queue.popleft()
-            self.contain(function, *arguments)
+            try:  # as ``contain``, without the call
+                function(*arguments)
+            except BaseException as error:
+                self.note(error)
 
     def contain(self, function: Callable[..., Any], *arguments: Any) -> None:
         """Call it now. What it raises is counted, and harms neither the loop nor another request (S10)."""

@@ -217,7 +217,9 @@ class RankClient:
         return transfer
 
     def _move(self, transfer: Transfer, poll: KVPoll, cause: str | None) -> None:
-        self._change(transfer).move(poll, cause)
+        pending = self._change(transfer).pending
+        pending.poll, pending.cause = poll, cause if poll is KVPoll.Failed else None
+        pending.news.append(poll)
 
     def _publish_upcoming(self, room: int) -> None:
         if attempt := self.rank.uses.upcoming(room, self.rank.rooms.get(room)):
@@ -240,9 +242,10 @@ class RankClient:
 
     def polled(self, pair: Pair, poll: str, cause: str | None) -> None:
         """Pass a new poll state on to its transfer."""
-        found = POLLS.get(poll)
-        transfer = self._transfers.get(pair) if found is not None else None  # nobody polls Announced or Retired
-        if transfer is None or found is None or found is transfer.pending.poll:  # that a room was opened is no news
+        if poll not in POLLS or pair not in self._transfers:  # nobody polls Announced or Retired
+            return
+        found, transfer = POLLS[poll], self._transfers[pair]
+        if found is transfer.pending.poll:  # that a room was opened is no news
             return
         if cause == "endpoint_draining" and self.is_closed:  # it was admitted just as ``close`` began
             cause = "endpoint_closed"

@@ -145,7 +145,7 @@ class Transfer:
     @property
     def rid(self) -> str:
         """The engine's name of the request; by default "room/attempt"."""
-        return self._rid or "{}/{}".format(*self.pair)
+        return self._rid or f"{self.room}/{self.pair[1]}"
 
     @rid.setter
     def rid(self, rid: str) -> None:
@@ -310,19 +310,13 @@ class Transfer:
     def give_back(self, count: int) -> None:
         """So many pages are free again."""
         self.pending.returned += count
-        if not self.pages_out:
+        if self.pending.returned == self._given:
             self.pending.news.append(None)
-
-    def move(self, poll: KVPoll, cause: str | None) -> None:
-        """The room has another poll."""
-        pending = self.pending
-        pending.poll, pending.cause = poll, cause if poll == KVPoll.Failed else None
-        pending.news.append(poll)
 
     def show(self) -> None:
         """Let the engine see all that is pending, by one assignment."""
         now = self.pending
-        self._shown = _Shown(now.poll, now.cause, now.wanted, now.row, now.returned, now.is_finished)
+        self._shown = tuple.__new__(_Shown, (now.poll, now.cause, now.wanted, now.row, now.returned, now.is_finished))
 
     def call_back(self) -> None:
         """Wake who waits, and call the engine's callbacks for what was shown."""

@@ -127,7 +127,7 @@ class Network:
         if self._observers[Sent]:
             world.emit(Sent(world.now, node, to, message, incarnation, serial))
         delay_s = self._in_turn(node, to, self.latency_s(node))
-        epoch = world.epochs.get(engine_of(to), 0)
+        epoch = world.epochs.get(to.partition("/")[0], 0)
         parcel = (node, to, message, incarnation, serial, epoch, deliver, arguments)
         world.after(delay_s, self._arrive, parcel)
         if (
@@ -145,11 +145,12 @@ class Network:
         What counts is the sum that SimPy makes of now and the delay: rounded down by its last bit, it would let a
         message overtake one that waits for the very same moment.
         """
-        now, last = self.world.now, self._last.get((node, to), 0.0)
-        delay_s: float = max(last, now + latency_s) - now
-        while now + delay_s < last:
+        now, link = self.world.now, (node, to)
+        last, due = self._last.get(link, 0.0), now + latency_s
+        delay_s: float = (due if due > last else last) - now
+        while (due := now + delay_s) < last:
             delay_s += math.ulp(last)
-        self._last[node, to] = now + delay_s
+        self._last[link] = due
         return delay_s
 
     def _arrive(self, parcel: tuple[Any, ...]) -> None:
@@ -157,13 +158,13 @@ class Network:
         world = self.world
         if self.paused and self.keeps((node, to), self._arrive, parcel):
             return
-        is_severed = bool(self.severed) and self.is_severed(node, to)
-        if not is_severed and (not world.alive.get(engine_of(to), True) or world.epochs.get(engine_of(to), 0) != epoch):
+        is_severed, engine = self.severed and self.is_severed(node, to), to.partition("/")[0]
+        if not is_severed and (not world.alive.get(engine, True) or world.epochs.get(engine, 0) != epoch):
             world.emit(Lost(world.now, to, node, message, incarnation, serial))
             return
         is_numbered = to != "R" and node[0] + to[0] in SIDES
         if is_severed or (is_numbered and self.is_lost(parcel)):
-            self.lose(parcel, is_severed or world.topology.numbers_messages)
+            self.lose(parcel, bool(is_severed) or world.topology.numbers_messages)
             return
         if is_numbered:
             self._count(node, to)
@@ -193,7 +194,7 @@ class Network:
     def _channel(self, node: str, to: str) -> Channel:
         """The channel between the processes that live now. Its serials go on when only the receiver has restarted."""
         epochs = self.world.epochs
-        epoch, receiver_epoch = epochs.get(engine_of(node), 0), epochs.get(engine_of(to), 0)
+        epoch, receiver_epoch = epochs.get(node.partition("/")[0], 0), epochs.get(to.partition("/")[0], 0)
         channel = self.channels.get((node, to))
         if channel is None or channel.epoch != epoch:
             channel = self.channels[node, to] = Channel(epoch, receiver_epoch)

@@ -14,8 +14,8 @@ from typing import Any
 
 import tomli_w
 
-from kvpoll.sim.cache_groups import CacheGroup
 from kvpoll.compat.scenarios import FORMAT
+from kvpoll.sim.cache_groups import CacheGroup
 from kvpoll.sim.faults import FOR_EVER_S, Fault
 from kvpoll.sim.run import Outcome, Run
 from kvpoll.sim.scenario import Scenario, parse_scenario

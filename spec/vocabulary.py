@@ -7,6 +7,7 @@ practice and therefore identifies nothing.
 
 from __future__ import annotations
 
+from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
 POLL_NUMBERS: Final[dict[str, int]] = {
@@ -64,6 +65,9 @@ class Incarnation(NamedTuple):
         """What the prefill and the decode side have in common: (room, attempt)."""
         return self[:2]
 
+
+# The same without a Python call, since nearly every event is looked up by its pair.
+setattr(Incarnation, "pair", property(itemgetter(slice(2)), doc=Incarnation.pair.__doc__))  # noqa: B010
 
 NOBODY: Final = Incarnation(0, 0, 0)
 """Whom a message concerns that is of no room."""

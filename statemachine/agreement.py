@@ -11,7 +11,6 @@ defects, and are modelled here; the two ``consensus_*`` are the ring of sglang#2
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from operator import attrgetter
 from typing import Final, NamedTuple
 
 from kvpoll.spec.protocol import Profile
@@ -48,12 +47,12 @@ REPORTS: Final = {poll: Report(POLL_NUMBERS.get(poll, FAILED)) for poll in (*POL
 def merge_by_request(contributions: Sequence[Mapping[str, Report]]) -> dict[str, Report]:
     """Minimum per request over the ranks that know it; a rank that does not know it holds it in Bootstrapping."""
     first, *others = contributions
-    if not others:
-        return dict(first)
-    by_poll = attrgetter("poll")
-    return {
-        rid: min([report, *(other.get(rid, UNKNOWN) for other in others)], key=by_poll) for rid, report in first.items()
-    }
+    merged = dict(first)
+    for other in others:
+        for rid, least in merged.items():
+            if (report := other.get(rid, UNKNOWN)).poll < least.poll:
+                merged[rid] = report
+    return merged
 
 
 UNKNOWN: Final = Report(BOOTSTRAPPING)
@@ -203,8 +202,7 @@ def stage0_decisions(
     ``agreed`` is None where stage 0 decides from reports that cover every stage; else it is the closed result of
     the ring, and stage 0 drops by its own failures alone (sglang#26912).
     """
-    decided = [decide_bootstrap(rid, reports[rid]) for rid in queue if rid in reports]
-    decisions = [decision for decision in decided if decision is not None]
+    decisions = [found for rid in queue if rid in reports and (found := decide_bootstrap(rid, reports[rid]))]
     if agreed is None:
         return decisions
     drops = [decision for decision in decisions if decision.outcome == "drop" and decision.rid not in agreed]
@@ -226,7 +224,7 @@ class Memory(NamedTuple):
 
 def tightest(budgets: Iterable[Memory]) -> Memory:
     """What every rank of the group has at least: memory is granted by this, so that all ranks decide alike."""
-    return Memory(*map(min, zip(*budgets, strict=True)))
+    return tuple.__new__(Memory, map(min, zip(*budgets, strict=True)))
 
 
 def fits(needed_pages: int, memory: Memory) -> bool:

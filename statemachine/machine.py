@@ -29,8 +29,7 @@ step different rooms without the interpreter lock; the results are pure all the 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
 from kvpoll.spec.protocol import Profile
@@ -157,16 +156,20 @@ class Machine:
     def _row(self, key: tuple[str, str], state: Any, detail: Any) -> Row | None:
         """The first row of a cell whose guards hold."""
         for row in self.role.cells.get(key, ()):
-            with _fitting(row, key[1], detail):
-                if holds(row, state, detail, self.profile):
+            try:
+                if not row.guards or holds(row, state, detail, self.profile):
                     return row
+            except (TypeError, IndexError):
+                raise _misfit(row, key[1], detail) from None
         return None
 
     def _apply(self, row: Row, state: Any, fact: str, detail: Any) -> tuple[Any, Orders]:
         """Take a row: bookkeeping, first cause, next state."""
-        with _fitting(row, fact, detail):
+        try:
             for name in row.updates:
                 state = UPDATES[name](state, detail)
+        except (TypeError, IndexError):
+            raise _misfit(row, fact, detail) from None
         if row.cause and state.cause is None:
             state = state._replace(cause=_cause(row.cause, fact, detail))
         if row.to:
@@ -189,7 +192,8 @@ class RoomMachine(Machine):
 
     def absent(self, incarnation: Incarnation) -> Room:
         """The room before anything is known of it, in a process of the incarnation's epoch."""
-        return Room(incarnation, ABSENT)
+        room: Room = _new(Room, (incarnation, ABSENT))
+        return room
 
     def step_room(self, room: Room, fact: Fact) -> tuple[Room, tuple[Action, ...]]:
         """Next room and ordered actions. The same object comes back when nothing changed.
@@ -223,6 +227,8 @@ class RoomMachine(Machine):
         if local.poll == "Failed" and local.contacted and local.arrived and self._strict:  # of a receiver
             return Room(own, local._replace(arrived=0))
         if local.poll != "Retired" or not self._strict:
+            return room
+        if not (local.expected or local.arrived or local.outstanding or local.last or local.asked):
             return room
         return Room(own, local._replace(expected=0, arrived=0, outstanding=0, last=False, asked=0))
 
@@ -276,13 +282,9 @@ class RoomMachine(Machine):
         return result
 
 
-@contextmanager
-def _fitting(row: Row, fact: str, detail: Any) -> Iterator[None]:
+def _misfit(row: Row, fact: str, detail: Any) -> BadInput:
     """A word of a row reads what its fact tells. That of somebody's own defect may stand below another fact."""
-    try:
-        yield
-    except (TypeError, IndexError):
-        raise BadInput(f"{row.place}: this row asks for what {fact} does not tell ({detail!r})") from None
+    return BadInput(f"{row.place}: this row asks for what {fact} does not tell ({detail!r})")
 
 
 def _change(before: Local, after: Local, orders: Orders, is_news: bool) -> Change:

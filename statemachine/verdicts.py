@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from operator import attrgetter
-from typing import Final, Generic, NamedTuple, Protocol, TypeVar
+from typing import Final, Generic, NamedTuple, Protocol, TypeVar, cast
 
 from kvpoll.spec.protocol import Profile
 from kvpoll.statemachine.agreement import BOOTSTRAPPING, FAILED, SUCCESS, TRANSFERRING, WAITING, free_in_group
@@ -35,6 +35,10 @@ class Verdict(NamedTuple):
 UNDECIDED: Final = Verdict()
 """The first verdict on every transfer, and the report of a rank that has not reported yet."""
 
+_POLL: Final = attrgetter("poll")
+_IS_QUIET: Final = attrgetter("is_quiet")
+_LIVE: Final = {poll: Verdict(WAITING if poll == TRANSFERRING else poll) for poll in range(FAILED, SUCCESS + 1)}
+
 
 def own_verdict(poll: int, is_given_up: bool, pages_free: bool, cause: str | None = None) -> Verdict:
     """What one rank reports. Free pages count only once it has given the transfer up, and so takes no more.
@@ -43,7 +47,7 @@ def own_verdict(poll: int, is_given_up: bool, pages_free: bool, cause: str | Non
     """
     if is_given_up:
         return Verdict(FAILED, pages_free, cause)
-    return Verdict(WAITING if poll == TRANSFERRING else poll, False, cause)
+    return _LIVE[poll] if cause is None else Verdict(_LIVE[poll].poll, False, cause)
 
 
 class Staged(Protocol):
@@ -72,18 +76,18 @@ class Verdicts(Generic[Key, Part]):
 
     def merge(self, profile: Profile, reports: Sequence[Verdict | None]) -> Verdict:
         """On stage 0: the verdict that follows from the report of every rank. None: a rank has not reported."""
-        ranks = [each or UNDECIDED for each in reports]
-        least = min(ranks, key=attrgetter("poll"))
-        return least._replace(is_quiet=free_in_group(profile, [each.is_quiet for each in ranks]))
+        ranks = [each or UNDECIDED for each in reports] if None in reports else cast("Sequence[Verdict]", reports)
+        least, is_quiet = min(ranks, key=_POLL), free_in_group(profile, map(_IS_QUIET, ranks))
+        return least if least.is_quiet == is_quiet else Verdict(least.poll, is_quiet, least.cause)
 
     def changes(self, merged: Mapping[Key, Verdict]) -> tuple[tuple[Key, Verdict], ...]:
         """On stage 0: those of the merged verdicts that have to go down the pipeline."""
-        known = {key: self.open[key].verdict or UNDECIDED for key in merged}
-        return tuple([(key, verdict) for key, verdict in merged.items() if verdict[:2] != known[key][:2]])
+        known = self.open
+        return tuple([each for each in merged.items() if each[1][:2] != (known[each[0]].verdict or UNDECIDED)[:2]])
 
     def apply(self, key: Key, verdict: Verdict) -> None:
         """On every rank, in the same scheduler step: take a changed verdict."""
         transfer = self.open.pop(key) if verdict.is_final else self.open[key]
-        transfer.verdict = verdict._replace(cause=None)
+        transfer.verdict = verdict if verdict.cause is None else verdict._replace(cause=None)
         if verdict.poll == FAILED:
             transfer.failed_in_pipeline(verdict.cause)

@@ -22,10 +22,11 @@ TIMERS: Final = ("bootstrap", "transfer", "announced", "tombstone", "waiting", "
 
 def holds(row: Row, state: Any, detail: Any, profile: Profile) -> bool:
     """Do all guards of the row hold?"""
-    return all(
-        bool(GUARDS[guard.removeprefix("not ")](state, detail, profile)) != guard.startswith("not ")
-        for guard in row.guards
-    )
+    for guard in row.guards:
+        name = guard.removeprefix("not ")
+        if bool(GUARDS[name](state, detail, profile)) != (name == guard):
+            return False
+    return True
 
 
 def _is_listed(state: Any, detail: Any) -> bool:

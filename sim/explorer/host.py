@@ -178,7 +178,7 @@ class Process:
 
     def settle(self) -> None:
         """In which order it was asked to go on with two things, or two ranks made calls, does not matter."""
-        for waiting in (self.soon, self.later, self.again, self.last):
+        for waiting in filter(None, (self.soon, self.later, self.again, self.last)):
             if len(waiting) > 1:
                 waiting.sort(key=name_of)
         if len(self.calls) > 1:
@@ -220,31 +220,30 @@ class State:
     )
 
     def __init__(self, process: Process, text: Any, freezer: Freezer) -> None:
-        self._text, self._freezer = text, freezer
-        self.soon = tuple(map(name_of, process.soon))
+        body, self._text, self._freezer = process.body, text, freezer
+        self.soon = tuple(map(name_of, process.soon)) if process.soon else ()
         self.later = tuple(map(name_of, process.later)) if process.later else ()
         self.again = tuple(map(name_of, process.again)) if process.again else ()
         self.last = tuple(map(name_of, process.last)) if process.last else ()
-        self.calls = tuple([call[:5] for call in process.calls])
+        self.calls = tuple([call[:5] for call in process.calls]) if process.calls else ()
         self.writes = tuple(process.writes.items())
         self.timers = _one_of(tuple(
             [(place, each) for place, timers in enumerate(process.timers) if not timers.stopped
              for each in sorted(timers.running)]
         ))  # fmt: skip
-        self.name = str(getattr(process.body, "name", "R"))
+        self.name = str(getattr(body, "name", "R"))
         self.waits = len(process.soon) + len(process.later) + len(process.calls) + len(process.writes)
-        workers = getattr(process.body, "workers", {})
-        ranks, self.nodes = [worker.rank for worker in workers.values()], tuple(workers)
-        self.is_drained = bool(getattr(process.body, "is_drained", False))
-        self.ended = _one_of(
-            frozenset([(rank.node, n) for rank in ranks for n, room in rank.rooms.items() if room[1].poll in OVER])
-        )
+        workers, ended, self.is_met = getattr(body, "workers", {}), [], False
+        for node, worker in workers.items():
+            ended += [(node, number) for number, room in worker.rank.rooms.items() if room[1].poll in OVER]
+            self.is_met |= isinstance(worker, Scheduler) and worker.collectives.is_open
+        self.nodes, self.ended = tuple(workers), _one_of(frozenset(ended))
         self.closed = self.ended and _one_of(frozenset([key for each in workers.values() for key in _closed(each)]))
-        self.is_met = any(isinstance(each, Scheduler) and each.collectives.is_open for each in workers.values())
-        self.up = bool(getattr(process.body, "up", True))
-        self.draining = bool(getattr(process.body, "draining", ()))
-        self.admitted = int(getattr(process.body, "admitted", 0))
-        self.active = tuple([request for request, _ in getattr(process.body, "active", {}).values()])
+        self.is_drained = any(each.rank.is_draining for each in workers.values()) and body.is_drained
+        self.up = bool(getattr(body, "up", True))
+        self.draining = bool(getattr(body, "draining", ()))
+        self.admitted = int(getattr(body, "admitted", 0))
+        self.active = tuple([request for request, _ in body.active.values()]) if hasattr(body, "active") else ()
 
     def thaw(self) -> Any:
         """The process again, to be changed at will."""
@@ -362,7 +361,7 @@ class Host(Simulated):
         self.finish()
         if self.alive != alive or self.epochs != epochs:
             lives = tuple([(name, self.alive[name], self.epochs[name]) for name, _, _ in lives])
-        return Step(self.keep(process), lives, tuple(self.sent), tuple(self.events), tuple(self.marks))
+        return tuple.__new__(Step, (self.keep(process), lives, tuple(self.sent), tuple(self.events), tuple(self.marks)))
 
     def finish(self) -> None:
         """Whatever takes no time happens at once."""

@@ -185,7 +185,7 @@ class Cluster:
         """What becomes of the cells after one step of a process."""
         step, then = settle(self.host, step, self.reductions)
         label = " + ".join([label, *then]) if then else label
-        return Outcome((step.state, step.lives, *others), label, step.sent, step.events, step.marks)
+        return tuple.__new__(Outcome, ((step.state, step.lives, *others), label, step.sent, step.events, step.marks))
 
     def with_news(self, outcome: Outcome, before: Lives, own: str, is_planned: bool = False) -> Outcome:
         """The same, and whoever watches a process that has died or begun to live is disturbed; what was sent to it is

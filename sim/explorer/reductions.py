@@ -121,7 +121,7 @@ def settle(host: Host, step: Step, reductions: frozenset[str]) -> tuple[Step, li
     if "rounds" in reductions and (after := _round(host, state, step.lives)) is not state:
         names += [name for name in state.soon if name.endswith(TURN)]
         state = after
-    return (step if state is step.state else step._replace(state=state)), names
+    return (step if state is step.state else Step(state, *step[1:])), names
 
 
 def retire(process: Process) -> None:
@@ -155,11 +155,14 @@ def forget_contents(process: Process) -> None:
         memory = worker.kv
         if memory.contents or memory.rows:
             rooms = {room for room, _ in memory.held}
-            kept = {
-                source: {page: placed for page, placed in pages.items() if placed.tag.pair[0] in rooms}
-                for source, pages in sorted(memory.contents.items())
-            }
-            memory.contents = {source: pages for source, pages in kept.items() if pages}
+            for source, pages in [*memory.contents.items()]:
+                for page, placed in [*pages.items()]:
+                    if placed.tag.pair[0] not in rooms:
+                        del pages[page]
+                if not pages:
+                    del memory.contents[source]
+            if len(memory.contents) > 1:
+                memory.contents = dict(sorted(memory.contents.items()))
             memory.rows = {row: owner for row, owner in memory.rows.items() if owner[0][0] in rooms}
 
 
@@ -172,7 +175,8 @@ def forget_unneeded(requests: int, process: Process) -> None:
         if isinstance(rank, Receiver) and len(rank.rooms) == len(rank.routes) == requests:
             for engine in rank.host.prefill:  # type: ignore[attr-defined]
                 rank.finder.drop(engine.name)
-            if all(own[:2] in rank.held or local.poll in OVER for own, local in rank.rooms.values()):
+            has_order = len(rank.aux.free) > 1 or len(worker.kv.free) > 1
+            if has_order and all(own[:2] in rank.held or local.poll in OVER for own, local in rank.rooms.values()):
                 rank.aux.free.sort()
                 worker.kv.free.sort()
 

@@ -130,16 +130,21 @@ class DecodeScheduler(Scheduler):
         if self.pauses:
             self.deferred += (self.begin_turn,)
             return
-        taken = len(self.jobs) - [job.state[0] for job in self.waiting.values()].count("Preallocation")
-        memory = Memory(len(self.kv.free), len(self.rank.aux.free), self.engine.shape.slots - taken)
+        slots, mine = self.engine.shape.slots - len(self.jobs), {}
+        for rid, job in self.waiting.items():
+            slots += job.state[0] == "Preallocation"
+            mine[rid] = self.report(job)
+        memory = tuple.__new__(Memory, (len(self.kv.free), len(self.rank.aux.free), slots))
         if self.verdicts is None:
-            self.agree({rid: self.report(job) for rid, job in self.waiting.items()}, memory)
+            self.agree(mine, memory)
         else:  # the ranks of all stages are in one collective
             self.agree_on_verdicts(range(0), memory)
 
     def turn(self, commands: Commands, reports: dict[str, Report], memory: Memory) -> None:
-        self._obey(commands)
-        self._decide(reports)
+        if commands:
+            self._obey(commands)
+        if self.waiting:
+            self._decide(reports)
         self._admit(reports, memory)
         self._rest()
 
@@ -202,10 +207,10 @@ class DecodeScheduler(Scheduler):
 
     def _decide(self, reports: dict[str, Report]) -> None:
         """Apply what the merged polls say: drop what failed, commit what succeeded."""
-        decided = [
-            decide_decode(rid, job.state.state, job.aborted, reports.get(rid)) for rid, job in self.waiting.items()
-        ]
-        decisions = [decision for decision in decided if decision is not None]
+        decisions = []
+        for rid, job in self.waiting.items():
+            if (decision := decide_decode(rid, job.state[0], job.aborted, reports.get(rid))) is not None:
+                decisions.append(decision)
         for decision in decisions:
             self._tell_decision(decision.rid, decision.outcome)
             job = self.jobs[decision.rid]
@@ -220,8 +225,8 @@ class DecodeScheduler(Scheduler):
 
     def _admit(self, reports: dict[str, Report], memory: Memory) -> None:
         """Grant memory in order of arrival, by the tightest rank; the first that does not fit holds the rest."""
-        for rid, job in list(self.waiting.items()):
-            if job.state.state != "Preallocation":
+        for rid, job in [*self.waiting.items()]:
+            if job.state[0] != "Preallocation":
                 continue
             report = reports.get(rid)
             if report is None or decide_bootstrap(rid, report) is None:

@@ -81,7 +81,7 @@ class Turns:
 
     def wake(self) -> None:
         """Something changed: one more turn for everybody, after any that a rank has already begun."""
-        if not min(self._owed):
+        if 0 in self._owed:
             self._one_more()
 
     def again(self, index: int) -> None:

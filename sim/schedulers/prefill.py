@@ -190,10 +190,12 @@ class PrefillScheduler(Scheduler):
         if self.pauses:
             self.deferred += (self.begin_turn,)
         elif self.pp == 0 and self.verdicts is not None:
-            self.agree_on_verdicts(range(1, self.stages), Memory(len(self.kv.free), 0, 0))
+            self.agree_on_verdicts(range(1, self.stages), tuple.__new__(Memory, (len(self.kv.free), 0, 0)))
         elif self.pp == 0:
             reports = {rid: self.report(job) for rid, job in self.jobs.items()}
-            self.agree(merge_by_request([reports, *self.stage_reports[1:]]), Memory(self._free_pages(), 0, 0))
+            if self.stages > 1:
+                reports = merge_by_request([reports, *self.stage_reports[1:]])
+            self.agree(reports, tuple.__new__(Memory, (self._free_pages(), 0, 0)))
         elif self.steps and self.verdicts is not None:
             self._follow_verdicts(self.steps.popleft())
         elif self.steps:
@@ -203,17 +205,19 @@ class PrefillScheduler(Scheduler):
 
     def _free_pages(self) -> int:
         """Pages for requests that have not begun. Without verdicts, the stages get theirs back at different times."""
-        begun = sum(len(job.pages) for job in self.jobs.values()) if self.stages > 1 else 0
-        return min(len(self.kv.free), self.kv.size - begun)
+        if self.stages == 1:
+            return len(self.kv.free)
+        return min(len(self.kv.free), self.kv.size - sum(len(job.pages) for job in self.jobs.values()))
 
     def turn(self, commands: Commands, reports: dict[str, Report], memory: Memory) -> None:
         """One turn of stage 0: what the ranks agree on is decided, handed on and computed."""
-        queue = self.queue("Bootstrap")
         agreed, self.agreed = self.agreed, ()
-        bootstrap, transfer = self._decisions(reports, queue, agreed)
+        queue, bootstrap, transfer = self._decisions(reports, agreed)
         said = self._said(queue, bootstrap, transfer, agreed) if self.stages > 1 else None
-        self._obey(commands)
-        self._apply([*bootstrap, *transfer])
+        if commands:
+            self._obey(commands)
+        if bootstrap or transfer:
+            self._apply(bootstrap + transfer)
         batch = self._pick(memory.pages)
         if said:
             self._hand_on(Step(commands, said, batch, self.changes))
@@ -227,11 +231,17 @@ class PrefillScheduler(Scheduler):
         self._compute(batch)
 
     def _decisions(
-        self, reports: dict[str, Report], queue: list[str], agreed: tuple[str, ...] = ()
-    ) -> tuple[list[Decision], list[Decision]]:
-        """What these polls mean for the bootstrap queue, and for the requests past it."""
-        transfer = [d for rid in self._watched() if (d := decide_transfer(rid, reports.get(rid, UNKNOWN))) is not None]
-        return stage0_decisions(reports, queue, agreed if self._uses_ring else None), transfer
+        self, reports: dict[str, Report], agreed: tuple[str, ...] = ()
+    ) -> tuple[list[str], list[Decision], list[Decision]]:
+        """The bootstrap queue, what these polls mean for it, and what for the requests past it."""
+        queue, transfer = [], []
+        for rid, job in self.jobs.items():
+            state = job.state[0]
+            if state == "Bootstrap":
+                queue.append(rid)
+            elif state in self._watched_states and (found := decide_transfer(rid, reports.get(rid, UNKNOWN))):
+                transfer.append(found)
+        return queue, stage0_decisions(reports, queue, agreed if self._uses_ring else None) if queue else [], transfer
 
     def _said(
         self, queue: list[str], bootstrap: list[Decision], transfer: list[Decision], agreed: tuple[str, ...]
@@ -244,11 +254,9 @@ class PrefillScheduler(Scheduler):
         return Ring(tuple(transfer) if self._uses_ring else decisions, tuple(queue), ready, agreed)
 
     def queue(self, name: str) -> list[str]:
-        return self._watched() if name == "Transfer" else super().queue(name)
-
-    def _watched(self) -> list[str]:
-        """Requests past the bootstrap queue whose polls this profile still looks at."""
-        return [rid for rid, job in self.jobs.items() if job.state[0] in self._watched_states]
+        """The queue "Transfer" has the requests past the bootstrap queue whose polls this profile still looks at."""
+        states = self._watched_states if name == "Transfer" else (name,)
+        return [rid for rid, job in self.jobs.items() if job.state[0] in states]
 
     def _hand_on(self, step: Step) -> None:
         """Give a step to the next stage; one that says nothing is left out where stages need not meet in every step."""
@@ -273,7 +281,7 @@ class PrefillScheduler(Scheduler):
 
     def _follow_verdicts(self, step: Step) -> None:
         """One turn of a later stage: decide from the same verdicts as stage 0, and compute the same batch."""
-        bootstrap, transfer = self._decisions(self.take_verdicts(step.verdicts), self.queue("Bootstrap"))
+        _, bootstrap, transfer = self._decisions(self.take_verdicts(step.verdicts))
         self._obey(step.commands)
         self._apply([*bootstrap, *transfer])
         self._hand_on(step)
@@ -403,10 +411,11 @@ class PrefillScheduler(Scheduler):
         return tuple(batch)
 
     def _compute(self, batch: tuple[Work, ...]) -> None:
+        tokens = 0
         for work in batch:
+            tokens += work.tokens
             if work.first == 0:
                 self._reserve(self.jobs[work.rid])
-        tokens = sum(work.tokens for work in batch)
         self.host.after(tokens / self.engine.shape.tokens_per_s * self.engine.pace(self.node), self._send_batch, batch)
 
     def _send_batch(self, batch: tuple[Work, ...]) -> None:

@@ -117,7 +117,7 @@ class Scheduler(Worker):
 
     def take_pages(self, reports: Sequence[Any]) -> None:
         """Free the pages that the ``report_pages`` of all ranks allow."""
-        for rid in list(self.dropped):
+        for rid in [*self.dropped]:
             if free_in_group(self.host.profile, [rid in each for each in reports]):
                 self._free(self.dropped.pop(rid))
 
@@ -130,7 +130,7 @@ class Scheduler(Worker):
         """As ``agree``, in a pipeline. Each rank brings its own report, and those that these stages have sent it."""
         assert self.verdicts is not None
         column = {rid: (each.own_verdict(), *map(each.reports.get, stages)) for rid, each in self.verdicts.open.items()}
-        payload = (self._take_commands(), column, memory)
+        payload = (self._take_commands() if self.commands else (), column, memory)
         if self.collectives.size == 1:
             self._merge_columns([payload])
         else:
@@ -139,8 +139,12 @@ class Scheduler(Worker):
     def _merge_columns(self, payloads: list[Any]) -> None:
         assert self.verdicts is not None
         commands, columns, memories = zip(*payloads, strict=True)
-        reports = {rid: [report for each in columns for report in each.get(rid, (None,))] for rid in self.verdicts.open}
-        merged = {rid: self.verdicts.merge(self.host.profile, each) for rid, each in reports.items()}
+        merged = {}
+        for rid in self.verdicts.open:
+            reports: list[Verdict | None] = []
+            for column in columns:
+                reports += column.get(rid, (None,))
+            merged[rid] = self.verdicts.merge(self.host.profile, reports)
         self.changes = self.verdicts.changes(merged)
         self.turn(commands[0], self.take_verdicts(self.changes), tightest(memories))
         self.changes = ()
@@ -148,13 +152,15 @@ class Scheduler(Worker):
     def take_verdicts(self, changes: Changes) -> dict[str, Report]:
         """Apply changed verdicts, and free the pages that waited for them. Returns what the scheduler now sees."""
         assert self.verdicts is not None
-        seen = dict(self.verdicts.open)
+        seen = dict(self.verdicts.open) if changes else self.verdicts.open
         for rid, verdict in changes:
             self.verdicts.apply(rid, verdict)
             if verdict.is_final and rid in self.dropped:
                 self._free(self.dropped.pop(rid))
-        jobs = [(rid, job, seen[rid].verdict or UNDECIDED) for rid, job in self.jobs.items() if rid in seen]
-        return {rid: Report(verdict.poll, job.aborted) for rid, job, verdict in jobs}
+        return {
+            rid: tuple.__new__(Report, ((seen[rid].verdict or UNDECIDED).poll, job.aborted))
+            for rid, job in self.jobs.items() if rid in seen
+        }  # fmt: skip
 
     def _enter(self, kind: str, shape: Any, payload: Any, then: Callable[[list[Any]], None]) -> None:
         self.collectives.enter(self.index, self.node, kind, shape, payload, then)

@@ -31,9 +31,10 @@ class StagedJob:
 
     def own_verdict(self) -> Verdict:
         """How it stands on this rank."""
-        job = self.job
-        poll, cause = (FAILED, None) if job is None else self.worker.report(job)
-        return own_verdict(poll, job is None or self.has_failed, self.own.pair not in self.worker.rank.held, cause)
+        worker, pair = self.worker, self.own.pair
+        job = worker.by_pair.get(pair)
+        poll, cause = (FAILED, None) if job is None else worker.report(job)
+        return own_verdict(poll, job is None or self.has_failed, pair not in worker.rank.held, cause)
 
     def failed_in_pipeline(self, cause: str | None) -> None:
         """Give the transfer up on this rank. The scheduler drops the request in the same turn."""

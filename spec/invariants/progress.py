@@ -37,10 +37,12 @@ class PatientMonitor(RequestMonitor, TimedMonitor):
 
     def allow(self, t: float, pair: Pair) -> float:
         """Start the clock of a request again. Returns its deadline."""
-        due = math.ceil(t + self.bounds.stall_s), pair
-        if not self._deadlines or self._deadlines[-1] != due:
-            self.expect(*due)
-        return due[0]
+        due, deadlines = math.ceil(t + self.bounds.stall_s), self._deadlines
+        if not deadlines:
+            self.expect(due, pair)
+        elif deadlines[-1] != (due, pair):
+            deadlines.append((due, pair))
+        return due
 
     def is_hindered(self, ranks: Iterable[str]) -> bool:
         """Is one of these ranks, or its bootstrap server, down, cut off or slowed?"""
@@ -79,10 +81,11 @@ class _Moving:
     on decode. computed: the prefill ranks that have computed a chunk.
     """
 
-    __slots__ = ("computed", "decode", "due", "prefill", "states")
+    __slots__ = ("computed", "decode", "due", "prefill", "rank_count", "states")
 
     def __init__(self, event: trace.Admitted) -> None:
         self.prefill, self.decode = event.prefill, event.decode
+        self.rank_count = len(event.prefill) + len(event.decode)
         self.states: dict[str, str] = {}
         self.computed: set[str] = set()
         self.due = 0.0
@@ -118,20 +121,23 @@ class NoStall(PatientMonitor):
         return before != after and (after in LIVE_POLLS or after == "Failed" or before in LIVE_POLLS)
 
     def on_stepped(self, event: trace.Stepped) -> None:
-        pair = self.request_of(event.node, event.incarnation)
+        pair, poll = self.request_of(event.node, event.incarnation), event.poll_after
         if event.fact == OPENING and event.poll_before in LIVE_POLLS:
             if REJECTION not in event.actions:  # it has taken the room from another request, which is for S12
                 for each in [each for each in self._moving if each[0] == pair[0]]:
                     del self._moving[each]
-        elif event.poll_after in LIVE_POLLS or event.poll_after == "Success":
-            self._moved(event.t, pair, event.node, event.poll_after)
-        else:
+        elif poll not in LIVE_POLLS and poll != "Success":
             self._moving.pop(pair, None)
+        elif (moving := self._moving.get(pair)) is not None:
+            moving.states[event.node] = poll
+            if len(moving.states) >= moving.rank_count:  # until then nothing is due
+                moving.due = self.allow(event.t, pair)
 
     def on_addressed(self, event: trace.Addressed) -> None:
         pair = self.request_of(event.node, event.incarnation)
-        if pair in self._moving and self._moving[pair].states.get(event.node) == "WaitingForInput":
-            self._moved(event.t, pair, event.node, "Published")
+        moving = self._moving.get(pair)
+        if moving is not None and moving.states.get(event.node) == "WaitingForInput":
+            moving.states[event.node], moving.due = "Published", self.allow(event.t, pair)
 
     def on_computed(self, event: trace.Computed) -> None:
         pair = self.request_of(event.node, event.incarnation)
@@ -139,12 +145,6 @@ class NoStall(PatientMonitor):
         if moving is not None and event.node not in moving.computed:
             moving.computed.add(event.node)
             moving.due = self.allow(event.t, pair)
-
-    def _moved(self, t: float, pair: Pair, node: str, state: str) -> None:
-        moving = self._moving.get(pair)
-        if moving is not None:
-            moving.states[node] = state
-            moving.due = self.allow(t, pair)
 
     def on_health_reported(self, event: trace.HealthReported) -> None:
         if event.node.startswith("P") and event.healthy == (event.node in self._unready):

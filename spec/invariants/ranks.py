@@ -135,20 +135,24 @@ class Meetings:
     """The collectives that not every rank of their group has entered yet."""
 
     def __init__(self) -> None:
-        self._entered: dict[str, dict[int | str, tuple[str, Any, str, int]]] = {}
+        self._entered: dict[tuple[str, int | str], tuple[str, Any, str, int]] = {}
 
     def enter(self, event: trace.CollectiveEntered) -> tuple[str, Any, str] | None:
         """Kind, shape and name of the rank that came first, where this one brings another kind or shape."""
-        entered = self._entered.setdefault(event.group, {})
-        kind, shape, node, count = entered.pop(event.sequence, (event.kind, event.shape, event.node, 0))
+        key = event.group, event.sequence
+        first = self._entered.pop(key, None)
+        if first is None:
+            if event.ranks > 1:
+                self._entered[key] = event.kind, event.shape, event.node, 1
+            return None
+        kind, shape, node, count = first
         if count + 1 < event.ranks:
-            entered[event.sequence] = (kind, shape, node, count + 1)
-        return None if (kind, shape) == (event.kind, event.shape) else (kind, shape, node)
+            self._entered[key] = kind, shape, node, count + 1
+        return None if kind == event.kind and shape == event.shape else first[:3]
 
     def forget(self, engine: str) -> None:
         """Its ranks meet no more, or anew."""
-        for group in [group for group in self._entered if engine_of(group) == engine]:
-            del self._entered[group]
+        self._entered = {key: first for key, first in self._entered.items() if engine_of(key[0]) != engine}
 
 
 class _History:

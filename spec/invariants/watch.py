@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final
 
 from kvpoll.spec.invariants.catalogue import INVARIANTS, Invariant
-from kvpoll.spec.invariants.monitor import Bounds, Kind, Monitor, TimedMonitor, kind_of
+from kvpoll.spec.invariants.monitor import Bounds, Kind, Monitor, TimedMonitor
 from kvpoll.spec.source import BadInput, nearest
 from kvpoll.spec.trace import Pair, Stepped, Stream, Violated
 
@@ -64,13 +64,15 @@ class Watch:
 
     def heeds(self, *kind: Any) -> bool:
         """Does a step of this kind concern any monitor?"""
-        return any(each.heeds(Kind(*kind)) for each in self._steppers)
+        step = Kind(*kind)
+        return any(each.heeds(step) for each in self._steppers)
 
     def _step(self, event: Stepped) -> None:
         """Most steps concern few of the monitors; which, is the same for all of a kind."""
-        kind = kind_of(event)
-        told = self._told.get(kind)
-        if told is None:
+        kind = event.role, event.fact, event.poll_before, event.poll_after, event.fact_incarnation != event.incarnation
+        try:
+            told = self._told[kind]
+        except KeyError:
             told = self._told[kind] = [each.on_stepped for each in self._steppers if each.heeds(Kind(*kind))]
         for judge_it in told:
             judge_it(event)

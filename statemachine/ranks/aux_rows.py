@@ -70,7 +70,8 @@ class AuxRows:
 
     def settle(self) -> None:
         """Bring the free rows into one order, so that the explorer sees equal ranks as equal."""
-        self._returned = [row for row in range(max(self.in_use, default=0)) if row not in self.in_use]
+        if self._returned:
+            self._returned = [row for row in range(max(self.in_use, default=0)) if row not in self.in_use]
 
     def post(self, write: LastChunk) -> None:
         """Post a write now if it can have a row, or else when it can."""

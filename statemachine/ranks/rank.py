@@ -205,7 +205,7 @@ class Rank(ABC):
         """The state of a request's room; "Absent" if the room belongs to another request."""
         own = entry.incarnation
         room = self.rooms.get(own[0])
-        if room is None or (room[0] is not own and self.key(room[0]) != self.key(own)):
+        if room is None or (room[0] != own and self.key(room[0]) != self.key(own)):
             return "Absent"
         return room[1].poll
 
@@ -217,8 +217,8 @@ class Rank(ABC):
         room = self.rooms.get(number)
         if room is None or room[0][1] != attempt:
             return Report(BOOTSTRAPPING) if entry.is_parked else Report(FAILED, "room_lost")
-        poll, cause = room[1].poll, room[1].cause
-        return REPORTS[poll] if cause is None else Report(REPORTS[poll].poll, cause)
+        local = room[1]
+        return REPORTS[local.poll] if local.cause is None else Report(REPORTS[local.poll].poll, local.cause)
 
     def pages_in(self, *leases: str) -> dict[Pair, tuple[int, ...]]:
         """The pages of the requests whose lease is one of these."""
@@ -267,11 +267,9 @@ class Rank(ABC):
         except IllegalFact as error:
             self._illegal(error, incarnation)
             return False
-        if after is room and not orders:
-            return True
         (former, before), (own, local) = room, after
         if after is not room:
-            if own[1] != former[1] and before.poll != "Absent":
+            if own is not former and own[1] != former[1] and before.poll != "Absent":
                 self.forget(former)
                 self.former[number] = (room, *self.former.get(number, ()))[:FORMER_ATTEMPTS]
             if local.poll == "Absent":
@@ -283,6 +281,8 @@ class Rank(ABC):
                 self.rooms[number] = after
             if self.uses.on_change is not None and "Announced" in (before.poll, local.poll):
                 self.uses.on_change(number)
+        elif not orders:
+            return True
         if (change.is_news or host.stream.recording) and host.wants(Stepped):
             whose = incarnation if own == incarnation else former
             host.emit(Stepped(host.now, self.node, self.role, whose, kind, incarnation, detail, *change.told))
@@ -297,7 +297,7 @@ class Rank(ABC):
     def _forget_number(self, last: Incarnation) -> None:
         """No room of this number is left, so a later request may get the same attempt number."""
         self.host.explain(last, "")
-        if self.uses.forget(last.room, self.timers.clock_s()):
+        if self.uses.forget(last[0], self.timers.clock_s()):
             self.timers.repeat(EXPIRY_CHECK_S, self._expire_numbers)
 
     def _expire_numbers(self) -> bool:

@@ -28,9 +28,9 @@ class Timers:
         self.stopped = False
 
     def arm(self, incarnation: Incarnation, name: str) -> None:
-        due, duration = self._due[name], self.durations_s[name]
-        at = self.host.now + duration
-        due.pop(incarnation, None)
+        due, at = self._due[name], self.host.now + self.durations_s[name]
+        if incarnation in due:
+            del due[incarnation]
         is_late = self._jumped and bool(due) and at < due[next(reversed(due))]
         due[incarnation] = at
         if is_late:  # those armed before the wall clock was set back run longer
