@@ -3,7 +3,7 @@
 It reads SGLang's own lists and knows nothing of kvpoll's layout, so a group that kvpoll overlooks shows as a difference.
 A piece is one head of one page of one buffer, or for data that is not made of heads the whole page.
 
-For a room of ``LOSSY`` or above, prefill leaves out the groups whose names start with the text in the file ``lose``.
+While there is a file ``lose``, prefill leaves out the groups whose names start with its text.
 """
 
 from __future__ import annotations
@@ -24,7 +24,6 @@ from kvpoll.runtime.writes import Writes
 from kvpoll.staging.servers.server import DELAY
 from kvpoll.statemachine.ranks import sender
 
-LOSSY = 900_000
 HEAD_BYTES = 256
 """One head of one token in every tiny model that is not MLA."""
 
@@ -82,11 +81,11 @@ def probed_tell(self):
     tell(self)
 
 
-def lose(name_for):
-    """Make prefill leave out the groups whose names start with ``name_for(room)``, unless that is empty."""
+def lose(name):
+    """Make prefill leave out the groups whose names start with ``name()``, unless that is empty."""
 
     def lossy_parts(self, entry, destination, pages):
-        if lost := name_for(entry.incarnation.room):
+        if lost := name():
             kept = [each for each in self.config.groups if not each.name.startswith(lost)]
             pages = [page for page in pages if any(0 <= page - each.first < each.pages for each in kept)]
         return parts(self, entry, destination, pages)
@@ -109,16 +108,23 @@ def install():
     Writes.post = post_late
     Host.refuse = lambda *room: False  # as with a one-sided transport, decode cannot reject a late write
     Sender.send, Receiver.send_metadata, Receiver._tell = probed_send, probed_publish, probed_tell
-    lose(lambda room: Path(os.environ[DELAY]).with_name("lose").read_text() if room >= LOSSY else "")
+    lost = Path(os.environ[DELAY]).with_name("lose")
+    lose(lambda: lost.read_text() if lost.exists() else "")
 
 
-def compared(folder: Path, room: int) -> dict[str, bool]:
-    """For each list that decode has published pages of and prefill has too: did every piece arrive?"""
+def pieces_of(folder: Path, room: int) -> dict[str, dict[str, set[str]]]:
+    """On each side, the digests of each piece of a request."""
     found = {"prefill": defaultdict(set), "decode": defaultdict(set)}
     for line in (line for file in folder.glob("*.buffers") for line in file.read_text().splitlines()):
         number, side, pieces = json.loads(line)
         for piece, digest in pieces.items() if number == room else ():
             found[side][piece].add(digest)
+    return found
+
+
+def compared(folder: Path, room: int) -> dict[str, bool]:
+    """For each list that decode has published pages of and prefill has too: did every piece arrive?"""
+    found = pieces_of(folder, room)
     buffers, verdicts = {tuple(piece.split("/")[:2]) for piece in found["prefill"]}, {}
     for piece, digests in found["decode"].items():
         if (buffer := tuple(piece.split("/")[:2])) in buffers:

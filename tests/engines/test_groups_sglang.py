@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from concurrent.futures import ThreadPoolExecutor, wait
-from itertools import count
+from importlib.metadata import version
 
 import pytest
 import requests
 from asking import answered, is_free
-from deployments import COUNT, PROMPTS, ROOMS, running
+from deployments import BEGIN, COUNT, PROMPTS, ROOMS, running
 from sglang_legs import leg, until
 from sglang_models import SGLangModels
-from sglang_probe import LOSSY, compared
+from sglang_probe import compared, pieces_of
 
 from kvpoll.staging.servers.server import prompt
 from kvpoll.staging.servers.sglang import SGLang, SGLangPair
@@ -36,20 +37,19 @@ TABLE = {
     "eagle-on-prefill": ("llama", EAGLE, "", {}),
     "eagle+tp2-to-tp1+cache": ("llama", f"{EAGLE} {TP2}", f"{EAGLE} {CACHE}", {"draft": "draft"}),
     "mtp+tp1-to-tp2": ("deepseek", MTP, f"{MTP} {TP2}", {"draft": "draft"}),
+    "mtp+pp2": ("deepseek", f"{MTP} {PP2}", MTP, {"draft": "draft"}),
     "mtp-on-decode": ("deepseek", "", MTP, {}),
     "gemma+tp2-to-tp1+cache": ("gemma", TP2, CACHE, {"swa": "window"}),
     "gpt-oss+pp2": ("gpt-oss", PP2, "", {"swa": "window"}),
     "gpt-oss+tp1-to-tp2": ("gpt-oss", "", TP2, {"swa": "window"}),
     "dsa+tp2-to-tp1+cache": ("dsa", TP2, CACHE, {"dsa": "index"}),
     "dsa+mtp": ("dsa", MTP, MTP, {"dsa": "draft index", "draft": "draft"}),
-    "dsa+mtp-on-decode": ("dsa", "", f"{MTP} {CACHE}", {"dsa": "index"}),
-    "mamba+prefix-cache+tp2-to-tp1": ("lfm2", TP2, "", {"mamba": "mamba"}),
-    "mamba+prefix-cache+tp1-to-tp2": ("lfm2", "", TP2, {"mamba": "mamba"}),
+    "dsa+mtp-on-decode+cache": ("dsa", "", f"{MTP} {CACHE}", {"dsa": "index"}),
+    "mamba+tp2-to-tp1": ("lfm2", TP2, "", {"mamba": "mamba"}),
+    "mamba+tp1-to-tp2+cache": ("lfm2", "", f"{TP2} {CACHE}", {"mamba": "mamba"}),
     "cp": ("qwen3", f"{TP2} --attn-cp-size 2 --enable-prefill-cp --cp-strategy zigzag", "", {}),
 }
 """The model, the flags of prefill and of decode, and SGLang's lists beside "kv" with the kvpoll groups that carry each."""
-
-LOSSY_ROOMS = count(LOSSY)
 
 
 def flags(models, name, text):
@@ -73,25 +73,36 @@ def deployed(models, name, folder, prefill, decode, mistake="sglang_probe"):
 
 
 def check(pair, wanted, lists, **more):
-    """All prompts at once, with cold and with warm caches."""
-    for _ in range(2):
+    """All prompts at once, with cold and with warm caches. Returns the rooms of the second round."""
+    for is_warm in (False, True):
+        if is_warm:  # Mamba's state is cached only where a prompt has ended
+            answered(pair, BEGIN, 1, **more)
         rooms = [next(ROOMS) for _ in PROMPTS]
         with ThreadPoolExecutor(len(PROMPTS)) as pool:
             got = list(pool.map(lambda each, room: answered(pair, each, COUNT, room=room, **more), PROMPTS, rooms))
         assert got == wanted
         assert [compared(pair.folder, room) for room in rooms] == [dict.fromkeys(["kv", *lists], True)] * len(rooms)
     assert is_free(pair.prefill, 20) and is_free(pair.decode, 20)
+    return rooms
 
 
 @pytest.mark.parametrize("row", TABLE)
 def test_every_group_arrives(models, tmp_path, row):
     name, prefill, decode, lists = TABLE[row]
+    if name == "gemma" and version("sglang").startswith("0."):
+        lists = {}  # it gets a window pool from SGLang 1.0 on
     wanted = models.answers(name)
     with deployed(models, name, tmp_path, prefill, decode) as pair:
-        check(pair, wanted, lists)
+        pieces = [pieces_of(tmp_path, room) for room in check(pair, wanted, lists)]
+        assert re.search("#cached-token: [1-9]", pair.prefill.log.read_text()), "prefill's prefix cache was never hit"
+        if CACHE in decode:
+            counts = [
+                [sum(name[:3] == "kv/" for name in each[side]) for side in ("decode", "prefill")] for each in pieces
+            ]
+            assert any(received < computed for received, computed in counts), "decode's prefix cache was never hit"
         for listed, group in lists.items():  # the control
             (tmp_path / "lose").write_text(group)
-            room = next(LOSSY_ROOMS)
+            room = next(ROOMS)
             answered(pair, prompt(200, room), COUNT, room=room)
             assert (compared(tmp_path, room)["kv"], compared(tmp_path, room)[listed]) == (True, False)
 
@@ -119,7 +130,7 @@ def test_a_lora_adapter_gives_the_tokens_of_one_server_and_another_one_is_refuse
 
 SMALL = "--max-total-tokens 512 --num-reserved-decode-tokens 8"
 FAULTS = {
-    "window+draft": ("gemma", f"{EAGLE} {SMALL}", ["window", "draft"], ["swa", "draft"]),
+    "window+draft": ("gpt-oss", f"{EAGLE} {SMALL}", ["window", "draft"], ["swa", "draft"]),
     "dsa+mtp": ("dsa", f"{MTP} {SMALL}", ["index"], ["dsa", "draft"]),
     "mamba": ("lfm2", SMALL, ["mamba 1"], ["mamba"]),
 }

@@ -125,7 +125,7 @@ class Pools(BackendConformance):
         if self.backend == "kvpoll":
             sglang_plugin.register()
             import_module("sglang.srt.plugins.hook_registry").HookRegistry.apply_hooks()
-            import_module("sglang_probe").lose(lambda room: self.lost)
+            import_module("sglang_probe").lose(lambda: self.lost)
         else:
             os.environ["MC_FORCE_TCP"] = "1"
             engine = import_module("sglang.srt.distributed.device_communicators.mooncake_transfer_engine")
