@@ -31,7 +31,7 @@ from kvpoll.sim.explorer.counterexample import write
 from kvpoll.sim.explorer.explore import UNENDED, Limits, explore
 from kvpoll.sim.run import Run
 from kvpoll.sim.scenario import Scenario, find, load_scenario, names_available
-from kvpoll.sim.topology import TRANSPORTS
+from kvpoll.sim.topology import TRANSPORTS, WITHOUT_AGENTS
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.invariants import INVARIANTS
 from kvpoll.spec.protocol import REFERENCE, Protocol, load
@@ -91,7 +91,7 @@ def scenario_of(task: Task) -> Scenario:
     """The scenario of a task, with its transport or adapter."""
     scenario = _loaded(task.scenario)
     if task.transport:
-        proofs: Mapping[str, Any] = {"fences_writes": False} | TRANSPORTS[task.transport]
+        proofs: Mapping[str, Any] = WITHOUT_AGENTS | TRANSPORTS[task.transport]
         scenario = replace(scenario, topology=replace(scenario.topology, **proofs))
     return scenario.as_adapter(task.adapter) if task.adapter else scenario
 

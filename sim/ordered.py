@@ -395,6 +395,14 @@ class Order:
 
         self._take(self._find(name, is_wanted))
 
+    def drop_write(self, engine: str, name: str) -> None:
+        """The writer destroys the agent of a failed write."""
+
+        def is_wanted(waits: Waiting) -> bool:
+            return waits.function.__name__ == "drop" and write_name(waits.arguments[0]) == name
+
+        self._take(self._find(name, is_wanted))
+
     # -- faults
 
     def cancel(self, side: str, rid: str) -> None:
@@ -527,6 +535,8 @@ LINES: Final[dict[str, Callable[..., None]]] = {
     rf"a (?:write of|read from) {_RANKS} fails( unconfirmed)?: {_WRITE}": Order.fail_write,
     rf"a failed write of {_RANKS} lands: {_WRITE}": Order.land_write,
     rf"an? (?:failed|unconfirmed|fenced) (?:write of|read from) {_RANKS} is over: {_WRITE}": Order.settle_write,
+    rf"a write of {_RANKS} is dropped: {_WRITE}": Order.drop_write,
+    rf"a dropped write of {_RANKS} is lost: {_WRITE}": lambda order, *write: None,
     rf"a write of {_RANKS} stands still: {_WRITE}": lambda order, *write: None,
     r"a client leaves: (\S+)": lambda order, rid: order.cluster.router.client_leaves(rid),
     r"(prefill|decode|everybody) gives up: (\S+)": Order.cancel,

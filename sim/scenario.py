@@ -25,7 +25,7 @@ from kvpoll.sim.cache_groups import CacheGroup
 from kvpoll.sim.faults import CONSULTED, FOR_EVER_S, Fault, Kind, draw_fault, engine_kinds, kinds
 from kvpoll.sim.mechanisms.model import PULL_SETTINGS, Model
 from kvpoll.sim.ordered import is_known
-from kvpoll.sim.topology import CHOICES, TRANSPORTS, Topology, settings_of
+from kvpoll.sim.topology import CHOICES, TRANSPORTS, WITHOUT_AGENTS, Topology, settings_of
 from kvpoll.sim.triggers import check_trigger
 from kvpoll.sim.workload import Arrival, WorkloadFile, bursts, fixed, poisson, synthetic
 from kvpoll.sim.workload_formats import TIME_UNITS, TOKENS_MAX
@@ -318,7 +318,7 @@ def _topology(source: Source) -> Topology:
     prefill, decode = (_shape(source, side, entry.pop(side, {})) for side in ("prefill", "decode"))
     for name, choices in (*CHOICES.items(), ("transport", tuple(TRANSPORTS)), ("adapter", ("", *ADAPTERS))):
         source.require_known((*place, name), [entry.get(name, choices[0])], choices, name)
-    proofs = {"fences_writes": False} | TRANSPORTS[entry.pop("transport")] if "transport" in entry else {}
+    proofs = WITHOUT_AGENTS | TRANSPORTS[entry.pop("transport")] if "transport" in entry else {}
     entry = (settings_of(entry["adapter"]) if entry.get("adapter") else {}) | proofs | entry
     _require_above_0(source, place, entry, MAY_BE_ZERO)
     topology = Topology(prefill, decode, **entry)

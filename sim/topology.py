@@ -15,13 +15,17 @@ from kvpoll.statemachine.mapping import Mapping, map_ranks
 from kvpoll.statemachine.ranks.engine import EngineShape
 from kvpoll.statemachine.ranks.host import Plan, replica_names
 
+WITHOUT_AGENTS: Final = {"fences_writes": False, "drops_writes": False}
+"""What a preset means where it does not name these."""
+
+_AGENTS: Final = {"refuses_writes": False, "proves_exit": False, "settles_writes": False, "drops_writes": True}
 TRANSPORTS: Final[dict[str, dict[str, bool]]] = {
     "shm": {"refuses_writes": False, "proves_exit": True, "settles_writes": True},
     "tcp": {"refuses_writes": True, "proves_exit": False, "settles_writes": True},
     "cuda_ipc": {"refuses_writes": True, "proves_exit": False, "settles_writes": True},
-    "nixl": {"refuses_writes": False, "proves_exit": False, "settles_writes": False, "fences_writes": True},
-    "mooncake": {"refuses_writes": False, "proves_exit": False, "settles_writes": False, "fences_writes": True},
-    "unfenced": {"refuses_writes": False, "proves_exit": False, "settles_writes": False},
+    "nixl": _AGENTS | {"fences_writes": True},
+    "mooncake": _AGENTS | {"fences_writes": True},
+    "unfenced": _AGENTS,
 }
 """What each shipped transport can prove by itself, without a shared host. The defaults of a topology are shm's.
 "unfenced" is NIXL or Mooncake where their fence does not hold.
@@ -61,7 +65,8 @@ class Topology:
 
     What the transport can prove (``TRANSPORTS``): refuses_writes: decode places the bytes, and can refuse them.
     proves_exit: a rank can observe that a peer's process is gone. settles_writes: a write that was cut off is
-    eventually confirmed to have ended. fences_writes: decode can close a generation of its transport.
+    eventually confirmed to have ended. fences_writes: decode can close a generation of its transport. drops_writes:
+    prefill can stop a write that was cut off from reading its pages, by destroying its own agent.
     """
 
     prefill: EngineShape = field(default_factory=EngineShape)
@@ -87,6 +92,7 @@ class Topology:
     groups: tuple[CacheGroup, ...] = ()
     numbers_messages: bool = True
     stall_s: float = 0.0
+    drops_writes: bool = False
 
     def as_adapter(self, name: str) -> Topology:
         """The same engines, with the settings of an adapter of ``spec/adapters.toml``. Raises BadInput."""
@@ -154,7 +160,7 @@ def settings_of(adapter: str) -> dict[str, Any]:
     """The fields of a topology that an adapter sets. Raises BadInput for an unknown one."""
     found = adapter_named(adapter)
     settings = {"adapter": adapter, "counts_attempts": found.counts_attempts, "dispatch": found.dispatch}
-    return {**settings, **SERIALS, "fences_writes": False, **TRANSPORTS[found.transport]}
+    return {**settings, **SERIALS, **WITHOUT_AGENTS, **TRANSPORTS[found.transport]}
 
 
 def rank_names(side: str, shape: EngineShape) -> Iterator[str]:

@@ -5,7 +5,8 @@ the moment both are free, so writes queue behind each other as they do on real l
 lands, and then settles; with a fault it lands in part, fails, or lands late, when its pages may be someone
 else's. Failing is one fact, having drained is another: a failed write settles only afterwards,
 and over a transport that cannot confirm it (``Topology.settles_writes``), one that was cut off does so only
-when its target has fenced it.
+when its target has fenced it. Where the writer can destroy its own agent (``Topology.drops_writes``), such a write is
+dropped if it has not settled by then: it reads no more, and may still land.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from kvpoll.sim.schedulers.worker import Worker
-from kvpoll.sim.simulated import is_fenced, is_refused
+from kvpoll.sim.simulated import GENERATION_S, is_fenced, is_refused
 from kvpoll.sim.world import World
 from kvpoll.spec.trace import Pair, WriteLanded, WritePosted, WriteSettled, covers, engine_of
 from kvpoll.spec.vocabulary import Incarnation
@@ -177,14 +178,24 @@ class Transport:
             return
         if is_confirmed or self.world.topology.settles_writes:
             self.world.after(settle_s, self._settle_failed, write)
-        elif self.world.topology.fences_writes:
+            return
+        if self.world.topology.drops_writes:
+            number = self.world.profile.number
+            delay_s = number("drain_timeout_s") + 2 * number("heartbeat_interval_s")
+            self.world.after(delay_s + 2 * GENERATION_S, self.drop, write)
+        if self.world.topology.fences_writes:
             self.await_fence(write)
+
+    def drop(self, write: Write) -> None:
+        """The writer has destroyed the agent of a failed write."""
+        self._settle_failed(write, "dropped")
 
     def await_fence(self, write: Write) -> None:
         """A write whose end nobody confirms settles when a heartbeat's answer reports its generation as closed."""
         world, target = self.world, write.destination
         engine = engine_of(target.node)
-        if self.is_writer_gone(write) or not world.alive[engine] or world.epochs[engine] != target.epoch:
+        is_target_gone = not world.alive[engine] or world.epochs[engine] != target.epoch
+        if write.serial not in self._failed or self.is_writer_gone(write) or is_target_gone:
             return
         if is_fenced(target, self.refused) and not world.is_silent(write.source.node, target.node):
             self._settle_failed(write)
@@ -197,10 +208,10 @@ class Transport:
             if (write.source.node, write.destination.node, write.epochs[1]) == (node, peer.name, peer.epoch):
                 self._settle_failed(write)
 
-    def _settle_failed(self, write: Write) -> None:
+    def _settle_failed(self, write: Write, outcome: str = "settled") -> None:
         if self._failed.pop(write.serial, None) is not None and not self.is_writer_gone(write):
             self._settle(write, False)
-            write.source.write_ended(write.own, "settled")
+            write.source.write_ended(write.own, outcome)
 
     def _settle(self, write: Write, ok: bool) -> None:
         self._unsettled.pop(write.serial, None)

@@ -159,6 +159,19 @@ def mark_write(process: Process, number: int, state: str, is_told: bool) -> None
         process.writer_of(write).write_ended(write.own, "failed")
 
 
+def drop_write(process: Process, number: int) -> None:
+    """The writer destroys the agent of a failed write. Bytes that have not landed yet still can."""
+    write = process.writes[number]
+    process.end_write(number, "dropped")
+    if write.state == "unconfirmed":
+        process.writes[number] = write._replace(state="dropped")
+
+
+def forget_write(process: Process, number: int) -> None:
+    """The last bytes of a dropped write have landed, or are lost."""
+    del process.writes[number]
+
+
 def place(process: Process, write: Write) -> None:
     """Bytes arrive: the pages hold what was written last, whoever owns them now."""
     worker = process.body.workers[write.destination.node]

@@ -65,7 +65,8 @@ def _tables_of(lives: Lives) -> tuple[dict[str, bool], dict[str, int], dict[str,
 
 class Write(NamedTuple):
     """A posted write. state: "posted"; "late"; "failed" (the writer knows, and bytes may still land); "over" (none
-    will); "unconfirmed" and "cut", the same two without a confirmation of its end; "orphan" (of a replaced process).
+    will); "unconfirmed" and "cut", the same two without a confirmation of its end; "orphan" (of a replaced process);
+    "dropped" (its writer has destroyed the agent and is done with it, and bytes may still land).
     """
 
     source: str
@@ -171,7 +172,7 @@ class Process:
         return writer
 
     def end_write(self, number: int, outcome: str) -> None:
-        """Report a write as "completed" or "settled"."""
+        """Report a write as "completed", "settled" or "dropped"."""
         write = self.writes.pop(number)
         self.body.host.emit(WriteSettled(0.0, write.source, number, outcome == "completed"))
         self.writer_of(write).write_ended(write.own, outcome)

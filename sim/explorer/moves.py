@@ -391,6 +391,9 @@ class Cluster:
         if self.topology.fences_writes:
             fenced = f"a fenced write of {engine} is over"
             self.add(fenced, "step", engine, self._settle_fenced, REFUSED, waits="writes")
+        if self.topology.drops_writes:
+            self.add(f"a write of {engine} is dropped", "late", engine, self._drop_writes, waits="writes")
+            self.add(f"a dropped write of {engine} is lost", "late", engine, self._lose_dropped, waits="writes")
 
     def is_there(self, write: Write, lives: Lives) -> bool:
         """Does the process still live whose memory is written?"""
@@ -418,9 +421,10 @@ class Cluster:
 
     def _land_failed(self, state: State, lives: Lives, refused: frozenset[Room]) -> Iterator[Outcome]:
         for number, write in state.writes:
-            after = {"failed": "over", "unconfirmed": "cut"}.get(write.state)
+            after = {"failed": "over", "unconfirmed": "cut", "dropped": ""}.get(write.state)
             if after is not None and self.is_there(write, lives) and not is_refused(write.destination, refused):
-                step = self.host.step(state, lives, acts.mark_write, number, after, False)
+                act = (acts.mark_write, number, after, False) if after else (acts.forget_write, number)
+                step = self.host.step(state, lives, *act)
                 yield self.landed(self.outcome(step, write_name(write), refused), number, write)
 
     def _settle_writes(self, which: tuple[str, ...], state: State, lives: Lives) -> Iterator[Outcome]:
@@ -428,6 +432,16 @@ class Cluster:
             if write.state in which:
                 step = self.host.step(state, lives, acts.end_write, number, "settled")
                 yield self.outcome(step, write_name(write))
+
+    def _drop_writes(self, state: State, lives: Lives) -> Iterator[Outcome]:
+        for number, write in state.writes:
+            if write.state in ("unconfirmed", "cut"):
+                yield self.outcome(self.host.step(state, lives, acts.drop_write, number), write_name(write))
+
+    def _lose_dropped(self, state: State, lives: Lives) -> Iterator[Outcome]:
+        for number, write in state.writes:
+            if write.state == "dropped":
+                yield self.outcome(self.host.step(state, lives, acts.forget_write, number), write_name(write))
 
     def _settle_fenced(self, state: State, lives: Lives, refused: frozenset[Room]) -> Iterator[Outcome]:
         """The writer learns from a living decode rank that the generation of an unconfirmed write is closed."""

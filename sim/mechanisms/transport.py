@@ -52,13 +52,15 @@ class Joined:
     def __init__(self, writer: Writer, count: int) -> None:
         self.writer = writer
         self.running = count
-        self.has_failed = False
+        self.has_failed = self.is_dropped = False
 
     def part_ended(self, incarnation: Incarnation, outcome: str) -> None:
         if outcome != "failed":
             self.running -= 1
+            self.is_dropped |= outcome == "dropped"
             if not self.running:
-                self.writer.write_ended(incarnation, "settled" if self.has_failed else "completed")
+                ended = "dropped" if self.is_dropped else "settled"
+                self.writer.write_ended(incarnation, ended if self.has_failed else "completed")
         elif not self.has_failed:
             self.has_failed = True
             self.writer.write_ended(incarnation, outcome)

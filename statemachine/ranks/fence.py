@@ -6,14 +6,21 @@ There are two ways (``Host.write_guard``), and neither depends on time:
   opens a new generation for new requests, and closes the old one once all its rooms have ended. That is the fence.
 * *Grants.* Where there is no fence, a writer asks before its first write. Pages for which nobody was granted are free
   as soon as their request has failed.
+
+Prefill gets its own pages back when its host has *dropped* a failed write, by destroying the agent that read them.
+Bytes that were sent before may still arrive, so prefill never reports to decode that it has ended (``Dropped``).
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Final
 
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.ranks.rank import Rank
+
+DROPPED_MAX: Final = 1 << 16
+"""How many rooms with a dropped write are remembered."""
 
 
 def write_guard(refuses_writes: bool, proves_exit: bool, can_fence: bool) -> str:
@@ -49,13 +56,17 @@ class Generations:
         if self.exposed.pop(own, None) == self.oldest != self.current:
             self.advance()
 
-    def advance(self) -> None:
+    def replace(self) -> None:
+        """The current generation cannot use a link that works again. The host repeats this until there is a new one."""
+        self.advance(is_stale=True)
+
+    def advance(self, is_stale: bool = False) -> None:
         """Open a generation if pages are quarantined, or close the old one if no live request uses it."""
         rank = self.rank
         if self.is_changing or rank.stopped:
             return
         rooms = [rank.rooms[own.room].local for own, generation in self.exposed.items() if generation == self.oldest]
-        if self.oldest == self.current and any(room.lease == "Quarantined" for room in rooms):
+        if self.oldest == self.current and (is_stale or any(room.lease == "Quarantined" for room in rooms)):
             self.is_changing = True
             rank.host.open_generation(rank.node, self.current + 1, self._opened)
         elif self.oldest != self.current and all(room.poll == "Failed" for room in rooms):
@@ -80,3 +91,24 @@ class Generations:
         self.is_changing, self.has_failed = False, not is_done
         if is_done:
             self.advance()
+
+
+class Dropped:
+    """The rooms of decode ranks to which a write of this prefill rank was dropped. It outlasts the rooms themselves."""
+
+    def __init__(self) -> None:
+        self._rooms: dict[tuple[str, Incarnation], None] = {}
+
+    def add(self, node: str, theirs: Incarnation) -> None:
+        """Bytes may arrive in this room at any time."""
+        self._rooms[node, theirs] = None
+        if len(self._rooms) > DROPPED_MAX:
+            del self._rooms[next(iter(self._rooms))]
+
+    def has(self, node: str, theirs: Incarnation) -> bool:
+        """Would an acknowledgement of this room's abort be untrue?"""
+        return (node, theirs) in self._rooms
+
+    def concerns(self, node: str, epoch: int) -> bool:
+        """Would a Goodbye to this instance be untrue?"""
+        return any(name == node and theirs.epoch == epoch for name, theirs in self._rooms)

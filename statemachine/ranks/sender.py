@@ -15,7 +15,8 @@ from kvpoll.statemachine.ranks.aux_rows import AuxRows, LastChunk
 from kvpoll.statemachine.ranks.backlog import Backlog
 from kvpoll.statemachine.ranks.client import Client, Entry, RankConfig
 from kvpoll.statemachine.ranks.engine import prefill_timers
-from kvpoll.statemachine.ranks.host import Destination, Host, Listing, unique_index
+from kvpoll.statemachine.ranks.fence import Dropped
+from kvpoll.statemachine.ranks.host import Destination, Host, Listing, PeerInstance, unique_index
 from kvpoll.statemachine.ranks.rank import LIVE, Rank
 from kvpoll.statemachine.ranks.registration import Registrar
 from kvpoll.statemachine.ranks.uses import unless_taken, use_of
@@ -64,6 +65,7 @@ class Sender(Rank):
         self.askers: dict[tuple[int, ...], dict[int, tuple[str, Incarnation]]] = {}
         self.registrar = Registrar(self, self._part)
         self.backlog = Backlog()
+        self.dropped: Dropped | None = None
         self.rows = AuxRows(self, config.rows)
         self._writes = self._unsent_chunks = 0
         self._counts_pages = decisions.counts_pages(host.profile)
@@ -283,7 +285,15 @@ class Sender(Rank):
             entry.sent = tuple([sent + len(part) for _, sent, part, _ in self._by_group(entry, targets[0], pages)])
 
     def write_ended(self, incarnation: Incarnation, outcome: str) -> None:
-        """Take the host's report on a write: "completed"; or "failed", and later "settled" when no byte can move."""
+        """Take the host's report on a write: "completed"; or "failed", and later "settled" when no byte can move.
+
+        "dropped" in place of "settled": the source pages are no longer read, but bytes may still arrive (``fence.py``).
+        """
+        if outcome == "dropped":
+            self.host.mark(self.node, "write_dropped")
+            self.dropped, outcome = self.dropped or Dropped(), "settled"
+            for each in self.destinations.get(self.key(incarnation), {}).values():
+                self.dropped.add(each.node, each.incarnation)
         self._writes -= outcome != "failed"
         self.deliver(f"Write{outcome.capitalize()}", incarnation)
         if outcome == "failed":
@@ -479,7 +489,7 @@ class Sender(Rank):
         if message == "Metadata":
             self.host.send(self.node, node, "Status Failed", theirs, self.unique_index, "Failed", "too_many_rooms")
         else:
-            self.host.send(self.node, node, "AbortAck", theirs, self.unique_index, self.epoch)
+            self._acknowledge(node, theirs)
 
     def _announced(self, room: Room, node: str, nbytes: int) -> None:
         self.backlog.charge(room.incarnation.room, node, nbytes, self.timers.clock_s())
@@ -560,6 +570,10 @@ class Sender(Rank):
         """Action: report to decode that no write of this room is running and none will start."""
         chosen = self.askers.get(self.key(own), {}).values() if about is None else [origin]
         for node, theirs in chosen:
+            self._acknowledge(node, theirs)
+
+    def _acknowledge(self, node: str, theirs: Incarnation) -> None:
+        if self.dropped is None or not self.dropped.has(node, theirs):
             self.host.send(self.node, node, "AbortAck", theirs, self.unique_index, self.epoch)
 
     def answer_keep_alive(self, own: Incarnation, about: Any, origin: Any) -> None:
@@ -599,6 +613,13 @@ class Sender(Rank):
             message = "Leaving" if self.concerns(peer.name, peer.epoch) else "Goodbye"
             if peer.last_notice not in (message, "Goodbye"):
                 self._notify(peer, message)
+
+    def _notify(self, peer: PeerInstance, message: str) -> None:
+        """Goodbye proves that all writes have ended, so a peer with a dropped write gets only Leaving."""
+        if self.dropped is None or not self.dropped.concerns(peer.name, peer.epoch):
+            super()._notify(peer, message)
+        elif peer.last_notice != "Leaving":
+            super()._notify(peer, "Leaving")
 
     # -- conclusions of the peer table
 

@@ -7,7 +7,7 @@ from kvpoll.sim.explorer.explore import explore
 from kvpoll.sim.scenario import parse_scenario
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import Source
-from kvpoll.statemachine.ranks.fence import Generations
+from kvpoll.statemachine.ranks.fence import Dropped, Generations
 from kvpoll.statemachine.ranks.sender import Sender
 
 PROTOCOL = load()
@@ -43,7 +43,7 @@ def explored(transport, fault):
 
 def test_a_fence_returns_the_pages_of_a_write_that_never_settles():
     fenced, unfenced = (explored(transport, "write_unsettled") for transport in ("nixl", "unfenced"))
-    assert not fenced.stopped and not fenced.broken and "generation_closed" in fenced.marks
+    assert not fenced.stopped and not fenced.broken and {"generation_closed", "write_dropped"} <= set(fenced.marks)
     assert not unfenced.stopped and unfenced.broken.keys() == {"R1"}, "they leak, and are never reused unsafely"
     assert write(PROTOCOL, unfenced, unfenced.broken["R1"]) is not None, "the simulator leaks in the same order"
 
@@ -58,9 +58,10 @@ def closes_the_wrong_generation(self, is_done):
     ("transport", "fault", "owner", "method", "mistake"),
     [
         ("nixl", "write_unsettled", Generations, "_opened", closes_the_wrong_generation),
+        ("nixl", "write_unsettled", Dropped, "has", lambda self, node, theirs: False),
         ("unfenced", "write_unsettled", Sender, "_has_grants", lambda self, entry: True),
     ],
-    ids=["another generation is closed", "prefill writes without a grant"],
+    ids=["another generation is closed", "a dropped write is acknowledged", "prefill writes without a grant"],
 )
 def test_a_mistake_lets_bytes_land_in_the_next_request(monkeypatch, transport, fault, owner, method, mistake):
     monkeypatch.setattr(mistake, "__name__", method)
