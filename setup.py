@@ -21,6 +21,7 @@ extensions = [
     Extension(
         "kvpoll." + source.removesuffix(".c").replace("/", "."),
         [source],
+        depends=[str(header) for header in Path(source).parent.glob("*.h")],
         extra_compile_args=["-O3"],
         optional=True,
         py_limited_api=True,

@@ -63,6 +63,7 @@ from kvpoll.runtime.threads import Thread
 from kvpoll.runtime.trace_file import TraceFile, began, unwritten
 from kvpoll.runtime.transfer import DecodeTransfer, KVPoll, PrefillTransfer, Transfer, TransferError
 from kvpoll.runtime.transports import listens
+from kvpoll.runtime.transports.cuda_device import selected
 from kvpoll.spec.protocol import Profile, Protocol, load
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import Computed, NodeStarted, Pair, Stream, Violated
@@ -125,7 +126,7 @@ class Endpoint(RankClient, ABC):
         self._closing = threading.Lock()  # taken once, and never waited for: a signal handler may be who closes
         self._trace: TraceFile | None = None
         self._metrics_closes: list[Callable[[], None]] = []
-        with ExitStack() as undo:
+        with selected(settings.pool.regions() if settings.pool else ()), ExitStack() as undo:
             self._plane = ControlPlane(
                 self.node, self.epoch, settings.host, settings.port, advertise=settings.advertise,
                 secret=own_secret() if settings.secret is None else settings.secret,

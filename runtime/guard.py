@@ -1,16 +1,20 @@
-"""A decode rank's side of ``statemachine/ranks/fence.py``: opens and closes generations off the protocol's thread."""
+"""The runtime's side of ``statemachine/ranks/fence.py``: agents are replaced off the protocol's thread."""
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from kvpoll.runtime.loop import Loop
 from kvpoll.runtime.threads import Thread
+from kvpoll.runtime.transports.generations import AgentTransport
 from kvpoll.runtime.transports.interface import Transport, TransportError
 from kvpoll.runtime.transports.posting import one_line
 from kvpoll.statemachine.ranks.fence import write_guard
+from kvpoll.statemachine.ranks.rank import Rank
+from kvpoll.statemachine.ranks.receiver import Receiver
 
 _log = logging.getLogger("kvpoll.runtime")
 
@@ -25,6 +29,16 @@ class Guard:
         self.kind = write_guard(not caps.one_sided, caps.proves_death, getattr(transport, "can_fence", False))
         self.closed_below = 0
         self._thread: Thread | None = None
+
+    def serve(self, rank: Rank) -> None:
+        """Let prefill replace its own agent, and tell decode when its agent misses a link."""
+        transport, number = self._transport, rank.host.profile.number
+        if not isinstance(transport, AgentTransport):
+            return
+        if not isinstance(rank, Receiver):  # a living decode has time to report its fence first
+            transport.write_only((number("drain_timeout_s") + 2 * number("heartbeat_interval_s")) / self._loop.speed)
+        elif rank.generations is not None:
+            transport.on_link_restored = partial(self._loop.post, rank.generations.replace)
 
     def open(self, generation: int, then: Callable[[bool], None]) -> None:
         """``Host.open_generation``."""

@@ -190,6 +190,7 @@ class Host:
     def start(self) -> None:
         """Begin to speak to others: register, and probe."""
         self.plane.on_hang_up = self._connection_closed
+        self._guard.serve(self.rank)
         self._tick()
         if isinstance(self.rank, Sender):
             self.rank.registrar.register("Started")

@@ -11,7 +11,7 @@ import numpy as np
 
 from kvpoll.runtime.pools.layout import Layout
 from kvpoll.runtime.pools.pool import KVPool, bytes_of, zeros
-from kvpoll.runtime.transports import allocate, checked, make
+from kvpoll.runtime.transports import allocate, checked, make, nics
 from kvpoll.runtime.transports.interface import Death, Transport, TransportError, Wake
 from kvpoll.runtime.transports.shm_or_tcp import FOLLOWED, ShmOrTcpWriter
 from kvpoll.runtime.transports.writer_thread import PostingTransport
@@ -69,6 +69,12 @@ def open_memory(memory: Memory, node: str, epoch: int, writes: bool, wake: Wake,
             undo.pop_all()
     except (TransportError, OSError) as error:
         raise BadInput(f"{kind}: {error}") from None
+    if kind == "tcp" and pool.kind == "cuda" and (unused := nics.present()):
+        told = (
+            "%s: tcp moves GPU memory through the host, although this machine has RDMA (%s); "
+            'to use it, set the option "transport": "nixl" or "mooncake" on both sides'
+        )
+        _log.warning(told, node, ", ".join(unused))
     return opened
 
 

@@ -129,6 +129,17 @@ def repeat(
     defects.broken.discard(thread)
 
 
+@contextmanager
+def starting_with(prepare: Callable[[], None] | None) -> Iterator[None]:
+    """Each ``Thread`` that the calling thread creates meanwhile, and each that those create, calls this first."""
+    former = getattr(_local, "prepare", None)
+    _local.prepare = prepare or former
+    try:
+        yield
+    finally:
+        _local.prepare = former
+
+
 class Thread(threading.Thread):
     """A thread whose exceptions are recorded.
 
@@ -142,11 +153,14 @@ class Thread(threading.Thread):
     ) -> None:  # fmt: skip
         super().__init__(name=name, target=work, daemon=daemon)
         self._recover, self._defects = recover, defects or current()
+        self._prepare: Callable[[], None] | None = getattr(_local, "prepare", None)
 
     def run(self) -> None:
         recover, self._recover = self._recover, None  # like the target, it must not keep its object alive
-        with self._defects.collecting():
+        with self._defects.collecting(), starting_with(self._prepare):
             try:
+                if self._prepare is not None:
+                    self._prepare()
                 super().run()
             except BaseException as error:
                 if not _has_recovered(recover, note(error)):

@@ -1,8 +1,9 @@
 """The writes of one prefill rank: from an order to write pages, through a transport, to what became of it.
 
 A transport says three things of a write (``transports.interface``), and this hands them on one by one: "completed";
-or "failed", and perhaps much later "settled", when it is proven that no byte moves any more. What never settles stays
-here, and with it the source memory. The rank decides which write gets an aux row (``statemachine.ranks.aux_rows``).
+or "failed", and perhaps much later "settled", when it is proven that no byte moves any more. A write whose agent was
+destroyed is "dropped" instead. Any other stays here, and with it the source memory. The rank decides which write gets
+an aux row (``statemachine.ranks.aux_rows``).
 """
 
 from __future__ import annotations
@@ -220,11 +221,14 @@ class Writes:
                 self.host.loop.soon(self.rank.abort, write.own.pair, "internal_error")
 
     def _poll_one(self, handle: int, write: _Write) -> None:
-        if handle in self._pending:
-            if (progress := self.transport.poll(handle)).state != "pending":
-                self._ended(handle, write, progress)
-        elif handle in self._unsettled and self.transport.poll(handle).drained:
+        if handle in self._pending and (progress := self.transport.poll(handle)).state != "pending":
+            self._ended(handle, write, progress)
+        if handle not in self._unsettled:
+            return
+        if self.transport.poll(handle).drained:
             self._drained(handle, write)
+        elif isinstance(self.transport, AgentTransport) and self.transport.writes.is_dropped(handle):
+            self._drained(handle, write, "dropped")
 
     def _ended(self, handle: int, write: _Write, progress: Progress) -> None:
         """A write is no longer pending."""
@@ -256,13 +260,13 @@ class Writes:
         if drained:
             self._drained(handle, write)
 
-    def _drained(self, handle: int, write: _Write) -> None:
+    def _drained(self, handle: int, write: _Write, outcome: str = "settled") -> None:
         if self._unsettled.pop(handle, None) is None:
             return  # the rank has had it settled meanwhile
         self._given_up.discard(handle)
         self.transport.forget(handle)
         self._settle(write.serial, False)
-        write.writer.write_ended(write.own, "settled")
+        write.writer.write_ended(write.own, outcome)
 
     def _settle(self, serial: int, ok: bool) -> None:
         if self.host.wants(WriteSettled):

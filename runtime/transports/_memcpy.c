@@ -1,5 +1,5 @@
-/* Many ranges of host memory copied, sent or received in one call. memcpy.py documents the functions, and has
-   replacements for installations without a compiler. */
+/* Many ranges of host memory copied, sent or received in one call. memcpy.py and whole.py document the functions,
+   and have replacements for installations without a compiler. */
 
 #define Py_LIMITED_API 0x030B0000
 #define PY_SSIZE_T_CLEAN
@@ -13,23 +13,19 @@
 #include <immintrin.h>
 #endif
 
-typedef struct { int64_t start, end, address; } Region;
+#include "_plans.h"
+
 typedef struct { char *target, *source; int64_t nbytes; } Range;
 
 enum { LINE = 64, STEP = 2 * LINE, LONG_RANGE = 8192, BYTES_AHEAD = 512, RANGES_AHEAD = 8 };
 enum { CALL_RANGES = 1024, CALL_BYTES = 2 << 20, IDLE_MS = 20 };
+enum { BATCH_RANGES = 1024, BATCH_BYTES = 4 << 20, BATCHES_UNWATCHED = 16 };
+enum { HEAD_PIECES = 5, HEAD_BYTES = 32, CALL_FRAMES = 256, HEARD_BYTES = 1 << 14 };
 
-/* Where a range begins; NULL unless one region of this table holds it whole. */
-static char *address_of(const Region *regions, Py_ssize_t table_bytes, int64_t offset, int64_t nbytes) {
-    size_t low = 0, high = table_bytes / sizeof(Region);
-    while (low < high) {
-        size_t middle = (low + high) / 2;
-        Region region = regions[middle];
-        if (offset < region.start) high = middle;
-        else if (offset >= region.end) low = middle + 1;
-        else return 0 < nbytes && nbytes <= region.end - offset ? (char *)region.address + (offset - region.start) : NULL;
-    }
-    return NULL;
+/* Where a range begins; NULL unless one region holds it whole. */
+static char *address_of(Space space, int64_t offset, int64_t nbytes) {
+    const Region *region = region_of(space, offset, nbytes);
+    return region ? (char *)region->address + (offset - region->start) : NULL;
 }
 
 #ifdef __x86_64__
@@ -60,13 +56,23 @@ static void copy_past_caches(char *target, const char *source, int64_t nbytes) {
     memcpy(target + done, source + done, nbytes - done);
 }
 
+static void copy_long(const Range *ranges, size_t count) {
+    for (size_t i = 0; i < count; i++) {
+        if (i + RANGES_AHEAD < count && ranges[i + RANGES_AHEAD].nbytes < LONG_RANGE) {
+            __builtin_prefetch(ranges[i + RANGES_AHEAD].source);
+            __builtin_prefetch(ranges[i + RANGES_AHEAD].target, 1);
+        }
+        copy_past_caches(ranges[i].target, ranges[i].source, ranges[i].nbytes);
+    }
+}
+
 static PyObject *copy(PyObject *module, PyObject *arguments) {
     const int64_t *source, *target, *nbytes;
-    const Region *ours, *theirs;
-    Py_ssize_t sizes[5];
+    Space ours, theirs;
+    Py_ssize_t sizes[3];
     int is_long;
-    if (!PyArg_ParseTuple(arguments, "y#y#y#y#y#p", &source, &sizes[0], &target, &sizes[1], &nbytes, &sizes[2],
-                          &ours, &sizes[3], &theirs, &sizes[4], &is_long))
+    if (!PyArg_ParseTuple(arguments, "y#y#y#O&O&p", &source, &sizes[0], &target, &sizes[1], &nbytes, &sizes[2],
+                          to_space, &ours, to_space, &theirs, &is_long))
         return NULL;
     size_t count = sizes[0] / sizeof(int64_t);
     Range *ranges = PyMem_Calloc(count, sizeof(Range));
@@ -74,25 +80,50 @@ static PyObject *copy(PyObject *module, PyObject *arguments) {
     int fits = sizes[0] == sizes[1] && sizes[0] == sizes[2];
     for (size_t i = 0; fits && i < count; i++) {
         ranges[i].nbytes = nbytes[i];
-        ranges[i].target = address_of(theirs, sizes[4], target[i], nbytes[i]);
-        ranges[i].source = address_of(ours, sizes[3], source[i], nbytes[i]);
+        ranges[i].target = address_of(theirs, target[i], nbytes[i]);
+        ranges[i].source = address_of(ours, source[i], nbytes[i]);
         fits = ranges[i].target && ranges[i].source;
     }
     if (fits && is_long) {
         Py_BEGIN_ALLOW_THREADS
-        for (size_t i = 0; i < count; i++) {
-            if (i + RANGES_AHEAD < count && ranges[i + RANGES_AHEAD].nbytes < LONG_RANGE) {
-                __builtin_prefetch(ranges[i + RANGES_AHEAD].source);
-                __builtin_prefetch(ranges[i + RANGES_AHEAD].target, 1);
-            }
-            copy_past_caches(ranges[i].target, ranges[i].source, ranges[i].nbytes);
-        }
+        copy_long(ranges, count);
         Py_END_ALLOW_THREADS
     } else if (fits) {
         for (size_t i = 0; i < count; i++) memcpy(ranges[i].target, ranges[i].source, ranges[i].nbytes);
     }
     PyMem_Free(ranges);
     return PyBool_FromLong(fits);
+}
+
+/* Returns 1 at the end of the plan or after `stop`, 0 if the watched socket is readable, and -1 for a bad mapping. */
+static int copy_batches(Plan *plan, Space mapped, int file, const volatile char *stop) {
+    int64_t sources[BATCH_RANGES], targets[BATCH_RANGES], lengths[BATCH_RANGES];
+    Range ranges[BATCH_RANGES];
+    struct pollfd watched = {file, POLLIN, 0};
+    for (size_t batch = 0; !*stop; batch++) {
+        if (batch % BATCHES_UNWATCHED == 0 && poll(&watched, 1, 0) > 0) return 0;
+        size_t count = take(plan, BATCH_RANGES, BATCH_BYTES, sources, targets, lengths);
+        if (count == 0) break;
+        for (size_t i = 0; i < count; i++) {
+            ranges[i] = (Range){address_of(mapped, targets[i], lengths[i]), (char *)sources[i], lengths[i]};
+            if (ranges[i].target == NULL) return -1;
+        }
+        copy_long(ranges, count);
+    }
+    return 1;
+}
+
+static PyObject *copy_plan(PyObject *module, PyObject *arguments) {
+    Plan *plan;
+    Space mapped;
+    Py_buffer stop;
+    int file, found = -1;
+    if (!PyArg_ParseTuple(arguments, "O&O&iy*", to_plan, &plan, to_space, &mapped, &file, &stop)) return NULL;
+    Py_BEGIN_ALLOW_THREADS
+    if (stop.len > 0) found = copy_batches(plan, mapped, file, stop.buf);
+    Py_END_ALLOW_THREADS
+    PyBuffer_Release(&stop);
+    return found < 0 ? PyErr_Format(PyExc_ValueError, "a range is in no mapped region") : PyBool_FromLong(found);
 }
 
 /* Send or receive ranges from byte `done` on. Returns the new `done`, or the negated errno. */
@@ -139,7 +170,102 @@ static PyObject *stream(PyObject *module, PyObject *arguments) {
     return PyErr_SetFromErrno(PyExc_OSError);
 }
 
-static PyMethodDef functions[] = {{"copy", copy, METH_VARARGS, NULL}, {"stream", stream, METH_VARARGS, NULL}, {NULL}};
+/* A frame as pieces to send: five for its head, two of which are the columns themselves, and then its ranges. */
+typedef struct { int64_t *addresses, *lengths, *targets, total, done; unsigned char *head; size_t count; } Frame;
+
+/* The owner's answers, as they have arrived. Those before `counted` have placed their frames. */
+typedef struct { unsigned char bytes[HEARD_BYTES]; size_t size, counted; long long unanswered; } Heard;
+
+static unsigned char *put_number(unsigned char *at, unsigned char mark, uint64_t number, int nbytes) {
+    *at++ = mark;
+    while (nbytes--) *at++ = number >> 8 * nbytes;
+    return at;
+}
+
+/* Write the head of a frame whose ranges are in place: its length, and tcp_owner.Frame in MessagePack. */
+static void pack_frame(Frame *frame, size_t ranges, uint64_t number, const char *room, size_t room_bytes) {
+    int64_t column = ranges * sizeof(int64_t);
+    unsigned char *first = frame->head, *at = first + 4;
+    *at++ = 0x95; /* an array of five */
+    at = put_number(at, 0xcf, number, 8);
+    memcpy(at, room, room_bytes);
+    unsigned char *second = put_number(at + room_bytes, 0xc6, column, 4), *third = put_number(second, 0xc6, column, 4);
+    unsigned char *end = put_number(third, 0xc4, 0, 1);
+    uint32_t length = end - first - 4 + 2 * column;
+    for (int i = 0; i < 4; i++) first[i] = length >> 8 * i;
+    const void *pieces[HEAD_PIECES] = {first, frame->targets, second, frame->lengths + HEAD_PIECES, third};
+    int64_t lengths[HEAD_PIECES] = {second - first, column, third - second, column, end - third};
+    for (int i = 0; i < HEAD_PIECES; i++) frame->addresses[i] = (intptr_t)pieces[i], frame->lengths[i] = lengths[i];
+    frame->count = HEAD_PIECES + ranges, frame->total = frame->done = 0;
+    for (size_t i = 0; i < frame->count; i++) frame->total += frame->lengths[i];
+}
+
+/* Receive the answers that have arrived. False if Python must look: at a refusal, an error or a full buffer. */
+static int hear(Heard *heard, int file) {
+    ssize_t got = recv(file, heard->bytes + heard->size, HEARD_BYTES - heard->size, MSG_DONTWAIT);
+    if (got <= 0) return got < 0 && (errno == EAGAIN || errno == EINTR);
+    heard->size += got;
+    while (heard->size - heard->counted >= 6) {
+        const unsigned char *at = heard->bytes + heard->counted;
+        if (at[1] || at[2] || at[3] || at[5] != 0xc0 /* the refusal is nil */) return 0;
+        if (heard->size - heard->counted < 4u + at[0]) break;
+        heard->counted += 4 + at[0], heard->unanswered--;
+    }
+    return heard->size < HEARD_BYTES;
+}
+
+static PyObject *send_plan(PyObject *module, PyObject *arguments) {
+    static const char never = 0; /* a frame that was begun is sent to its end, or the connection is lost */
+    Plan *plan;
+    Heard heard;
+    Py_buffer stop;
+    const char *room, *before;
+    Py_ssize_t room_bytes, before_bytes, ranges_max;
+    long long number, bytes_max;
+    int file, waits, frames = 0, error = 0;
+    if (!PyArg_ParseTuple(arguments, "O&iy#LnLy#Lpy*", to_plan, &plan, &file, &room, &room_bytes, &number, &ranges_max,
+                          &bytes_max, &before, &before_bytes, &heard.unanswered, &waits, &stop))
+        return NULL;
+    PyObject *buffer = NULL;
+    size_t ranges = Py_MIN(ranges_max, plan->ranges), slots = HEAD_PIECES + ranges;
+    if (ranges_max < 1 || bytes_max < 1 || stop.len < 1 || before_bytes >= HEARD_BYTES)
+        PyErr_Format(PyExc_ValueError, "a limit is not positive, or an answer is too long");
+    else buffer = PyBytes_FromStringAndSize(NULL, 3 * slots * sizeof(int64_t) + HEAD_BYTES + room_bytes);
+    if (buffer == NULL) return PyBuffer_Release(&stop), NULL;
+    int64_t *columns = (int64_t *)PyBytes_AsString(buffer);
+    Frame frame = {columns, columns + slots, columns + 2 * slots, .head = (unsigned char *)(columns + 3 * slots)};
+    memcpy(heard.bytes, before, before_bytes);
+    heard.size = before_bytes, heard.counted = 0;
+
+    Py_BEGIN_ALLOW_THREADS
+    const volatile char *is_stopped = stop.buf;
+    struct pollfd watched = {file, POLLIN, 0};
+    int goes_on = 1;
+    while (goes_on && !*is_stopped) {
+        size_t count = take(plan, ranges, bytes_max, frame.addresses + HEAD_PIECES, frame.targets, frame.lengths + HEAD_PIECES);
+        if (count == 0) break;
+        pack_frame(&frame, count, number + frames++, room, room_bytes);
+        heard.unanswered++;
+        frame.done = move(file, 1, frame.addresses, frame.lengths, frame.count, 0, &never);
+        if (frame.done < 0) error = -frame.done;
+        goes_on = frame.done == frame.total && hear(&heard, file) && frames < CALL_FRAMES;
+    }
+    while (goes_on && waits && heard.unanswered > 0 && !*is_stopped)
+        goes_on = poll(&watched, 1, IDLE_MS) > 0 && hear(&heard, file);
+    Py_END_ALLOW_THREADS
+
+    PyBuffer_Release(&stop);
+    Py_ssize_t unsent = error || frame.done == frame.total ? 0 : frame.count;
+    return Py_BuildValue("iy#iNnnL", frames, heard.bytes, (Py_ssize_t)heard.size, error, buffer, (Py_ssize_t)slots, unsent,
+                         (long long)frame.done);
+}
+
+static PyMethodDef functions[] = {
+    {"copy", copy, METH_VARARGS, NULL},           {"stream", stream, METH_VARARGS, NULL},
+    {"check_plan", check_plan, METH_VARARGS, NULL}, {"plan_left", plan_left, METH_O, NULL},
+    {"copy_plan", copy_plan, METH_VARARGS, NULL}, {"send_plan", send_plan, METH_VARARGS, NULL},
+    {NULL},
+};
 static PyModuleDef definition = {PyModuleDef_HEAD_INIT, .m_name = "_memcpy", .m_methods = functions};
 
 PyMODINIT_FUNC PyInit__memcpy(void) { return PyModuleDef_Init(&definition); }

@@ -1,7 +1,7 @@
-"""Bounce buffers: a bounded amount of host memory through which ranges pass that cannot be moved where they lie.
+"""Bounce buffers: a bounded amount of memory through which ranges pass that cannot be moved where they lie.
 
-GPU memory reaches a socket this way, and many small slices become one long range for NIXL or Mooncake. Beside a GPU
-the buffers are pinned, and copies run on a stream of their own.
+GPU memory reaches a socket through pinned host memory. For NIXL and Mooncake many small slices become one long range in
+a buffer of the same kind as the pages, so GPU memory stays on the GPU. Copies on a GPU run on a stream of their own.
 """
 
 from __future__ import annotations
@@ -9,7 +9,8 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Final
+from typing import Any, Final
+from weakref import WeakSet
 
 import numpy as np
 
@@ -26,14 +27,14 @@ BUFFERS_MAX: Final = 8
 class Bounces:
     """The buffers of one transport, made when first needed. Safe to use from any thread.
 
-    regions: the transport's memory. on_made: hears of each new buffer, to register it.
+    regions: the transport's memory. is_pinned: the buffers for GPU memory are on the host, and not on the GPU.
     """
 
-    def __init__(self, regions: Sequence[Region], on_made: Callable[[Region], None] = lambda region: None) -> None:
+    def __init__(self, regions: Sequence[Region], is_pinned: bool = True) -> None:
         self.on_device = np.array([region.kind == "cuda" for region in regions])
         self.device = cuda_device.device_of(regions)
         self.mapped = [] if self.device is None else self.device.own(regions)
-        self._on_made = on_made
+        self.is_pinned = is_pinned
         self._free: list[Bounce] = []
         self._slots = threading.Semaphore(BUFFERS_MAX)
 
@@ -61,12 +62,10 @@ class Bounces:
         except IndexError:
             pass
         try:
-            bounce = Bounce(self)
-            self._on_made(bounce.region)
+            return Bounce(self)
         except BaseException:
             self._slots.release()
             raise
-        return bounce
 
     def give_back(self, bounce: Bounce) -> None:
         """The buffer is free again."""
@@ -75,25 +74,43 @@ class Bounces:
 
 
 class Bounce:
-    """One buffer. Ranges lie in it end to end. Both copies return only when the bytes are in place."""
+    """One buffer. Ranges lie in it end to end. known_to: the agents with which it is registered."""
 
     def __init__(self, owner: Bounces) -> None:
         self._owner = owner
-        self._staged = None if owner.device is None else owner.device.buffers(BOUNCE_BYTES)
+        self.known_to: WeakSet[Any] = WeakSet()
+        self._staged = None if owner.device is None else owner.device.buffers(BOUNCE_BYTES, owner.is_pinned)
         if self._staged is None:
             memory = np.empty(BOUNCE_BYTES, np.uint8)
             self.region = Region(memory.ctypes.data, BOUNCE_BYTES, "host", memory)
-        else:
+        elif owner.is_pinned:
             self.region = Region(self._staged.pinned.data_ptr(), BOUNCE_BYTES, "host", self._staged)
+        else:
+            self.region = Region(self._staged.scratch.data_ptr(), BOUNCE_BYTES, "cuda", self._staged.scratch)
+
+    def give_back(self) -> None:
+        """It is free again."""
+        self._owner.give_back(self)
 
     def gather(self, addresses: Integers, nbytes: Integers, regions: Integers) -> Integers:
         """Copy ranges of the transport's memory into the buffer. Returns their addresses in it."""
-        offsets = np.cumsum(nbytes) - nbytes
+        return self.start_gathering(addresses, nbytes, regions)()
+
+    def start_gathering(self, addresses: Integers, nbytes: Integers, regions: Integers) -> Callable[[], Integers]:
+        """Start ``gather`` on the GPU. The result finishes it, and must be called before the buffer is given back."""
+        offsets, wait = np.cumsum(nbytes) - nbytes, None
         remote, local = self._divide(Plan(addresses, offsets, nbytes, regions, np.zeros_like(regions)), regions)
+        assert self.region.kind == "host" or not len(local.nbytes), "host memory is not gathered on the GPU"
         if self._owner.device is not None and self._staged is not None and len(remote.nbytes):
-            self._owner.device.download(remote, self._owner.mapped, self._staged)
-        copy(Copies(local.source, local.target + self.region.address, local.nbytes), ADDRESSES, ADDRESSES, True)
-        return offsets + self.region.address
+            wait = self._owner.device.start_gathering(remote, self._owner.mapped, self._staged)
+
+        def finish() -> Integers:
+            if wait is not None:
+                wait()
+            copy(Copies(local.source, local.target + self.region.address, local.nbytes), ADDRESSES, ADDRESSES, True)
+            return offsets + self.region.address
+
+        return finish
 
     def scatter(self, addresses: Integers, nbytes: Integers, regions: Integers, skip: int = 0) -> None:
         """Copy from the buffer, from byte ``skip`` on, into ranges of the transport's memory."""

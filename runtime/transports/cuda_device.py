@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 import msgspec
 import numpy as np
 
+from kvpoll.runtime import threads
 from kvpoll.runtime.transports.interface import Region, TransportError
 from kvpoll.runtime.transports.posting import one_line
 from kvpoll.runtime.transports.ranges import Integers, Plan, split
@@ -25,7 +27,7 @@ class Mapped(NamedTuple):
 
 
 class Staged(NamedTuple):
-    """Two uint8 tensors of one size: pinned host memory, and scratch memory on the GPU."""
+    """Two uint8 tensors of one size: pinned host memory or None, and scratch memory on the GPU."""
 
     pinned: Any
     scratch: Any
@@ -46,6 +48,18 @@ class CudaExport(msgspec.Struct, array_like=True):
     region_bytes: int
 
 
+def torch_with_cuda(user: str) -> Any:
+    """The module torch. Raises BadInput, which names ``user``, unless it has a GPU."""
+    try:
+        import torch
+    except ImportError:
+        raise BadInput(f"{user} needs torch with CUDA; pip install torch") from None
+    if not torch.cuda.is_available():
+        build = f"has CUDA {torch.version.cuda}, check nvidia-smi" if torch.version.cuda else "is built without CUDA"
+        raise BadInput(f"{user} finds no GPU: torch {torch.__version__} {build}")
+    return torch
+
+
 class CudaDevice:
     """One GPU, through torch; ``index`` is its number in this process, None for the current one.
 
@@ -56,16 +70,7 @@ class CudaDevice:
     kind = "cuda"
 
     def __init__(self, index: int | None = None, user: str = "the transport cuda_ipc") -> None:
-        try:
-            import torch
-        except ImportError:
-            raise BadInput(f"{user} needs torch with CUDA; pip install torch") from None
-        if not torch.cuda.is_available():
-            build = (
-                f"has CUDA {torch.version.cuda}, check nvidia-smi" if torch.version.cuda else "is built without CUDA"
-            )
-            raise BadInput(f"{user} finds no GPU: torch {torch.__version__} {build}")
-        self.torch: Any = torch
+        torch = self.torch = torch_with_cuda(user)
         self.index = torch.cuda.current_device() if index is None else index
         self.device = torch.device("cuda", self.index)
         self.stream: Any = self.torch.cuda.Stream(self.device)
@@ -124,10 +129,12 @@ class CudaDevice:
         tensor = self._bytes(storage, self.torch.device("cuda", index), given.region_offset, given.region_bytes)
         return Mapped(tensor.data_ptr(), given.region_bytes, storage, tensor)
 
-    def buffers(self, nbytes: int) -> Staged:
-        """The memory of one bounce buffer."""
+    def buffers(self, nbytes: int, is_pinned: bool) -> Staged:
+        """The memory of one bounce buffer, with or without its half on the host."""
         with self._until_done():
             scratch = self.torch.empty(nbytes, dtype=self.torch.uint8, device=self.device)
+            if not is_pinned:
+                return Staged(None, scratch)
             return Staged(self.torch.empty(nbytes, dtype=self.torch.uint8, device="cpu", pin_memory=True), scratch)
 
     def copy(self, ranges: Plan, sources: Sequence[Mapped], targets: Sequence[Mapped]) -> None:
@@ -135,13 +142,18 @@ class CudaDevice:
         with self._until_done():
             copy_ranges(ranges, [each.tensor for each in sources], [each.tensor for each in targets])
 
-    def download(self, ranges: Plan, sources: Sequence[Mapped], staged: Staged) -> None:
-        """Copy to ascending offsets of the pinned memory, in one piece. What lies between them is overwritten."""
+    def start_gathering(self, ranges: Plan, sources: Sequence[Mapped], staged: Staged) -> Callable[[], None]:
+        """Queue copies to ascending offsets of the scratch memory, and from there in one piece to the pinned memory if
+        there is any. What lies between them is overwritten. The result waits for these copies, and for no later ones.
+        """
         span = slice(int(ranges.target[0]), int(ranges.target[-1] + ranges.nbytes[-1]))
         ranges = ranges._replace(target=ranges.target + staged.scratch.data_ptr())
-        with self._until_done():
+        with self._queued() as event:
             copy_ranges(ranges, [each.tensor for each in sources], [staged.scratch])
-            staged.pinned[span].copy_(staged.scratch[span], non_blocking=True)
+            if staged.pinned is not None:
+                staged.pinned[span].copy_(staged.scratch[span], non_blocking=True)
+        wait: Callable[[], None] = event.synchronize
+        return wait
 
     def upload(self, ranges: Plan, staged: Staged, targets: Sequence[Mapped]) -> None:
         """Copy from ascending offsets of the pinned memory, in one piece."""
@@ -154,20 +166,48 @@ class CudaDevice:
     @contextmanager
     def _until_done(self) -> Iterator[None]:
         """Work on the transport's own stream. Whether it succeeds or fails, nothing moves any more afterwards."""
+        with self._queued() as event:
+            yield
+        event.synchronize()
+
+    @contextmanager
+    def _queued(self) -> Iterator[Any]:
+        """Queue work on the transport's own stream, and yield the event of its end. After an error it is waited for."""
         cuda = self.torch.cuda
         with cuda.device(self.device), cuda.stream(self.stream):
+            event = cuda.Event(blocking=True)  # a busy loop would starve an engine's own threads
             try:
-                yield
-            finally:
-                event = cuda.Event(blocking=True)  # a busy loop would starve an engine's own threads
+                yield event
+            except BaseException:
                 event.record(self.stream)
                 event.synchronize()
+                raise
+            event.record(self.stream)
 
 
 def index_of(regions: Sequence[Region]) -> int | None:
     """The number of the GPU that holds these regions, from their tensors. None if they keep none."""
     devices = (getattr(region.keep, "device", None) for region in regions if region.kind == "cuda")
     return next((int(device.index or 0) for device in devices if device is not None), None)
+
+
+def selector(regions: Sequence[Region]) -> Callable[[], None] | None:
+    """A function that makes the GPU of these regions the calling thread's current one. None for host memory.
+
+    A new thread starts on GPU 0, and its first event query or library call would open a context there.
+    """
+    index = index_of(regions)
+    return None if index is None else partial(torch_with_cuda("CUDA memory").cuda.set_device, index)
+
+
+@contextmanager
+def selected(regions: Sequence[Region]) -> Iterator[None]:
+    """Select the GPU of these regions: in the calling thread meanwhile, and for good in the threads that it creates."""
+    with ExitStack() as stack:
+        if (index := index_of(regions)) is not None:
+            stack.enter_context(torch_with_cuda("CUDA memory").cuda.device(index))
+            stack.enter_context(threads.starting_with(selector(regions)))
+        yield
 
 
 def device_of(regions: Sequence[Region]) -> CudaDevice | None:

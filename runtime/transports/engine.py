@@ -40,7 +40,8 @@ MENDS: Final = {
 
 INSTALL: Final = {
     "nixl": "pip install nixl",
-    "mooncake": "pip install mooncake-transfer-engine, or without a GPU mooncake-transfer-engine-non-cuda",
+    "mooncake": "pip install mooncake-transfer-engine for CUDA 12, mooncake-transfer-engine-cuda13 for CUDA 13, "
+    "or without a GPU mooncake-transfer-engine-non-cuda",
 }
 
 _SONAME = re.compile(r"\b(lib[\w.+-]+\.so[\w.]*): cannot open shared object")

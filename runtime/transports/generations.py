@@ -3,6 +3,7 @@
 An *agent* is one instance of NIXL or Mooncake with the memory registered. Destroying it ends every write through it,
 whatever the writer does. The owner therefore numbers its agents: it opens the next *generation* for new requests, and
 closes the old one when no healthy request uses it. The decode rank decides when (``statemachine/ranks/fence.py``).
+A writer replaces its own agent to get its source pages back (``renewal.py``).
 
 The writer tests a connection that has been idle or broken with one small write before it sends pages. So a dead
 connection is replaced without failing a request, and an unreachable owner holds none of the writer's pages.
@@ -13,23 +14,29 @@ from __future__ import annotations
 import contextlib
 import time
 from collections import deque
-from collections.abc import Iterator, Sequence
-from pathlib import Path
-from typing import Any, Final, NamedTuple, Protocol
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any, Final, Protocol
 
 import numpy as np
 
+from kvpoll.runtime.transports import nics
 from kvpoll.runtime.transports.bounce import BOUNCE_BYTES, Bounce, Bounces
 from kvpoll.runtime.transports.cuda_device import index_of
-from kvpoll.runtime.transports.engine import EnginePeer, EngineTransport
+from kvpoll.runtime.transports.engine import CLOSING_S, EnginePeer, EngineTransport
 from kvpoll.runtime.transports.interface import Death, Region, Tag, TransportError, Wake
-from kvpoll.runtime.transports.posting import Body, encode, one_line
+from kvpoll.runtime.transports.open_files import listeners, open_files
+from kvpoll.runtime.transports.posting import Body, Write, encode, one_line
 from kvpoll.runtime.transports.ranges import Integers, Plan, Planned, cut
+from kvpoll.runtime.transports.renewal import Renewal
 from kvpoll.runtime.transports.writer_thread import Broken, Refused, pause_s
 from kvpoll.spec.vocabulary import Incarnation
 
 SCRATCH: Final = -1
 """In place of a region's number: host memory of the transport's own."""
+
+GATHERED: Final = -2
+"""In place of a region's number: a bounce buffer, which is GPU memory if the pages are."""
 
 SCRATCH_BYTES: Final = 64
 IDLE_S: Final = 0.5
@@ -41,7 +48,6 @@ SLICE_BYTES: Final = 16 << 10
 PIECE_RANGES: Final = 1 << 15
 PORTS_REMEMBERED: Final = 256
 OPEN_ATTEMPTS: Final = 50
-_LISTEN: Final = "0A"
 
 
 class Agent(Protocol):
@@ -66,11 +72,16 @@ class Agent(Protocol):
         """Destroy it. When this returns, nothing can be written through it."""
 
 
-class _Ticket(NamedTuple):
-    """A part in flight: the agent's ticket, which connection it went by, and the buffer that it is read from."""
+@dataclass(eq=False)
+class _Ticket:
+    """A part in flight: its agent and connection, its write (a test has none), the agent's own ticket, and the buffer
+    that it is read from.
+    """
 
-    inner: Any
+    agent: Agent
     connection: int
+    write: Write | None
+    inner: Any = None
     bounce: Bounce | None = None
 
 
@@ -84,34 +95,47 @@ class AgentPeer(EnginePeer):
         self.generation = body.generation
         self._connection = 0
         self._answered_s = -IDLE_S
-        self._bounces: list[Bounce] = []
+        self._tickets: set[_Ticket] = set()
+        self._agent: Agent | None = None
         self._cut = self._parts_of
 
     def begin(self, part: Plan, tag: Tag) -> _Ticket:
         """Write a part, after a test of the connection if that is due."""
         is_busy = any(flight.write.is_pending for flight in self._flying)
-        if self.body.scratch and not is_busy and time.monotonic() > self._answered_s + IDLE_S:
+        is_idle = time.monotonic() > self._answered_s + IDLE_S or self._agent is not self.transport.agent
+        if self.body.scratch and not is_busy and is_idle:
             self._test()
-        bounce, part = self._gathered(part)
-        ticket = _Ticket(None, self._connection, bounce)
-        with self._watching(ticket):
-            return ticket._replace(inner=self.transport.agent.write(self.body, part))
+        return self._write(part, self._current)
 
     def landed(self, ticket: _Ticket) -> bool:
         """Has the agent confirmed it? Raises Broken."""
         with self._watching(ticket):
-            has_landed = self.transport.agent.landed(ticket.inner)
+            has_landed = ticket.agent.landed(ticket.inner)
         if has_landed:
             self._answered_s = time.monotonic()
-            self._give_back(ticket.bounce)
+            self._give_back(ticket)
         return has_landed
 
     def close(self) -> None:
         """Release the connection and the buffers."""
-        for bounce in list(self._bounces):
-            self._give_back(bounce)
+        for ticket in list(self._tickets):
+            self._give_back(ticket)
         with contextlib.suppress(Exception):  # the transport may have closed
             self.transport.agent.disconnect(self.body)
+
+    def _write(self, part: Plan, write: Write | None) -> _Ticket:
+        renewal = self.transport.renewal
+        self._agent = self.transport.agent if renewal is None else renewal.take()
+        ticket = _Ticket(self._agent, self._connection, write)
+        self._tickets.add(ticket)
+        try:
+            part = self._gathered(part, ticket)
+        except Exception as error:  # of the device, or of registering the buffer
+            self._give_back(ticket)
+            raise Refused(f"the ranges cannot be gathered: {one_line(error)}") from None
+        with self._watching(ticket):
+            ticket.inner = ticket.agent.write(self.body, part)
+        return ticket
 
     @contextlib.contextmanager
     def _watching(self, ticket: _Ticket) -> Iterator[None]:
@@ -121,31 +145,31 @@ class AgentPeer(EnginePeer):
         """
         try:
             yield
-        except Exception:
-            self._give_back(ticket.bounce)
+        except Exception as error:
+            if self.transport.renewal is not None and ticket.write is not None and not isinstance(error, Refused):
+                self.transport.renewal.broke(ticket.agent, self, ticket.write)
+            self._give_back(ticket)
             if ticket.connection == self._connection:
                 self._connection, self._answered_s = self._connection + 1, -IDLE_S
-                self.transport.agent.disconnect(self.body)
+                ticket.agent.disconnect(self.body)
             raise
 
-    def _give_back(self, bounce: Bounce | None) -> None:
-        if bounce is not None and bounce in self._bounces and self.transport.bounces is not None:
-            self._bounces.remove(bounce)
-            self.transport.bounces.give_back(bounce)
+    def _give_back(self, ticket: _Ticket) -> None:
+        """Release a part's buffer and agent, once."""
+        if ticket in self._tickets:
+            self._tickets.remove(ticket)
+            if ticket.bounce is not None:
+                ticket.bounce.give_back()
+            if self.transport.renewal is not None:
+                self.transport.renewal.give_back(ticket.agent)
 
     def _test(self) -> None:
         """Write to the owner's scratch memory, and wait. Raises Refused: no byte of a page was sent."""
         columns = self.transport.scratch.address, self.body.scratch, SCRATCH_BYTES, SCRATCH, SCRATCH
         part, why = Plan(*(np.array([each]) for each in columns)), "the write was aborted"
         for _ in range(TEST_ATTEMPTS):
-            began_s, ticket = time.monotonic(), _Ticket(None, self._connection)
             try:
-                with self._watching(ticket):
-                    ticket = ticket._replace(inner=self.transport.agent.write(self.body, part))
-                while self._is_wanted() and not self.landed(ticket):
-                    if time.monotonic() > began_s + TEST_LIMIT_S:
-                        raise TimeoutError(f"no answer within {TEST_LIMIT_S:g} s")
-                    time.sleep(pause_s(began_s))
+                self._await(self._write(part, None))
             except TimeoutError as error:
                 why = str(error)
                 break
@@ -157,6 +181,16 @@ class AgentPeer(EnginePeer):
                 return
             break
         raise Refused(f"{self._owner} cannot be reached: {why}")
+
+    def _await(self, ticket: _Ticket) -> None:
+        began_s = time.monotonic()
+        try:
+            while self._is_wanted() and not self.landed(ticket):
+                if time.monotonic() > began_s + TEST_LIMIT_S:
+                    raise TimeoutError(f"no answer within {TEST_LIMIT_S:g} s")
+                time.sleep(pause_s(began_s))
+        finally:
+            self._give_back(ticket)
 
     def _is_wanted(self) -> bool:
         return self._gone is None and self._current is not None and self._current.is_pending
@@ -170,26 +204,32 @@ class AgentPeer(EnginePeer):
                 kinds = 2 * transport.on_device[piece.source_region] + np.isin(piece.target_region, on_host)
                 parts = [piece.pick(np.flatnonzero(kinds == kind)) for kind in np.unique(kinds)]
             for part in parts:
-                if transport.bounces is None or _target_runs(part) is None:
+                if self._runs_to_gather(part) is None:
                     yield from cut(part, transport.part_ranges, transport.part_bytes)
                 else:
                     yield from cut(part, PIECE_RANGES, BOUNCE_BYTES)
 
-    def _gathered(self, part: Plan) -> tuple[Bounce | None, Plan]:
+    def _runs_to_gather(self, part: Plan) -> Integers | None:
+        """``_target_runs``, if the part's memory is of the kind that the bounce buffers have."""
+        bounces, regions = self.transport.bounces, part.source_region[:1]
+        if bounces is None or regions[0] == SCRATCH or bounces.touch_device(regions) != (bounces.device is not None):
+            return None
+        return _target_runs(part)
+
+    def _gathered(self, part: Plan, ticket: _Ticket) -> Plan:
         """The same bytes as fewer ranges from a bounce buffer, where that is worthwhile and a buffer is free."""
         bounces = self.transport.bounces
-        if bounces is None or part.total > BOUNCE_BYTES or (firsts := _target_runs(part)) is None:
-            return None, part
-        try:
-            if (bounce := bounces.take()) is None:
-                return None, part
-            self._bounces.append(bounce)
-            with self._watching(_Ticket(None, -1, bounce)):
-                source = bounce.gather(part.source, part.nbytes, part.source_region)[firsts]
-        except Exception as error:  # of the device, or of registering the buffer
-            raise Refused(f"the ranges cannot be gathered: {one_line(error)}") from None
-        nbytes, own = np.add.reduceat(part.nbytes, firsts), np.full(len(firsts), SCRATCH)
-        return bounce, Plan(source, part.target[firsts], nbytes, own, part.target_region[firsts])
+        if bounces is None or part.total > BOUNCE_BYTES or (firsts := self._runs_to_gather(part)) is None:
+            return part
+        bounce = ticket.bounce = bounces.take()
+        if bounce is None:
+            return part
+        if ticket.agent not in bounce.known_to:
+            ticket.agent.register([bounce.region])
+            bounce.known_to.add(ticket.agent)
+        source = bounce.gather(part.source, part.nbytes, part.source_region)[firsts]
+        nbytes, own = np.add.reduceat(part.nbytes, firsts), np.full(len(firsts), GATHERED)
+        return Plan(source, part.target[firsts], nbytes, own, part.target_region[firsts])
 
 
 def _target_runs(part: Plan) -> Integers | None:
@@ -204,7 +244,8 @@ def _target_runs(part: Plan) -> Integers | None:
 class AgentTransport(EngineTransport):
     """A transport over agents. ``can_fence``: closing a generation is known to end the writes through it.
 
-    agent: the one that this process writes through, which is that of its newest generation.
+    renewal: replaces the agent of a process that only writes. on_link_restored: called from any thread, repeatedly,
+    while a link works that the newest agent has seen down.
     """
 
     peer = AgentPeer
@@ -214,11 +255,20 @@ class AgentTransport(EngineTransport):
         super().__init__(node, epoch, wake, on_death)
         memory = np.zeros(SCRATCH_BYTES, np.uint8)
         self.scratch = Region(memory.ctypes.data, SCRATCH_BYTES, "host", memory)
-        self.agent: Agent
+        self.renewal: Renewal[Agent] | None = None
+        self.on_link_restored: Callable[[], None] = lambda: None
+        self._newest: Agent
+        self._nics: set[str] | None = None  # those that the first agent has opened
+        self._watch: nics.LinkWatch | None = None
         self.bounces: Bounces | None = None
         self._agents: dict[int, Agent] = {}
         self._descriptors: dict[int, bytes] = {}
         self._ports: deque[int] = deque(maxlen=PORTS_REMEMBERED)
+
+    @property
+    def agent(self) -> Agent:
+        """The agent that this process writes through."""
+        return self._newest if self.renewal is None else self.renewal.current
 
     # -- what an adapter provides
 
@@ -230,20 +280,43 @@ class AgentTransport(EngineTransport):
         """Does destroying an agent end all writes to this memory, on every path that the agent may choose?"""
         return False
 
-    # -- the owner
+    # -- agents
 
     def start_agent(self) -> None:
-        """Make the agent of the next generation, on ports that no recent one had: its writers may still dial them."""
+        """Make the agent of the next generation. Raises TransportError."""
+        self._newest = self._new_agent()
+
+    def _new_agent(self) -> Agent:
+        """An agent on ports that no recent one had, since their writers may still dial them."""
         for _ in range(OPEN_ATTEMPTS):
-            before = _listening_ports()
-            agent = self._make_agent()
-            ports = _listening_ports() - before
+            before = listeners()
+            agent = self._agent_with_nics()
+            ports = listeners().keys() - before.keys()
             if ports.isdisjoint(self._ports):
                 self._ports.extend(ports)
-                self.agent = agent
-                return
+                return agent
             agent.close()
         raise TransportError(f"{self.name}: every new agent listens on the port of a former one; widen its port range")
+
+    def _agent_with_nics(self) -> Agent:
+        """An agent that has RDMA if the first one had. Without a link, Mooncake would start on TCP and stay there."""
+        down = f"{self.name}: no link of {', '.join(sorted(self._nics or ()))} is up; it is tried again"
+        if self._nics and not nics.active(self._nics):
+            raise TransportError(down)
+        before = open_files()
+        agent = self._make_agent()
+        working = nics.active(nics.behind(name for _, name in open_files() - before))
+        if self._nics is None:
+            self._nics = working
+            self._watch = nics.LinkWatch(working, lambda: self.on_link_restored()) if working else None
+        elif self._watch is not None:
+            if not working:
+                agent.close()
+                raise TransportError(down)
+            self._watch.agent_started(nics.active(self._nics))
+        return agent
+
+    # -- the owner
 
     def _export(self, regions: Sequence[Region], generation: int = 0) -> Body:
         self.agent.register([*regions, self.scratch])
@@ -254,7 +327,7 @@ class AgentTransport(EngineTransport):
             self.can_fence = self._fence_holds(regions)
             self.on_device = np.array([region.kind == "cuda" for region in regions])
             if not self.on_device.any() or index_of(regions) is not None:  # gathering on a GPU needs the tensors
-                self.bounces = Bounces(regions, lambda region: self.agent.register([region]))
+                self.bounces = Bounces(regions, is_pinned=False)
         return body
 
     def invite(self, node: str, incarnation: Incarnation, generation: int = 0) -> bytes:
@@ -270,7 +343,7 @@ class AgentTransport(EngineTransport):
         except BaseException:
             if self.agent is not former:
                 self.agent.close()
-                self.agent = former
+                self._newest = former
             raise
 
     def close_generation(self, generation: int) -> None:
@@ -279,6 +352,22 @@ class AgentTransport(EngineTransport):
         del self._agents[generation], self._descriptors[generation]
 
     # -- the writer
+
+    def write_only(self, delay_s: float) -> None:
+        """Nobody writes to this process, so it may replace its agent when a write has been broken for this long."""
+        self.renewal = Renewal(self.node, self._agents.pop(0), self._next_writer, delay_s)
+        self.on_link_restored = self.renewal.replace_now
+
+    def _next_writer(self) -> Agent:
+        agent = self._new_agent()
+        try:
+            agent.register([*self.regions, self.scratch])
+            agent.describe(self.regions, node=self.node, epoch=self.epoch)
+        except BaseException:
+            agent.close()
+            raise
+        self._newest = agent
+        return agent
 
     def generations_closed(self, node: str, epoch: int, below: int) -> None:
         """An owner has closed its generations below this one. All writes through them have drained."""
@@ -290,20 +379,13 @@ class AgentTransport(EngineTransport):
                 peer.write_off(f"{node} has fenced the write")
         self._ended = [peer for peer in self._ended if not peer.join(0)]
 
+    def _close(self) -> None:
+        if self._watch is not None:
+            self._watch.close()
+        if self.renewal is not None and self.renewal.close(CLOSING_S):
+            self._agents = dict(enumerate([*self.renewal.former, self.renewal.current]))
+        super()._close()
+
     def _shut(self) -> None:
         for agent in self._agents.values():
             agent.close()
-
-
-def _listening_ports() -> set[int]:
-    """The TCP ports on which this process listens. The engines do not report theirs."""
-    own, ports = set(), set()
-    for path in Path("/proc/self/fd").iterdir():
-        with contextlib.suppress(OSError):
-            own.add(path.readlink().name)
-    for table in ("tcp", "tcp6"):
-        with contextlib.suppress(OSError):
-            for row in map(str.split, Path("/proc/self/net", table).read_text(encoding="ascii").splitlines()[1:]):
-                if row[3] == _LISTEN and f"socket:[{row[9]}]" in own:
-                    ports.add(int(row[1].rpartition(":")[2], 16))
-    return ports

@@ -4,13 +4,17 @@ What was measured and what is done about it:
 
 - A batch above its queue is refused in part, and may wedge the peer for good: at most 1024 ranges go into a batch, and
   the queue's limits are raised before the engine is made.
-- ``rc != 0`` after a failure, and after its own time-out of 30 s, comes while pages are still being written: the write
-  fails, and is not drained. ``rc == 0`` of every batch that was begun is the one proof that it gives.
+- It reports a batch as failed at its first failed range, or after 30 s, while other ranges are still being written: the
+  write fails, and is not drained. The one proof that it gives is a batch that was submitted once and has completed.
+  ``batch_transfer_sync_write`` submits a failed batch again and returns 0 for the copy, so it is not used.
 - It has no cancel: an abort takes effect between batches, and the write is drained when the running one returns 0.
 - It takes a local address that is not registered: ranges are checked here.
 - Its handshake and data ports are open on every interface, whatever it is told, and the data port takes writes into
   registered memory from whoever connects. So beside a network it starts only with ``allow_all_interfaces``.
-- Destroying the engine stops a write in flight, which is its fence. GPU memory has not been tried.
+- Destroying the engine stops a write in flight, which is its fence. Its destructor frees the RDMA queues before it
+  stops the thread that answers handshakes, and a writer that reconnects then crashes the process. So that port is taken
+  away first.
+- GPU memory has not been tried.
 """
 
 from __future__ import annotations
@@ -30,7 +34,8 @@ from kvpoll.runtime.transports.cuda_device import index_of
 from kvpoll.runtime.transports.engine import load_engine
 from kvpoll.runtime.transports.generations import AgentTransport
 from kvpoll.runtime.transports.interface import Caps, Death, Region, TransportError, Wake
-from kvpoll.runtime.transports.posting import Body, Places
+from kvpoll.runtime.transports.open_files import diverted
+from kvpoll.runtime.transports.posting import Body, Places, one_line
 from kvpoll.runtime.transports.ranges import Plan
 from kvpoll.runtime.transports.writer_thread import Broken
 
@@ -111,7 +116,8 @@ class MooncakeAgent:
             raise TransportError(
                 f"mooncake does not start on {host} over {protocol}: status {status}; check the address and the device"
             )
-        self._session = f"{name}:{self._engine.get_rpc_port()}"
+        self._port: int | None = self._engine.get_rpc_port()
+        self._session = f"{name}:{self._port}"
         self._registered: list[int] = []
         self._native = weakref.ref(self._engine)
 
@@ -132,7 +138,8 @@ class MooncakeAgent:
         """Write in batches, and wait for each. Raises Broken unless the engine reports that all of it is placed."""
         for first in range(0, len(part.nbytes), BATCH_RANGES):
             batch = [column[first : first + BATCH_RANGES].tolist() for column in part[:3]]
-            status = self._engine.batch_transfer_sync_write(body.session, *batch)
+            number = self._engine.batch_transfer_async_write(body.session, *batch)
+            status = self._engine.get_batch_transfer_status([number]) if number else -1
             if status != 0:
                 raise Broken(f"mooncake returned {status} for {len(batch[0])} ranges to {body.session}")
 
@@ -145,11 +152,23 @@ class MooncakeAgent:
 
     def close(self) -> None:
         """Its destructor joins the threads that place bytes, and deregistering revokes the RDMA keys."""
+        if self._port is not None:
+            self._end_handshakes(self._port)
         while self._registered:
             self._engine.unregister_memory(self._registered.pop())
         self._engine = None
         if self._native() is not None:
             raise TransportError("mooncake: the engine is still referenced, so it was not destroyed")
+
+    def _end_handshakes(self, port: int) -> None:
+        """One thread answers them in turn. Once it has answered at the new port, no peer's handshake is under way."""
+        host = "::1" if self._session.startswith("[") else "127.0.0.1"
+        try:
+            with diverted(port, host) as unknown:
+                self._port = None
+                self._engine.send_probe(f"[{host}]:{unknown}" if ":" in host else f"{host}:{unknown}")
+        except (OSError, KeyError) as error:
+            raise TransportError(f"mooncake: its handshake port {port} cannot be closed: {one_line(error)}") from None
 
 
 class MooncakeTransport(AgentTransport):

@@ -33,7 +33,7 @@ import numpy as np
 from kvpoll.runtime.addresses import is_loopback
 from kvpoll.runtime.transports.cuda_device import index_of
 from kvpoll.runtime.transports.engine import load_engine
-from kvpoll.runtime.transports.generations import SCRATCH, AgentTransport
+from kvpoll.runtime.transports.generations import GATHERED, SCRATCH, AgentTransport
 from kvpoll.runtime.transports.interface import Caps, Death, Region, TransportError, Wake
 from kvpoll.runtime.transports.posting import Body, Places, one_line
 from kvpoll.runtime.transports.ranges import Plan
@@ -71,6 +71,13 @@ class Descriptor(Body, omit_defaults=True):
     scratch: int = 0
 
 
+class _Ticket:
+    """The only reference to a transfer's handle. A handle keeps its agent alive, so ``close`` takes it away."""
+
+    def __init__(self, handle: Any) -> None:
+        self.handle = handle
+
+
 class NixlAgent:
     """One NIXL agent. It has no locks of its own, so threads take turns."""
 
@@ -82,6 +89,7 @@ class NixlAgent:
         self._registered: list[Any] = []
         self._kinds: dict[int, Kind] = {SCRATCH: "host"}
         self._remotes: set[str] = set()
+        self._tickets: weakref.WeakSet[_Ticket] = weakref.WeakSet()
         self._agent = api.nixl_agent(name, api.nixl_agent_config(enable_prog_thread=True, backends=[]))
         with contextlib.suppress(AttributeError, TypeError):  # other bindings keep the busy thread
             config = api.nixlBind.nixlAgentConfig()
@@ -106,6 +114,7 @@ class NixlAgent:
     def describe(self, regions: Sequence[Region], **common: Any) -> Descriptor:
         self._kinds |= {place: region.kind for place, region in enumerate(regions)}
         kind: Kind = "cuda" if "cuda" in self._kinds.values() else "host"
+        self._kinds[GATHERED] = kind
         on_host = tuple(place for place, region in enumerate(regions) if region.kind != kind)
         with self._lock:
             metadata = self._agent.get_agent_metadata()
@@ -118,7 +127,7 @@ class NixlAgent:
     def _number(self, kind: Kind) -> int:
         return (self._device or 0) if kind == "cuda" else 0
 
-    def write(self, body: Descriptor, part: Plan) -> Any:
+    def write(self, body: Descriptor, part: Plan) -> _Ticket:
         ours, region = self._kinds[int(part.source_region[0])], int(part.target_region[0])
         theirs = "host" if region == SCRATCH or region in body.on_host else body.kind
         with self._lock:
@@ -128,9 +137,10 @@ class NixlAgent:
                     self._remotes.add(body.agent)
                 local = self._ranges(part.source, part.nbytes, self._number(ours), ours)
                 remote = self._ranges(part.target, part.nbytes, body.device if theirs == "cuda" else 0, theirs)
-                ticket = body.agent, self._agent.initialize_xfer("WRITE", local, remote, body.agent)
+                ticket = _Ticket(self._agent.initialize_xfer("WRITE", local, remote, body.agent))
             except Exception as error:  # nothing was posted
                 raise Refused(f"nixl: {one_line(error)}") from None
+            self._tickets.add(ticket)
             self._state(self._agent.transfer, ticket)
         return ticket
 
@@ -139,17 +149,17 @@ class NixlAgent:
         rows[:, 0], rows[:, 1], rows[:, 2] = addresses, nbytes, device
         return self._agent.get_xfer_descs(rows, MEMORY[kind])
 
-    def landed(self, ticket: Any) -> bool:
+    def landed(self, ticket: _Ticket) -> bool:
         with self._lock:
             is_done = self._state(self._agent.check_xfer_state, ticket) == "DONE"
             if is_done:
-                self._agent.release_xfer_handle(ticket[1])
+                self._agent.release_xfer_handle(ticket.handle)
         return is_done
 
-    def _state(self, asked: Callable[[Any], str], ticket: Any) -> str:
+    def _state(self, asked: Callable[[Any], str], ticket: _Ticket) -> str:
         """The state of a transfer. Raises Broken for ERR, and for what NIXL raises when the owner is gone."""
         try:
-            state, why = asked(ticket[1]), "the transfer ended with ERR"
+            state, why = asked(ticket.handle), "the transfer ended with ERR"
         except Exception as error:
             state, why = "ERR", one_line(error)
         if state == "ERR":
@@ -163,6 +173,11 @@ class NixlAgent:
 
     def close(self) -> None:
         with self._lock:
+            for ticket in self._tickets:
+                ticket.handle = None
+            while self._remotes:  # which ends what is still being sent to them
+                with contextlib.suppress(Exception):
+                    self._agent.remove_remote_agent(self._remotes.pop())
             while self._registered:
                 self._agent.deregister_memory(self._registered.pop())
             if self._agent is not None:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import socket
+from collections.abc import Callable
+from contextlib import ExitStack
 from typing import Final
 
 import numpy as np
@@ -22,7 +24,7 @@ def _joined(first: Integers, second: Integers) -> Integers:
 class Payload:
     """Checked ranges of this process, and how many of their bytes have been moved.
 
-    Host memory is sent and received in place. GPU memory passes through a bounce buffer, which is held only during one
+    Host memory is sent and received in place. GPU memory passes through bounce buffers, which are held only during one
     call of ``move``, so a peer that stalls keeps none.
     """
 
@@ -49,6 +51,13 @@ class Payload:
         made[0]._keep = memory
         return made
 
+    @classmethod
+    def begun(cls, addresses: Integers, nbytes: Integers, done: int) -> Payload:
+        """Ranges of host memory, of which so many bytes have been moved."""
+        made = cls(addresses, nbytes, nbytes[:0], None)
+        made.done = done
+        return made
+
     @property
     def left(self) -> int:
         """Bytes that are still to move."""
@@ -61,22 +70,53 @@ class Payload:
             return
         try:
             with self._bounces.borrowed() as bounce:
-                self._move_through(bounce, connection, sends, stop)
+                if sends:
+                    self._send_through(self._bounces, bounce, connection, stop)
+                else:
+                    self._receive_through(bounce, connection, stop)
         except RuntimeError as error:  # of torch or the driver
             raise OSError(f"the copy to or from the GPU failed: {error}") from None
 
-    def _move_through(self, bounce: Bounce, connection: socket.socket, sends: bool, stop: bytearray) -> None:
-        """Move the next window: as many whole ranges as the buffer holds, the first of which may be partly done."""
-        first = int(np.searchsorted(self._ends, self.done, side="right"))
+    def _window(self, done: int) -> tuple[slice, int, int]:
+        """As many whole ranges as a buffer holds, from the one with byte ``done``; and where they begin and end."""
+        first = int(np.searchsorted(self._ends, done, side="right"))
         base = int(self._ends[first] - self._nbytes[first])
         last = int(np.searchsorted(self._ends, base + BOUNCE_BYTES, side="right"))
-        if sends:
-            bounce.gather(self._addresses[first:last], self._nbytes[first:last], self._regions[first:last])
-        buffer = np.array([bounce.region.address]), self._ends[last - 1 : last] - base
-        reached = base + stream(connection, sends, *buffer, self.done - base, stop)
-        while not sends and self.done < reached:
+        return slice(first, last), base, int(self._ends[last - 1])
+
+    def _stream(self, bounce: Bounce, connection: socket.socket, sends: bool, stop: bytearray) -> int:
+        """Send or receive the rest of the current window. Returns how far that got."""
+        _, base, end = self._window(self.done)
+        buffer = np.array([bounce.region.address]), np.array([end - base])
+        return base + stream(connection, sends, *buffer, self.done - base, stop)
+
+    def _start_gathering(self, bounce: Bounce, done: int) -> Callable[[], object]:
+        ranges = self._window(done)[0]
+        return bounce.start_gathering(self._addresses[ranges], self._nbytes[ranges], self._regions[ranges])
+
+    def _send_through(self, bounces: Bounces, bounce: Bounce, connection: socket.socket, stop: bytearray) -> None:
+        """Send window after window. If a second buffer is free, the GPU fills it while the first is being sent."""
+        copying: list[Callable[[], object]] = []
+        with ExitStack() as stack:
+            spare = bounces.take() if self._window(self.done)[2] < self.total else None
+            if spare is not None:
+                stack.callback(spare.give_back)
+            stack.callback(lambda: [finish() for finish in copying])  # no copy may outlast this call
+            copying.append(self._start_gathering(bounce, self.done))
+            while True:
+                end = self._window(self.done)[2]
+                if spare is not None and end < self.total:
+                    copying.append(self._start_gathering(spare, end))
+                copying.pop(0)()
+                self.done = self._stream(bounce, connection, True, stop)
+                if spare is None or not copying or self.done < end:
+                    return
+                bounce, spare = spare, bounce
+
+    def _receive_through(self, bounce: Bounce, connection: socket.socket, stop: bytearray) -> None:
+        base, reached = self._window(self.done)[1], self._stream(bounce, connection, False, stop)
+        while self.done < reached:
             self._scatter(bounce, base, reached)
-        self.done = reached
 
     def _scatter(self, bounce: Bounce, base: int, reached: int) -> None:
         """Place the next whole ranges, or else a part of one: only aligned ranges make one quick copy on a GPU."""

@@ -10,14 +10,14 @@ from __future__ import annotations
 import hmac
 import threading
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
-from typing import Annotated, Final, Literal, TypeVar
+from dataclasses import dataclass, field
+from typing import Annotated, Any, Final, Literal, TypeVar
 
 import msgspec
 
 from kvpoll.runtime import threads
 from kvpoll.runtime.transports.interface import DONE, PENDING, Progress, Tag, TransportError, Wake
-from kvpoll.runtime.transports.ranges import Plan, Planned
+from kvpoll.runtime.transports.ranges import Planned
 
 VERSION: Final = 3
 """Of all that is said between two transports."""
@@ -145,17 +145,20 @@ class Write:
     """One posted write. ``plan`` is dropped when it has drained; ``aborted`` is read by the thread that performs it.
 
     holds: how many threads or parts may still be placing bytes of it. parts: of the plan, where several threads
-    perform it; each takes the next one.
+    perform it; each takes the next one. dropped: how many of the holds are parts whose agent has been destroyed.
+    stop: its one byte is set when the write has failed, for native code to see.
     """
 
     tag: Tag
     plan: Planned | None = None
-    parts: Iterator[Plan] | None = None
+    parts: Iterator[Any] | None = None
     handle: int = 0
     progress: Progress = PENDING
     holds: int = 0
+    dropped: int = 0
     aborted: bool = False
     forgotten: bool = False
+    stop: bytearray = field(default_factory=lambda: bytearray(1))
 
     @property
     def is_pending(self) -> bool:
@@ -206,6 +209,12 @@ class PostedWrites:
         """How the write stands. KeyError for a handle that was never given or is forgotten."""
         return self._writes[handle].progress
 
+    def is_dropped(self, handle: int) -> bool:
+        """Is it held only by parts whose agent was destroyed? Then it reads nothing, but its bytes may still arrive."""
+        with self.lock:
+            write = self._writes[handle]
+            return 0 < write.holds == write.dropped
+
     def abort(self, handle: int) -> bool:
         """Ask for the end; True when whoever performs the write has to be told.
 
@@ -245,8 +254,14 @@ class PostedWrites:
         with self.lock:
             write.holds -= 1
             changed = write.holds == 0 and self._changed(write, DONE)
-        if changed:
+        if changed or write.dropped:
             self.tell()
+
+    def drop(self, write: Write) -> None:
+        """The agent that broke off one of its parts has been destroyed."""
+        with self.lock:
+            write.dropped += 1
+        self.tell()
 
     def fail(self, write: Write, reason: str, *, drained: bool = False) -> None:
         """It failed for this reason, unless it had ended before. drained: nobody holds it any more."""
@@ -266,7 +281,7 @@ class PostedWrites:
     def fail_all(self, reason: str, *, drained: bool = False) -> None:
         """The transport closes: what is pending fails. drained: nobody holds any write any more."""
         with self.lock:
-            held = [write for write in self._writes.values() if not write.progress.drained]
+            held = [write for write in self._writes.values() if not write.progress.drained and not write.dropped]
         self.fail_each(held, reason, drained=drained)
 
     def tell(self) -> None:
@@ -280,6 +295,7 @@ class PostedWrites:
         """Let the write end as ``after`` if it was pending, else let it drain if nobody holds it. The lock is held."""
         before = write.progress
         write.progress = after if write.is_pending else before._replace(drained=before.drained or write.holds == 0)
+        write.stop[0] = write.progress.state == "failed"
         if write.progress.drained:
             write.plan = write.parts = None
         return write.progress != before and not write.forgotten

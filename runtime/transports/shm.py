@@ -11,9 +11,9 @@ silent: its end is the message. The kernel closes a process's sockets after its 
 proves that this life writes no more; a paused writer's socket stays open. ``BYE`` before the end says that the writer
 has unmapped the pool and lives on.
 
-A short write is copied by the thread that posts it; a long one by a thread for that owner, in pieces of some
-milliseconds. Between two pieces it looks at everything that can end the write: an abort, the end of the owner's socket,
-the end of this transport. So a write that was told to stop is quiet one piece later.
+A short write is copied by the thread that posts it; a long one by a thread for that owner, in one native call
+(``whole.py``). Between two pieces of a few MiB it looks whether the write was aborted or this transport has ended,
+and less often whether the owner has. So a write that was told to stop is quiet one piece later.
 """
 
 from __future__ import annotations
@@ -54,6 +54,7 @@ from kvpoll.runtime.transports.posting import (
 )
 from kvpoll.runtime.transports.ranges import BadRange, Plan, Planned, Space, cut
 from kvpoll.runtime.transports.shm_memory import Mapping, allocate, as_array, as_tensor, seal
+from kvpoll.runtime.transports.whole import WholePlan
 from kvpoll.runtime.transports.writer_thread import Peer, PostingTransport, Refused, accept
 
 BYE: Final = b"bye"
@@ -255,9 +256,9 @@ _ANSWER_LIMIT_S: Final = 30.0
 """An owner that is paused answers late. Its loss is detected by heartbeats, which then abort the write."""
 
 
-def pieces(plan: Planned) -> Iterator[Plan]:
-    """What is copied at once."""
-    return cut(plan, PIECE_RANGES, PIECE_BYTES)
+def pieces(plan: Planned) -> Iterator[Plan | WholePlan]:
+    """What is copied in one call."""
+    return plan.until_taken() if isinstance(plan, WholePlan) else cut(plan, PIECE_RANGES, PIECE_BYTES)
 
 
 class _Pool:
@@ -308,7 +309,7 @@ class ShmPeer(Peer):
         self._placing = threading.Lock()
 
     def check(self, plan: Planned) -> None:
-        if not np.asarray(self.descriptor.shared)[plan.target_region].all():
+        if not all(self.descriptor.shared) and not np.asarray(self.descriptor.shared)[plan.target_region].all():
             owner = self.descriptor.node
             raise BadRange(f"a region of {owner} is not shared memory: its owner allocates it with shm.allocate")
 
@@ -328,19 +329,28 @@ class ShmPeer(Peer):
 
     # --- the thread --------------------------------------------------------------------------------
 
-    def begin(self, part: Plan, tag: Tag) -> None:
+    def begin(self, part: Plan | WholePlan, tag: Tag) -> None:
         """Copy it. The first one connects; if it cannot, that of the next write may."""
         try:
             pool = self._pool = self._pool or self._connect()
         except (TransportError, OSError) as error:
             raise Refused(f"{self._owner} cannot be reached: {error}") from None
-        if not pool.has_owner():
+        if not self._copy(part, pool):
             # Its memory is mapped here only and goes with the mapping: whatever was placed, nobody can see it.
             self._take_no_more(f"{self._owner} has ended")
             raise Refused(f"{self._owner} has ended")
+
+    def _copy(self, part: Plan | WholePlan, pool: _Pool) -> bool:
+        """False if the owner has ended."""
+        if isinstance(part, WholePlan):
+            assert self._current is not None
+            return part.copy(pool.space, pool.connection, self._current.stop)
+        if not pool.has_owner():
+            return False
         copies = Copies(self._source.offsets_of(part.source, part.source_region), part.target, part.nbytes)
         if not copy(copies, self._source, pool.space, is_long=True):
             raise Refused("a range is in no registered region")
+        return True
 
     def interrupt(self, reason: str) -> bool:
         """Nothing to stop: this thread does the copying itself."""

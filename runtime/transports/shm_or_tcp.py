@@ -18,7 +18,7 @@ from kvpoll.runtime.transports.compact import CompactCopies
 from kvpoll.runtime.transports.interface import Copies, Region, Tag, Wake
 from kvpoll.runtime.transports.memcpy import ADDRESSES
 from kvpoll.runtime.transports.posting import Body, Hello, PostedWrites, decode, is_descriptor_of
-from kvpoll.runtime.transports.ranges import Plan, cut
+from kvpoll.runtime.transports.ranges import cut
 from kvpoll.runtime.transports.writer_thread import Peer, PostingTransport, Refused
 
 FOLLOWED: Final[dict[str, Any]] = {"shm": shm.ShmTransport, "tcp": tcp.TcpTransport}
@@ -32,7 +32,7 @@ class GatheringPeer(shm.ShmPeer):
         self._bounces = bounces
         self._cut = lambda plan: cut(plan, shm.PIECE_RANGES, BOUNCE_BYTES)
 
-    def begin(self, part: Plan, tag: Tag) -> None:
+    def begin(self, part: Any, tag: Tag) -> None:
         try:
             with self._bounces.borrowed() as bounce:
                 gathered = bounce.gather(part.source, part.nbytes, part.source_region)

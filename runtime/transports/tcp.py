@@ -33,6 +33,7 @@ from kvpoll.runtime.transports.interface import Allows, Caps, Death, Region, Tag
 from kvpoll.runtime.transports.payload import Payload
 from kvpoll.runtime.transports.posting import Hello, PostedWrites, Write, encode
 from kvpoll.runtime.transports.ranges import Plan, Planned, Space, cut
+from kvpoll.runtime.transports.whole import WholePlan
 from kvpoll.runtime.transports.writer_thread import Peer, PostingTransport, Refused
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.vocabulary import Incarnation
@@ -54,16 +55,21 @@ _NEVER: Final = bytearray(1)
 """A frame that was begun is sent to its end, or the connection is lost."""
 
 
+def _frame_limits(plan: Planned) -> tuple[int, int]:
+    """Ranges and bytes of a frame. A long write has longer frames: each costs the owner some waits for the GIL."""
+    return RANGES_MAX, min(max(FRAME_BYTES, plan.total // 4), LONG_FRAME_BYTES)
+
+
 class _Parts:
     """The frames of one write, which two threads take in turns."""
 
-    def __init__(self, frames: Iterator[Plan]) -> None:
+    def __init__(self, frames: Iterator[Plan | WholePlan]) -> None:
         self._frames, self._lock = frames, threading.Lock()
 
     def __iter__(self) -> _Parts:
         return self
 
-    def __next__(self) -> Plan:
+    def __next__(self) -> Plan | WholePlan:
         with self._lock:
             return next(self._frames)
 
@@ -77,7 +83,9 @@ class _Silent(_Lost):
 
 
 class TcpPeer(Peer):
-    """An owner, and the connection to it while there is one. A part is a frame, and its ticket the frame's number."""
+    """An owner, and the connection to it while there is one. A part is one frame, or a whole plan from which
+    native code sends many. Its ticket is the numbers of its frames.
+    """
 
     def __init__(self, owner: wire.Descriptor, hello: Hello, source: Any, writes: PostedWrites) -> None:
         super().__init__(f"kvpoll-tcp-to-{owner.node}", str(owner), writes, Space(owner.sizes), self.frames, FRAMES_MAX)
@@ -92,9 +100,11 @@ class TcpPeer(Peer):
         self._heard = bytearray()
         self._progress_s = 0.0
 
-    def frames(self, plan: Planned) -> Iterator[Plan]:
-        """What goes into a frame each. A long write has longer frames: each costs some waits for the GIL."""
-        return cut(plan, RANGES_MAX, min(max(FRAME_BYTES, plan.total // 4), LONG_FRAME_BYTES))
+    def frames(self, plan: Planned) -> Iterator[Plan | WholePlan]:
+        """The parts of a write. GPU memory goes frame by frame, through bounce buffers."""
+        if isinstance(plan, WholePlan) and self._source.device is None:
+            return plan.until_taken()
+        return cut(plan, *_frame_limits(plan))
 
     def frame(self, part: Plan, room: Incarnation, number: int) -> list[Payload]:
         """A frame, and the pages that follow it."""
@@ -103,8 +113,8 @@ class TcpPeer(Peer):
 
     # --- the thread --------------------------------------------------------------------------------
 
-    def begin(self, part: Plan, tag: Tag) -> int:
-        """Send a frame. The first one connects; if it cannot, a later one may."""
+    def begin(self, part: Plan | WholePlan, tag: Tag) -> range:
+        """Send frames. The first one connects; if it cannot, a later one may."""
         if self._connection is None:
             try:
                 self._connection = self._connect()
@@ -113,23 +123,54 @@ class TcpPeer(Peer):
                 while self._queue:  # each of them would wait for as long
                     self._writes.fail(self._queue.popleft(), reason)
                 raise Refused(reason) from None
+        first = self._sent + 1
+        if isinstance(part, WholePlan):
+            out = self._send_whole(self._connection, part, tag.incarnation)
+        else:
+            out = self._send_frame(part, tag.incarnation)
+        while out:
+            self._turn(out)
+        return range(first, self._sent + 1)
+
+    def _send_frame(self, part: Plan, room: Incarnation) -> list[Payload]:
+        """Begin to send one frame. Returns what is left of it."""
         self._sent += 1
         self._answers[self._sent] = None
-        out = self.frame(part, tag.incarnation, self._sent)
+        out = self.frame(part, room, self._sent)
         self._progress_s = time.monotonic()
         if len(self._flying) < _UNHEARD_MAX and all(flight.write is self._current for flight in self._flying):
             self._turn(out, waits=False)  # no other write waits for an answer, and each system call costs the GIL
-        while out:
-            self._turn(out)
-        return self._sent
+        return out
 
-    def landed(self, ticket: int) -> bool:
-        """Has the owner placed it?"""
-        answer = self._answers[ticket]
-        if answer is None and ticket > self._lost[0]:
-            return False
-        del self._answers[ticket]
-        reason = self._lost[1] if answer is None else answer.refusal
+    def _send_whole(self, connection: socket.socket, plan: WholePlan, room: Incarnation) -> list[Payload]:
+        """Send as many frames as the owner takes without a pause. Returns what is left of the last one."""
+        assert self._current is not None
+        waits = plan.total > FRAME_BYTES and not self._queue  # which saves two waits for the GIL
+        unanswered = sum(answer is None for answer in self._answers.values()) if waits else 0
+        given = msgspec.msgpack.encode(room), self._sent + 1, _frame_limits(plan), bytes(self._heard), unanswered
+        sent = plan.send(connection, *given, waits, self._current.stop)
+        self._answers |= dict.fromkeys(range(self._sent + 1, self._sent + 1 + sent.frames))
+        self._sent += sent.frames
+        self._heard[:], self._progress_s = sent.heard, time.monotonic()
+        try:
+            self._note(self._parsed())
+            if sent.error is not None:
+                raise sent.error
+        except (OSError, _Lost) as error:
+            self._lose(f"the connection to {self._owner} failed: {error}")
+            return []
+        return [Payload.begun(sent.addresses, sent.nbytes, sent.done)] if len(sent.nbytes) else []
+
+    def landed(self, ticket: range) -> bool:
+        """Has the owner placed all of them? The first refusal is final: nothing of them is still being sent."""
+        answers = [self._answers[number] for number in ticket]
+        reason = next((each.refusal for each in answers if each is not None and each.refusal is not None), None)
+        if reason is None and None in answers:
+            if ticket[-1] > self._lost[0]:
+                return False
+            reason = self._lost[1]
+        for number in ticket:
+            del self._answers[number]
         if reason is not None:
             raise Refused(reason)
         return True
@@ -137,9 +178,8 @@ class TcpPeer(Peer):
     def interrupt(self, reason: str) -> bool:
         """Reset the connection, which may be in the middle of a frame. The next write makes a new one."""
         self._lose(reason)
-        self._answers = {
-            each.ticket: self._answers[each.ticket] for each in self._flying if each.ticket in self._answers
-        }
+        flying = {number for each in self._flying for number in each.ticket}
+        self._answers = {number: answer for number, answer in self._answers.items() if number in flying}
         return True
 
     def close(self) -> None:
@@ -165,9 +205,7 @@ class TcpPeer(Peer):
             return
         try:
             if ready & ~select.POLLOUT:
-                for answer in self._hear(connection):
-                    if answer.number in self._answers:
-                        self._answers[answer.number] = answer
+                self._note(self._hear(connection))
             while out and ready & select.POLLOUT:
                 out[0].move(connection, True, _NEVER)
                 if out[0].left:
@@ -193,6 +231,15 @@ class TcpPeer(Peer):
         if not data:
             raise _Lost("it was ended")
         self._heard += data
+        return self._parsed()
+
+    def _note(self, answers: list[wire.Answer]) -> None:
+        for answer in answers:
+            if answer.number in self._answers:
+                self._answers[answer.number] = answer
+
+    def _parsed(self) -> list[wire.Answer]:
+        """Take the complete answers out of what was received."""
         try:
             return list(wire.answers(self._heard))
         except ValueError:

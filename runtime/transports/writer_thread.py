@@ -9,6 +9,7 @@ is noticed at once and costs nothing meanwhile.
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import errno
 import math
 import os
@@ -23,12 +24,18 @@ from typing import Any, ClassVar, Final, Generic, NamedTuple, TypeVar
 from kvpoll.compat.runtime import AcceptsReleasedOptions
 from kvpoll.runtime import threads
 from kvpoll.runtime.forks import keep_from_children
-from kvpoll.runtime.transports.compact import CompactCopies, CompactPlan
+from kvpoll.runtime.transports.compact import CompactCopies
+from kvpoll.runtime.transports.cuda_device import selected, selector
 from kvpoll.runtime.transports.discards import Discards
 from kvpoll.runtime.transports.interface import Allows, Caps, Copies, Progress, Region, Tag, TransportError, Wake
 from kvpoll.runtime.transports.posting import NODE_BYTES_MAX, Body, PostedWrites, Write, decode, encode, one_line
-from kvpoll.runtime.transports.ranges import BadRange, Planned, Space, plan_of
+from kvpoll.runtime.transports.ranges import BadRange, Planned, Space
+from kvpoll.runtime.transports.whole import planned
 from kvpoll.spec.vocabulary import Incarnation
+
+_WITH_GIL: Final = ctypes.PyDLL(None)
+"""For calls that never block. Those of ``os`` release the GIL, which a busy engine returns after 5 ms."""
+_ONE: Final = ctypes.c_uint64(1)
 
 
 def accept(listener: socket.socket) -> socket.socket | None:
@@ -93,6 +100,7 @@ class Peer:
         self._cut, self._depth = parts, depth
         self.holds = 0
         """Parts that were begun and have not landed, those that an engine broke off included."""
+        self._dropped = 0
         self._queue: deque[Write] = deque()
         self._lock = threading.Lock()
         self._gone: str | None = None
@@ -136,7 +144,7 @@ class Peer:
             reason = reason or self._begin()
             if reason is None:
                 self._queue.append(write)
-                os.eventfd_write(self._wake, 1)
+                _WITH_GIL.eventfd_write(self._wake, _ONE)
         if reason is not None:
             self._writes.fail(write, reason)
 
@@ -144,7 +152,7 @@ class Peer:
         """Something that the thread looks at has changed."""
         with self._lock:
             if self._wake >= 0:
-                os.eventfd_write(self._wake, 1)
+                _WITH_GIL.eventfd_write(self._wake, _ONE)
 
     def end(self, reason: str, linger_s: float = math.inf) -> None:
         """No further write is taken. What is in flight fails now, and is watched until it lands, or so long. Does not
@@ -162,11 +170,16 @@ class Peer:
         if self._thread is not None and not self._thread.is_alive():
             self._close_if_quiet()
 
+    def drop(self, write: Write) -> None:
+        """The agent that broke off a part of this write has been destroyed. From one other thread."""
+        self._dropped += 1
+        self._writes.drop(write)
+
     def join(self, limit_s: float) -> bool:
         """Wait for the thread's end; True when it has ended, and nothing moves any more."""
         if self._thread is not None:
             self._thread.join(max(0.0, limit_s))
-        return (self._thread is None or not self._thread.is_alive()) and not self.holds
+        return (self._thread is None or not self._thread.is_alive()) and self.holds <= self._dropped
 
     def _fail_all(self) -> None:
         """Said by whoever ends it, too: an engine may be holding the thread."""
@@ -229,7 +242,7 @@ class Peer:
         if self._is_written_off:
             self._fail_all()
             self.holds, self._flying, self._broken = 0, [], []
-        if not self.holds:
+        if self.holds <= self._dropped:
             self.close()
 
     def _rest(self) -> None:
@@ -304,7 +317,7 @@ class Peer:
         if isinstance(error, Refused) or (not is_expected and self.interrupt(one_line(error))):
             self._part_over(write)
         else:
-            self._broken.append(write)
+            self._broken = [*(each for each in self._broken if each.holds > each.dropped), write]
 
     def _part_over(self, write: Write) -> None:
         self.holds -= 1
@@ -323,7 +336,7 @@ class Peer:
             poll.register(connection, events)
         ready = dict(poll.poll(None if limit_s is None else int(limit_s * 1000 + 0.999)))
         if self._wake in ready:
-            os.eventfd_read(self._wake)
+            _WITH_GIL.eventfd_read(self._wake, ctypes.byref(ctypes.c_uint64()))
         return ready.get(connection.fileno(), 0) if connection is not None else 0
 
 
@@ -350,6 +363,7 @@ class PostingTransport(Generic[P], metaclass=AcceptsReleasedOptions):
         self._instances: dict[tuple[str, int], dict[bytes, P]] = {}  # by descriptor
         self._ended: list[P] = []
         self._closed = False
+        self._select_device: Callable[[], None] | None = None
 
     # -- what a transport says of itself
 
@@ -372,7 +386,8 @@ class PostingTransport(Generic[P], metaclass=AcceptsReleasedOptions):
     def _start(self, peer: P, tag: Tag, plan: Planned) -> int:
         """Begin a write of at least one range, all of them checked; its handle."""
         write = self.writes.add(Write(tag, plan))
-        peer.submit(write)
+        with threads.starting_with(self._select_device):
+            peer.submit(write)
         return write.handle
 
     def _close(self) -> None:
@@ -380,8 +395,7 @@ class PostingTransport(Generic[P], metaclass=AcceptsReleasedOptions):
         raise TypeError(f"{type(self).__name__} does not implement closing")
 
     def _plan(self, copies: Copies | CompactCopies, peer: P) -> Planned:
-        spaces = self.space, peer.space
-        plan = CompactPlan(copies, *spaces) if isinstance(copies, CompactCopies) else plan_of(copies, *spaces)
+        plan = planned(copies, self.space, peer.space)
         peer.check(plan)
         return plan
 
@@ -406,7 +420,9 @@ class PostingTransport(Generic[P], metaclass=AcceptsReleasedOptions):
                     f"{self.name}: region {place} has {region.nbytes} bytes at {region.address:#x}: "
                     f"register a non-empty region with a valid address"
                 )
-        body = self._export(regions)
+        with selected(regions):
+            body = self._export(regions)
+        self._select_device = selector(regions)
         self.regions = tuple(regions)
         self.space = Space([region.nbytes for region in regions], [region.address for region in regions])
         self.descriptor = encode(self.name, body)
@@ -486,7 +502,8 @@ class PostingTransport(Generic[P], metaclass=AcceptsReleasedOptions):
             if self._closed:
                 return
             self._closed = True
-        self._close()
+        with selected(self.regions):
+            self._close()
 
     def _end_peers(self, linger_s: float, limit_s: float) -> bool:
         """Fail what is under way, after a moment to drain; True when every thread has ended within the limit."""

@@ -5,7 +5,8 @@
 64 layers, scattered pages, source and target permuted independently, pools twice the size of what is moved. Each kind runs
 in processes of its own in a network namespace with nothing but `lo`. The engines are called as their own documentation
 does it, without our adapters: Mooncake in batches of 1,024 ranges (more overflow its queue), NIXL with lists prepared once
-and a progress thread. `make engines` installs them.
+and a progress thread. `make engines` installs them. The kinds kvpoll-mooncake and kvpoll-nixl are our transports over the
+same libraries.
 """
 
 from __future__ import annotations
@@ -76,7 +77,8 @@ def plain(kind: str, nbytes: int) -> Bytes:
 
 
 def ours(kind: str, work: Work, told: Any) -> tuple[Any, Any, Bytes]:
-    """shm and tcp, through the interface that the runtime uses."""
+    """One of our transports, through the interface that the runtime uses."""
+    kind = kind.removeprefix("kvpoll-")
     from kvpoll.runtime import transports
     from kvpoll.runtime.transports.interface import Copies, Region, Tag
     from kvpoll.spec.vocabulary import Incarnation
@@ -166,7 +168,7 @@ def nixl(kind: str, work: Work, told: Any) -> tuple[Any, Any, Bytes]:
 
 
 KINDS: Final[dict[str, Callable[..., tuple[Any, Any, Bytes]]]] = {
-    "shm": ours, "tcp": ours, "mooncake": mooncake, "nixl": nixl,
+    "shm": ours, "tcp": ours, "mooncake": mooncake, "nixl": nixl, "kvpoll-mooncake": ours, "kvpoll-nixl": ours,
 }  # fmt: skip
 
 
@@ -230,12 +232,12 @@ class Absent(Exception):
 
 def measured(kind: str, workload: str, *busy: str) -> float:
     """``measure`` in a process, and a network, of its own. Raises Absent."""
-    is_peer = kind in ("mooncake", "nixl")
+    is_peer = kind.endswith(("mooncake", "nixl"))
     if is_peer and not ENGINES.exists():
         raise Absent("`make engines` installs it")
     python = ENGINES if is_peer else sys.executable
     can_be_alone = shutil.which("unshare") and not subprocess.run([*LONELY, "true"], capture_output=True).returncode
-    if kind == "mooncake" and not can_be_alone:
+    if kind.endswith("mooncake") and not can_be_alone:
         raise Absent("it listens on every interface, and no network namespace can be made here (unshare -rn)")
     command = [*(LONELY if can_be_alone else ()), python, __file__, kind, workload, *busy]
     environment = {**os.environ, "PYTHONPATH": str(SOURCES)}
@@ -251,8 +253,8 @@ def transfers(rounds: Rounds) -> Iterator[Row]:
         kinds, missing = ["memcpy", "shm", "tcp"], {}
         for kind in ("mooncake", "nixl"):
             try:
-                measured(kind, workload)
-                kinds.append(kind)
+                measured(kind, "4 KiB")
+                kinds += [kind, f"kvpoll-{kind}"]
             except Absent as error:
                 missing[kind] = str(error)
         measures = {kind: partial(measured, kind, workload) for kind in kinds}
@@ -260,15 +262,15 @@ def transfers(rounds: Rounds) -> Iterator[Row]:
         speeds = rounds.medians(measures)
         yield from (Row(f"{kind}, pages of {workload}", speed, " GB/s") for kind, speed in speeds.items())
         yield Row(f"shm beside memcpy, {workload}", speeds["shm"] / speeds["memcpy"], "x", 0.9)
-        yield Row(
-            f"tcp from a busy engine beside an idle one, {workload}",
-            speeds["tcp from a busy engine"] / speeds["tcp"],
-            "x",
-            0.5,
-        )
+        for kind in ("shm", "tcp"):
+            ratio = speeds[f"{kind} from a busy engine"] / speeds[kind]
+            yield Row(f"{kind} from a busy engine beside an idle one, {workload}", ratio, "x", 0.7)
         for kind in ("mooncake", "nixl"):
             ratio = speeds["tcp"] / speeds[kind] if kind in speeds else None
-            yield Row(f"tcp beside {kind}, {workload}", ratio, "x", 1.5, missing.get(kind, ""))
+            bar = 2.0 if (kind, workload) == ("nixl", "1 MiB") else 1.5
+            yield Row(f"tcp beside {kind}, {workload}", ratio, "x", bar, missing.get(kind, ""))
+            ratio = speeds[f"kvpoll-{kind}"] / speeds[kind] if kind in speeds else None
+            yield Row(f"kvpoll-{kind} beside the bare library, {workload}", ratio, "x", 0.95, missing.get(kind, ""))
 
 
 if __name__ == "__main__":

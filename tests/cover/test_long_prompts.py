@@ -80,7 +80,7 @@ def test_exactly_the_published_bytes_may_be_written(layout, pages, row):
         assert not longest or allows(np.array([at]), np.array([longest]))
 
 
-@pytest.mark.parametrize(("transport", "is_compiled"), [("tcp", True), ("shm", True), ("tcp", False)])
+@pytest.mark.parametrize(("transport", "is_compiled"), [("tcp", True), ("shm", True), ("tcp", False), ("shm", False)])
 def test_millions_of_ranges_arrive_in_little_memory(transport, is_compiled, monkeypatch):
     """One list of the ranges of this prompt would take 100 MiB."""
     tokens = 16_384 if is_compiled else 256

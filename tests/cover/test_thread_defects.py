@@ -24,6 +24,7 @@ from kvpoll.runtime.guard import Guard
 from kvpoll.runtime.transports import shm, tcp, tcp_owner
 from kvpoll.runtime.transports.payload import Payload
 from kvpoll.runtime.transports.posting import PostedWrites, Write
+from kvpoll.runtime.transports.whole import WholePlan
 from kvpoll.runtime.transports.writer_thread import Peer
 
 ERRORS = [MemoryError, SystemExit]
@@ -180,19 +181,19 @@ def test_health_is_not_ok_if_the_closing_thread_cannot_start(fault: Fault) -> No
 # -- transports
 
 WRITES = {
-    "tcp: planning": ("tcp", tcp, "cut", "kvpoll-tcp-to-", "prefill"),
+    "tcp: planning": ("tcp", WholePlan, "until_taken", "kvpoll-tcp-to-", "prefill"),
     "tcp: connecting": ("tcp", tcp, "resolve_all", "kvpoll-tcp-to-", "prefill"),
-    "tcp: framing": ("tcp", tcp.TcpPeer, "frame", "kvpoll-tcp-to-", "prefill"),
-    "tcp: sending": ("tcp", Payload, "move", "kvpoll-tcp-to-", "prefill"),
+    "tcp: framing": ("tcp", tcp, "_frame_limits", "kvpoll-tcp-to-", "prefill"),
+    "tcp: sending": ("tcp", WholePlan, "send", "kvpoll-tcp-to-", "prefill"),
     "tcp: checking": ("tcp", tcp.TcpPeer, "landed", "kvpoll-tcp-to-", "prefill"),
     "tcp: bookkeeping": ("tcp", PostedWrites, "hold", "kvpoll-tcp-to-", "prefill"),
     "tcp: accepting": ("tcp", tcp_owner.Lane, "__init__", "kvpoll-tcp-owner", "decode"),
     "tcp: starting a lane": ("tcp", threads.Thread, "start", "kvpoll-tcp-owner", "decode"),
     "tcp: greeting": ("tcp", tcp_owner.Receiver, "admit", "kvpoll-tcp-lane", "decode"),
     "tcp: receiving": ("tcp", Payload, "move", "kvpoll-tcp-lane", "decode"),
-    "shm: planning": ("shm", shm, "cut", "kvpoll-shm-to-", "prefill"),
+    "shm: planning": ("shm", WholePlan, "until_taken", "kvpoll-shm-to-", "prefill"),
     "shm: mapping": ("shm", shm, "Mapping", "kvpoll-shm-to-", "prefill"),
-    "shm: copying": ("shm", shm, "copy", "kvpoll-shm-to-", "prefill"),
+    "shm: copying": ("shm", WholePlan, "copy", "kvpoll-shm-to-", "prefill"),
     "shm: accepting": ("shm", shm._Client, "__init__", "kvpoll-shm-owner", "decode"),
     "shm: greeting": ("shm", socket, "send_fds", "kvpoll-shm-owner", "decode"),
 }
@@ -228,7 +229,7 @@ def test_the_second_connection_of_a_long_write_survives_an_exception(fault: Faul
         [peer] = stage.prefill.transport.peers
         first = peer.begin
         peer.begin = lambda *given: (until(lambda: fault.fired, "the other thread takes a frame"), first(*given))[1]
-        fault.inject(peer._second, "frame", "kvpoll-tcp-to-")
+        fault.inject(peer._second, "_send_whole", "kvpoll-tcp-to-")
         assert "injected" in fails(stage, pages)
         fault.assert_survived(stage.prefill)
         stage.served(pages)

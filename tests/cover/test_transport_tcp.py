@@ -20,8 +20,8 @@ from transport_stage import LIMIT_S, eventually
 
 from kvpoll.runtime.pools.layout import Layout
 from kvpoll.runtime.pools.published import Published
+from kvpoll.runtime.transports import memcpy, tcp
 from kvpoll.runtime.transports import posting as descriptors
-from kvpoll.runtime.transports import tcp
 from kvpoll.runtime.transports import tcp_owner as wire
 from kvpoll.runtime.transports.interface import DONE, Copies, Progress, Region, Tag, TransportError
 from kvpoll.runtime.transports.shm_memory import allocate, as_array
@@ -318,7 +318,8 @@ def test_what_a_proxy_still_holds_when_it_ends_the_connection_never_enters_revok
     with there, owner.knock() as here:
         here.sendall(there.recv(1 << 12))
         there.sendall(here.recv(1 << 12))
-        held = there.recv(len(frame((0, NBYTES), number=handle)) + NBYTES, socket.MSG_WAITALL)
+        held = there.recv(4, socket.MSG_WAITALL)
+        held += there.recv(int.from_bytes(held, "little") + NBYTES, socket.MSG_WAITALL)
         there.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         there.close()
         listener.close()
@@ -368,6 +369,7 @@ def test_a_long_write_ends_when_both_of_its_connections_are_through(
     owner: Owner, monkeypatch: pytest.MonkeyPatch, is_cut: bool
 ) -> None:
     """The second connection is held with one frame of sixteen, while the first carries the others or is cut."""
+    monkeypatch.setattr(memcpy, "compiled", None)  # native code cannot be held between two frames
     monkeypatch.setattr(tcp, "FRAME_BYTES", NBYTES // 16)
     monkeypatch.setattr(tcp, "LONG_FRAME_BYTES", NBYTES // 16)
     has_frame, may_send, frame_of = threading.Event(), threading.Event(), tcp.TcpPeer.frame

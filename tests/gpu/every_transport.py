@@ -3,11 +3,14 @@
     make test-gpu ARGS="nixl mooncake --devices cuda:0 cuda:1 --allow-all-interfaces"
 
 Prefill fills its pages behind a slow kernel and sends them with an event. Decode reads them on another stream as soon
-as it sees Success. So a copy that starts too early or ends too late shows as wrong bytes. This has not run on a GPU
-yet; ``--devices cpu cpu`` runs everything else.
+as it sees Success. So a copy that starts too early or ends too late shows as wrong bytes. Each transport runs with equal
+and unequal TP, with all ranks of a side in one process. A side fails if it has opened a context on a GPU that is not its
+own, or if NIXL or Mooncake has gathered slices on the host. This has not run on a GPU yet; ``--devices cpu cpu`` runs
+everything else.
 """
 
 import argparse
+import itertools
 import multiprocessing
 import os
 import sys
@@ -17,7 +20,7 @@ from contextlib import nullcontext
 import numpy as np
 import torch
 
-from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, KVPool, Layout, PrefillEndpoint, Settings
+from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, KVPool, Layout, PrefillEndpoint, Settings, Sizes
 from kvpoll.runtime.transports import NAMES
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
@@ -26,63 +29,86 @@ ROUNDS, LIMIT_S = 4, 120.0
 SLOW_KERNEL_CYCLES = 200_000_000
 
 
-def layout_of(mib):
-    """16 layers of 64 KiB pages; a request takes half of the pages, which is ``mib`` MiB."""
-    return Layout(tuple(range(16)), pages=mib, page_tokens=32, heads=8, head_dim=128, dtype="float16", rows=4)
+def layout_of(mib, tp_rank, tp_size):
+    """16 layers of 64 KiB pages; a request takes half of the pages, which is ``mib`` MiB over all ranks."""
+    shape = {"pages": mib, "page_tokens": 32, "heads": 8, "head_dim": 128, "dtype": "float16", "rows": 4}
+    return Layout(tuple(range(16)), tp_rank=tp_rank, tp_size=tp_size, **shape)
 
 
-def contents(room, planes, count, device):
-    """A small whole number for each plane and page of the prompt, different in each room."""
-    return (
-        ((torch.arange(planes * count, device=device) * 7 + room) % 2000 + 1).to(torch.float16).view(planes, count, 1)
-    )
+def contents(room, layout, count, device):
+    """A small whole number for each plane, page of the prompt and head, different in each room."""
+    pages = (torch.arange(len(layout.planes) * count, device=device) * 7 + room) % 250 + 1
+    heads = torch.arange(layout.page_bytes // 2, device=device) // layout.head_dim % layout.local_heads
+    return pages.half().view(-1, count, 1) + (250 * (heads + layout.tp_rank * layout.local_heads)).half()
 
 
-def side(is_prefill, transport, device, arguments, pipe):
+def side(is_prefill, transport, size, device, arguments, pipe):
     """One process. It sends its bootstrap address and then its result, or the error that ends it."""
     try:
-        pipe.send(run_side(is_prefill, transport, torch.device(device), arguments, pipe))
+        pipe.send(run_side(is_prefill, transport, size, torch.device(device), arguments, pipe))
     except Exception as error:
         pipe.send((isinstance(error, BadInput), f"{error}" if isinstance(error, BadInput) else repr(error)))
     pipe.poll(LIMIT_S)
     os._exit(0)  # engines leave threads that never end
 
 
-def run_side(is_prefill, transport, device, arguments, pipe):
-    layout, on_gpu = layout_of(arguments.mib), device.type == "cuda"
-    if on_gpu:
-        torch.cuda.set_device(device)
+def start_rank(is_prefill, transport, layout, device, address, arguments):
+    """An endpoint, and the tensor of its pages."""
     planes = torch.zeros((len(layout.planes), layout.pages, layout.page_bytes // 2), dtype=torch.float16, device=device)
     pool = KVPool.adopt(layout, dict(zip(layout.planes, planes, strict=True)))
     options = {"allow_all_interfaces": arguments.allow_all_interfaces} if transport == "mooncake" else {}
-    common = {"pool": pool, "transport": transport, "options": options}
+    given = {"pool": pool, "transport": transport, "options": options, "epoch": 1}
+    given |= {"sizes": Sizes(tp=layout.tp_size), "tp": layout.tp_rank}
     if is_prefill:
-        address = BootstrapServer(load(), load().profile("reference"), port=0).start().address
-        endpoint = PrefillEndpoint(Settings(pool.layout, address, **common))
+        return PrefillEndpoint(Settings(pool.layout, address, **given)), planes
+    return DecodeEndpoint(Settings(pool.layout, name="decode", **given)), planes
+
+
+def run_side(is_prefill, transport, size, device, arguments, pipe):
+    on_gpu = device.type == "cuda"
+    if on_gpu:
+        torch.cuda.set_device(device)
+    address = BootstrapServer(load(), load().profile("reference"), port=0).start().address if is_prefill else None
+    layouts = [layout_of(arguments.mib, tp, size) for tp in range(size)]
+    ranks = [start_rank(is_prefill, transport, layout, device, address, arguments) for layout in layouts]
+    if is_prefill:
         pipe.send(address)
-    else:
-        endpoint, address = DecodeEndpoint(Settings(pool.layout, **common)), pipe.recv()
-    pages = np.random.default_rng(is_prefill).permutation(layout.pages)[: layout.pages // 2]
+    address = address or pipe.recv()
+    pages = np.random.default_rng(is_prefill).permutation(arguments.mib)[: arguments.mib // 2]
     index, took_s = torch.from_numpy(pages).to(device), []
     for room in range(1, ROUNDS + 1):
-        wanted = contents(room, len(planes), len(pages), device)
-        transfer = endpoint.admit(room) if is_prefill else endpoint.admit(room, address)
-        assert transfer.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) is KVPoll.WaitingForInput, transfer.failure
-        if is_prefill:
-            computed = compute(planes, index, wanted, is_slow=room == 1)
-            began_s = time.perf_counter()
-            transfer.send(pages, last=True, first_token=room, after=computed)
-        else:
-            began_s = time.perf_counter()
-            transfer.publish(pages)
-        assert transfer.wait(timeout_s=LIMIT_S) is KVPoll.Success, transfer.failure
+        wanted = [contents(room, layout, len(pages), device) for layout in layouts]
+        transfers = [endpoint.admit(room) if is_prefill else endpoint.admit(room, address) for endpoint, _ in ranks]
+        began_s = 0.0
+        for transfer, (_, planes), own in zip(transfers, ranks, wanted, strict=True):
+            assert transfer.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) is KVPoll.WaitingForInput, transfer.failure
+            computed = compute(planes, index, own, is_slow=room == 1) if is_prefill else None
+            began_s = began_s or time.perf_counter()
+            transfer.send(pages, last=True, first_token=room, after=computed) if is_prefill else transfer.publish(pages)
+        for transfer in transfers:
+            assert transfer.wait(timeout_s=LIMIT_S) is KVPoll.Success, transfer.failure
         took_s.append(time.perf_counter() - began_s)
-        with torch.cuda.stream(torch.cuda.Stream()) if on_gpu else nullcontext():
-            assert bool((planes[:, index] == wanted).all()), f"wrong bytes in request {room}"
-            assert int(planes.any(dim=2).sum()) == wanted.numel(), "pages outside the request have changed"
-        assert is_prefill or transfer.aux().first_token == room, "wrong aux row"
-        transfer.release()
+        for transfer, (_, planes), own in zip(transfers, ranks, wanted, strict=True):
+            with torch.cuda.stream(torch.cuda.Stream()) if on_gpu else nullcontext():
+                assert bool((planes[:, index] == own).all()), f"wrong bytes in request {room}"
+                assert int(planes.any(dim=2).sum()) == len(planes) * len(pages), (
+                    "pages outside the request have changed"
+                )
+            assert is_prefill or transfer.aux().first_token == room, "wrong aux row"
+            transfer.release()
+    if on_gpu and transport != "cuda_ipc":  # which maps prefill's GPU
+        check_way(device, [endpoint.transport for endpoint, _ in ranks])
     return arguments.mib * 2**20 / 1e9 / min(took_s[1:])
+
+
+def check_way(device, transports):
+    """No other GPU has been used, and the libraries' buffers are not on the host."""
+    used = [number for number in range(torch.cuda.device_count()) if torch._C._cuda_hasPrimaryContext(number)]
+    assert used == [device.index], f"contexts on the GPUs {used}"
+    buffers = [
+        each for transport in transports if getattr(transport, "bounces", None) for each in transport.bounces._free
+    ]
+    assert all(each.region.kind == "cuda" for each in buffers), "slices went through the host"
 
 
 def compute(planes, index, wanted, is_slow):
@@ -96,12 +122,12 @@ def compute(planes, index, wanted, is_slow):
     return event
 
 
-def measure(transport, arguments):
+def measure(transport, sizes, arguments):
     """Prefill's GB/s; or whether the transport is merely unavailable, and the error."""
     context, pipes, processes = multiprocessing.get_context("spawn"), [], []
-    for is_prefill, device in zip((True, False), arguments.devices, strict=True):
+    for is_prefill, size, device in zip((True, False), sizes, arguments.devices, strict=True):
         ours, theirs = context.Pipe()
-        processes.append(context.Process(target=side, args=(is_prefill, transport, device, arguments, theirs)))
+        processes.append(context.Process(target=side, args=(is_prefill, transport, size, device, arguments, theirs)))
         processes[-1].start()
         theirs.close()
         pipes.append(ours)
@@ -140,7 +166,9 @@ def copy_speed(mib, source, target):
 def main(words=None):
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("transports", nargs="*", default=NAMES, help=f"default: {' '.join(NAMES)}")
-    parser.add_argument("--devices", nargs=2, default=["cuda:0", "cuda:0"], metavar=("PREFILL", "DECODE"))
+    last = f"cuda:{torch.cuda.device_count() - 1}"  # a thread on the wrong device would go unnoticed on cuda:0
+    parser.add_argument("--devices", nargs=2, default=[last, last], metavar=("PREFILL", "DECODE"))
+    parser.add_argument("--tp", nargs="+", default=["1:1", "1:2", "2:1"], help="sizes of prefill and decode")
     parser.add_argument("--mib", type=int, default=512, help="size of a request (default: 512)")
     parser.add_argument("--allow-all-interfaces", action="store_true", help="let Mooncake listen on every interface")
     arguments = parser.parse_args(words)
@@ -153,13 +181,13 @@ def main(words=None):
     )
     print(f"cudaMemcpy: {direct:.1f} GB/s between the devices, {through_host:.1f} GB/s to pinned host memory")
     has_failed = False
-    for transport in arguments.transports:
-        found = measure(transport, arguments)
+    for transport, tp in itertools.product(arguments.transports, arguments.tp):
+        found, name = measure(transport, map(int, tp.split(":")), arguments), f"{transport}, TP {tp}"
         if isinstance(found, tuple):
             has_failed |= not found[0]
-            print(f"{transport}: {'not available' if found[0] else 'FAILED'}: {found[1]}", flush=True)
+            print(f"{name}: {'not available' if found[0] else 'FAILED'}: {found[1]}", flush=True)
         else:
-            print(f"{transport}: every byte right, {found:.2f} GB/s, {found / direct:.3f} of cudaMemcpy", flush=True)
+            print(f"{name}: every byte right, {found:.2f} GB/s, {found / direct:.3f} of cudaMemcpy", flush=True)
     return int(has_failed)
 
 

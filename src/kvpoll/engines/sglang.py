@@ -64,6 +64,7 @@ from kvpoll.engines.sglang_transfers import Receiver, Sender, Transfer
 from kvpoll.runtime import DecodeEndpoint, PrefillEndpoint, logs
 from kvpoll.runtime.addresses import Address, advertised
 from kvpoll.runtime.metrics_export import Exporter, snapshot
+from kvpoll.runtime.transports.cuda_device import selector
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.source import BadInput
 from kvpoll.statemachine.mapping import Sizes
@@ -109,7 +110,8 @@ class Manager(BaseKVManager):
         is_mla = bool(is_mla_backend or args.is_hybrid_mla_backend)
         pool, self.pages = sglang_caches.adopt(args, server_args, given, is_mla)
         self.is_dummy_cp_rank = parallel.attn_cp_rank > 0  # it has the same cache as the first one, which sends
-        self.copies = None if get_device().device == "cpu" else ThreadPoolExecutor(1, "kvpoll page numbers")
+        on_cpu = get_device().device == "cpu"
+        self.copies = None if on_cpu else ThreadPoolExecutor(1, "kvpoll page numbers", selector(pool.regions()))
         self.recomputes = ThreadPoolExecutor(sglang_recompute.AT_ONCE, "kvpoll recompute")
         self.group = _scheduler_group()
         self.quarantine = Quarantine(self.group)

@@ -1,0 +1,48 @@
+"""The files and ports that this process has open. NIXL and Mooncake do not report theirs."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+import struct
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+_LISTEN: Final = "0A"
+_ACCEPT_LIMIT: Final = struct.pack("ll", 0, 20_000)
+"""20 ms, as a timeval. A thread that accepts looks this often whether it should end."""
+
+
+def open_files() -> set[tuple[int, str]]:
+    """Each descriptor, and what it refers to."""
+    found = set()
+    for path in Path("/proc/self/fd").iterdir():
+        with contextlib.suppress(OSError):
+            found.add((int(path.name), str(path.readlink())))
+    return found
+
+
+def listeners() -> dict[int, int]:
+    """The TCP ports on which this process listens, and the descriptor of each."""
+    own, ports = {name: number for number, name in open_files()}, {}
+    for table in ("tcp", "tcp6"):
+        with contextlib.suppress(OSError):
+            for row in map(str.split, Path("/proc/self/net", table).read_text(encoding="ascii").splitlines()[1:]):
+                if row[3] == _LISTEN and (number := own.get(f"socket:[{row[9]}]")) is not None:
+                    ports[int(row[1].rpartition(":")[2], 16)] = number
+    return ports
+
+
+@contextlib.contextmanager
+def diverted(port: int, host: str) -> Iterator[int]:
+    """Take a port away from the library thread that accepts on it, and give it one on ``host`` that no peer knows.
+
+    Yields that port. The library keeps its descriptor, and closes it as before. Raises OSError, and KeyError if this
+    process does not listen on the port.
+    """
+    with socket.create_server((host, 0), family=socket.AF_INET6 if ":" in host else socket.AF_INET) as unknown:
+        unknown.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, _ACCEPT_LIMIT)
+        os.dup2(unknown.fileno(), listeners()[port], inheritable=False)
+        yield unknown.getsockname()[1]

@@ -1,0 +1,131 @@
+"""A whole copy plan handed to native code, which expands and moves it in one call (docs/decisions/0014).
+
+Beside a busy engine, every release of the GIL costs 5 ms, and numpy releases it in almost every step of planning. A
+``WholePlan`` is checked without releasing it, and moved with a single release. Without the compiled extension, and for
+transports that need the ranges in Python, the plans of ``ranges.py`` and ``compact.py`` do the same piece by piece.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Iterator
+from functools import cached_property
+from typing import Any, Final, NamedTuple
+
+import numpy as np
+
+from kvpoll.runtime.transports import memcpy
+from kvpoll.runtime.transports.compact import CompactCopies, CompactPlan, Grid, Lattice
+from kvpoll.runtime.transports.interface import Copies
+from kvpoll.runtime.transports.ranges import Integers, Plan, Planned, Space, plan_of
+
+_INT64: Final = np.dtype(np.int64)
+
+_Side = tuple[bytes, bytes, int, bytes]
+_Packed = tuple[tuple[tuple[_Side, _Side, int], ...], bytes, bytes, bytes]
+"""The grids, and the columns of the further ranges, as ``_plans.h`` reads them."""
+
+
+class Sent(NamedTuple):
+    """What one call of ``WholePlan.send`` has done.
+
+    frames: how many it began. heard: the bytes of answers that were given to it, and those that it received. error: of
+    the connection. addresses, nbytes, done: the last frame, and how much of it was sent, unless that is all.
+    """
+
+    frames: int
+    heard: bytes
+    error: OSError | None
+    addresses: Integers
+    nbytes: Integers
+    done: int
+
+
+class WholePlan:
+    """Checked ranges. Native code remembers how far they have been moved, so a plan is moved only once."""
+
+    def __init__(self, native: Any, total: int, packed: _Packed, source: Space, target: Space) -> None:
+        self._native, self.total, self._packed, self._spaces = native, total, packed, (source, target)
+
+    def until_taken(self) -> Iterator[WholePlan]:
+        """Itself, as long as there are ranges that no call has begun to move."""
+        while memcpy.compiled.plan_left(self._native):
+            yield self
+
+    def copy(self, mapped: Space, connection: socket.socket, stop: bytearray) -> bool:
+        """Copy into the target's regions, which this process has at the addresses of ``mapped``.
+
+        It returns within a millisecond or so of ``stop[0]`` being set. False: it stopped because the connection, on
+        which nothing more is expected, has become readable.
+        """
+        return bool(memcpy.compiled.copy_plan(self._native, mapped.table, connection.fileno(), stop))
+
+    def send(
+        self, connection: socket.socket, room: bytes, number: int, limits: tuple[int, int], heard: bytes,
+        unanswered: int, waits: bool, stop: bytearray,
+    ) -> Sent:  # fmt: skip
+        """Send tcp frames (``tcp_owner.Frame``) for a packed incarnation, numbered from ``number`` on.
+
+        limits: ranges and bytes of a frame. heard: the start of an answer that has already been received. unanswered:
+        earlier frames without an answer. waits: go on until all frames are answered. It returns early at a refusal,
+        after 20 ms without progress, and at the end of a frame once ``stop[0]`` is set.
+        """
+        given = connection.fileno(), room, number, *limits, heard, unanswered, waits, stop
+        frames, heard, errno, buffer, slots, count, done = memcpy.compiled.send_plan(self._native, *given)
+        columns = np.frombuffer(buffer, np.int64, 2 * slots)
+        error = OSError(errno, os.strerror(errno)) if errno else None
+        return Sent(frames, heard, error, columns[:count], columns[slots : slots + count], done)
+
+    @property
+    def target_region(self) -> Integers:
+        """See ``Planned``."""
+        return self._in_python.target_region
+
+    def pieces(self) -> Iterator[Plan]:
+        """See ``Planned``."""
+        return self._in_python.pieces()
+
+    @cached_property
+    def _in_python(self) -> Planned:
+        grids = [Grid(_lattice(ours), _lattice(theirs), nbytes) for ours, theirs, nbytes in self._packed[0]]
+        rest = Copies(*(np.frombuffer(column, np.int64) for column in self._packed[1:]))
+        return _in_python(CompactCopies(grids, rest) if grids else rest, *self._spaces)
+
+
+def planned(copies: Copies | CompactCopies, source: Space, target: Space) -> Planned:
+    """The checked ranges of a write, as a ``WholePlan`` where that is possible. Raises BadRange."""
+    if hasattr(memcpy.compiled, "check_plan") and (packed := _packed(copies)) is not None:  # not in an older build
+        checked = memcpy.compiled.check_plan(*packed, source.table, target.table)
+        if checked is not None:
+            return WholePlan(checked[0], checked[1], packed, source, target)
+    return _in_python(copies, source, target)  # which also says what is wrong
+
+
+def _in_python(copies: Copies | CompactCopies, source: Space, target: Space) -> Planned:
+    return CompactPlan(copies, source, target) if isinstance(copies, CompactCopies) else plan_of(copies, source, target)
+
+
+def _packed(copies: Copies | CompactCopies) -> _Packed | None:
+    """None unless all columns are int64 arrays."""
+    grids, rest = copies if isinstance(copies, CompactCopies) else ((), copies)
+    try:
+        packed = tuple((_side(grid.source), _side(grid.target), grid.nbytes) for grid in grids if grid.ranges)
+        return packed, _bytes(rest.source), _bytes(rest.target), _bytes(rest.nbytes)
+    except TypeError:
+        return None
+
+
+def _side(side: Lattice) -> _Side:
+    return _bytes(side.planes), _bytes(side.pages), side.stride, _bytes(side.slices)
+
+
+def _lattice(side: _Side) -> Lattice:
+    planes, pages, slices = (np.frombuffer(column, np.int64) for column in (side[0], side[1], side[3]))
+    return Lattice(planes, pages, side[2], slices)
+
+
+def _bytes(column: Integers) -> bytes:
+    if not isinstance(column, np.ndarray) or column.dtype != _INT64 or column.ndim != 1:
+        raise TypeError
+    return column.tobytes()

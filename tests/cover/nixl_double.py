@@ -1,0 +1,74 @@
+"""NIXL's Python API within one process, for kvpoll's real ``nixl`` transport. It checks what NIXL would check."""
+
+import ctypes
+import sys
+import weakref
+from types import SimpleNamespace
+
+OPTIONS = {"module": "nixl_double"}
+
+
+class Library:
+    """outcome: the state of further transfers; only "DONE" copies. written: (kind, address) of each source range.
+
+    on_call: called in every thread that calls an agent.
+    """
+
+    def __init__(self, monkeypatch, on_call=lambda: None):
+        self.agents, self.outcome, self.written, self.on_call = weakref.WeakValueDictionary(), "DONE", [], on_call
+        api = SimpleNamespace(
+            __name__="nixl_double", nixl_agent=lambda name, config: Agent(self, name), nixl_agent_config=dict
+        )
+        monkeypatch.setitem(sys.modules, "nixl_double._api", api)
+
+
+class Native:
+    """What is destroyed with an agent. registered: (kind, address, bytes)."""
+
+    def __init__(self):
+        self.registered = []
+
+    def holds(self, kind, address, nbytes):
+        return any(kind == its and at <= address <= at + size - nbytes for its, at, size in self.registered)
+
+
+class Agent:
+    def __init__(self, library, name):
+        library.on_call()
+        self.library, self.name = library, name
+        self.agent = library.agents[name] = Native()
+
+    def register_memory(self, rows, kind):
+        self.library.on_call()
+        self.agent.registered += [(kind, address, nbytes) for address, nbytes, _, _ in rows]
+
+    def get_agent_metadata(self):
+        return self.name.encode()
+
+    def get_xfer_descs(self, rows, kind):
+        return [(kind, address, nbytes) for address, nbytes, _ in rows.tolist()]
+
+    def initialize_xfer(self, operation, local, remote, peer):
+        assert all(self.agent.holds(*each) for each in local), "a source range is not registered"
+        assert all(self.library.agents[peer].holds(*each) for each in remote), "a target range is not registered"
+        is_test = sum(nbytes for _, _, nbytes in local) <= 64
+        state = "DONE" if is_test else self.library.outcome
+        return SimpleNamespace(ranges=list(zip(local, remote, strict=True)), state=state, keeps=self.agent)
+
+    def transfer(self, handle):
+        self.library.on_call()
+        return "PROC"
+
+    def check_xfer_state(self, handle):
+        if handle.state == "PROC":
+            handle.state = "DONE" if self.library.outcome == "DONE" else "PROC"
+        while handle.state == "DONE" and handle.ranges:
+            (kind, source, nbytes), (_, target, _) = handle.ranges.pop()
+            self.library.written.append((kind, source))
+            ctypes.memmove(target, source, nbytes)
+        return handle.state
+
+    def _no_op(self, *arguments):
+        self.library.on_call()
+
+    create_backend = deregister_memory = add_remote_agent = remove_remote_agent = release_xfer_handle = _no_op
