@@ -21,7 +21,7 @@ VENV_PYTHON := $(VENV)/bin/python
 HERE := $(shell pwd | cksum | cut -d' ' -f1)
 DEMO_STAMP := $(VENV)/.kvpoll-demo-$(HERE)
 FULL_STAMP := $(VENV)/.kvpoll-full-$(HERE)
-BUILT_FROM := pyproject.toml setup.py Makefile runtime/transports/_memcpy.c $(wildcard sim/explorer/*.c)
+BUILT_FROM := pyproject.toml setup.py Makefile $(wildcard runtime/transports/*.[ch] sim/explorer/*.c)
 
 # -P keeps this directory off sys.path; otherwise spec, sim and the others could be imported under a second name.
 RUN := $(VENV_PYTHON) -P -m
@@ -30,7 +30,7 @@ PYTEST = $(RUN) pytest -n $(WORKERS) --dist worksteal
 # Some container images set this. Each of the hundreds of processes that the tests start would recompile kvpoll.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo test test-slow engines backends serve-vllm test-vllm serve-sglang test-sglang test-deployments test-newest test-dynamo test-pythons incidents lint format bench attack soak soak-hosts test-gpu delays threads differential figures docs matrix mutants reductions tlc clean
+.PHONY: help demo test test-slow engines backends serve-vllm test-vllm serve-sglang test-sglang test-deployments test-newest test-dynamo test-pythons incidents lint format bench attack soak soak-hosts test-rdma test-gpu delays threads differential figures docs matrix mutants reductions tlc clean
 
 help:
 	@echo 'make demo          install what the demo needs and run it'
@@ -53,6 +53,7 @@ help:
 	@echo 'make attack        rerun the attacks that once broke the runtime (ARGS="d12 d21" selects)'
 	@echo 'make soak          100,000 requests through real processes under faults (ARGS="--requests 5000")'
 	@echo 'make soak-hosts    10,000 requests and 50 faults between two hosts, over tcp, NIXL and Mooncake'
+	@echo 'make test-rdma     NIXL and Mooncake over Soft-RoCE in a QEMU guest (RDMA_DEVICES=mlx5_0,mlx5_1 uses real NICs)'
 	@echo 'make test-gpu      check and time every transport on a GPU, with the torch of PYTHON'
 	@echo 'make delays        quick and slow tests with random thread delays (DELAY_S=0.3, OF=engines)'
 	@echo 'make generated     2,000 generated scenarios and 1,000 swarm seeds with the settings of each adapter'
@@ -245,6 +246,18 @@ engines: $(SGLANG)/.installed
 
 soak-hosts: $(SGLANG)/.installed
 	@for transport in tcp nixl mooncake; do $(SGLANG)/bin/python tests/hosts/host_soak.py $$transport $(ARGS) || exit 1; done
+
+# An environment without torch, whose import takes minutes under emulation.
+RDMA := .venv-rdma
+$(RDMA)/.installed: $(BUILT_FROM)
+	@echo "Installing NIXL and Mooncake into $(RDMA) ..."
+	@test -x $(RDMA)/bin/python || '$(PYTHON)' -m venv $(RDMA)
+	@$(RDMA)/bin/python -m pip install -qq --disable-pip-version-check -e '.[testing]'
+	@$(RDMA)/bin/python -m pip install -qq --disable-pip-version-check --no-deps $(TRANSFER_ENGINES)
+	@touch $@
+
+test-rdma: $(RDMA)/.installed
+	@$(if $(RDMA_DEVICES),$(RDMA)/bin/python -P -m pytest,$(RDMA)/bin/python tests/rdma/guest.py) tests/rdma $(ARGS)
 
 # In an environment that sees the packages of PYTHON, so that the engine's own torch, NIXL and Mooncake are tested.
 GPU := .venv-gpu

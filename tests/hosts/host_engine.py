@@ -28,6 +28,15 @@ def from_guide(title):
     return code
 
 
+def guide_settings(transport, nic=None):
+    """The names that the guide's code defines on both hosts. nic: an RDMA device to use."""
+    names = {"transport": transport, "nic": nic}
+    exec(from_guide("On both hosts"), names)
+    if nic is not None:
+        exec(from_guide("For RDMA"), names)
+    return names
+
+
 class Request:
     def __init__(self, transfer, count, is_held):
         self.transfer, self.count, self.is_held = transfer, count, is_held
@@ -39,20 +48,22 @@ class Request:
 
 
 class Engine:
+    layout = LAYOUT
+
     def start(self, side, transport, settings):
         self.is_prefill = side == "prefill"
         self.bootstrap = settings.pop("bootstrap", "10.0.0.1:8998")
-        names = {"layout": LAYOUT, "transport": transport}
-        exec(from_guide("On both hosts"), names)
+        layout = self.layout
+        names = guide_settings(transport, settings.pop("nic", None)) | {"layout": layout}
         names["common"] |= settings | {"options": names["common"].get("options", {}) | settings.get("options", {})}
         code = from_guide(f"On the {side} host").replace("10.0.0.1:8998", self.bootstrap)
         exec(code.replace("0.0.0.0", names["common"]["host"]), names)
         self.endpoint = names[side]
         self.memory = (
-            bytes_of(self.endpoint.pool.regions()[0])[: LAYOUT.kv_bytes].view(np.int64).reshape(4, LAYOUT.pages, -1)
+            bytes_of(self.endpoint.pool.regions()[0])[: layout.kv_bytes].view(np.int64).reshape(4, layout.pages, -1)
         )
         self.memory[:] = FREE
-        self.free = deque(np.random.default_rng(0).permutation(LAYOUT.pages).tolist())
+        self.free = deque(np.random.default_rng(0).permutation(layout.pages).tolist())
         self.requests, self.ended, self.wrong_pages = {}, {}, 0
         return self.endpoint.name, self.endpoint.epoch
 
@@ -117,7 +128,7 @@ class Engine:
         """What is wrong with the pages: nothing but zeros on an idle engine."""
         health = self.endpoint.health()
         return {
-            "wrong": self.wrong_pages + self._dirty(list(self.free)), "held": LAYOUT.pages - len(self.free),
+            "wrong": self.wrong_pages + self._dirty(list(self.free)), "held": self.layout.pages - len(self.free),
             "quarantined": health["quarantined_pages"], "aux_rows": self.endpoint.rank.kept().get("aux_rows", 0),
             "writes": len(self.endpoint.host.writes), "defects": len(health["defects"]) + len(self.endpoint.violations),
         }  # fmt: skip
@@ -129,6 +140,10 @@ class Engine:
     def health(self):
         return self.endpoint.health()
 
+    def generation(self):
+        """Of decode's newest agent."""
+        return self.endpoint.rank.generations.current
+
     def declare_dead(self, name, epoch):
         self.endpoint.declare_dead(name, epoch)
 
@@ -136,10 +151,10 @@ class Engine:
         threading.Thread(target=ctypes.PyDLL(None).sleep, args=(seconds,)).start()
 
 
-if __name__ == "__main__":
-    pipe, engine = Connection(int(sys.argv[1])), Engine()
+def serve(pipe, engine, pause_s=0.002):
+    """Run the engine, and the calls that come through the pipe."""
     while True:
-        if pipe.poll(0.002):
+        if pipe.poll(pause_s):
             try:
                 method, arguments = pipe.recv()
             except EOFError:
@@ -150,3 +165,7 @@ if __name__ == "__main__":
                 pipe.send(RuntimeError(f"{method}: {error!r}"))
         if hasattr(engine, "requests"):
             engine.step()
+
+
+if __name__ == "__main__":
+    serve(Connection(int(sys.argv[1])), Engine())

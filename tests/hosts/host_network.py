@@ -36,32 +36,6 @@ class Namespace:
         self.holder.communicate()
 
 
-class Network(Namespace):
-    """The switch. Host n has the addresses 10.0.0.n and fd00::n."""
-
-    def __init__(self):
-        super().__init__("unshare", "-rn")
-        self.sh("ip link add switch type bridge; ip link set switch up")
-        self.hosts = []
-        self.folder = Path(tempfile.mkdtemp(prefix="kvpoll-hosts-"))
-        (self.folder / "secret").write_text(os.urandom(32).hex() + "\n")
-        (self.folder / "token").write_text(os.urandom(32).hex() + "\n")
-
-    def add_host(self):
-        self.hosts.append(Host(self, len(self.hosts) + 1))
-        return self.hosts[-1]
-
-    def __enter__(self):
-        return self
-
-    def __exit__(self, *exception):
-        for host in self.hosts:
-            host.kill()
-            host.close()
-        self.close()
-        shutil.rmtree(self.folder)
-
-
 class Host(Namespace):
     """One host and its process, a ``host_engine.Engine``, whose methods ``call`` runs."""
 
@@ -82,14 +56,18 @@ class Host(Namespace):
         }
         self.environment = {name: value for name, value in os.environ.items() if not name.startswith("UCX_")} | own
 
-    def start(self, side, transport, **settings):
-        """Start an engine with the deployment guide's settings, and these on top."""
+    def launch(self):
+        """Start the process, without an endpoint."""
         self.pipe, theirs = Pipe()
         command = [*self.enter, sys.executable, str(HERE / "host_engine.py"), str(theirs.fileno())]
         self.process = subprocess.Popen(
             command, pass_fds=[theirs.fileno()], env=self.environment, cwd=self.network.folder
         )
         theirs.close()
+
+    def start(self, side, transport, **settings):
+        """Start an engine with the deployment guide's settings, and these on top."""
+        self.launch()
         self.name, self.epoch = self.call("start", side, transport, settings)
 
     def call(self, method, *arguments):
@@ -136,3 +114,31 @@ class Host(Namespace):
     def limit(self, mbit):
         """Slow down what this host receives, so that a write can be struck in its middle."""
         self.network.sh(f"tc qdisc replace dev {self.port} root tbf rate {mbit}mbit burst 256k latency 100ms")
+
+
+class Network(Namespace):
+    """The switch. Host n has the addresses 10.0.0.n and fd00::n."""
+
+    host = Host
+
+    def __init__(self):
+        super().__init__("unshare", "-rn")
+        self.sh("ip link add switch type bridge; ip link set switch up")
+        self.hosts = []
+        self.folder = Path(tempfile.mkdtemp(prefix="kvpoll-hosts-"))
+        (self.folder / "secret").write_text(os.urandom(32).hex() + "\n")
+        (self.folder / "token").write_text(os.urandom(32).hex() + "\n")
+
+    def add_host(self):
+        self.hosts.append(self.host(self, len(self.hosts) + 1))
+        return self.hosts[-1]
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *exception):
+        for host in self.hosts:
+            host.kill()
+            host.close()
+        self.close()
+        shutil.rmtree(self.folder)

@@ -3,8 +3,7 @@
     python tests/hosts/host_soak.py TRANSPORT [--requests 10000] [--faults 50] [--seed 0]
 
 It passes if no page ever held a wrong byte, requests succeed after the last fault, and both sides end with every page
-and aux row free. Decode gets its pages back without help. After it kills decode, the soak calls prefill's
-``declare_dead``, as docs/deployment.md tells a supervisor to.
+and aux row free. Nobody calls ``declare_dead``.
 """
 
 import argparse
@@ -14,6 +13,7 @@ import random
 import sys
 import time
 from collections import Counter
+from typing import NamedTuple
 
 from host_network import LIMIT_S, Network
 
@@ -26,6 +26,18 @@ QUICK = {
 
 FAULTS = [(side, kind) for kind in ("kill", "stop", "cut") for side in ("prefill", "decode")]
 WINDOW, PROBES, LONG = 24, 24, 400
+PAUSE_S = 0.005
+
+
+class Pace(NamedTuple):
+    """The timeouts, the speed of the link to decode, the shortest and longest pause or cut, and how long a fault waits
+    for a write to start.
+    """
+
+    numbers: dict = QUICK
+    link_mbit: float = 600
+    fault_s: tuple[float, float] = (0.5, 3.5)
+    start_s: float = 2
 
 
 def until(holds, what, limit_s=LIMIT_S):
@@ -33,7 +45,7 @@ def until(holds, what, limit_s=LIMIT_S):
     end_s = time.monotonic() + limit_s
     while not (found := holds()):
         assert time.monotonic() < end_s, what() if callable(what) else what
-        time.sleep(0.005)
+        time.sleep(PAUSE_S)
     return found
 
 
@@ -47,18 +59,19 @@ def settled(*hosts):
 
 
 class Soak:
-    def __init__(self, network, transport, seed):
+    def __init__(self, network, transport, seed, pace):
+        self.pace = pace
         self.transport, self.draw, self.rooms = transport, random.Random(seed), itertools.count(1)
         self.hosts = {side: network.add_host() for side in ("prefill", "decode")}
         self.prefill, self.decode = self.hosts.values()
-        self.decode.limit(600)
+        self.decode.limit(pace.link_mbit)
         for side in self.hosts:
             self.start(side)
         self.live, self.outcomes, self.faults = set(), Counter(), Counter()
         self.wrong_pages = self.struck_writes = 0
 
     def start(self, side):
-        self.hosts[side].start(side, self.transport, numbers=QUICK, monitored=True)
+        self.hosts[side].start(side, self.transport, numbers=self.pace.numbers, monitored=True)
 
     def admit(self, rooms):
         for host in self.hosts.values():
@@ -86,7 +99,7 @@ class Soak:
         """Admit one long request, and strike when it or another is being written."""
         host = self.hosts[side]
         self.admit({next(self.rooms): LONG})
-        end_s = time.monotonic() + 2
+        end_s = time.monotonic() + self.pace.start_s
         while not (writes := self.prefill.call("counts")[0]) and time.monotonic() < end_s:
             time.sleep(0.001)
         self.struck_writes += bool(writes)
@@ -95,7 +108,6 @@ class Soak:
             self.wrong_pages += host.call("counts")[1]
             host.kill()
             if side == "decode":
-                self.prefill.call("declare_dead", host.name, host.epoch)
                 self.prefill.call("abort", self.live)
                 self.outcomes["decode killed"] += len(self.live)
                 self.live = set()
@@ -103,17 +115,17 @@ class Soak:
             return
         begin, end = (host.pause, host.resume) if kind == "stop" else (host.cut, host.reconnect)
         begin()
-        time.sleep(self.draw.uniform(0.5, 3.5))
+        time.sleep(self.draw.uniform(*self.pace.fault_s))
         end()
 
     def finish(self):
         until(lambda: self.collect() or not self.live, lambda: f"stuck: {self.live}")
 
 
-def soak(transport, requests, faults, seed=0):
+def soak(transport, requests, faults, seed=0, make_network=Network, pace=None):
     """Run it and return its counts. Raises AssertionError if it fails."""
-    with Network() as network:
-        run, began_s = Soak(network, transport, seed), time.monotonic()
+    with make_network() as network:
+        run, began_s = Soak(network, transport, seed, pace or Pace()), time.monotonic()
         for number, fault in zip(range(faults), itertools.cycle(FAULTS)):
             run.serve(requests * (number + 1) // faults - requests * number // faults - 1)
             run.strike(*fault)

@@ -1,0 +1,48 @@
+"""These tests are collected only where RDMA_DEVICES is set, which ``make test-rdma`` does."""
+
+import os
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+TESTS = Path(__file__).resolve().parents[1]
+IMPORTED_ONCE = (
+    "rdma_hosts", "kvpoll.runtime.transports.nixl", "kvpoll.runtime.transports.mooncake", "kvpoll.runtime.live_watch",
+    "kvpoll.runtime.bootstrap.server", "kvpoll.testing.conformance", "aiohttp.web", "numpy.random", "nixl_cu12._api",
+    "mooncake.engine",
+)  # fmt: skip
+
+if os.environ.get("RDMA_DEVICES"):
+    sys.path += [str(TESTS / "rdma"), str(TESTS / "hosts")]
+else:
+    collect_ignore_glob = ["*.py"]
+
+
+@pytest.fixture(scope="session", autouse=True)
+def fork_server() -> Iterator[None]:
+    """Start the process from which all others are forked, and a network namespace with only loopback for them."""
+    from fabric import LOGS
+    from host_network import Namespace
+
+    from kvpoll.staging.cluster.child import PRELOAD, Child
+
+    loopback = Namespace("unshare", "-rn")
+    loopback.sh("ip link set lo up")
+    LOGS.mkdir(parents=True, exist_ok=True)
+    os.environ["PYTHONPATH"] = os.pathsep.join(sys.path)
+    os.environ["RDMA_LOOPBACK"] = str(loopback.holder.pid)
+    os.environ["OPENBLAS_NUM_THREADS"] = "1"
+    PRELOAD.extend(IMPORTED_ONCE)
+    first = Child()
+    first.begin(Path(os.devnull), int)
+    first.wait(300)
+    yield
+    loopback.close()
+
+
+def pytest_runtest_logreport(report: pytest.TestReport) -> None:
+    """A full run takes long, so show a failure at once."""
+    if report.failed:
+        print(f"\n{report.longreprtext[-3000:]}")

@@ -1,0 +1,142 @@
+"""The hosts of ``host_network``, each with an RDMA device. Their Ethernet carries only control messages.
+
+Engines are forked from a process that has imported everything, because imports take long under emulation.
+"""
+
+import ctypes
+import os
+import signal
+import time
+from dataclasses import replace
+from multiprocessing import Pipe
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import Any
+
+import host_engine
+import host_soak
+import numpy as np
+from fabric import LOGS, NICS, switch
+from host_network import Host, Network
+
+from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, Layout, PrefillEndpoint, Settings
+from kvpoll.runtime.pools.pool import bytes_of
+from kvpoll.runtime.transports import nixl
+from kvpoll.spec.protocol import load
+from kvpoll.staging.cluster.child import Child
+from kvpoll.statemachine.mapping import Sizes
+
+NUMBERS = {
+    "heartbeat_interval_s": 2, "heartbeat_max_failure": 2, "heartbeat_max_silent": 8, "drain_timeout_s": 2,
+    "http_timeout_s": 20, "topology_attempts": 100, "bootstrap_timeout_s": 60, "admission_timeout_s": 50,
+}  # fmt: skip
+"""A silent peer is lost after 16 s. Less would mistake an emulated process that starts an agent for a lost one."""
+
+host_soak.PAUSE_S = 0.25  # asking more often would leave the emulated CPU no time for the work
+
+WHOLE = Layout((0, 1), pages=64, page_tokens=16, heads=4, head_dim=64, rows=4)
+
+
+class Engine(host_engine.Engine):
+    layout = replace(host_engine.LAYOUT, pages=640)
+
+    def ethernet_bytes(self) -> int:
+        """How many this host has received."""
+        return int(Path("/proc/self/net/dev").read_text().partition("eth0:")[2].split()[0])
+
+    def start_group(self, side: str, transport: str, size: int) -> None:
+        """Start all TP ranks of an engine in this process."""
+        common = host_engine.guide_settings(transport, NICS[side])["common"] | {"numbers": NUMBERS, "epoch": 1}
+        self.is_prefill, self.bootstrap = side == "prefill", "10.0.0.1:8998"
+        if self.is_prefill:
+            self.server = BootstrapServer(load(), load().profile("reference"), "0.0.0.0", 8998, common["token"]).start()
+        common |= {"bootstrap": self.bootstrap} if self.is_prefill else {"name": "decode"}
+        endpoint = PrefillEndpoint if self.is_prefill else DecodeEndpoint
+        layouts = [replace(WHOLE, tp_rank=tp, tp_size=size) for tp in range(size)]
+        self.group = [endpoint(Settings(each, sizes=Sizes(tp=size), tp=each.tp_rank, **common)) for each in layouts]
+
+    def transfer_in_group(self, count: int) -> list[tuple[str, int]]:
+        """One request of this many pages. For each rank: how it has ended, and how many elements of its pool are wrong."""
+        pages = np.random.default_rng(self.is_prefill + 1).permutation(WHOLE.pages)[:count].tolist()
+        prompt = np.random.default_rng(0).integers(1, 1 << 16, (4, count, 16, WHOLE.heads, 64), np.uint16)
+        transfers, pools = [], []
+        for rank, heads in zip(self.group, np.split(prompt, len(self.group), axis=3), strict=True):
+            expected = np.zeros((4, WHOLE.pages, *heads.shape[2:]), np.uint16)
+            expected[:, pages] = heads
+            memory = bytes_of(rank.pool.regions()[0])[: expected.nbytes].view(np.uint16)
+            memory[:] = expected.ravel() * self.is_prefill
+            pools.append((memory, expected.ravel()))
+            transfers.append(rank.admit(1) if self.is_prefill else rank.admit(1, self.bootstrap))
+        for transfer in transfers:
+            while transfer.poll() is KVPoll.Bootstrapping:
+                time.sleep(0.05)
+            transfer.send(pages, last=True) if self.is_prefill else transfer.publish(pages)
+        while any(each.poll() not in (KVPoll.Success, KVPoll.Failed) for each in transfers):
+            time.sleep(0.05)
+        wrong = [int((memory != expected).sum()) for memory, expected in pools]
+        return [(transfer.failure or "ok", count) for transfer, count in zip(transfers, wrong, strict=True)]
+
+
+def enter_namespace(holder: int) -> None:
+    """Move this process into the network namespace of another. NIXL and Mooncake listen on all interfaces."""
+    for kind in ("user", "net"):
+        theirs = Path(f"/proc/{holder}/ns/{kind}")
+        if not theirs.samefile(f"/proc/self/ns/{kind}"):
+            with theirs.open("rb") as namespace:
+                assert not ctypes.CDLL(None).setns(namespace.fileno(), 0), f"cannot enter the {kind} namespace"
+    if NICS["decode"].startswith("rxe"):
+        nixl.PROGRESS_PAUSE_US = 20_000  # idle progress threads would take half of the guest
+    os.environ["UCX_IB_ROCE_REACHABILITY_MODE"] = "all"  # the NICs' addresses stay in the first namespace
+
+
+def run_engine(pipe: Connection, holder: int, environment: dict[str, str], folder: Path) -> None:
+    enter_namespace(holder)
+    os.environ.update(environment)
+    os.chdir(folder)
+    host_engine.serve(pipe, Engine(), pause_s=0.1)
+
+
+class RdmaHost(Host):
+    def __init__(self, network: Network, number: int) -> None:
+        super().__init__(network, number)
+        self.child, self.log = Child(), LOGS / f"host{number}.log"
+
+    def launch(self) -> None:
+        """Start the process, without an endpoint."""
+        self.pipe, theirs = Pipe()
+        self.child.begin(self.log, run_engine, theirs, self.holder.pid, self.environment, self.network.folder)
+        theirs.close()
+
+    def start(self, side: str, transport: str, **settings: Any) -> None:
+        super().start(side, transport, nic=NICS[side], **settings)
+
+    def kill(self) -> None:
+        self.child.kill()
+
+    def pause(self) -> None:
+        self.child.signal(signal.SIGSTOP)
+
+    def resume(self) -> None:
+        self.child.signal(signal.SIGCONT)
+
+    def cut(self) -> None:
+        """Drop every packet of both networks."""
+        super().cut()
+        switch("drop")
+
+    def reconnect(self) -> None:
+        switch("up")
+        super().reconnect()
+
+    def limit(self, mbit: float) -> None:
+        """Slow down RDMA towards decode. 0 lifts the limit."""
+        switch("limit", int(mbit * 1000))
+
+
+class RdmaNetwork(Network):
+    host = RdmaHost
+
+    def __exit__(self, *exception: object) -> None:
+        super().__exit__(*exception)
+        switch("up")
+        switch("limit", 0)

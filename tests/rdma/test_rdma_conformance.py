@@ -1,0 +1,122 @@
+"""The transport conformance suite over RDMA, and fences under a running writer."""
+
+import os
+from collections.abc import Iterator
+from multiprocessing import Pipe
+from multiprocessing.connection import Connection
+from typing import Any, ClassVar
+
+import host_engine
+import pytest
+from fabric import LOGS, NEEDS_SWITCH, NICS, packets, switch
+from rdma_hosts import enter_namespace
+
+from kvpoll.runtime.transports import make
+from kvpoll.runtime.transports.interface import Death, Transport, Wake
+from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.staging.cluster.child import Child
+from kvpoll.testing import TransportConformance
+from kvpoll.testing.conformance import OWNER, WRITER
+from kvpoll.testing.party import Party
+
+FENCES = 50
+
+
+class OverRdma(TransportConformance):
+    transport: ClassVar[str]
+    big_bytes: ClassVar[int] = 4 << 20 if os.environ.get("RDMA_SWITCH") else 1 << 30
+    quiet_s: ClassVar[float] = 1.0
+    limit_s: ClassVar[float] = 60.0
+
+    def make(self, node: str, epoch: int, wake: Wake, on_death: Death) -> Transport:
+        enter_namespace(int(os.environ["RDMA_LOOPBACK"]))
+        common: dict[str, Any] = {"options": {}}
+        nic = NICS["prefill" if node == WRITER else "decode"]
+        exec(host_engine.from_guide("For RDMA"), {"transport": self.transport, "nic": nic, "common": common})
+        return make(self.transport, node, epoch, wake, on_death, **common["options"])
+
+    def stage(self, *, sizes: list[int] | None = None, slow: bool = False) -> Any:
+        if slow:
+            switch("limit", 12_000)
+        return super().stage(sizes=sizes, slow=slow)
+
+    @pytest.fixture(autouse=True)
+    def _full_speed_afterwards(self) -> Iterator[None]:
+        yield
+        switch("limit", 0)
+
+    def test_pages_arrive_byte_by_byte_and_nothing_else_changes(self) -> None:
+        before = packets()
+        super().test_pages_arrive_byte_by_byte_and_nothing_else_changes()
+        assert packets() - before >= self.pages * 3 // 4, "the bytes did not cross the RDMA device"
+
+    @NEEDS_SWITCH
+    def test_fences_under_a_running_writer_stop_it_and_crash_nobody(self) -> None:
+        nbytes = self.big_bytes
+        writer, owner = Side(type(self), "writer"), Side(type(self), "owner")
+        try:
+            writer.call("begin", WRITER, 1, [nbytes], 7, False)
+            descriptor, _ = owner.call("begin", OWNER, 1, [nbytes], None, False)
+            switch("limit", 6000)
+            for generation in range(FENCES):
+                following = owner.call("open_generation", generation + 1)
+                peer = writer.call("connect", descriptor, OWNER, 1)
+                copies = self.scattered(nbytes, 1.0, page_bytes=64 << 10)
+                handle = writer.call("post", peer, copies, Incarnation(1, generation, 1), generation)
+                assert owner.call("await_changed", 1, self.limit_s), writer.call("poll", handle)
+                owner.call("close_generation", generation)
+                self.let_time_pass()
+                assert not owner.call("changed"), f"bytes have landed after fence {generation + 1}"
+                assert writer.call("poll", handle).state != "done", "the write was over before the fence"
+                writer.call("generations_closed", generation + 1)
+                descriptor = following
+        finally:
+            writer.child.kill()
+            owner.child.kill()
+
+
+class TestNixl(OverRdma):
+    transport = "nixl"
+
+
+class TestMooncake(OverRdma):
+    transport = "mooncake"
+
+
+class FencingParty(Party):
+    def open_generation(self, generation: int) -> bytes:
+        self._made.open_generation(generation)
+        return self._made.invite(WRITER, Incarnation(1, generation, 1), generation)
+
+    def close_generation(self, generation: int) -> None:
+        self._made.close_generation(generation)
+        self.blank()
+
+    def generations_closed(self, below: int) -> None:
+        self._made.generations_closed(OWNER, 1, below)
+
+
+def run_party(pipe: Connection, suite: type[OverRdma]) -> None:
+    host_engine.serve(pipe, FencingParty(suite()), pause_s=1)
+
+
+class Side:
+    """A ``FencingParty`` in a process of its own."""
+
+    def __init__(self, suite: type[OverRdma], name: str) -> None:
+        self.name, self.child = name, Child()
+        self.pipe, theirs = Pipe()
+        self.child.begin(LOGS / f"{name}.log", run_party, theirs, suite)
+        theirs.close()
+
+    def call(self, method: str, *arguments: Any) -> Any:
+        try:
+            self.pipe.send((method, arguments))
+            assert self.pipe.poll(2 * OverRdma.limit_s), f"{method} did not return"
+            found = self.pipe.recv()
+        except (EOFError, OSError):
+            self.child.wait(5)
+            pytest.fail(f"the {self.name} has ended with status {self.child.status} during {method}")
+        if isinstance(found, Exception):
+            raise found
+        return found
