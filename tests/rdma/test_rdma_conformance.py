@@ -35,6 +35,13 @@ class OverRdma(TransportConformance):
         exec(host_engine.from_guide("For RDMA"), {"transport": self.transport, "nic": nic, "common": common})
         return make(self.transport, node, epoch, wake, on_death, **common["options"])
 
+    def make_slow(self, node: str, epoch: int, wake: Wake, on_death: Death) -> Transport:
+        """Mooncake cannot be interrupted within a part, so parts are as much smaller as the link is slower."""
+        transport: Any = self.make(node, epoch, wake, on_death)
+        if os.environ.get("RDMA_SWITCH"):
+            transport.part_bytes = 256 << 10
+        return transport
+
     def stage(self, *, sizes: list[int] | None = None, slow: bool = False) -> Any:
         if slow:
             switch("limit", 12_000)
