@@ -77,7 +77,7 @@ class Transport:
         request = None if worker is None else worker.request_of(own)
         if destination.spans and (owner := self._worker(source.node)) is not None:
             first = owner.kv.part_of(own, source_pages, first)
-        write = Write(number, source, own, destination, chunk, first, pages, last, epochs, request)
+        write = tuple.__new__(Write, (number, source, own, destination, chunk, first, pages, last, epochs, request))
         self._unsettled[number] = write
         fault = self._fault_for(source.node)
         if fault is None:

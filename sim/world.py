@@ -78,10 +78,12 @@ class Clock(simpy.Environment):
             now = world.now = due[0]
             if now > watch.due:
                 watch.advance(now)
-            if len(due) != 5:
+            try:
+                _, _, _, function, arguments = due
+            except ValueError:  # one of SimPy's own
                 heappush(queue, due)
                 break
-            due[3](*due[4])
+            function(*arguments)
         super().step()
 
 

@@ -108,7 +108,7 @@ def decide_bootstrap(rid: str, report: Report) -> Decision | None:
     if report.poll == FAILED:
         return Decision(rid, "drop", report.cause)
     if report.poll >= WAITING:
-        return Decision(rid, "admit")
+        return tuple.__new__(Decision, (rid, "admit", None))
     return None
 
 
@@ -117,7 +117,7 @@ def decide_transfer(rid: str, report: Report) -> Decision | None:
     if report.poll == FAILED:
         return Decision(rid, "drop", report.cause)
     if report.poll == SUCCESS:
-        return Decision(rid, "conclude")
+        return tuple.__new__(Decision, (rid, "conclude", None))
     return None
 
 

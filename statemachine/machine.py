@@ -206,7 +206,7 @@ class RoomMachine(Machine):
 
     def take(self, room: Room, kind: str, incarnation: Incarnation, detail: Any = None) -> tuple[Room, Orders, Change]:
         """The same for a fact in its parts: next room, orders, and what the step did, as a trace tells it."""
-        own, local = room
+        own, local = room[0], room[1]  # unpacking a named tuple is slower
         if incarnation is not own and incarnation != own:
             if local.poll != "Absent" or (self._strict and incarnation.epoch != own.epoch):
                 found, whose, orders = self._take_foreign(room, kind, incarnation, detail)

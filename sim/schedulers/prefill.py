@@ -406,7 +406,7 @@ class PrefillScheduler(Scheduler):
                 free_pages -= needed
             remaining = job.request.input_tokens - job.computed
             tokens = remaining if remaining <= budget else budget - budget % page_tokens
-            batch.append(Work(rid, job.computed, tokens, tokens == remaining))
+            batch.append(tuple.__new__(Work, (rid, job.computed, tokens, tokens == remaining)))
             budget -= tokens
         return tuple(batch)
 

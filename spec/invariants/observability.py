@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections import Counter, defaultdict
+from collections import defaultdict
 from typing import Final
 
 from kvpoll.spec import trace
@@ -22,21 +22,21 @@ class MetricTruth(Monitor):
     invariant = "O1"
 
     def begin(self) -> None:
-        self._queues: defaultdict[str, Counter[str]] = defaultdict(Counter)
+        self._queues: defaultdict[str, dict[str, int]] = defaultdict(dict)
 
     def on_queued(self, event: trace.Queued) -> None:
         queues = self._queues[event.node]
         if event.left:
-            queues[event.left] -= 1
+            queues[event.left] = queues.get(event.left, 0) - 1
         if event.entered:
-            queues[event.entered] += 1
+            queues[event.entered] = queues.get(event.entered, 0) + 1
 
     def on_surveyed(self, event: trace.Surveyed) -> None:
         queues = self._queues[event.node]
         wrong = [
             f"{name} says {value:g}" + (f", counted {queues[name]}" if name in queues else "")
             for name, value in event.gauges
-            if value or queues[name]
+            if value or queues.get(name)
         ]
         said = {name for name, _ in event.gauges}
         wrong += [f"{name} not reported, counted {n}" for name, n in queues.items() if n and name not in said]

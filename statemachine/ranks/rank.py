@@ -261,25 +261,26 @@ class Rank(ABC):
     def deliver(self, kind: str, incarnation: Incarnation, detail: Any = None, origin: Any = None) -> bool:
         """Offer a fact to its room and carry out the actions of the machine. Returns False if the fact was illegal."""
         number, host = incarnation[0], self.host
-        room = self.rooms.get(number) or self.machine.absent(Incarnation(number, 0, self.epoch))
+        room = self.rooms.get(number) or self.machine.absent(tuple.__new__(Incarnation, (number, 0, self.epoch)))
         try:
             after, orders, change = self.machine.take(room, kind, incarnation, detail)
         except IllegalFact as error:
             self._illegal(error, incarnation)
             return False
-        (former, before), (own, local) = room, after
+        former, own, local = room[0], after[0], after[1]
+        before, poll = room[1].poll, local.poll
         if after is not room:
-            if own is not former and own[1] != former[1] and before.poll != "Absent":
+            if own is not former and own[1] != former[1] and before != "Absent":
                 self.forget(former)
                 self.former[number] = (room, *self.former.get(number, ()))[:FORMER_ATTEMPTS]
-            if local.poll == "Absent":
+            if poll == "Absent":
                 self.rooms.pop(number, None)
                 self.former.pop(number, None)
                 self.forget(own)
                 self._forget_number(own)
             else:
                 self.rooms[number] = after
-            if self.uses.on_change is not None and "Announced" in (before.poll, local.poll):
+            if self.uses.on_change is not None and "Announced" in (before, poll):
                 self.uses.on_change(number)
         elif not orders:
             return True
@@ -288,9 +289,9 @@ class Rank(ABC):
             host.emit(Stepped(host.now, self.node, self.role, whose, kind, incarnation, detail, *change.told))
         for name, about in orders:
             getattr(self, self.ORDERS[name])(change.whose or incarnation, about, origin)
-        if local.poll != before.poll:
-            self.poll_changed(own, local.poll, local.cause)
-            if self._parked and local.poll in ("Retired", "Absent") and number in self._parked:
+        if poll != before:
+            self.poll_changed(own, poll, local.cause)
+            if self._parked and poll in ("Retired", "Absent") and number in self._parked:
                 host.after(0.0, self._unpark, self._parked[number][0])
         return True
 
