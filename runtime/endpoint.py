@@ -67,6 +67,7 @@ from kvpoll.runtime.transports.cuda_device import selected
 from kvpoll.spec.protocol import Profile, Protocol, load
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import Computed, NodeStarted, Pair, Stream, Violated
+from kvpoll.statemachine.groups import required_layers
 from kvpoll.statemachine.mapping import Sizes, map_ranks
 from kvpoll.statemachine.ranks.client import Entry, RankConfig
 from kvpoll.statemachine.ranks.host import rank_name
@@ -497,10 +498,18 @@ class DecodeEndpoint(Endpoint):
         entry = self.rank.entries.get(pair)
         if poll is KVPoll.Success and isinstance(transfer, DecodeTransfer):
             transfer.pending.row = -1 if entry is None else entry.row
+            if entry is not None and self.rank.config.groups:
+                transfer.absent_layers = self._absent_layers(entry.engine)
             self.host.bring(self.rank.held.get(pair, ()))
         elif entry is not None and cause is not None and cause.startswith(("topology_", "route_")):
             return poll, f"{cause}: {self.host.misfits.get(entry.engine)}"
         return (poll, None) if cause is None else super()._prepare(transfer, poll, cause)
+
+    def _absent_layers(self, engine: str) -> frozenset[int]:
+        stages = {peer.layers for peer in self.rank.peers.instances(engine)}
+        if not stages or not all(stages):
+            return frozenset()
+        return frozenset(self.rank.config.layers).difference(required_layers(self.rank.config.groups, stages))
 
     def _admit(self, pair: Pair, bootstrap: str, prefill_dp: int | None) -> None:
         self.host.watch_server(bootstrap)

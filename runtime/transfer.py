@@ -427,8 +427,12 @@ class PrefillTransfer(Transfer):
 
 
 class DecodeTransfer(Transfer):
-    """Decode's end: the destination."""
+    """Decode's end: the destination.
 
+    absent_layers: from Success on, the optional layers that prefill lacks. Their pages keep what they held before.
+    """
+
+    absent_layers: frozenset[int] = frozenset()
     _rank: Receiver
     _is_published = False
     _is_committed = False

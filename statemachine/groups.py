@@ -20,13 +20,16 @@ Pages = tuple[int, ...]
 
 
 class Group(NamedTuple):
-    """One group of a rank. first: the number of its first page. layers: its layer ids, where those are modelled."""
+    """One group of a rank. first: the number of its first page. layers: its layer ids, where those are modelled.
+    optional_layers: those of them that the other side may lack.
+    """
 
     name: str
     first: int
     pages: int
     optional: bool = False
     layers: tuple[int, ...] = ()
+    optional_layers: tuple[int, ...] = ()
 
 
 class Span(NamedTuple):
@@ -43,8 +46,11 @@ def partners(prefill: Sequence[Group], decode: Sequence[Group]) -> list[int | No
 
 
 def _keys(groups: Sequence[Group], others: Sequence[Group]) -> list[str | int]:
-    """What each group is matched by. A peer that names none of its groups is taken to have the required ones."""
-    is_by_position = not any(each.name for each in others) and len(others) == sum(not each.optional for each in groups)
+    """What each group is matched by. A peer that names no group is taken to have all, or the required ones."""
+    is_unnamed = not any(each.name for each in others)
+    if is_unnamed and len(others) == len(groups):
+        return list(range(len(groups)))
+    is_by_position = is_unnamed and len(others) == sum(not each.optional for each in groups)
     position = count()
     return [
         each.name if each.name and (each.optional or not is_by_position) else next(position) for each in groups
@@ -68,10 +74,11 @@ def unmatched(prefill: Sequence[Group], decode: Sequence[Group], is_only_stage: 
 
 
 def required_layers(groups: Sequence[Group], stages: Iterable[Collection[int]]) -> list[int]:
-    """The layers of a decode rank that need a writer: all but the optional groups of which no stage has any layer."""
+    """The layers of a decode rank that need a writer: all but the optional parts of which no stage has any layer."""
     written = {layer for stage in stages for layer in stage}
-    needed = [each for each in groups if not each.optional or not written.isdisjoint(each.layers)]
-    return [layer for each in needed for layer in each.layers]
+    optional = [each.layers if each.optional else each.optional_layers for each in groups]
+    absent = {layer for layers in optional if written.isdisjoint(layers) for layer in layers}
+    return [layer for each in groups for layer in each.layers if layer not in absent]
 
 
 def split(groups: Sequence[Group], pages: Iterable[int]) -> list[Pages]:

@@ -78,6 +78,8 @@ class Layout(ReleasedLayout):
     the other side may lack this group, which is then not transferred. segments: for a state that is not made of heads,
     the sizes in bytes of the pieces at the start of a page. Each is this rank's even share of a tensor that is split
     over the TP ranks, and the rest of the page is padding. Such a group has kind "kv" and ``heads = tp_size``.
+    optional_layers: layers that the other side may lack, such as a draft model's that share the target's pages.
+    per_rank_traits: the names of the traits that describe one TP rank, which are compared only at equal TP sizes.
 
     Raises BadInput when the numbers contradict each other.
     """
@@ -104,6 +106,8 @@ class Layout(ReleasedLayout):
     name: str = ""
     optional: bool = False
     segments: tuple[int, ...] = ()
+    optional_layers: tuple[int, ...] = ()
+    per_rank_traits: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "layers", tuple(map(int, self.layers)))  # also of a list, a range, an array
@@ -188,12 +192,15 @@ class Layout(ReleasedLayout):
     @functools.cached_property
     def outline(self) -> tuple[Group, ...]:
         """The groups as the ranks see them."""
-        return tuple(Group(each.name, first, each.pages, each.optional, each.layers) for first, each in self.groups)
+        return tuple(
+            Group(each.name, first, each.pages, each.optional, each.layers, each.optional_layers)
+            for first, each in self.groups
+        )
 
     @property
     def rank_groups(self) -> tuple[Group, ...]:
-        """The same, or nothing for a single group without a name."""
-        return self.outline if self.more or self.name else ()
+        """The same, or nothing for a single group without a name or optional layers."""
+        return self.outline if self.more or self.name or self.optional_layers else ()
 
     def pages_of(self, name: str, indices: Iterable[int]) -> list[int]:
         """The page numbers, for ``publish`` and ``send``, of these pages of a group. Raises BadInput."""
@@ -306,6 +313,8 @@ def _group_contradiction(layout: Layout) -> str | None:
         return f"two groups are named {max(names, key=names.count)!r}; give each a name of its own"
     if layout.optional and not layout.name:
         return "an optional group is matched by its name; give it one"
+    if not set(layout.optional_layers) <= set(layout.layers):
+        return "optional_layers must be among the layers of their group"
     if layout.segments and (layout.kind, layout.heads) != ("kv", layout.tp_size):
         return f'a group with segments has kind "kv" and heads = tp_size, not {layout.kind!r} and {layout.heads}'
     if len(layout.segments) > SEGMENTS_MAX or min(layout.segments, default=1) < 1:
@@ -356,7 +365,8 @@ def is_resharded(prefill: Layout, decode: Layout) -> bool:
 
 
 def _differing_trait(prefill: Layout, decode: Layout) -> str | None:
-    traits = dict(decode.traits)
+    skipped = prefill.per_rank_traits if prefill.tp_size != decode.tp_size else ()
+    traits = {name: value for name, value in decode.traits if name not in skipped}
     for name, value in prefill.traits:
         if traits.get(name, value) != value:
             return f"{name} differs: prefill has {value}, decode has {traits[name]}; use the same on both sides"
@@ -378,7 +388,7 @@ def _group_mismatch(prefill: Layout, decode: Layout) -> str | None:
     few, many = sorted((prefill.tp_size, decode.tp_size))
     if many % few:
         return f"TP size differs: prefill has {prefill.tp_size}, decode has {decode.tp_size}; one must divide the other"
-    lacking = ", ".join(str(layer) for layer in prefill.layers if layer not in decode.layers)
+    lacking = ", ".join(map(str, sorted({*prefill.layers} - {*decode.layers, *prefill.optional_layers})))
     if lacking:
         return f"layers differ: decode lacks {lacking} of this prefill rank; give decode one stage, or prefill's split"
     return None

@@ -95,7 +95,8 @@ class _GroupCopier:
     def __init__(self, source: Layout, target: Layout, ours: Offsets, theirs: Offsets, nbytes: int) -> None:
         self.source, self.target, self.nbytes = source, target, nbytes
         nothing = np.empty(0, dtype=np.int64)
-        planes = [_planes(layout, source.layers) if nbytes else nothing for layout in (source, target)]
+        layers = sorted({*source.layers} & {*target.layers})
+        planes = [_planes(layout, layers) if nbytes else nothing for layout in (source, target)]
         self._ours = Lattice(planes[0], nothing, source.page_stride, ours)
         self._theirs = Lattice(planes[1], nothing, target.page_stride, theirs)
         self.ranges_per_page = len(planes[0]) * len(ours)

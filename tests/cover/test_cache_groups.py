@@ -112,6 +112,7 @@ def test_equal_totals_do_not_hide_a_group_that_is_short():
     ("prefill", "decode", "reason"),
     [
         ((FULL,), (FULL, WINDOW), "no prefill rank has layer 1, 3 of decode"),
+        ((FULL,), (replace(FULL, layers=(0, 2, 4, 9), optional_layers=(9,)),), "no prefill rank has layer 4 of decode"),
         ((FULL, WINDOW), (FULL,), "decode lacks the cache group 'window'"),
         ((FULL, DRAFT), (FULL, replace(DRAFT, layers=(9, 10))), "no prefill rank has layer 10 of decode"),
         ((FULL, replace(DRAFT, layers=(1, 3))), (FULL, WINDOW), "layers of prefill's cache group 'draft' in another"),
@@ -125,6 +126,32 @@ def test_a_required_byte_without_a_writer_fails_the_request(prefill, decode, rea
             target.publish(numbered(stage.decode.pool.layout, PUBLISHED))
         assert target.wait(timeout_s=LIMIT_S) == KVPoll.Failed and reason in target.failure
         over(source, target)
+
+
+@pytest.mark.parametrize(("on_prefill", "on_decode"), [(True, True), (False, True), (True, False)])
+def test_optional_layers_are_written_if_both_sides_have_them(on_prefill, on_decode):
+    plain = replace(FULL, name="")
+    drafted = replace(plain, layers=(0, 2, 9), optional_layers=(9,))
+    with stage_of(*(cache(drafted if has else plain) for has in (on_prefill, on_decode))) as stage:
+        randomize(stage.prefill.pool)
+        source, target = stage.ready([5])
+        source.send([1], last=True)
+        assert target.wait(timeout_s=LIMIT_S) == KVPoll.Success, target.failure
+        assert target.absent_layers == ({9} if not on_prefill else set())
+        for plane in stage.decode.pool.layout.planes:
+            wanted = 0 if plane.layer in target.absent_layers else stage.prefill.pool.get(*plane, 1)
+            assert (stage.decode.pool.get(*plane, 5) == wanted).all()
+        over(source, target)
+
+
+def test_a_trait_of_one_rank_is_compared_only_at_equal_tp_sizes():
+    one, other = (replace(FULL, traits=(("shape", each),), per_rank_traits=("shape",)) for each in "ab")
+    assert "shape differs" in mismatch(one, other) and mismatch(one, replace(other, tp_size=2)) is None
+
+
+def test_a_peer_without_names_may_have_the_optional_groups_too():
+    named, unnamed = cache(FULL, DRAFT), cache(replace(FULL, name=""), replace(DRAFT, name="", optional=False))
+    assert mismatch(unnamed, named) is mismatch(named, unnamed) is None
 
 
 def test_a_peer_without_names_has_the_required_groups():
