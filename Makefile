@@ -185,8 +185,14 @@ $(SGLANG)/.deployments: $(SGLANG)/.installed $(VLLM)/.installed
 	@$(VLLM)/bin/python -m pip install -q --disable-pip-version-check --no-deps vllm-router==0.1.17
 	@touch $@
 
-test-deployments: $(SGLANG)/.deployments $(SGLANG)/releases/1.0.1/.unpacked
+$(VLLM)/nixl/.unpacked: | $(VLLM)/.installed
+	@$(VLLM)/bin/python $(BESIDE) $(@D) nixl-cu12==1.5.1 nixl==1.5.1
+	@touch $@
+
+# The second command runs the tests that the first one skips for want of NIXL.
+test-deployments: $(SGLANG)/.deployments $(SGLANG)/releases/1.0.1/.unpacked $(VLLM)/nixl/.unpacked
 	@$(VLLM)/bin/python -P -m pytest tests/engines/test_*_vllm.py $(ARGS)
+	@PYTHONPATH='$(abspath $(VLLM))/nixl' $(ALONE) $(VLLM)/bin/python -P -m pytest tests/engines/test_caches_vllm.py -k nixl $(ARGS)
 	@PYTHONWARNINGS=ignore $(SGLANG)/bin/python -P -m pytest tests/engines/test_*_sglang.py $(ARGS)
 	@$(call ON_SGLANG,1.0.1) $(ALONE) $(SGLANG)/bin/python -P -m pytest -m engines tests/engines/test_pools_mooncake.py
 	@$(call ON_SGLANG,1.0.1) $(SGLANG)/bin/python -P -m pytest \
@@ -196,7 +202,7 @@ test-deployments: $(SGLANG)/.deployments $(SGLANG)/releases/1.0.1/.unpacked
 test-newest: $(VLLM_RELEASES:%=$(VLLM)/releases/%/.unpacked) $(SGLANG_RELEASES:%=$(SGLANG)/releases/%/.unpacked)
 	@for release in $(VLLM_RELEASES); do echo "+ vLLM $$release"; \
 	    $(call ON_VLLM,$$release) $(VLLM)/bin/python -P -m pytest tests/engines/test_releases_vllm.py tests/engines/test_vllm.py \
-	    -k 'releases or knows_it or refused' $(ARGS) || exit 1; done
+	    tests/engines/test_caches_vllm.py -k 'releases or caches_vllm or knows_it or refused' $(ARGS) || exit 1; done
 	@for release in $(SGLANG_RELEASES); do echo "+ SGLang $$release"; \
 	    $(call ON_SGLANG,$$release) $(SGLANG)/bin/python -P -m pytest tests/engines/test_sglang.py tests/engines/test_sglang_releases.py \
 	    $(ARGS) || exit 1; done

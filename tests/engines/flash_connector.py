@@ -7,4 +7,4 @@ from kvpoll.engines.vllm import KvpollConnector
 
 __all__ = ["KvpollConnector"]
 
-vllm.get_current_attn_backends = lambda config: [SimpleNamespace(get_name=lambda: "FLASH_ATTN")]
+vllm.get_current_attn_backends = lambda config, layers: [SimpleNamespace(get_name=lambda: "FLASH_ATTN")]

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import os
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -16,7 +17,7 @@ from typing import Any
 from asking import alone, answered
 
 from kvpoll.runtime.transfer import DecodeTransfer, PrefillTransfer, numbers
-from kvpoll.staging.servers.server import Pair, prompt
+from kvpoll.staging.servers.server import DELAY, Pair, prompt
 
 FILE = "pages.jsonl"
 RIGHT, REVERSED, SWAPPED = range(3)
@@ -65,9 +66,10 @@ def noted_commit(self: Any) -> None:
     commit(self)
 
 
-PrefillTransfer.send = noted_send  # type: ignore[method-assign]
-DecodeTransfer.publish = noted_publish  # type: ignore[method-assign]
-DecodeTransfer.commit = noted_commit  # type: ignore[method-assign]
+if DELAY in os.environ:  # in a server; the tests' own process has endpoints without a trace
+    PrefillTransfer.send = noted_send  # type: ignore[method-assign]
+    DecodeTransfer.publish = noted_publish  # type: ignore[method-assign]
+    DecodeTransfer.commit = noted_commit  # type: ignore[method-assign]
 
 
 def moved(folder: Path, room: int) -> tuple[list[str], list[str]]:

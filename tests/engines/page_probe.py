@@ -20,15 +20,28 @@ from kvpoll.staging.servers.server import DELAY
 send, publish, commit = PrefillTransfer.send, DecodeTransfer.publish, DecodeTransfer.commit
 
 
+def heads(group: Any, page: Any) -> list[tuple[Any, Any]]:
+    """The pieces of a page, by names that do not depend on the TP size. A segment has a piece for each of four ranks."""
+    if not group.segments:
+        data = page.reshape(*group.page_shape[:2], -1)
+        return [*enumerate(data if group.order == "HND" else data.swapaxes(0, 1), group.first_head)]
+    count, segments = 4 // group.tp_size, np.split(page, np.cumsum(group.segments))[:-1]
+    return [
+        (f"{at}.{quarter}", each)
+        for at, segment in enumerate(segments) for quarter, each in enumerate(np.split(segment, count), group.tp_rank * count)
+    ]  # fmt: skip
+
+
 def record(transfer: Any, side: str) -> None:
     """Write the digests of a transfer's pages beside the server's log."""
     settings, pieces = transfer.endpoint.settings, {}
     for first, group in settings.pool.layout.groups:
         pages = [page - first for page in transfer.probed if first <= page < first + group.pages]
         for place, page in enumerate(reversed(pages)):
-            for layer, part in group.planes:
-                data = np.array(settings.pool.get(layer, part, page)).reshape(*group.page_shape[:2], -1)
-                for head, each in enumerate(data if group.order == "HND" else data.swapaxes(0, 1), group.first_head):
+            for layer, part in (
+                each for each in group.planes if each.layer not in getattr(transfer, "absent_layers", ())
+            ):
+                for head, each in heads(group, np.array(settings.pool.get(layer, part, page))):
                     pieces[f"{layer}/{part}/{head}/{place}"] = hashlib.sha1(each.tobytes()).hexdigest()
     with Path(os.environ[DELAY]).with_name(f"{os.getpid()}.pieces").open("a") as file:
         file.write(json.dumps([transfer.pair[0], side, pieces]) + "\n")

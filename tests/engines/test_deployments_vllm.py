@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import re
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -96,11 +95,10 @@ def test_a_draft_model_and_kv_both_in_both_directions(models: Models, tmp_path: 
         assert served(pair, cache_salt="the other way round") == wanted
 
 
-def test_a_draft_model_on_one_side_is_named(models: Models, tmp_path: Path) -> None:
+def test_a_draft_model_on_decode_only(models: Models, tmp_path: Path) -> None:
     speculation = {"method": "draft_model", "model": str(models.path("draft")), "num_speculative_tokens": 2}
     with deployed(models, "llama", tmp_path, [], ["--speculative-config", json.dumps(speculation)]) as pair:
-        assert isinstance(answered(pair, PROMPTS[1], COUNT), str)
-        assert re.search("layout_mismatch: .* draft", pair.decode.log.read_text())
+        assert served(pair) == models.answers("llama")
 
 
 def test_ipv6_and_the_operators_port(models: Models, tmp_path: Path) -> None:

@@ -43,11 +43,11 @@ def pair(model: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pair
 NOT_NEEDED = {
     "role", "requires_kv_delivery", "supports_divergent_local_hybrid_hits", "get_mem_pool_context", "finish_forward",
     "clear_connector_metadata", "has_connector_metadata", "set_host_xfer_buffer_ops", "reset_capture_state",
-    "handle_preemptions", "get_kv_connector_kv_cache_events", "bind_kv_cache_manager", "get_loaded_kv_cache_group_ids",
+    "handle_preemptions", "get_kv_connector_kv_cache_events", "bind_kv_cache_manager", "supports_sleep_mode",
     "get_external_cache_hit_sources", "register_finished_partial_tail", "take_events", "has_pending_block_frees",
     "requires_piecewise_for_cudagraph", "get_finished_count", "set_xfer_handshake_metadata", "reset_cache",
     "supports_transfer_polling", "supports_lookahead_block_hashes", "only_restores_canonical_kv", "on_kv_cache_ready",
-    "requests_sliding_window_replay", "unregister_kv_caches", "restore_kv_caches", "may_load_async",
+    "requests_sliding_window_replay", "may_load_async",
 }  # fmt: skip
 """The hooks of vLLM 0.31 to 0.35 whose default is right for the connector."""
 
@@ -85,20 +85,24 @@ def test_a_hook_that_has_moved_is_refused_at_start(monkeypatch: pytest.MonkeyPat
         vllm_internals.check_hooks(vllm.KvpollConnector)
 
 
-def test_what_is_not_supported_is_refused_by_name() -> None:
+def test_what_is_not_supported_is_refused_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
+    from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1
+
     from kvpoll.engines.vllm_internals import check_settings
 
+    monkeypatch.delattr(KVConnectorBase_V1, "unregister_kv_caches", raising=False)
     config = mock.Mock(**{"kv_transfer_config.kv_role": "kv_consumer"})
     config.parallel_config = SimpleNamespace(
         pipeline_parallel_size=2, decode_context_parallel_size=1, prefill_context_parallel_size=2
     )
     config.speculative_config.method = "eagle"
-    spec = type("CrossAttentionSpec", (), {"block_size": 16})()
+    spec = type("CrossAttentionSpec", (), {"block_size": 16, "prefix_cacheable": True})()
     group = SimpleNamespace(layer_names=["a"], kv_cache_spec=spec, host_resident=False)
     with pytest.raises(BadInput) as told:
-        check_settings(config, SimpleNamespace(kv_cache_groups=[group]))
+        check_settings(config, SimpleNamespace(kv_cache_groups=[group]), "nixl")
     for name in ("--prefill-context-parallel-size", "size on decode", "draft model", "--enable-sleep-mode", "CrossAtt"):
         assert name in str(told.value)
+    assert "(use tcp, or --enable-cumem-allocator" in str(told.value)
 
 
 @pytest.mark.parametrize(
@@ -178,7 +182,8 @@ def test_kv_caches_as_gpus_have_them_fit_or_are_refused() -> None:
     from vllm.v1.attention.backends.utils import get_supported_kv_cache_layouts, resolve_kv_cache_layout
 
     from kvpoll.engines.identity import Identity
-    from kvpoll.engines.vllm_caches import Block, Caches
+    from kvpoll.engines.vllm_caches import Caches
+    from kvpoll.engines.vllm_kinds import Block
     from kvpoll.runtime.pools.layout import mismatch
 
     transfer = KVTransferConfig("KvpollConnector", kv_connector_module_path="kvpoll.engines.vllm", kv_role="kv_both")
@@ -188,8 +193,10 @@ def test_kv_caches_as_gpus_have_them_fit_or_are_refused() -> None:
     def caches(dtype: str = "fp8", block: int = 16, tp: int = 1, names: Any = ("layers.0",), **more: Any) -> Any:
         cache = CacheConfig(cache_dtype=dtype, block_size=block)
         config = SimpleNamespace(
-            cache_config=cache, kv_transfer_config=transfer, model_config=model, speculative_config=None
-        )
+            cache_config=cache, kv_transfer_config=transfer, model_config=model, speculative_config=None,
+            parallel_config=SimpleNamespace(decode_context_parallel_size=1, pipeline_parallel_size=1),
+            num_prefill_lookahead_tokens=0,
+        )  # fmt: skip
         order = resolve_kv_cache_layout(config, any_layout).layer_view_order
         memory = {name: torch.zeros([(8, 2, 16, 64)[axis] for axis in order], dtype=torch.uint8) for name in names}
         tensors = {name: each.permute([order.index(axis) for axis in range(4)]) for name, each in memory.items()}
@@ -207,6 +214,9 @@ def test_kv_caches_as_gpus_have_them_fit_or_are_refused() -> None:
     assert "packed KV cannot be resharded" in differs(caches(num_head_slots=2), caches(tp=2, num_head_slots=2))
     assert caches().pool().layout.layers == (0,)
     assert len(caches(names=("layers.0.attn", "layers.0.indexer")).pool().layout.layers) == 2
+    model.use_mla = True  # the connector then asks for no layout, and a draft's heads lie behind its tokens
+    assert [plane.shape for plane in caches().pool().tensors().values()] == [(8, 16, 2, 64)]
+    assert caches().pool().layout.order == "NHD"
 
 
 @pytest.mark.parametrize("length", [20, 32, 100, 333])

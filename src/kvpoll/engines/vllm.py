@@ -31,7 +31,9 @@ import socket
 import threading
 import time
 import traceback
+from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final
 
 import torch
@@ -47,15 +49,25 @@ from vllm.distributed.parallel_state import get_pp_group, get_tp_group
 from vllm.v1.core.sched.interface import PauseState, SchedulerInterface
 from vllm.v1.request import RequestStatus
 
-from kvpoll.engines import identity, options, vllm_caches, vllm_dynamo, vllm_internals, vllm_params, vllm_timeouts
+from kvpoll.engines import (
+    identity,
+    options,
+    vllm_caches,
+    vllm_dynamo,
+    vllm_internals,
+    vllm_kinds,
+    vllm_params,
+    vllm_timeouts,
+)
 from kvpoll.engines.containment import contained
 from kvpoll.engines.vllm_metrics import PromMetrics, Stats
 from kvpoll.engines.vllm_params import Params
 from kvpoll.engines.vllm_workers import DecodeWorker, Orders, PrefillWorker, Quarantine, logger
-from kvpoll.runtime import logs
+from kvpoll.runtime import BootstrapServer, logs
 from kvpoll.runtime.addresses import WILDCARDS, Address, advertised, parse_address
+from kvpoll.runtime.admin import Admin
 from kvpoll.runtime.bootstrap.server import PORT
-from kvpoll.runtime.metrics_export import snapshot
+from kvpoll.runtime.metrics_export import Snapshot, snapshot
 from kvpoll.runtime.own_host import next_epoch
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.source import BadInput
@@ -107,10 +119,10 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         self.kv_role = self._kv_transfer_config.kv_role
         vllm_internals.check_hooks(KvpollConnector)
         options.check(self.extra, "kv_connector_extra_config", "bootstrap")
-        vllm_internals.check_settings(vllm_config, kv_cache_config)
+        vllm_internals.check_settings(vllm_config, kv_cache_config, self.extra["transport"])
         self.extra["numbers"] = vllm_timeouts.numbers(self.extra.get("numbers", {}))
-        self.groups = vllm_releases.groups(kv_cache_config)
-        self.held_back = vllm_caches.held_back(vllm_config, kv_cache_config)
+        self.groups = vllm_releases.groups(kv_cache_config, vllm_config)
+        self.held_back = vllm_kinds.held_back(vllm_config, self.groups)
         self.bootstrap = "" if self.kv_role == "kv_consumer" else self._reachable(self._listens_at().port)
         self.orders = Orders()
         self.rooms: dict[str, int] = {}
@@ -122,7 +134,12 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         self.sender: PrefillWorker | None = None
         self.receiver: DecodeWorker | None = None
         self.workers: list[PrefillWorker | DecodeWorker] = []
-        self.servers: list[Any] = []
+        self.bootstrap_server: BootstrapServer | None = None
+        self.admin: Admin | None = None
+        self.place = options.Place(Sizes())
+        self._reopen: Callable[[options.Place], None] = lambda place: None
+        self._is_asleep = False
+        self._last_samples: Snapshot = []
         self.news = threading.Event()
         self._stats_due_s = 0.0
 
@@ -137,16 +154,11 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         from vllm.config.kv_transfer import KVCacheAccess
 
         transport = kv_transfer_config.kv_connector_extra_config.get("transport", ADAPTERS["vllm"].transport)
-        if transport in ("tcp", "shm"):
+        if transport in vllm_internals.IN_PROCESS:
             return KVCacheAccess.IN_PROCESS
         if transport == "nixl":
             return KVCacheAccess.REGISTERS | KVCacheAccess.EXPORTS_FABRIC
         return KVCacheAccess.REGISTERS if transport == "mooncake" else KVCacheAccess.LEGACY_IPC
-
-    @classmethod
-    def supports_sleep_mode(cls, kv_transfer_config: Any) -> bool:
-        """An endpoint registers its memory once, and sleep would replace that memory."""
-        return False
 
     def _listens_at(self) -> Address:
         """The address of the bootstrap server. Each DP rank has its own, at the next port.
@@ -247,6 +259,10 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         count = len(request.prompt_token_ids or ()) - self.held_back - num_computed_tokens
         return max(0, count), count > 0
 
+    def get_loaded_kv_cache_group_ids(self, request: Any) -> tuple[int, ...]:
+        """A load fills every group, also those without a prefix cache. vLLM would zero or recompute any other."""
+        return tuple(range(len(self.groups)))
+
     @contained(_abandon)
     def update_state_after_alloc(self, request: Any, blocks: Any, num_external_tokens: int) -> None:
         params, rid = self._params(request), request.request_id
@@ -267,14 +283,14 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
             self.orders.give_up[rid] = params.room, DECLINED
         request.kv_transfer_params["do_remote_prefill"] = False  # this is called again when the KV is there
 
-    def _prompt(self, request: Any, lists: Any, tokens: int) -> tuple[list[vllm_caches.Block], bytes]:
+    def _prompt(self, request: Any, lists: Any, tokens: int) -> tuple[list[vllm_kinds.Block], bytes]:
         """The blocks of the first tokens of a request, and a digest of everything that their contents depend on."""
         more: list[str | bytes] = [each.mm_hash or each.identifier for each in request.mm_features]
         if (lora := request.lora_request) is not None:
             more.append(identity.adapter(lora.lora_name, lora.lora_path, lora.lora_int_id))
         if request.prompt_embeds is not None:
             more.append(request.prompt_embeds[:tokens].contiguous().view(torch.uint8).numpy().tobytes())
-        blocks = vllm_caches.prompt_blocks(self.groups, lists, tokens)
+        blocks = vllm_kinds.prompt_blocks(self.groups, lists, tokens)
         return blocks, identity.digest((request.prompt_token_ids or ())[:tokens], more)
 
     def build_connector_meta(self, scheduler_output: Any) -> Orders:
@@ -344,39 +360,74 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         options.check_node(self.extra, machine)
         sizes, replica = Sizes(pp=pp.world_size, tp=tp.world_size), config.parallel_config.data_parallel_index
         place = options.Place(sizes, epoch, pp=pp.rank_in_group, replica=replica)
+        self._reopen = partial(self._open_workers, caches, f"decode@{machine}:{pid}")
+        self._reopen(place)
+
+    def _open_workers(self, caches: vllm_caches.Caches, name: str, place: options.Place) -> None:
+        """Open this rank's endpoints. name: of decode."""
+        self.place = place
         if self.kv_role != "kv_consumer":
             settings = options.settings(self.extra, caches.pool(), self.bootstrap, place=place)
             self.sender = PrefillWorker(settings, caches, self.news)
         if self.kv_role != "kv_producer":
-            settings = options.settings(self.extra, caches.pool(), name=f"decode@{machine}:{pid}", place=place)
+            settings = options.settings(self.extra, caches.pool(), name=name, place=place)
             self.receiver = DecodeWorker(settings, caches, self.news)
             if settings.transport == "shm":
                 logger.warning("vLLM's KV memory cannot be shared, so it is written over tcp in place of shm")
         self.workers = [each for each in (self.sender, self.receiver) if each is not None]
-        self.servers += filter(None, [options.begin([each.endpoint for each in self.workers], self.extra, place)])
+        self.admin = options.begin([each.endpoint for each in self.workers], self.extra, place)
+
+    def _close_workers(self) -> None:
+        for each in filter(None, [*(worker.endpoint for worker in self.workers), self.admin]):
+            each.close()
+        self.admin = None
+
+    def unregister_kv_caches(self) -> None:
+        """Before sleep, which keeps the cache's addresses and replaces its memory. No block is in use by then.
+
+        An endpoint registers its memory once, so one whose transport holds on to that memory is closed.
+        """
+        if self.extra["transport"] not in vllm_internals.IN_PROCESS and self.workers and not self._is_asleep:
+            last = self._samples()
+            self._last_samples = last + [(*each[:4], 0.0) for each in last if each[0] == "counter"]
+            self._close_workers()
+            self._is_asleep = True
+
+    def restore_kv_caches(self) -> None:
+        """After sleep. To its peers, this engine has restarted."""
+        if self._is_asleep:
+            self._reopen(self.place._replace(epoch=(self.place.epoch or 0) + 1))
+            self._is_asleep = False
 
     def _lead(self) -> tuple[int, str, int, str]:
         """What the first rank chooses for those of all nodes: the epoch, its host and pid, the bootstrap address."""
         process = next_epoch(), socket.gethostname(), os.getpid()
         if self.kv_role == "kv_consumer":
             return *process, ""
-        server = options.start_bootstrap(self.extra, self._listens_at(), '"bootstrap" in kv_connector_extra_config')
-        self.servers.append(server)
-        return *process, self._reachable(server.port)
+        option = '"bootstrap" in kv_connector_extra_config'
+        self.bootstrap_server = options.start_bootstrap(self.extra, self._listens_at(), option)
+        return *process, self._reachable(self.bootstrap_server.port)
 
     def _identify(self) -> identity.Identity:
+        """The traits of the draft model are named only by a server that has one, so one side alone may have it."""
         config, speculation = self._vllm_config, self._vllm_config.speculative_config
 
         def identify(model: Any) -> identity.Identity:
             files = model.model, model.revision, config.load_config.download_dir
             return identity.identify(self.extra, model.hf_text_config.to_dict(), model.max_model_len, *files)
 
+        def backends(names: list[str]) -> str:
+            return ", ".join(sorted({each.get_name() for each in get_current_attn_backends(config, names)}))
+
         weights, traits = identify(config.model_config)
-        draft = "none"
+        layers = list(config.compilation_config.static_forward_context)
+        target = backends([name for name in layers if not vllm_caches.is_draft(name, config)])
+        everything = backends(layers)
+        more = {"attention backend" + " with the draft model" * (everything != target): everything}
+        more["attention backend of the target model"] = target
         if vllm_releases.has_draft_layers(speculation):
-            draft = f"{speculation.method} {identify(speculation.draft_model_config).weights}"[:200]
-        backends = sorted({each.get_name() for each in get_current_attn_backends(config)})
-        more = {"attention backend": ", ".join(backends), "draft model (--speculative-config)": draft}
+            draft = f"{speculation.method} {identify(speculation.draft_model_config).weights}"
+            more["draft model (--speculative-config)"] = draft[:200]
         return identity.Identity(weights, (*traits, *more.items()))
 
     def get_handshake_metadata(self) -> Bootstrap | None:
@@ -451,11 +502,16 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
     @contained()
     def get_kv_connector_stats(self) -> Stats | None:
         unpins = self.receiver is not None and self.receiver.loads.unpin
-        if not self.workers or (time.monotonic() < self._stats_due_s and not unpins):
+        if not self.workers or self._is_asleep or (time.monotonic() < self._stats_due_s and not unpins):
             return None
         self._stats_due_s = time.monotonic() + STATS_S
-        endpoints = [each.endpoint for each in self.workers]
-        return Stats({"samples": [sample for each in endpoints for sample in snapshot(each.metrics, each.node)]})
+        return Stats({"samples": self._samples()})
+
+    def _samples(self) -> Snapshot:
+        """The endpoints' metrics. After sleep they follow the last ones of the closed endpoints, and their reset."""
+        found = [sample for each in self.workers for sample in snapshot(each.endpoint.metrics, each.endpoint.node)]
+        last, self._last_samples = self._last_samples, []
+        return last + found
 
     @classmethod
     def build_kv_connector_stats(cls, data: dict[str, Any] | None = None) -> Stats:
@@ -469,9 +525,10 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
 
     @contained()
     def shutdown(self) -> None:
-        for each in [*(worker.endpoint for worker in self.workers), *self.servers]:
-            each.close()
-        self.servers = []
+        self._close_workers()
+        if self.bootstrap_server is not None:
+            self.bootstrap_server.close()
+        self.bootstrap_server = None
 
 
 def _family(request: Any) -> str | None:

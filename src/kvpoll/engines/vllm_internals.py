@@ -10,10 +10,11 @@ from typing import Any, Final
 
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1, SupportsHMA
 
-from kvpoll.engines import vllm_caches, vllm_releases
+from kvpoll.engines import vllm_kinds, vllm_releases
 from kvpoll.spec.source import BadInput
 
-CONTEXT_PARALLEL: Final = ("decode_context_parallel_size", "prefill_context_parallel_size")
+IN_PROCESS: Final = ("tcp", "shm")
+"""The transports that reach the KV cache only through its addresses. The others register its physical memory."""
 
 
 def check_hooks(connector: type) -> None:
@@ -31,19 +32,27 @@ def check_hooks(connector: type) -> None:
         raise vllm_releases.INTERNALS.refusal(vllm_releases.version(), problems)
 
 
-def check_settings(vllm_config: Any, kv_cache_config: Any) -> None:
-    """Raises BadInput, naming everything that is not supported."""
+def check_settings(vllm_config: Any, kv_cache_config: Any, transport: str) -> None:
+    """Raises BadInput, naming everything that is not supported, and what to use instead."""
     parallel, speculation = vllm_config.parallel_config, vllm_config.speculative_config
-    found = [
-        f"--{name.replace('_', '-')} {size}" for name in CONTEXT_PARALLEL if (size := getattr(parallel, name)) != 1
-    ]
+    found = []
+    if (size := parallel.prefill_context_parallel_size) != 1:
+        found.append(f"--prefill-context-parallel-size {size} (use tensor or pipeline parallelism)")
     if parallel.pipeline_parallel_size > 1:
         if vllm_config.kv_transfer_config.kv_role == "kv_consumer":
-            found.append("--pipeline-parallel-size on decode")
+            found.append("--pipeline-parallel-size on decode (use tensor or data parallelism)")
         if vllm_releases.has_draft_layers(speculation):
-            found.append("--pipeline-parallel-size together with a draft model")
-    if vllm_config.model_config.enable_sleep_mode:
-        found.append("--enable-sleep-mode")
-    found += vllm_caches.unsupported(kv_cache_config)
+            found.append("--pipeline-parallel-size together with a draft model (give the draft model to decode only)")
+    reports_sleep = hasattr(KVConnectorBase_V1, "unregister_kv_caches")
+    if vllm_config.model_config.enable_sleep_mode and transport not in IN_PROCESS and not reports_sleep:
+        found.append(
+            f"--enable-sleep-mode with the transport {transport} before vLLM 0.33 (use tcp, or "
+            "--enable-cumem-allocator if the server never sleeps)"
+        )
+    groups = vllm_releases.groups(kv_cache_config, vllm_config)
+    found += vllm_kinds.unsupported(groups)
+    if not hasattr(KVConnectorBase_V1, "get_loaded_kv_cache_group_ids"):  # vLLM then loads such a cache only in part
+        uncached = {type(spec).__name__ for group in groups for spec in group.distinct if not spec.prefix_cacheable}
+        found += [f"a {name} without a prefix cache before vLLM 0.32" for name in sorted(uncached)]
     if found:
         raise BadInput(f"KvpollConnector does not support: {', '.join(found)}")

@@ -42,15 +42,19 @@ INTERNALS: Final = Internals(
         **_members("v1.core.sched.output:SchedulerOutput", "total_num_scheduled_tokens"),
         **_members("v1.outputs:KVConnectorOutput", "kv_connector_worker_meta finished_recving failed_recving"),
         **_members("distributed.kv_transfer.kv_connector.v1.base:KVConnectorTransferResults", "failed_recving"),
-        **_members("config:VllmConfig", "num_prefill_lookahead_tokens"),
+        **_members("config:VllmConfig", "num_prefill_lookahead_tokens num_speculative_tokens"),
         **_members(
-            "config:ParallelConfig", "data_parallel_index decode_context_parallel_size prefill_context_parallel_size"
+            "config:ParallelConfig",
+            "data_parallel_index decode_context_parallel_size prefill_context_parallel_size "
+            "cp_kv_cache_interleave_size",
         ),
         **_members("config:ModelConfig", "enable_sleep_mode get_total_num_hidden_layers get_total_num_kv_heads"),
         **_members("config:SpeculativeConfig", "method draft_model_config"),
         **_members("v1.kv_cache_interface:KVCacheConfig", "kv_cache_groups num_blocks"),
-        **_members("v1.kv_cache_interface:AttentionSpec", "block_size num_head_slots num_kv_heads"),
-        **_members("v1.kv_cache_interface:MambaSpec", "shapes dtypes"),
+        **_members("v1.kv_cache_interface:AttentionSpec", "block_size num_head_slots num_kv_heads dcp_sharded"),
+        **_members(
+            "v1.kv_cache_interface:MambaSpec", "shapes dtypes mamba_type tp_replicated state_content_size_bytes"
+        ),
         f"{_GROUP}.manager_config|{_GROUP}Spec.kv_cache_spec": (),
     },
     if_present={
@@ -75,32 +79,36 @@ INTERNALS: Final = Internals(
     },
 )  # fmt: skip
 
-NEWER_HOOKS: Final = frozenset({"kv_cache_access", "supports_sleep_mode"})
+NEWER_HOOKS: Final = frozenset(
+    {"get_loaded_kv_cache_group_ids", "kv_cache_access", "unregister_kv_caches", "restore_kv_caches"}
+)
 """Hooks of the connector that older releases do not have."""
-
-KINDS: Final = {
-    ("FullAttentionManager", "AttentionSpec"): "FullAttentionSpec",
-    ("FullAttentionManager", "MLAAttentionSpec"): "MLAAttentionSpec",
-    ("SlidingWindowManager", "AttentionSpec"): "SlidingWindowSpec",
-    ("ChunkedLocalAttentionManager", "AttentionSpec"): "ChunkedLocalAttentionSpec",
-    ("MambaManager", "MambaSpec"): "MambaSpec",
-}
-"""From 0.35 on, a manager decides which positions a cache keeps. The values are the kinds' names before that."""
 
 DRAFT_METHODS: Final = ("eagle", "eagle3", "mtp", "dflash", "dspark", "draft_model")
 """The methods of speculation that add layers with a KV cache."""
 
 
 class Group(NamedTuple):
-    """One group of vLLM's caches. specs: by layer, on this pipeline stage. kinds: of all its layers, by the names of
-    vLLM's spec classes before 0.35. scratch_blocks: Mamba's slots for speculation, behind the running state.
+    """One group of vLLM's caches. specs: by layer, on this pipeline stage. distinct: those of all stages. manager: its
+    class name from 0.35 on, where it decides which positions a cache keeps. block_size: the tokens of a block, on all
+    context-parallel ranks together. scratch_blocks: Mamba's slots for speculation, behind the running state.
     """
 
     specs: Mapping[str, Any]
-    kinds: frozenset[str]
+    distinct: tuple[Any, ...]
+    manager: str
     block_size: int
     scratch_blocks: int
     is_on_host: bool
+
+    @property
+    def kinds(self) -> set[str]:
+        """The names of its kinds of cache."""
+        return {self.kind_of(spec) for spec in self.distinct}
+
+    def kind_of(self, spec: Any) -> str:
+        """The name of one layer's kind of cache."""
+        return type(spec).__name__ + (f" under {self.manager}" if self.manager else "")
 
 
 def version() -> str:
@@ -113,27 +121,29 @@ def check() -> None:
     INTERNALS.check(version(), logging.getLogger("vllm.kvpoll"))
 
 
-def groups(config: Any) -> list[Group]:
+def groups(config: Any, vllm_config: Any) -> list[Group]:
     """The groups of a ``KVCacheConfig``."""
-    return [(_managed if hasattr(each, "manager_config") else _plain)(each) for each in config.kv_cache_groups]
+    shards = vllm_config.parallel_config.decode_context_parallel_size
+    found = [(_managed if hasattr(each, "manager_config") else _plain)(each) for each in config.kv_cache_groups]
+    return [
+        each._replace(block_size=each.block_size * shards) if shards > 1 and each.distinct[0].dcp_sharded else each
+        for each in found
+    ]
 
 
 def _plain(group: Any) -> Group:
     spec = group.kv_cache_spec
     by_layer = getattr(spec, "kv_cache_specs", None) or dict.fromkeys(group.layer_names, spec)
     specs = {name: by_layer[name] for name in group.layer_names if name in by_layer}
-    distinct = list(by_layer.values()) or [spec]
-    kinds = frozenset(type(each).__name__ for each in distinct)
-    scratch = distinct[0].num_speculative_blocks if "MambaSpec" in kinds else 0
-    return Group(specs, kinds, distinct[0].block_size, scratch, group.host_resident)
+    distinct = tuple({type(each): each for each in by_layer.values()}.values()) or (spec,)
+    scratch = getattr(distinct[0], "num_speculative_blocks", 0)
+    return Group(specs, distinct, "", distinct[0].block_size, scratch, group.host_resident)
 
 
 def _managed(group: Any) -> Group:
     manager, policy = group.manager_config.manager_cls.__name__, group.manager_config.params
-    names = [type(each).__name__ for each in group.distinct_specs]
-    kinds = frozenset(KINDS.get((manager, name), f"{name} under {manager}") for name in names)
-    scratch = policy.num_speculative_blocks if "MambaSpec" in kinds else 0
-    return Group(group.kv_cache_specs, kinds, group.block_size, scratch, group.host_resident)
+    scratch = getattr(policy, "num_speculative_blocks", 0)
+    return Group(group.kv_cache_specs, group.distinct_specs, manager, group.block_size, scratch, group.host_resident)
 
 
 def has_draft_layers(speculation: Any) -> bool:

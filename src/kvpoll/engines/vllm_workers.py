@@ -11,7 +11,8 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorMetadat
 from vllm.logger import init_logger
 
 from kvpoll.engines.containment import contained
-from kvpoll.engines.vllm_caches import Block, Caches
+from kvpoll.engines.vllm_caches import Caches
+from kvpoll.engines.vllm_kinds import Block
 from kvpoll.runtime import DecodeEndpoint, KVPoll, PrefillEndpoint, Settings
 from kvpoll.statemachine.pins import FailedLoads
 
@@ -117,11 +118,11 @@ class Worker(ABC):
         """Give a transfer its pages, once both are ready. That is in a step of vLLM or in the endpoint's thread."""
         transfer = self.live.get(rid)
         if transfer is not None and transfer.poll() == KVPoll.WaitingForInput and (ready := self.unsent.pop(rid, None)):
-            self._give(transfer, self.caches.pages(ready[0]), ready[1])
+            self._give(transfer, *ready)
 
     @abstractmethod
-    def _give(self, transfer: Any, pages: list[int], prompt: bytes) -> None:
-        """Send or publish the pages."""
+    def _give(self, transfer: Any, blocks: list[Block], prompt: bytes) -> None:
+        """Send or publish the pages of these blocks."""
 
     def _settled(self) -> set[str]:
         """Remove and return the awaited requests with which vLLM may continue."""
@@ -164,9 +165,9 @@ class PrefillWorker(Worker):
         if rid in self.live:
             self.live[rid].computed()
 
-    def _give(self, transfer: Any, pages: list[int], prompt: bytes) -> None:
-        """Send the pages that decode lacks: the last ones. An MLA rank of which it needs nothing sends none."""
-        transfer.send(pages[max(0, len(pages) - transfer.wanted) :], last=True, payload=prompt)
+    def _give(self, transfer: Any, blocks: list[Block], prompt: bytes) -> None:
+        """Send the pages that decode lacks. An MLA rank of which it needs nothing sends none."""
+        transfer.send(self.caches.pages(blocks, transfer.wanted_by_group), last=True, payload=prompt)
 
     def finished(self, ended: set[str]) -> set[str]:
         for rid in ended & self.live.keys() - self.awaited.keys():  # aborted: nothing was sent
@@ -207,8 +208,8 @@ class DecodeWorker(Worker):
         for rid in orders.receive:
             self._hand_over(rid)
 
-    def _give(self, transfer: Any, pages: list[int], prompt: bytes) -> None:
-        transfer.publish(pages, expect=prompt)
+    def _give(self, transfer: Any, blocks: list[Block], prompt: bytes) -> None:
+        transfer.publish(self.caches.pages(blocks), expect=prompt)
 
     def finished(self, ended: set[str]) -> set[str]:
         for rid in ended & self.awaited.keys():
@@ -219,6 +220,8 @@ class DecodeWorker(Worker):
     def _settle(self, rid: str, transfer: Any) -> bool:
         """Commit a load that has succeeded, or report one that has failed."""
         if transfer is not None and transfer.poll() == KVPoll.Success and transfer.given_up_as is None:
+            if transfer.absent_layers:
+                self.caches.clear(self.awaited[rid][0], transfer.absent_layers)
             transfer.commit()
             transfer.release()
             return bool(transfer.pages_free)

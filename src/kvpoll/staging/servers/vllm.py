@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, ClassVar, Final
 
 from kvpoll.staging.cluster.launcher import free_port
+from kvpoll.staging.servers import vllm_on_cpu
 from kvpoll.staging.servers.server import IMPORTER, Pair, Server, Tokens, delayed, flag, on_node
 
 QUIET: Final = {
@@ -49,6 +50,7 @@ def serve(arguments: list[str]) -> None:
     from vllm.model_executor.models.llama import LlamaForCausalLM
 
     LlamaForCausalLM.forward = delayed(LlamaForCausalLM.forward)
+    vllm_on_cpu.install(arguments)
     fork = multiprocessing.get_context("fork")
     multiprocessing.get_context = lambda method=None: fork  # type: ignore[assignment]
     if "--headless" in arguments:
@@ -125,20 +127,21 @@ class VLLMPair(Pair):
         self.prefill, self.decode = self.start("prefill"), self.start("decode")
 
     def start(self, name: str, *more: str) -> VLLM:
+        return VLLM(name, self.model, self.folder, self.transfer_config(name), (*self.arguments.get(name, ()), *more))
+
+    def transfer_config(self, name: str) -> dict[str, Any]:
+        """The ``--kv-transfer-config`` of "prefill" or "decode"."""
         role = {"kv_role": self.role or ROLES[name], "kv_load_failure_policy": self.policy}
-        more = (*self.arguments.get(name, ()), *more)
         if self.connector == "nixl":
-            nixl = {"kv_connector": "NixlConnector", "kv_buffer_device": "cpu", **role}
-            return VLLM(name, self.model, self.folder, nixl, more)
+            return {"kv_connector": "NixlConnector", "kv_buffer_device": "cpu", **role}
         known = "kvpoll.engines.vllm:KvpollConnector" if self.connector == "kvpoll" else self.connector
         module, _, made = known.partition(":")
         own = {"bootstrap": self.bootstrap} if name == "prefill" else {"name": "D0"}
         own = {} if self.role else own
-        transfer = {
+        return {
             "kv_connector": made, "kv_connector_module_path": module, **role,
             EXTRA: {**own, "trace": str(self.folder / f"{name}.jsonl"), **self.options},
         }  # fmt: skip
-        return VLLM(name, self.model, self.folder, transfer, more)
 
     async def single(self, prompt: Tokens, count: int) -> Tokens:
         """Prefill generates by itself too. The salt keeps it from what it has cached, and others from this."""

@@ -1,0 +1,88 @@
+"""Turns on what vLLM's CPU platform turns off or cannot import, so that more of its features run on any CPU.
+
+Scheduling, block pools and the connector interface stay vLLM's own.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import json
+import mmap
+import sys
+from collections.abc import Sequence
+from importlib import import_module
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+from unittest import mock
+
+
+def install(arguments: Sequence[str]) -> None:
+    """Patch vLLM in this process, for a server with this command line."""
+    config = Path(arguments[arguments.index("--model") + 1]) / "config.json"
+    if config.exists() and json.loads(config.read_text(encoding="utf-8"))["model_type"] == "qwen3_5_text":
+        _register_qwen3_5()
+    if "--async-scheduling" in arguments:
+        _keep_async_scheduling()
+    if "--enable-sleep-mode" in arguments:
+        _release_memory_in_sleep()
+
+
+def import_text_model(module: str) -> ModuleType:
+    """Import a model's module that needs torchvision, which does not load beside the CPU build, only for images."""
+    missing = ("torchvision", "torchvision.transforms", "torchvision.transforms.v2")
+    sys.modules.update(dict.fromkeys(missing, mock.MagicMock()))
+    try:
+        return import_module(module)
+    finally:
+        for name in missing:
+            del sys.modules[name]
+
+
+def _register_qwen3_5() -> None:
+    """vLLM would inspect the model in a new process, where it cannot be imported."""
+    from vllm import ModelRegistry
+
+    for module, name in (("qwen3_5", "Qwen3_5ForCausalLM"), ("qwen3_5_mtp", "Qwen3_5MTP")):
+        ModelRegistry.register_model(name, getattr(import_text_model(f"vllm.model_executor.models.{module}"), name))
+
+
+def _keep_async_scheduling() -> None:
+    from vllm.platforms.cpu import CpuPlatform
+
+    check = CpuPlatform.check_and_update_config
+
+    def check_and_keep(config: Any) -> None:
+        check(config)
+        config.scheduler_config.async_scheduling = True
+
+    CpuPlatform.check_and_update_config = staticmethod(check_and_keep)
+
+
+def _release_memory_in_sleep() -> None:
+    """As on a GPU, the KV cache keeps its addresses and loses its contents. Any access while it sleeps is a crash."""
+    from vllm.distributed.kv_transfer import get_kv_transfer_group
+    from vllm.platforms.cpu import CpuPlatform
+    from vllm.v1.worker.cpu_worker import CPUWorker
+
+    libc = ctypes.CDLL(None)
+
+    def protect(worker: Any, access: int) -> None:
+        layers = worker.vllm_config.compilation_config.static_forward_context.values()
+        storage = next(each.kv_cache for each in layers if hasattr(each, "impl")).untyped_storage()
+        begin = -(-storage.data_ptr() // mmap.PAGESIZE) * mmap.PAGESIZE
+        end = (storage.data_ptr() + storage.nbytes()) // mmap.PAGESIZE * mmap.PAGESIZE
+        pages = ctypes.c_void_p(begin), ctypes.c_size_t(end - begin)
+        if libc.madvise(*pages, mmap.MADV_DONTNEED) or libc.mprotect(*pages, access):
+            raise OSError("the KV cache cannot be released")
+
+    def sleep(worker: Any, level: int = 1) -> None:
+        getattr(get_kv_transfer_group(), "unregister_kv_caches", lambda: None)()
+        protect(worker, 0)
+
+    def wake_up(worker: Any, tags: Any = None) -> None:
+        protect(worker, mmap.PROT_READ | mmap.PROT_WRITE)
+        getattr(get_kv_transfer_group(), "restore_kv_caches", lambda: None)()
+
+    CpuPlatform.is_sleep_mode_available = CpuPlatform.is_cumem_allocator_available = lambda self: True
+    CPUWorker.sleep, CPUWorker.wake_up = sleep, wake_up

@@ -1,0 +1,234 @@
+"""Drafts, windows and recurrent state on real vLLM servers, with a single server's tokens and every layer's bytes.
+
+A lost draft cache changes no token, so each test also leaves out every layer in turn, which the bytes must show.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import time
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import pytest
+import requests
+import vllm_models
+from asking import alone, answered, counting, is_free
+from deployments import COUNT, PROMPTS, ROOMS, running, served
+from page_probe import recorded
+from vllm_models import eagle, speculation
+
+from kvpoll.staging.servers.model import shortfall
+from kvpoll.staging.servers.server import Refused, prompt
+from kvpoll.staging.servers.vllm import VLLM, VLLMPair
+
+TP2 = ["--tensor-parallel-size", "2"]
+UNCACHED = ["--no-enable-prefix-caching"]
+BFLOAT16 = ["--dtype", "bfloat16"]
+BFLOAT16_TIE = 0.15
+"""In bfloat16 a single server's own tokens are up to 0.05 below the best logit."""
+
+
+def deployed(
+    name: str, folder: Path, prefill: Sequence[str], decode: Sequence[str], pair: Any = VLLMPair, **more: Any
+) -> Any:
+    """With the policy "fail", decode cannot hide a failed transfer by computing the prompt."""
+    model, arguments = vllm_models.build(folder / "model", name), {"prefill": prefill, "decode": decode}
+    return running(
+        pair(model, folder, "controlled_connector:KvpollConnector", policy="fail", arguments=arguments, **more)
+    )
+
+
+def layers_of(pieces: Any) -> set[int]:
+    return {int(piece.partition("/")[0]) for piece in pieces}
+
+
+def assert_every_layer_is_compared(pair: Any, count: int) -> None:
+    """So many layers are transferred, and exactly the one that prefill leaves out differs."""
+    answered(pair, prompt(70, "all layers"), 1, room=(room := next(ROOMS)))
+    layers = layers_of(recorded(pair.folder, room)[1])
+    assert len(layers) == count
+    for layer in layers:
+        (pair.folder / "unsent").write_text(str(layer))
+        answered(pair, prompt(70, f"without {layer}"), 1, room=(room := next(ROOMS)))
+        (pair.folder / "unsent").unlink()
+        sent, received = recorded(pair.folder, room)
+        assert received.keys() == sent.keys() and layers_of(key for key in sent if sent[key] != received[key]) == {
+            layer
+        }
+
+
+def assert_serves(pair: Any, layers: int) -> None:
+    wanted = [alone(pair, each, COUNT) for each in PROMPTS]
+    assert all(len(set(each)) > 2 for each in wanted), "a model that repeats itself proves nothing"
+    assert served(pair) == wanted
+    assert_every_layer_is_compared(pair, layers)
+
+
+def metric(server: Any, name: str) -> float:
+    lines = requests.get(f"{server.url}/metrics", timeout=30).text.splitlines()
+    return sum(float(line.rpartition(" ")[2]) for line in lines if line.startswith(f"vllm:{name}_total"))
+
+
+def soon(holds: Callable[[], Any]) -> None:
+    until_s = time.monotonic() + 60
+    while not holds():
+        assert time.monotonic() < until_s
+        time.sleep(0.05)
+
+
+@pytest.fixture(scope="class")
+def gpt_oss(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
+    folder = tmp_path_factory.mktemp("gpt-oss")
+    decode = [*TP2, *eagle(folder / "eagle"), "--num-gpu-blocks-override", "400"]
+    with deployed("gpt-oss", folder, [], decode) as pair:
+        asyncio.run(pair.decode.complete(prompt(5, "compiles kernels in its first pass"), 2))
+        yield pair
+
+
+class TestGptOssFromTp1ToTp2WithEagleOnDecode:
+    """The last test kills prefill."""
+
+    def test_tokens_and_bytes(self, gpt_oss: Any) -> None:
+        assert_serves(gpt_oss, 6)
+        assert metric(gpt_oss.decode, "spec_decode_num_drafts") and metric(gpt_oss.decode, "prefix_cache_hits")
+
+    def between_two_groups(self, pair: Any, tokens: list[int], fault: Callable[[Any], Any]) -> Any:
+        """What a request gets, or raises, if the fault comes when prefill has written one group of one rank."""
+
+        async def interrupted() -> Any:
+            request = asyncio.create_task(pair.answer(tokens, COUNT))
+            await asyncio.to_thread(soon, (pair.folder / "held").exists)
+            await asyncio.to_thread(soon, pair.decode.held)
+            fault(request)
+            return (await asyncio.gather(request, return_exceptions=True))[0]
+
+        (pair.folder / "held").unlink(missing_ok=True)
+        (pair.folder / "hold").touch()
+        return asyncio.run(interrupted())
+
+    def memory(self, pair: Any, name: str) -> list[str]:
+        (pair.folder / f"digest.{name}").touch()
+        answers = [pair.folder / f"{name}.tp{rank}" for rank in range(2)]
+        soon(lambda: all(each.exists() for each in answers))
+        return [each.read_text() for each in answers]
+
+    def test_an_abort_leaves_no_block_held_or_overwritten(self, gpt_oss: Any) -> None:
+        asked = prompt(300, "aborted")
+        self.between_two_groups(gpt_oss, asked, lambda request: request.cancel())
+        assert is_free(gpt_oss.decode, 20) and gpt_oss.prefill.held()
+        before = self.memory(gpt_oss, "before")
+        (gpt_oss.folder / "hold").unlink()
+        assert is_free(gpt_oss.prefill) and self.memory(gpt_oss, "after") == before
+        assert answered(gpt_oss, asked, COUNT) == alone(gpt_oss, asked, COUNT)
+        assert self.memory(gpt_oss, "used") != before
+
+    def test_a_killed_prefill_leaves_no_block_held_or_cached(self, gpt_oss: Any) -> None:
+        asked = prompt(300, "killed")
+        wanted = alone(gpt_oss, asked, COUNT)
+        got = self.between_two_groups(gpt_oss, asked, lambda request: gpt_oss.prefill.signal(signal.SIGKILL))
+        assert isinstance(got, Refused) and is_free(gpt_oss.decode)
+        assert gpt_oss.tokens(asyncio.run(gpt_oss.decode.complete(asked, COUNT))) == wanted
+
+
+def test_eagle_on_both_sides_from_tp2_to_tp1(tmp_path: Path) -> None:
+    draft = eagle(tmp_path / "eagle")
+    with deployed("llama", tmp_path, [*TP2, *draft], draft) as pair:
+        assert_serves(pair, 5)
+        assert metric(pair.decode, "spec_decode_num_drafts") and metric(pair.decode, "prefix_cache_hits")
+
+
+def test_mtp_on_both_sides_and_then_on_decode_only(tmp_path: Path) -> None:
+    """DeepSeek-V3's architecture, which is Kimi-K2's too. Decode keeps running while prefill is replaced."""
+    with deployed("mla-mtp", tmp_path, speculation("mtp"), speculation("mtp")) as pair:
+        assert_serves(pair, 5)
+        pair.prefill.close()
+        pair.arguments = {}
+        pair.prefill = pair.start("prefill")
+        pair.prefill.wait_ready()
+        soon(lambda: isinstance(answered(pair, PROMPTS[0], 1), list))
+        assert_serves(pair, 4)
+        assert metric(pair.decode, "spec_decode_num_drafts")
+
+
+def assert_qwen_serves(pair: Any, prompts: list[list[int]], layers: int) -> None:
+    """Its kernels need bfloat16, in which TP sizes and chunks break ties differently, so float64 decides."""
+    for each in prompts:
+        got = answered(pair, each, COUNT, room=(room := next(ROOMS)))
+        sent, received = recorded(pair.folder, room)
+        assert received and sent == received and shortfall(pair.model, each, got) < BFLOAT16_TIE
+    assert is_free(pair.prefill) and is_free(pair.decode)
+    assert_every_layer_is_compared(pair, layers)
+
+
+def test_qwen3_5_with_prefix_caching_from_tp1_to_tp2(tmp_path: Path) -> None:
+    """The first turn of a conversation fills its blocks, so both servers cache its state for the next ones."""
+    flags, turn = [*BFLOAT16, "--block-size", "128"], prompt(257, "turn")
+    with deployed("qwen3.5", tmp_path, flags, [*flags, *TP2]) as pair:
+        assert_qwen_serves(pair, [PROMPTS[0], turn, prompt(40, "next", turn), prompt(300, "longer", turn)], 4)
+        assert metric(pair.prefill, "prefix_cache_hits") and metric(pair.decode, "prefix_cache_hits") == 2 * 256
+        (tmp_path / "unsent").write_text("0")
+        assert shortfall(pair.model, PROMPTS[1], answered(pair, PROMPTS[1], COUNT)) > BFLOAT16_TIE
+
+
+def test_qwen3_5_with_mtp_from_tp2_to_tp1(tmp_path: Path) -> None:
+    """On a CPU, vLLM cannot combine speculation with a prefix cache of recurrent state."""
+    flags = [*BFLOAT16, *UNCACHED, "--block-size", "128", *speculation("mtp")]
+    with deployed("qwen3.5", tmp_path, [*flags, *TP2], flags) as pair:
+        assert_qwen_serves(pair, PROMPTS[:3], 5)
+        assert metric(pair.decode, "spec_decode_num_drafts")
+
+
+def test_mamba2_from_tp2_to_tp1(tmp_path: Path) -> None:
+    with deployed("granite", tmp_path, [*UNCACHED, *TP2], UNCACHED) as pair:
+        assert_serves(pair, 4)
+
+
+def test_a_pipeline_whose_stages_have_different_kinds_of_layer_and_eagle_on_decode(tmp_path: Path) -> None:
+    with deployed("windows-first", tmp_path, ["--pipeline-parallel-size", "2"], eagle(tmp_path / "eagle")) as pair:
+        assert_serves(pair, 6)
+
+
+class InMultiConnector(VLLMPair):
+    """kvpoll before vLLM's ExampleConnector, which stores prompts in files."""
+
+    def transfer_config(self, name: str) -> dict[str, Any]:
+        store = {"shared_storage_path": str(self.folder / f"{name}-store")}
+        other = {"kv_connector": "ExampleConnector", "kv_role": "kv_both", "kv_connector_extra_config": store}
+        return {
+            "kv_connector": "MultiConnector", "kv_role": "kv_both", "kv_load_failure_policy": self.policy,
+            "kv_connector_extra_config": {"connectors": [super().transfer_config(name), other]},
+        }  # fmt: skip
+
+
+def sleep_and_wake(server: VLLM) -> None:
+    for route, is_sleeping in (("sleep", True), ("wake_up", False)):
+        requests.post(f"{server.url}/{route}", timeout=120).raise_for_status()
+        assert requests.get(f"{server.url}/is_sleeping", timeout=30).json() == {"is_sleeping": is_sleeping}
+
+
+def test_multi_connector_with_asynchronous_scheduling_and_sleep(tmp_path: Path) -> None:
+    """Prefill is told to sleep while it holds a prompt, and must not before decode has fetched that."""
+    flags = ["--async-scheduling", "--enable-sleep-mode"]
+    with deployed("llama", tmp_path, flags, flags, InMultiConnector) as pair:
+        assert all("scheduled by AsyncScheduler" in each.log.read_text() for each in pair.servers)
+        assert_serves(pair, 4)
+        assert list((tmp_path / "prefill-store").iterdir()), "the other connector has stored nothing"
+        asked = prompt(200, "before sleep")
+        wanted, told = alone(pair, asked, COUNT), asyncio.run(pair.first(asked))
+
+        async def fetch_late() -> Any:
+            sleep = asyncio.create_task(asyncio.to_thread(sleep_and_wake, pair.prefill))
+            await asyncio.sleep(2)
+            assert not sleep.done()
+            return (await asyncio.gather(pair.decode.complete(asked, COUNT, told), sleep))[0]
+
+        with counting(pair.decode, {"ok": 2}):
+            assert pair.tokens(asyncio.run(fetch_late())) == wanted
+            sleep_and_wake(pair.decode)
+            room = next(ROOMS)
+            assert answered(pair, asked, COUNT, room=room) == wanted
+        sent, received = recorded(tmp_path, room)
+        assert sent == received and len(received) == 4 * 2 * 7, "sleep has emptied the prefix cache"

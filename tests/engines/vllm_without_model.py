@@ -1,0 +1,285 @@
+"""vLLM's engine core in this process, with its real scheduler, cache allocation and KV connector, and no model.
+
+A forward pass fills each block that it computes with bytes that depend on the layer, the prompt and the rank's share.
+Decode records what its caches hold before its first pass, so any connector can be compared with those bytes.
+"""
+
+from __future__ import annotations
+
+import inspect
+import os
+import time
+import zlib
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from contextlib import contextmanager, nullcontext
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest import mock
+
+import torch
+from vllm import SamplingParams
+from vllm.config import KVTransferConfig, set_current_vllm_config
+from vllm.distributed import parallel_state
+from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
+from vllm.distributed.kv_transfer.kv_connector.v1 import KVConnectorRole
+from vllm.engine.arg_utils import EngineArgs
+from vllm.model_executor.layers.mamba import mamba_utils
+from vllm.platforms import current_platform
+from vllm.utils.torch_utils import set_default_torch_dtype
+from vllm.v1.attention.backends.utils import get_supported_kv_cache_layouts
+from vllm.v1.engine import core
+from vllm.v1.executor.abstract import Executor
+from vllm.v1.outputs import ModelRunnerOutput
+from vllm.v1.request import Request
+from vllm.v1.worker.gpu import kv_connector
+from vllm.v1.worker.utils import allocate_kv_cache
+
+from kvpoll.staging.cluster.launcher import free_port
+from kvpoll.staging.servers.server import Tokens
+
+CACHE_BYTES = 48 << 20
+UNWRITTEN = 0xA5
+LIMIT_S = 30.0
+
+CONNECTORS = {
+    "kvpoll": {"kv_connector": "KvpollConnector", "kv_connector_module_path": "kvpoll.engines.vllm"},
+    "nixl": {"kv_connector": "NixlConnector", "kv_buffer_device": "cpu"},
+}
+
+torch.set_num_threads(1)
+
+Pieces = dict[tuple[int, str, int], bytes]
+"""The contents of a request's blocks, by TP rank, layer and position. A state has position -1."""
+
+
+class Rank:
+    """A worker. The executor calls its methods by name; those that it lacks do nothing."""
+
+    def __init__(self, config: Any, rank: int, broadcast: dict[str, Any]) -> None:
+        self.config, self.rank, self.size = config, rank, config.parallel_config.tensor_parallel_size
+        self.layers = config.compilation_config.static_forward_context
+        self.group = SimpleNamespace(
+            rank_in_group=rank, world_size=self.size, broadcast_object=lambda first: broadcast.setdefault("", first)
+        )
+
+    @contextmanager
+    def is_current(self) -> Iterator[None]:
+        alone = SimpleNamespace(rank_in_group=0, world_size=1, broadcast_object=lambda first: first)
+        with mock.patch.multiple(parallel_state, _TP=self.group, _PP=alone), set_current_vllm_config(self.config):
+            yield
+
+    def get_kv_cache_spec(self) -> dict[str, Any]:
+        return {name: layer.get_kv_cache_spec(self.config) for name, layer in self.layers.items()}
+
+    def get_kv_cache_layer_configs(self) -> dict[str, Any]:
+        return {name: layer.get_kv_cache_config(self.config) for name, layer in self.layers.items()}
+
+    def get_supported_kv_cache_layouts(self) -> list[str]:
+        backends = {each.get_attn_backend() for each in self.layers.values()}
+        return [each.name for each in get_supported_kv_cache_layouts(sorted(backends, key=str))]
+
+    def determine_available_memory(self) -> int:
+        return CACHE_BYTES
+
+    def initialize_from_config(self, configs: list[Any]) -> None:
+        caches, layout = configs[self.rank], self.config.cache_config.get_resolved_kv_cache_layout()
+        self.tensors = allocate_kv_cache(caches, torch.device("cpu"), layout)
+        for each in self.tensors.values():
+            each.view(torch.uint8).fill_(UNWRITTEN)
+        self.connector = KVConnectorFactory.create_connector(self.config, KVConnectorRole.WORKER, caches)
+        with mock.patch.object(kv_connector, "get_kv_transfer_group", lambda: self.connector):
+            self.hooks = kv_connector.ActiveKVConnector(self.config, self.tensors)
+
+    def get_kv_connector_handshake_metadata(self) -> dict[tuple[int, int], Any] | None:
+        found = self.connector.get_handshake_metadata()
+        return found and {(0, self.rank): found}
+
+    def shutdown(self) -> None:
+        self.connector.shutdown()
+
+    def content(self, name: str, tokens: Tokens) -> torch.Tensor:
+        """What this rank keeps of a layer's block after these tokens: its share of the same bytes on every engine."""
+        layer, page = self.layers[name], self.tensors[name][0].view(torch.uint8)
+        draw = torch.Generator().manual_seed(zlib.crc32(f"{name}{tokens}".encode()))
+
+        def share(parts: int, *shape: int) -> torch.Tensor:
+            whole = torch.randint(256, shape, dtype=torch.uint8, generator=draw)
+            return whole.chunk(min(parts, self.size))[self.rank * min(parts, self.size) // self.size]
+
+        if hasattr(layer, "projections"):
+            conv = torch.cat([share(width, width, 3, 2) for width in layer.projections])
+            conv = conv if mamba_utils.is_conv_state_dim_first() else conv.transpose(0, 1)
+            recurrent = share(self.size, (page.numel() - conv.numel()) * self.size)
+            return torch.cat([conv.flatten(), recurrent]).view(page.shape)
+        if hasattr(layer, "heads_of_model"):
+            return share(layer.heads_of_model, layer.heads_of_model, *page.shape[1:])
+        shards = self.config.parallel_config.decode_context_parallel_size
+        return torch.randint(256, (shards, *page.shape), dtype=torch.uint8, generator=draw)[self.rank % shards]
+
+
+class Ranks(Executor):
+    """All workers of an engine, in this thread. forward: runs between the connector's hooks."""
+
+    forward: Callable[[Any], dict[str, list[int]]]
+
+    def _init_executor(self) -> None:
+        broadcast: dict[str, Any] = {}
+        self.ranks = [Rank(self.vllm_config, at, broadcast) for at in range(self.parallel_config.tensor_parallel_size)]
+
+    def collective_rpc(self, method: Any, timeout: Any = None, args: Any = (), *rest: Any, **more: Any) -> list[Any]:
+        found = []
+        for rank in self.ranks:
+            with rank.is_current():
+                found += [getattr(rank, method)(*args)] if hasattr(rank, str(method)) else []
+        return found
+
+    def execute_model(self, scheduler_output: Any, non_block: bool = False) -> Any:
+        outputs, future = [], Future()
+        for rank in self.ranks:
+            with rank.is_current():
+                rank.hooks.pre_forward(scheduler_output)
+        sampled = self.forward(scheduler_output)
+        is_given = "req_id_to_index" in inspect.signature(ModelRunnerOutput).parameters  # newer releases derive it
+        places = {"req_id_to_index": {rid: at for at, rid in enumerate(sampled)}} if is_given else {}
+        for rank in self.ranks:
+            with rank.is_current():
+                output = ModelRunnerOutput([*sampled], **places, sampled_token_ids=[*sampled.values()])
+                outputs.append(
+                    replace(output, kv_connector_output=rank.hooks.post_forward(scheduler_output.finished_req_ids))
+                )
+        future.set_result(self.kv_output_aggregator.aggregate(outputs))
+        return future
+
+    def check_health(self) -> None:
+        """They cannot fail."""
+
+
+def _nixl_without_threads() -> Any:
+    """NIXL's progress threads spin, and outlive their connector. The steps of the engines make progress without them."""
+    from vllm.distributed.kv_transfer.kv_connector.v1.nixl import base_worker
+
+    quiet = partial(base_worker.nixl_agent_config, enable_prog_thread=False)
+    return mock.patch.object(base_worker, "nixl_agent_config", quiet)
+
+
+class Engine:
+    """One engine. caches: of ``vllm_cache_sets``. options: of the connector. arguments: of ``EngineArgs``.
+
+    loaded, computed: by request, what decode's blocks held before its first pass, and what they should have held.
+    """
+
+    def __init__(
+        self, model: Path, caches: Callable[[Any], None], connector: str, role: str, options: Any, **arguments: Any
+    ) -> None:
+        self.loaded: dict[str, Pieces] = {}
+        self.computed: dict[str, Pieces] = {}
+        self.ended: dict[str, Any] = {}
+        extra = {"bootstrap": f"127.0.0.1:{free_port()}"} if connector == "kvpoll" else {"num_threads": 0}
+        transfer = KVTransferConfig(
+            **CONNECTORS[connector],
+            kv_role=role,
+            kv_load_failure_policy="fail",
+            kv_connector_extra_config=extra | options,
+        )
+        with (
+            mock.patch.dict(os.environ, VLLM_NIXL_SIDE_CHANNEL_PORT=str(free_port())),
+            mock.patch.multiple(core, freeze_gc_heap=mock.DEFAULT, enable_envs_cache=mock.DEFAULT),
+            mock.patch.object(type(current_platform), "discover_numa_topology", list),
+            _nixl_without_threads() if connector == "nixl" else nullcontext(),
+        ):
+            config = EngineArgs(
+                str(model), dtype="bfloat16", max_model_len=2048, max_num_seqs=4, enforce_eager=True,
+                skip_tokenizer_init=True, kv_transfer_config=transfer, **arguments,
+            ).create_engine_config()  # fmt: skip
+            config.cache_config.enable_prefix_caching = config.scheduler_config.enable_chunked_prefill = True
+            config.scheduler_config.max_num_batched_tokens = config.scheduler_config.max_num_scheduled_tokens = 512
+            with set_current_vllm_config(config), set_default_torch_dtype(torch.bfloat16):
+                caches(config)
+            self.core = core.EngineCore(config, Ranks, False)
+        self.scheduler, self.ranks = self.core.scheduler, self.core.model_executor.ranks
+        self.pool = self.scheduler.kv_cache_manager.block_pool
+        self.core.model_executor.forward = self._forward
+
+    def add(self, rid: str, prompt: Tokens, params: dict[str, Any]) -> None:
+        """Start a request for one token."""
+        sampling = SamplingParams(max_tokens=1, extra_args={"kv_transfer_params": dict(params)})
+        self.scheduler.add_request(Request(rid, [*prompt], sampling, None, block_hasher=self.core.request_block_hasher))
+
+    def step(self) -> None:
+        """One step of the scheduler and the workers, if there is work."""
+        for outputs in (self.core.step()[0] or {}).values():
+            self.ended |= {each.request_id: each for each in outputs.outputs if each.finished}
+
+    @property
+    def held(self) -> int:
+        """How many blocks are in use."""
+        return len(self.pool.blocks) - 1 - self.pool.get_num_free_blocks()
+
+    def close(self) -> None:
+        self.core.model_executor.collective_rpc("shutdown")
+        self.scheduler.shutdown()
+
+    def _forward(self, step: Any) -> dict[str, list[int]]:
+        sampled = {}
+        for rid, count in step.num_scheduled_tokens.items():
+            request = self.scheduler.requests[rid]
+            end = min(request.num_computed_tokens, request.num_prompt_tokens)
+            begin = request.num_computed_tokens - count
+            if not request.kv_transfer_params.get("do_remote_decode") and rid not in self.loaded:
+                found = [*self._blocks(request, 0, begin)]
+                self.loaded[rid] = {key: page.numpy().tobytes() for key, page, _ in found}
+                self.computed[rid] = {key: content.numpy().tobytes() for key, _, content in found}
+            for _, page, content in self._blocks(request, begin, end):
+                page.copy_(content)
+            sampled[rid] = [7] if end == request.num_prompt_tokens else []
+        return sampled
+
+    def _blocks(self, request: Any, begin: int, end: int) -> Iterator[tuple[Any, torch.Tensor, torch.Tensor]]:
+        """The key, the memory and the right content of each block with any of these tokens, by vLLM's managers."""
+        managers = self.scheduler.kv_cache_manager.coordinator.single_type_managers
+        for group, manager in zip(self.scheduler.kv_cache_config.kv_cache_groups, managers, strict=True):
+            blocks, size, kind = manager.req_to_blocks[request.request_id], manager.block_size, type(manager).__name__
+            if kind in ("MambaManager", "CircularBufferManager"):
+                used = [(-1, blocks[(end - 1) // size if kind == "MambaManager" else 0], end)]
+            else:
+                used = [(at, blocks[at], at * size + 1) for at in range(begin // size, -(-end // size))]
+            for at, block, tokens in (each for each in used if not each[1].is_null):
+                for rank, name in ((rank, name) for rank in self.ranks for name in group.layer_names):
+                    page = rank.tensors[name][block.block_id].view(torch.uint8)
+                    yield (rank.rank, name, at), page, rank.content(name, request.prompt_token_ids[:tokens])
+
+
+class Pair:
+    """Prefill and decode, which step in turn."""
+
+    def __init__(self, prefill: Engine, decode: Engine) -> None:
+        self.prefill, self.decode = prefill, decode
+
+    def run(self, is_done: Callable[[], Any]) -> None:
+        """Step both until this holds."""
+        until_s = time.monotonic() + LIMIT_S
+        while not is_done():
+            assert time.monotonic() < until_s
+            self.prefill.step()
+            self.decode.step()
+            time.sleep(0.001)
+
+    def begin(self, rid: str, prompt: Tokens) -> None:
+        """Compute a prompt on prefill, and give it to decode."""
+        self.prefill.add(rid, prompt, {"do_remote_decode": True})
+        self.run(lambda: rid in self.prefill.ended)
+        self.decode.add(rid, prompt, self.prefill.ended[rid].kv_transfer_params)
+
+    def hand_over(self, rid: str, prompt: Tokens) -> Pieces | None:
+        """What decode has loaded, or None if it has failed the request. Returns when no block is held."""
+        self.begin(rid, prompt)
+        self.run(lambda: rid in self.decode.ended and not self.prefill.held and not self.decode.held)
+        return self.decode.loaded.get(rid)
+
+    def close(self) -> None:
+        self.decode.close()
+        self.prefill.close()
