@@ -86,7 +86,7 @@ def lose(name):
 
     def lossy_parts(self, entry, destination, pages):
         if lost := name():
-            kept = [each for each in self.config.groups if not each.name.startswith(lost)]
+            kept = [each for each in self.config.all_groups if not each.name.startswith(lost)]
             pages = [page for page in pages if any(0 <= page - each.first < each.pages for each in kept)]
         return parts(self, entry, destination, pages)
 
