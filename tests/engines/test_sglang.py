@@ -250,14 +250,18 @@ def test_page_numbers_that_are_still_on_the_gpu_are_awaited_beside_the_scheduler
     import torch
 
     from kvpoll.engines.sglang import Sender
+    from kvpoll.engines.sglang_groups import Pages, Source
 
     sent, copied, forward = [], threading.Event(), object()
-    transfer = mock.Mock(wanted=2, failure=None, send=lambda pages, last, **more: sent.append((pages, last, more)))
-    endpoint = SimpleNamespace(
-        admit=lambda *_, **__: transfer, settings=SimpleNamespace(layout=Layout((0,), 9, 1, 1, 1))
+    transfer = mock.Mock(wanted_by_group={"": 2}, failure=None)
+    transfer.send = lambda pages, last, **more: sent.append((pages, last, more))
+    endpoint, rows = (
+        SimpleNamespace(admit=lambda *_, **__: transfer),
+        SimpleNamespace(read=lambda row: (bytes(row), b"")),
     )
     with ThreadPoolExecutor(1) as copies:
-        manager = SimpleNamespace(endpoint=endpoint, prefill_dp=None, copies=copies, rows=SimpleNamespace(read=bytes))
+        manager = SimpleNamespace(endpoint=endpoint, prefill_dp=None, copies=copies, rows=rows)
+        manager.pages = Pages(Layout((0,), 9, 1, 1, 1), [Source(None)])
         kept, aborted = Sender(manager, "", 1), Sender(manager, "", 2)
         pages = torch.zeros(2, dtype=torch.int32)
         for sender in (kept, aborted):
@@ -268,7 +272,7 @@ def test_page_numbers_that_are_still_on_the_gpu_are_awaited_beside_the_scheduler
         pages[:] = torch.tensor([7, 8])
         assert kept.supports_host_tensor_indices and sent == []
         copied.set()
-    assert sent == [([7, 8], True, {"payload": bytes(3), "after": forward})]
+    assert sent == [([7, 8], True, {"payload": bytes(3), "optional_payload": b"", "after": forward})]
 
 
 def test_a_mistake_of_the_client_is_http_400(pair: Pair) -> None:

@@ -168,13 +168,15 @@ def test_the_tp_ranks_of_stage_0_keep_one_verdict_when_only_one_of_them_raises(m
 def test_an_exception_in_the_page_number_thread_fails_its_request_and_the_thread_goes_on() -> None:
     """Only servers on a GPU have this thread, so the endpoint is a double."""
     from kvpoll.engines.sglang import Sender
+    from kvpoll.engines.sglang_groups import Pages, Source
 
-    broken, working = (mock.Mock(wanted=1, failure=None) for _ in range(2))
+    broken, working = (mock.Mock(wanted_by_group={"": 1}, failure=None) for _ in range(2))
     broken.send.side_effect = broken.abort.side_effect = RuntimeError("injected")
     endpoint = mock.Mock(admit=mock.Mock(side_effect=[broken, working]))
-    endpoint.settings.layout = Layout((0,), 9, 1, 1, 1)
+    rows = SimpleNamespace(read=lambda row: (b"", b""))
     with ThreadPoolExecutor(1) as copies:
-        manager = SimpleNamespace(endpoint=endpoint, prefill_dp=None, copies=copies, rows=SimpleNamespace(read=bytes))
+        manager = SimpleNamespace(endpoint=endpoint, prefill_dp=None, copies=copies, rows=rows)
+        manager.pages = Pages(Layout((0,), 9, 1, 1, 1), [Source(None)])
         first, second = Sender(manager, "", 1), Sender(manager, "", 2)
         for sender in (first, second):
             sender.init(1, 0)
