@@ -266,11 +266,19 @@ def settle(
     world.watch.finish(world.now)
 
 
+def quiet_time_s(timing: Timing, protocol: Protocol, profile: Profile) -> float:
+    """The scenario's quiet time, and more where the profile has raised its timeouts."""
+    return timing.quiet_s + protocol.bounds_of(profile).end_s - protocol.bounds.end_s
+
+
+def expiry_s(profile: Profile) -> float:
+    """How long decode may keep the number of a finished room, if the engines count no attempts."""
+    return remembered_s(profile) + EXPIRY_CHECK_S
+
+
 def _wait_until_quiet(world: World, timing: Timing, advance: Callable[[float], None]) -> None:
-    """Let a quiet time pass in which no timeout is renewed, and in whose second half nothing is generated. It is longer
-    where the run has raised its timeouts.
-    """
-    quiet_s = timing.quiet_s + world.bounds.end_s - world.protocol.bounds.end_s
+    """Let a quiet time pass in which no timeout is renewed, and in whose second half nothing is generated."""
+    quiet_s = quiet_time_s(timing, world.protocol, world.profile)
     while True:
         renewals, generates_until_s = world.marks.get("deadline_renewed"), world.last_due_s(GENERATING)
         advance(world.now + quiet_s)
@@ -278,7 +286,7 @@ def _wait_until_quiet(world: World, timing: Timing, advance: Callable[[float], N
         if world.marks.get("deadline_renewed") == renewals and not is_busy:
             break
     if world.last_due_s(["_repeat"]) > world.now and not world.topology.counts_attempts:
-        advance(world.now + remembered_s(world.profile) + EXPIRY_CHECK_S)  # decode still remembers room numbers
+        advance(world.now + expiry_s(world.profile))
 
 
 def _arrive(world: World, cluster: Cluster, arrivals: list[Arrival]) -> Any:

@@ -50,3 +50,11 @@ def test_requests_are_followed_across_real_ranks_without_attempt_numbers() -> No
     assert "S6" in outcome.violations and not outcome.unfired
     assigned = {event.request for event in events if isinstance(event, Assigned)}
     assert assigned == {event.pair for event in events if isinstance(event, Admitted)}
+
+
+@pytest.mark.slow
+def test_a_real_run_without_attempt_numbers_waits_for_room_numbers_to_expire() -> None:
+    """The survey came too early, and reported them as a leak."""
+    scenario = load_scenario(find("happy"), protocol()).as_adapter("sglang")
+    outcome = Staging(protocol(), scenario, protocol().profile("reference"), speed=10.0, transport="tcp")()
+    assert {name: found.text for name, found in outcome.violations.items()} == {}

@@ -21,7 +21,7 @@ from kvpoll.judge.merged import merged
 from kvpoll.runtime.pools.layout import Layout
 from kvpoll.sim.faults import Fault, Injector
 from kvpoll.sim.plan import Prepared
-from kvpoll.sim.run import PROBE, PROBE_GAP_S, Outcome, Recorder, Run
+from kvpoll.sim.run import PROBE, PROBE_GAP_S, Outcome, Recorder, Run, expiry_s, quiet_time_s
 from kvpoll.sim.scenario import Timing
 from kvpoll.sim.workload import Arrival
 from kvpoll.spec.adapters import ADAPTERS
@@ -114,7 +114,8 @@ class Stage:
             launcher.router.submit(f"probe{number}", *PROBE)
             self.until("probes", launcher.now + PROBE_GAP_S)
 
-        until_s = launcher.now + timing.quiet_s
+        until_s = launcher.now + quiet_time_s(timing, launcher.protocol, launcher.profile)
+        until_s += 0.0 if launcher.plan.lengths.counts_attempts else expiry_s(launcher.profile)
         self.until("quiet", min(until_s, launcher.now + PATIENCE_S * launcher.loop.speed), self._is_idle)
         launcher.change_speed(max(REST_SPEED, launcher.loop.speed))  # only tombstones live: nobody can be late
         self.until("quiet", until_s)
