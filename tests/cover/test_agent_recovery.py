@@ -1,13 +1,18 @@
-"""The ``nixl`` transport over a double of the library: prefill replaces its own agent, and agents keep their NICs."""
+"""Transports over doubles of their libraries: prefill replaces its own agent, and agents keep their NICs."""
 
+import sys
 import time
+from types import SimpleNamespace
 
+import numpy as np
 import pytest
 from endpoint_stage import LIMIT_S, SOON, Stage, until
 from nixl_double import OPTIONS, Library
 
 from kvpoll.runtime import KVPoll
-from kvpoll.runtime.transports import nics
+from kvpoll.runtime.transports import mooncake, nics
+from kvpoll.runtime.transports.ranges import Plan
+from kvpoll.runtime.transports.writer_thread import Broken
 
 QUICK = SOON | {"heartbeat_interval_s": 0.05, "heartbeat_max_failure": 40, "drain_timeout_s": 0.1}
 
@@ -95,3 +100,29 @@ def test_a_link_that_comes_back_gets_new_agents_although_nothing_has_failed(libr
         stage.served()
         time.sleep(0.2)
         assert len(library.agents) == 2
+
+
+class FlakyMooncake:
+    """Its first submission fails while ranges of it still run. The synchronous call hides that by submitting again."""
+
+    def initialize(self, *settings):
+        return 0
+
+    def get_rpc_port(self):
+        return 1
+
+    def batch_transfer_sync_write(self, *batch):
+        return 0
+
+    def batch_transfer_async_write(self, *batch):
+        return 7
+
+    def get_batch_transfer_status(self, batches):
+        return -1
+
+
+def test_mooncake_reports_a_batch_whose_first_submission_has_failed(monkeypatch):
+    monkeypatch.setitem(sys.modules, "mooncake.engine", SimpleNamespace(TransferEngine=FlakyMooncake))
+    agent, part = mooncake.MooncakeAgent("127.0.0.1", "tcp", ""), Plan(*[np.array([8])] * 5)
+    with pytest.raises(Broken):
+        agent.write(mooncake.Descriptor("D", 0, "127.0.0.1:2", []), part)
