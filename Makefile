@@ -156,7 +156,7 @@ serve-sglang: $(SGLANG)/.installed
 	@$(SGLANG)/bin/kvpoll run prefill-killed --engine sglang
 
 test-sglang: $(SGLANG)/.installed
-	@PYTHONWARNINGS=ignore $(SGLANG)/bin/python -P -m pytest tests/engines/test_sglang*.py $(ARGS)
+	@PYTHONWARNINGS=ignore $(SGLANG)/bin/python -P -m pytest tests/engines/test_sglang*.py tests/engines/test_groups_sglang.py $(ARGS)
 
 # Other releases of the engines, and Dynamo, are unpacked beside the installed ones and use their dependencies.
 # $(call ON_VLLM,0.35.0) and $(call ON_SGLANG,1.0.1) set the environment in which a release is imported.

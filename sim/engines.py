@@ -10,8 +10,8 @@ from abc import ABC, abstractmethod
 from random import Random
 from typing import Any, NamedTuple
 
-from kvpoll.sim.cache_groups import CacheGroup
 from kvpoll.sim.detectors import Detector, ServerDetector
+from kvpoll.sim.schedulers.cache_groups import CacheGroup
 from kvpoll.sim.schedulers.decode import DecodeScheduler
 from kvpoll.sim.schedulers.direct import DirectDecode, DirectPrefill
 from kvpoll.sim.schedulers.lockstep import Group, separate_stages

@@ -20,11 +20,11 @@ from pathlib import Path
 from typing import Any, Final
 
 from kvpoll.compat.scenarios import upgraded
-from kvpoll.sim import cache_groups
-from kvpoll.sim.cache_groups import CacheGroup
 from kvpoll.sim.faults import CONSULTED, FOR_EVER_S, Fault, Kind, draw_fault, engine_kinds, kinds
 from kvpoll.sim.mechanisms.model import PULL_SETTINGS, Model
 from kvpoll.sim.ordered import is_known
+from kvpoll.sim.schedulers import cache_groups
+from kvpoll.sim.schedulers.cache_groups import CacheGroup
 from kvpoll.sim.topology import CHOICES, TRANSPORTS, WITHOUT_AGENTS, Topology, settings_of
 from kvpoll.sim.triggers import check_trigger
 from kvpoll.sim.workload import Arrival, WorkloadFile, bursts, fixed, poisson, synthetic

@@ -15,10 +15,10 @@ from typing import Any
 import tomli_w
 
 from kvpoll.compat.scenarios import FORMAT
-from kvpoll.sim.cache_groups import CacheGroup
 from kvpoll.sim.faults import FOR_EVER_S, Fault
 from kvpoll.sim.run import Outcome, Run
 from kvpoll.sim.scenario import Scenario, parse_scenario
+from kvpoll.sim.schedulers.cache_groups import CacheGroup
 from kvpoll.sim.topology import Topology
 from kvpoll.sim.workload import Arrival
 from kvpoll.spec.protocol import Protocol

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
-from kvpoll.sim.cache_groups import CacheGroup
+from kvpoll.sim.schedulers.cache_groups import CacheGroup
 from kvpoll.spec.adapters import adapter_named
 from kvpoll.spec.invariants import Bounds
 from kvpoll.statemachine.mapping import Mapping, map_ranks

@@ -186,9 +186,9 @@ class CudaDevice:
 
 
 def index_of(regions: Sequence[Region]) -> int | None:
-    """The number of the GPU that holds these regions, from their tensors. None if they keep none."""
+    """The number of the GPU that holds these regions, from their tensors. None if they keep none on a GPU."""
     devices = (getattr(region.keep, "device", None) for region in regions if region.kind == "cuda")
-    return next((int(device.index or 0) for device in devices if device is not None), None)
+    return next((int(device.index or 0) for device in devices if device is not None and str(device) != "cpu"), None)
 
 
 def selector(regions: Sequence[Region]) -> Callable[[], None] | None:

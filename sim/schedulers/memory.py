@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from itertools import repeat
 from typing import NamedTuple
 
-from kvpoll.sim.cache_groups import RankCache
+from kvpoll.sim.schedulers.cache_groups import RankCache
 from kvpoll.spec.trace import Contents, PageTag, Pair, Released, Reserved
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.ranks.finder import PeerRank

@@ -6,8 +6,8 @@ from abc import ABC, abstractmethod
 from typing import Any, Final, Protocol
 from zlib import crc32
 
-from kvpoll.sim.cache_groups import CacheGroup, RankCache, rank_cache
 from kvpoll.sim.schedulers.blocks import BlockPool
+from kvpoll.sim.schedulers.cache_groups import CacheGroup, RankCache, rank_cache
 from kvpoll.sim.schedulers.memory import KVMemory
 from kvpoll.spec.trace import Assigned, Committed, Computed, Contents, GivenUp, Pair, Surveyed
 from kvpoll.spec.vocabulary import Incarnation

@@ -18,9 +18,9 @@ from hypothesis import strategies as st
 from sim_stage import PROTOCOL
 
 from kvpoll.sim import scenario
-from kvpoll.sim.cache_groups import CacheGroup
 from kvpoll.sim.run import Run
 from kvpoll.sim.scenario import ANY, Expectation, Scenario, Timing, find, load_scenario, names_available, parse_scenario
+from kvpoll.sim.schedulers.cache_groups import CacheGroup
 from kvpoll.sim.triggers import check_trigger
 from kvpoll.sim.workload import Arrival
 from kvpoll.spec.invariants import INVARIANTS

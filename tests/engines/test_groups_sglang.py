@@ -26,6 +26,7 @@ MTP = (
 )
 EAGLE = f"{MTP} --speculative-draft-model-path @eagle"
 FLAGS = {
+    "deepseek-fp8": "--kv-cache-dtype fp8_e4m3",
     "dsa": "--page-size 64",
     "gpt-oss": "--attention-backend intel_amx",
     "lfm2": "--page-size 1 --max-mamba-cache-size 64",
@@ -38,7 +39,7 @@ TABLE = {
     "eagle+tp2-to-tp1+cache": ("llama", f"{EAGLE} {TP2}", f"{EAGLE} {CACHE}", {"draft": "draft"}),
     "mtp+tp1-to-tp2": ("deepseek", MTP, f"{MTP} {TP2}", {"draft": "draft"}),
     "mtp+pp2": ("deepseek", f"{MTP} {PP2}", MTP, {"draft": "draft"}),
-    "mtp-on-decode": ("deepseek", "", MTP, {}),
+    "mtp-on-decode+fp8": ("deepseek-fp8", "", MTP, {}),
     "gemma+tp2-to-tp1+cache": ("gemma", TP2, CACHE, {"swa": "window"}),
     "gpt-oss+pp2": ("gpt-oss", PP2, "", {"swa": "window"}),
     "gpt-oss+tp1-to-tp2": ("gpt-oss", "", TP2, {"swa": "window"}),
@@ -107,12 +108,12 @@ def test_every_group_arrives(models, tmp_path, row):
             assert (compared(tmp_path, room)["kv"], compared(tmp_path, room)[listed]) == (True, False)
 
 
-def test_another_draft_model_is_refused(models, tmp_path):
+def test_another_draft_model_fails_the_request(models, tmp_path):
     with deployed(models, "llama", tmp_path, EAGLE, EAGLE.replace("@eagle", "@other-eagle")) as pair:
         assert "cache group 'draft': weights of the model differs" in answered(pair, PROMPTS[1], COUNT)
 
 
-def test_a_lora_adapter_gives_the_tokens_of_one_server_and_another_one_is_refused(models, tmp_path):
+def test_a_lora_adapter_gives_the_right_tokens_and_another_one_fails(models, tmp_path):
     def served_with(second):
         return f"--enable-lora --lora-backend torch_native --lora-paths a={models.path('lora')} b={models.path(second)}"
 
@@ -138,7 +139,7 @@ FAULTS = {
 
 
 @pytest.mark.parametrize("row", FAULTS)
-def test_an_abort_and_a_killed_prefill_in_mid_transfer_leave_no_page_held_or_overwritten(models, tmp_path, row):
+def test_an_abort_and_a_dead_prefill_in_mid_transfer_leave_no_page_held_or_overwritten(models, tmp_path, row):
     """Decode has room for one long prompt, so the next one gets the pages of the failed one."""
     name, both, groups, lists = FAULTS[row]
     wanted, hold, held = models.answers(name)[2], tmp_path / "hold", tmp_path / "held"

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from kvpoll.runtime.pools.layout import Layout
-from kvpoll.sim.cache_groups import CacheGroup, rank_cache
+from kvpoll.sim.schedulers.cache_groups import CacheGroup, rank_cache
 from kvpoll.spec.protocol import Profile, Protocol, load
 from kvpoll.statemachine.ranks.engine import EngineShape
 from kvpoll.statemachine.ranks.host import rank_name
