@@ -217,9 +217,7 @@ class RankClient:
         return transfer
 
     def _move(self, transfer: Transfer, poll: KVPoll, cause: str | None) -> None:
-        pending = self._change(transfer).pending
-        pending.poll, pending.cause = poll, cause if poll is KVPoll.Failed else None
-        pending.news.append(poll)
+        self._change(transfer).move(poll, cause)
 
     def _publish_upcoming(self, room: int) -> None:
         if attempt := self.rank.uses.upcoming(room, self.rank.rooms.get(room)):

@@ -313,6 +313,12 @@ class Transfer:
         if self.pending.returned == self._given:
             self.pending.news.append(None)
 
+    def move(self, poll: KVPoll, cause: str | None) -> None:
+        """The room has another poll."""
+        pending = self.pending
+        pending.poll, pending.cause = poll, cause if poll is KVPoll.Failed else None
+        pending.news.append(poll)
+
     def show(self) -> None:
         """Let the engine see all that is pending, by one assignment."""
         now = self.pending
