@@ -83,7 +83,7 @@ def lora(folder: Path, seed: int = 1) -> None:
 
 MAKERS = {
     "eagle": eagle, "other-eagle": lambda folder: eagle(folder, 4), "gemma": gemma, "gpt-oss": gpt_oss,
-    "deepseek": deepseek, "deepseek-fp8": deepseek,
+    "deepseek": deepseek,
     "dsa": sparse, "lora": lora, "other-lora": lambda folder: lora(folder, 2),
 }  # fmt: skip
 

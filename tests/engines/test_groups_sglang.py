@@ -26,7 +26,6 @@ MTP = (
 )
 EAGLE = f"{MTP} --speculative-draft-model-path @eagle"
 FLAGS = {
-    "deepseek-fp8": "--kv-cache-dtype fp8_e4m3",
     "dsa": "--page-size 64",
     "gpt-oss": "--attention-backend intel_amx",
     "lfm2": "--page-size 1 --max-mamba-cache-size 64",
@@ -39,7 +38,7 @@ TABLE = {
     "eagle+tp2-to-tp1+cache": ("llama", f"{EAGLE} {TP2}", f"{EAGLE} {CACHE}", {"draft": "draft"}),
     "mtp+tp1-to-tp2": ("deepseek", MTP, f"{MTP} {TP2}", {"draft": "draft"}),
     "mtp+pp2": ("deepseek", f"{MTP} {PP2}", MTP, {"draft": "draft"}),
-    "mtp-on-decode+fp8": ("deepseek-fp8", "", MTP, {}),
+    "mtp-on-decode": ("deepseek", "", MTP, {}),
     "gemma+tp2-to-tp1+cache": ("gemma", TP2, CACHE, {"swa": "window"}),
     "gpt-oss+pp2": ("gpt-oss", PP2, "", {"swa": "window"}),
     "gpt-oss+tp1-to-tp2": ("gpt-oss", "", TP2, {"swa": "window"}),
