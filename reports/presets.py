@@ -12,13 +12,10 @@ SCENARIOS: Final = ("late-write", "false-suspicion", "peer-restart-small", "stal
 """The small scenarios in which getting pages back depends on the transport."""
 
 LEAK: Final = "R1"
-LEAKS: Final = {
-    True: "decode gets all its pages back through the fence. But if decode dies during a write, prefill keeps that "
-    "write's source pages until `declare_dead` reports the exit.",
-    False: "**pages that were granted to a writer cannot be reclaimed without a fence.** Nothing proves that a write "
-    "has ended once it has failed or its writer is gone, so its pages stay quarantined until `declare_dead`.",
-}
-"""Why pages leak, by whether the transport has a fence."""
+WHY_PAGES_LEAK: Final = (
+    "**pages that were granted to a writer cannot be reclaimed without a fence.** Nothing proves that a write "
+    "has ended once it has failed or its writer is gone, so its pages stay quarantined until `declare_dead`."
+)
 
 
 def groups() -> list[list[str]]:
@@ -73,7 +70,7 @@ def section(found: Sequence[Mapping[str, Any]]) -> Iterator[str]:
         yield f"| {', '.join(group)} | {' | '.join(_cell(results.get((name, group[0]))) for name in SCENARIOS)} |"
     for group in groups():
         if any(LEAK in each["broken"] for each in found if each["transport"] == group[0]):
-            yield f"\n{LEAK} on {' and '.join(group)}: {LEAKS[bool(TRANSPORTS[group[0]].get('fences_writes'))]}"
+            yield f"\n{LEAK} on {' and '.join(group)}: {WHY_PAGES_LEAK}"
 
 
 def _cell(result: Mapping[str, Any] | None) -> str:

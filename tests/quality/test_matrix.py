@@ -29,11 +29,7 @@ def test_no_transport_costs_safety_and_only_those_without_proof_leak_pages() -> 
     broken = {each["transport"]: set() for each in COMMITTED["found"] if each["transport"]}
     for each in COMMITTED["found"]:
         broken.get(each["transport"], set()).update(each["broken"])
-    assert broken == {"shm": set(), "tcp": set(), "nixl": {"R1"}, "unfenced": {"R1"}}
-    leaks_with_a_fence = [
-        each["scenario"] for each in COMMITTED["found"] if each["transport"] == "nixl" and each["broken"]
-    ]
-    assert leaks_with_a_fence == ["peer-restart-small"], "only where decode dies"
+    assert broken == {"shm": set(), "tcp": set(), "nixl": set(), "unfenced": {"R1"}}
 
 
 def test_every_invariant_that_a_defect_is_said_to_break_is_broken_where_it_is() -> None:
