@@ -248,7 +248,8 @@ test-pythons:
 ALONE := unshare -rn sh -ec 'ip link set lo up; exec "$$@"' -
 engines: $(SGLANG)/.installed
 	@$(ALONE) $(SGLANG)/bin/python -P -m pytest -n $(WORKERS) -m engines $(ARGS) \
-	    tests/hosts tests/integration tests/conformance tests/engines/test_pools_mooncake.py
+	    tests/hosts tests/integration tests/conformance
+	@test -n '$(subst ',,$(ARGS))' || $(ALONE) $(SGLANG)/bin/python -P -m pytest -m engines tests/engines/test_pools_mooncake.py
 
 soak-hosts: $(SGLANG)/.installed
 	@for transport in tcp nixl mooncake; do $(SGLANG)/bin/python tests/hosts/host_soak.py $$transport $(ARGS) || exit 1; done
