@@ -35,11 +35,11 @@ class Native:
 class Agent:
     def __init__(self, library, name):
         library.on_call()
-        self.library, self.name = library, name
+        self.nixl, self.name = library, name
         self.agent = library.agents[name] = Native()
 
     def register_memory(self, rows, kind):
-        self.library.on_call()
+        self.nixl.on_call()
         self.agent.registered += [(kind, address, nbytes) for address, nbytes, _, _ in rows]
 
     def get_agent_metadata(self):
@@ -50,25 +50,25 @@ class Agent:
 
     def initialize_xfer(self, operation, local, remote, peer):
         assert all(self.agent.holds(*each) for each in local), "a source range is not registered"
-        assert all(self.library.agents[peer].holds(*each) for each in remote), "a target range is not registered"
+        assert all(self.nixl.agents[peer].holds(*each) for each in remote), "a target range is not registered"
         is_test = sum(nbytes for _, _, nbytes in local) <= 64
-        state = "DONE" if is_test else self.library.outcome
+        state = "DONE" if is_test else self.nixl.outcome
         return SimpleNamespace(ranges=list(zip(local, remote, strict=True)), state=state, keeps=self.agent)
 
     def transfer(self, handle):
-        self.library.on_call()
+        self.nixl.on_call()
         return "PROC"
 
     def check_xfer_state(self, handle):
         if handle.state == "PROC":
-            handle.state = "DONE" if self.library.outcome == "DONE" else "PROC"
+            handle.state = "DONE" if self.nixl.outcome == "DONE" else "PROC"
         while handle.state == "DONE" and handle.ranges:
             (kind, source, nbytes), (_, target, _) = handle.ranges.pop()
-            self.library.written.append((kind, source))
+            self.nixl.written.append((kind, source))
             ctypes.memmove(target, source, nbytes)
         return handle.state
 
     def _no_op(self, *arguments):
-        self.library.on_call()
+        self.nixl.on_call()
 
     create_backend = deregister_memory = add_remote_agent = remove_remote_agent = release_xfer_handle = _no_op
