@@ -7,9 +7,12 @@ code is as it was installed.
 from __future__ import annotations
 
 import importlib.util
+import re
 import sys
+from functools import partial
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
+from importlib.metadata import distributions
 from types import ModuleType
 from typing import Any, Final
 
@@ -64,5 +67,18 @@ def implement(package: str, **functions: Any) -> None:
         stub.__new__ = lambda _, *arguments, function=function, **more: function(*arguments, **more)
 
 
+def _allow_model_types_again() -> None:
+    """Older SGLang releases register model types that the installed transformers has gained since, which it refuses."""
+    configs = importlib.import_module("transformers").AutoConfig
+    configs.register = partial(configs.register, exist_ok=True)
+
+
+def _is_old_sglang() -> bool:
+    releases = (each.version for each in distributions(name="sglang"))
+    return re.match(r"0\.5\.1\d\b", next(releases, "")) is not None
+
+
 MISSING: Final = [name for name in NAMES if importlib.util.find_spec(name) is None]
 sys.meta_path.append(Finder())
+if _is_old_sglang():
+    _allow_model_types_again()
