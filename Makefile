@@ -276,8 +276,9 @@ test-gpu:
 	@$(GPU)/bin/python tests/gpu/every_transport.py $(ARGS)
 	@$(GPU)/bin/python -P -m pytest tests/gpu
 
-backends: $(SGLANG)/.installed
+backends: $(SGLANG)/.installed $(SGLANG)/releases/1.0.1/.unpacked
 	@$(ALONE) $(SGLANG)/bin/python tests/conformance/sglang_backends.py $(ARGS)
+	@$(call ON_SGLANG,1.0.1) $(ALONE) $(SGLANG)/bin/python tests/conformance/sglang_backends.py $(ARGS)
 
 incidents: $(VLLM)/.installed $(SGLANG)/.installed $(FULL_STAMP)
 	@$(VLLM)/bin/python -m pip install -qq --disable-pip-version-check nixl-cu12==1.5.1

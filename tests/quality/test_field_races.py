@@ -42,3 +42,14 @@ def test_reproduce_all_takes_in_the_field_races(capsys):
     assert main(["reproduce", "--all", "--profile", "reference+router-waits-for-both-legs", "--json"]) == 0
     assert [row["scenario"] for row in json.loads(capsys.readouterr().out)["rows"]] == ["sglang-28651", "sglang-36033"]
     assert main(["reproduce", "--all", "happy"]) == 2
+
+
+def test_a_profile_lists_the_races_that_its_release_has_not_fixed(capsys):
+    def listed(profile):
+        assert main(["list", "races", "--profile", profile, "--json"]) == 0
+        return {race["name"] for race in json.loads(capsys.readouterr().out)["races"]}
+
+    old, new = listed("sglang-0.5.23"), listed("sglang-1.0.1")
+    assert old - new == {"sglang-24159", "sglang-28651", "sglang-29725"} and new < old
+    assert "smg-2463" in new, "prefill reports an abort in 1.0.1, but still not a timeout"
+    assert "sglang-21299" in listed("before-sglang-21299") - old

@@ -8,14 +8,14 @@ from typing import Any, Final
 
 from kvpoll.commands.options import add_changes, add_profile
 from kvpoll.commands.screen import HOLDS, Screen
-from kvpoll.sim.catalogue import known_races, link
+from kvpoll.sim.catalogue import known_races, link, races_of
 from kvpoll.sim.faults import engine_kinds, kinds
 from kvpoll.sim.plan import chosen_profile
 from kvpoll.sim.races import FIELD
 from kvpoll.sim.scenario import find, load_scenario, names_available
 from kvpoll.sim.symptoms import with_names
 from kvpoll.spec.invariants import INVARIANTS
-from kvpoll.spec.protocol import Profile, Protocol, load
+from kvpoll.spec.protocol import REFERENCE, Profile, Protocol, load
 from kvpoll.spec.source import BadInput, nearest
 
 SECTIONS: Final = ("scenarios", "profiles", "defects", "decisions", "numbers", "invariants", "faults")
@@ -43,16 +43,17 @@ def add(parser: argparse.ArgumentParser) -> None:
     """Its options."""
     says = f"any of {', '.join(SECTIONS)} (default: all of these); or `races`, and words to search them for"
     parser.add_argument("sections", nargs="*", metavar="SECTION", help=says)
-    add_profile(parser, "reference", "profile whose defects, decisions and timeouts are shown (default: reference)")
+    add_profile(
+        parser, "reference", "profile whose races, defects, decisions and timeouts are shown (default: reference)"
+    )
     add_changes(parser)
     parser.epilog = "`numbers` lists the timeouts and limits. `decisions` lists the behaviours that --set can switch."
 
 
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
     """Print the sections that were asked for."""
-    if arguments.sections[:1] == ["races"]:
-        return _races(arguments.sections[1:], arguments.json, screen)
-    for name in arguments.sections:
+    is_races = arguments.sections[:1] == ["races"]
+    for name in () if is_races else arguments.sections:
         if name == "races":
             raise BadInput("`races` cannot follow another section; run `kvpoll list races [WORD ...]`")
         if name not in SECTIONS:
@@ -61,6 +62,8 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
     profile = chosen_profile(
         protocol, arguments.profile, arguments.defects, arguments.changes, adapter=arguments.adapter or ""
     )
+    if is_races:
+        return _races(arguments.sections[1:], profile, arguments.json, screen)
     protocol = protocol.with_defects(profile.defects)
     found = {name: entries(name, protocol, profile) for name in arguments.sections or SECTIONS}
     if arguments.json:
@@ -77,9 +80,10 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
     return HOLDS
 
 
-def _races(words: list[str], as_json: bool, screen: Screen) -> int:
-    """Print the known races that match all words."""
-    races = known_races(load())
+def _races(words: list[str], profile: Profile, as_json: bool, screen: Screen) -> int:
+    """Print the known races that match all words. Any profile but the reference limits them to those that it has."""
+    is_all = profile.name == REFERENCE
+    races = known_races(load()) if is_all else races_of(profile, load())
     found = [race for race in races if race.matches(words)]
     if as_json:
         entries = [{**race._asdict(), "link": link(race.upstream), "command": race.command} for race in found]
@@ -90,7 +94,14 @@ def _races(words: list[str], as_json: bool, screen: Screen) -> int:
         if words:
             screen.wrap(race.cause + (f" An analogue: {race.analogue}." if race.analogue else ""), 4, 4)
             screen.say(f"    {link(race.upstream)}\n    {race.command}\n")
-    if words:
+    if not is_all:
+        matching = f" and match {shlex.join(words)}" if words else ""
+        screen.say(f"\n{len(found)} known races follow from the defects of {profile.name}{matching}.")
+        screen.wrap(
+            "The other races need defects that the profile does not list; the release may still have some.", 0, 0
+        )
+        screen.say(shlex.join(["kvpoll", "list", "defects", "--profile", profile.name]))
+    elif words:
         screen.say(f"{len(found)} of {len(races)} races match {shlex.join(words)}")
     else:
         screen.say(f"\n{len(races)} races; add a word to search them and see causes: kvpoll list races abort")
