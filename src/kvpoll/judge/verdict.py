@@ -6,12 +6,15 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
+import msgspec
+
 from kvpoll.judge.merged import Traces
 from kvpoll.judge.rooms import Finding, RoomJudge
 from kvpoll.judge.sglang import SglangJudge
 from kvpoll.judge.trace import Trace
-from kvpoll.spec.invariants import INVARIANTS, Watch
+from kvpoll.spec.invariants import INVARIANTS, Bounds, Watch
 from kvpoll.spec.protocol import Profile, Protocol
+from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import Stream, Violated
 
 ONE_RANK: Final = frozenset({"S2", "S3", "S4", "S8", "S10", "S12", "L5", "L6", "R1", "R2", "R3", "O1", "O2"})
@@ -83,6 +86,9 @@ def judge(
     part = trace.header.get("part", False)
     checked = set(INVARIANTS if only is None else only) & set(SEEN[part] or only or INVARIANTS)
     bounds = protocol.bounds_of(profile)
+    if "kvpoll_fuzz" in trace.header:
+        decided, bounds = _of_fuzzer(trace)
+        checked &= decided
     if isinstance(stall_s := trace.header.get("stall_s"), int | float) and 0 < stall_s < 1e9:
         bounds = bounds._replace(stall_s=stall_s)
     watch = Watch(stream, bounds, checked)
@@ -118,6 +124,18 @@ def judge(
     if trace.header.get("spec", profile.digest) != profile.digest:
         verdict.notes.append("the trace was recorded with different state machines, decisions or timeouts")
     return verdict
+
+
+def _of_fuzzer(trace: Trace | Traces) -> tuple[set[str], Bounds]:
+    """The invariants that a fuzzer's events decide, and the bounds of its case. Raises BadInput."""
+    try:
+        decided = msgspec.convert(trace.header.get("invariants"), set[str])
+        return decided, Bounds(**msgspec.convert(trace.header.get("bounds"), dict[str, bool | int | float]))  # type: ignore[arg-type]
+    except (msgspec.ValidationError, TypeError):
+        problem = f'{trace.name}:1: the header has no valid "invariants" and "bounds"'
+        raise BadInput(
+            f"{problem}; write the file again with `kvpoll fuzz BACKEND --replay FILE --out FOLDER`"
+        ) from None
 
 
 class _OfKvpoll:

@@ -2,7 +2,8 @@
 
 ``assert_holds`` and ``invariant`` go with ``kvpoll.sim``. ``kvpoll.testing.strategies`` generates scenarios with
 Hypothesis, and ``kvpoll.testing.plugin`` makes pytest collect scenario files. ``TransportConformance`` is the test
-suite for a byte transport, and ``BackendConformance`` the one for a KV-transfer backend of SGLang.
+suite for a byte transport, and ``BackendConformance`` the one for a KV-transfer backend of SGLang. ``fuzz``
+searches such a backend for violations, and ``replay`` runs one of its findings again (docs/fuzz.md).
 
 Names are imported on first use, because each needs other optional packages.
 """
@@ -16,6 +17,7 @@ if TYPE_CHECKING:
     from kvpoll.testing.assertions import InvariantViolated, assert_holds
     from kvpoll.testing.backend import BackendClasses, BackendConformance
     from kvpoll.testing.conformance import TransportConformance
+    from kvpoll.testing.fuzzing.api import fuzz, replay
 
 __all__ = [
     "BackendClasses",
@@ -24,7 +26,9 @@ __all__ = [
     "NotConforming",
     "TransportConformance",
     "assert_holds",
+    "fuzz",
     "invariant",
+    "replay",
 ]
 
 _HOMES = {
@@ -32,6 +36,7 @@ _HOMES = {
     **dict.fromkeys(("InvariantViolated", "assert_holds"), "testing.assertions"),
     "TransportConformance": "testing.conformance",
     **dict.fromkeys(("BackendClasses", "BackendConformance"), "testing.backend"),
+    **dict.fromkeys(("fuzz", "replay"), "testing.fuzzing.api"),
 }
 
 NotConforming = AssertionError

@@ -51,6 +51,12 @@ class BackendConformance:
         """Create the manager, in the rank's process. Override it to set up what the backend needs first."""
         return self.classes().manager(kv_args, mode, server_args, False)
 
+    def opened(self, transfer: Any, prompt: bytes) -> None:
+        """The fuzzer has created a sender or receiver. Override it if the backend's hooks would hand it the prompt."""
+
+    def begin_step(self, manager: Any) -> None:
+        """A scheduler step of the fuzzer begins. Override it if the backend has a hook in the scheduler's loop."""
+
     @pytest.fixture
     def stopped(self, tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Cluster]:
         """A cluster of which nothing runs yet."""

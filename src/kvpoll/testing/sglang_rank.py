@@ -5,13 +5,16 @@ Importing this module imports SGLang, with stand-ins for the GPU packages that a
 
 from __future__ import annotations
 
+import inspect
 import json
 import os
 import time
 from dataclasses import dataclass, field
+from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import kvpoll.staging.servers.cpu_stubs  # noqa: F401
 
@@ -20,10 +23,10 @@ import numpy as np
 import torch
 from sglang.srt.disaggregation.base.conn import KVArgs, KVPoll
 from sglang.srt.disaggregation.utils import DisaggregationMode, MetadataBuffers
-from sglang.srt.runtime_context import get_context, get_device, get_parallel
+from sglang.srt.server_args import ServerArgs
 
-LAYERS, PAGES, HEADS, HEAD_DIM, ROWS = 2, 64, 2, 32, 16
-PAGE_BYTES: Final = HEADS * HEAD_DIM * 2
+LAYERS, PAGES, HEADS, HEAD_DIM, ROWS = 2, 256, 4, 32, 64
+HEAD_BYTES: Final = HEAD_DIM * 2
 LOOKUPS, LOOKUP_GAP_S = 15, 1.0
 """How often, and how far apart, SGLang's decode scheduler asks for a prefill engine's sizes."""
 
@@ -34,28 +37,71 @@ MODEL: Final = {
 }  # fmt: skip
 
 
-def configure(side: str, port: int, folder: Path) -> Any:
-    """Set up this process as the only rank of a server on loopback. Returns the server arguments."""
+class Place(NamedTuple):
+    """Where a rank is in its engine, which uses DP attention. tp_size: of one DP rank."""
+
+    tp: int = 0
+    tp_size: int = 1
+    dp: int = 0
+    dp_size: int = 1
+    balance: str = "follow_bootstrap_room"
+
+
+ALONE: Final = Place()
+
+
+def configure(side: str, port: int, folder: Path, place: Place = ALONE) -> Any:
+    """Set up this process as one rank of a server on loopback. Returns the server arguments.
+
+    Its process groups have the sizes of the engine, but a collective involves only this rank.
+    """
     os.environ |= {"SGLANG_HOST_IP": "127.0.0.1", "HF_HUB_OFFLINE": "1"}
     model = folder / f"model-{os.getpid()}"
     model.mkdir()
     (model / "config.json").write_text(json.dumps(MODEL), encoding="utf-8")
     options = {
-        "disaggregation_mode": side,
-        "disaggregation_bootstrap_port": port,
-        "load_balance_method": "follow_bootstrap_room",
-    }
-    arguments = (
-        get_context().override_server_args(host="127.0.0.1", model_path=str(model), device="cpu", **options).install()
+        "host": "127.0.0.1", "model_path": str(model), "device": "cpu", "disaggregation_mode": side,
+        "disaggregation_bootstrap_port": port, "load_balance_method": place.balance,
+        "tp_size": place.tp_size * place.dp_size,
+    }  # fmt: skip
+    if "attn_dp_size" in getattr(ServerArgs, "__struct_fields__", ()):
+        options |= {"attn_dp_size": place.dp_size}
+    else:
+        options |= {"dp_size": place.dp_size, "enable_dp_attention": place.dp_size > 1}
+    torch.distributed.init_process_group("gloo", store=torch.distributed.HashStore(), rank=0, world_size=1)
+    has_context = find_spec("sglang.srt.runtime_context") is not None
+    return (_configure_context if has_context else _configure_globals)(options, place)
+
+
+def _group(rank: int = 0, size: int = 1) -> Any:
+    return SimpleNamespace(
+        world_size=size, rank_in_group=rank, cpu_group=torch.distributed.group.WORLD,
+        broadcast_object=lambda value, src=0: value,
+    )  # fmt: skip
+
+
+def _configure_context(options: dict[str, Any], place: Place) -> Any:
+    context, rank = import_module("sglang.srt.runtime_context"), place.dp * place.tp_size + place.tp
+    arguments = context.get_context().override_server_args(**options).install()
+    context.get_parallel().clear_stamp()
+    context.get_parallel().override_permanently(
+        tp_rank=rank, attn_tp_rank=place.tp, dp_rank=place.dp, attn_dp_rank=place.dp, pp_rank=0, attn_cp_rank=0,
+        attn_dcp_rank=0, pp_group=_group(), attn_tp_group=_group(place.tp, place.tp_size),
+        world_group=_group(rank, options["tp_size"]),
+    )  # fmt: skip
+    context.get_device()._set("gpu_id", 0)
+    return arguments
+
+
+def _configure_globals(options: dict[str, Any], place: Place) -> Any:
+    """Older releases keep the parallel state in module variables."""
+    arguments = ServerArgs(model_path="dummy")
+    vars(arguments).update(options)
+    import_module("sglang.srt.server_args").set_global_server_args_for_scheduler(arguments)
+    vars(import_module("sglang.srt.distributed.parallel_state")).update(
+        _ATTN_TP=_group(place.tp, place.tp_size), _ATTN_CP=_group(), _PP=_group(), _WORLD=_group()
     )
-    torch.distributed.init_process_group("gloo", f"file://{model}/store", rank=0, world_size=1)
-    group = SimpleNamespace(world_size=1, rank_in_group=0, cpu_group=torch.distributed.group.WORLD)
-    group.broadcast_object = lambda value, src=0: value
-    ranks = ("tp_rank", "pp_rank", "dp_rank", "attn_tp_rank", "attn_dp_rank", "attn_cp_rank", "attn_dcp_rank")
-    get_parallel().clear_stamp()
-    groups = dict.fromkeys(("pp_group", "attn_tp_group", "world_group"), group)
-    get_parallel().override_permanently(**dict.fromkeys(ranks, 0), **groups)
-    get_device()._set("gpu_id", 0)
+    vars(import_module("sglang.srt.layers.dp_attention")).update(_ATTN_DP_RANK=place.dp, _ATTN_DP_SIZE=place.dp_size)
     return arguments
 
 
@@ -75,10 +121,11 @@ class Request:
 class Rank:
     """A manager with its memory and requests. The suite calls these methods from another process."""
 
-    def __init__(self, suite: Any, side: str, port: int, folder: Path) -> None:
-        server_args = configure(side, port, folder)
-        self.side, self.address = side, f"127.0.0.1:{port}"
-        self.kv = np.zeros((2 * LAYERS, PAGES, PAGE_BYTES), np.uint8)
+    def __init__(self, suite: Any, side: str, port: int, folder: Path, place: Place = ALONE) -> None:
+        server_args = configure(side, port, folder, place)
+        self.side, self.address, self.place = side, f"127.0.0.1:{port}", place
+        self.heads = HEADS // place.tp_size
+        self.kv = np.zeros((2 * LAYERS, PAGES, self.heads * HEAD_BYTES), np.uint8)
         self.metadata = MetadataBuffers(ROWS, 16, torch.float32, 16)
         self.requests: dict[int, Request] = {}
         self.classes = suite.classes()
@@ -88,14 +135,16 @@ class Rank:
         args = KVArgs()
         lists = "kv_layer_ids state_types state_data_ptrs state_data_lens state_item_lens state_layer_ids"
         lists += " state_dim_per_tensor state_slice_outer_counts state_conv_shard_groups"
+        lists += " state_sub_pools state_wire_keys state_window_tails"
         vars(args).update(
             {name: [] for name in lists.split()},
-            **dict.fromkeys(("engine_rank", "pp_rank", "system_dp_rank", "gpu_id", "num_draft_entries"), 0),
+            **dict.fromkeys(("pp_rank", "gpu_id", "num_draft_entries"), 0),
             **dict.fromkeys(("rust_http_port", "kv_layout", "swa_kv_cache_layout", "mla_compression_ratios")),
             kv_data_ptrs=[plane.ctypes.data for plane in self.kv], kv_data_lens=[plane.nbytes for plane in self.kv],
-            kv_item_lens=[PAGE_BYTES] * len(self.kv), kv_data_mem_kinds=["DRAM"] * len(self.kv), page_size=1,
-            kv_cache_dtype_str="auto", kv_head_num=HEADS, total_kv_head_num=HEADS, ib_device="",
-            is_hybrid_mla_backend=False, prefill_start_layer=0, prefill_end_layer=LAYERS,
+            kv_item_lens=[self.kv.shape[2]] * len(self.kv), kv_data_mem_kinds=["DRAM"] * len(self.kv), page_size=1,
+            kv_cache_dtype_str="auto", kv_head_num=self.heads, total_kv_head_num=HEADS, ib_device="",
+            is_hybrid_mla_backend=False, prefill_start_layer=0, prefill_end_layer=LAYERS, state_type="none",
+            engine_rank=self.place.tp, system_dp_rank=self.place.dp,
         )  # fmt: skip
         args.aux_data_ptrs, args.aux_data_lens, args.aux_item_lens = self.metadata.get_buf_infos()
         return args
@@ -114,18 +163,32 @@ class Rank:
             return
         manager = self.manager
         if manager.prefill_info_table.get(self.address) is not None or manager.try_ensure_parallel_info(self.address):
-            request.is_set_up = True
-            request.transfer.init(0)
+            if (prefill_dp := self._prefill_dp(request.room)) is not None:
+                request.is_set_up = True
+                request.transfer.init(prefill_dp)
             return
         request.lookups, request.next_lookup_s = request.lookups + 1, time.monotonic() + LOOKUP_GAP_S
         if request.lookups >= LOOKUPS:
             request.is_set_up = True
             request.transfer.abort()
 
+    def _prefill_dp(self, room: int) -> int | None:
+        """The prefill DP rank of a request; None if the bootstrap server does not know it yet."""
+        info = self.manager.prefill_info_table.get(self.address)
+        if info is None:
+            return None
+        if info.dp_size == 1 or info.follow_bootstrap_room:
+            return int(room % info.dp_size)
+        common = import_module("sglang.srt.disaggregation.common.conn").CommonKVReceiver
+        found = common.query_prefill_dp_ranks(self.address, [room]).get(str(room))
+        return None if found is None else int(found)
+
     def open(self, number: int, room: int, is_held: bool = False) -> None:
         """Create a request's sender or receiver. A receiver that ``is_held`` is not set up yet."""
         is_sender = self.side == "prefill"
-        transfer = (self.classes.sender if is_sender else self.classes.receiver)(self.manager, self.address, room)
+        kind = self.classes.sender if is_sender else self.classes.receiver
+        is_old = "dest_tp_ranks" in inspect.signature(kind).parameters
+        transfer = kind(self.manager, self.address, room, *([[self.place.tp], 0] if is_old else []))
         self.requests[number] = Request(transfer, room, number % ROWS, is_set_up=is_sender or is_held)
 
     def polls(self, number: int) -> list[int]:
@@ -136,15 +199,16 @@ class Rank:
     def publish(self, number: int, pages: list[int]) -> None:
         """Decode has memory for the request."""
         request = self.requests[number]
-        request.transfer.send_metadata(np.array(pages, np.int32), request.row, None, 0)
+        has_prefix = "decode_prefix_len" in inspect.signature(request.transfer.send_metadata).parameters
+        request.transfer.send_metadata(np.array(pages, np.int32), request.row, None, *[0] * has_prefix)
 
     def send(self, number: int, pages: list[int], first: int, total: int) -> None:
         """Prefill has computed pages ``first`` and following, of ``total``. Their content names request and page."""
         request = self.requests[number]
         if first == 0:
-            request.transfer.pop_decode_prefix_len()
+            getattr(request.transfer, "pop_decode_prefix_len", int)()  # since 0.5.11
             request.transfer.init(total, request.row)
-        self.kv[:, pages] = _content(number, first, len(pages))
+        self.kv[:, pages] = self._content(number, first, len(pages))
         if first + len(pages) == total:
             self.metadata.bootstrap_room[request.row, 0] = request.room
             self.metadata.output_ids[request.row][0] = 1000 + number
@@ -153,7 +217,7 @@ class Rank:
     def has_arrived(self, number: int, pages: list[int], with_token: bool) -> bool:
         """Whether decode's pages hold what prefill computed for this request, and its row the first token."""
         has_token = int(self.metadata.output_ids[self.requests[number].row][0]) == 1000 + number
-        return np.array_equal(self.kv[:, pages], _content(number, 0, len(pages))) and (has_token or not with_token)
+        return np.array_equal(self.kv[:, pages], self._content(number, 0, len(pages))) and (has_token or not with_token)
 
     def abort(self, number: int) -> None:
         """The client has left, and only this side is told."""
@@ -175,17 +239,20 @@ class Rank:
                 return str(error)
         return ""
 
-
-def _content(number: int, first: int, count: int) -> Any:
-    pages = [np.random.default_rng([number, first + page]).bytes(2 * LAYERS * PAGE_BYTES) for page in range(count)]
-    return np.stack([np.frombuffer(page, np.uint8).reshape(2 * LAYERS, PAGE_BYTES) for page in pages], axis=1)
+    def _content(self, number: int, first: int, count: int) -> Any:
+        """This rank's heads of these pages of a request."""
+        shape, width = (2 * LAYERS, HEADS * HEAD_BYTES), self.kv.shape[2]
+        pages = [
+            np.random.default_rng([number, first + page]).integers(0, 256, shape, np.uint8) for page in range(count)
+        ]
+        return np.stack(pages, axis=1)[:, :, self.place.tp * width : (self.place.tp + 1) * width]
 
 
 class Server:
     """The process of the bootstrap server."""
 
-    def __init__(self, suite: Any, side: str, port: int, folder: Path) -> None:
-        configure("prefill", port, folder)
+    def __init__(self, suite: Any, side: str, port: int, folder: Path, place: Place = ALONE) -> None:
+        configure("prefill", port, folder, place)
         self.server = suite.classes().bootstrap_server("127.0.0.1", port)
 
     def step(self) -> None:

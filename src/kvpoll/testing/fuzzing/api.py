@@ -1,0 +1,88 @@
+"""``fuzz`` and ``replay``, for tests and for the command line."""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from kvpoll.spec.source import BadInput
+from kvpoll.testing.fuzzing import clock
+from kvpoll.testing.fuzzing.backend_driver import driver_of
+from kvpoll.testing.fuzzing.case import Case
+from kvpoll.testing.fuzzing.cluster import Cluster
+from kvpoll.testing.fuzzing.finding import Finding, read_case
+from kvpoll.testing.fuzzing.namespace import isolated
+from kvpoll.testing.fuzzing.player import play
+from kvpoll.testing.fuzzing.search import Report, Search, finding_of
+
+
+def fuzz(
+    backend: Any, *, budget_s: float = 60.0, seed: int = 0, until: Callable[[Finding], bool] | None = None,
+    progress: Callable[[Report], None] | None = None, log: Path | None = None,
+) -> Report:  # fmt: skip
+    """Search a backend for violations of the invariants, in a network namespace of its own.
+
+    backend: "mooncake", "nixl" or "kvpoll"; a ``BackendClasses``; a subclass of ``BackendConformance``; or a driver.
+    budget_s: no run starts after this time. until: stop at the first finding for which this is true. progress: is called
+    after each case. log: the file for the backend's output. Ctrl-C ends the search and returns what it has found.
+    Raises BadInput if the backend cannot be imported or serves no request.
+    """
+    began, driver, report = time.monotonic(), driver_of(backend), Report()
+
+    def search() -> Iterator[tuple[Report, list[Finding], list[int]]]:
+        sent = 0
+        for each in Search(_prepared(driver), seed, began, budget_s):
+            yield replace(each, findings=[]), each.findings[sent:], [finding.seen for finding in each.findings]
+            sent = len(each.findings)
+
+    try:
+        with contextlib.closing(isolated(search, log)) as updates:
+            for counts, new, seen in updates:
+                report = replace(counts, findings=report.findings + new)
+                for finding, count in zip(report.findings, seen, strict=True):
+                    finding.seen = count
+                if progress:
+                    progress(report)
+                if until and any(map(until, new)):
+                    break
+    except KeyboardInterrupt:
+        report.interrupted = True
+    return report
+
+
+def replay(backend: Any, case: Case | Path | str, *, real_time: bool = False, log: Path | None = None) -> Finding:
+    """Run a case, or the case of a saved finding, once. The result has no violations if all invariants hold.
+
+    real_time: leave all clocks alone. Raises BadInput.
+    """
+    (finding,) = replay_all(backend, [case], real_time=real_time, log=log)
+    return finding
+
+
+def replay_all(
+    backend: Any, cases: list[Case | Path | str], *, real_time: bool = False, log: Path | None = None
+) -> Iterator[Finding]:
+    """``replay`` for several cases, with one import of the backend."""
+    driver, read = driver_of(backend), [each if isinstance(each, Case) else read_case(Path(each)) for each in cases]
+
+    def run() -> Iterator[Finding]:
+        _prepared(driver, real_time)
+        return (finding_of(driver, case, play(driver, case, real_time=real_time)) for case in read)
+
+    return isolated(run, log)
+
+
+def _prepared(driver: type[Cluster], real_time: bool = False) -> type[Cluster]:
+    try:
+        driver.prepare()
+    except ImportError as error:
+        raise BadInput(f"the backend cannot be imported: {error}; run this in SGLang's environment") from None
+    if not real_time:
+        clock.install()
+    gc.freeze()  # or a collection in a forked process would copy all of its memory
+    return driver

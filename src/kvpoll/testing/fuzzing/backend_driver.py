@@ -1,0 +1,243 @@
+"""The driver for the four classes of a backend. It calls them as SGLang's schedulers do.
+
+Each rank is a process (``backend_rank``). This side merges the polls of a TP group by minimum, gives all of its ranks
+the same orders, and turns their notes into events.
+"""
+
+from __future__ import annotations
+
+import os
+import tempfile
+import time
+from dataclasses import dataclass, field
+from importlib import import_module
+from pathlib import Path
+from typing import Any, ClassVar, Final
+
+from kvpoll.spec import trace
+from kvpoll.spec.source import BadInput, nearest
+from kvpoll.spec.vocabulary import TERMINAL_POLLS
+from kvpoll.testing.backend import BackendClasses, BackendConformance
+from kvpoll.testing.backend_cluster import NAMES
+from kvpoll.testing.fuzzing.case import SIDES, Case, Node
+from kvpoll.testing.fuzzing.cluster import Cluster, Job
+from kvpoll.testing.fuzzing.processes import Processes
+from kvpoll.testing.sglang_backends import BUILT_IN, LAUNCHED
+
+PORT: Final = 8998
+TRANSFER_S: Final = 0.25
+"""The real seconds that a transfer is given before virtual time passes. Native code waits on the real clock."""
+
+Order = tuple[Any, ...]
+"""(name, request number, arguments...)"""
+
+Note = tuple[str, int, Any]
+"""(what happened, request number, value); or ("stored", room, poll)."""
+
+
+def driver_of(backend: Any) -> type[Cluster]:
+    """The driver for what ``fuzz`` was given. Raises BadInput."""
+    if isinstance(backend, str):
+        if backend not in BUILT_IN:
+            raise BadInput(f"unknown backend {backend!r}{nearest(backend, BUILT_IN)}")
+        backend = BUILT_IN[backend]
+    if isinstance(classes := backend, BackendClasses):
+        backend = type("Given", (BackendConformance,), {"classes": lambda self: classes})
+    if isinstance(backend, type) and issubclass(backend, Cluster):
+        return backend
+    suite = backend() if isinstance(backend, type) and issubclass(backend, BackendConformance) else backend
+    if not isinstance(suite, BackendConformance):
+        raise BadInput(f"{backend!r} is no backend; give BackendClasses or a subclass of BackendConformance")
+    return type("Driver", (BackendCluster,), {"suite": suite})
+
+
+@dataclass
+class _Group:
+    """The TP ranks that schedule the same requests.
+
+    calls: how many times each live request has been given pages. arrivals: orders from the router for the next step.
+    called_t: when the step under way began. is_draining: it has a release pending.
+    """
+
+    side: str
+    ranks: list[str]
+    calls: dict[int, int] = field(default_factory=dict)
+    polls: dict[int, int] = field(default_factory=dict)
+    arrivals: list[Order] = field(default_factory=list)
+    called_t: float | None = None
+    is_draining: bool = False
+
+
+class BackendCluster(Cluster):
+    """The ranks of one case. suite: gives the backend's classes."""
+
+    invariants = ("S3", "S4", "S5", "S6", "S10", "S12", "L1", "L2", "L4", "L6", "L8", "R1")
+    suite: ClassVar[BackendConformance]
+
+    @classmethod
+    def prepare(cls) -> None:
+        import_module("kvpoll.testing.fuzzing.backend_rank")
+        cls.suite.classes()
+
+    def __init__(self, case: Case, processes: Processes) -> None:
+        super().__init__(case, processes)
+        self._folder = tempfile.TemporaryDirectory(prefix="kvpoll-fuzz-")
+        self._began_us = time.time_ns() // 1000
+        self._groups: dict[tuple[str, int], _Group] = {}
+        self._jobs: dict[int, Job] = {}
+        self._states: dict[str, dict[int, str]] = {}  # by rank and request number
+        self._told: set[tuple[str, int]] = set()  # a poll has returned the end
+        self._owners: dict[tuple[str, int], int] = {}  # by rank and room: the request that opened it last
+        self._patience_s: dict[int, float] = {}
+        for side in SIDES:
+            self.forget(side)
+
+    def make(self, node: Node) -> Any:
+        ranks, topology = import_module("kvpoll.testing.sglang_rank"), self.case.topology
+        engine = topology.engine(node.side)
+        for name in ("BOOTSTRAP", "WAITING"):
+            os.environ[f"SGLANG_DISAGGREGATION_{name}_TIMEOUT"] = str(self.case.timeout_s)
+        lives = sum(isinstance(event, trace.NodeStopped) and event.node == node.name for event in self.events)
+        os.environ[LAUNCHED] = str(self._began_us + lives)
+        kind = ranks.Server if node.side == "bootstrap" else import_module("kvpoll.testing.fuzzing.backend_rank").Rank
+        place = ranks.Place(node.tp, engine.tp, node.dp, engine.dp, topology.balance)
+        return kind(self.suite, node.side, PORT, Path(self._folder.name), place)
+
+    def forget(self, side: str) -> None:
+        topology = self.case.topology
+        for dp in range(topology.engine(side).dp):
+            names = [node.name for node in topology.ranks(side, dp)]
+            self._groups[side, dp] = _Group(side, names)
+            self._states |= {name: {} for name in names}
+            self._owners = {key: number for key, number in self._owners.items() if key[0] not in names}
+
+    def submit(self, side: str, job: Job) -> None:
+        self._jobs[job.number] = job
+        self._groups[side, job.dp(side)].arrivals.append(("open", job.number, job.room))
+
+    def abort(self, side: str, job: Job) -> None:
+        self._groups[side, job.dp(side)].arrivals.append(("abort", job.number))
+
+    def turn(self) -> None:
+        """Prefill goes first, so that the order of the two sides does not depend on the operating system."""
+        for side in SIDES:
+            groups = [group for group in self._groups.values() if group.side == side]
+            if sum(map(self._begin_step, groups)):
+                self.processes.settle()
+            for group in groups:
+                self._end_step(group)
+        self._let_transfers_run()
+
+    def survey(self) -> None:
+        for group in self._groups.values():
+            if group.called_t is not None or group.is_draining:
+                return
+        for name in self._states:
+            self.processes[name].call("survey")
+        self.processes.settle()
+        for name in self._states:
+            if tables := self.processes[name].answer:
+                self.emit(trace.Surveyed, name, tuple(each for each in sorted(tables.items()) if each[1]), (), 0)
+
+    # -- the scheduler
+
+    def _begin_step(self, group: _Group) -> bool:
+        if group.called_t is not None or not (group.calls or group.arrivals or group.is_draining):
+            return False
+        if any(self.processes[name].is_paused for name in group.ranks):
+            return False
+        orders = [order for number, poll in group.polls.items() if (order := self._next(group, number, NAMES[poll]))]
+        for order in group.arrivals:
+            if order[0] == "open":
+                group.calls[order[1]] = 0
+            orders += [order] * (order[1] in group.calls)
+        group.arrivals, group.called_t = [], self.processes.clock.now
+        for name in group.ranks:
+            self.processes[name].call("turn", orders)
+        return True
+
+    def _next(self, group: _Group, number: int, poll: str) -> Order | None:
+        """What the scheduler does about the merged poll of a request."""
+        calls = group.calls[number]
+        if poll in TERMINAL_POLLS:
+            del group.calls[number]
+            return "succeed" if poll == "Success" else "fail", number
+        if poll == "Bootstrapping" or calls == (2 if group.side == "prefill" else 1):
+            return None
+        group.calls[number] += 1
+        self.emit(trace.Marked, group.ranks[0], f"{'send' if group.side == 'prefill' else 'publish'}:r{number}")
+        if calls:
+            self._patience_s[number] = TRANSFER_S
+        return ("send", number, calls) if group.side == "prefill" else ("publish", number)
+
+    def _end_step(self, group: _Group) -> None:
+        if group.called_t is None:
+            return
+        processes = [self.processes[name] for name in group.ranks]
+        if any(process.is_paused for process in processes):
+            group.called_t = self.processes.clock.now
+        if any(process.is_busy for process in processes):
+            return
+        if (blocked_s := round(self.processes.clock.now - group.called_t, 1)) >= 1:
+            self.emit(trace.Stalled, group.ranks[0], blocked_s, "the backend")
+        notes, polls, draining = zip(*(process.answer for process in processes), strict=True)
+        group.called_t, group.is_draining = None, any(draining)
+        group.polls = {number: min(each[number] for each in polls) for number in polls[0]}
+        for name, own in zip(group.ranks, notes, strict=True):
+            for note in own:
+                self._take(name, *note)
+        for what, number, cause in notes[0]:
+            if what == "ended":
+                self.ended.append((group.side, self._jobs[number], cause))
+
+    def _let_transfers_run(self) -> None:
+        """Pass a little real time while a request has been sent, and has not arrived."""
+        for number, left_s in list(self._patience_s.items()):
+            groups = [self._groups[side, self._jobs[number].dp(side)] for side in SIDES]
+            if left_s <= 0 or not any(NAMES[each.polls.get(number, 0)] not in TERMINAL_POLLS for each in groups):
+                del self._patience_s[number]
+            else:
+                pause_s = max(1e-3, TRANSFER_S - left_s)
+                time.sleep(min(pause_s, left_s))
+                self._patience_s[number] -= pause_s
+
+    # -- events
+
+    def _take(self, name: str, what: str, number: int, value: Any) -> None:
+        if what == "stored":
+            self._stored(name, number, NAMES[value])
+        elif what == "opened":
+            self._owners[name, value] = number
+            self._states[name].pop(number, None)
+        elif what == "polled":
+            self._move(name, number, "Polled", NAMES[value])
+            if NAMES[value] in TERMINAL_POLLS:
+                self._told.add((name, number))
+        elif what == "committed":
+            job, (has_pages, has_token) = self._jobs[number], value
+            contents = {"prefill": (trace.PageTag(job.pair, "prefill", 0, 0) if has_pages else None,)}
+            self.emit(trace.Committed, name, job.incarnation, ("prefill",), contents, job.pair if has_token else None)
+        else:
+            if value is not None and self._states[name][number] not in TERMINAL_POLLS:
+                self._move(name, number, "GroupFailed", "Failed", value)
+            self._move(name, number, "Cleared", "Absent", value)
+
+    def _stored(self, name: str, room: int, poll: str) -> None:
+        """The manager's table has a new value. Without a live owner, a message has put it there."""
+        states, owner = self._states[name], self._owners.get((name, room))
+        if owner is not None and states.get(owner) not in ("Absent", "Announced"):
+            if (name, owner) not in self._told:
+                self._move(name, owner, "StatusStored", poll)
+        elif latest := [number for number, job in self._jobs.items() if job.room == room][-1:]:
+            fact = "DestinationRegistered" if poll == "WaitingForInput" and name[0] == "P" else "StatusStored"
+            self._move(name, latest[0], fact, "Announced")
+
+    def _move(self, name: str, number: int, fact: str, after: str, cause: str | None = None) -> None:
+        job, before = self._jobs[number], self._states[name].get(number, "Absent")
+        if before == after:
+            return
+        self._states[name][number], own = after, job.incarnation
+        if before in ("Absent", "Announced") and after != "Announced":
+            fact = "RequestOpened"
+        role = "sender" if name[0] == "P" else "receiver"
+        self.emit(trace.Stepped, name, role, own, fact, own, None, before, after, "Unleased", "Unleased", cause, ())

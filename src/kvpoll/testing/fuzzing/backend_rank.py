@@ -1,0 +1,125 @@
+"""A rank of the backend driver, in its own process: the conformance suite's rank, driven one scheduler step at a time.
+
+Importing this module imports SGLang.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Final
+
+from kvpoll.testing import sglang_rank
+from kvpoll.testing.fuzzing.backend_driver import Note, Order
+from kvpoll.testing.fuzzing.case import ROOM_BASE
+from kvpoll.testing.sglang_rank import PAGES, KVPoll, Place
+
+REQUEST_PAGES: Final = 4
+DRAIN_S: Final = 30.0
+"""How long SGLang's decode scheduler waits for prefill to acknowledge an abort."""
+
+
+class Rank(sglang_rank.Rank):
+    """Carries out orders, and notes what the backend shows. No two requests share a page or a metadata row."""
+
+    def __init__(self, suite: Any, side: str, port: int, folder: Path, place: Place) -> None:
+        super().__init__(suite, side, port, folder, place)
+        self._suite = suite
+        self._notes: deque[Note] = deque()
+        self._published: set[int] = set()
+        self._draining: list[tuple[Any, float]] = []
+        if type(getattr(self.manager, "request_status", None)) is dict:
+            self.manager.request_status = _StatusTable(self.manager.request_status, self._notes.append)
+
+    def turn(self, orders: list[Order]) -> tuple[list[Note], dict[int, int], bool]:
+        """One scheduler step. Returns the notes, the poll of each request, and whether a release is still pending."""
+        self._suite.begin_step(self.manager)
+        for name, number, *arguments in orders:
+            getattr(self, f"_{name}")(number, *arguments)
+        self._release_drained()
+        polls = {}
+        for number, request in self.requests.items():
+            if not request.is_set_up:
+                self._set_up(request)
+            polls[number] = poll = int(request.transfer.poll())
+            self._notes.append(("polled", number, poll))
+            if (
+                poll == KVPoll.Success
+                and self.side == "decode"
+                and not self.metadata.bootstrap_room[request.row, 0].item()
+            ):
+                polls[number] = int(KVPoll.Transferring)  # the scheduler also waits for the metadata row
+        return [self._notes.popleft() for _ in range(len(self._notes))], polls, bool(self._draining)
+
+    def survey(self) -> dict[str, int]:
+        """For each dictionary or set of the manager, how many of its keys are rooms."""
+        tables = {name: list(each) for name, each in vars(self.manager).items() if isinstance(each, dict | set)}
+        return {name: sum(type(key) is int and key > ROOM_BASE for key in keys) for name, keys in tables.items()}
+
+    def _pages(self, number: int) -> list[int]:
+        pages = [(REQUEST_PAGES * number + page) % PAGES for page in range(REQUEST_PAGES)]
+        return pages if self.side == "prefill" else [PAGES - 1 - page for page in pages]
+
+    # -- orders
+
+    def _open(self, number: int, room: int) -> None:
+        self._notes.append(("opened", number, room))
+        self.open(number, room)
+        self._suite.opened(self.requests[number].transfer, b"prompt %d" % number)
+
+    def _publish(self, number: int) -> None:
+        self._published.add(number)
+        self.publish(number, self._pages(number))
+
+    def _send(self, number: int, chunk: int) -> None:
+        half = REQUEST_PAGES // 2
+        self.send(number, self._pages(number)[chunk * half :][:half], chunk * half, REQUEST_PAGES)
+
+    def _abort(self, number: int) -> None:
+        self.abort(number)
+
+    def _succeed(self, number: int) -> None:
+        request = self.requests[number]
+        if self.side == "decode":
+            has_token = int(self.metadata.output_ids[request.row][0]) == 1000 + number
+            self._notes.append(("committed", number, (self.has_arrived(number, self._pages(number), False), has_token)))
+        self.requests.pop(number).transfer.clear()
+        self._notes.append(("ended", number, None))
+
+    def _fail(self, number: int) -> None:
+        """Some rank of the group has polled Failed. A newer decode scheduler keeps the receiver until prefill is quiet."""
+        transfer, cause = self.requests.pop(number).transfer, "failed"
+        try:
+            transfer.failure_exception()
+        except Exception as error:
+            cause = str(getattr(error, "failure_reason", error))
+        if number in self._published and getattr(self.manager, "enable_deferred_decode_kv_release", False):
+            if hasattr(transfer, "ensure_abort_notified") and not transfer.abort_notified:
+                transfer.ensure_abort_notified(force_arm=True)
+            self._draining.append((transfer, time.monotonic() + DRAIN_S * transfer.abort_notified))
+        else:
+            transfer.clear()
+        self._notes.append(("ended", number, cause[:200]))
+
+    def _release_drained(self) -> None:
+        for entry in list(self._draining):
+            transfer, end_s = entry
+            room, writers = transfer.bootstrap_room, len(transfer.bootstrap_infos or ())
+            if time.monotonic() >= end_s or self.manager.is_abort_release_safe(room, writers):
+                self._draining.remove(entry)
+                self.manager.clear_deferred_abort_state(room)
+                transfer.clear()
+
+
+class _StatusTable(dict[int, int]):
+    """The room -> poll table of SGLang's ``CommonKVManager``. It shows states that are overwritten before a poll."""
+
+    def __init__(self, entries: dict[int, int], note: Callable[[Note], None]) -> None:
+        super().__init__(entries)
+        self._note = note
+
+    def __setitem__(self, room: int, poll: int) -> None:
+        self._note(("stored", room, int(poll)))
+        super().__setitem__(room, poll)

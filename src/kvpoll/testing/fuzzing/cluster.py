@@ -1,0 +1,94 @@
+"""The interface between the player and the code under test. A driver is a subclass of ``Cluster``."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from typing import Any, ClassVar, NamedTuple
+
+from kvpoll.spec.trace import Event, LoopStopped, Pair
+from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.testing.fuzzing.case import Case, Node
+from kvpoll.testing.fuzzing.processes import Processes
+
+
+class Job(NamedTuple):
+    """A request as the router dispatched it. number: counts from 0. attempt: counts the requests of its room."""
+
+    number: int
+    room: int
+    attempt: int
+    prefill_dp: int
+    decode_dp: int
+
+    @property
+    def rid(self) -> str:
+        """Its name in a trace."""
+        return f"r{self.number}"
+
+    @property
+    def pair(self) -> Pair:
+        """Its identity in a trace."""
+        return self.room, self.attempt
+
+    @property
+    def incarnation(self) -> Incarnation:
+        """Its identity in the events of a rank."""
+        return Incarnation(self.room, self.attempt, 0)
+
+    def dp(self, side: str) -> int:
+        """The DP rank that runs it on this side."""
+        return self.prefill_dp if side == "prefill" else self.decode_dp
+
+
+class Cluster(ABC):
+    """The schedulers of one case. The player starts, kills and pauses the processes, and is the router.
+
+    A driver appends what its ranks do to ``events``, and the legs that have ended to ``ended``: (side, job, the cause
+    of its failure or None). invariants: those that its events decide. pipelines: it supports PP.
+    """
+
+    invariants: ClassVar[tuple[str, ...]] = ("S3", "S10", "L1", "L2", "L4", "L8")
+    pipelines: ClassVar[bool] = False
+
+    def __init__(self, case: Case, processes: Processes) -> None:
+        self.case, self.processes = case, processes
+        self.events: list[Any] = []
+        self.ended: list[tuple[str, Job, str | None]] = []
+        self.is_broken = False
+
+    @classmethod  # noqa: B027
+    def prepare(cls) -> None:
+        """Import the code under test. This is called once, in the namespace, and all processes are forked after it."""
+
+    @abstractmethod
+    def make(self, node: Node) -> Any:
+        """Create the object that ``processes.call`` calls. This runs in the node's new process, and may block."""
+
+    @abstractmethod
+    def submit(self, side: str, job: Job) -> None:
+        """A request reaches an engine that is up."""
+
+    @abstractmethod
+    def abort(self, side: str, job: Job) -> None:
+        """An engine is told to abort a request that it was given and has not ended."""
+
+    @abstractmethod
+    def turn(self) -> None:
+        """Let every scheduler that is not blocked take one step. Must not wait for one that is."""
+
+    @abstractmethod
+    def forget(self, side: str) -> None:
+        """An engine has been killed. The player fails its requests."""
+
+    def survey(self) -> None:  # noqa: B027
+        """All requests have ended: emit ``Surveyed`` for each rank."""
+
+    def emit(self, event: Callable[..., Event], node: str, *fields: Any) -> None:
+        """Record an event of this class at the present time."""
+        self.events.append(event(self.processes.clock.now, node, *fields))
+
+    def crashed(self, node: str, loop: str, cause: str) -> None:
+        """A thread or a process has ended by an exception. The case stops here."""
+        self.emit(LoopStopped, node, loop, cause)
+        self.is_broken = True

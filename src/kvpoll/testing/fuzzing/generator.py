@@ -1,0 +1,109 @@
+"""Draws cases with Hypothesis. The generator is the same for every backend and knows no particular race."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator
+from typing import Any, Final
+
+import hypothesis
+from hypothesis import strategies as st
+
+from kvpoll.testing.fuzzing.case import SIDES, Abort, Case, Engine, Fault, Request, Step, Topology, Wait
+
+DURATIONS_S: Final = (0.5, 3.0, 8.0, 20.0, 45.0)
+"""From below a heartbeat interval to above the timeouts."""
+
+TURNS: Final = (1, 2, 3, 4, 5, 6, 10)
+"""A healthy request takes about six scheduler steps."""
+
+STEPS_MAX: Final = 8
+BATCH: Final = 200
+
+_durations: Final = st.sampled_from(DURATIONS_S)
+_sides: Final = st.sampled_from(SIDES)
+
+
+def _faults(kinds: tuple[str, ...], targets: tuple[str, ...]) -> list[st.SearchStrategy[Step]]:
+    return [
+        st.builds(Fault, st.just(kind), st.sampled_from(targets), _durations, st.sampled_from(range(4)))
+        for kind in kinds
+    ]
+
+
+DISTURBANCES: Final[list[st.SearchStrategy[Any]]] = [
+    *_faults(("late_start", "crash", "pause", "slow"), ("bootstrap",)),
+    *_faults(("late_start", "crash", "pause", "message_delay", "message_drop"), SIDES),
+    *(st.builds(Abort, st.just(side), st.sampled_from((0, 0, 1))) for side in SIDES),
+    st.builds(Request, room=st.sampled_from((1, 2))),
+    st.builds(Request, room=st.just(0), dp_shift=st.just(1)),
+    st.builds(Request, room=st.just(0), late=_sides, late_s=st.sampled_from(DURATIONS_S[:3])),
+]
+"""Room 0 stands for a room that the case has not used yet."""
+
+_waits: Final = st.one_of(
+    st.builds(Wait, turns=st.sampled_from(TURNS)),
+    st.builds(Wait, turns=st.sampled_from(TURNS)),
+    st.builds(Wait, for_s=_durations),
+    st.none(),
+)
+
+
+@st.composite
+def topologies(draw: st.DrawFn, pipelines: bool = False) -> Topology:
+    """Up to two ranks along each axis."""
+    size: st.SearchStrategy[Any] = st.sampled_from((1, 2))
+    seldom: st.SearchStrategy[Any] = st.sampled_from((1, 1, 2))
+    prefill = Engine(draw(seldom), draw(size), draw(size) if pipelines else 1)
+    decode = Engine(tp=draw(seldom))
+    if decode.tp == 1:
+        decode = Engine(dp=draw(seldom))
+    if prefill.dp > 1 and draw(st.booleans()):
+        return Topology(prefill, decode, "round_robin", draw(st.booleans()))
+    return Topology(prefill, decode, router_cancels=draw(st.booleans()))
+
+
+@st.composite
+def cases(draw: st.DrawFn, pipelines: bool = False) -> Case:
+    """A case uses only one to three kinds of disturbance, so that a frequent violation does not hide the others."""
+    topology = draw(topologies(pipelines))
+    kinds = draw(st.lists(st.sampled_from(range(len(DISTURBANCES))), min_size=1, max_size=3, unique=True))
+    disturbance = st.one_of([DISTURBANCES[kind] for kind in kinds])
+    actions = [Request(room=0)] * draw(st.sampled_from((1, 1, 0)))
+    actions += draw(st.lists(disturbance, min_size=1, max_size=STEPS_MAX // 2))
+    for _ in range(draw(st.sampled_from(range(STEPS_MAX // 2)))):
+        actions.insert(draw(st.sampled_from(range(len(actions) + 1))), Request(room=0))
+    steps: list[Step] = []
+    for action in actions:
+        if isinstance(action, Request) and action.room == 0:
+            room = 1 + max((step.room for step in steps if isinstance(step, Request)), default=0)
+            action = Request(room, action.dp_shift, action.late, action.late_s)
+        steps += filter(None, [draw(_waits) if steps else None, action])
+    return Case(topology, tuple(steps))
+
+
+def generate(seed: int, pipelines: bool = False) -> Iterator[Case]:
+    """An endless stream of different cases, the same for the same seed and Hypothesis release."""
+    seen: set[Case] = set()
+    for batch in itertools.count():
+        for case in _batch(f"{seed}/{batch}", pipelines):
+            if case not in seen:
+                seen.add(case)
+                yield case
+
+
+def _batch(seed: str, pipelines: bool) -> list[Case]:
+    """Hypothesis follows a case with several variations of it. They are spread out, so that a short run sees more."""
+    drawn: list[Case] = []
+
+    @hypothesis.seed(seed)
+    @hypothesis.settings(
+        max_examples=BATCH, database=None, deadline=None, derandomize=False, phases=[hypothesis.Phase.generate],
+        suppress_health_check=list(hypothesis.HealthCheck), verbosity=hypothesis.Verbosity.quiet,
+    )  # fmt: skip
+    @hypothesis.given(cases(pipelines))
+    def collect(case: Case) -> None:
+        drawn.append(case)
+
+    collect()
+    return [case for start in range(7) for case in drawn[start::7]]

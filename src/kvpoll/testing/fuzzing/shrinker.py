@@ -1,0 +1,81 @@
+"""Makes a failing case smaller.
+
+A run costs real processes, so this tries only a few dozen candidates, the largest cuts first. Hypothesis's own
+shrinker would take hundreds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from msgspec.structs import fields, replace
+
+from kvpoll.testing.fuzzing.case import SIDES, Case, Engine, Fault, Request, Step, Topology, Wait
+from kvpoll.testing.fuzzing.generator import DURATIONS_S, TURNS
+
+
+def shrink(case: Case, fails: Callable[[Case], bool]) -> Case:
+    """A case that still fails, and of which no single simplification does."""
+    tried = {case}
+    while True:
+        for candidate in _simpler(case):
+            if candidate not in tried:
+                tried.add(candidate)
+                if fails(candidate):
+                    case = candidate
+                    break
+        else:
+            return case
+
+
+def _simpler(case: Case) -> Iterator[Case]:
+    steps = case.steps
+
+    def with_steps(*new: Step) -> Case:
+        while new and isinstance(new[-1], Wait):
+            new = new[:-1]
+        return replace(case, steps=new)
+
+    yield replace(case, topology=Topology(router_cancels=case.topology.router_cancels))
+    for kind in dict.fromkeys(map(_kind, steps)):
+        yield with_steps(*(step for step in steps if _kind(step) != kind))
+    for topology in _simpler_topologies(case.topology):
+        yield replace(case, topology=topology)
+    for length in (len(steps) // 2, 2, 1):
+        for start in reversed(range(0, len(steps), length or 1)):
+            yield with_steps(*steps[:start], *steps[start + length :])
+    for index, step in enumerate(steps):
+        for other in _simpler_steps(step, steps[:index], steps):
+            yield with_steps(*steps[:index], other, *steps[index + 1 :])
+
+
+def _kind(step: Step) -> Any:
+    return (step.kind, step.target) if isinstance(step, Fault) else type(step)
+
+
+def _simpler_topologies(topology: Topology) -> Iterator[Topology]:
+    for side in SIDES:
+        engine: Engine = topology.engine(side)
+        yield from (replace(topology, **{side: replace(engine, **{axis.name: 1})}) for axis in fields(engine))
+    yield replace(topology, balance=Topology().balance)
+    yield replace(topology, router_cancels=True)
+
+
+def _simpler_steps(step: Step, before: tuple[Step, ...], steps: tuple[Step, ...]) -> Iterator[Step]:
+    if isinstance(step, Request):
+        yield replace(step, late=None, late_s=0.0)
+        yield replace(step, dp_shift=0)
+        if any(isinstance(other, Request) and other.room == step.room for other in before):
+            used = {other.room for other in steps if isinstance(other, Request)}
+            yield replace(step, room=next(room for room in range(step.room, 1000, 4) if room not in used))
+        yield from (replace(step, late_s=late_s) for late_s in DURATIONS_S if late_s < step.late_s)
+    elif isinstance(step, Wait):
+        yield from [Wait(turns=TURNS[-1])] * bool(step.for_s)
+        yield from (replace(step, turns=turns) for turns in TURNS if turns < step.turns)
+    elif isinstance(step, Fault):
+        yield replace(step, rank=0)
+    else:
+        yield replace(step, back=0)
+    if isinstance(step, Wait | Fault):
+        yield from (replace(step, for_s=for_s) for for_s in DURATIONS_S if for_s < step.for_s)

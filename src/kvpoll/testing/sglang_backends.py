@@ -1,0 +1,72 @@
+"""SGLang's Mooncake and NIXL backends, and kvpoll's, set up for a CPU and loopback. Their classes are unmodified."""
+
+from __future__ import annotations
+
+import os
+from importlib import import_module
+from types import SimpleNamespace
+from typing import Any, Final
+
+from kvpoll.engines import identity
+from kvpoll.testing.backend import BackendClasses, BackendConformance
+
+LAUNCHED: Final = "KVPOLL_TEST_LAUNCHED_US"
+"""Names the variable with the start time of a rank's engine, where the engine has several ranks."""
+
+
+def _built_in(module: str, prefix: str) -> BackendClasses:
+    found = vars(import_module(f"sglang.srt.disaggregation.{module}.conn"))
+    return BackendClasses(
+        *(found[f"{prefix}KV{part}"] for part in ("Manager", "Sender", "Receiver", "BootstrapServer"))
+    )
+
+
+class Mooncake(BackendConformance):
+    """Mooncake over TCP."""
+
+    def classes(self) -> BackendClasses:
+        os.environ["MC_FORCE_TCP"] = "1"
+        import_module("mooncake.engine")
+        return _built_in("mooncake", "Mooncake")
+
+    def make_manager(self, kv_args: Any, mode: Any, server_args: Any) -> Any:
+        """In a server, the model runner starts the transfer engine."""
+        engine = import_module("sglang.srt.distributed.device_communicators.mooncake_transfer_engine")
+        engine.init_mooncake_transfer_engine("127.0.0.1", 0, None)
+        return super().make_manager(kv_args, mode, server_args)
+
+
+class Nixl(BackendConformance):
+    """NIXL over UCX."""
+
+    def classes(self) -> BackendClasses:
+        os.environ.update(UCX_TLS="self,tcp,sm", UCX_NET_DEVICES="lo")
+        return _built_in("nixl", "Nixl")
+
+
+class Kvpoll(BackendConformance):
+    """kvpoll's backend. The methods do what its hooks do in a server."""
+
+    def classes(self) -> BackendClasses:
+        for slow in ("sglang.srt.managers.scheduler", "transformers.models.llama.configuration_llama"):
+            import_module(slow)  # once here, and not again in every forked rank
+        return BackendClasses(**import_module("kvpoll.engines.sglang").CLASSES)
+
+    def make_manager(self, kv_args: Any, mode: Any, server_args: Any) -> Any:
+        import_module("kvpoll.engines.sglang_plugin").register()
+        import_module("sglang.srt.plugins.hook_registry").HookRegistry.apply_hooks()
+        if LAUNCHED in os.environ:  # all engines have the same parent process here
+            vars(import_module("kvpoll.engines.sglang"))["_parent_start_us"] = lambda: int(os.environ[LAUNCHED])
+        kv_args.kvpoll_pool = SimpleNamespace(start_layer=0)
+        manager = super().make_manager(kv_args, mode, server_args)
+        manager.rows = import_module("kvpoll.engines.sglang_caches").Rows(kv_args, "cpu")
+        return manager
+
+    def opened(self, transfer: Any, prompt: bytes) -> None:
+        transfer.prompt = identity.digest(list(prompt), ())
+
+    def begin_step(self, manager: Any) -> None:
+        manager.endpoint.progressed()
+
+
+BUILT_IN: Final = {"mooncake": Mooncake, "nixl": Nixl, "kvpoll": Kvpoll}
