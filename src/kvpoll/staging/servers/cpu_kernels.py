@@ -46,6 +46,11 @@ def install(model: Path, arguments: Sequence[str] = ()) -> None:
         lfm2.causal_conv1d_fn, lfm2.causal_conv1d_update = _convolve_prompts, _convolve_tokens
 
 
+def replace_streams() -> None:
+    """For SGLang's pipeline loop, which in older releases uses CUDA's events and streams on any device."""
+    vars(torch.cuda).update(Event=_Event, current_stream=torch.cpu.current_stream)
+
+
 class _Event:
     """A CPU has finished its work when the call returns."""
 

@@ -141,11 +141,12 @@ def _serve(make: Callable[[], Any], pipe: Connection, signals: int, ring: Callab
 
 
 class Processes(dict[str, Process]):
-    """The running processes, by node name, and their clock."""
+    """The running processes, by node name, and their clock. schedulers: ids of threads that count as main threads."""
 
     def __init__(self, clock: Clock) -> None:
         super().__init__()
         self.clock = clock
+        self.schedulers: set[int] = set()
         self._slots = itertools.count()
         self._polling: set[int] = set()
 
@@ -176,7 +177,7 @@ class Processes(dict[str, Process]):
         """Wait until two looks in a row find every thread asleep and none has run in between. Then read the answers."""
         first: dict[int, int] = {}
         last = None
-        mains, polling = {process.pid for process in self.values()}, self._polling
+        mains, polling = {process.pid for process in self.values()} | self.schedulers, self._polling
         while True:
             threads = [thread for each in self.values() if not each.is_paused for thread in each.threads()]
             for number, can_run, ran_ns in threads:
