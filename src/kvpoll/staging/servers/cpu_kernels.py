@@ -17,13 +17,10 @@ import torch
 
 def install(model: Path, arguments: Sequence[str] = ()) -> None:
     """Patch SGLang in this process, for the model in this folder and a server with these arguments."""
-    from sglang.srt.layers.attention.torch_native_backend import TorchNativeAttnBackend
-
-    TorchNativeAttnBackend.get_cpu_graph_seq_len_fill_value = lambda self: 1  # DP attention pads idle ranks with it
-    torch.cuda.Event = _Event  # type: ignore[misc,assignment]
+    install_scheduling()
     _replace_allocation_kernels()
     if "--enable-lora" in arguments:
-        _ignore_pinning()
+        ignore_pinning()
     config = model / "config.json"
     kind = json.loads(config.read_text(encoding="utf-8"))["model_type"] if config.exists() else ""
     if {"--speculative-algorithm", "--enable-prefill-cp"} & {*arguments} or kind in (
@@ -46,9 +43,13 @@ def install(model: Path, arguments: Sequence[str] = ()) -> None:
         lfm2.causal_conv1d_fn, lfm2.causal_conv1d_update = _convolve_prompts, _convolve_tokens
 
 
-def replace_streams() -> None:
-    """For SGLang's pipeline loop, which in older releases uses CUDA's events and streams on any device."""
-    vars(torch.cuda).update(Event=_Event, current_stream=torch.cpu.current_stream)
+def install_scheduling() -> None:
+    """The part of ``install`` that SGLang's scheduler needs with any model."""
+    from sglang.srt.layers.attention.torch_native_backend import TorchNativeAttnBackend
+
+    for graph in ("cpu", "cuda"):  # DP attention pads idle ranks with this value
+        setattr(TorchNativeAttnBackend, f"get_{graph}_graph_seq_len_fill_value", lambda self: 1)
+    torch.cuda.Event = _Event  # type: ignore[misc,assignment]
 
 
 class _Event:
@@ -59,8 +60,8 @@ class _Event:
         self.query = lambda: True
 
 
-def _ignore_pinning() -> None:
-    """SGLang's LoRA layers ask for pinned memory, which only a machine with a GPU has."""
+def ignore_pinning() -> None:
+    """SGLang's LoRA layers, and DP attention in older releases, ask for pinned memory, which only a machine with a GPU has."""
 
     def unpinned(make: Any) -> Any:
         return lambda *arguments, pin_memory=False, **more: make(*arguments, **more)

@@ -25,6 +25,9 @@ from kvpoll.testing.fuzzing.clock import Clock
 from kvpoll.testing.fuzzing.messages import Outbox
 
 RING: Final = b"t"
+TICKING: Final = b"(gloo_tcp_loop)"
+"""The name of a thread that wakes every 10 ms of real time. That it has run does not mean that it had work."""
+
 SPIN_S: Final = 0.02
 """CPU seconds after which a background thread that is still running counts as polling, and is not waited for."""
 
@@ -88,7 +91,8 @@ class Process:
                     folder = f"/proc/{self.pid}/task/{name}"
                     self._threads[name] = os.open(f"{folder}/stat", 0), os.open(f"{folder}/schedstat", 0)
                 state, times = (os.pread(file, 128, 0) for file in self._threads[name])
-                found.append((int(name), state.rpartition(b") ")[2][:1] in b"RD", int(times.split()[0])))
+                ran_ns = 0 if TICKING in state else int(times.split()[0])
+                found.append((int(name), state.rpartition(b") ")[2][:1] in b"RD", ran_ns))
         return found
 
     def kill(self) -> None:

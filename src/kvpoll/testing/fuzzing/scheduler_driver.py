@@ -19,7 +19,7 @@ from typing import Any, ClassVar, Final
 from kvpoll.spec import trace
 from kvpoll.spec.source import BadInput, nearest
 from kvpoll.testing.fuzzing.backend_driver import TRANSFER_S
-from kvpoll.testing.fuzzing.case import SIDES, Case, Node
+from kvpoll.testing.fuzzing.case import SIDES, Case, Node, Topology
 from kvpoll.testing.fuzzing.cluster import Cluster, Job
 from kvpoll.testing.fuzzing.processes import Process, Processes
 from kvpoll.testing.sglang_backends import BUILT_IN, LAUNCHED
@@ -54,6 +54,11 @@ class SchedulerCluster(Cluster):
         BUILT_IN[cls.backend]().classes()
         import_module("kvpoll.testing.fuzzing.scheduler_launch").prepare()
 
+    @classmethod
+    def accepts(cls, topology: Topology) -> bool:
+        """DP attention together with pipeline stages needs a model that takes part in it."""
+        return all(min(engine.dp, engine.pp) == 1 for engine in (topology.prefill, topology.decode))
+
     def __init__(self, case: Case, processes: Processes) -> None:
         super().__init__(case, processes)
         self._folder = tempfile.TemporaryDirectory(prefix="kvpoll-fuzz-")
@@ -84,10 +89,11 @@ class SchedulerCluster(Cluster):
 
     def submit(self, side: str, job: Job) -> None:
         self._jobs[job.number] = job
-        self._send(side, job, job.room)
+        self._send(side, job.dp(side), job, job.room)
 
     def abort(self, side: str, job: Job) -> None:
-        self._send(side, job, None)
+        """With DP attention, the first DP rank receives an abort and broadcasts it."""
+        self._send(side, 0, job, None)
 
     def forget(self, side: str) -> None:
         self._read_notes()
@@ -124,8 +130,8 @@ class SchedulerCluster(Cluster):
 
     # -- running the ranks
 
-    def _send(self, side: str, job: Job, room: int | None) -> None:
-        self._inputs[self.case.topology.ranks(side, job.dp(side))[0].name].append((job.number, room))
+    def _send(self, side: str, dp: int, job: Job, room: int | None) -> None:
+        self._inputs[self.case.topology.ranks(side, dp)[0].name].append((job.number, room))
         self._latest_room, self._turns_since_input = job.room, 0
 
     def _free_ranks(self) -> dict[str, Process]:
@@ -193,7 +199,7 @@ class SchedulerCluster(Cluster):
 
     def _on_entered(self, node: Node, group: str, sequence: int, kind: str, shape: list[int], ranks: int) -> None:
         """There are several collectives in every iteration. Those on which the ranks agree stay out of the trace."""
-        group = f"{trace.engine_of(node.name)}/dp{node.dp}/{group}"
+        group = f"{trace.engine_of(node.name)}/{group}"
         event = trace.CollectiveEntered(0.0, node.name, group, sequence, kind, tuple(shape), ranks)
         meeting = [*self._meetings.pop((group, sequence), ()), event]
         if (meeting[0].kind, meeting[0].shape) != (event.kind, event.shape):

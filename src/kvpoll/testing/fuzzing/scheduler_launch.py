@@ -24,6 +24,7 @@ from kvpoll.staging.servers.sglang import CPU  # sets the environment in which S
 
 # isort: split
 import psutil
+import torch
 from sglang.srt import server_args
 from sglang.srt.managers import disagg_service, scheduler
 from sglang.srt.models.registry import ModelRegistry
@@ -40,11 +41,13 @@ FLAGS: Final = [
     "--skip-tokenizer-init", "--disable-overlap-schedule", "--disable-radix-cache", "--num-reserved-decode-tokens", "4",
     "--watchdog-timeout", "1e9", "--log-level", "warning", "--disaggregation-bootstrap-port", str(PORT),
 ]  # fmt: skip
+PARSER: Final = argparse.ArgumentParser()
 BALANCES: Final = {"follow_bootstrap_room": "follow_bootstrap_room", "round_robin": "total_requests"}
 """Some releases read round_robin as follow_bootstrap_room. With total_requests, any DP rank can get a request."""
 
 PRELOADED: Final = (
     "sglang.srt.managers.tp_worker", "sglang.srt.layers.attention.torch_native_backend",
+    "sglang.srt.model_executor.model_runner", "sglang.srt.managers.tokenizer_manager",
     "transformers.models.llama.configuration_llama",
 )  # fmt: skip
 """Modules that a starting scheduler imports. They are imported once, before the ranks are forked."""
@@ -60,12 +63,12 @@ class Launch(NamedTuple):
 
     @property
     def meeting_port(self) -> int:
-        """Where the ranks of one DP rank set up their process groups."""
-        return MEETING_PORTS[self.node.side] + self.node.dp
+        """Where the ranks of its engine set up their process groups."""
+        return MEETING_PORTS[self.node.side]
 
     def address(self, channel: str) -> str:
         """The ZeroMQ address of a field of SGLang's ``PortArgs``. It exists only in this network namespace."""
-        return f"ipc://@{self.meeting_port}-{channel}"
+        return f"ipc://@{self.node.side}-{self.node.dp}-{channel}"
 
 
 def prepare() -> None:
@@ -75,8 +78,11 @@ def prepare() -> None:
             import_module(name)
     if find_spec("sglang.srt.plugins"):
         import_module("sglang.srt.plugins").load_plugins()
+    server_args.ServerArgs.add_cli_args(PARSER)
     ModelRegistry.models["LlamaForCausalLM"] = EmptyModel
-    cpu_kernels.replace_streams()
+    cpu_kernels.install_scheduling()
+    cpu_kernels.ignore_pinning()
+    vars(torch.cuda)["current_stream"] = torch.cpu.current_stream  # older pipeline loops ask CUDA on any device
     # Mooncake would copy page numbers through pinned memory, which only a machine with a GPU has.
     import_module("sglang.srt.disaggregation.mooncake.conn").MooncakeKVSender.supports_host_tensor_indices = False
 
@@ -100,7 +106,7 @@ def start_scheduler(launch: Launch) -> Callable[[], None]:
     """Construct the scheduler. Returns its event loop, which has not started yet. Raises what SGLang raises."""
     node, engine = launch.node, launch.topology.engine(launch.node.side)
     arguments, loops = _arguments(launch), []
-    os.environ["SGLANG_CPU_OMP_THREADS_BIND"] = "|".join("0" * (engine.tp * (engine.pp * engine.dp) ** HAS_CONTEXT))
+    os.environ["SGLANG_CPU_OMP_THREADS_BIND"] = "|".join("0" * engine.tp * engine.dp * (engine.pp if HAS_CONTEXT else 1))
     _keep_out_of_shared_memory(launch.folder)
     channels = {field.name: launch.address(field.name) for field in dataclasses.fields(server_args.PortArgs)}
     channels = {name: address for name, address in channels.items() if name.endswith("ipc_name")}
@@ -108,12 +114,13 @@ def start_scheduler(launch: Launch) -> Callable[[], None]:
     run = scheduler.Scheduler.run_event_loop
     scheduler.Scheduler.run_event_loop = lambda self: loops.append(run.__get__(self))
     psutil.Process.parent = lambda _: SimpleNamespace(send_signal=_raise_again)  # the parent is the fuzzer
-    if node.tp or node.pp:
+    _share_gloo_thread()
+    if node.tp or node.pp or node.dp:
         _wait_until_listening(launch.meeting_port)
     call_with(
-        scheduler.run_scheduler_process, server_args=arguments, port_args=ports, gpu_id=0, tp_rank=node.tp,
-        pp_rank=node.pp, dp_rank=node.dp if engine.dp > 1 else None, attn_cp_rank=0, moe_dp_rank=0, moe_ep_rank=0,
-        pipe_writer=SimpleNamespace(send=lambda _: None),
+        scheduler.run_scheduler_process, server_args=arguments, port_args=ports, gpu_id=0, pp_rank=node.pp,
+        tp_rank=node.dp * engine.tp + node.tp, dp_rank=node.dp if engine.dp > 1 else None, attn_cp_rank=0,
+        moe_dp_rank=0, moe_ep_rank=0, pipe_writer=SimpleNamespace(send=lambda _: None),
     )  # fmt: skip
     return loops[0]
 
@@ -122,17 +129,19 @@ def _arguments(launch: Launch) -> Any:
     side = "decode" if launch.node.side == "decode" else "prefill"
     engine = launch.topology.engine(side)
     flags = [
-        *FLAGS, "--model-path", str(launch.folder), "--disaggregation-mode", side, "--tp-size", str(engine.tp),
-        "--pp-size", str(engine.pp), "--dp-size", str(engine.dp), "--disaggregation-transfer-backend", launch.backend,
+        *FLAGS, "--model-path", str(launch.folder), "--disaggregation-mode", side, "--pp-size", str(engine.pp),
+        "--tp-size", str(engine.tp * engine.dp), "--disaggregation-transfer-backend", launch.backend,
     ]  # fmt: skip
+    if "attn_dp_size" in getattr(server_args.ServerArgs, "__struct_fields__", ()):
+        flags += ["--attn-dp-size", str(engine.dp)]
+    elif engine.dp > 1:
+        flags += ["--dp-size", str(engine.dp), "--enable-dp-attention"]
     if side == "prefill":
         flags += ["--load-balance-method", BALANCES[launch.topology.balance]]
     else:
         flags += ["--disaggregation-decode-retraction-backup", "cpu_tensor"]
     flags.remove("--sleep-on-idle")
-    parser = argparse.ArgumentParser()
-    server_args.ServerArgs.add_cli_args(parser)
-    known, _ = parser.parse_known_args(flags)  # older releases lack some
+    known, _ = PARSER.parse_known_args(flags)  # older releases lack some
     return server_args.ServerArgs.from_cli_args(known)
 
 
@@ -141,6 +150,20 @@ def _keep_out_of_shared_memory(folder: Path) -> None:
     os.environ["SGLANG_USE_MESSAGE_QUEUE_BROADCASTER"] = "false"
     if snapshots := sys.modules.get("sglang.srt.managers.load_snapshot"):
         vars(snapshots)["shm_path_for"] = lambda _: str(folder / f"load-{os.getpid()}")
+
+
+def _share_gloo_thread() -> None:
+    """SGLang makes a dozen process groups, and each would get a network thread that wakes every 10 ms."""
+    c10d: Any = import_module("torch.distributed.distributed_c10d")
+    gloo = c10d.ProcessGroupGloo
+    device = gloo.create_device(interface="lo")
+
+    def construct(self: Any, store: Any, rank: int, size: int, timeout: Any) -> None:
+        options = gloo._Options()
+        options._devices, options._threads, options._timeout = [device], 1, timeout
+        gloo.__init__(self, store, rank, size, options)
+
+    c10d.ProcessGroupGloo = type("SharedGloo", (gloo,), {"__init__": construct})
 
 
 def _raise_again(_: int) -> NoReturn:

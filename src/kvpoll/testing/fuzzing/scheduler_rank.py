@@ -118,7 +118,7 @@ class Rank:
         _before(Scheduler, "_add_request_to_queue", self._note_arrival)
 
         def forward(_: Any, tokens: Any, *rest: Any, **more: Any) -> None:
-            self._note_collective("model", engine.tp * engine.pp, "forward", tokens.tolist())
+            self._note_collective(f"dp{launch.node.dp}", engine.tp * engine.pp, "forward", tokens.tolist())
 
         _before(EmptyModel, "forward", forward)
         for kind in COLLECTIVES:
