@@ -36,12 +36,14 @@ class BackendConformance:
     limit_s: how long a step may take before it counts as hanging. prompt_s: within which an abort must reach the other
     side. recover_s: within which a killed peer must be noticed, and service must resume after a restart.
     known_failures: test name -> reason, for checks that the backend is known to fail; they must then fail.
+    mixed_tp: the backend can copy between different TP sizes in host memory; only the fuzzer tries that.
     """
 
     limit_s: ClassVar[float] = 30.0
     prompt_s: ClassVar[float] = 5.0
     recover_s: ClassVar[float] = 30.0
     known_failures: ClassVar[Mapping[str, str]] = {}
+    mixed_tp: ClassVar[bool] = True
 
     def classes(self) -> BackendClasses:
         """Import the backend here, and return its classes."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from importlib import import_module
 from types import SimpleNamespace
 from typing import Any, Final
@@ -10,6 +11,7 @@ from typing import Any, Final
 from kvpoll.engines import identity
 from kvpoll.testing.backend import BackendClasses, BackendConformance
 
+MOONCAKE_ENGINE: Final = "sglang.srt.distributed.device_communicators.mooncake_transfer_engine"
 LAUNCHED: Final = "KVPOLL_TEST_LAUNCHED_US"
 """Names the variable with the start time of a rank's engine, where the engine has several ranks."""
 
@@ -27,21 +29,36 @@ class Mooncake(BackendConformance):
     def classes(self) -> BackendClasses:
         os.environ["MC_FORCE_TCP"] = "1"
         import_module("mooncake.engine")
+        import_module(MOONCAKE_ENGINE)
         return _built_in("mooncake", "Mooncake")
 
     def make_manager(self, kv_args: Any, mode: Any, server_args: Any) -> Any:
         """In a server, the model runner starts the transfer engine."""
-        engine = import_module("sglang.srt.distributed.device_communicators.mooncake_transfer_engine")
-        engine.init_mooncake_transfer_engine("127.0.0.1", 0, None)
+        import_module(MOONCAKE_ENGINE).init_mooncake_transfer_engine("127.0.0.1", 0, None)
         return super().make_manager(kv_args, mode, server_args)
 
 
 class Nixl(BackendConformance):
     """NIXL over UCX."""
 
+    mixed_tp = False
+
     def classes(self) -> BackendClasses:
         os.environ.update(UCX_TLS="self,tcp,sm", UCX_NET_DEVICES="lo")
+        import_module("nixl._api")
         return _built_in("nixl", "Nixl")
+
+    def make_manager(self, kv_args: Any, mode: Any, server_args: Any) -> Any:
+        """NIXL's progress thread sleeps until there is work. By default it would take a core for each rank."""
+        bindings = sys.modules[import_module("nixl._api").nixl_agent.__module__].nixlBind
+        create = bindings.nixlAgent
+
+        def sleeping(name: str, config: Any) -> Any:
+            config.pthrDelay = 1_000_000
+            return create(name, config)
+
+        bindings.nixlAgent = sleeping
+        return super().make_manager(kv_args, mode, server_args)
 
 
 class Kvpoll(BackendConformance):
@@ -53,8 +70,7 @@ class Kvpoll(BackendConformance):
         return BackendClasses(**import_module("kvpoll.engines.sglang").CLASSES)
 
     def make_manager(self, kv_args: Any, mode: Any, server_args: Any) -> Any:
-        import_module("kvpoll.engines.sglang_plugin").register()
-        import_module("sglang.srt.plugins.hook_registry").HookRegistry.apply_hooks()
+        vars(import_module("kvpoll.engines.sglang_hooks"))["install"] = lambda hooks: None  # there is no scheduler
         if LAUNCHED in os.environ:  # all engines have the same parent process here
             vars(import_module("kvpoll.engines.sglang"))["_parent_start_us"] = lambda: int(os.environ[LAUNCHED])
         kv_args.kvpoll_pool = SimpleNamespace(start_layer=0)

@@ -5,9 +5,11 @@ Importing this module imports SGLang, with stand-ins for the GPU packages that a
 
 from __future__ import annotations
 
+import functools
 import inspect
 import json
 import os
+import tempfile
 import time
 from dataclasses import dataclass, field
 from importlib import import_module
@@ -24,6 +26,9 @@ import torch
 from sglang.srt.disaggregation.base.conn import KVArgs, KVPoll
 from sglang.srt.disaggregation.utils import DisaggregationMode, MetadataBuffers
 from sglang.srt.server_args import ServerArgs
+
+CONTEXT: Final[Any] = find_spec("sglang.srt.runtime_context") and import_module("sglang.srt.runtime_context")
+"""None in older releases, which keep the parallel state in module variables."""
 
 LAYERS, PAGES, HEADS, HEAD_DIM, ROWS = 2, 256, 4, 32, 64
 HEAD_BYTES: Final = HEAD_DIM * 2
@@ -55,9 +60,17 @@ def configure(side: str, port: int, folder: Path, place: Place = ALONE) -> Any:
 
     Its process groups have the sizes of the engine, but a collective involves only this rank.
     """
+    arguments = server_arguments(side, port, folder, place._replace(tp=0, dp=0))
+    torch.distributed.init_process_group("gloo", store=torch.distributed.HashStore(), rank=0, world_size=1)
+    (_set_context if CONTEXT else _set_globals)(arguments, place)
+    return arguments
+
+
+@functools.cache
+def server_arguments(side: str, port: int, folder: Path, place: Place) -> Any:
+    """The arguments of an engine. They are slow to make, so a caller that forks many ranks makes them first."""
     os.environ |= {"SGLANG_HOST_IP": "127.0.0.1", "HF_HUB_OFFLINE": "1"}
-    model = folder / f"model-{os.getpid()}"
-    model.mkdir()
+    model = Path(tempfile.mkdtemp(prefix="model-", dir=folder))
     (model / "config.json").write_text(json.dumps(MODEL), encoding="utf-8")
     options = {
         "host": "127.0.0.1", "model_path": str(model), "device": "cpu", "disaggregation_mode": side,
@@ -68,9 +81,11 @@ def configure(side: str, port: int, folder: Path, place: Place = ALONE) -> Any:
         options |= {"attn_dp_size": place.dp_size}
     else:
         options |= {"dp_size": place.dp_size, "enable_dp_attention": place.dp_size > 1}
-    torch.distributed.init_process_group("gloo", store=torch.distributed.HashStore(), rank=0, world_size=1)
-    has_context = find_spec("sglang.srt.runtime_context") is not None
-    return (_configure_context if has_context else _configure_globals)(options, place)
+    if CONTEXT:
+        return CONTEXT.get_context().override_server_args(**options).install()
+    arguments = ServerArgs(model_path="dummy")
+    vars(arguments).update(options)
+    return arguments
 
 
 def _group(rank: int = 0, size: int = 1) -> Any:
@@ -80,29 +95,24 @@ def _group(rank: int = 0, size: int = 1) -> Any:
     )  # fmt: skip
 
 
-def _configure_context(options: dict[str, Any], place: Place) -> Any:
-    context, rank = import_module("sglang.srt.runtime_context"), place.dp * place.tp_size + place.tp
-    arguments = context.get_context().override_server_args(**options).install()
-    context.get_parallel().clear_stamp()
-    context.get_parallel().override_permanently(
+def _set_context(arguments: Any, place: Place) -> None:
+    rank = place.dp * place.tp_size + place.tp
+    CONTEXT.get_context().set_server_args(arguments)
+    CONTEXT.get_parallel().clear_stamp()
+    CONTEXT.get_parallel().override_permanently(
         tp_rank=rank, attn_tp_rank=place.tp, dp_rank=place.dp, attn_dp_rank=place.dp, pp_rank=0, attn_cp_rank=0,
         attn_dcp_rank=0, pp_group=_group(), attn_tp_group=_group(place.tp, place.tp_size),
-        world_group=_group(rank, options["tp_size"]),
+        world_group=_group(rank, place.dp_size * place.tp_size),
     )  # fmt: skip
-    context.get_device()._set("gpu_id", 0)
-    return arguments
+    CONTEXT.get_device()._set("gpu_id", 0)
 
 
-def _configure_globals(options: dict[str, Any], place: Place) -> Any:
-    """Older releases keep the parallel state in module variables."""
-    arguments = ServerArgs(model_path="dummy")
-    vars(arguments).update(options)
+def _set_globals(arguments: Any, place: Place) -> None:
     import_module("sglang.srt.server_args").set_global_server_args_for_scheduler(arguments)
     vars(import_module("sglang.srt.distributed.parallel_state")).update(
         _ATTN_TP=_group(place.tp, place.tp_size), _ATTN_CP=_group(), _PP=_group(), _WORLD=_group()
     )
     vars(import_module("sglang.srt.layers.dp_attention")).update(_ATTN_DP_RANK=place.dp, _ATTN_DP_SIZE=place.dp_size)
-    return arguments
 
 
 @dataclass

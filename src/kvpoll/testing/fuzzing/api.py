@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import gc
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import replace
@@ -18,6 +17,7 @@ from kvpoll.testing.fuzzing.cluster import Cluster
 from kvpoll.testing.fuzzing.finding import Finding, read_case
 from kvpoll.testing.fuzzing.namespace import isolated
 from kvpoll.testing.fuzzing.player import play
+from kvpoll.testing.fuzzing.processes import prepare_to_fork
 from kvpoll.testing.fuzzing.search import Report, Search, finding_of
 
 
@@ -84,5 +84,5 @@ def _prepared(driver: type[Cluster], real_time: bool = False) -> type[Cluster]:
         raise BadInput(f"the backend cannot be imported: {error}; run this in SGLang's environment") from None
     if not real_time:
         clock.install()
-    gc.freeze()  # or a collection in a forked process would copy all of its memory
+    prepare_to_fork()
     return driver

@@ -19,7 +19,7 @@ from kvpoll.spec.source import BadInput, nearest
 from kvpoll.spec.vocabulary import TERMINAL_POLLS
 from kvpoll.testing.backend import BackendClasses, BackendConformance
 from kvpoll.testing.backend_cluster import NAMES
-from kvpoll.testing.fuzzing.case import SIDES, Case, Node
+from kvpoll.testing.fuzzing.case import SIDES, Case, Node, Topology
 from kvpoll.testing.fuzzing.cluster import Cluster, Job
 from kvpoll.testing.fuzzing.processes import Processes
 from kvpoll.testing.sglang_backends import BUILT_IN, LAUNCHED
@@ -56,7 +56,7 @@ class _Group:
     """The TP ranks that schedule the same requests.
 
     calls: how many times each live request has been given pages. arrivals: orders from the router for the next step.
-    called_t: when the step under way began. is_draining: it has a release pending.
+    called_t: when the step under way began. has_timers: it has a lookup or a release pending.
     """
 
     side: str
@@ -65,7 +65,7 @@ class _Group:
     polls: dict[int, int] = field(default_factory=dict)
     arrivals: list[Order] = field(default_factory=list)
     called_t: float | None = None
-    is_draining: bool = False
+    has_timers: bool = False
 
 
 class BackendCluster(Cluster):
@@ -79,29 +79,42 @@ class BackendCluster(Cluster):
         import_module("kvpoll.testing.fuzzing.backend_rank")
         cls.suite.classes()
 
+    @classmethod
+    def accepts(cls, topology: Topology) -> bool:
+        return super().accepts(topology) and (cls.suite.mixed_tp or topology.prefill.tp == topology.decode.tp)
+
     def __init__(self, case: Case, processes: Processes) -> None:
         super().__init__(case, processes)
-        self._folder = tempfile.TemporaryDirectory(prefix="kvpoll-fuzz-")
+        self._ranks, self._folder = import_module("kvpoll.testing.sglang_rank"), Path(tempfile.gettempdir())
+        self._state = tempfile.TemporaryDirectory()
         self._began_us = time.time_ns() // 1000
         self._groups: dict[tuple[str, int], _Group] = {}
         self._jobs: dict[int, Job] = {}
         self._states: dict[str, dict[int, str]] = {}  # by rank and request number
         self._told: set[tuple[str, int]] = set()  # a poll has returned the end
         self._owners: dict[tuple[str, int], int] = {}  # by rank and room: the request that opened it last
+        self._seen = 0
         self._patience_s: dict[int, float] = {}
         for side in SIDES:
+            self._ranks.server_arguments(side, PORT, self._folder, self._place(Node("", side)))
             self.forget(side)
 
     def make(self, node: Node) -> Any:
-        ranks, topology = import_module("kvpoll.testing.sglang_rank"), self.case.topology
-        engine = topology.engine(node.side)
         for name in ("BOOTSTRAP", "WAITING"):
             os.environ[f"SGLANG_DISAGGREGATION_{name}_TIMEOUT"] = str(self.case.timeout_s)
         lives = sum(isinstance(event, trace.NodeStopped) and event.node == node.name for event in self.events)
+        os.environ["XDG_STATE_HOME"] = self._state.name  # kvpoll keeps epochs there, and the clock is not the host's
         os.environ[LAUNCHED] = str(self._began_us + lives)
-        kind = ranks.Server if node.side == "bootstrap" else import_module("kvpoll.testing.fuzzing.backend_rank").Rank
-        place = ranks.Place(node.tp, engine.tp, node.dp, engine.dp, topology.balance)
-        return kind(self.suite, node.side, PORT, Path(self._folder.name), place)
+        kind = (
+            self._ranks.Server
+            if node.side == "bootstrap"
+            else import_module("kvpoll.testing.fuzzing.backend_rank").Rank
+        )
+        return kind(self.suite, node.side, PORT, self._folder, self._place(node))
+
+    def _place(self, node: Node) -> Any:
+        engine = self.case.topology.engine(node.side)
+        return self._ranks.Place(node.tp, engine.tp, node.dp, engine.dp, self.case.topology.balance)
 
     def forget(self, side: str) -> None:
         topology = self.case.topology
@@ -120,17 +133,19 @@ class BackendCluster(Cluster):
 
     def turn(self) -> None:
         """Prefill goes first, so that the order of the two sides does not depend on the operating system."""
+        has_news, self._seen = len(self.events) > self._seen, len(self.events)
         for side in SIDES:
             groups = [group for group in self._groups.values() if group.side == side]
-            if sum(map(self._begin_step, groups)):
+            if sum(self._begin_step(group, has_news) for group in groups):
                 self.processes.settle()
             for group in groups:
                 self._end_step(group)
         self._let_transfers_run()
+        self.is_only_polling = not any(each.has_timers or each.called_t is not None for each in self._groups.values())
 
     def survey(self) -> None:
         for group in self._groups.values():
-            if group.called_t is not None or group.is_draining:
+            if group.called_t is not None or group.has_timers:
                 return
         for name in self._states:
             self.processes[name].call("survey")
@@ -141,10 +156,12 @@ class BackendCluster(Cluster):
 
     # -- the scheduler
 
-    def _begin_step(self, group: _Group) -> bool:
-        if group.called_t is not None or not (group.calls or group.arrivals or group.is_draining):
+    def _begin_step(self, group: _Group, has_news: bool) -> bool:
+        """A group without requests takes a step only after something has happened: it may have got a message."""
+        if group.called_t is not None or not (has_news or group.calls or group.arrivals or group.has_timers):
             return False
-        if any(self.processes[name].is_paused for name in group.ranks):
+        processes = [self.processes.get(name) for name in group.ranks]
+        if not all(process and process.is_ready and not process.is_paused for process in processes):
             return False
         orders = [order for number, poll in group.polls.items() if (order := self._next(group, number, NAMES[poll]))]
         for order in group.arrivals:
@@ -180,8 +197,8 @@ class BackendCluster(Cluster):
             return
         if (blocked_s := round(self.processes.clock.now - group.called_t, 1)) >= 1:
             self.emit(trace.Stalled, group.ranks[0], blocked_s, "the backend")
-        notes, polls, draining = zip(*(process.answer for process in processes), strict=True)
-        group.called_t, group.is_draining = None, any(draining)
+        notes, polls, timers = zip(*(process.answer for process in processes), strict=True)
+        group.called_t, group.has_timers = None, any(timers)
         group.polls = {number: min(each[number] for each in polls) for number in polls[0]}
         for name, own in zip(group.ranks, notes, strict=True):
             for note in own:
@@ -218,7 +235,7 @@ class BackendCluster(Cluster):
             contents = {"prefill": (trace.PageTag(job.pair, "prefill", 0, 0) if has_pages else None,)}
             self.emit(trace.Committed, name, job.incarnation, ("prefill",), contents, job.pair if has_token else None)
         else:
-            if value is not None and self._states[name][number] not in TERMINAL_POLLS:
+            if value is not None and self._states[name].get(number) not in TERMINAL_POLLS:
                 self._move(name, number, "GroupFailed", "Failed", value)
             self._move(name, number, "Cleared", "Absent", value)
 
@@ -240,4 +257,4 @@ class BackendCluster(Cluster):
         if before in ("Absent", "Announced") and after != "Announced":
             fact = "RequestOpened"
         role = "sender" if name[0] == "P" else "receiver"
-        self.emit(trace.Stepped, name, role, own, fact, own, None, before, after, "Unleased", "Unleased", cause, ())
+        self.emit(trace.Stepped, name, role, own, fact, own, None, before, after, "Unreserved", "Unreserved", cause, ())

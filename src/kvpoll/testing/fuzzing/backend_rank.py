@@ -34,7 +34,7 @@ class Rank(sglang_rank.Rank):
             self.manager.request_status = _StatusTable(self.manager.request_status, self._notes.append)
 
     def turn(self, orders: list[Order]) -> tuple[list[Note], dict[int, int], bool]:
-        """One scheduler step. Returns the notes, the poll of each request, and whether a release is still pending."""
+        """One scheduler step. Returns the notes, the poll of each request, and whether a lookup or release is pending."""
         self._suite.begin_step(self.manager)
         for name, number, *arguments in orders:
             getattr(self, f"_{name}")(number, *arguments)
@@ -44,14 +44,16 @@ class Rank(sglang_rank.Rank):
             if not request.is_set_up:
                 self._set_up(request)
             polls[number] = poll = int(request.transfer.poll())
-            self._notes.append(("polled", number, poll))
+            if poll != KVPoll.Bootstrapping or ("open", number, request.room) not in orders:
+                self._notes.append(("polled", number, poll))  # a backend may take a step to reject a request
             if (
                 poll == KVPoll.Success
                 and self.side == "decode"
                 and not self.metadata.bootstrap_room[request.row, 0].item()
             ):
                 polls[number] = int(KVPoll.Transferring)  # the scheduler also waits for the metadata row
-        return [self._notes.popleft() for _ in range(len(self._notes))], polls, bool(self._draining)
+        has_timers = bool(self._draining) or not all(request.is_set_up for request in self.requests.values())
+        return [self._notes.popleft() for _ in range(len(self._notes))], polls, has_timers
 
     def survey(self) -> dict[str, int]:
         """For each dictionary or set of the manager, how many of its keys are rooms."""

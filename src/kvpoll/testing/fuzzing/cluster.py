@@ -8,7 +8,7 @@ from typing import Any, ClassVar, NamedTuple
 
 from kvpoll.spec.trace import Event, LoopStopped, Pair
 from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.testing.fuzzing.case import Case, Node
+from kvpoll.testing.fuzzing.case import Case, Node, Topology
 from kvpoll.testing.fuzzing.processes import Processes
 
 
@@ -46,6 +46,7 @@ class Cluster(ABC):
 
     A driver appends what its ranks do to ``events``, and the legs that have ended to ``ended``: (side, job, the cause
     of its failure or None). invariants: those that its events decide. pipelines: it supports PP.
+    is_only_polling: the schedulers have no timers of their own now, so time may pass in larger steps.
     """
 
     invariants: ClassVar[tuple[str, ...]] = ("S3", "S10", "L1", "L2", "L4", "L8")
@@ -56,10 +57,16 @@ class Cluster(ABC):
         self.events: list[Any] = []
         self.ended: list[tuple[str, Job, str | None]] = []
         self.is_broken = False
+        self.is_only_polling = False
 
     @classmethod  # noqa: B027
     def prepare(cls) -> None:
         """Import the code under test. This is called once, in the namespace, and all processes are forked after it."""
+
+    @classmethod
+    def accepts(cls, topology: Topology) -> bool:
+        """Whether it can run this topology. The search leaves the others out."""
+        return cls.pipelines or topology.prefill.pp == topology.decode.pp == 1
 
     @abstractmethod
     def make(self, node: Node) -> Any:

@@ -9,7 +9,7 @@ from typing import Any, Final
 import hypothesis
 from hypothesis import strategies as st
 
-from kvpoll.testing.fuzzing.case import SIDES, Abort, Case, Engine, Fault, Request, Step, Topology, Wait
+from kvpoll.testing.fuzzing.case import SIDES, Abort, Case, Engine, Fault, Request, Step, Topology, Wait, ingredients
 
 DURATIONS_S: Final = (0.5, 3.0, 8.0, 20.0, 45.0)
 """From below a heartbeat interval to above the timeouts."""
@@ -18,7 +18,7 @@ TURNS: Final = (1, 2, 3, 4, 5, 6, 10)
 """A healthy request takes about six scheduler steps."""
 
 STEPS_MAX: Final = 8
-BATCH: Final = 200
+BATCH: Final = 100
 
 _durations: Final = st.sampled_from(DURATIONS_S)
 _sides: Final = st.sampled_from(SIDES)
@@ -93,7 +93,7 @@ def generate(seed: int, pipelines: bool = False) -> Iterator[Case]:
 
 
 def _batch(seed: str, pipelines: bool) -> list[Case]:
-    """Hypothesis follows a case with several variations of it. They are spread out, so that a short run sees more."""
+    """Hypothesis follows a case with several variations of it. Only one is kept for each set of ingredients."""
     drawn: list[Case] = []
 
     @hypothesis.seed(seed)
@@ -106,4 +106,4 @@ def _batch(seed: str, pipelines: bool) -> list[Case]:
         drawn.append(case)
 
     collect()
-    return [case for start in range(7) for case in drawn[start::7]]
+    return list({ingredients(case): case for case in drawn}.values())

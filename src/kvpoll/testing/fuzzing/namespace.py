@@ -8,10 +8,12 @@ from __future__ import annotations
 import ctypes
 import fcntl
 import os
+import shutil
 import signal
 import socket
 import struct
 import sys
+import tempfile
 import traceback
 from collections.abc import Callable, Generator, Iterable
 from multiprocessing.connection import Connection, Pipe
@@ -29,15 +31,18 @@ Item = TypeVar("Item")
 
 
 def isolated(produce: Callable[[], Iterable[Item]], log: Path | None = None) -> Generator[Item, None, None]:
-    """Yield what ``produce`` yields in the namespace. Its output goes to ``log``. Closing this kills all its processes.
+    """Yield what ``produce`` yields in the namespace. Its output goes to ``log``. Closing this kills all its processes,
+    and removes its temporary files.
 
     Raises BadInput if no namespace can be made or ``produce`` raises it, and RuntimeError for its other exceptions.
     """
     if sys.platform != "linux":
         raise BadInput("the fuzzer needs Linux, for its network namespace")
     ours, theirs = Pipe(duplex=False)
+    folder = tempfile.mkdtemp(prefix="kvpoll-fuzz-")
     pid = os.fork()
     if not pid:
+        tempfile.tempdir = folder
         _produce(produce, theirs, log)
     theirs.close()
     try:
@@ -55,6 +60,7 @@ def isolated(produce: Callable[[], Iterable[Item]], log: Path | None = None) -> 
         os.kill(pid, signal.SIGKILL)
         os.waitpid(pid, 0)
         ours.close()
+        shutil.rmtree(folder, ignore_errors=True)
 
 
 def _produce(produce: Callable[[], Iterable[Any]], pipe: Connection, log: Path | None) -> NoReturn:

@@ -20,14 +20,27 @@ from kvpoll.spec.invariants import Bounds
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
 from kvpoll.testing.fuzzing import messages
-from kvpoll.testing.fuzzing.case import ROOM_BASE, SERVER, SIDES, Abort, Case, Fault, Node, Request, Step, Wait, node_of
+from kvpoll.testing.fuzzing.case import (
+    ROOM_BASE,
+    SERVER,
+    SIDES,
+    Abort,
+    Case,
+    Fault,
+    Node,
+    Request,
+    Step,
+    Wait,
+    describe,
+    node_of,
+)
 from kvpoll.testing.fuzzing.clock import Clock, VirtualClock
 from kvpoll.testing.fuzzing.cluster import Cluster, Job
 from kvpoll.testing.fuzzing.processes import Processes
 
 TURN_S: Final = 0.01
-TICK_MAX_S: Final = 1.0
-"""While nothing happens, the time between two scheduler steps doubles up to this."""
+TICK_MAX_S, IDLE_TICK_MAX_S = 1.0, 4.0
+"""While nothing happens, the time between two scheduler steps grows to the first; to the second if no timer is due."""
 
 SLOW_S: Final = 2.0
 GRACE_S: Final = 30.0
@@ -52,8 +65,8 @@ class Run(NamedTuple):
 
 def play(driver: type[Cluster], case: Case, *, real_time: bool = False) -> Run:
     """Run a case once. Raises BadInput if the cluster cannot start although nothing was done to it."""
-    if not driver.pipelines and max(case.topology.prefill.pp, case.topology.decode.pp) > 1:
-        raise BadInput("this driver does not support pipeline stages; set pp to 1")
+    if not driver.accepts(case.topology):
+        raise BadInput(f"this backend cannot be run with {describe(case)[0]}")
     processes = Processes(Clock() if real_time else VirtualClock())
     try:
         cluster = driver(case, processes)
@@ -162,7 +175,10 @@ class Player:
         while cluster.ended:
             side, job, cause = cluster.ended.pop(0)
             self._end_leg(side, self._routed[job.number], cause)
-        self._tick_s = TURN_S if len(cluster.events) > seen else min(2 * self._tick_s, TICK_MAX_S)
+        longest_s = TICK_MAX_S
+        if cluster.is_only_polling and self._processes.clock.is_virtual:
+            longest_s = min(max(TICK_MAX_S, self._processes.next_alarm() - self._now), IDLE_TICK_MAX_S)
+        self._tick_s = TURN_S if len(cluster.events) > seen else min(3 * self._tick_s, longest_s)
 
     def _later(self, delay_s: float, action: Callable[[], None]) -> None:
         heapq.heappush(self._agenda, (round(self._now + delay_s, 6), next(self._numbers), action))

@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import gc
 import itertools
+import math
 import os
 import select
 import signal
@@ -20,6 +22,7 @@ from multiprocessing.connection import Connection, Pipe
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
+from kvpoll.spec.trace import engine_of
 from kvpoll.testing.backend_cluster import PR_SET_PDEATHSIG
 from kvpoll.testing.fuzzing.clock import Clock
 from kvpoll.testing.fuzzing.messages import Outbox
@@ -31,6 +34,10 @@ SPIN_S: Final = 0.02
 CALL_LIMIT_S: Final = 20.0
 """The same for the main thread."""
 
+START_S: Final = 20.0
+PAUSE_MAX_S: Final = 0.004
+MADV_COLLAPSE, HUGE_PAGE = 25, 2 << 20
+
 
 class Process:
     """One forked process. is_busy: it has not answered its start or its last call. answer: the latest one.
@@ -40,11 +47,12 @@ class Process:
 
     def __init__(self, make: Callable[[], Any], clock: Clock, slot: int) -> None:
         self.slot, self.is_busy, self.is_ready, self.is_paused = slot, True, False, False
+        self.started_t = time.monotonic()
         self.answer: Any = None
         self.errors: list[tuple[str, str]] = []
-        self._pipe, theirs = Pipe()
+        self.pipe, theirs = Pipe()
         signals, self._signals = os.pipe()
-        self._threads: dict[str, tuple[int, int]] = {}
+        self._threads: dict[str, int] = {}
         self.pid = os.fork()
         if not self.pid:
             _serve(make, theirs, signals, clock.adopt(slot))
@@ -55,7 +63,7 @@ class Process:
         """Call a method of its object. It must not be busy."""
         self.is_busy, self.answer = True, None
         with contextlib.suppress(OSError):  # ``collect`` reports that it has ended
-            self._pipe.send((method, arguments))
+            self.pipe.send((method, arguments))
 
     def signal(self, what: bytes) -> None:
         """Ring its alarms, or switch its ``Outbox``. This works while it is busy."""
@@ -70,8 +78,8 @@ class Process:
     def collect(self) -> None:
         """Read what it has answered."""
         try:
-            while select.select([self._pipe], [], [], 0)[0]:
-                thread, value = self._pipe.recv()
+            while select.select([self.pipe], [], [], 0)[0]:
+                thread, value = self.pipe.recv()
                 if thread is None:
                     self.is_busy, self.is_ready, self.answer = False, True, value
                 else:
@@ -79,17 +87,26 @@ class Process:
         except (EOFError, OSError):
             self.errors = self.errors or [("process", "the process has ended")]
 
-    def threads(self) -> list[tuple[int, bool, int]]:
-        """For each thread: its id, whether it can run, and the nanoseconds that it has run."""
-        found = []
-        for name in os.listdir(f"/proc/{self.pid}/task"):  # noqa: PTH208
-            with contextlib.suppress(OSError):  # it has ended
-                if name not in self._threads:
-                    folder = f"/proc/{self.pid}/task/{name}"
-                    self._threads[name] = os.open(f"{folder}/stat", 0), os.open(f"{folder}/schedstat", 0)
-                state, times = (os.pread(file, 128, 0) for file in self._threads[name])
-                found.append((int(name), state.rpartition(b") ")[2][:1] in b"RD", int(times.split()[0])))
-        return found
+    def runnable(self) -> list[str]:
+        """The ids of its threads that are running or waiting for a core."""
+        return [thread for thread in os.listdir(f"/proc/{self.pid}/task") if self.can_run(thread)]  # noqa: PTH208
+
+    def can_run(self, thread: str) -> bool:
+        """Whether this thread of it is running or waiting for a core."""
+        try:
+            if thread not in self._threads:
+                self._threads[thread] = os.open(f"/proc/{self.pid}/task/{thread}/stat", os.O_RDONLY)
+            state = os.pread(self._threads[thread], 48, 0)
+        except (FileNotFoundError, ProcessLookupError):
+            return False
+        return state[state.rindex(b")") + 2] in b"RD"
+
+    def cpu_s(self, thread: str) -> float:
+        """How long this thread of it has run."""
+        try:
+            return int(Path(f"/proc/{self.pid}/task/{thread}/schedstat").read_bytes().split()[0]) / 1e9
+        except OSError:
+            return 0.0
 
     def kill(self) -> None:
         """SIGKILL. ``close`` must follow."""
@@ -98,9 +115,21 @@ class Process:
     def close(self) -> None:
         """Wait until it has ended."""
         os.waitpid(self.pid, 0)
-        self._pipe.close()
-        for file in (self._signals, *itertools.chain(*self._threads.values())):
+        self.pipe.close()
+        for file in (self._signals, *self._threads.values()):
             os.close(file)
+
+
+def prepare_to_fork() -> None:
+    """Make forking this process cheaper, by huge pages: with SGLang imported, page tables are a third of a case's cost."""
+    gc.freeze()  # or a collection in a forked process would copy all of its memory
+    libc = ctypes.CDLL(None)
+    for line in Path("/proc/self/maps").read_text(encoding="utf-8", errors="replace").splitlines():
+        addresses, mode, _, _, inode, *_ = line.split()
+        if mode == "rw-p" and inode == "0":
+            start, end = (int(each, 16) for each in addresses.split("-"))
+            for page in range(-start % HUGE_PAGE + start, end - HUGE_PAGE + 1, HUGE_PAGE):
+                libc.madvise(ctypes.c_void_p(page), ctypes.c_size_t(HUGE_PAGE), MADV_COLLAPSE)  # older kernels refuse
 
 
 def die_with_parent() -> None:
@@ -147,7 +176,7 @@ class Processes(dict[str, Process]):
         super().__init__()
         self.clock = clock
         self._slots = itertools.count()
-        self._polling: set[int] = set()
+        self._polling: set[str] = set()
 
     def start(self, name: str, make: Callable[[], Any]) -> None:
         """Fork a process that serves what ``make`` returns."""
@@ -161,8 +190,8 @@ class Processes(dict[str, Process]):
             self.pop(name).close()
 
     def next_alarm(self) -> float:
-        """The time of the first alarm of a process that is not paused."""
-        return min((self.clock.due(each.slot) for each in self.values() if not each.is_paused), default=float("inf"))
+        """When the first process that is not paused wants to be woken."""
+        return min((self.clock.due(each.slot) for each in self.values() if not each.is_paused), default=math.inf)
 
     def advance(self, by_s: float) -> None:
         """Let time pass, and let the processes do what is due."""
@@ -173,23 +202,50 @@ class Processes(dict[str, Process]):
         self.settle()
 
     def settle(self) -> None:
-        """Wait until two looks in a row find every thread asleep and none has run in between. Then read the answers."""
-        first: dict[int, int] = {}
-        last = None
-        mains, polling = {process.pid for process in self.values()}, self._polling
-        while True:
-            threads = [thread for each in self.values() if not each.is_paused for thread in each.threads()]
-            for number, can_run, ran_ns in threads:
-                ran_s = (ran_ns - first.setdefault(number, ran_ns)) / 1e9
-                if ran_s > (CALL_LIMIT_S if number in mains else SPIN_S):
-                    polling.add(number)
-                elif not can_run and last is None:
-                    polling.discard(number)
-            look = [thread for thread in threads if thread[0] not in polling]
-            if any(can_run for _, can_run, _ in look):
-                time.sleep(0.0003)
-            elif look == last:
-                break
-            last = look
+        """Wait until two looks in a row find every thread asleep. Then read the answers."""
+        first_s: dict[str, float] = {}
+        quiet_looks = 0
+        while quiet_looks < 2:
+            quiet_looks = 1 if self._await_starts() else quiet_looks + 1
+            seen = [(each, thread) for each in self.values() if not each.is_paused for thread in each.runnable()]
+            if not first_s:
+                self._polling &= {thread for _, thread in seen}
+            for process, thread in seen:
+                if thread not in self._polling:
+                    self._await_sleep(process, thread, first_s.setdefault(thread, process.cpu_s(thread)))
+                    quiet_looks = 0
         for process in self.values():
             process.collect()
+
+    def _await_sleep(self, process: Process, thread: str, first_s: float) -> None:
+        limit_s, pause_s = CALL_LIMIT_S if thread == str(process.pid) else SPIN_S, 1e-4
+        while process.cpu_s(thread) < first_s + limit_s:
+            time.sleep(pause_s := min(2 * pause_s, PAUSE_MAX_S))
+            if not process.can_run(thread):
+                return
+        self._polling.add(thread)
+
+    def _await_starts(self) -> bool:
+        """Native libraries start on the real clock. So wait for an engine that is starting, unless one of its ranks is
+        paused or waits for the virtual clock. Returns whether there was one.
+        """
+        has_waited = False
+        while self.clock.is_virtual and not all(process.is_ready for process in self.values()):
+            for process in self.values():
+                process.collect()
+            starting = {name: each for name, each in self.items() if not each.is_ready and not each.errors}
+            blocked = {
+                engine_of(name)
+                for name, each in starting.items()
+                if each.is_paused or self.clock.due(each.slot) < math.inf
+            }
+            pipes = [
+                each.pipe
+                for name, each in starting.items()
+                if engine_of(name) not in blocked and time.monotonic() < each.started_t + START_S
+            ]
+            if not pipes:
+                break
+            select.select(pipes, [], [], 5 * PAUSE_MAX_S)
+            has_waited = True
+        return has_waited

@@ -1,7 +1,7 @@
 """The search: run generated cases, put aside the violations that a finding already explains, and shrink the others.
 
 A finding explains a violation that has one of its symptoms, in a case that has all of its ingredients. Shrinking gets
-about half of the time, and the invariant with the fewest findings goes first.
+about half of the time, and new invariants and symptoms go first.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class Search:
     def __init__(self, driver: type[Cluster], seed: int, began: float, budget_s: float) -> None:
         self.report = Report()
         self._driver, self._began, self._end = driver, began, began + budget_s
-        self._cases = generate(seed, driver.pipelines)
+        self._cases = (case for case in generate(seed, driver.pipelines) if driver.accepts(case.topology))
         self._suspects: list[tuple[Symptom, Case, Run]] = []
         self._shrinking_s = 0.0
 
@@ -103,14 +103,17 @@ class Search:
 
     def _rank(self, suspect: tuple[Symptom, Case, Run]) -> tuple[int, ...]:
         wanted, case, _ = suspect
-        same = sum(wanted[0] in finding.broken for finding in self.report.findings)
-        return same, len(ingredients(case)), len(case.steps)
+        known = [symptom(violated) for finding in self.report.findings for violated in finding.violations]
+        same_invariant = sum(invariant == wanted[0] for invariant, _ in known)
+        return min(same_invariant, 1), known.count(wanted), same_invariant, len(ingredients(case)), len(case.steps)
 
     def _shrink(self, wanted: Symptom, case: Case, run: Run) -> None:
         runs = {case: run}
 
         def fails(candidate: Case) -> bool:
             if time.monotonic() >= self._end or self._explaining(wanted, next(reversed(runs))):
+                return False
+            if not self._driver.accepts(candidate.topology):
                 return False
             again = self._play(candidate)
             if is_failing := wanted in map(symptom, again.violations):

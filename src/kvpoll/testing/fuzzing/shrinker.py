@@ -16,20 +16,26 @@ from kvpoll.testing.fuzzing.generator import DURATIONS_S, TURNS
 
 
 def shrink(case: Case, fails: Callable[[Case], bool]) -> Case:
-    """A case that still fails, and of which no single simplification does."""
-    tried = {case}
+    """A simpler case that still fails. No single step can be removed from it."""
+    tried, rejected = {case}, set[Any]()
+    is_last_round = False
     while True:
-        for candidate in _simpler(case):
-            if candidate not in tried:
-                tried.add(candidate)
-                if fails(candidate):
-                    case = candidate
-                    break
+        for what, candidate in _simpler(case):
+            if candidate in tried or what in rejected:
+                continue
+            tried.add(candidate)
+            if fails(candidate):
+                case, is_last_round = candidate, False
+                break
+            rejected.add(what)
         else:
-            return case
+            if is_last_round:
+                return case
+            is_last_round, rejected = True, {what for what in rejected if what[0] != "step"}
 
 
-def _simpler(case: Case) -> Iterator[Case]:
+def _simpler(case: Case) -> Iterator[tuple[tuple[Any, ...], Case]]:
+    """Simpler cases, each with a name for what was changed."""
     steps = case.steps
 
     def with_steps(*new: Step) -> Case:
@@ -37,17 +43,24 @@ def _simpler(case: Case) -> Iterator[Case]:
             new = new[:-1]
         return replace(case, steps=new)
 
-    yield replace(case, topology=Topology(router_cancels=case.topology.router_cancels))
-    for kind in dict.fromkeys(map(_kind, steps)):
-        yield with_steps(*(step for step in steps if _kind(step) != kind))
-    for topology in _simpler_topologies(case.topology):
-        yield replace(case, topology=topology)
-    for length in (len(steps) // 2, 2, 1):
-        for start in reversed(range(0, len(steps), length or 1)):
-            yield with_steps(*steps[:start], *steps[start + length :])
+    kinds = list(dict.fromkeys(map(_kind, steps)))
+    for kind in kinds:
+        if isinstance(kind, tuple):
+            yield ("only", kind), with_steps(*(step for step in steps if _kind(step) == kind))
+    for number, topology in enumerate(_simpler_topologies(case.topology)):
+        yield ("topology", number), replace(case, topology=topology)
+    for kind in kinds:
+        yield ("without", kind), with_steps(*(step for step in steps if _kind(step) != kind))
+    yield ("half",), with_steps(*steps[: len(steps) // 2])
+    for index, step in reversed(list(enumerate(steps))):
+        before, after = steps[:index], steps[index + 1 :]
+        yield ("step", before, step), with_steps(*before, *after)
+        if isinstance(step, Wait) and after and isinstance(later := after[0], Wait):
+            merged = Wait(step.turns + later.turns, step.for_s + later.for_s)
+            yield ("merge", before, step), with_steps(*before, merged, *after[1:])
     for index, step in enumerate(steps):
         for other in _simpler_steps(step, steps[:index], steps):
-            yield with_steps(*steps[:index], other, *steps[index + 1 :])
+            yield ("value", index, other), with_steps(*steps[:index], other, *steps[index + 1 :])
 
 
 def _kind(step: Step) -> Any:
@@ -55,6 +68,9 @@ def _kind(step: Step) -> Any:
 
 
 def _simpler_topologies(topology: Topology) -> Iterator[Topology]:
+    yield Topology()
+    yield Topology(router_cancels=topology.router_cancels)
+    yield replace(topology, **{side: replace(topology.engine(side), tp=1) for side in SIDES})
     for side in SIDES:
         engine: Engine = topology.engine(side)
         yield from (replace(topology, **{side: replace(engine, **{axis.name: 1})}) for axis in fields(engine))
@@ -72,7 +88,7 @@ def _simpler_steps(step: Step, before: tuple[Step, ...], steps: tuple[Step, ...]
         yield from (replace(step, late_s=late_s) for late_s in DURATIONS_S if late_s < step.late_s)
     elif isinstance(step, Wait):
         yield from [Wait(turns=TURNS[-1])] * bool(step.for_s)
-        yield from (replace(step, turns=turns) for turns in TURNS if turns < step.turns)
+        yield from (replace(step, turns=turns) for turns in TURNS[:1] if turns < step.turns)
     elif isinstance(step, Fault):
         yield replace(step, rank=0)
     else:
