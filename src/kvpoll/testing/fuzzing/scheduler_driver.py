@@ -27,8 +27,8 @@ from kvpoll.testing.sglang_backends import BUILT_IN, LAUNCHED
 ORDERED_TURNS: Final = 4
 """For so many turns after an input, the ranks run one after the other in a shuffled order. Later they run at once."""
 
-JOIN_S: Final = 60.0
-"""The real seconds that ranks are given to set up their process groups, which waits on the real clock."""
+TIMEOUT_TURNS: Final = 6
+"""Each rank has its own timeout for a request. At each, the clock stops for so many iterations, as if they were fast."""
 
 DRAIN_GAPS_S: Final = (*[0.01] * 10, *[2.0] * 45)
 """The turns that the ranks are given to release what they still hold after the last request has ended."""
@@ -70,7 +70,7 @@ class SchedulerCluster(Cluster):
         self._nodes = {node.name: node for side in SIDES for node in case.topology.ranks(side)}
         self._jobs: dict[int, Job] = {}
         self._inputs: defaultdict[str, list[tuple[int, int | None]]] = defaultdict(list)  # by receiving rank
-        self._joined: set[str] = set()
+        self._searching: set[tuple[str, int]] = set()  # by rank and request: decode repeats its lookups for these
         self._meetings: dict[tuple[str, int], list[trace.CollectiveEntered]] = {}
         self._latest_room, self._turns_since_input = 0, ORDERED_TURNS
         self._patience_s: dict[int, float] = {}  # by request: the real time that its transfer may still take
@@ -99,11 +99,19 @@ class SchedulerCluster(Cluster):
         self._read_notes()
         for node in self.case.topology.ranks(side):
             self._inputs.pop(node.name, None)
-            self._joined.discard(node.name)
+            self._searching = {each for each in self._searching if each[0] != node.name}
         self._meetings = {key: each for key, each in self._meetings.items() if self._nodes[each[0].node].side != side}
 
     def turn(self) -> None:
-        self._wait_for_process_groups()
+        now = self.processes.clock.now
+        is_timeout = any(t <= now for t in self.stops)
+        self.stops = [t for t in self.stops if t > now]
+        for _ in range(TIMEOUT_TURNS if is_timeout else 1):
+            self._iterate()
+        self._let_transfers_run()
+        self.is_only_polling = not self._searching
+
+    def _iterate(self) -> None:
         for name in self._inputs.keys() & self._free_ranks().keys():
             self.processes[name].call("deliver", self._inputs.pop(name))
             self.processes.settle()
@@ -115,7 +123,6 @@ class SchedulerCluster(Cluster):
                 self.processes.settle()
         self._turns_since_input += 1
         self._read_notes()
-        self._let_transfers_run()
 
     def survey(self) -> None:
         """Later pipeline stages, and pages that wait for a timeout, are released some time after the answer."""
@@ -137,17 +144,6 @@ class SchedulerCluster(Cluster):
     def _free_ranks(self) -> dict[str, Process]:
         running = ((name, self.processes[name]) for name in self._nodes if name in self.processes)
         return {name: process for name, process in running if not (process.is_busy or process.is_paused)}
-
-    def _wait_for_process_groups(self) -> None:
-        end_s = time.monotonic() + JOIN_S
-        for side in SIDES:
-            ranks = {node.name: self.processes.get(node.name) for node in self.case.topology.ranks(side)}
-            while not ranks.keys() <= self._joined and time.monotonic() < end_s:
-                if not all(process and not process.is_paused and not process.errors for process in ranks.values()):
-                    break
-                time.sleep(0.01)
-                self.processes.settle()
-                self._read_notes()
 
     def _let_transfers_run(self) -> None:
         for number, left_s in list(self._patience_s.items()):
@@ -175,17 +171,16 @@ class SchedulerCluster(Cluster):
         for name, what, *values in sorted(map(json.loads, lines), key=lambda note: note[0]):
             getattr(self, f"_on_{what}")(self._nodes[name], *values)
 
-    def _on_joined(self, node: Node) -> None:
-        self._joined.add(node.name)
-
     def _on_started(self, node: Node, thread: int) -> None:
-        self.processes.schedulers.add(thread)
+        self.processes.schedulers.add(str(thread))
 
     def _on_opened(self, node: Node, number: int) -> None:
         self._step(node, number, "RequestOpened", "Absent", "Bootstrapping", None)
+        self.stops.append(round(self.processes.clock.now + self.case.timeout_s + 1e-3, 6))
 
     def _on_moved(self, node: Node, number: int, left: str, entered: str) -> None:
         self.emit(trace.Queued, node.name, self._jobs[number].rid, left, entered)
+        (self._searching.add if entered == "decode_prealloc" else self._searching.discard)((node.name, number))
         if entered == "prefill_inflight":
             self._patience_s[number] = TRANSFER_S
 

@@ -54,7 +54,6 @@ class Rank:
         self._counts: Counter[str] = Counter()
         if not (launch.node.tp or launch.node.pp):
             self._connect(launch)
-        _before(Scheduler, "init_disaggregation", lambda *_: self._note("joined"))
         loop = start_scheduler(launch)
         self._scheduler = loop.__self__  # type: ignore[attr-defined]
         self._capacity = self._free()
