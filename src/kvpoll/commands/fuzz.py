@@ -29,6 +29,7 @@ def add(parser: argparse.ArgumentParser) -> None:
     """Its options."""
     parser.epilog = "Needs Linux, SGLang and kvpoll[testing]. Everything runs in a new network namespace."
     parser.add_argument("backend", metavar="BACKEND", help="mooncake, nixl, kvpoll, MODULE:NAME or FILE.py:NAME")
+    parser.add_argument("--schedulers", action="store_true", help="run SGLang's real schedulers over the backend")
     parser.add_argument("--budget", metavar="SECONDS", type=lasting, help=f"how long to search (default: {BUDGET_S:g})")
     parser.add_argument("--seed", metavar="N", type=whole, help="selects the generated cases (default: 0)")
     parser.add_argument(
@@ -54,7 +55,8 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
         api = import_module("kvpoll.testing.fuzzing.api")
     except ModuleNotFoundError as error:
         raise BadInput(f"`kvpoll fuzz` needs {error.name}: pip install '/path/to/kvpoll[testing]'") from None
-    return (_search if arguments.replay is None else _replay)(api, _backend(arguments.backend), arguments, screen)
+    backend = api.schedulers_over(arguments.backend) if arguments.schedulers else _backend(arguments.backend)
+    return (_search if arguments.replay is None else _replay)(api, backend, arguments, screen)
 
 
 def _backend(given: str) -> Any:
@@ -99,7 +101,8 @@ def _search(api: Any, backend: Any, arguments: argparse.Namespace, screen: Scree
         if report.unrepeatable:
             screen.say(f"{plural(report.unrepeatable, 'violation')} did not show again and did not count", "yellow")
         if paths:
-            screen.say(shlex.join(["kvpoll", "fuzz", arguments.backend, "--replay", str(paths[0]), "--real-time"]))
+            target = [arguments.backend, *["--schedulers"] * arguments.schedulers]
+            screen.say(shlex.join(["kvpoll", "fuzz", *target, "--replay", str(paths[0]), "--real-time"]))
     return INTERRUPTED if report.interrupted else VIOLATED if report.findings else HOLDS
 
 

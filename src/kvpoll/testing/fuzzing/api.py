@@ -18,6 +18,7 @@ from kvpoll.testing.fuzzing.finding import Finding, read_case
 from kvpoll.testing.fuzzing.namespace import isolated
 from kvpoll.testing.fuzzing.player import play
 from kvpoll.testing.fuzzing.processes import prepare_to_fork
+from kvpoll.testing.fuzzing.scheduler_driver import schedulers_over as schedulers_over
 from kvpoll.testing.fuzzing.search import Report, Search, finding_of
 
 

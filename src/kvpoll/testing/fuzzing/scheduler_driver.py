@@ -27,10 +27,16 @@ from kvpoll.testing.sglang_backends import BUILT_IN, LAUNCHED
 ORDERED_TURNS: Final = 4
 """For so many turns after an input, the ranks run one after the other in a shuffled order. Later they run at once."""
 
+STEP_S: Final = 0.002
+"""The time between two ranks in such a turn."""
+
 TIMEOUT_TURNS: Final = 6
 """Each rank has its own timeout for a request. At each, the clock stops for so many iterations, as if they were fast."""
 
-DRAIN_GAPS_S: Final = (*[0.01] * 10, *[2.0] * 45)
+LOOKUPS_S: Final = 20.0
+"""Decode asks for prefill's sizes once a second, and gives up before this time."""
+
+DRAIN_GAPS_S: Final = (*[0.01] * 6, *[1.0] * 6, *[4.0] * 18)
 """The turns that the ranks are given to release what they still hold after the last request has ended."""
 
 
@@ -70,7 +76,7 @@ class SchedulerCluster(Cluster):
         self._nodes = {node.name: node for side in SIDES for node in case.topology.ranks(side)}
         self._jobs: dict[int, Job] = {}
         self._inputs: defaultdict[str, list[tuple[int, int | None]]] = defaultdict(list)  # by receiving rank
-        self._searching: set[tuple[str, int]] = set()  # by rank and request: decode repeats its lookups for these
+        self._searching: dict[tuple[str, int], float] = {}  # by decode rank and request: when its lookups began
         self._meetings: dict[tuple[str, int], list[trace.CollectiveEntered]] = {}
         self._latest_room, self._turns_since_input = 0, ORDERED_TURNS
         self._patience_s: dict[int, float] = {}  # by request: the real time that its transfer may still take
@@ -99,7 +105,6 @@ class SchedulerCluster(Cluster):
         self._read_notes()
         for node in self.case.topology.ranks(side):
             self._inputs.pop(node.name, None)
-            self._searching = {each for each in self._searching if each[0] != node.name}
         self._meetings = {key: each for key, each in self._meetings.items() if self._nodes[each[0].node].side != side}
 
     def turn(self) -> None:
@@ -109,7 +114,7 @@ class SchedulerCluster(Cluster):
         for _ in range(TIMEOUT_TURNS if is_timeout else 1):
             self._iterate()
         self._let_transfers_run()
-        self.is_only_polling = not self._searching
+        self.is_only_polling = all(now > t + LOOKUPS_S for t in self._searching.values())
 
     def _iterate(self) -> None:
         for name in self._inputs.keys() & self._free_ranks().keys():
@@ -119,8 +124,11 @@ class SchedulerCluster(Cluster):
         random.Random(f"{self._latest_room}/{self._turns_since_input}").shuffle(ranks)
         for process in ranks:
             process.call("step")
-            if self._turns_since_input < ORDERED_TURNS or process is ranks[-1]:
+            if self._turns_since_input < ORDERED_TURNS:
                 self.processes.settle()
+                self._read_notes()
+                self.processes.clock.advance(STEP_S)
+        self.processes.settle()
         self._turns_since_input += 1
         self._read_notes()
 
@@ -180,8 +188,10 @@ class SchedulerCluster(Cluster):
 
     def _on_moved(self, node: Node, number: int, left: str, entered: str) -> None:
         self.emit(trace.Queued, node.name, self._jobs[number].rid, left, entered)
-        (self._searching.add if entered == "decode_prealloc" else self._searching.discard)((node.name, number))
-        if entered == "prefill_inflight":
+        self._searching.pop((node.name, number), None)
+        if entered == "decode_prealloc":
+            self._searching[node.name, number] = self.processes.clock.now
+        elif entered == "prefill_inflight":
             self._patience_s[number] = TRANSFER_S
 
     def _on_closed(self, node: Node, number: int, cause: str | None) -> None:
@@ -205,4 +215,6 @@ class SchedulerCluster(Cluster):
     def _step(self, node: Node, number: int, fact: str, before: str, after: str, cause: str | None) -> None:
         """A request counts as Bootstrapping for as long as the scheduler has it, because its polls are not observed."""
         role, own = "sender" if node.side == "prefill" else "receiver", self._jobs[number].incarnation
-        self.emit(trace.Stepped, node.name, role, own, fact, own, None, before, after, "Unleased", "Unleased", cause, ())
+        self.emit(
+            trace.Stepped, node.name, role, own, fact, own, None, before, after, "Unleased", "Unleased", cause, ()
+        )

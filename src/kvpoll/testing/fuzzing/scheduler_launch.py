@@ -106,7 +106,9 @@ def start_scheduler(launch: Launch) -> Callable[[], None]:
     """Construct the scheduler. Returns its event loop, which has not started yet. Raises what SGLang raises."""
     node, engine = launch.node, launch.topology.engine(launch.node.side)
     arguments, loops = _arguments(launch), []
-    os.environ["SGLANG_CPU_OMP_THREADS_BIND"] = "|".join("0" * engine.tp * engine.dp * (engine.pp if HAS_CONTEXT else 1))
+    os.environ["SGLANG_CPU_OMP_THREADS_BIND"] = "|".join(
+        "0" * engine.tp * engine.dp * (engine.pp if HAS_CONTEXT else 1)
+    )
     _keep_out_of_shared_memory(launch.folder)
     channels = {field.name: launch.address(field.name) for field in dataclasses.fields(server_args.PortArgs)}
     channels = {name: address for name, address in channels.items() if name.endswith("ipc_name")}

@@ -22,7 +22,9 @@ class EmptyModel(torch.nn.Module):
         place = self.pp_group.rank_in_group, self.pp_group.world_size
         self.start_layer, self.end_layer = get_pp_indices(config.num_hidden_layers, *place)
 
-    def forward(self, input_ids: Any, positions: Any, forward_batch: Any, pp_proxy_tensors: Any = None, **_: Any) -> Any:
+    def forward(
+        self, input_ids: Any, positions: Any, forward_batch: Any, pp_proxy_tensors: Any = None, **_: Any
+    ) -> Any:
         """The logits, or what an earlier pipeline stage passes on. SGLang reads the parameters' names."""
         if not self.pp_group.is_last_rank:
             shape = len(input_ids), self.config.hidden_size
