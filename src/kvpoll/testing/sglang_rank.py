@@ -61,7 +61,7 @@ def configure(side: str, port: int, folder: Path, place: Place = ALONE) -> Any:
     Its process groups have the sizes of the engine, but a collective involves only this rank.
     """
     arguments = server_arguments(side, port, folder, place._replace(tp=0, dp=0))
-    torch.distributed.init_process_group("gloo", store=torch.distributed.HashStore(), rank=0, world_size=1)
+    torch.distributed.init_process_group("gloo", f"file://{tempfile.mkdtemp(dir=folder)}/store", rank=0, world_size=1)
     (_set_context if CONTEXT else _set_globals)(arguments, place)
     return arguments
 

@@ -28,8 +28,8 @@ def fuzz(
     """Search a backend for violations of the invariants, in a network namespace of its own.
 
     backend: "mooncake", "nixl" or "kvpoll"; a ``BackendClasses``; a subclass of ``BackendConformance``; or a driver.
-    budget_s: no run starts after this time. until: stop at the first finding for which this is true. progress: is called
-    after each case. log: the file for the backend's output. Ctrl-C ends the search and returns what it has found.
+    budget_s: no run starts after this time. until: stop at the first finding for which this is true. progress: is
+    called after each case. log: the file for the backend's output. Ctrl-C ends the search and returns its report.
     Raises BadInput if the backend cannot be imported or serves no request.
     """
     began, driver, report = time.monotonic(), driver_of(backend), Report()

@@ -11,10 +11,11 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
+from kvpoll.runtime import KVPoll
 from kvpoll.testing import sglang_rank
 from kvpoll.testing.fuzzing.backend_driver import Note, Order
 from kvpoll.testing.fuzzing.case import ROOM_BASE
-from kvpoll.testing.sglang_rank import PAGES, KVPoll, Place
+from kvpoll.testing.sglang_rank import PAGES, Place
 
 REQUEST_PAGES: Final = 4
 DRAIN_S: Final = 30.0
@@ -34,7 +35,7 @@ class Rank(sglang_rank.Rank):
             self.manager.request_status = _StatusTable(self.manager.request_status, self._notes.append)
 
     def turn(self, orders: list[Order]) -> tuple[list[Note], dict[int, int], bool]:
-        """One scheduler step. Returns the notes, the poll of each request, and whether a lookup or release is pending."""
+        """One scheduler step. Returns the notes, each request's poll, and whether a lookup or release waits."""
         self._suite.begin_step(self.manager)
         for name, number, *arguments in orders:
             getattr(self, f"_{name}")(number, *arguments)
@@ -91,7 +92,7 @@ class Rank(sglang_rank.Rank):
         self._notes.append(("ended", number, None))
 
     def _fail(self, number: int) -> None:
-        """Some rank of the group has polled Failed. A newer decode scheduler keeps the receiver until prefill is quiet."""
+        """Some rank has polled Failed. A newer decode scheduler keeps the receiver until prefill is quiet."""
         transfer, cause = self.requests.pop(number).transfer, "failed"
         try:
             transfer.failure_exception()

@@ -107,13 +107,15 @@ class Fault(Data, frozen=True, tag="fault", tag_field="step"):
     late_start: the server, or the whole engine, starts late; the position of this step does not matter.
     crash: SIGKILL. A rank takes its engine down, and prefill its bootstrap server. They restart empty.
     pause: SIGSTOP. slow: the process runs only for a moment every two seconds.
-    message_delay, message_drop: the rank's ZeroMQ messages are held until the fault ends, or lost.
+    message_delay, message_drop: after ``spared`` more, its ZeroMQ messages are held until the fault ends, or lost.
+    The bootstrap server's HTTP responses can be lost too.
     """
 
     kind: FaultKind
     target: Literal["bootstrap", "prefill", "decode"]
     for_s: Seconds
     rank: Annotated[int, Meta(ge=0)] = 0
+    spared: Annotated[int, Meta(ge=0, le=1000)] = 0
 
 
 Step = Request | Abort | Wait | Fault
@@ -182,11 +184,12 @@ def _describe_step(step: Step, topology: Topology) -> str:
         return "wait " + " and ".join(parts + [f"{step.for_s:g} s"] * bool(step.for_s or not parts))
     name = node_of(step, topology).name
     what = "the bootstrap server" if name == SERVER else step.target if step.kind == "late_start" else name
+    spared = f", except the first {step.spared}" * bool(step.spared)
     return {
         "late_start": f"{what} starts {step.for_s:g} s late",
         "crash": f"{what} is killed, and restarts after {step.for_s:g} s",
         "pause": f"{what} is paused for {step.for_s:g} s",
         "slow": f"{what} is slow for {step.for_s:g} s",
-        "message_delay": f"messages of {what} are delayed for {step.for_s:g} s",
-        "message_drop": f"messages of {what} are lost for {step.for_s:g} s",
+        "message_delay": f"messages of {what} are delayed for {step.for_s:g} s{spared}",
+        "message_drop": f"messages of {what} are lost for {step.for_s:g} s{spared}",
     }[step.kind]

@@ -134,6 +134,7 @@ def install() -> None:
     if time.sleep is _sleep:
         return
     replacements = {name: _reader(name) for name in _REAL} | {"sleep": _sleep}
+    gc.unfreeze()  # frozen objects are not searched
     for holder in gc.get_referrers(*_REAL.values()):
         if type(holder) is dict and holder is not _REAL:
             for name, real in _REAL.items():

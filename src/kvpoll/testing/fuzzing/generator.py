@@ -24,16 +24,15 @@ _durations: Final = st.sampled_from(DURATIONS_S)
 _sides: Final = st.sampled_from(SIDES)
 
 
-def _faults(kinds: tuple[str, ...], targets: tuple[str, ...]) -> list[st.SearchStrategy[Step]]:
-    return [
-        st.builds(Fault, st.just(kind), st.sampled_from(targets), _durations, st.sampled_from(range(4)))
-        for kind in kinds
-    ]
+def _faults(kinds: tuple[str, ...], targets: tuple[str, ...]) -> Iterator[st.SearchStrategy[Step]]:
+    for kind in kinds:
+        spared = st.sampled_from((0, 1, 1, 2) if kind.startswith("message") else (0,))
+        yield st.builds(Fault, st.just(kind), st.sampled_from(targets), _durations, st.sampled_from(range(4)), spared)
 
 
 DISTURBANCES: Final[list[st.SearchStrategy[Any]]] = [
-    *_faults(("late_start", "crash", "pause", "slow"), ("bootstrap",)),
-    *_faults(("late_start", "crash", "pause", "message_delay", "message_drop"), SIDES),
+    *_faults(("crash", "message_drop", "late_start", "pause", "slow"), ("bootstrap",)),
+    *_faults(("crash", "message_drop", "late_start", "pause", "message_delay"), SIDES),
     *(st.builds(Abort, st.just(side), st.sampled_from((0, 0, 1))) for side in SIDES),
     st.builds(Request, room=st.sampled_from((1, 2))),
     st.builds(Request, room=st.just(0), dp_shift=st.just(1)),
@@ -53,7 +52,7 @@ _waits: Final = st.one_of(
 def topologies(draw: st.DrawFn, pipelines: bool = False) -> Topology:
     """Up to two ranks along each axis."""
     size: st.SearchStrategy[Any] = st.sampled_from((1, 2))
-    seldom: st.SearchStrategy[Any] = st.sampled_from((1, 1, 2))
+    seldom: st.SearchStrategy[Any] = st.sampled_from((1, 1, 1, 2))
     prefill = Engine(draw(seldom), draw(size), draw(size) if pipelines else 1)
     decode = Engine(tp=draw(seldom))
     if decode.tp == 1:
@@ -93,7 +92,7 @@ def generate(seed: int, pipelines: bool = False) -> Iterator[Case]:
 
 
 def _batch(seed: str, pipelines: bool) -> list[Case]:
-    """Hypothesis follows a case with several variations of it. Only one is kept for each set of ingredients."""
+    """Hypothesis follows a case with several variations of it. Only one is kept for each set of disturbances."""
     drawn: list[Case] = []
 
     @hypothesis.seed(seed)
@@ -106,4 +105,4 @@ def _batch(seed: str, pipelines: bool) -> list[Case]:
         drawn.append(case)
 
     collect()
-    return list({ingredients(case): case for case in drawn}.values())
+    return list({ingredients(Case(Topology(Engine(dp=2)), case.steps)): case for case in drawn}.values())

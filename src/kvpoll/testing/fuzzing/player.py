@@ -268,6 +268,8 @@ class Player:
         nodes = [each for each in self._topology.nodes() if each.side in sides] if is_down else [node]
         effect = "down" if is_down else "pause" if fault.kind == "slow" else fault.kind
         self._emit(trace.FaultBegan, node.name, name, kind, tuple(each.name for each in nodes))
+        if node.name in self._processes:
+            self._processes[node.name].signal(messages.SPARE * fault.spared)
         self._change(effect, nodes, 1)
 
         def end() -> None:
@@ -296,9 +298,8 @@ class Player:
             if effect == "pause":
                 process.pause(count("pause") > 0)
             else:
-                process.signal(
-                    messages.DROP if count("message_drop") else messages.DELAY if count("message_delay") else messages.PASS
-                )  # fmt: skip
+                delayed = messages.DELAY if count("message_delay") else messages.PASS
+                process.signal(messages.DROP if count("message_drop") else delayed)
 
     def _count(self, node: Node, effect: str) -> int:
         return self._faults[effect, node.name]

@@ -121,7 +121,7 @@ class Process:
 
 
 def prepare_to_fork() -> None:
-    """Make forking this process cheaper, by huge pages: with SGLang imported, page tables are a third of a case's cost."""
+    """Make forks cheaper with huge pages. With SGLang imported, page tables are a third of a case's cost."""
     gc.freeze()  # or a collection in a forked process would copy all of its memory
     libc = ctypes.CDLL(None)
     for line in Path("/proc/self/maps").read_text(encoding="utf-8", errors="replace").splitlines():

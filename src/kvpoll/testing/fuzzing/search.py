@@ -1,7 +1,7 @@
 """The search: run generated cases, put aside the violations that a finding already explains, and shrink the others.
 
 A finding explains a violation that has one of its symptoms, in a case that has all of its ingredients. Shrinking gets
-about half of the time, and new invariants and symptoms go first.
+about a third of the time, and new invariants and symptoms go first.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ class Search:
         self._check_plain_request()
         while time.monotonic() < self._end:
             elapsed_s, suspect = time.monotonic() - self._began, min(self._suspects, key=self._rank, default=None)
-            if suspect and (self._shrinking_s < elapsed_s / 2 or not self._rank(suspect)[0]):
+            if suspect and (self._shrinking_s < elapsed_s / 3 or not self._rank(suspect)[0]):
                 self._suspects.remove(suspect)
                 self._shrink(*suspect)
                 self._shrinking_s += time.monotonic() - self._began - elapsed_s

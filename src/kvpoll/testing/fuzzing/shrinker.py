@@ -91,6 +91,7 @@ def _simpler_steps(step: Step, before: tuple[Step, ...], steps: tuple[Step, ...]
         yield from (replace(step, turns=turns) for turns in TURNS[:1] if turns < step.turns)
     elif isinstance(step, Fault):
         yield replace(step, rank=0)
+        yield replace(step, spared=0)
     else:
         yield replace(step, back=0)
     if isinstance(step, Wait | Fault):

@@ -1,0 +1,202 @@
+"""The fuzzer on a toy cluster with a planted bug: real processes, a real namespace and the virtual clock, but no SGLang."""
+
+import asyncio
+import contextlib
+import json
+import queue
+import socket
+import threading
+import time
+from pathlib import Path
+
+import pytest
+import zmq
+
+from kvpoll.commands.verbs import perform
+from kvpoll.spec import trace
+from kvpoll.spec.source import BadInput
+from kvpoll.testing import fuzz, replay
+from kvpoll.testing.fuzzing import clock, messages
+from kvpoll.testing.fuzzing.case import Abort, Case, Engine, Fault, Request, Topology, Wait
+from kvpoll.testing.fuzzing.cluster import Cluster
+from kvpoll.testing.fuzzing.finding import read_case
+from kvpoll.testing.fuzzing.namespace import isolated
+from kvpoll.testing.fuzzing.processes import Processes
+from kvpoll.testing.fuzzing.shrinker import shrink
+
+SERVER = ("127.0.0.1", 8998)
+LATE = Case(steps=(Fault("late_start", "bootstrap", 0.5),))
+
+
+class ToyProcess:
+    """Prefill can serve only if it has reached the bootstrap server in one of its attempts."""
+
+    def __init__(self, side, attempts):
+        self.works = side != "prefill"
+        if side == "bootstrap":
+            self.server = socket.create_server(SERVER)
+        while attempts and not self.works:
+            with socket.socket() as client:
+                self.works, attempts = client.connect_ex(SERVER) == 0, attempts - 1
+            time.sleep(0 if self.works else 1)
+
+    def serve(self):
+        return self.works
+
+
+class Toy(Cluster):
+    invariants = ("L4", "L8", "S10")
+    attempts = 1
+
+    def make(self, node):
+        return ToyProcess(node.side, self.attempts)
+
+    def submit(self, side, job):
+        process = self.processes[self.case.topology.ranks(side)[0].name]
+        if not process.is_paused:
+            process.call("serve")
+            self.processes.settle()
+        self.ended.append((side, job, None if process.is_paused or process.answer else "not registered"))
+
+    def abort(self, side, job):
+        pass
+
+    def turn(self):
+        pass
+
+    def forget(self, side):
+        pass
+
+
+class Fixed(Toy):
+    attempts = 100
+
+
+def test_a_planted_bug_is_found_shrunk_saved_and_replayed(tmp_path, capsys):
+    (finding,) = fuzz(Toy, budget_s=600, until=lambda finding: True).findings
+    assert (finding.broken, finding.case) == (["L4"], LATE)
+    path = tmp_path / "finding.jsonl"
+    finding.save(path)
+    assert replay(Toy, path).broken == ["L4"] and replay(Fixed, path).broken == []
+    assert perform(["validate", str(path), "--json"]) == 1
+    assert [each["invariant"] for each in json.loads(capsys.readouterr().out)["violations"]] == ["L4"]
+    assert perform(["view", str(path), "--out", str(tmp_path / "page.html")]) == 0
+    assert "admitted after the faults, failed: not registered" in (tmp_path / "page.html").read_text()
+
+
+def test_the_command_replays_a_file_on_the_backend_that_it_is_given(tmp_path, capsys):
+    path = tmp_path / "case.json"
+    step = {"step": "fault", "kind": "late_start", "target": "bootstrap", "for_s": 0.5}
+    path.write_text(json.dumps({"kvpoll_fuzz": 1, "backend": "os:abort", "case": {"steps": [step]}}, indent=2))
+    assert perform(["fuzz", f"{__file__}:Toy", "--replay", str(path), "--out", str(tmp_path)]) == 1
+    assert "1. the bootstrap server starts 0.5 s late" in capsys.readouterr().out
+    assert read_case(tmp_path / "L4-bootstrap-late-start.jsonl") == LATE
+    assert perform(["fuzz", f"{__file__}:Fixed", "--replay", str(path), "--real-time"]) == 0
+
+
+def test_a_backend_that_serves_no_request_is_bad_input_and_no_finding():
+    with pytest.raises(BadInput, match=r"a request fails without any fault: .*not registered"):
+        fuzz(type("Never", (Toy,), {"attempts": 0}))
+
+
+def test_an_exception_in_a_rank_is_a_violation():
+    class Raising(Toy):
+        def submit(self, side, job):
+            self.processes["D0"].call("missing")
+            self.processes.settle()
+
+    (violated,) = replay(Raising, Case(steps=(Request(),))).violations
+    assert (violated.invariant, violated.node) == ("S10", "D0") and "AttributeError" in violated.text
+
+
+def test_a_crash_of_a_prefill_rank_restarts_its_engine_and_bootstrap_server():
+    case = Case(Topology(Engine(tp=2)), (Fault("crash", "prefill", 8, rank=1),))
+    events = [each for each in replay(Fixed, case).events if isinstance(each, trace.NodeStarted) and each.epoch]
+    assert [(each.t, each.node) for each in events] == [(8, "B0"), (8, "P0/tp0"), (8, "P0/tp1")]
+
+
+def test_the_namespace_has_only_loopback_and_is_not_ours():
+    (seen,) = isolated(lambda: [(socket.if_nameindex(), Path("/proc/self/ns/net").readlink())])
+    assert seen[0] == [(1, "lo")] and seen[1] != Path("/proc/self/ns/net").readlink()
+
+
+class Waiter:
+    def wait(self, name):
+        began, (near, _far), poller = time.monotonic(), socket.socketpair(), zmq.Poller()
+        near.settimeout(3600)
+        poller.register(near, zmq.POLLIN)
+        waits = {
+            "sleep": lambda: time.sleep(3600),
+            "event": lambda: threading.Event().wait(3600),
+            "queue": lambda: queue.Queue().get(timeout=3600),
+            "asyncio": lambda: asyncio.run(asyncio.sleep(3600)),
+            "zmq": lambda: poller.poll(3_600_000),
+            "socket": lambda: near.recv(1),
+        }
+        with contextlib.suppress(queue.Empty, TimeoutError):
+            waits[name]()
+        return time.monotonic() - began
+
+
+@pytest.mark.parametrize("name", ["sleep", "event", "queue", "asyncio", "zmq", "socket"])
+def test_a_timed_wait_ends_when_the_virtual_clock_reaches_it(name):
+    def run():
+        clock.install()
+        processes = Processes(clock.VirtualClock())
+        processes.start("P0", Waiter)
+        processes.settle()
+        processes["P0"].call("wait", name)
+        for by_s in (0, 3599, 1):
+            processes.advance(by_s)
+            yield processes["P0"].answer
+
+    assert list(isolated(run)) == [None, None, 3600]
+
+
+def test_messages_are_delayed_in_order_or_dropped_whole():
+    def run():
+        outbox, context = messages.Outbox(), zmq.Context()
+        pull, push = context.socket(zmq.PULL), context.socket(zmq.PUSH)
+        pull.bind("inproc://test")
+        push.connect("inproc://test")
+        for number, mode in enumerate((messages.DELAY, messages.DROP, messages.DELAY, messages.PASS)):
+            outbox.switch(mode)
+            push.send_multipart([b"%d" % number, b"body"])
+            yield list(iter(lambda: pull.recv_multipart() if pull.poll(0) else None, None))
+
+    assert list(isolated(run)) == [[], [], [], [[b"0", b"body"], [b"2", b"body"], [b"3", b"body"]]]
+
+
+def test_shrinking_keeps_only_what_the_failure_needs():
+    def fails(case):
+        pauses = [step for step in case.steps if isinstance(step, Fault) and step.kind == "pause" and step.for_s > 5]
+        return case.topology.prefill.dp == 2 and bool(pauses) and Abort("decode") in case.steps
+
+    steps = (
+        Request(),
+        Fault("crash", "decode", 3),
+        Wait(4),
+        Fault("pause", "prefill", 45, 3),
+        Request(2),
+        Abort("decode"),
+    )
+    small = shrink(Case(Topology(Engine(2, 2), Engine(2), "round_robin", False), steps), fails)
+    assert small == Case(Topology(Engine(dp=2)), (Fault("pause", "prefill", 8), Abort("decode")))
+
+
+@pytest.mark.parametrize(
+    ("text", "problem"),
+    [
+        ("", "does not start with a JSON object"),
+        ('{"kvpoll_trace": 1}', 'needs "kvpoll_fuzz" and "case"'),
+        ('{"kvpoll_fuzz": 2, "case": {}}', "has format 2, and this kvpoll reads format 1"),
+        ('{"kvpoll_fuzz": 1, "case": {"steps": [{"step": "wait", "for_s": -1}]}}', "case.steps[0].for_s"),
+        ('{"kvpoll_fuzz": 1, "case": {"stepz": []}}', "unknown field `stepz`"),
+        ('{"kvpoll_fuzz": 1, "case": {"topology": {"prefill": {"pp": 2}}}}', "cannot be run with prefill pp=2"),
+    ],
+)
+def test_a_bad_file_gets_one_line(tmp_path, capsys, text, problem):
+    (path := tmp_path / "bad.jsonl").write_text(text)
+    assert perform(["fuzz", f"{__file__}:Toy", "--replay", str(path)]) == 2
+    (line,) = capsys.readouterr().err.splitlines()
+    assert problem in line

@@ -1,0 +1,52 @@
+"""Five races of SGLang, the releases that had them, and how to tell that a finding is one of them.
+
+The fuzzer never sees this file. It is used only on the findings that the fuzzer returns.
+"""
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from kvpoll.testing.fuzzing.case import Fault, ingredients
+
+
+class Race(NamedTuple):
+    """backend: a built-in name, or MODULE:NAME of a driver. scenario: the simulator's, for the prediction.
+
+    remark: explains where prediction and observation differ.
+    """
+
+    title: str
+    present: str
+    absent: str
+    backend: str
+    scenario: str
+    is_shown_by: Callable
+    remark: str = ""
+
+
+def overwrites_failed(finding):
+    return any(
+        each.invariant == "S3" and each.node.startswith("D") and "from Failed back to WaitingForInput" in each.text
+        for each in finding.violations
+    )
+
+
+def never_registers(finding):
+    """The fix retries for about 13 s, so a server that is later than that is another problem."""
+    faults = [step for step in finding.case.steps if isinstance(step, Fault)]
+    is_a_little_late = all(
+        (each.kind, each.target) == ("late_start", "bootstrap") and each.for_s <= 8 for each in faults
+    )
+    return "L4" in finding.broken and bool(faults) and is_a_little_late
+
+
+def waits_for_the_wrong_rank(finding):
+    """The fix only fails prefill's leg, so decode still waits unless the router cancels it."""
+    return "S6" in finding.broken and ingredients(finding.case) == {"prefill dp", "dp override"}
+
+
+RACES = {
+    "24772": Race("failed set-up overwritten", "0.5.11", "0.5.12", "mooncake", "sglang-24772", overwrites_failed),
+    "25125": Race("late bootstrap server", "0.5.11", "0.5.12", "mooncake", "sglang-25125", never_registers),
+    "22901": Race("DP rank conflict", "0.5.10", "0.5.11", "mooncake", "sglang-22901", waits_for_the_wrong_rank),
+}

@@ -1,0 +1,77 @@
+"""Searches the SGLang release on the import path for races, and stores the time to find each in reports/upstream/.
+
+    upstream_search.py FIRST_SEED LAST_SEED RACE...
+
+The races must have the same release and backend, because one search serves all of them.
+"""
+
+import json
+import pkgutil
+import sys
+import time
+from importlib.metadata import version
+from pathlib import Path
+
+import msgspec
+
+sys.path.insert(0, str(Path(__file__).parent))
+from upstream_races import RACES
+
+from kvpoll.testing import fuzz
+from kvpoll.testing.fuzzing.backend_driver import driver_of
+
+FOLDER = Path(__file__).parents[2] / "reports" / "upstream"
+BUDGET_S, PATIENCE = 300, 10
+"""On a busy machine a search goes on until it has also had this much CPU time."""
+
+
+def stored(number):
+    path = FOLDER / f"{number}.json"
+    return json.loads(path.read_text()) if path.exists() else {"searches": {}}
+
+
+def store(number, results):
+    FOLDER.mkdir(exist_ok=True)
+    (FOLDER / f"{number}.json").write_text(json.dumps(results, indent=1) + "\n")
+
+
+def driver(race):
+    return driver_of(pkgutil.resolve_name(race.backend) if ":" in race.backend else race.backend)
+
+
+def search(numbers, seeds):
+    """The backend is imported once, and the cost of that is added to each search."""
+    race, began = RACES[numbers[0]], time.monotonic()
+    assert version("sglang") == race.present, f"SGLang {version('sglang')} is on the path, not {race.present}"
+    cluster = driver(race)
+    cluster.prepare()
+    import_s, import_cpu_s = time.monotonic() - began, time.process_time()
+
+    def stop_when_spent(report):
+        if min(report.elapsed_s + import_s, report.cpu_s + import_cpu_s) > BUDGET_S:
+            raise KeyboardInterrupt  # ends the search, and keeps its report
+
+    for seed in seeds:
+        found = {}
+
+        def has_all(finding, found=found):
+            found |= {each: finding for each in numbers if each not in found and RACES[each].is_shown_by(finding)}
+            return len(found) == len(numbers)
+
+        report = fuzz(cluster, budget_s=BUDGET_S * PATIENCE, seed=seed, until=has_all, progress=stop_when_spent)
+        for number in numbers:
+            finding, results = found.get(number), stored(number)
+            wall_s, cpu_s = (finding.found_s, finding.found_cpu_s) if finding else (report.elapsed_s, report.cpu_s)
+            results["searches"][str(seed)] = result = {
+                "wall_s": round(wall_s + import_s), "cpu_s": round(cpu_s + import_cpu_s),
+                "case": finding and msgspec.json.encode(finding.case).decode(),
+            }  # fmt: skip
+            store(number, results)
+            print(
+                f"#{number}, seed {seed}: {'found' if finding else 'not found'} after {result['wall_s']} s", flush=True
+            )
+
+
+if __name__ == "__main__":
+    first, last, *wanted = sys.argv[1:]
+    search(wanted, range(int(first), int(last) + 1))
