@@ -79,6 +79,9 @@ many channels as files allow (``ulimit -n``)."""
 
 CHANNEL_BUSY_S: Final = 10.0
 CONNECT_LIMIT_MS: Final = 2_000
+RECONNECT_MAX_MS: Final = 1_000
+"""A connection attempt is given up after the first of these, and the next one starts within the second."""
+
 SENDERS_MAX: Final = 4096
 
 SILENT_MAX: Final = 256
@@ -260,7 +263,7 @@ class ControlPlane:
                 socket.setsockopt(zmq.CURVE_SERVERKEY, self._keys[0])
             socket.setsockopt(zmq.SNDHWM, self._queue_messages)
             socket.setsockopt(zmq.RECONNECT_IVL, 50)
-            socket.setsockopt(zmq.RECONNECT_IVL_MAX, 1_000)
+            socket.setsockopt(zmq.RECONNECT_IVL_MAX, RECONNECT_MAX_MS)
             socket.setsockopt(zmq.CONNECT_TIMEOUT, CONNECT_LIMIT_MS)
             socket.setsockopt(zmq.IPV6, "[" in endpoint if search is None else search.is_ipv6)
             monitor = None if search is None else watch(socket, next(self._monitors))

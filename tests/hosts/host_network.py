@@ -9,10 +9,12 @@ import signal
 import subprocess
 import sys
 import tempfile
+import time
 from multiprocessing import Pipe
 from pathlib import Path
 
 import kvpoll
+from kvpoll.runtime.control.plane import CONNECT_LIMIT_MS, RECONNECT_MAX_MS
 
 HERE = Path(__file__).parent
 LIMIT_S = 60.0
@@ -110,6 +112,13 @@ class Host(Namespace):
 
     def reconnect(self):
         self.network.sh(f"ip link set {self.port} master switch")
+
+    def await_connections(self):
+        """Wait until a connection attempt that began during a cut is over, and the next one has started.
+
+        That can take longer than the tests' short timeouts allow a peer to be silent; the default ones allow 30 s.
+        """
+        time.sleep((CONNECT_LIMIT_MS + RECONNECT_MAX_MS) / 1000)
 
     def limit(self, mbit):
         """Slow down what this host receives, so that a write can be struck in its middle."""

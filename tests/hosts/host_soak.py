@@ -132,6 +132,7 @@ def soak(transport, requests, faults, seed=0, make_network=Network, pace=None):
             print(f"fault {number + 1} of {faults}: {' '.join(fault)}; {dict(run.outcomes)}", file=sys.stderr)
         run.finish()
         settled(*run.hosts.values())
+        run.decode.await_connections()
         outcomes, run.outcomes = run.outcomes, Counter()
         run.serve(PROBES)
         run.finish()

@@ -98,6 +98,7 @@ def test_after_a_link_cut_the_next_request_succeeds_and_every_page_is_back(pair,
     time.sleep(2)  # until the connections have broken
     pair.decode.reconnect()
     settled(pair.prefill)
+    pair.decode.await_connections()
     assert pair.serve(3) == "ok"
     settled(pair.prefill, pair.decode)
 
