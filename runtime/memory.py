@@ -12,6 +12,7 @@ import numpy as np
 from kvpoll.runtime.pools.layout import Layout
 from kvpoll.runtime.pools.pool import KVPool, bytes_of, zeros
 from kvpoll.runtime.transports import allocate, checked, make, nics
+from kvpoll.runtime.transports.generations import AgentTransport
 from kvpoll.runtime.transports.interface import Death, Transport, TransportError, Wake
 from kvpoll.runtime.transports.shm_or_tcp import FOLLOWED, ShmOrTcpWriter
 from kvpoll.runtime.transports.writer_thread import PostingTransport
@@ -97,5 +98,7 @@ def _register(transport: Transport, kind: str | type, pool: KVPool, node: str, w
         probe_at = sum(region.nbytes for region in regions)
         regions.append(zeros(len(PROBE)))
         bytes_of(regions[-1])[:] = np.frombuffer(PROBE, np.uint8)
+    if isinstance(transport, AgentTransport):
+        transport.is_written_to = not writes
     transport.register(regions)
     return Opened(transport, pool, mirrored, probe_at)

@@ -245,11 +245,12 @@ class AgentTransport(EngineTransport):
     """A transport over agents. ``can_fence``: closing a generation is known to end the writes through it.
 
     renewal: replaces the agent of a process that only writes. on_link_restored: called from any thread, repeatedly,
-    while a link works that the newest agent has seen down.
+    while a link works that the newest agent has seen down. is_written_to: cleared before ``register`` on prefill.
     """
 
     peer = AgentPeer
     can_fence = False
+    is_written_to = True
 
     def __init__(self, node: str, epoch: int, wake: Wake, on_death: Death) -> None:
         super().__init__(node, epoch, wake, on_death)

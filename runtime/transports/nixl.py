@@ -6,7 +6,9 @@ What was measured, and what follows from it:
 - A transfer to a paused owner stays "PROC" without a timeout. It fails when it is aborted, and is still polled, because
   a late "DONE" proves that it has drained.
 - ``transfer`` may raise, or copy everything before it returns, so the peer's own thread calls it.
-- Without its progress thread, a target that is busy in Python receives nothing, so the thread is always on.
+- Without its progress thread, a target that is busy in Python receives nothing, so an owner always has one.
+- That thread has no CUDA context and can crash a process that writes from a GPU (ai-dynamo/nixl#2102). Such a process
+  starts none: its peers' threads, which have selected the GPU, make progress when they poll.
 - Lists that are prepared once for all pages of a pool were no faster than one for each write.
 - Deregistering memory does not stop a write in flight. Destroying the agent does, unless the writer reaches the memory
   by itself (``BYPASSES``).
@@ -82,18 +84,19 @@ class NixlAgent:
     """One NIXL agent. It has no locks of its own, so threads take turns."""
 
     def __init__(
-        self, api: ModuleType, name: str, backend: str, parameters: dict[str, str], device: int | None
-    ) -> None:
+        self, api: ModuleType, name: str, backend: str, parameters: dict[str, str], device: int | None,
+        has_thread: bool = True,
+    ) -> None:  # fmt: skip
         self.name, self._device = name, device
         self._lock = threading.Lock()
         self._registered: list[Any] = []
         self._kinds: dict[int, Kind] = {SCRATCH: "host"}
         self._remotes: set[str] = set()
         self._tickets: weakref.WeakSet[_Ticket] = weakref.WeakSet()
-        self._agent = api.nixl_agent(name, api.nixl_agent_config(enable_prog_thread=True, backends=[]))
+        self._agent = api.nixl_agent(name, api.nixl_agent_config(enable_prog_thread=has_thread, backends=[]))
         with contextlib.suppress(AttributeError, TypeError):  # other bindings keep the busy thread
             config = api.nixlBind.nixlAgentConfig()
-            config.useProgThread, config.pthrDelay = True, PROGRESS_PAUSE_US
+            config.useProgThread, config.pthrDelay = has_thread, PROGRESS_PAUSE_US
             self._agent.agent = api.nixlBind.nixlAgent(name, config)
         self._agent.create_backend(backend, parameters)
         self._native = weakref.ref(self._agent.agent)
@@ -192,6 +195,7 @@ class NixlTransport(AgentTransport):
     module: the NIXL package; by default the one that is installed. device: number of the GPU; by default that of the
     memory. backend, parameters: as ``create_backend`` takes them. host: on a loopback address, UCX listens only there.
     fence: whether replacing the agent stops late writes; by default where no transport of ``BYPASSES`` can be in use.
+    progress_thread: whether a prefill rank starts NIXL's progress thread; by default only for host memory.
     """
 
     name = "nixl"
@@ -203,7 +207,7 @@ class NixlTransport(AgentTransport):
     def __init__(
         self, node: str, epoch: int, wake: Wake, on_death: Death, *, module: str | None = None,
         device: int | None = None, backend: str = "UCX", parameters: dict[str, str] | None = None,
-        host: str = "127.0.0.1", fence: bool | None = None,
+        host: str = "127.0.0.1", fence: bool | None = None, progress_thread: bool | None = None,
     ) -> None:  # fmt: skip
         super().__init__(node, epoch, wake, on_death)
         os.environ.setdefault("NIXL_LOG_LEVEL", "ERROR")
@@ -212,10 +216,14 @@ class NixlTransport(AgentTransport):
         logging.getLogger(self._api.__name__).setLevel(logging.WARNING)
         self._device, self._backend, self._parameters = device, backend, dict(parameters or {})
         self._is_local, self._fence = is_loopback(host), fence
+        self._progress_thread = progress_thread
 
     def _export(self, regions: Sequence[Region], generation: int = 0) -> Body:
         if not generation:
-            self._choose_transports(all(region.kind == "host" for region in regions))
+            is_host_memory = all(region.kind == "host" for region in regions)
+            self._choose_transports(is_host_memory)
+            if self._progress_thread is None:
+                self._progress_thread = is_host_memory
             self.start_agent()
         return super()._export(regions, generation)
 
@@ -227,8 +235,9 @@ class NixlTransport(AgentTransport):
     def _make_agent(self) -> NixlAgent:
         # Names must differ between agents, or an old one's metadata would be taken for the new one's.
         name = f"{self.node}#{self.epoch}#{secrets.token_hex(4)}"
+        has_thread = self._progress_thread or self.is_written_to
         try:
-            return NixlAgent(self._api, name, self._backend, self._parameters, self._device)
+            return NixlAgent(self._api, name, self._backend, self._parameters, self._device, has_thread)
         except Exception as error:  # NIXL's exceptions share no class
             told = f"nixl does not start with its backend {self._backend}: {one_line(error)}"
             raise TransportError(f"{told}; check UCX_TLS and UCX_NET_DEVICES") from None

@@ -17,7 +17,7 @@ class Library:
     def __init__(self, monkeypatch, on_call=lambda: None):
         self.agents, self.outcome, self.written, self.on_call = weakref.WeakValueDictionary(), "DONE", [], on_call
         api = SimpleNamespace(
-            __name__="nixl_double", nixl_agent=lambda name, config: Agent(self, name), nixl_agent_config=dict
+            __name__="nixl_double", nixl_agent=lambda name, config: Agent(self, name, **config), nixl_agent_config=dict
         )
         monkeypatch.setitem(sys.modules, "nixl_double._api", api)
 
@@ -33,10 +33,11 @@ class Native:
 
 
 class Agent:
-    def __init__(self, library, name):
+    def __init__(self, library, name, enable_prog_thread, backends):
         library.on_call()
         self.nixl, self.name = library, name
         self.agent = library.agents[name] = Native()
+        self.agent.has_progress_thread = enable_prog_thread
 
     def register_memory(self, rows, kind):
         self.nixl.on_call()

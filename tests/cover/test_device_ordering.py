@@ -140,6 +140,16 @@ def test_agents_are_replaced_on_their_own_gpu(machine, monkeypatch):
     assert {(1, "kvpoll-renewal"), (2, "kvpoll-fence")} <= machine.contexts
 
 
+@pytest.mark.parametrize(("option", "on_prefill"), [({}, False), ({"progress_thread": True}, True)])
+def test_prefill_on_a_gpu_starts_no_nixl_thread_that_lacks_a_cuda_context(machine, monkeypatch, option, on_prefill):
+    library, small = Library(monkeypatch, machine.touch), replace(LAYOUT, pages=4)
+    pools = {side: {"pool": machine.pool(small, number)[0]} for number, side in enumerate(("prefill", "decode"), 1)}
+    with Stage(transport="nixl", options=OPTIONS | option, layout=small, **pools) as stage:
+        agents = [library.agents[side.transport.agent.name] for side in (stage.prefill, stage.decode)]
+        assert [each.has_progress_thread for each in agents] == [on_prefill, True]
+        del agents
+
+
 @pytest.mark.parametrize("devices", [[], ["mlx5_0"]])
 def test_gpu_memory_over_tcp_warns_if_the_machine_has_rdma(machine, monkeypatch, caplog, devices):
     monkeypatch.setattr(nics, "present", lambda: devices)

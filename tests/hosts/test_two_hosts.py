@@ -69,6 +69,16 @@ def test_the_guide_works_and_doctor_names_what_does_not(pair, transport):
     settled(pair.prefill, pair.decode)
 
 
+def test_nixl_serves_and_recovers_without_a_progress_thread_on_prefill_as_on_a_gpu(pair):
+    pair.start("nixl", numbers=QUICK, monitored=True, options={"progress_thread": False})
+    assert [pair.serve(1), pair.serve(2, LONG)] == ["ok", "ok"]
+    pair.in_the_middle_of_a_write(3)
+    pair.decode.kill()
+    settled(pair.prefill)
+    pair.decode.start("decode", "nixl", numbers=QUICK)
+    assert pair.serve(4) == "ok"
+
+
 @TRANSPORTS
 def test_ipv6(pair, transport):
     pair.start(transport, host="::", bootstrap="http://[fd00::1]:8998")

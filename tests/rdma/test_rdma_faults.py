@@ -83,6 +83,14 @@ def test_the_guide_moves_the_bytes_over_rdma(pair: Pair) -> None:
     pair.serve(LONG)
 
 
+def test_nixl_without_a_progress_thread_on_prefill_as_on_a_gpu(pair: Pair) -> None:
+    if pair.transport != "nixl":
+        pytest.skip("an option of nixl")
+    pair.start(progress_thread=False)
+    pair.serve(LONG)
+    pair.is_healthy = False
+
+
 def pause_the_writer_until_its_request_fails(pair: Pair, **options: Any) -> None:
     """Its device goes on with what was posted. The link is so slow that this outlasts the request."""
     room = pair.in_the_middle_of_a_write(**options)
