@@ -137,13 +137,15 @@ def perform(task: Task, states: int = STATES) -> dict[str, Any]:
         broken = {name: round(violated.t, 3) for name, violated in outcome.violations.items()}
         judged = [name for name, (_, is_judged) in CLOCKED.items() if any(map(is_judged, events))]
         return {**task._asdict(), "broken": broken, "judged": judged}
+    began_s = time.process_time()  # which, unlike the clock, does not depend on what else runs
     explored = explore(scenario, protocol, profile, _limits_of(task, states))
+    seconds = time.process_time() - began_s
     gc.collect()
     dreamt = [name for name, each in explored.broken.items() if write(protocol, explored, each) is None]
     return {
         **task._asdict(),
         "states": explored.states,
-        "seconds": round(explored.seconds, 1),
+        "seconds": round(seconds, 1),
         "whole": not explored.stopped,
         "broken": {name: each.depth for name, each in explored.broken.items() if name not in dreamt},
         "not_played": dreamt,
