@@ -13,6 +13,8 @@ from rdma_hosts import enter_namespace
 
 from kvpoll.runtime.transports import make
 from kvpoll.runtime.transports.interface import Death, Transport, Wake
+from kvpoll.runtime.transports.mooncake import MooncakeAgent
+from kvpoll.runtime.transports.writer_thread import Broken
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.staging.cluster.child import Child
 from kvpoll.testing import TransportConformance
@@ -59,12 +61,19 @@ class OverRdma(TransportConformance):
 
     @NEEDS_SWITCH
     def test_fences_under_a_running_writer_stop_it_and_crash_nobody(self) -> None:
+        self.fence_repeatedly()
+
+    def fence_repeatedly(self, **changes: str) -> None:
+        """changes: for "writer" or "owner", a method of ``FencingParty`` to call first."""
         nbytes = self.big_bytes
         writer, owner = Side(type(self), "writer"), Side(type(self), "owner")
         try:
+            for side in (writer, owner):
+                if side.name in changes:
+                    side.call(changes[side.name])
             writer.call("begin", WRITER, 1, [nbytes], 7, False)
             descriptor, _ = owner.call("begin", OWNER, 1, [nbytes], None, False)
-            switch("limit", 6000)
+            switch("limit", 2000)
             for generation in range(FENCES):
                 following = owner.call("open_generation", generation + 1)
                 peer = writer.call("connect", descriptor, OWNER, 1)
@@ -89,8 +98,29 @@ class TestNixl(OverRdma):
 class TestMooncake(OverRdma):
     transport = "mooncake"
 
+    @NEEDS_SWITCH
+    def test_fences_crash_nobody_when_the_writer_reconnects_at_once(self) -> None:
+        self.fence_repeatedly(writer="resubmit_failed_batches")
+
+    @NEEDS_SWITCH
+    def test_control_with_its_handshake_port_open_the_owner_crashes(self) -> None:
+        with pytest.raises(pytest.fail.Exception, match="the owner has ended with status -"):
+            self.fence_repeatedly(writer="resubmit_failed_batches", owner="keep_handshake_port")
+
 
 class FencingParty(Party):
+    def resubmit_failed_batches(self) -> None:
+        """Write with Mooncake's synchronous call, as kvpoll 0.1.0 does."""
+
+        def write(agent: Any, body: Any, part: Any) -> None:
+            if agent._engine.batch_transfer_sync_write(body.session, *(column.tolist() for column in part[:3])):
+                raise Broken("the batch has failed")
+
+        MooncakeAgent.write = write
+
+    def keep_handshake_port(self) -> None:
+        MooncakeAgent._end_handshakes = lambda agent, port: None
+
     def open_generation(self, generation: int) -> bytes:
         self._made.open_generation(generation)
         return self._made.invite(WRITER, Incarnation(1, generation, 1), generation)
