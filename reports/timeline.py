@@ -115,22 +115,30 @@ class Timeline:
         return found
 
     @cached_property
-    def focus(self) -> Pair | None:
-        """The request to show first: that of the first violation, else the first that fails, else the first of all.
+    def blamed(self) -> dict[int, Pair | None]:
+        """The request that each violation is about, by event index; None if it is only about its node.
 
-        A violation that names no request is attributed to the event just before it, or to a request stuck on its node.
+        A violation that names no request belongs to the event that caused it. A leak, which is found when a node is
+        inspected, belongs to the oldest request that is stuck there.
         """
+        surveyed = {(event.t, event.node) for _, event in self._of(trace.Surveyed)}
+        found: dict[int, Pair | None] = {}
         for index, event in self._of(trace.Violated):
-            before = self.events[index - 1]
-            cause = self.pairs[index - 1] if (before.t, before.node) == (event.t, event.node) else None
-            stuck = (
-                span.pair
-                for span in sorted(self.spans, key=_begin)
-                if span.machine == "poll" and span.state != "Retired" and span.begin <= index <= span.end
-                if trace.is_of(span.node, event.node)
-            )
-            if pair := event.pair or cause or next(stuck, None):
-                return pair
+            before, where = self.events[index - 1], (event.t, event.node)
+            cause = found.get(index - 1, self.pairs[index - 1]) if (before.t, before.node) == where else None
+            found[index] = event.pair or cause or (self._stuck(event.node, index) if where in surveyed else None)
+        return found
+
+    def _stuck(self, node: str, index: int) -> Pair | None:
+        live = (span for span in self.spans if span.begin <= index <= span.end and span.state != "Retired")
+        stuck = [span for span in live if span.machine == "poll" and trace.is_of(span.node, node)]
+        return min(stuck, key=_begin).pair if stuck else None
+
+    @cached_property
+    def focus(self) -> Pair | None:
+        """The request to show first: the first that a violation is about, else the first that fails, else the first."""
+        if pair := next(filter(None, self.blamed.values()), None):
+            return pair
         failed = (span.pair for span in self.spans if span.state == "Failed")
         return next(failed, None) or next(iter(self.names), None)
 
@@ -174,10 +182,12 @@ class Timeline:
     def spans(self) -> list[Span]:
         """Poll and lease states in order of their end.
 
-        A state ends when its process stops, or with the trace. One that predates the first step begins with the trace.
+        A state ends when its process stops, or with the trace. One that predates the first step begins with the trace,
+        unless the trace has the request's admission: then it was the state of an earlier request with the same room.
         """
         current: dict[tuple[str, Pair, str], tuple[str, int]] = {}
         done: list[Span] = []
+        admitted = {event.pair for _, event in self._of(trace.Admitted)}
 
         def close(key: tuple[str, Pair, str], index: int) -> None:
             done.append(Span(*key, *current.pop(key), index))
@@ -190,7 +200,7 @@ class Timeline:
             steps = (("poll", event.poll_before, event.poll_after), ("lease", event.lease_before, event.lease_after))
             for machine, before, after in steps:
                 key = (event.node, event.incarnation.pair, machine)
-                if after != current.setdefault(key, (before, 0))[0]:
+                if after != current.setdefault(key, (before, index if key[1] in admitted else 0))[0]:
                     close(key, index)
                     current[key] = (after, index)
         for key in list(current):
@@ -304,10 +314,18 @@ class Timeline:
 
     @cached_property
     def mismatches(self) -> set[int]:
-        """The CollectiveEntered events of collectives whose ranks differ in kind or shape."""
-        entered: dict[tuple[str, int | str], dict[int, str]] = defaultdict(dict)
-        for index, event in self._of(trace.CollectiveEntered):
-            entered[event.group, event.sequence][index] = repr((event.kind, event.shape))
+        """The CollectiveEntered events of collectives whose ranks differ in kind or shape.
+
+        A process that restarts numbers its collectives from the beginning.
+        """
+        entered: dict[tuple[str, int, int | str], dict[int, str]] = defaultdict(dict)
+        stops: dict[str, int] = defaultdict(int)
+        for index, event in self._of(trace.CollectiveEntered, trace.NodeStopped):
+            engine = trace.engine_of(event.node)
+            if isinstance(event, trace.NodeStopped):
+                stops[engine] += 1
+            else:
+                entered[event.group, stops[engine], event.sequence][index] = repr((event.kind, event.shape))
         return {index for forms in entered.values() if len(set(forms.values())) > 1 for index in forms}
 
 

@@ -15,6 +15,9 @@ class Viewer {
     this.panes = runs.map(run => new Pane(run, looks, data.invariants, pane => this.activate(pane)));
     this.active = this.panes[0];
     this.requestNames = [...new Set(runs.flatMap(run => run.requests.map(request => request.name)))];
+    const ofNodes = runs.flatMap(run => run.events.filter(event => event.note.invariant && event.subject === ALL));
+    this.brokenNodes = groupBy(ofNodes, event => event.node.name);
+    this.nodeNames = [...this.brokenNodes.keys()]; // their options follow those of the requests
     this.hiddenLanes = new Set();
     document.querySelector("main").replaceChildren(...this.panes.map(pane => pane.root));
     this.fillControls(data, runs);
@@ -32,14 +35,23 @@ class Viewer {
     const [, run, number] = location.hash.match(/^#run=(\d)&event=(\d+)$/) ?? [];
     const linked = this.panes[run - 1]?.run.events[number - 1];
     const pane = linked ? this.panes[run - 1] : this.panes.find(each => each.run.first !== null) ?? this.panes[0];
-    this.setRequest(request ?? pane.run.requests[linked ? linked.request : pane.run.focus]?.name);
+    const first = pane.run.events[pane.run.first];
+    if (request === null && (linked ?? first)) this.setSubject(pane.run, linked ?? first);
+    else this.setRequest(request ?? pane.run.requests[pane.run.focus]?.name);
     this.filter();
-    const asked = request === null ? pane.run.events[pane.run.first] : pane.events.find(event => event.note.tone === "violation");
+    const asked = request === null ? first : pane.events.find(event => event.note.tone === "violation");
     if (linked ?? asked) this.reveal(pane, linked ?? asked);
   }
 
   setRequest(name) {
     byId("request").value = this.requestNames.indexOf(name);
+  }
+
+  /** Filters by the request that an event is about; for a violation without one, by its node. */
+  setSubject(run, event) {
+    const node = event.note.invariant && event.subject === ALL ? this.nodeNames.indexOf(event.node.name) : -1;
+    if (node < 0) this.setRequest(run.requests[event.subject]?.name);
+    else byId("request").value = this.requestNames.length + node;
   }
 
   fillControls(data, runs) {
@@ -55,6 +67,10 @@ class Viewer {
     this.requestNames.forEach((name, number) => {
       const ids = [...new Set(broken.get(name)?.map(([, id]) => id))];
       byId("request").append(new Option(ids.length ? `${name} ✕ ${ids.join(" ")}` : name, number));
+    });
+    this.nodeNames.forEach((name, number) => {
+      const ids = new Set(this.brokenNodes.get(name).map(event => event.note.invariant));
+      byId("request").append(new Option(`node ${name} ✕ ${[...ids].join(" ")}`, this.requestNames.length + number));
     });
     for (const name of new Set(runs.flatMap(run => run.lanes.map(lane => lane.name)))) {
       const box = Object.assign(element("input"), {type: "checkbox", checked: true, value: name});
@@ -104,7 +120,7 @@ class Viewer {
     });
     const buttons = {"zoom-in": "+", "zoom-out": "-", "zoom-fit": "0", "next-violation": "n"};
     for (const [id, key] of Object.entries(buttons)) byId(id).addEventListener("click", keys.get(key));
-    for (const pane of this.panes) pane.headline.addEventListener("click", () => this.reveal(pane, pane.run.events[pane.run.first]));
+    for (const pane of this.panes) pane.headline.addEventListener("click", () => this.reveal(pane, pane.run.events[pane.run.first], true));
     byId("theme").addEventListener("click", () => {
       document.documentElement.classList.toggle("dark");
       this.shown.forEach(pane => pane.draw());
@@ -118,6 +134,7 @@ class Viewer {
     const isComparing = byId("compare").checked;
     const filters = {
       request: this.requestNames[byId("request").value] ?? null, hiddenLanes: this.hiddenLanes,
+      node: this.nodeNames[byId("request").value - this.requestNames.length] ?? null,
       routine: byId("routine").checked, byOrder: byId("spacing").value === "order",
     };
     byId("ranks").firstElementChild.textContent = this.hiddenLanes.size ? `Ranks (${this.hiddenLanes.size} hidden)` : "Ranks";
@@ -140,10 +157,11 @@ class Viewer {
     if (address) this.addressTimer = setTimeout(() => history.replaceState(null, "", address), 200);
   }
 
-  /** Selects an event, and changes the filters if they hide it. */
-  reveal(pane, event) {
-    if (!pane.events.includes(event)) {
-      this.setRequest(pane.run.requests[event.request]?.name);
+  /** Selects an event. Changes the filters if they hide it, or with `refocus` if they show something unrelated. */
+  reveal(pane, event, refocus = false) {
+    const isUnrelated = pane.node ? event.subject !== ALL || event.node.name !== pane.node : pane.requests.length && !pane.requests.includes(event.subject);
+    if (!pane.events.includes(event) || (refocus && isUnrelated)) {
+      this.setSubject(pane.run, event);
       if (event.note.tone === "routine") byId("routine").checked = true;
       this.hiddenLanes.clear();
       for (const box of byId("ranks").querySelectorAll("input")) box.checked = true;
@@ -158,7 +176,7 @@ class Viewer {
     if (!pane) return;
     const violations = pane.run.events.filter(event => event.note.tone === "violation"), at = pane.selected?.index ?? -1;
     if (direction < 0) violations.reverse();
-    this.reveal(pane, violations.find(event => (event.index - at) * direction > 0) ?? violations[0]);
+    this.reveal(pane, violations.find(event => (event.index - at) * direction > 0) ?? violations[0], true);
   }
 }
 

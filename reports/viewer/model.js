@@ -1,6 +1,7 @@
 // One run as page.py packed it: its events, the subset that the filters select, and the matching events of another run.
 
 const ALL = -1;
+const ABOUT_A_NODE = ["HealthReported", "Stalled", "Surveyed"]; // routine events that the view of one node shows
 const SETUP_MAX = 40; // events without a request that are shown before the selected request begins
 
 /** The number of leading items of an ascending array that are below `value`. */
@@ -38,7 +39,7 @@ class Run {
     let micros = 0;
     this.events = gap.map((step, index) => ({
       index, t: (micros += step) / 1e6, node: nodes[node[index]], request: request[index], note: notes[note[index]],
-      detail: data.details[detail[index]], twin: null,
+      detail: data.details[detail[index]], twin: null, subject: data.blamed[index] ?? request[index],
     }));
     const lasting = (begin, length) => ({begin, end: begin + length});
     const spans = data.spans.map(([lane, request, machine, state, ...when]) => ({lane, request, machine, state, ...lasting(...when)}));
@@ -69,11 +70,13 @@ class Run {
   }
 
   /** The events and lanes that pass the filters. A request brings its related requests and the faults around it. */
-  select({request, hiddenLanes, routine}) {
+  select({request, node, hiddenLanes, routine}) {
     const own = this.requests.findIndex(each => each.name === request);
     const requests = own < 0 ? [] : [own, ...this.requests[own].related];
     let events = this.events, lanes = this.lanes.map((_, lane) => lane);
-    if (request !== null) {
+    if (node !== null) {
+      ({events, lanes} = this.around(node));
+    } else if (request !== null) {
       const wanted = new Set(requests), mine = events.filter(event => wanted.has(event.request));
       const involved = new Set(mine.flatMap(event => event.node.lanes));
       for (const link of this.links) {
@@ -89,8 +92,18 @@ class Run {
       lanes = lanes.filter(lane => involved.has(lane));
     }
     const isShown = lane => !hiddenLanes.has(this.lanes[lane].name);
-    events = events.filter(({node, note}) => (routine || note.tone !== "routine") && (!node.lanes.length || node.lanes.some(isShown)));
-    return {events, lanes: lanes.filter(isShown), requests};
+    const isWanted = note => routine || note.tone !== "routine" || (node !== null && ABOUT_A_NODE.includes(note.type));
+    events = events.filter(({node, note}) => isWanted(note) && (!node.lanes.length || node.lanes.some(isShown)));
+    return {events, lanes: lanes.filter(isShown), requests, node};
+  }
+
+  /** A node's events that belong to no request, the lanes of the servers that it calls, and the faults of those. */
+  around(name) {
+    const own = new Set(this.events.find(event => event.node.name === name)?.node.lanes);
+    const called = this.links.filter(link => link.kind === "request" && own.has(link.source)).map(link => link.target);
+    const involved = new Set([...own, ...called]);
+    const isShown = ({node, note}) => node.name === name || node.lanes.some(lane => (note.tone === "fault" ? involved : own).has(lane));
+    return {events: this.events.filter(event => event.request === ALL && isShown(event)), lanes: [...involved].sort((a, b) => a - b)};
   }
 
   /** The state of a request's machine on a lane just after an event, or undefined. */
@@ -102,7 +115,7 @@ class Run {
 
   /** The latest step before a violation that took a row to blame for it, in the same request or a related one. */
   defectiveStepBefore(event) {
-    const own = event.index === this.first ? this.focus : event.request;
+    const own = event.subject;
     const requests = own === ALL ? [] : [own, ...this.requests[own].related];
     const isDefective = ({index, request, detail: [, rows]}) => index < event.index && requests.includes(request) && rows.some(row => canBreak(row, event));
     return this.events.findLast(isDefective);

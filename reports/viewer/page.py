@@ -150,6 +150,7 @@ def _run(shown: Shown) -> dict[str, Any]:
     return {
         "name": shown.name, "notices": list(shown.notices), "first": first, "headline": sentence,
         "focus": request.get(timeline.focus, -1), "lanes": list(timeline.roles.items()),
+        "blamed": {index: request.get(pair, -1) for index, pair in timeline.blamed.items()},
         "requests": _requests(timeline, request),
         "nodes": [[node, [lane[name] for name in timeline.lanes_of(str(node))]] for node in nodes],
         "events": columns, "notes": list(notes), "details": list(details),

@@ -43,8 +43,9 @@ class Pane {
     this.setZoom(this.zoom);
   }
 
-  /** The requests whose states are drawn: the filtered one and one related to it, else the selected event's. */
+  /** The requests whose states are drawn: the filtered one and one related to it, else the selected event's. A node has none. */
   barRequests() {
+    if (this.node) return [];
     return this.requests.length ? this.requests.slice(0, 2) : [this.request];
   }
 

@@ -168,6 +168,20 @@ def test_a_late_write_is_shown_with_both_requests(view):
     expect(page.locator(".table-row code")).to_have_text("Failed with Exposed -> Released: ReleasePages")
 
 
+def test_a_violation_without_a_request_opens_on_the_events_of_its_node(view):
+    page = view("main", "--seed", "7", "--profile", "sglang-0.5.23", "--minutes", "3")
+    expect(page.locator(SELECTED)).to_contain_text("O2 violated")
+    expect(page.locator("#request option:checked")).to_contain_text("node P0")
+    expect(page.get_by_text("PUT /route: refused").first).to_be_in_viewport()
+    assert pixels(panes(page)[0], "F0E442") == 0  # no request's Bootstrapping bar
+
+    page.select_option("#request", label=page.locator("#request option", has_text="r338 ").inner_text())
+    press(page, "Tab", "Home")
+    expect(page.locator(".lane .poll[title]")).to_have_count(0)  # it has no state before it is admitted
+    page.click(".headline")
+    expect(page.locator("#request option:checked")).to_contain_text("node P0")
+
+
 def test_text_stays_text_and_a_truncated_trace_shows_what_it_has(view, tmp_path):
     header, *lines = (RELEASED / "endpoint-decode.jsonl").read_text().splitlines()
     text = "\n".join([json.dumps({**json.loads(header), "title": MARKUP}), *lines[:12]])
