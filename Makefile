@@ -227,7 +227,7 @@ sameness-vllm: $(VLLM)/.installed $(COVERAGE)/.unpacked
 
 sameness-sglang: $(SGLANG)/.installed $(COVERAGE)/.unpacked
 	@PYTHONWARNINGS=ignore $(SAMENESS) measure reports/sameness/sglang.json $(SGLANG)/bin/python -P -m pytest \
-	    tests/engines/test_sglang*.py $(ARGS)
+	    tests/engines/test_sglang*.py tests/engines/test_groups_sglang.py $(ARGS)
 
 sameness-deployments: $(SGLANG)/.installed $(COVERAGE)/.unpacked
 	@PYTHONWARNINGS=ignore $(SAMENESS) measure reports/sameness/deployments.json $(SGLANG)/bin/python -P -m pytest \
