@@ -45,8 +45,30 @@ def waits_for_the_wrong_rank(finding):
     return "S6" in finding.broken and ingredients(finding.case) == {"prefill dp", "dp override"}
 
 
+def decode_ranks_diverge(finding):
+    return any(each.invariant == "S7" and each.node.startswith("D") for each in finding.violations)
+
+
+def later_stage_keeps_a_request(finding):
+    return any(
+        each.invariant == "R1" and "/pp1" in each.node and "prefill_bootstrap_queue" in each.text
+        for each in finding.violations
+    )
+
+
+SCHEDULERS = "kvpoll.testing.fuzzing.scheduler_driver:SchedulerCluster"
 RACES = {
     "24772": Race("failed set-up overwritten", "0.5.11", "0.5.12", "mooncake", "sglang-24772", overwrites_failed),
     "25125": Race("late bootstrap server", "0.5.11", "0.5.12", "mooncake", "sglang-25125", never_registers),
     "22901": Race("DP rank conflict", "0.5.10", "0.5.11", "mooncake", "sglang-22901", waits_for_the_wrong_rank),
-}
+    "21299": Race(
+        "DP balancing hang", "0.5.10rc0", "0.5.10", SCHEDULERS, "sglang-21299", decode_ranks_diverge,
+        "This runs SGLang's schedulers. The lookup that has the race was added after 0.5.9, so only the pre-release has it.",
+    ),
+    "27028": Race(
+        "PP abort orphans", "0.5.12", "0.5.13", SCHEDULERS, "sglang-26912", later_stage_keeps_a_request,
+        "This runs SGLang's schedulers. In 0.5.12 a request is orphaned when stage 0 drops it before a later stage has\n"
+        "seen it fail, as with their separate bootstrap timeouts. An abort on prefill reaches the stages in step and\n"
+        "orphans nothing. The profile predicts more than that: there, later stages keep every failed request.",
+    ),
+}  # fmt: skip

@@ -8,6 +8,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import dataclasses
+import functools
 import inspect
 import os
 import select
@@ -71,6 +72,7 @@ class Launch(NamedTuple):
         return f"ipc://@{self.node.side}-{self.node.dp}-{channel}"
 
 
+@functools.cache
 def prepare() -> None:
     """Adapt SGLang to a CPU and to the empty model. No scheduler, queue or backend code is replaced."""
     for name in PRELOADED:
