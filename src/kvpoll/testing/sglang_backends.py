@@ -16,6 +16,12 @@ LAUNCHED: Final = "KVPOLL_TEST_LAUNCHED_US"
 """Names the variable with the start time of a rank's engine, where the engine has several ranks."""
 
 
+def use_launch_time() -> None:
+    """kvpoll's backend tells engines apart by the start of their parent process, which is the same for all here."""
+    if LAUNCHED in os.environ:
+        vars(import_module("kvpoll.engines.sglang"))["_parent_start_us"] = lambda: int(os.environ[LAUNCHED])
+
+
 def _built_in(module: str, prefix: str) -> BackendClasses:
     found = vars(import_module(f"sglang.srt.disaggregation.{module}.conn"))
     return BackendClasses(
@@ -71,8 +77,7 @@ class Kvpoll(BackendConformance):
 
     def make_manager(self, kv_args: Any, mode: Any, server_args: Any) -> Any:
         vars(import_module("kvpoll.engines.sglang_hooks"))["install"] = lambda hooks: None  # there is no scheduler
-        if LAUNCHED in os.environ:  # all engines have the same parent process here
-            vars(import_module("kvpoll.engines.sglang"))["_parent_start_us"] = lambda: int(os.environ[LAUNCHED])
+        use_launch_time()
         kv_args.kvpoll_pool = SimpleNamespace(start_layer=0)
         manager = super().make_manager(kv_args, mode, server_args)
         manager.rows = import_module("kvpoll.engines.sglang_caches").Rows(kv_args, "cpu")

@@ -61,7 +61,7 @@ class _Event:
 
 
 def ignore_pinning() -> None:
-    """SGLang's LoRA layers, and DP attention in older releases, ask for pinned memory, which only a machine with a GPU has."""
+    """SGLang's LoRA layers, and DP attention in older releases, ask for pinned memory, which needs a GPU."""
 
     def unpinned(make: Any) -> Any:
         return lambda *arguments, pin_memory=False, **more: make(*arguments, **more)

@@ -31,7 +31,7 @@ STEP_S: Final = 0.002
 """The time between two ranks in such a turn."""
 
 TIMEOUT_TURNS: Final = 6
-"""Each rank has its own timeout for a request. At each, the clock stops for so many iterations, as if they were fast."""
+"""Each rank has its own timeout for a request. The clock stops at each of them for so many iterations."""
 
 LOOKUPS_S: Final = 20.0
 """Decode asks for prefill's sizes once a second, and gives up before this time."""

@@ -24,7 +24,6 @@ from typing import Any, Final, NamedTuple, NoReturn
 from kvpoll.staging.servers.sglang import CPU  # sets the environment in which SGLang is imported
 
 # isort: split
-import psutil
 import torch
 from sglang.srt import server_args
 from sglang.srt.managers import disagg_service, scheduler
@@ -34,6 +33,7 @@ from kvpoll.staging.servers import cpu_kernels
 from kvpoll.testing.fuzzing.backend_driver import PORT
 from kvpoll.testing.fuzzing.case import Node, Topology
 from kvpoll.testing.fuzzing.scheduler_model import EmptyModel
+from kvpoll.testing.sglang_backends import use_launch_time
 
 HAS_CONTEXT: Final = hasattr(scheduler, "publish")
 MEETING_PORTS: Final = {"prefill": 20000, "decode": 21000, "bootstrap": 22000}
@@ -107,7 +107,8 @@ def start_server(launch: Launch) -> Any:
 def start_scheduler(launch: Launch) -> Callable[[], None]:
     """Construct the scheduler. Returns its event loop, which has not started yet. Raises what SGLang raises."""
     node, engine = launch.node, launch.topology.engine(launch.node.side)
-    arguments, loops = _arguments(launch), []
+    arguments = _arguments(launch)
+    loops: list[Callable[[], None]] = []
     os.environ["SGLANG_CPU_OMP_THREADS_BIND"] = "|".join(
         "0" * engine.tp * engine.dp * (engine.pp if HAS_CONTEXT else 1)
     )
@@ -117,7 +118,9 @@ def start_scheduler(launch: Launch) -> Callable[[], None]:
     ports = call_with(server_args.PortArgs, **channels, nccl_port=launch.meeting_port)
     run = scheduler.Scheduler.run_event_loop
     scheduler.Scheduler.run_event_loop = lambda self: loops.append(run.__get__(self))
-    psutil.Process.parent = lambda _: SimpleNamespace(send_signal=_raise_again)  # the parent is the fuzzer
+    scheduler.psutil.Process.parent = lambda _: SimpleNamespace(send_signal=_raise_again)  # the parent is the fuzzer
+    if launch.backend == "kvpoll":
+        use_launch_time()
     _share_gloo_thread()
     if node.tp or node.pp or node.dp:
         _wait_until_listening(launch.meeting_port)

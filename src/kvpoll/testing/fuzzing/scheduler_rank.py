@@ -17,7 +17,8 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 
-from kvpoll.testing.fuzzing.scheduler_launch import PORT, Launch, call_with, start_scheduler
+from kvpoll.testing.fuzzing.backend_driver import PORT
+from kvpoll.testing.fuzzing.scheduler_launch import Launch, call_with, start_scheduler
 
 # isort: split
 import torch.distributed as distributed
@@ -44,7 +45,7 @@ QUEUES: Final = {
 
 
 class Rank:
-    """journal: a file in append mode, for lines of [node name, what, values...]. The driver calls the public methods."""
+    """The driver calls the public methods. journal: a file in append mode, for lines of [node, what, values...]."""
 
     def __init__(self, launch: Launch, journal: int) -> None:
         self._name, self._journal = launch.node.name, journal
@@ -128,7 +129,8 @@ class Rank:
 
         def enter(*arguments: Any, **more: Any) -> None:
             given = signature.bind(*arguments, **more).arguments
-            group, tensor = given.get("group") or distributed.group.WORLD, next(iter(given.values()))
+            group: Any = given.get("group") or distributed.group.WORLD
+            tensor = next(iter(given.values()))
             if group.size() > 1:
                 ranks = "-".join(map(str, distributed.get_process_group_ranks(group)))
                 self._note_collective(f"group{group.group_name}:{ranks}", group.size(), kind, list(tensor.shape))
