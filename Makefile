@@ -30,7 +30,7 @@ PYTEST = $(RUN) pytest -n $(WORKERS) --dist worksteal
 # Some container images set this. Each of the hundreds of processes that the tests start would recompile kvpoll.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo test test-slow engines backends serve-vllm test-vllm serve-sglang test-sglang test-deployments test-newest test-dynamo test-pythons incidents lint format bench attack soak soak-hosts test-rdma test-gpu delays threads differential figures docs matrix mutants reductions tlc clean
+.PHONY: help demo test test-slow engines backends upstream test-upstream serve-vllm test-vllm serve-sglang test-sglang test-deployments test-newest test-dynamo test-pythons incidents lint format bench attack soak soak-hosts test-rdma test-gpu delays threads differential figures docs matrix mutants reductions tlc clean
 
 help:
 	@echo 'make demo          install what the demo needs and run it'
@@ -38,6 +38,7 @@ help:
 	@echo 'make test-slow     the slow tests that make test leaves out (same ARGS and WORKERS)'
 	@echo 'make engines       the tests that need the real SGLang, Mooncake or NIXL, in .venv-sglang'
 	@echo 'make backends      the backend conformance suite on kvpoll, Mooncake and NIXL, into reports/backends.md'
+	@echo 'make upstream      fuzz five races in the SGLang releases that had them, into reports/upstream.md (test-upstream: one race)'
 	@echo 'make serve-vllm    serve with two vLLM servers on the CPU through kvpoll, and kill one'
 	@echo 'make serve-sglang  the same with two SGLang servers'
 	@echo 'make test-vllm     test the vLLM adapter with real servers'
@@ -278,6 +279,13 @@ test-gpu:
 
 backends: $(SGLANG)/.installed
 	@$(ALONE) $(SGLANG)/bin/python tests/conformance/sglang_backends.py $(ARGS)
+
+UPSTREAM_RELEASES := 0.5.10 0.5.11 0.5.12
+upstream: $(UPSTREAM_RELEASES:%=$(SGLANG)/releases/%/.unpacked)
+	@$(SGLANG)/bin/python -P tests/upstream/upstream_table.py $(ARGS)
+
+test-upstream: $(SGLANG)/releases/0.5.11/.unpacked $(SGLANG)/releases/0.5.12/.unpacked
+	@PYTHONWARNINGS=ignore $(SGLANG)/bin/python -P -m pytest -m engines tests/upstream $(ARGS)
 
 incidents: $(VLLM)/.installed $(SGLANG)/.installed $(FULL_STAMP)
 	@$(VLLM)/bin/python -m pip install -qq --disable-pip-version-check nixl-cu12==1.5.1

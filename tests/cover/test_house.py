@@ -53,8 +53,8 @@ HOMES = {
         "src/kvpoll/staging/servers/**",
     ),
     "requests": ("src/kvpoll/engines/**", "src/kvpoll/staging/servers/**"),
-    "zmq": ("runtime/**",),
-    "msgspec": ("runtime/**", "spec/trace.py", "src/kvpoll/staging/cluster/**"),
+    "zmq": ("runtime/**", "src/kvpoll/testing/fuzzing/**"),
+    "msgspec": ("runtime/**", "spec/trace.py", "src/kvpoll/staging/cluster/**", "src/kvpoll/testing/fuzzing/**"),
     "aiohttp": ("runtime/**", "src/kvpoll/engines/**", "src/kvpoll/staging/**"),
     "prometheus_client": ("runtime/**", "src/kvpoll/staging/cluster_metrics.py"),
     "mooncake": ("runtime/transports/**",),
@@ -62,7 +62,7 @@ HOMES = {
     "pytest": ("src/kvpoll/testing/**",),
     "sglang": ("src/kvpoll/testing/sglang_rank.py", "src/kvpoll/engines/**", "src/kvpoll/staging/servers/**"),
     "vllm": ("src/kvpoll/engines/**", "src/kvpoll/staging/servers/**"),
-    "hypothesis": ("src/kvpoll/testing/strategies.py",),
+    "hypothesis": ("src/kvpoll/testing/strategies.py", "src/kvpoll/testing/fuzzing/generator.py"),
 }
 """Third-party package -> the only files that may import it; others are free outside the pure rooms."""
 

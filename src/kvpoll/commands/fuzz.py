@@ -10,8 +10,6 @@ from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-import msgspec
-
 from kvpoll.commands.options import folder_to_write, lasting, whole
 from kvpoll.commands.screen import HOLDS, INTERRUPTED, VIOLATED, Screen, plural
 from kvpoll.spec.source import BadInput
@@ -133,5 +131,4 @@ def _save(finding: Finding, folder: Path, backend: str) -> Path:
 
 
 def _as_json(finding: Finding, path: Path | None) -> dict[str, Any]:
-    shown = ("case", "violations", "is_shrunk", "seen", "found_s", "found_cpu_s")
-    return {name: msgspec.to_builtins(getattr(finding, name)) for name in shown} | {"file": path and str(path)}
+    return finding.summary() | {"file": path and str(path)}

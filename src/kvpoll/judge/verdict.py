@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
-
-import msgspec
 
 from kvpoll.judge.merged import Traces
 from kvpoll.judge.rooms import Finding, RoomJudge
@@ -128,14 +127,12 @@ def judge(
 
 def _of_fuzzer(trace: Trace | Traces) -> tuple[set[str], Bounds]:
     """The invariants that a fuzzer's events decide, and the bounds of its case. Raises BadInput."""
-    try:
-        decided = msgspec.convert(trace.header.get("invariants"), set[str])
-        return decided, Bounds(**msgspec.convert(trace.header.get("bounds"), dict[str, bool | int | float]))  # type: ignore[arg-type]
-    except (msgspec.ValidationError, TypeError):
-        problem = f'{trace.name}:1: the header has no valid "invariants" and "bounds"'
-        raise BadInput(
-            f"{problem}; write the file again with `kvpoll fuzz BACKEND --replay FILE --out FOLDER`"
-        ) from None
+    decided, bounds = trace.header.get("invariants"), trace.header.get("bounds")
+    with contextlib.suppress(TypeError, AttributeError):
+        if all(isinstance(value, int | float) for value in bounds.values()):  # type: ignore[union-attr]
+            return set(decided), Bounds(**bounds)  # type: ignore[arg-type]
+    problem = f'{trace.name}:1: the header has no valid "invariants" and "bounds"'
+    raise BadInput(f"{problem}; write the file again with `kvpoll fuzz BACKEND --replay FILE --out FOLDER`")
 
 
 class _OfKvpoll:

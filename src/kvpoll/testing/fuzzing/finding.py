@@ -67,6 +67,11 @@ class Finding:
         numbered = [f"  {number}. {step}" for number, step in enumerate(steps, 1)]
         return "\n".join([*lines, *(numbered or ["  no steps: the probe requests are enough"])])
 
+    def summary(self) -> dict[str, Any]:
+        """Everything but the events, as data for JSON."""
+        shown = ("case", "violations", "is_shrunk", "seen", "found_s", "found_cpu_s")
+        return {name: msgspec.to_builtins(getattr(self, name)) for name in shown}
+
     def save(self, path: Path, backend: str = "") -> None:
         """Write the file. backend: a note for the reader; replaying never loads it."""
         header = {

@@ -17,6 +17,7 @@ import signal
 import threading
 import time
 import traceback
+from collections import Counter
 from collections.abc import Callable
 from multiprocessing.connection import Connection, Pipe
 from pathlib import Path
@@ -34,8 +35,11 @@ SPIN_S: Final = 0.02
 CALL_LIMIT_S: Final = 20.0
 """The same for the main thread."""
 
+WAKES_MAX: Final = 8
+"""A background thread that is found running so often in one ``settle`` also counts as polling."""
+
 START_S: Final = 20.0
-PAUSE_MAX_S: Final = 0.004
+PAUSE_MAX_S: Final = 0.015
 MADV_COLLAPSE, HUGE_PAGE = 25, 2 << 20
 
 
@@ -203,27 +207,35 @@ class Processes(dict[str, Process]):
 
     def settle(self) -> None:
         """Wait until two looks in a row find every thread asleep. Then read the answers."""
-        first_s: dict[str, float] = {}
+        looks: Counter[str] = Counter()
         quiet_looks = 0
         while quiet_looks < 2:
             quiet_looks = 1 if self._await_starts() else quiet_looks + 1
             seen = [(each, thread) for each in self.values() if not each.is_paused for thread in each.runnable()]
-            if not first_s:
+            if not looks:
                 self._polling &= {thread for _, thread in seen}
             for process, thread in seen:
                 if thread not in self._polling:
-                    self._await_sleep(process, thread, first_s.setdefault(thread, process.cpu_s(thread)))
+                    self._await_sleep(process, thread)
+                    looks[thread] += 1
+                    if looks[thread] > WAKES_MAX and thread != str(process.pid):
+                        self._polling.add(thread)
                     quiet_looks = 0
         for process in self.values():
             process.collect()
 
-    def _await_sleep(self, process: Process, thread: str, first_s: float) -> None:
-        limit_s, pause_s = CALL_LIMIT_S if thread == str(process.pid) else SPIN_S, 1e-4
-        while process.cpu_s(thread) < first_s + limit_s:
-            time.sleep(pause_s := min(2 * pause_s, PAUSE_MAX_S))
+    def _await_sleep(self, process: Process, thread: str) -> None:
+        limit_s, pause_s = CALL_LIMIT_S if thread == str(process.pid) else SPIN_S, 2e-4
+        first_s = math.inf
+        while True:
+            time.sleep(pause_s := min(3 * pause_s, PAUSE_MAX_S))
             if not process.can_run(thread):
                 return
-        self._polling.add(thread)
+            if pause_s == PAUSE_MAX_S:
+                ran_s = process.cpu_s(thread)
+                if ran_s > (first_s := min(first_s, ran_s)) + limit_s:
+                    self._polling.add(thread)
+                    return
 
     def _await_starts(self) -> bool:
         """Native libraries start on the real clock. So wait for an engine that is starting, unless one of its ranks is
@@ -246,6 +258,6 @@ class Processes(dict[str, Process]):
             ]
             if not pipes:
                 break
-            select.select(pipes, [], [], 5 * PAUSE_MAX_S)
+            select.select(pipes, [], [], 3 * PAUSE_MAX_S)
             has_waited = True
         return has_waited

@@ -1,0 +1,42 @@
+"""The fuzzer finds a known race in the SGLang release that had it, and its case passes in the next: make test-upstream."""
+
+import json
+import os
+import subprocess
+import sys
+
+import pytest
+from upstream_races import RACES
+from upstream_table import PAGE, RELEASES, page
+
+SEARCH = """
+import sys
+from pathlib import Path
+from kvpoll.testing import fuzz
+from upstream_races import RACES
+
+is_shown_by = RACES["25125"].is_shown_by
+next(filter(is_shown_by, fuzz("mooncake", budget_s=600, until=is_shown_by).findings)).save(Path(sys.argv[1]))
+"""
+
+
+def python(release, *words):
+    path = os.pathsep.join([str(RELEASES / release), os.path.dirname(__file__)])  # noqa: PTH120
+    return subprocess.run(
+        [sys.executable, "-P", *words], env=os.environ | {"PYTHONPATH": path}, capture_output=True, text=True, timeout=900
+    )
+
+
+@pytest.mark.engines
+def test_the_late_bootstrap_server_of_sglang_25125_is_found_and_is_fixed_in_the_next_release(tmp_path):
+    race, path = RACES["25125"], tmp_path / "finding.jsonl"
+    searched = python(race.present, "-c", SEARCH, path)
+    assert searched.returncode == 0, searched.stderr
+    steps = json.loads(path.read_text().partition("\n")[0])["case"]["steps"]
+    assert steps == [{"step": "fault", "kind": "late_start", "target": "bootstrap", "for_s": 0.5}]
+    replayed = python(race.absent, "-m", "kvpoll", "fuzz", "mooncake", "--replay", path)
+    assert replayed.returncode == 0 and "every invariant holds" in replayed.stdout, replayed.stdout + replayed.stderr
+
+
+def test_the_table_shows_the_stored_results():
+    assert PAGE.read_text() == page()
