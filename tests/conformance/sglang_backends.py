@@ -6,21 +6,18 @@ Mooncake and NIXL listen on all interfaces, so all of this runs in a network nam
 """
 
 import json
-import os
 import socket
 import sys
-from importlib import import_module
 from importlib.metadata import version
 from importlib.util import find_spec
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
 from kvpoll.judge import Trace, judge
 from kvpoll.spec.protocol import load
-from kvpoll.testing import BackendClasses, BackendConformance
 from kvpoll.testing.backend_cluster import Cluster, Request, until
+from kvpoll.testing.sglang_backends import BUILT_IN
 from kvpoll.testing.sglang_recorder import recording
 
 RESULTS = Path(__file__).parents[2] / "reports" / "backends.json"
@@ -39,13 +36,6 @@ After an abort in Success, kvpoll's adapter polls Failed, as SGLang 0.5.23's bac
 """
 
 
-def built_in(module, prefix):
-    found = vars(import_module(f"sglang.srt.disaggregation.{module}.conn"))
-    return BackendClasses(
-        *(found[f"{prefix}KV{part}"] for part in ("Manager", "Sender", "Receiver", "BootstrapServer"))
-    )
-
-
 PUBLISHED = json.loads(RESULTS.read_text())
 RELEASE = version("sglang") if find_spec("sglang") else ""
 KNOWN = PUBLISHED["failures"].get(RELEASE, {})
@@ -57,51 +47,16 @@ def only_loopback():
     assert [name for _, name in socket.if_nameindex()] == ["lo"], "run this in a network namespace: make backends"
 
 
-class Kvpoll(BackendConformance):
+class Kvpoll(BUILT_IN["kvpoll"]):
     known_failures = KNOWN.get("Kvpoll", {})
 
-    def classes(self):
-        """In a server, a hook gives each sender and receiver the digest of its prompt."""
-        for slow in ("sglang.srt.managers.scheduler", "transformers.models.llama.configuration_llama"):
-            import_module(slow)  # once here, and not again in every forked rank
-        found = dict(import_module("kvpoll.engines.sglang").CLASSES)
-        digest = bytes(import_module("kvpoll.engines.identity").DIGEST_BYTES)
-        for part in ("sender", "receiver"):
-            found[part] = type(part, (found[part],), {"prompt": property(lambda self: digest, lambda self, new: None)})
-        return BackendClasses(**found)
 
-    def make_manager(self, kv_args, mode, server_args):
-        """In a server, the adapter's hooks hand it the pool and the metadata buffers."""
-        from kvpoll.engines import sglang_plugin
-
-        sglang_plugin.register()
-        import_module("sglang.srt.plugins.hook_registry").HookRegistry.apply_hooks()
-        kv_args.kvpoll_pool = SimpleNamespace(start_layer=0)
-        manager = super().make_manager(kv_args, mode, server_args)
-        manager.rows = import_module("kvpoll.engines.sglang_caches").Rows(kv_args, "cpu")
-        return manager
-
-
-class Mooncake(BackendConformance):
+class Mooncake(BUILT_IN["mooncake"]):
     known_failures = KNOWN.get("Mooncake", {})
 
-    def classes(self):
-        return built_in("mooncake", "Mooncake")
 
-    def make_manager(self, kv_args, mode, server_args):
-        """In a server, the model runner starts the transfer engine."""
-        os.environ["MC_FORCE_TCP"] = "1"
-        engine = import_module("sglang.srt.distributed.device_communicators.mooncake_transfer_engine")
-        engine.init_mooncake_transfer_engine("127.0.0.1", 0, None)
-        return super().make_manager(kv_args, mode, server_args)
-
-
-class Nixl(BackendConformance):
+class Nixl(BUILT_IN["nixl"]):
     known_failures = KNOWN.get("Nixl", {})
-
-    def classes(self):
-        os.environ.update(UCX_TLS="self,tcp,sm", UCX_NET_DEVICES="lo")
-        return built_in("nixl", "Nixl")
 
 
 def test_a_recorded_trace_of_sglang_is_explained_and_shows_its_resurrected_room(tmp_path):

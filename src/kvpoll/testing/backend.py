@@ -54,7 +54,7 @@ class BackendConformance:
         return self.classes().manager(kv_args, mode, server_args, False)
 
     def opened(self, transfer: Any, prompt: bytes) -> None:
-        """The fuzzer has created a sender or receiver. Override it if the backend's hooks would hand it the prompt."""
+        """A sender or receiver has been created. Override it if the backend's hooks would hand it the prompt."""
 
     def begin_step(self, manager: Any) -> None:
         """A scheduler step of the fuzzer begins. Override it if the backend has a hook in the scheduler's loop."""

@@ -138,7 +138,7 @@ class Rank:
         self.kv = np.zeros((2 * LAYERS, PAGES, self.heads * HEAD_BYTES), np.uint8)
         self.metadata = MetadataBuffers(ROWS, 16, torch.float32, 16)
         self.requests: dict[int, Request] = {}
-        self.classes = suite.classes()
+        self.suite, self.classes = suite, suite.classes()
         self.manager = suite.make_manager(self._kv_args(), DisaggregationMode(side), server_args)
 
     def _kv_args(self) -> Any:
@@ -199,6 +199,7 @@ class Rank:
         kind = self.classes.sender if is_sender else self.classes.receiver
         is_old = "dest_tp_ranks" in inspect.signature(kind).parameters
         transfer = kind(self.manager, self.address, room, *([[self.place.tp], 0] if is_old else []))
+        self.suite.opened(transfer, b"prompt %d" % number)
         self.requests[number] = Request(transfer, room, number % ROWS, is_set_up=is_sender or is_held)
 
     def polls(self, number: int) -> list[int]:

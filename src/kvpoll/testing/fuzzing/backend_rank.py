@@ -27,7 +27,6 @@ class Rank(sglang_rank.Rank):
 
     def __init__(self, suite: Any, side: str, port: int, folder: Path, place: Place) -> None:
         super().__init__(suite, side, port, folder, place)
-        self._suite = suite
         self._notes: deque[Note] = deque()
         self._published: set[int] = set()
         self._draining: list[tuple[Any, float]] = []
@@ -36,7 +35,7 @@ class Rank(sglang_rank.Rank):
 
     def turn(self, orders: list[Order]) -> tuple[list[Note], dict[int, int], bool]:
         """One scheduler step. Returns the notes, each request's poll, and whether a lookup or release waits."""
-        self._suite.begin_step(self.manager)
+        self.suite.begin_step(self.manager)
         for name, number, *arguments in orders:
             getattr(self, f"_{name}")(number, *arguments)
         self._release_drained()
@@ -70,7 +69,6 @@ class Rank(sglang_rank.Rank):
     def _open(self, number: int, room: int) -> None:
         self._notes.append(("opened", number, room))
         self.open(number, room)
-        self._suite.opened(self.requests[number].transfer, b"prompt %d" % number)
 
     def _publish(self, number: int) -> None:
         self._published.add(number)
