@@ -23,7 +23,11 @@ next(filter(is_shown_by, fuzz("mooncake", budget_s=600, until=is_shown_by).findi
 def python(release, *words):
     path = os.pathsep.join([str(RELEASES / release), os.path.dirname(__file__)])  # noqa: PTH120
     return subprocess.run(
-        [sys.executable, "-P", *words], env=os.environ | {"PYTHONPATH": path}, capture_output=True, text=True, timeout=900
+        [sys.executable, "-P", *words],
+        env=os.environ | {"PYTHONPATH": path},
+        capture_output=True,
+        text=True,
+        timeout=900,
     )
 
 

@@ -74,7 +74,7 @@ def observe(number, when):
     real = replay(cluster, cases[0], real_time=True)
     if when == "before":
         real.save(FOLDER / f"{number}.jsonl", race.backend)
-    predicted = sim.run(race.scenario, profile=profile.name).violations
+    predicted = sim.run(race.scenario, profile=profile.name).broken
     observed = invariants.judge(compared.events, protocol.bounds_of(profile), cluster.invariants).first
     store(number, stored(number) | {when: {
         "predicted": [name for name in invariants.INVARIANTS if name in predicted and name in cluster.invariants],

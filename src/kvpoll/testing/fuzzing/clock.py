@@ -52,6 +52,9 @@ class Clock:
         """When the process with this number wants to be woken."""
         return math.inf
 
+    def reset(self, slot: int) -> None:
+        """Forget the alarms of an earlier process with this number."""
+
     def adopt(self, slot: int) -> Callable[[], None]:
         """Put the calling process on this clock. Returns what it must call when it is woken."""
         return lambda: None
@@ -75,6 +78,9 @@ class VirtualClock(Clock):
 
     def due(self, slot: int) -> float:
         return self._shared[1 + slot] or math.inf
+
+    def reset(self, slot: int) -> None:
+        self._shared[1 + slot] = 0.0
 
     def adopt(self, slot: int) -> Callable[[], None]:
         global _alarms

@@ -96,7 +96,7 @@ def read_case(path: Path) -> Case:
     if not isinstance(header, dict) or not header.keys() >= {"kvpoll_fuzz", "case"}:
         raise BadInput(f'{path}: the header needs "kvpoll_fuzz" and "case"; give a file of `kvpoll fuzz`')
     if header["kvpoll_fuzz"] != FORMAT:
-        raise BadInput(f"{path}: has format {header['kvpoll_fuzz']!r}, and this kvpoll reads format {FORMAT}")
+        raise BadInput(f"{path}: has format {header['kvpoll_fuzz']!r}, and this kvpoll reads only the number {FORMAT}")
     try:
         return msgspec.convert(header["case"], Case)
     except msgspec.ValidationError as error:

@@ -120,14 +120,15 @@ class Player:
             self._begin(fault)
         self._start()
         if not late:
-            self._run(lambda: all(process.is_ready for process in self._processes.values()), LOOKUP_S)
+            self._run(self._is_up, LOOKUP_S)
             if self._cluster.is_broken:
                 stopped = self._cluster.events[-1]
                 raise BadInput(f"{stopped.node} does not start: {stopped.cause}")
         for step in self._case.steps:
             if step not in late and not self._cluster.is_broken:
                 self._perform(step)
-        self._run(lambda: not self._agenda and all(each.is_ready for each in self._processes.values()), math.inf)
+        self._run(lambda: not self._agenda, math.inf)
+        self._run(self._is_up, LOOKUP_S)
         self._finish_requests()
         if not self._probe():
             self._run(lambda: False, GRACE_S)
@@ -136,6 +137,9 @@ class Player:
         if not self._cluster.is_broken and not any(routed.legs for routed in self._routed):
             self._cluster.survey()
         self._emit(trace.Marked, ROUTER, "end")
+
+    def _is_up(self) -> bool:
+        return all(process.is_ready for process in self._processes.values())
 
     def _perform(self, step: Step) -> None:
         if isinstance(step, Request):

@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import gc
-import itertools
 import math
 import os
 import select
@@ -180,12 +179,13 @@ class Processes(dict[str, Process]):
         super().__init__()
         self.clock = clock
         self.schedulers: set[str] = set()
-        self._slots = itertools.count()
         self._polling: set[str] = set()
 
     def start(self, name: str, make: Callable[[], Any]) -> None:
         """Fork a process that serves what ``make`` returns."""
-        self[name] = Process(make, self.clock, next(self._slots))
+        slot = min(set(range(len(self) + 1)) - {process.slot for process in self.values()})
+        self.clock.reset(slot)
+        self[name] = Process(make, self.clock, slot)
 
     def kill(self, *names: str) -> None:
         """SIGKILL these processes, and wait until they have ended."""

@@ -90,6 +90,7 @@ def _simpler_steps(step: Step, before: tuple[Step, ...], steps: tuple[Step, ...]
         yield from [Wait(turns=TURNS[-1])] * bool(step.for_s)
         yield from (replace(step, turns=turns) for turns in TURNS[:1] if turns < step.turns)
     elif isinstance(step, Fault):
+        yield replace(step, kind="pause" if step.kind == "slow" else step.kind)
         yield replace(step, rank=0)
         yield replace(step, spared=0)
     else:
