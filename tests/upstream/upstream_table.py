@@ -74,13 +74,16 @@ def observe(number, when):
     real = replay(cluster, cases[0], real_time=True)
     if when == "before":
         real.save(FOLDER / f"{number}.jsonl", race.backend)
-    predicted = sim.run(race.scenario, profile=profile.name).broken
     observed = invariants.judge(compared.events, protocol.bounds_of(profile), cluster.invariants).first
     store(number, stored(number) | {when: {
-        "predicted": [name for name in invariants.INVARIANTS if name in predicted and name in cluster.invariants],
         "observed": [name for name in invariants.INVARIANTS if name in observed],
         "cases_showing_it": sum(map(race.is_shown_by, findings)), "shown_in_real_time": race.is_shown_by(real),
     }})  # fmt: skip
+
+
+def predicted(number, when):
+    broken = sim.run(RACES[number].scenario, profile=f"{when}-sglang-{number}").outcome.violations
+    return [name for name in invariants.INVARIANTS if name in broken and name in driver(RACES[number]).invariants]
 
 
 def row(number, results):
@@ -90,7 +93,10 @@ def row(number, results):
     times = [[each[key] for each in found] for key in ("wall_s", "cpu_s")]
     cells = [
         f"#{number}, {race.title}", f"{race.present}, {race.absent}",
-        *(" ".join(each[key]) or "none" for each in (before, after) for key in ("predicted", "observed")),
+        *(
+            " ".join(names) or "none"
+            for when in ("before", "after") for names in (predicted(number, when), results[when]["observed"])
+        ),
         "yes" if before["shown_in_real_time"] and not after["shown_in_real_time"] else "**no**",
         f"{in_time} of {len(results['searches'])}" + f", {len(found) - in_time} more later" * (len(found) > in_time),
         f"{before['cases_showing_it']}, {after['cases_showing_it']}",
