@@ -78,6 +78,8 @@ def cases(draw: st.DrawFn, pipelines: bool = False) -> Case:
             room = 1 + max((step.room for step in steps if isinstance(step, Request)), default=0)
             action = Request(room, action.dp_shift, action.late, action.late_s)
         steps += filter(None, [draw(_waits) if steps else None, action])
+    if any(isinstance(step, Request) and step.dp_shift for step in steps):  # in other topologies it would do nothing
+        topology = Topology(Engine(topology.prefill.tp, 2), topology.decode, router_cancels=topology.router_cancels)
     return Case(topology, tuple(steps))
 
 
