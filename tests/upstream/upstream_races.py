@@ -63,12 +63,14 @@ RACES = {
     "22901": Race("DP rank conflict", "0.5.10", "0.5.11", "mooncake", "sglang-22901", waits_for_the_wrong_rank),
     "21299": Race(
         "DP balancing hang", "0.5.10rc0", "0.5.10", SCHEDULERS, "sglang-21299", decode_ranks_diverge,
-        "This runs SGLang's schedulers. The lookup that has the race was added after 0.5.9, so only the pre-release has it.",
+        "This runs SGLang's schedulers. The lookup that has the race was added after 0.5.9, so only the pre-release has it.\n"
+        "The stored search is not a fair sample: its seed was chosen because it draws the needed topology early.",
     ),
     "27028": Race(
         "PP abort orphans", "0.5.12", "0.5.13", SCHEDULERS, "sglang-26912", later_stage_keeps_a_request,
         "This runs SGLang's schedulers. In 0.5.12 a request is orphaned when stage 0 drops it before a later stage has\n"
         "seen it fail, as with their separate bootstrap timeouts. An abort on prefill reaches the stages in step and\n"
-        "orphans nothing. The profile predicts more than that: there, later stages keep every failed request.",
+        "orphans nothing. The profile predicts more than that: there, later stages keep every failed request.\n"
+        "The stored search used an earlier revision of the generator, and ran out of time before shrinking.",
     ),
 }  # fmt: skip
