@@ -203,7 +203,7 @@ class Fleet:
         target = self.cluster.engine(engine)
         if target is None or not target.up:
             return False
-        identity = Incarnation(*request.pair, target.epoch)
+        identity = tuple.__new__(Incarnation, (*request.pair, target.epoch))
         self.cluster.world.network.send("R", leader, message, identity, self._arrive, target, request, command)
         return True
 

@@ -127,7 +127,7 @@ class Network:
         if self._observers[Sent]:
             world.emit(Sent(world.now, node, to, message, incarnation, serial))
         delay_s = self._in_turn(node, to, self.latency_s(node))
-        epoch = world.epochs.get(to.partition("/")[0], 0)
+        epoch = world.epochs.get(engine_of(to), 0)
         parcel = (node, to, message, incarnation, serial, epoch, deliver, arguments)
         world.after(delay_s, self._arrive, parcel)
         if (
@@ -158,7 +158,7 @@ class Network:
         world = self.world
         if self.paused and self.keeps((node, to), self._arrive, parcel):
             return
-        is_severed, engine = self.severed and self.is_severed(node, to), to.partition("/")[0]
+        is_severed, engine = self.severed and self.is_severed(node, to), engine_of(to)
         if not is_severed and (not world.alive.get(engine, True) or world.epochs.get(engine, 0) != epoch):
             world.emit(Lost(world.now, to, node, message, incarnation, serial))
             return
@@ -194,7 +194,7 @@ class Network:
     def _channel(self, node: str, to: str) -> Channel:
         """The channel between the processes that live now. Its serials go on when only the receiver has restarted."""
         epochs = self.world.epochs
-        epoch, receiver_epoch = epochs.get(node.partition("/")[0], 0), epochs.get(to.partition("/")[0], 0)
+        epoch, receiver_epoch = epochs.get(engine_of(node), 0), epochs.get(engine_of(to), 0)
         channel = self.channels.get((node, to))
         if channel is None or channel.epoch != epoch:
             channel = self.channels[node, to] = Channel(epoch, receiver_epoch)

@@ -11,7 +11,7 @@ import math
 from collections.abc import Callable, Container
 from heapq import heappop, heappush
 from random import Random
-from typing import Any
+from typing import Any, Final
 from typing import Protocol as Interface
 
 import simpy
@@ -58,9 +58,15 @@ class Nodes(Interface):
         """Reset the connections of an engine that has died."""
 
 
+SOON_S: Final = 0.5
+"""Calls with a shorter delay go into a heap of their own. It stays small, so it takes few comparisons."""
+
+
 class Clock(simpy.Environment):
     """SimPy's environment. Nearly all that happens here is a call for which nobody waits, so plain calls stand in its
     heap beside its events: (time, priority, order, function, arguments), as ``World.after`` puts them there.
+
+    soon: a second heap of such calls. The earlier of the two first entries is next.
     """
 
     _queue: list[Any]
@@ -68,21 +74,24 @@ class Clock(simpy.Environment):
     def __init__(self, world: World) -> None:
         super().__init__()
         self._world = world
+        self.soon: list[Any] = []
 
     def step(self) -> None:
         """All calls before SimPy's next event, and that event. Deadlines that pass are judged before what follows."""
-        world, queue = self._world, self._queue
+        world, queue, soon = self._world, self._queue, self.soon
         watch = world.watch
-        while queue:
-            due = heappop(queue)
-            now = world.now = due[0]
+        while soon or queue:
+            if soon and (not queue or soon[0][0] < queue[0][0] or soon[0] < queue[0]):  # the times mostly decide
+                now, _, _, function, arguments = heappop(soon)
+            elif len(queue[0]) == 5:
+                now, _, _, function, arguments = heappop(queue)
+            else:  # one of SimPy's own
+                now = world.now = queue[0][0]
+                watch.advance(now)
+                break
+            world.now = now
             if now > watch.due:
                 watch.advance(now)
-            try:
-                _, _, _, function, arguments = due
-            except ValueError:  # one of SimPy's own
-                heappush(queue, due)
-                break
             function(*arguments)
         super().step()
 
@@ -103,7 +112,7 @@ class World(Simulated):
         check: bool = True,
     ) -> None:
         self.env = Clock(self)
-        self._calls, self._order = self.env._queue, self.env._eid
+        self._calls, self._soon, self._order = self.env._queue, self.env.soon, self.env._eid
         self.now: float = self.env.now
         self.protocol = protocol
         self.profile = profile
@@ -134,7 +143,8 @@ class World(Simulated):
 
     def after(self, delay_s: float, function: Callable[..., object], *arguments: Any) -> None:
         """Call a function later; equal times keep the order in which they were asked for."""
-        heappush(self._calls, (self.now + delay_s, NORMAL, next(self._order), function, arguments))
+        call = (self.now + delay_s, NORMAL, next(self._order), function, arguments)
+        heappush(self._soon if delay_s < SOON_S else self._calls, call)
 
     later = forget_after = after
 
@@ -184,7 +194,8 @@ class World(Simulated):
         self.cluster.crashed(engine)
 
     def leg_answered(self, node: str, request: Request, side: str, cause: str | None) -> None:
-        identity, message = Incarnation(*request.pair, 0), "FirstToken" if cause is None else "Error"
+        identity = tuple.__new__(Incarnation, (*request.pair, 0))
+        message = "FirstToken" if cause is None else "Error"
         self.network.send(node, "R", message, identity, self.cluster.leg_answered, request, side, cause)
 
     # -- telling
@@ -195,7 +206,8 @@ class World(Simulated):
 
     def last_due_s(self, names: Container[str]) -> float:
         """When the last pending call of a function with one of these names is due; -inf if there is none."""
-        calls = [each for each in self._calls if len(each) == 5 and getattr(each[3], "__name__", "") in names]
+        pending = (*self._calls, *self._soon)
+        calls = [each for each in pending if len(each) == 5 and getattr(each[3], "__name__", "") in names]
         return max([float(each[0]) for each in calls], default=-math.inf)
 
     def mark(self, node: str, mark: str) -> None:

@@ -186,7 +186,7 @@ class DecodeScheduler(Scheduler):
         job = self.new_job(request)
         if self._queues_at_arrival:
             self.enqueue(job)
-        job.entry = self.rank.admit(job.own.pair, f"P{request.prefill}", self.named_dp(request))
+        job.entry = self.rank.admit(job.own[:2], f"P{request.prefill}", self.named_dp(request))
         self.refuse_too_long(job)
 
     def enqueue(self, job: Job) -> None:
@@ -202,7 +202,7 @@ class DecodeScheduler(Scheduler):
             self.waiting.pop(job.request.rid, None)
         if is_gone:
             self.jobs.pop(job.request.rid, None)
-            self.by_pair.pop(job.own.pair, None)
+            self.by_pair.pop(job.own[:2], None)
             self.leave_room(job)
 
     def _decide(self, reports: dict[str, Report]) -> None:
@@ -255,7 +255,7 @@ class DecodeScheduler(Scheduler):
 
     def publish(self, job: Job, pages: tuple[int, ...]) -> None:
         """Hand the pages of a whole prompt to the rank."""
-        self.rank.publish(job.own.pair, self.kv.spread(pages))
+        self.rank.publish(job.own[:2], self.kv.spread(pages))
 
     def _drop(self, job: Job, cause: str) -> None:
         self._move(job, "DropAgreed")
@@ -269,7 +269,7 @@ class DecodeScheduler(Scheduler):
 
     def _commit(self, job: Job) -> None:
         """The transfer is over: the request starts to decode from its pages."""
-        self.rank.commit(job.own.pair)
+        self.rank.commit(job.own[:2])
         self._move(job, "TransferAgreed")
         if self.index == 0:
             step_s = self.engine.shape.iteration_s * self.engine.pace(self.node)

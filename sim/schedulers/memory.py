@@ -72,7 +72,7 @@ class KVMemory(Pool):
 
     def place(self, source: str, pair: Pair, chunk: int, first: int, pages: tuple[int, ...]) -> None:
         """Bytes of a prompt arrive, from its page ``first`` on, whoever owns these pages now."""
-        placed = tuple.__new__(Placed, (PageTag(pair, source, first, chunk, len(pages)), pages))
+        placed = tuple.__new__(Placed, (tuple.__new__(PageTag, (pair, source, first, chunk, len(pages))), pages))
         self.contents.setdefault(source, {}).update(zip(pages, repeat(placed)))
 
     def place_row(self, row: int | None, pair: Pair, source: str) -> None:

@@ -192,7 +192,9 @@ class PrefillScheduler(Scheduler):
         elif self.pp == 0 and self.verdicts is not None:
             self.agree_on_verdicts(range(1, self.stages), tuple.__new__(Memory, (len(self.kv.free), 0, 0)))
         elif self.pp == 0:
-            reports = {rid: self.report(job) for rid, job in self.jobs.items()}
+            reports = {}
+            for rid, job in self.jobs.items():  # a comprehension costs a call, in every turn
+                reports[rid] = self.report(job)
             if self.stages > 1:
                 reports = merge_by_request([reports, *self.stage_reports[1:]])
             self.agree(reports, tuple.__new__(Memory, (self._free_pages(), 0, 0)))
@@ -343,7 +345,7 @@ class PrefillScheduler(Scheduler):
     def _open(self, request: Request) -> None:
         job = self.jobs[request.rid] = self.new_job(self.offer_room(request))
         self._move(job, "RequestArrived")
-        job.entry = self.rank.admit(job.own.pair, self.engine.prefill_first, self.named_dp(job.request))
+        job.entry = self.rank.admit(job.own[:2], self.engine.prefill_first, self.named_dp(job.request))
         if self.report(job).poll != BOOTSTRAPPING:  # it was ready, or over, before: no change of poll will tell
             if self.pp == 0:
                 self.turns.wake()
@@ -354,7 +356,7 @@ class PrefillScheduler(Scheduler):
     def _move(self, job: Job, fact: str) -> None:
         if self.move(self.host.machines.prefill_request, job, fact):
             del self.jobs[job.request.rid]
-            self.by_pair.pop(job.own.pair, None)
+            self.by_pair.pop(job.own[:2], None)
             for reports in self.stage_reports:
                 reports.pop(job.request.rid, None)
 
@@ -391,8 +393,8 @@ class PrefillScheduler(Scheduler):
         The first request that finds no pages holds back those that have not begun; one that has begun goes on, because
         its pages are what the others wait for.
         """
-        budget, batch, has_room = self.host.topology.chunk_tokens, [], True
-        page_tokens = self.host.topology.page_tokens
+        topology = self.host.topology
+        budget, page_tokens, batch, has_room = topology.chunk_tokens, topology.page_tokens, [], True
         for rid, job in self.jobs.items():
             if job.state.state != "Waiting":
                 continue
@@ -470,4 +472,4 @@ class PrefillScheduler(Scheduler):
         """Hand computed pages to the rank. They are the prompt's from page ``first`` on."""
         if self.kv.cache is not None:
             pages = self.kv.spread(job.pages, first, first + len(pages))
-        self.rank.send(job.own.pair, pages, last)
+        self.rank.send(job.own[:2], pages, last)

@@ -198,7 +198,7 @@ class Scheduler(Worker):
     def new_job(self, request: Request) -> Job:
         """Record a request that is about to be admitted."""
         pair = self.pair_of(request)
-        job = self.by_pair[pair] = Job(request, Incarnation(*pair, self.rank.epoch))
+        job = self.by_pair[pair] = Job(request, tuple.__new__(Incarnation, (*pair, self.rank.epoch)))
         if self.verdicts is not None:
             self.verdicts.watch(request.rid, StagedJob(self, job.own))
         return job
@@ -213,9 +213,10 @@ class Scheduler(Worker):
         after = job.state = machine.step(before, fact)[0]
         if before == after:
             return False
-        host, entered = self.host, self.GAUGES.get(after[0], "")
+        host, gauges = self.host, self.GAUGES
+        entered = gauges.get(after[0], "")
         if host.wants(Queued):
-            host.emit(Queued(host.now, self.node, job.request.rid, self.GAUGES.get(before[0], ""), entered))
+            host.emit(Queued(host.now, self.node, job.request.rid, gauges.get(before[0], ""), entered))
         return not entered
 
     def refuse_too_long(self, job: Job) -> None:
@@ -243,7 +244,7 @@ class Scheduler(Worker):
 
     def finish(self, job: Job) -> None:
         """A request has succeeded on every rank of the group, so no rank holds its pages after this."""
-        self.rank.release(job.own.pair)
+        self.rank.release(job.own[:2])
         if self._frees_in_group:
             self._free(job.own)
 

@@ -184,7 +184,7 @@ class Worker(ABC):
     def tag_for(self, own: Incarnation, written: Pair | None) -> Pair:
         """Whose bytes a write to this incarnation holds. written: the ``request_of`` on the writer."""
         is_foreign = written is not None and self.request_of(own) not in (None, written)
-        return (own.room, OTHER_REQUEST) if is_foreign else own.pair
+        return (own.room, OTHER_REQUEST) if is_foreign else own[:2]
 
     def has_own_prompt(self, entry: Entry) -> bool:
         return self.kv.rows.get(entry.row, (None,))[0] != (entry.incarnation.room, OTHER_REQUEST)

@@ -353,8 +353,7 @@ class Served(RequestMonitor):
             load.was_full = load.was_full or load.total > 1.0
 
     def on_released(self, event: trace.Released) -> None:
-        load = self._loads.get(event.node)
-        if load is not None and event.pool == "kv":
+        if event.pool == "kv" and (load := self._loads.get(event.node)) is not None:
             load.drop(self.request_of(event.node, event.incarnation))
 
     def on_given_up(self, event: trace.GivenUp) -> None:

@@ -19,7 +19,8 @@ Owners = dict[Pair, tuple[int, ...]]
 
 def _take_back(owners: Owners, pair: Pair, pages: tuple[int, ...]) -> None:
     """These pages, which should be the pair's, are nobody's now. Most go back whole, and then none is looked up."""
-    if owners.get(pair) == pages:
+    held = owners.get(pair)
+    if held is pages or held == pages:
         del owners[pair]
         return
     for each, theirs in list(owners.items()):
@@ -121,10 +122,11 @@ class PageLifetime(Monitor):
 
     def on_write_landed(self, event: trace.WriteLanded) -> None:
         """Whoever got one of the pages after the write's own pair owns it now."""
-        pair, pages = event.incarnation[:2], set(event.pages)
+        pair, pages = event.incarnation[:2], None
         for owner, theirs in reversed(self._owners[event.node, "kv"].items()):
             if owner == pair:
                 return
+            pages = pages or set(event.pages)
             if not pages.isdisjoint(theirs):
                 page = next(page for page in event.pages if page in theirs)
                 text = f"write {event.write} of {said(pair)} landed on page {page}, now of {said(owner)}"
@@ -184,7 +186,7 @@ class CompleteSuccess(RequestMonitor):
         self._admitted.pop(event.pair, None)
 
     def on_committed(self, event: trace.Committed) -> None:
-        pair, components = event.incarnation.pair, event.components
+        pair, components = event.incarnation[:2], event.components
         admitted = self._admitted.get(self.request_of(event.node, event.incarnation))
         if admitted is not None and event.node in admitted.decode:
             components = admitted.writers[admitted.decode.index(event.node)]
@@ -248,7 +250,7 @@ class Conservation(Monitor):
         place, pair, pages = (event.node, event.pool), event.incarnation[:2], event.pages
         owned, owners = self._owned[place], self._owners[place]
         own = owners.get(pair)
-        if own != pages:
+        if own is not pages and own != pages:
             foreign = next((page for page in pages if page not in (own or ())), None)
             if foreign is not None:
                 text = f"{said(pair)} released {event.pool} page {foreign}, owned by {_said(owners, foreign)}"

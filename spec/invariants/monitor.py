@@ -230,7 +230,7 @@ class RequestMonitor(Monitor):
 
     def request_of(self, node: str, incarnation: Incarnation) -> Pair:
         """The router's (room, attempt) of what a rank calls ``incarnation``."""
-        return self._requests.get((node, incarnation), incarnation.pair) if self._requests else incarnation.pair
+        return self._requests.get((node, incarnation), incarnation[:2]) if self._requests else incarnation[:2]
 
 
 class MortalMonitor(Monitor):

@@ -63,7 +63,8 @@ class Propagate(RequestMonitor, TimedMonitor):
     def _progress(self, event: trace.Stepped) -> None:
         pair = self.request_of(event.node, event.incarnation)
         if event.role == "receiver" and event.poll_after != "Bootstrapping":
-            self._searching.get(pair, set()).discard(event.node)
+            if searching := self._searching.get(pair):
+                searching.discard(event.node)
             if event.fact == "MetadataSent" and pair in self._unrelayed:
                 self._unrelayed[pair].add(event.node)
                 for owed in [each for each in self._owed if each[0] == pair]:

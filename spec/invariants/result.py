@@ -68,7 +68,7 @@ class TruthfulResult(RequestMonitor, MortalMonitor):
 
     def on_admitted(self, event: trace.Admitted) -> None:
         running = _Running(event)
-        if not self._down.isdisjoint((*event.prefill, *event.decode)):
+        if self._down and not self._down.isdisjoint((*event.prefill, *event.decode)):
             running.causes += [(event.t, cause) for cause in UNREACHABLE]
         self._running.remember(event.pair, running)
 
@@ -141,7 +141,7 @@ class TruthfulResult(RequestMonitor, MortalMonitor):
     def _false_success(self, running: _Running) -> str | None:
         admitted = running.admitted
         for node in (*admitted.prefill, *admitted.decode):
-            if self.excuse(node, admitted.t):
+            if self._stopped_at and self.excuse(node, admitted.t):
                 continue
             if node in running.failed:
                 return f"the client was told success, but {node} failed ({running.failed[node]})"

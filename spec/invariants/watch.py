@@ -69,7 +69,8 @@ class Watch:
 
     def _step(self, event: Stepped) -> None:
         """Most steps concern few of the monitors; which, is the same for all of a kind."""
-        kind = event.role, event.fact, event.poll_before, event.poll_after, event.fact_incarnation != event.incarnation
+        meant, own = event.fact_incarnation, event.incarnation
+        kind = event.role, event.fact, event.poll_before, event.poll_after, meant is not own and meant != own
         try:
             told = self._told[kind]
         except KeyError:
