@@ -16,6 +16,7 @@ from kvpoll.sim.explorer.explore import explore as search
 from kvpoll.sim.explorer.search import Progress as SearchProgress
 from kvpoll.sim.explorer.search import Search
 from kvpoll.sim.findings import SAVED, Counterexample, ExploreResult, RunResult, ShrinkResult, Violation
+from kvpoll.sim.hooks import Hooks
 from kvpoll.sim.plan import MAIN, Plan, Prepared, prepare, shown
 from kvpoll.sim.run import Progress
 from kvpoll.sim.scenario_text import write
@@ -41,6 +42,8 @@ class Options(TypedDict, total=False):
     """Decisions, timeouts and limits to override (``--set``)."""
     invariants: Sequence[Invariant]
     """Your own invariants, checked beside the built-in ones (``--check``)."""
+    hooks: Sequence[type[Hooks] | str | os.PathLike[str]]
+    """Your own bugs, as classes of ``kvpoll.sim.hooks`` or as "FILE.py[:NAME]" (``--hooks``). Not for ``explore``."""
     adapter: str
     """Use the settings of this engine adapter: "vllm" or "sglang" (``--adapter``)."""
     workload: str | os.PathLike[str]
@@ -138,6 +141,7 @@ def _prepared(scenario: ScenarioLike, options: Options) -> Prepared:
     invariants, defects = options.get("invariants", ()), options.get("defects", ())
     if isinstance(invariants, Invariant) or not all(isinstance(each, Invariant) for each in invariants):
         raise TypeError("invariants must be a list of functions or classes decorated with @kvpoll.testing.invariant")
+    files, classes = _split_hooks(options.get("hooks", ()))
     name, text = _named(scenario)
     plan = Plan(
         name,
@@ -149,8 +153,19 @@ def _prepared(scenario: ScenarioLike, options: Options) -> Prepared:
         options.get("faults"),
         options.get("time_unit"),
         adapter=options.get("adapter"),
+        hooks=files,
     )
-    return prepare(plan, invariants, text)
+    return prepare(plan, invariants, text, classes)
+
+
+def _split_hooks(given: Any) -> tuple[list[str], list[type[Hooks]]]:
+    """The files and the classes among the argument ``hooks``."""
+    given = [given] if isinstance(given, str | os.PathLike | type | Hooks) else list(given)
+    files = [os.fspath(each) for each in given if isinstance(each, str | os.PathLike)]
+    classes = [each for each in given if isinstance(each, type) and issubclass(each, Hooks)]
+    if len(files) + len(classes) < len(given):
+        raise TypeError("hooks must be a list of files, or of subclasses from kvpoll.sim.hooks (not their instances)")
+    return files, classes
 
 
 def _named(scenario: str | os.PathLike[str] | Mapping[str, Any]) -> tuple[str, str | None]:

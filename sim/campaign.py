@@ -10,6 +10,7 @@ from concurrent.futures import ProcessPoolExecutor, as_completed
 from concurrent.futures.process import BrokenProcessPool
 from typing import Any, Final
 
+from kvpoll.sim.hooks.loading import HookError
 from kvpoll.sim.plan import Prepared
 from kvpoll.sim.results import as_object, by_count
 from kvpoll.sim.seed_store import Section
@@ -66,6 +67,8 @@ def record_or_crash(prepared: Prepared, seed: int) -> Record:
     """Run one seed in a worker. A crash of the simulator is a result too, so that the other seeds go on."""
     try:
         return record_of(prepared, seed)
+    except HookError:
+        raise
     except Exception as error:
         text = " ".join(f"{type(error).__name__}: {error}".split())
         return {"seed": seed, "verdict": CRASHED, "text": text, "repeat": prepared.plan.line(seed)}

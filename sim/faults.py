@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 from kvpoll.sim.schedulers.direct import DirectWorker
 from kvpoll.sim.schedulers.scheduler import Scheduler
 from kvpoll.sim.topology import Topology
+from kvpoll.spec.invariants.monitor import SCHEDULER_PAUSE
 from kvpoll.spec.source import Source
 from kvpoll.spec.trace import EVENTS, FaultBegan, FaultEnded, covers, engine_of
 from kvpoll.statemachine.decisions import follows_wall_clock
@@ -29,25 +30,21 @@ if TYPE_CHECKING:
 
 FORMS: Final[dict[str, type]] = {
     "peer": str, "side": str, "stage": int, "count": int, "shift": int, "offset_s": complex, "message": str,
+    "activity": str, "field": str, "value": object,
 }  # fmt: skip
 """Parameters that are something else than a number that is not negative."""
 
 FOR_EVER_S: Final = 1e9
 """How long a fault of a file lasts that does not say; such a fault ends with the hostile phase."""
 
-ABRUPT: Final = (
-    "process_down",
-    "pause",
-    "jump_clock",
-    "replace_process",
-    "drain",
-    "suspect_falsely",
-    "pause_schedulers",
-)
+ABRUPT: Final = ("process_down", "pause", "jump_clock", "replace_process", "drain", "suspect_falsely", "pause_activity")
 """Effects on the process in which an event happens; it finishes what it is about first."""
 
-OF_ENGINES: Final = ("process_down", "replace_process", "drain", "pause_schedulers")
+OF_ENGINES: Final = ("process_down", "replace_process", "drain")
 """Effects on the whole engine of their target."""
+
+ACTIVITIES: Final = ("scheduler", "listener", "transfer")
+"""What can be paused in a process while the rest of it runs."""
 
 DRAIN_CHECK_S: Final = 0.05
 """How often a draining engine is checked for being done."""
@@ -90,6 +87,11 @@ class Fault:
     parameters: Mapping[str, Any]
     trigger: Mapping[str, Any] | None = None
 
+    @property
+    def pauses_scheduler(self) -> bool:
+        """Is it ``scheduler_pause``, or the same thing written as an ``activity_pause``?"""
+        return self.kind.effect == "pause_activity" and self.parameters.get("activity", "scheduler") == "scheduler"
+
 
 @functools.lru_cache(maxsize=1)
 def kinds() -> dict[str, Kind]:
@@ -108,7 +110,12 @@ def kinds() -> dict[str, Kind]:
 def engine_kinds() -> dict[str, Kind]:
     """The faults that only the optional mechanisms of the simulator can inject. None is ever drawn."""
     entries = Source(FAULTS_PATH.with_name("engine_faults.toml")).data["fault"]
-    return {name: Kind(name, effect=CONSULTED, **entry) for name, entry in entries.items()}
+    return {name: Kind(name, **{"effect": CONSULTED, **entry}) for name, entry in entries.items()}
+
+
+def _traced_kind(fault: Fault) -> str:
+    """The invariants know a paused scheduler by one name."""
+    return SCHEDULER_PAUSE if fault.pauses_scheduler else fault.kind.name
 
 
 class Injector:
@@ -120,6 +127,7 @@ class Injector:
         self.faults = faults
         self.active: dict[str, tuple[Fault, Iterator[None]]] = {}
         self.acted: set[str] = set()
+        self.deferred: dict[str, list[Callable[[], None]]] = {}
         self.healed = False
         self.rng = self.world.random("faults")
 
@@ -151,10 +159,10 @@ class Injector:
         """The fault takes effect."""
         if self.healed:
             return
-        whole = engine_of(fault.target) if fault.kind.effect in OF_ENGINES else fault.target
+        whole = engine_of(fault.target) if fault.kind.effect in OF_ENGINES or fault.pauses_scheduler else fault.target
         severs = (whole,) if fault.kind.severs else ()
         world = self.world
-        world.emit(FaultBegan(world.now, fault.target, fault.id, fault.kind.name, severs))
+        world.emit(FaultBegan(world.now, fault.target, fault.id, _traced_kind(fault), severs))
         effect = iter([None]) if fault.kind.effect == CONSULTED else EFFECTS[fault.kind.effect](self, fault)
         next(effect)
         self.active[fault.id] = (fault, effect)
@@ -165,7 +173,7 @@ class Injector:
         if fault.id in self.active:
             _, effect = self.active.pop(fault.id)
             next(effect, None)
-            self.world.emit(FaultEnded(self.world.now, fault.target, fault.id, fault.kind.name))
+            self.world.emit(FaultEnded(self.world.now, fault.target, fault.id, _traced_kind(fault)))
 
     def heal(self) -> None:
         """Everything stops and everyone is up again; what has not begun never will."""
@@ -177,6 +185,12 @@ class Injector:
         """The fault really did something."""
         self.acted.add(fault.id)
         self.world.mark(fault.target, f"fault:{fault.kind.name}")
+
+    def defer(self, fault: Fault, call: Callable[[], None]) -> None:
+        """Make a call when a pause ends."""
+        if fault.id not in self.acted:
+            self.fired(fault)
+        self.deferred.setdefault(fault.id, []).append(call)
 
     def struck(self, fault: Fault) -> list[Any]:
         """The workers of the ranks that the target of a fault stands for."""
@@ -239,6 +253,13 @@ def _pause(injector: Injector, fault: Fault) -> Iterator[None]:
     injector.fired(fault)
     yield
     go_on()
+
+
+def _pause_activity(injector: Injector, fault: Fault) -> Iterator[None]:
+    """The listener and the transfer thread defer their own work while the fault is active (``Stage.defers``)."""
+    yield from _pause_schedulers(injector, fault) if fault.pauses_scheduler else [None]
+    for call in injector.deferred.pop(fault.id, ()):
+        call()
 
 
 def _pause_schedulers(injector: Injector, fault: Fault) -> Iterator[None]:
@@ -547,7 +568,7 @@ def _call_early(injector: Injector, fault: Fault) -> Iterator[None]:
 EFFECTS: Final[dict[str, Effect]] = {
     "process_down": _process_down,
     "pause": _pause,
-    "pause_schedulers": _pause_schedulers,
+    "pause_activity": _pause_activity,
     "server_slow": _server_slow,
     "server_errors": _server_errors,
     "delay_messages": _listed(lambda injector: [injector.world.network.delays], "delay_s", "random"),
@@ -581,7 +602,7 @@ def draw_faults(rng: random.Random, topology: Topology, until_s: float) -> list[
 
 def drawable(topology: Topology) -> list[Kind]:
     """The kinds that a seed draws from in this cluster."""
-    impossible = "pause_schedulers" if topology.scheduler == "direct" else "call_early"
+    impossible = "pause_activity" if topology.scheduler == "direct" else "call_early"
     return [kind for kind in kinds().values() if kind.draw and kind.effect != impossible]
 
 

@@ -218,7 +218,12 @@ class ShrinkResult:
 
     def command(self, path: str | os.PathLike[str]) -> str:
         """The command that runs the scenario once it is saved at ``path``."""
-        return Plan(shown(Path(path)), self.judge.profile.name, checks=self.prepared.plan.checks).line(0)
+        return self.plan(path).line(0)
+
+    def plan(self, path: str | os.PathLike[str]) -> Plan:
+        """The plan of that command."""
+        original = self.prepared.plan
+        return Plan(shown(Path(path)), self.judge.profile.name, checks=original.checks, hooks=original.hooks)
 
     def save(self, path: str | os.PathLike[str]) -> bool:
         """Write the minimized scenario as a file. Returns whether every invariant holds in it under ``reference``."""

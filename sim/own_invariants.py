@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import inspect
-import os
-import runpy
-import sys
 import typing
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
+from kvpoll.sim.user_files import reference_of, run_file
 from kvpoll.spec.invariants import Invariant, Monitor
 from kvpoll.spec.source import BadInput, nearest
 from kvpoll.spec.trace import EVENTS, Event
@@ -63,23 +60,12 @@ def _monitor_of(check: Callable[[Any], bool | None]) -> type[Monitor]:
 
 def reference_to(own: Invariant) -> str:
     """The value of ``--check`` that loads this invariant."""
-    path = os.path.relpath(own.origin or "?")
-    return f"{own.origin if path.startswith('..') else path}:{own.id}"
+    return reference_of(own.origin or "?", own.id)
 
 
 def load_invariants(reference: str) -> list[Invariant]:
     """Run ``FILE.py`` and return the invariant ``:NAME``, or all that it defines. Raises BadInput."""
-    file, _, name = (reference, "", "") if reference.endswith(".py") else reference.rpartition(":")
-    if not file.endswith(".py") or not Path(file).is_file():
-        raise BadInput(f"--check {reference}: no such Python file; expected FILE.py or FILE.py:NAME")
-    search_path = list(sys.path)
-    sys.path[:0] = [str(Path(file).resolve().parent), str(Path.cwd())]  # as under `python -m pytest`
-    try:
-        names = runpy.run_path(file, run_name="kvpoll_own_invariants")
-    except Exception as error:
-        raise BadInput(f"--check {reference}: the file raised {type(error).__name__}: {error}") from error
-    finally:
-        sys.path[:] = search_path
+    names, name = run_file("--check", reference)
     found = {each.id: each for each in names.values() if isinstance(each, Invariant) and each.origin}
     if not found or (name and name not in found):
         hint = nearest(name, found) if found else ""

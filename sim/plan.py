@@ -11,12 +11,13 @@ import itertools
 import math
 import random
 import shlex
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 from kvpoll.sim.faults import Fault, draw_faults
+from kvpoll.sim.hooks import Hooks, loading
 from kvpoll.sim.own_invariants import load_invariants, reference_to
 from kvpoll.sim.run import Run
 from kvpoll.sim.scenario import Expectation, Scenario, find, knowing, parse_scenario
@@ -25,7 +26,7 @@ from kvpoll.sim.workload import Arrival, Played, WorkloadFile
 from kvpoll.sim.workload_formats import TIME_UNITS
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.invariants import Invariant
-from kvpoll.spec.protocol import Profile, Protocol, labelled, load
+from kvpoll.spec.protocol import REFERENCE, Profile, Protocol, changes_of, labelled, load
 from kvpoll.spec.source import BadInput, Source, nearest
 
 HOUSE = Path(__file__).resolve().parents[1]
@@ -51,7 +52,7 @@ class Plan:
 
     changes: "name=value" each. defects: by name or path. trace: path of a workload file, whose times are in
     time_unit. minutes: length of the hostile phase. faults: one of FAULT_MODES, or SWARM. checks: the user's own
-    invariants, "FILE.py:NAME" each. adapter: whose settings replace the scenario's.
+    invariants, "FILE.py:NAME" each. adapter: whose settings replace the scenario's. hooks: the user's own, likewise.
     None means the default, or what the file says.
     """
 
@@ -65,6 +66,7 @@ class Plan:
     time_unit: str | None = None
     checks: Sequence[str] = ()
     adapter: str | None = None
+    hooks: Sequence[str] = ()
 
     @property
     def fault_mode(self) -> str:
@@ -76,7 +78,7 @@ class Plan:
         """The scenario and the options that `kvpoll run` and `kvpoll explore` share."""
         options = {
             "--profile": filter(None, [self.profile]), "--defect": self.defects, "--set": self.changes,
-            "--check": self.checks, "--adapter": filter(None, [self.adapter]),
+            "--check": self.checks, "--hooks": self.hooks, "--adapter": filter(None, [self.adapter]),
         }  # fmt: skip
         return [
             self.scenario,
@@ -171,10 +173,14 @@ class Prepared:
             "hostile_s": self.scenario.timing.hostile_s,
             "faults": self.plan.fault_mode,
             "workload": workload,
-        } | ({"checks": self._own_invariants()} if self.plan.checks else {})
+        } | {key: own for key, own in (("checks", self._own_invariants()), ("hooks", self._own_hooks())) if own}
+
+    def _own_hooks(self) -> list[str]:
+        files = {name: Path(loading.file_of(each)) for name, each in self.protocol.hooks.items()}
+        return [f"{name} {_digest(file.read_bytes())}" for name, file in files.items()]
 
     def _own_invariants(self) -> list[str]:
-        own = [each for each in self.protocol.invariants.values() if each.origin]
+        own = [each for each in self.protocol.invariants.values() if each.origin and self.plan.checks]
         return sorted(f"{each.id} {_digest(Path(str(each.origin)).read_bytes())}" for each in own)
 
 
@@ -188,16 +194,21 @@ def _digest(text: bytes) -> str:
     return hashlib.sha256(text).hexdigest()[:12]
 
 
-def prepare(plan: Plan, invariants: Sequence[Invariant] = (), text: str | None = None) -> Prepared:
+def prepare(
+    plan: Plan, invariants: Sequence[Invariant] = (), text: str | None = None, hooks: Sequence[type[Hooks]] = ()
+) -> Prepared:
     """Read and check all that a plan names. Raises BadInput.
 
-    invariants: further ones to check. text: that of the scenario, if its file is not written yet.
+    invariants, hooks: further ones. text: that of the scenario, if its file is not written yet.
     """
     _check_options(plan)
     protocol = load().with_invariants(
         [*(each for check in plan.checks for each in load_invariants(check)), *invariants]
     )
     plan = replace(plan, checks=[*plan.checks, *map(reference_to, invariants)]) if invariants else plan
+    own = [*(each for reference in plan.hooks for each in loading.load_hooks(reference)), *map(loading.checked, hooks)]
+    protocol = loading.with_hooks(protocol, own)
+    plan = replace(plan, hooks=[*plan.hooks, *map(loading.reference_to, hooks)]) if hooks else plan
     path = find(plan.scenario)
     scenario = parse_scenario(Source(path, text), protocol, path.stem)
     if plan.minutes is not None:
@@ -234,14 +245,28 @@ def chosen_profile(
     protocol: Protocol, label: str, defects: Iterable[str] = (), changes: Iterable[str] = (), folder: Path = Path(),
     adapter: str = "",
 ) -> Profile:  # fmt: skip
-    """What --profile, --defect and --set say together. A defect is known, a file, or NAME.toml in the folder."""
+    """What --profile, --defect and --set say together, with all hooks that the protocol has loaded.
+
+    A defect is known, a file, or NAME.toml in the folder.
+    """
     for change in changes:
         if "=" not in change:
             raise BadInput(f"--set {change}: expected NAME=VALUE; `kvpoll list decisions numbers` shows the names")
     files = [defect for defect in defects if defect.endswith(".toml")]
     names = [Path(defect).stem if defect in files else defect for defect in defects]
     label = labelled(label, [*names, *changes])
-    return protocol.sound(knowing(protocol.with_files(files), [label], folder).profile(label, adapter))
+    protocol = knowing(protocol.with_files(files), [label], folder)
+    hooked = loading.defects_with(protocol.hooks.values(), list(protocol.defects.values()), changes_of(label))
+    label = labelled(label, [each.name for each in hooked])
+    return protocol.sound(protocol.with_defects(hooked).profile(label, adapter))
+
+
+def recorded_profile(header: Mapping[str, Any]) -> str:
+    """The label by which a trace is checked. Hooks change no table, so defects that have nothing else are left out."""
+    label, hooked = str(header.get("profile", REFERENCE)), header.get("hook_defects")
+    if not isinstance(hooked, list):
+        return label
+    return labelled(label.partition("+")[0], [each for each in changes_of(label) if each not in hooked])
 
 
 def _expectation(plan: Plan, scenario: Scenario, profile: Profile) -> Expectation | None:

@@ -13,12 +13,16 @@ from typing import IO, Any
 from kvpoll.sim.cluster import Cluster
 from kvpoll.sim.collector import collecting_rarely
 from kvpoll.sim.faults import Fault, Injector
+from kvpoll.sim.hooks.chain import Chains
 from kvpoll.sim.mechanisms.cluster import DetailedCluster
+from kvpoll.sim.mechanisms.stage import MESSAGE_FIELD
 from kvpoll.sim.ordered import Missing, Order, OrderedWorld, asks_of
 from kvpoll.sim.scenario import Scenario, Timing
 from kvpoll.sim.workload import Arrival
+from kvpoll.sim.world import Enough as Enough
 from kvpoll.sim.world import World
 from kvpoll.spec.protocol import Profile, Protocol
+from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import WITH_ASSIGNED, Healed, Stream, Violated, encode
 from kvpoll.statemachine.ranks.engine import remembered_s
 from kvpoll.statemachine.ranks.rank import EXPIRY_CHECK_S
@@ -31,10 +35,6 @@ PROBE = (1024, 8)
 GENERATING = ("_first_token", "_last_token", "_end")
 """The calls that are pending while a simulated decode engine generates tokens."""
 Progress = Callable[[float, float], None]
-
-
-class Enough(Exception):
-    """Raised by a listener that has seen what it wanted: the run ends here, unhealed and without a survey."""
 
 
 @dataclass
@@ -131,17 +131,10 @@ class Run:
             stream.subscribe_all(self.collect.append)
         if self.listen is not None:
             self.listen(stream)
-        cluster, injector = self._cluster(world)
-        interrupted = False
-        try:
-            if isinstance(world, OrderedWorld):
-                self._play_in_order(world, cluster, arrivals)
-            else:
-                self._play(world, cluster, injector, arrivals)
-        except Enough:
-            pass
-        except KeyboardInterrupt:
-            interrupted = True
+        chains = Chains(world, self.scenario.model)
+        with chains.blaming():
+            cluster, injector = self._cluster(world, chains)
+            interrupted = self._play_to_end(world, cluster, injector, arrivals)
         return Outcome(
             scenario=self.scenario.name,
             profile=self.profile.name,
@@ -163,7 +156,30 @@ class Run:
             faults=injector.faults,
         )
 
-    def _cluster(self, world: World) -> tuple[Cluster, Injector]:
+    def _play_to_end(self, world: World, cluster: Cluster, injector: Injector, arrivals: list[Arrival]) -> bool:
+        """Play the run. Returns whether Ctrl-C has ended it."""
+        try:
+            if isinstance(world, OrderedWorld):
+                self._play_in_order(world, cluster, arrivals)
+            else:
+                self._play(world, cluster, injector, arrivals)
+        except Enough:
+            pass
+        except KeyboardInterrupt:
+            return True
+        except (LookupError, ValueError, AssertionError) as error:
+            self._blame_altered_field(error, injector)
+            raise
+        return False
+
+    def _blame_altered_field(self, error: Exception, injector: Injector) -> None:
+        """Raises BadInput if a fault has put a value into a message that the simulator has no meaning for."""
+        for index, fault in enumerate(() if self.profile.hooks or isinstance(error, BadInput) else injector.faults):
+            if fault.kind.name == MESSAGE_FIELD and fault.id in injector.acted:
+                told = f"the simulator cannot go on with this value of `{fault.parameters['field']}`"
+                raise self.scenario.source.error(("fault", index), f"{told} ({error!r}); choose another") from error
+
+    def _cluster(self, world: World, chains: Chains) -> tuple[Cluster, Injector]:
         """The plain cluster, unless the run uses optional mechanisms. Raises BadInput if it cannot have them."""
         scenario = self.scenario
         if not scenario.mechanisms(self.profile, self.schedule):
@@ -172,8 +188,7 @@ class Run:
         if scenario.order:
             scenario.require_plain(self.profile, "an `order`", has_pull=True)
         scenario.check_topology(self.profile, self.schedule)
-        detailed = DetailedCluster(world, scenario.model)
-        detailed.stage.injector = Injector(detailed, self.schedule)
+        detailed = DetailedCluster(world, scenario.model, chains, self.schedule)
         return detailed, detailed.stage.injector
 
     @property
@@ -186,7 +201,11 @@ class Run:
         workload = hashlib.sha256(repr([tuple(arrival) for arrival in arrivals]).encode()).hexdigest()[:12]
         topology = self.scenario.topology
         stall_s = topology.bounds(self.protocol.bounds).stall_s
-        more = {"adapter": topology.adapter, "stall_s": stall_s != self.protocol.bounds.stall_s and stall_s}
+        more: dict[str, Any] = {
+            "adapter": topology.adapter,
+            "stall_s": stall_s != self.protocol.bounds.stall_s and stall_s,
+        }
+        more["hook_defects"] = [each.name for each in self.profile.defects if each.has_only_hooks]
         return {key: value for key, value in more.items() if value} | {
             "kvpoll_trace": 1 if topology.counts_attempts else WITH_ASSIGNED,
             "spec": self.profile.digest,

@@ -20,8 +20,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from kvpoll.compat.scenarios import upgraded
-from kvpoll.sim.faults import CONSULTED, FOR_EVER_S, Fault, Kind, draw_fault, engine_kinds, kinds
+from kvpoll.sim.faults import ACTIVITIES, FOR_EVER_S, Fault, Kind, draw_fault, engine_kinds, kinds
 from kvpoll.sim.mechanisms.model import PULL_SETTINGS, Model
+from kvpoll.sim.message_fields import FIELDS, problem_with
 from kvpoll.sim.ordered import is_known
 from kvpoll.sim.schedulers import cache_groups
 from kvpoll.sim.schedulers.cache_groups import CacheGroup
@@ -31,7 +32,7 @@ from kvpoll.sim.workload import Arrival, WorkloadFile, bursts, fixed, poisson, s
 from kvpoll.sim.workload_formats import TIME_UNITS, TOKENS_MAX
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.defects import Defect
-from kvpoll.spec.protocol import REFERENCE, Profile, Protocol, labelled
+from kvpoll.spec.protocol import REFERENCE, Profile, Protocol, changes_of, labelled
 from kvpoll.spec.source import BadInput, Place, Source, nearest
 from kvpoll.spec.vocabulary import MESSAGES, ROOM_MAX
 from kvpoll.statemachine.mapping import Sizes
@@ -163,7 +164,8 @@ class Scenario:
     def mechanisms(self, profile: Profile, faults: Iterable[Fault]) -> list[str]:
         """The optional mechanisms of a run with this profile and these faults, by the names that ask for them."""
         decided = [f"{name}={profile[name]}" for name in profile.engine_changes]
-        return [*self.model.in_use, *decided, *(each.kind.name for each in faults if each.kind.effect == CONSULTED)]
+        struck = [each.kind.name for each in faults if each.kind.name in engine_kinds()]
+        return [*(f"hooks ({name})" for name in profile.hooks), *self.model.in_use, *decided, *struck]
 
     def require_plain(self, profile: Profile, what: str, has_pull: bool = False) -> None:
         """Raises BadInput if optional mechanisms are in use, which ``what`` does not have, except perhaps pull."""
@@ -380,16 +382,31 @@ def _fault(source: Source, index: int, entry: Mapping[str, Any], protocol: Proto
         if parameters.get(name, 0) > limit:
             raise source.error((*place, name), f"{name} must be at most {limit}, got {parameters[name]!r}")
     source.require_known((*place, "side"), [parameters.get("side", SIDES[0])], SIDES, "side")
-    if not any(name.startswith(parameters.get("message", "")) for name in MESSAGES):
-        source.require_known((*place, "message"), [parameters["message"]], MESSAGES, "message")
+    source.require_known((*place, "activity"), [parameters.get("activity", ACTIVITIES[0])], ACTIVITIES, "activity")
+    _check_message(source, place, parameters)
     target, trigger = entry.get("target", "R"), entry.get("trigger")
     for name, node in (("peer", parameters.get("peer", "*")), ("target", target)):
         source.require_known((*place, name), [node], _nodes(topology), "node")
-    _require_victim(source, place, kind, target)
+    _require_victim(source, place, kind, target, parameters)
     if trigger is not None:
         check_trigger(source, (*place, "trigger"), trigger, protocol, topology)
     moment = entry.get("at_s", 0.0), entry.get("for_s", FOR_EVER_S)
     return Fault(f"{kind.name}-{index}", kind, target, *moment, parameters, trigger)
+
+
+def _check_message(source: Source, place: Place, parameters: Mapping[str, Any]) -> None:
+    """The parameters ``message``, ``field`` and ``value`` of a fault name something that exists."""
+    known = tuple(FIELDS) if "field" in parameters else MESSAGES
+    meant = [name for name in known if name.startswith(parameters.get("message", ""))]
+    if not meant:
+        source.require_known((*place, "message"), [parameters["message"]], known, "message")
+    if "field" in parameters:
+        name, value, fields = parameters["field"], parameters["value"], {f for each in meant for f in FIELDS[each]}
+        if not fields:
+            raise source.error((*place, "field"), f"{meant[0]} has no fields; use the fault message_loss")
+        source.require_known((*place, "field"), [name], sorted(fields), f"field of {parameters['message']}")
+        if wanted := problem_with(name, value):
+            raise source.error((*place, "value"), f"the value of `{name}` must be {wanted}, got {value!r}")
 
 
 def _kind(source: Source, place: Place, entry: Mapping[str, Any], valid: Iterable[str], what: str) -> str:
@@ -400,20 +417,22 @@ def _kind(source: Source, place: Place, entry: Mapping[str, Any], valid: Iterabl
     return str(entry["kind"])
 
 
-def _require_victim(source: Source, place: Place, kind: Kind, target: str) -> None:
+def _require_victim(source: Source, place: Place, kind: Kind, target: str, parameters: Mapping[str, Any]) -> None:
     """A fault of servers, engines or writers needs one of them as its target."""
     wanted, what = VICTIMS.get(kind.draw.get("target", ""), (target[0], ""))
-    if kind.effect in (CONSULTED, "lose_messages"):
-        wanted, what = SIDES_STRUCK.get(kind.name, ("PD*", "an engine or rank (P0, D0)"))
+    if kind.name in engine_kinds() or kind.effect == "lose_messages":
+        wanted, what = SIDES_STRUCK.get(parameters.get("activity", kind.name), ("PD*", "an engine or rank (P0, D0)"))
     if target[0] not in wanted:
         raise source.error((*place, "target"), f"fault {kind.name!r} needs {what} as its target, got {target!r}")
 
 
 SIDES_STRUCK: Final = {
-    "write_error": ("P*", "a prefill node (P0)"),
+    **dict.fromkeys(("write_error", "transfer"), ("P*", "a prefill node (P0)")),
+    "scheduler": ("PD", "an engine or rank (P0, D0)"),
+    "message_field": ("PDR*", "an engine, a rank or the router (P0, D0, R)"),
     **dict.fromkeys(("rejection", "cache_eviction"), ("D*", "a decode node (D0)")),
 }
-"""The faults of engines that only one side can have."""
+"""The targets of faults of engines, by kind or by paused activity, where they are not just any ranks."""
 
 VICTIMS: Final = {
     "server": ("B", "a bootstrap server (B0)"),
@@ -432,7 +451,7 @@ def _nodes(topology: Topology) -> set[str]:
 
 def knowing(protocol: Protocol, labels: Iterable[str], folder: Path) -> Protocol:
     """The protocol, knowing those defects of these profiles too that lie as NAME.toml in the folder."""
-    names = {change for label in labels for change in label.partition("+")[2].split(",")} - protocol.defects.keys()
+    names = {change for label in labels for change in changes_of(label)} - protocol.defects.keys()
     files = [folder / f"{name}.toml" for name in sorted(names)]
     return protocol.with_files([str(file) for file in files if file.is_file()])
 

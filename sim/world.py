@@ -29,6 +29,10 @@ from kvpoll.statemachine.ranks.timers import Timers
 from kvpoll.statemachine.roles import Machines
 
 
+class Enough(Exception):
+    """Raised by a listener that has seen what it wanted: the run ends here, unhealed and without a survey."""
+
+
 class Nodes(Interface):
     """The processes of a world, to which it delivers what ranks ask for (``sim.cluster.Cluster``)."""
 

@@ -9,7 +9,7 @@
 A row with ``-`` must stand in the tables and is taken out. A row with ``+`` stands where the row before it was taken
 out, else before all others of its cell; one without guards replaces what the protocol says there. ``decisions`` and
 ``numbers`` are chosen otherwise; ``states`` and ``leases`` of a role are those that only the defect knows, and so
-are the failure causes in ``causes``.
+are the failure causes in ``causes``. ``hooks`` names Python classes (``sim/hooks``), which only the user can load.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from kvpoll.spec.tables import PAIRS, Key, Role, check_line, closed, ignoring, k
 
 SHIPPED: Final = Path(__file__).with_name("defects")
 
-_KEYS = {"title": str, "source": str, "breaks": list, "causes": list, "decisions": dict, "numbers": dict}
+_KEYS = {"title": str, "source": str, "breaks": list, "causes": list, "decisions": dict, "numbers": dict, "hooks": list}
 
 
 @dataclass(frozen=True)
@@ -49,6 +49,16 @@ class Defect:
     places: Mapping[str, str]
     entry: Mapping[str, Any]
     file: str
+
+    @property
+    def hooks(self) -> tuple[str, ...]:
+        """The names of its classes of hooks."""
+        return tuple(self.entry.get("hooks", ()))
+
+    @property
+    def has_only_hooks(self) -> bool:
+        """Does it consist of hooks, and leave the tables, decisions and numbers alone?"""
+        return bool(self.hooks) and not self.more and not self.values
 
     @property
     def is_shipped(self) -> bool:
@@ -85,7 +95,9 @@ def read_defect(source: Source, place: Place, roles: Mapping[str, Role], actions
     breaks = tuple(entry.get("breaks", ()))
     file = f"{source.name}#{name}" if place else source.name
     inner = ((section, key) for section in ("decisions", "numbers") for key in entry.get(section, ()))
-    places = {key[-1]: source.where((*place, *key)) for key in (("title",), *((role,) for role in own), *inner)}
+    places = {
+        key[-1]: source.where((*place, *key)) for key in (("title",), ("hooks",), *((role,) for role in own), *inner)
+    }
     return Defect(name, entry["title"], entry.get("source", ""), breaks, lines, more, {}, places, entry, file)
 
 

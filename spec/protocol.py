@@ -88,6 +88,11 @@ class Profile:
         """The decisions and numbers of ``engine.toml`` in which this profile differs from the reference."""
         return [name for name, value in self.engine.items() if self.values[name] != value]
 
+    @property
+    def hooks(self) -> list[str]:
+        """The names of the classes of hooks that its defects list."""
+        return list(dict.fromkeys(name for defect in self.defects for name in defect.hooks))
+
     def __getitem__(self, decision: str) -> Value:
         return self.values[decision]
 
@@ -151,6 +156,7 @@ class Profile:
             for key, cell in role.cells.items()
         ]
         values = [(name, value) for name, value in self.values.items() if self.engine.get(name) != value]
+        values += [("hooks", name) for name in self.hooks]
         return hashlib.sha256(repr((sorted(rows), sorted(values))).encode()).hexdigest()[:12]
 
 
@@ -159,6 +165,7 @@ class Protocol:
     """Everything that ``protocol.toml``, ``defects/`` and ``profiles.toml`` say.
 
     limits: invariant -> what must hold between numbers, or it breaks. invariants: those that runs check.
+    hooks: the classes of hooks that the user has loaded, by name.
     """
 
     actions: Mapping[str, str]
@@ -169,6 +176,7 @@ class Protocol:
     defects: Mapping[str, Defect]
     profiles: Mapping[str, Profile]
     invariants: Mapping[str, Invariant] = field(default_factory=lambda: INVARIANTS, repr=False)
+    hooks: Mapping[str, type] = field(default_factory=dict, repr=False)
 
     @property
     def roles(self) -> Mapping[str, Role]:
@@ -177,10 +185,10 @@ class Protocol:
 
     def profile(self, label: str, adapter: str = "") -> Profile:
         """The profile of that name, with an adapter's numbers and the changes that the label adds. Raises BadInput."""
-        name, _, more = label.partition("+")
+        name = label.partition("+")[0]
         if name not in self.profiles:
             raise BadInput(f"unknown profile {name!r}{nearest(name, self.profiles)}")
-        changes = [change.partition("=") for change in more.split(",") if change]
+        changes = [change.partition("=") for change in changes_of(label)]
         defects = [name for name, equals, _ in changes if not equals]
         values = {name: value for name, equals, value in changes if equals}
         return self.changed(self.profiles[name].with_adapter(adapter, values), defects, values)
@@ -319,10 +327,15 @@ def _amount(text: str, profile: Profile) -> float:
     return sum(math.prod(profile.number(name) for name in part.split(" * ")) for part in text.split(" + "))
 
 
+def changes_of(label: str) -> list[str]:
+    """What a label adds to its profile, separated by "," or "+". The sign in a number (1e+3) separates nothing."""
+    return re.findall(r"[^,+=]+=\+?[\d.]+[eE]\+\d+|[^,+=]+=\+[^,+]*|[^,+]+", label.partition("+")[2])
+
+
 def labelled(name: str, changes: Iterable[str]) -> str:
     """The label of a profile with more changes: defects first, each decision and number once."""
-    base, _, before = name.partition("+")
-    told = {change.partition("=")[0]: change for change in (*before.split(","), *changes) if change}
+    base = name.partition("+")[0]
+    told = {change.partition("=")[0]: change for change in (*changes_of(name), *changes) if change}
     defects = [change for name, change in told.items() if name == change]
     values = sorted(change for name, change in told.items() if name != change)
     return f"{base}+{','.join(defects + values)}" if told else base

@@ -128,6 +128,8 @@ class Source:
             raise self.error(place, f"a table was expected here, got {entry!r}")
         self.require_known(place, entry, forms, "key")
         for key, value in entry.items():
+            if forms[key] is object:  # the caller checks it
+                continue
             types, words = _FORMS[forms[key]]
             fits = isinstance(value, types) and isinstance(value, bool) == (forms[key] is bool)
             if forms[key] in (list, tuple):

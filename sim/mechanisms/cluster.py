@@ -4,13 +4,16 @@ from __future__ import annotations
 
 from kvpoll.sim.cluster import Cluster, Fleet
 from kvpoll.sim.engines import DecodeEngine, PrefillEngine
+from kvpoll.sim.faults import Fault, Injector
+from kvpoll.sim.hooks import SchedulerHooks, TransportHooks
+from kvpoll.sim.hooks.chain import Chains
 from kvpoll.sim.mechanisms.decode import DetailedDecode
 from kvpoll.sim.mechanisms.model import Model
 from kvpoll.sim.mechanisms.network import FallibleNetwork
 from kvpoll.sim.mechanisms.prefill import DetailedPrefill
 from kvpoll.sim.mechanisms.pull_engines import HolderEngine, ReaderEngine
 from kvpoll.sim.mechanisms.router import RetryingRouter
-from kvpoll.sim.mechanisms.stage import Stage
+from kvpoll.sim.mechanisms.stage import MESSAGE_FIELD, Stage
 from kvpoll.sim.mechanisms.transport import DetailedTransport
 from kvpoll.sim.schedulers.lockstep import Group
 from kvpoll.sim.schedulers.worker import Worker
@@ -23,14 +26,20 @@ class DetailedCluster(Cluster):
     transport: DetailedTransport
     router: RetryingRouter
 
-    def __init__(self, world: World, model: Model) -> None:
-        self.stage = Stage(world, model)
-        self.pulls = self.stage.chooses("transfer", "pull")
-        world.network = FallibleNetwork(self.stage)
+    def __init__(self, world: World, model: Model, chains: Chains, faults: list[Fault]) -> None:
+        """Raises HookError for hooks that it cannot apply."""
+        stage = self.stage = Stage(world, model)
+        self.pulls = stage.chooses("transfer", "pull")
+        if self.pulls:
+            chains.refuse(SchedulerHooks, "the schedulers of transfer=pull have no hooks")
+        stage.chains, chains.retry = chains, lambda request, same_room: self.router.retry(request, same_room)
+        world.network = self.network = FallibleNetwork(stage, lambda node: self.transport.hooks_of(node))
+        self.network.is_hooked = chains.has(TransportHooks) or any(each.kind.name == MESSAGE_FIELD for each in faults)
         super().__init__(world)
+        stage.injector = Injector(self, faults)
 
     def make_transport(self) -> DetailedTransport:
-        return DetailedTransport(self.stage, self.worker)
+        return DetailedTransport(self.stage, self.worker, self.network.transmit)
 
     def make_prefill(self, number: int) -> PrefillEngine:
         return HolderEngine(self.stage, number) if self.pulls else _Prefill(self, number)

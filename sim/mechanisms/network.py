@@ -1,67 +1,81 @@
-"""Control messages that vanish or arrive malformed, listener threads that die, and ports that change on restart."""
+"""Control messages that pass through hooks, change or arrive malformed; listener threads; ports that change."""
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any
 
+from kvpoll.sim.hooks import Message
 from kvpoll.sim.mechanisms.stage import Stage
-from kvpoll.sim.network import Network
-from kvpoll.spec.trace import LoopStopped, engine_of
+from kvpoll.sim.network import SIDES, Network
+from kvpoll.spec.trace import engine_of
 from kvpoll.spec.vocabulary import Incarnation
-
-SEND_S: Final = 1e-4
-"""How long sending the frames of one message takes. Two sends on one socket within this time overlap."""
 
 
 class FallibleNetwork(Network):
-    """A network on which messages between prefill and decode can fail one at a time."""
+    """A network on which messages between prefill and decode can fail one at a time.
 
-    def __init__(self, stage: Stage) -> None:
+    hooks_of: the transport hooks of a rank. is_hooked: hooks or faults look at messages, which are then ``Message``.
+    """
+
+    def __init__(self, stage: Stage, hooks_of: Callable[[str], Any]) -> None:
         super().__init__(stage.world)
-        self.stage = stage
-        self._latest: dict[tuple[str, str], tuple[float, int, int]] = {}
-        self._interleaved: set[int] = set()
-        self._deaf: set[tuple[str, int]] = set()
+        self.stage, self.hooks_of = stage, hooks_of
+        self.is_hooked = False
 
     def send(
         self, node: str, to: str, message: str, incarnation: Incarnation, deliver: Callable[..., None], *arguments: Any
     ) -> None:
-        """Prefill's threads work on different rooms, so messages about one room never overlap."""
-        super().send(node, to, message, incarnation, deliver, *arguments)
-        if node[0] + to[0] == "PD" and self.stage.chooses("peer_socket", "shared"):
-            sent_s, room, serial = self._latest.get((node, to), (-math.inf, 0, 0))
-            self._latest[node, to] = (self.world.now, incarnation.room, self._serial)
-            if self.world.now - sent_s < SEND_S and room != incarnation.room:
-                self.world.mark(node, "frames_interleaved")
-                self._interleaved |= {serial, self._serial}
+        if not self.is_hooked or deliver == self._hand_over:  # the second is sent again after a partition
+            super().send(node, to, message, incarnation, deliver, *arguments)
+            return
+        send = self.transmit if node == "R" else self.hooks_of(node).send
+        send(Message(message, node, to, incarnation, deliver, arguments))
+
+    def transmit(self, message: Message) -> None:
+        """The usual step ``send``."""
+        message.arguments = self.stage.altered(message.sender, message.name, message.arguments)
+        super().send(message.sender, message.receiver, message.name, message.about, self._hand_over, message)
+
+    def _hand_over(self, message: Message) -> None:
+        if message.receiver == "R":
+            message.deliver(*message.arguments)
+        else:
+            self.hooks_of(message.receiver).receive(message)
 
     def keeps_address(self, engine: str) -> bool:
         return not (self.stage.model.ephemeral_ports and engine[0] == "P")
 
+    def _is_deaf(self, node: str) -> bool:
+        return ("listener", node, self.world.epochs[engine_of(node)]) in self.stage.stopped_threads
+
     def _ping(self, node: str, to: str) -> None:
-        if (to, self.world.epochs[engine_of(to)]) not in self._deaf:
+        if not self._is_deaf(to):
             super()._ping(node, to)
 
-    def is_lost(self, parcel: tuple[Any, ...]) -> bool:
-        node, to, message, incarnation, serial = parcel[:5]
-        return super().is_lost(parcel) or not self._is_read(node, to, message, incarnation, serial)
+    def _arrive(self, parcel: tuple[Any, ...]) -> None:
+        node, to = parcel[:2]
+        if node[0] + to[0] not in SIDES or not self.stage.defers("listener", to, self._arrive, parcel):
+            super()._arrive(parcel)
 
-    def _is_read(self, node: str, to: str, message: str, incarnation: Incarnation, serial: int) -> bool:
+    def is_lost(self, parcel: tuple[Any, ...]) -> bool:
+        return super().is_lost(parcel) or not self._is_read(parcel)
+
+    def _is_read(self, parcel: tuple[Any, ...]) -> bool:
+        node, to, name, incarnation = parcel[:4]
         world, stage = self.world, self.stage
         epoch = world.epochs[engine_of(to)]
         if stage.model.ephemeral_ports and to[0] == "P" and incarnation.epoch != epoch and incarnation.room:
             world.mark(node, "sent_to_old_port")
             return False
-        if (to, epoch) in self._deaf:
+        if self._is_deaf(to):
             return False
-        if message in ("Ping", "Missed"):
+        if name in ("Ping", "Missed"):
             return True
-        if serial not in self._interleaved and not stage.strikes("message_malformed", node, message):
+        message: Message | None = parcel[-1][0] if self.is_hooked else None
+        if not (message and message.is_malformed) and not stage.strikes("message_malformed", node, name):
             return True
         world.mark(to, "malformed_message")
-        if stage.chooses("listener", "unguarded"):
-            self._deaf.add((to, epoch))
-            world.emit(LoopStopped(world.now, to, "listener", f"a malformed {message} from {node}"))
+        if message:
+            self.hooks_of(to).malformed(message)
         return False

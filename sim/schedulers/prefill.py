@@ -340,7 +340,10 @@ class PrefillScheduler(Scheduler):
             elif command[0] == "drain":
                 self.rank.drain()
             elif command[1] in self.jobs:
-                self.rank.abort(self.jobs[command[1]].own.pair, command[2])
+                self._abort(self.jobs[command[1]], command[2])
+
+    def _abort(self, job: Job, cause: str) -> None:
+        self.rank.abort(job.own.pair, cause)
 
     def _open(self, request: Request) -> None:
         job = self.jobs[request.rid] = self.new_job(self.offer_room(request))

@@ -106,6 +106,16 @@ class Job:
         self.aborted: str | None = None
         self.was_given_pages = False
 
+    @property
+    def pair(self) -> Pair:
+        """Its (room, attempt) on this rank."""
+        return self.own.pair
+
+    @property
+    def queue(self) -> str:
+        """The name of its scheduler queue."""
+        return self.state.state
+
 
 class Worker(ABC):
     """One rank's share of an engine, and its ``Client``. jobs: by request id. by_pair: by the rank's attempt.

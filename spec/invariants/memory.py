@@ -197,7 +197,7 @@ class CompleteSuccess(RequestMonitor):
             found = "nobody" if event.row_pair is None else said(event.row_pair)
             self.violate(event.t, event.node, pair, f"aux row: expected {said(pair)}, found {found}")
         elif admitted is not None and event.row_source != components[0]:
-            text = f"aux row: {components[0]} has the first token, {event.row_source} filled it"
+            text = f"aux row: {components[0]} has the first token, {event.row_source or 'nobody'} filled it"
             self.violate(event.t, event.node, pair, text)
 
 

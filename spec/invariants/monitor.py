@@ -41,8 +41,8 @@ REJECTION: Final = "RejectRequest"
 
 PAUSE: Final = "pause"
 SCHEDULER_PAUSE: Final = "scheduler_pause"
-PAUSES: Final = (PAUSE, "rank_pause", SCHEDULER_PAUSE)
-"""Kinds of the faults that pause the processes of a node (SIGSTOP), or only their schedulers, for a while."""
+PAUSES: Final = (PAUSE, "rank_pause", SCHEDULER_PAUSE, "activity_pause")
+"""Kinds of the faults that pause the processes of a node (SIGSTOP), or one of their activities, for a while."""
 
 DRAIN: Final = "drain"
 """Kind of the fault in which an engine finishes its requests, exits as planned and starts again."""

@@ -75,9 +75,13 @@ def add_changes(parser: argparse.ArgumentParser) -> None:
 
 
 def add_checks(parser: argparse.ArgumentParser) -> None:
-    """--check FILE.py:NAME"""
+    """--check FILE.py:NAME, --hooks FILE.py:NAME"""
     says = "also check your own invariant NAME, or all of the file's; this runs the Python file (repeatable)"
     parser.add_argument("--check", metavar="FILE.py[:NAME]", action="append", default=[], dest="checks", help=says)
+    says = (
+        "simulate with your own bug: the hooks class NAME, or all of the file's; this runs the Python file (repeatable)"
+    )
+    parser.add_argument("--hooks", metavar="FILE.py[:NAME]", action="append", default=[], help=says)
 
 
 PROFILE_HELP: Final = "protocol variant to run; see `kvpoll list profiles` (default: the scenario's, or reference)"

@@ -41,7 +41,7 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
     """Say whether the repeat is identical, or show the first line that differs."""
     name = arguments.trace
     if name.split()[:2] != ["kvpoll", "run"]:
-        given = parse_recorded(recorded_line(Path(name)), name, arguments.checks)
+        given = parse_recorded(recorded_line(Path(name)), name, arguments)
         return _compare(given, name, arguments, screen)
     given = parse_line(name, "replay")
     with tempfile.NamedTemporaryFile("w", encoding="utf-8", prefix="first-run-", suffix=".jsonl") as file:
@@ -85,13 +85,14 @@ def _shown(line: str | None) -> str:
     return line if len(line) <= SHOWN else line[:SHOWN] + " ..."
 
 
-def parse_recorded(line: str, trace: str, allowed: list[str]) -> argparse.Namespace:
+def parse_recorded(line: str, trace: str, allowed: argparse.Namespace) -> argparse.Namespace:
     """The options in the header of a trace. A trace is data, so it runs only Python files that the user names too."""
     given = parse_line(line, f"{trace}:1")
-    if sorted(given.checks) != sorted(allowed):
-        wanted = shlex.join(word for check in given.checks for word in ("--check", check))
-        fix = f"if you trust that code, pass {wanted}" if wanted else "leave out --check"
-        raise BadInput(f"{trace}:1: the run was recorded with {'' if wanted else 'no '}invariants of its own; {fix}")
+    for name, option, what in (("checks", "--check", "invariants"), ("hooks", "--hooks", "hooks")):
+        if sorted(getattr(given, name)) != sorted(getattr(allowed, name)):
+            wanted = shlex.join(word for file in getattr(given, name) for word in (option, file))
+            fix = f"if you trust that code, pass {wanted}" if wanted else f"leave out {option}"
+            raise BadInput(f"{trace}:1: the run was recorded with {'' if wanted else 'no '}{what} of its own; {fix}")
     return given
 
 

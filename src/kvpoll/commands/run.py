@@ -217,7 +217,7 @@ def _show_speed(outcome: Outcome, screen: Screen) -> None:
 
 
 def _show_marks(outcome: Outcome, screen: Screen) -> None:
-    marks = {mark: count for mark, count in outcome.marks.items() if not mark.startswith("fault:")}
+    marks = {mark: count for mark, count in outcome.marks.items() if not mark.startswith(("fault:", "hook:"))}
     if marks:
         screen.prose("notable events: " + ", ".join(f"{mark} {count:,}" for mark, count in by_count(marks).items()))
     screen.say()
@@ -227,6 +227,8 @@ def _show_verdict(outcome: Outcome, prepared: Prepared, screen: Screen) -> None:
     said = prepared.expectation
     if outcome.interrupted:
         screen.say(f"interrupted after {outcome.simulated_s:,.1f} simulated s; the results are partial", "bold")
+    for name in (name for name in prepared.profile.hooks if f"hook:{name}" not in outcome.marks):
+        screen.say(f"no step of {name} was called, so this run says nothing about it", "yellow")
     if outcome.holds:
         screen.say("holds: no invariant broke", "green")
     else:

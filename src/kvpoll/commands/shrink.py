@@ -15,7 +15,7 @@ from kvpoll.commands.replay import parse_line, parse_recorded
 from kvpoll.commands.run import add_arguments
 from kvpoll.commands.screen import HOLDS, INTERRUPTED, Screen, plural, seconds
 from kvpoll.sim.findings import SIZE_NAMES
-from kvpoll.sim.plan import Plan, Prepared, prepare, shown
+from kvpoll.sim.plan import Prepared, prepare
 from kvpoll.sim.replay import recorded_line
 from kvpoll.sim.scenario_text import Document
 from kvpoll.sim.shrink import BUDGET
@@ -90,11 +90,12 @@ def _given(arguments: argparse.Namespace) -> argparse.Namespace:
     if what.split()[:2] == ["kvpoll", "run"]:
         found = parse_line(what, "shrink")
     elif _is_trace(Path(what)):
-        found = parse_recorded(recorded_line(Path(what)), what, arguments.checks)
+        found = parse_recorded(recorded_line(Path(what)), what, arguments)
     else:
         return arguments
     for name in vars(found):
-        is_repeated = name == "scenario" or (name == "checks" and sorted(arguments.checks) == sorted(found.checks))
+        is_same_code = name in ("checks", "hooks") and sorted(getattr(arguments, name)) == sorted(getattr(found, name))
+        is_repeated = name == "scenario" or is_same_code
         if not is_repeated and getattr(arguments, name) != arguments.parser.get_default(name):
             option = {"changes": "set", "checks": "check"}.get(name, name.replace("_", "-"))
             raise BadInput(f"--{option} cannot be combined with a quoted command or a trace, which sets all options")
@@ -125,7 +126,7 @@ def _shrink(prepared: Prepared, seed: int, arguments: argparse.Namespace, screen
 def _save(result: sim.ShrinkResult, path: Path) -> bool:
     """Write the shrunk scenario and check that it still breaks. Returns whether the reference holds in it."""
     holds, invariant = result.save(path), result.violation.invariant
-    outcome = prepare(Plan(shown(path), result.judge.profile.name, checks=result.prepared.plan.checks)).run(0)()
+    outcome = prepare(result.plan(path)).run(0)()
     if invariant not in outcome.violations and not outcome.interrupted:
         raise RuntimeError(f"{path} was written, but {invariant} does not break in it")
     return holds

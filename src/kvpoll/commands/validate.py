@@ -10,11 +10,11 @@ from kvpoll.commands.options import add_defects, add_profile, counted
 from kvpoll.commands.screen import HOLDS, INTERRUPTED, VIOLATED, Screen, plural
 from kvpoll.commands.verdict import show_view_command
 from kvpoll.judge import Trace, Traces, Verdict, judge
-from kvpoll.sim.plan import chosen_profile
+from kvpoll.sim.plan import chosen_profile, recorded_profile
 from kvpoll.sim.results import violation_objects
 from kvpoll.sim.symptoms import with_names
 from kvpoll.spec.invariants import INVARIANTS
-from kvpoll.spec.protocol import REFERENCE, Profile, Protocol, load
+from kvpoll.spec.protocol import Profile, Protocol, load
 from kvpoll.spec.source import BadInput, nearest
 
 SHOWN: Final = 4
@@ -71,7 +71,7 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
 def _profile(protocol: Protocol, trace: Trace | Traces, arguments: argparse.Namespace) -> Profile:
     """That of the options, or else that which the trace names. Raises BadInput."""
     try:
-        named = arguments.profile or trace.header.get("profile", REFERENCE)
+        named = arguments.profile or recorded_profile(trace.header)
         return chosen_profile(protocol, str(named), arguments.defects, adapter=str(trace.header.get("adapter", "")))
     except BadInput as error:
         if arguments.profile:

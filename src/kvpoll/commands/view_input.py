@@ -16,7 +16,7 @@ from kvpoll.judge.rows_taken import rows_taken
 from kvpoll.reports.timeline import Timeline
 from kvpoll.reports.viewer import Shown
 from kvpoll.sim.ordered import Missing
-from kvpoll.sim.plan import Prepared, chosen_profile, prepare
+from kvpoll.sim.plan import Plan, Prepared, chosen_profile, prepare, recorded_profile
 from kvpoll.spec.protocol import REFERENCE, Profile, Protocol, load
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import Surveyed
@@ -25,7 +25,7 @@ TRACE_SUFFIXES: Final = (".jsonl", ".json", ".gz")
 
 SIMULATION_ONLY: Final = {
     "trace": "--trace", "time_unit": "--time-unit", "minutes": "--minutes", "faults": "--faults or --swarm",
-    "seed": "--seed", "checks": "--check",
+    "seed": "--seed", "checks": "--check", "hooks": "--hooks",
 }  # fmt: skip
 
 
@@ -70,12 +70,20 @@ def simulated(arguments: argparse.Namespace, screen: Screen) -> Subject:
     scenario = first.scenario
     breaking = [said.profile.name for said in scenario.expectations if said.violates]
     holding = [said.profile.name for said in scenario.expectations if not said.violates]
-    if breaking and scenario.profile == REFERENCE and not (plan.profile or plan.defects or plan.changes):
+    if breaking and scenario.profile == REFERENCE and not (plan.profile or plan.defects or plan.changes or plan.hooks):
         first = prepare(replace(plan, profile=breaking[0]))
         other = other or (holding[0] if holding and not scenario.order else None)
-    runs = [first] if other is None else [first, prepare(replace(plan, profile=other, defects=(), changes=()))]
+    elif plan.hooks and not (plan.profile or other or scenario.order):
+        other = holding[0] if holding else None
+    runs = [first] if other is None else [first, _compared(replace(plan, profile=other, defects=(), changes=()))]
     title = f"{scenario.name}: {scenario.title}"
     return Subject(scenario.name, title, scenario.story, [_play(each, arguments.seed or 0, screen) for each in runs])
+
+
+def _compared(plan: Plan) -> Prepared:
+    """The run beside the first. It has the user's hooks only if its own profile needs them."""
+    without = prepare(replace(plan, hooks=()))
+    return prepare(plan) if without.profile.hooks else without
 
 
 def _play(prepared: Prepared, seed: int, screen: Screen) -> Shown:
@@ -109,7 +117,7 @@ def _read(
 ) -> tuple[dict[str, Any], Shown]:
     files, protocol, excerpt = [Salvaged(path) for path in paths], load(), Excerpt()
     trace = files[0] if len(files) == 1 else Traces(files)
-    name, profile = str(label or trace.header.get("profile", REFERENCE)), None
+    name, profile = label or recorded_profile(trace.header), None
     has_forbidden_step = False  # steps that were inferred or left out may fail to replay, but are not forbidden
     try:
         profile = chosen_profile(protocol, name, defects, changes, adapter=str(trace.header.get("adapter", "")))

@@ -6,13 +6,15 @@ A file gives one test for each ``[[expect]]`` entry and seed. Without an entry, 
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from kvpoll import sim
+from kvpoll.sim.hooks import Hooks
+from kvpoll.sim.hooks.loading import load_hooks
 from kvpoll.sim.own_invariants import load_invariants
 from kvpoll.spec.invariants import Invariant
 from kvpoll.spec.protocol import load
@@ -20,6 +22,7 @@ from kvpoll.spec.source import BadInput
 from kvpoll.testing.assertions import explain
 
 _INVARIANTS = pytest.StashKey[list[Invariant]]()
+_HOOKS = pytest.StashKey[list[type[Hooks]]]()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -27,12 +30,13 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     says = "glob patterns of kvpoll scenario files"
     parser.addini("kvpoll_scenarios", says, type="args", default=["scenarios/*.toml", "*.kvpoll.toml"])
     parser.addini("kvpoll_invariants", "your own invariants to check, FILE.py or FILE.py:NAME each", type="args")
+    parser.addini("kvpoll_hooks", "the hooks that defects of scenarios list, FILE.py or FILE.py:NAME each", type="args")
     says = "run each kvpoll scenario with N seeds (default: 1)"
     parser.addoption("--kvpoll-seeds", metavar="N", type=int, default=1, help=says)
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Load the user's invariants once."""
+    """Load the user's invariants and hooks once."""
     config.addinivalue_line("markers", "kvpoll: a test that was collected from a kvpoll scenario file")
     if config.getoption("kvpoll_seeds") < 1:
         raise pytest.UsageError("--kvpoll-seeds must be 1 or more")
@@ -41,6 +45,11 @@ def pytest_configure(config: pytest.Config) -> None:
         config.stash[_INVARIANTS] = [each for reference in references for each in load_invariants(reference)]
     except BadInput as error:
         raise pytest.UsageError(f"kvpoll_invariants: {str(error).removeprefix('--check ')}") from None
+    try:
+        references = [str(config.rootpath / each) for each in config.getini("kvpoll_hooks")]
+        config.stash[_HOOKS] = [each for reference in references for each in load_hooks(reference)]
+    except BadInput as error:
+        raise pytest.UsageError(f"kvpoll_hooks: {str(error).removeprefix('--hooks ')}") from None
 
 
 def pytest_collect_file(file_path: Path, parent: pytest.Collector) -> ScenarioFile | None:
@@ -58,24 +67,26 @@ class ScenarioFile(pytest.File):
         except BadInput as error:
             raise self.CollectError(str(error)) from None
         seeds = range(self.config.getoption("kvpoll_seeds"))
-        for profile in [each.profile.name for each in scenario.expectations] or [scenario.profile]:
+        own = load().with_defects(scenario.defects)
+        for profile in [each.profile for each in scenario.expectations] or [own.profile(scenario.profile)]:
+            hooks = [each for each in self.config.stash[_HOOKS] if each.__name__ in profile.hooks]
             for seed in seeds:
-                name = profile if len(seeds) == 1 else f"{profile}-seed{seed}"
-                yield ScenarioTest.from_parent(self, name=name, profile=profile, seed=seed)
+                name = profile.name if len(seeds) == 1 else f"{profile.name}-seed{seed}"
+                yield ScenarioTest.from_parent(self, name=name, profile=profile.name, seed=seed, hooks=hooks)
 
 
 class ScenarioTest(pytest.Item):
     """One run of a scenario file."""
 
-    def __init__(self, *, profile: str, seed: int, **node: Any) -> None:
+    def __init__(self, *, profile: str, seed: int, hooks: Sequence[type[Hooks]] = (), **node: Any) -> None:
         super().__init__(**node)
-        self.profile, self.seed = profile, seed
+        self.profile, self.seed, self.hooks = profile, seed, hooks
         self.add_marker("kvpoll")
 
     def runtest(self) -> None:
         path, own = Path(os.path.relpath(self.path)), self.config.stash[_INVARIANTS]
         try:
-            result = sim.run(path, profile=self.profile, seed=self.seed, invariants=own)
+            result = sim.run(path, profile=self.profile, seed=self.seed, invariants=own, hooks=self.hooks)
         except BadInput as error:
             raise pytest.fail.Exception(str(error), pytrace=False) from None
         if result.interrupted:

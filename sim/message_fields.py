@@ -1,0 +1,102 @@
+"""The fields of the simulated messages, by which a fault or a hook reads and changes one.
+
+A simulated message is the arguments of the call that delivers it. A field is a path into those nested tuples.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from kvpoll.spec.vocabulary import MESSAGES, Incarnation
+from kvpoll.statemachine.ranks.host import Destination, Request
+
+Path = tuple[int, ...]
+
+AUX_ROW: Final = "AuxRow"
+"""The name under which the fault ``message_field`` finds the aux row. Its paths lead into a ``RowOwner``."""
+
+
+def _of_ranks(*names: str) -> dict[str, Path]:
+    """The fields of a message between ranks, from the names of its arguments. "sender" is the sender's incarnation."""
+    found: dict[str, Path] = _incarnation("", (2,))
+    for place, name in enumerate(names):
+        found |= _incarnation("sender_", (3, place)) if name == "sender" else {name: (3, place)}
+    return found
+
+
+def _incarnation(prefix: str, path: Path) -> dict[str, Path]:
+    return {prefix + name: (*path, place) for place, name in enumerate(Incarnation._fields)}
+
+
+def _inside(path: Path, fields: tuple[str, ...], *names: str) -> dict[str, Path]:
+    return {name: (*path, fields.index(name)) for name in names}
+
+
+FIELDS: Final[dict[str, dict[str, Path]]] = {name: {} for name in MESSAGES} | {
+    "Request": {"room": (2, 1, 1, 0), "attempt": (2, 1, 1, 1)}
+    | _inside((2, 1), Request._fields, "input_tokens", "output_tokens", "prefill", "prefill_dp"),
+    "Cancel": {"rid": (2, 1), "cause": (2, 2)},
+    "FirstToken": {"rid": (0, 0)},
+    "Error": {"rid": (0, 0), "cause": (2,)},
+    "Metadata": _of_ranks()
+    | _incarnation("sender_", (3, 0, 1))
+    | _inside((3, 0), Destination._fields, "node", "bit", "pages", "row", "siblings", "generation", "asks_first"),
+    "Abort": _of_ranks("bit", "node", "sender", "cause"),
+    "AbortAck": _of_ranks("bit", "sender_epoch"),
+    **dict.fromkeys(("Status Success", "Status Failed"), _of_ranks("bit", "outcome", "cause")),
+    "KeepAlive": _of_ranks("node", "sender", "has_published"),
+    "KeepAliveAck": _of_ranks(),
+    **{name: {"node": (3, 0), "sender_epoch": (3, 1)} for name in ("Leaving", "Goodbye")},
+    **dict.fromkeys(("WriteRequest", "WriteGrant"), _of_ranks("node", "sender")),
+    "StageStatus": {"stage": (3, 0), "rid": (3, 1), "poll": (3, 2, 0)},
+    "Step": {"commands": (3, 0, 0), "batch": (3, 0, 2), "verdicts": (3, 0, 3)},
+    "Agreed": {"rids": (3, 0)},
+    "Heartbeat": _of_ranks("node", "sent_s"),
+    "HeartbeatAck": _of_ranks("sent_s"),
+    "Release": _of_ranks("node", "readers"),
+    AUX_ROW: {"room": (0, 0), "attempt": (0, 1), "first_token": (1,)},
+}
+"""Message -> field -> path. ``room``, ``attempt`` and ``epoch`` are the receiver's, as the sender knows them."""
+
+EMPTY: Final[dict[str, Any]] = {
+    **dict.fromkeys(("node", "outcome", "rid", "cause", "first_token"), ""),
+    **dict.fromkeys(("pages", "commands", "batch", "verdicts", "rids"), ()),
+    **dict.fromkeys(("asks_first", "has_published"), False),
+    "row": None,
+}
+"""What an emptied field holds, if not 0."""
+
+
+def problem_with(field: str, value: object) -> str | None:
+    """Why a scenario cannot give a field this value, or None. "" empties a field of any type."""
+    empty = EMPTY.get(field, 0)
+    if value == "":
+        return None
+    if field == "pages":
+        fits = isinstance(value, list) and all(type(each) is int and each >= 0 for each in value)
+        return None if fits else "a list of page numbers"
+    if empty == ():
+        return "left out, which empties it"
+    if isinstance(empty, bool | str):
+        return None if type(value) is type(empty) else "true or false" if empty is False else "text"
+    return None if type(value) is int and value >= 0 else "a non-negative integer"
+
+
+def value_for(field: str, given: Any) -> Any:
+    """What a field holds after a scenario has given it this value."""
+    return EMPTY.get(field, 0) if given == "" else tuple(given) if isinstance(given, list) else given
+
+
+def read(parts: Any, path: Path) -> Any:
+    """The value at a path."""
+    for place in path:
+        parts = parts[place]
+    return parts
+
+
+def changed(parts: Any, path: Path, value: Any) -> Any:
+    """A copy with another value at a path."""
+    if not path:
+        return value
+    place = path[0]
+    return tuple.__new__(type(parts), (*parts[:place], changed(parts[place], path[1:], value), *parts[place + 1 :]))
