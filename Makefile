@@ -60,7 +60,7 @@ help:
 	@echo 'make threads       500 seeds of forced thread switches in two endpoints (THREAD_SEEDS=17:18 selects)'
 	@echo 'make differential  compare generated scenarios in the simulator and on real endpoints (SEEDS="0 20", ten minutes)'
 	@echo 'make figures       draw every race before and after its fix, into reports/figures (needs chromium)'
-	@echo 'make docs          generate docs/protocol.md, docs/diagrams, docs/commands.md and the table of docs/races.md'
+	@echo 'make docs          generate docs/protocol.md, docs/diagrams, docs/commands.md and the tables of races, defects and hooks'
 	@echo 'make matrix        check every invariant under every profile, into reports/matrix.md (25 minutes)'
 	@echo 'make sameness      the branches of statemachine/ that only real engines execute, into reports/sameness.md (an hour)'
 	@echo 'make mutants       check that each invariant catches a deliberate mistake'
@@ -105,6 +105,7 @@ docs: $(FULL_STAMP)
 	@$(RUN) kvpoll.reports.diagrams
 	@$(RUN) kvpoll.commands.reference docs/commands.md
 	@$(RUN) kvpoll.reports.race_list docs/races.md
+	@$(RUN) kvpoll.reports.defect_pages docs
 
 matrix: $(FULL_STAMP)
 	@$(RUN) kvpoll.reports.matrix reports $(ARGS)

@@ -31,22 +31,28 @@ TITLES: Final = {
     "prefill-hiccup": "prefill stands still for a second while decode waits for its KV",
     "prefill-paused": "prefill stands still for twenty seconds while decode waits for its KV",
     "refused-write": "decode refuses what is still written to a room that has failed",
+    "sglang-31966": "every request on a rank hangs, while its health check passes",
     "storm": "two thousand requests, and every few seconds something happens to one of the two",
     "tp-late-mapping": "two decode ranks that learn the way to two requests at different moments",
     "unheard-request": "the router does not reach prefill, and decode asks again and again where a request runs",
 }
 """Scenario name -> its released title, for the bundled scenarios whose title has been reworded."""
 
+LATER_ANALOGUES: Final = ("sglang-31966", "trtllm-12640", "trtllm-15363")
+"""The bundled scenarios that were released without their key ``analogue``."""
+
 
 def as_recorded(scenario: Scenario, digest: object) -> Scenario:
     """Return ``scenario`` with its released title if that reproduces the recorded ``digest``, else unchanged.
 
-    Only the title and the missing ``format`` are restored, so any other edit still shows as a different digest.
+    Only the title, a missing ``format`` and a missing ``analogue`` are restored, so any other edit still shows.
     """
     if digest == scenario.digest:
         return scenario
     title = TITLES.get(scenario.name, scenario.title)
     text = scenario.source.text.replace(f'title = "{scenario.title}"', f'title = "{title}"', 1)
     text = text.replace(f"format = {FORMAT}\n", "", 1)
+    if scenario.name in LATER_ANALOGUES:
+        text = text.replace(f'analogue = "{scenario.analogue}"\n', "", 1)
     released = dataclasses.replace(scenario, title=title, source=Source(scenario.source.name, text))
     return released if released.digest == digest else scenario

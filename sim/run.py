@@ -167,7 +167,7 @@ class Run:
             pass
         except KeyboardInterrupt:
             return True
-        except (LookupError, ValueError, AssertionError) as error:
+        except Exception as error:
             self._blame_altered_field(error, injector)
             raise
         return False

@@ -268,14 +268,17 @@ class Protocol:
             self._check_words(source, defect)
         return dataclasses.replace(defect, values=self.read_values(source, place))
 
+    def words_of(self, role: str, kind: str) -> set[str]:
+        """The guards, updates, actions or causes that the rows of a role use, in the reference or in a known defect."""
+        rows = [row for cell in self.roles[role].cells.values() for row in cell]
+        rows += [line.row for defect in self.defects.values() for _, line in defect.lines.get(role, ())]
+        return {word for row in rows for word in WORDS[kind](row)}
+
     def _check_words(self, source: Source, defect: Defect) -> None:
         """What no row of a role says that comes with kvpoll, no code can carry out there. Raises BadInput."""
         for role, lines in defect.lines.items():
-            rows = [row for cell in self.profiles[REFERENCE].roles[role].cells.values() for row in cell]
-            rows += [line.row for shipped in self.defects.values() for _, line in shipped.lines.get(role, ())]
             for kind, words in WORDS.items():
-                known = {word for row in rows for word in words(row)}
-                known |= set(defect.entry.get("causes", ()) if kind == "cause" else ())
+                known = self.words_of(role, kind) | set(defect.entry.get("causes", ()) if kind == "cause" else ())
                 for _, line in lines:
                     source.require_known(line.place, words(line.row), known, f"{kind} of a {role}")
 

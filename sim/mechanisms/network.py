@@ -22,12 +22,16 @@ class FallibleNetwork(Network):
         super().__init__(stage.world)
         self.stage, self.hooks_of = stage, hooks_of
         self.is_hooked = False
+        self._nodes = {"R", *stage.world.topology.ranks}
 
     def send(
         self, node: str, to: str, message: str, incarnation: Incarnation, deliver: Callable[..., None], *arguments: Any
     ) -> None:
         if not self.is_hooked or deliver == self._hand_over:  # the second is sent again after a partition
             super().send(node, to, message, incarnation, deliver, *arguments)
+            return
+        if to not in self._nodes:
+            self.world.mark(node, "sent_to_nobody")  # an altered field has named it
             return
         send = self.transmit if node == "R" else self.hooks_of(node).send
         send(Message(message, node, to, incarnation, deliver, arguments))

@@ -25,6 +25,15 @@ def request(at_s, output_tokens=16):
     return {"at_s": at_s, "input_tokens": 4000, "output_tokens": output_tokens}
 
 
+def altered(target, message, field, **more):
+    return {"kind": "message_field", "target": target, "message": message, "field": field, **more}
+
+
+def one_request(*faults):
+    workload = {"kind": "requests", "requests": [request(1.0)]}
+    return {"format": 3, "title": "one request", "workload": workload, "timing": {"probes": 0}, "fault": list(faults)}
+
+
 def broken(scenario, **options):
     return {each.invariant for each in sim.run(scenario, **options).violations}
 
@@ -44,6 +53,40 @@ def test_the_reference_holds_with_a_feature_under_random_faults(model, mark):
     results = [sim.run({**TRAFFIC, "model": model}, seed=seed, faults="swarm") for seed in range(4)]
     assert [result.violations for result in results] == [()] * 4
     assert any(result.outcome.marks.get(mark) for result in results)
+
+
+@pytest.mark.parametrize(
+    ("activity", "before", "after"),
+    [("scheduler", "Delivered", "Queued"), ("listener", "Queued", "Computed"), ("transfer", "Computed", "WritePosted")],
+)
+def test_a_paused_activity_waits_while_the_rest_of_its_process_runs(activity, before, after):
+    events, pause = [], {"kind": "activity_pause", "target": "P0", "activity": activity, "at_s": 0.5, "for_s": 19.5}
+    result = sim.run(one_request(pause), events=events)
+    first_t = {type(each).__name__: each.t for each in reversed(events) if each.node == "P0"}
+    assert first_t[before] < 2 and 20 <= first_t[after] < 21
+    assert result.holds and result.outcome.succeeded == 1 and not result.outcome.unfired
+
+
+@pytest.mark.parametrize(
+    ("fault", "violated", "causes"),
+    [
+        (altered("D0", "Metadata", "pages", value=[1, 2]), set(), ["page_count_mismatch"]),
+        (altered("D0", "Metadata", "row", value=5), {"S5"}, []),
+        (altered("P0", "Status", "room", value=7), {"L9"}, ["waiting_timeout"]),
+        (altered("R", "Request", "input_tokens", value=100), set(), ["page_count_mismatch"]),
+        (altered("P0", "AuxRow", "room"), set(), ["aux_row_mismatch"]),
+        (altered("P0", "AuxRow", "attempt", value=1), {"S5"}, []),
+    ],
+)
+def test_an_altered_field_reaches_its_receiver(fault, violated, causes):
+    outcome = sim.run(one_request(fault)).outcome
+    assert (set(outcome.violations), list(outcome.causes), outcome.unfired) == (violated, causes, [])
+
+
+def test_the_defects_of_a_label_are_separated_by_plus_or_comma():
+    names = ["pages-reused-at-once", "deadlines-are-fixed", "waiting_timeout_s=1e+2"]
+    plus, comma = (load().profile("reference+" + each.join(names)) for each in "+,")
+    assert plus == comma and len(plus.defects) == 2 and plus.number("waiting_timeout_s") == 100
 
 
 @pytest.mark.parametrize("name", sim.names_available("production"))
@@ -109,6 +152,12 @@ def test_what_lacks_a_mechanism_refuses_it(words, error, capsys, tmp_path, monke
         ({"model": {"staging_slots": -1}}, "staging_slots"),
         ({"fault": [{"kind": "rejection", "target": "P0"}]}, "needs a decode node"),
         ({"fault": [{"kind": "message_loss", "target": "P0", "message": "Statsu"}]}, "unknown message 'Statsu'"),
+        ({"fault": [{"kind": "activity_pause", "target": "P0", "activity": "listen"}]}, "did you mean 'listener'"),
+        ({"fault": [{"kind": "activity_pause", "target": "D0", "activity": "transfer"}]}, "needs a prefill node"),
+        ({"fault": [altered("D0", "Metadata", "page")]}, "did you mean 'pages'"),
+        ({"fault": [altered("D0", "Metadata", "pages", value=3)]}, "must be a list of page numbers"),
+        ({"fault": [altered("D0", "Ping", "room")]}, "Ping has no fields"),
+        ({"fault": [altered("D0", "Metadata", "node")]}, "cannot go on with this value of `node`"),
     ],
 )
 def test_a_mistake_in_a_scenario_is_named(more, error):

@@ -1,0 +1,271 @@
+"""Hooks: the examples of public reports, every step under every kind of change, and a user's mistakes."""
+
+import json
+import re
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from kvpoll import sim
+from kvpoll.cli import main
+from kvpoll.reports import defect_pages
+from kvpoll.sim import hooks
+from kvpoll.sim.hooks.decisions import HOOKS_OF
+from kvpoll.sim.hooks.loading import PARTS, checked, steps_of
+from kvpoll.sim.mechanisms.model import PULL_SETTINGS
+from kvpoll.spec.protocol import load
+from kvpoll.spec.source import BadInput
+
+ROOT = Path(__file__).parents[2]
+EXAMPLES = ROOT / "examples" / "hooks"
+SCENARIO, CODE = str(EXAMPLES / "mooncake-4228.toml"), str(EXAMPLES / "mooncake_4228.py")
+
+
+@pytest.fixture(autouse=True)
+def in_a_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.fixture
+def kvpoll(capsys):
+    """Runs a command. Returns its exit status, and what it printed."""
+
+    def run(*words):
+        status, printed = main(list(words)), capsys.readouterr()
+        return status, printed.out + printed.err
+
+    return run
+
+
+def write_hooks(body, part="DecodeHooks"):
+    """A file whose class begins on line 2, and its body on line 3."""
+    lines = ["from kvpoll.sim.hooks import *", f"class Mine({part}):", *(f"    {line}" for line in body.split("\n"))]
+    Path("mine.py").write_text("\n".join(lines) + "\n", encoding="utf-8")
+    return "mine.py"
+
+
+# --- the examples ---------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("name", "first", "text"),
+    [
+        ("mooncake-4228", "S1", "while write 1 of P0 .* was not settled"),
+        ("trtllm-18819", "S5", "has the first token, nobody filled it"),
+        ("sglang-35837", "L9", "has not heard that prefill succeeded"),
+        ("vllm-58041", "L1", "the room has not ended"),
+        ("trtllm-17564", "R1", "pages are still held"),
+    ],
+)
+def test_a_report_breaks_with_its_hooks_and_holds_without(name, first, text, kvpoll):
+    scenario, code = str(EXAMPLES / f"{name}.toml"), EXAMPLES / f"{name.replace('-', '_')}.py"
+    assert set(re.findall(r"^(?:from|import) (\S+)", code.read_text(encoding="utf-8"), re.M)) == {"kvpoll.sim.hooks"}
+    for more, wanted in (([], 0), (["--hooks", str(code)], 1)):
+        status, printed = kvpoll("run", scenario, *more)
+        assert status == wanted and f"exactly as {name} expects" in printed
+    found = json.loads(kvpoll("run", scenario, "--hooks", str(code), "--json")[1])["violations"][0]
+    assert found["invariant"] == first and re.search(text, found["text"])
+
+
+def test_the_example_of_the_manual_leaks(kvpoll):
+    page = (ROOT / "docs" / "hooks.md").read_text(encoding="utf-8")
+    Path("leak.py").write_text(re.search(r"```python\n(.*?)```", page, re.S)[1], encoding="utf-8")
+    words = shlex.split(re.search(r"^kvpoll (run .*--hooks leak.py)", page, re.M)[1])
+    status, printed = kvpoll(*words)
+    assert status == 1 and re.search("^R1 ", printed, re.M) and kvpoll(*words[:-2])[0] == 0
+
+
+def test_hooks_survive_recording_shrinking_viewing_and_worker_processes(kvpoll):
+    assert kvpoll("run", SCENARIO, "--hooks", CODE, "--record", "t.jsonl")[0] == 1
+    assert kvpoll("replay", "t.jsonl", "--hooks", CODE)[0] == 0
+    assert re.search(r"^explained by .* S1 ", kvpoll("validate", "t.jsonl")[1], re.M)
+    status, printed = kvpoll("shrink", "t.jsonl", "--hooks", CODE, "--budget", "0.3", "--out", "small.toml")
+    assert status == 0 and "every invariant holds under reference" in printed
+    assert kvpoll(*shlex.split(printed.splitlines()[-1])[1:])[0] == 1
+    shown = json.loads(kvpoll("view", SCENARIO, "--hooks", CODE, "--json")[1])["runs"]
+    assert [each["profile"] for each in shown] == ["reference+resubmits-failed-write", "reference"]
+    assert ["S1" in each["summary"] for each in shown] == [True, False]
+    status, printed = kvpoll("run", SCENARIO, "--hooks", CODE, "--seeds", "2", "--jobs", "2", "--json")
+    assert status == 1 and json.loads(printed)["broken"] == 2
+
+
+def test_pytest_runs_each_expectation_with_the_hooks_that_it_lists():
+    Path("pytest.ini").write_text(f"[pytest]\nkvpoll_scenarios = *.toml\nkvpoll_hooks = {CODE}\n", encoding="utf-8")
+    for name in ("mooncake-4228.toml", "trtllm-18819.toml"):
+        Path(name).write_bytes((EXAMPLES / name).read_bytes())
+    command = [sys.executable, "-m", "pytest", "-q", "-p", "kvpoll.testing.plugin"]
+    printed = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False).stdout
+    assert "1 failed, 3 passed" in printed and re.search("needs the Python class TrustsAuxRow.*kvpoll_hooks", printed)
+
+
+def test_the_generated_tables_are_current():
+    pages = [(ROOT / "docs" / name).read_text(encoding="utf-8") for name in defect_pages.PAGES]
+    assert pages == [defect_pages.refreshed(page) for page in pages], "run make docs"
+    used = {found[2] for page in pages for found in defect_pages.GENERATED.finditer(page)}
+    assert used == defect_pages.tables(load()).keys()
+
+
+# --- code runs only when it is named --------------------------------------------------------------
+
+
+def test_no_scenario_or_trace_runs_code(kvpoll):
+    code = write_hooks("open('ran', 'w').close()\ndef begin_turn(self): pass")
+    assert kvpoll("run", "happy", "--hooks", code, "--record", "t.jsonl")[0] == 0
+    Path("ran").unlink()
+    for words in (["replay", "t.jsonl"], ["shrink", "t.jsonl"]):
+        status, printed = kvpoll(*words)
+        assert status == 2 and "pass --hooks mine.py" in printed
+    assert [kvpoll(verb, "t.jsonl")[0] for verb in ("validate", "view")] == [0, 0]
+    for words in (["run"], ["run", "--seeds", "2"], ["shrink"], ["view"]):
+        status, printed = kvpoll(*words, SCENARIO, "--defect", "resubmits-failed-write")
+        assert status == 2 and re.search(r"4228.toml:\d+: .* class ResubmitsFailedWrite; .* pass --hooks", printed)
+    assert not Path("ran").exists()
+
+
+@pytest.mark.parametrize(
+    ("words", "error"),
+    [
+        (["explore", "one-room-small"], "the explorer does not support hooks (Mine)"),
+        (["explore", "pull-lease"], "the explorer does not support hooks (Mine)"),
+        (["run", "happy", "--real"], "real processes does not support hooks (Mine)"),
+        (["run", "happy", "--engine", "vllm"], "--engine does not support hooks (Mine)"),
+        (["run", "happy", "--set", "transfer=pull"], "mine.py:3: Mine cannot be applied"),
+        (["run", "cache-groups"], "cannot simulate hooks (Mine) on this topology"),
+    ],
+)
+def test_what_cannot_apply_hooks_refuses_them(words, error, kvpoll):
+    status, printed = kvpoll(*words, "--hooks", write_hooks("def begin_turn(self): pass"))
+    assert status == 2 and error in printed
+
+
+# --- mistakes -------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("body", "error"),
+    [
+        ("def admit(self, job):\n    1 / 0", "mine.py:4: in admit: ZeroDivisionError"),
+        ("def admit(self, job):\n    raise SystemExit", "mine.py:4: in admit: SystemExit"),
+        ("def admit(self, job):\n    self.admit(job)", "mine.py:4: in admit: RecursionError"),
+        ("def admit(self, job):\n    self.after(1, super().admit)", "mine.py:4: in admit: TypeError"),
+        ("def admit(self, job):\n    self.after(1, super().admit(job))", "mine.py:4: .* takes a function"),
+        ("def admit(self, job):\n    self.after(-1, print)", "mine.py:4: .* must not be negative"),
+        ("def __init__(self):\n    self.jobs = 1\ndef admit(self, job): pass", "mine.py:4: in __init__"),
+        ("def poll(self, job):\n    super().poll(job)", "mine.py:3: Mine.poll must return one of .* got None"),
+        ("def admitt(self, job): pass", "mine.py:3: Mine.admitt is not a step .did you mean 'admit'"),
+        ("def admit(self): pass", r"mine.py:3: Mine.admit must be a method that takes \(self, job\)"),
+        ("def admit(self, job): yield", "mine.py:3: Mine.admit must be a plain method"),
+        ("def fail(self, job, cause): pass", "mine.py:3: Mine.fail replaces a member"),
+        ("seen = set()\ndef admit(self, job): pass", "mine.py:4: Mine.seen would keep its content"),
+        ("def _help(self): pass", "mine.py:3: Mine overrides no step"),
+        ("undefined", "NameError.*mine.py:3"),
+        ("def admit(:", "SyntaxError.*mine.py, line 3"),
+    ],
+)
+def test_a_mistake_is_one_line_with_its_place(body, error, kvpoll):
+    status, printed = kvpoll("run", "happy", "--hooks", write_hooks(body))
+    assert status == 2 and re.search(error, printed) and printed.count("\n") == 1
+
+
+def test_an_exception_in_a_worker_process_ends_the_campaign(kvpoll):
+    code = write_hooks("def send(self, message):\n    message['page']", "TransportHooks")
+    status, printed = kvpoll("run", "happy", "--hooks", code, "--seeds", "4", "--jobs", "2")
+    assert status == 2 and printed.count("mine.py:4: in send: LookupError") == 1
+
+
+def test_hooks_that_never_ran_are_pointed_out(kvpoll):
+    printed = kvpoll("run", "happy", "--hooks", write_hooks("def preempt(self, job): pass"))[1]
+    assert "no step of Mine was called" in printed
+
+
+# --- every step -----------------------------------------------------------------------------------
+
+
+def requests(*sizes):
+    listed = [{"at_s": 1 + 0.01 * n, "input_tokens": size, "output_tokens": 16} for n, size in enumerate(sizes)]
+    return {"format": 3, "title": "steps", "workload": {"kind": "requests", "requests": listed}}
+
+
+EVERY_STEP = requests(4000, 4000, 9000, 4000, 4000, 4000, 4000) | {
+    "model": {"cached_tokens": 1024, "staging_slots": 4, "max_prompt_tokens": 8000, "async_steps": True},
+    "timing": {"hostile_s": 3, "probes": 1},
+    "fault": [
+        {"kind": "preemption", "target": "P0"},
+        {"kind": "preemption", "target": "D0"},
+        {"kind": "write_error", "target": "P0"},
+        {"kind": "message_malformed", "target": "P0"},
+        {"kind": "connection_reset", "target": "D0", "at_s": 1.035, "after_s": 0.02},
+    ],
+}
+
+
+def changed(part, name, how):
+    """Hooks that skip, repeat or delay one step. A step that returns something is carried out once at least."""
+
+    def step(self, *arguments):
+        usual = getattr(super(made, self), name)
+        if how == "delay":
+            self.after(0.2, usual, *arguments)
+        results = [usual(*arguments) for _ in range({"skip": 0, "delay": 0, "repeat": 2, "keep": 1}[how])]
+        return results[-1] if results else None
+
+    made = type("Changed", (part,), {name: step})
+    return made
+
+
+def trace_of(scenario, *classes):
+    """The events of a run, without the mark which shows that its hooks were called."""
+    events = []
+    sim.run(scenario, hooks=classes, events=events)
+    others = [event for event in events if getattr(event, "mark", "") != "hook:Changed"]
+    assert len(events) - len(others) == len(classes)
+    return others
+
+
+DECODE_PREEMPTS = (hooks.DecodeHooks, "preempt")
+
+
+@pytest.mark.parametrize(("part", "name"), [(part, name) for part in PARTS for name in steps_of(part)])
+def test_every_step_can_be_kept_skipped_repeated_and_delayed(part, name):
+    scenario = "sglang-31473" if name == "give_way" else EVERY_STEP
+    kept = trace_of(scenario, changed(part, name, "keep"))
+    assert kept == trace_of(scenario)
+    returns = name in ("poll", "allocate", "load_prefix", "check_row")
+    leaves_no_trace = (
+        name in ("begin_turn", "end_turn", "launched", "malformed", "clear_row") or (part, name) == DECODE_PREEMPTS
+    )
+    assert sim.run(scenario, hooks=[changed(part, name, "repeat")]).outcome.requests
+    for how in [] if returns else ["skip", "delay"]:
+        assert (trace_of(scenario, changed(part, name, how)) == kept) == leaves_no_trace, how
+
+
+def test_hooks_allocate_memory_and_choose_what_to_retry():
+    class KeepsScratchPages(hooks.DecodeHooks):
+        def admit(self, job):
+            super().admit(job)
+            self.allocate((job.pair[0] + 1, 0), 3)
+
+    class RetriesWrites(hooks.RouterHooks):
+        def answered(self, request, side, cause):
+            super().answered(request, side, cause)
+            if side == "prefill" and cause:
+                self.retry(request)
+
+    scenario = requests(4000) | {"timing": {"probes": 0}}
+    [leak] = sim.run(scenario, hooks=[KeepsScratchPages]).violations
+    assert leak.invariant == "R1" and "3 in kv_pages" in leak.text
+    failing = scenario | {"fault": [{"kind": "write_error", "target": "P0"}]}
+    assert [sim.run(failing, hooks=own).outcome.succeeded for own in ([], [RetriesWrites])] == [0, 1]
+    with pytest.raises(BadInput, match="the explorer does not support hooks"):
+        sim.explore(hooks=[RetriesWrites])
+
+
+def test_every_engine_decision_outside_pull_is_written_as_hooks_that_a_user_could_write():
+    protocol = load()
+    names = [name for name in protocol.profile("reference").engine if name not in PULL_SETTINGS]
+    assert set(HOOKS_OF) == {f"{name}={each}" for name in names for each in list(protocol.decisions[name].answers)[1:]}
+    assert all(checked(each) for classes in HOOKS_OF.values() for each in classes)
+    assert "_next" not in (ROOT / "sim" / "hooks" / "decisions.py").read_text(encoding="utf-8")
