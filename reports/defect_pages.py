@@ -65,7 +65,7 @@ def _causes(protocol: Protocol) -> Iterator[tuple[str, str]]:
 
 
 def _words(protocol: Protocol, kind: str, heading: str, meanings: dict[str, str]) -> str:
-    """A table of the words of one kind, with the roles whose rows may use each. An action is listed in all its forms."""
+    """The words of one kind, with the roles whose rows may use each. An action is listed in all its forms."""
     known = {role: sorted(protocol.words_of(role, kind)) for role in protocol.roles}
     rows = []
     for name, meaning in meanings.items():

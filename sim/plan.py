@@ -229,6 +229,15 @@ def prepare(
     return Prepared(plan, protocol, scenario, profile, _expectation(plan, scenario, profile), arrivals, played)
 
 
+def prepare_with_listed_hooks(plan: Plan) -> Prepared:
+    """As ``prepare``, with only those of the plan's hooks that the defects of its profile list."""
+    bare = replace(plan, hooks=())
+    prepared = prepare(bare)
+    loaded = [each for reference in plan.hooks for each in loading.load_hooks(reference)]
+    listed = [each for each in loaded if each.__name__ in prepared.profile.hooks]
+    return prepare(bare, hooks=listed) if listed else prepared
+
+
 def _check_options(plan: Plan) -> None:
     """The command line has checked these already; a program has not."""
     for name, given, valid in (

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Final, NamedTuple
 
-from kvpoll.sim.plan import Plan, Prepared, prepare
+from kvpoll.sim.plan import Plan, Prepared, prepare_with_listed_hooks
 from kvpoll.sim.results import deviations
 from kvpoll.sim.run import Outcome
 from kvpoll.sim.scenario import Expectation, find, load_scenario, names_available
@@ -36,8 +37,11 @@ def race_names(protocol: Protocol) -> list[str]:
     return [*_races(protocol), *names_available(FIELD)]
 
 
-def choose(names: Sequence[str], profile: str | None) -> list[Prepared]:
-    """One prepared run for each expectation of these scenarios; without names, of the demo's races."""
+def choose(names: Sequence[str], profile: str | None, hooks: Sequence[str] = ()) -> list[Prepared]:
+    """One prepared run for each expectation of these scenarios; without names, of the demo's races.
+
+    hooks: "FILE.py[:NAME]" each. A run gets those classes that its defects list.
+    """
     protocol = load()
     given = [] if list(names) == ["all"] else names
     chosen = [plan for name in given or _races(protocol) for plan in _plans(name, protocol)]
@@ -49,7 +53,7 @@ def choose(names: Sequence[str], profile: str | None) -> list[Prepared]:
             raise BadInput(
                 f"--profile: none of these scenarios has an expectation for {profile!r}{nearest(profile, known)}"
             )
-    return [prepare(plan) for plan in chosen]
+    return [prepare_with_listed_hooks(replace(plan, hooks=hooks)) for plan in chosen]
 
 
 def _races(protocol: Protocol) -> list[str]:

@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from kvpoll.sim.campaign import Record, record_or_crash
+from kvpoll.sim.hooks.loading import HookError
 from kvpoll.sim.plan import Prepared, simulator_digest
 from kvpoll.spec.source import BadInput
 
@@ -104,6 +105,8 @@ def _result(ray: Any, done: Any, seed: int) -> Record:
     try:
         record: Record | None = ray.get(done)
     except ray.exceptions.RayError as error:
+        if isinstance(cause := getattr(error, "cause", None), HookError):
+            raise cause from None
         told = str(error).strip().rpartition("\n")[2]
         fix = "install the same kvpoll[sim] on every node, and check their memory"
         raise BadInput(f"seed {seed} could not run on Ray: {told}; {fix}; {KEPT}") from None

@@ -137,7 +137,7 @@ class Chains:
             return f"{place_of(self._latest)}: the simulator failed after the hook {self._latest.__qualname__}"
         return None
 
-    def refuse(self, part: type[Hooks], why: str) -> None:
+    def require_none(self, part: type[Hooks], why: str) -> None:
         """Raises HookError if the user has hooks of a kind that this run cannot apply."""
         for each in self.own:
             if issubclass(each, part):

@@ -31,7 +31,7 @@ class DetailedCluster(Cluster):
         stage = self.stage = Stage(world, model)
         self.pulls = stage.chooses("transfer", "pull")
         if self.pulls:
-            chains.refuse(SchedulerHooks, "the schedulers of transfer=pull have no hooks")
+            chains.require_none(SchedulerHooks, "the schedulers of transfer=pull have no hooks")
         stage.chains, chains.retry = chains, lambda request, same_room: self.router.retry(request, same_room)
         world.network = self.network = FallibleNetwork(stage, lambda node: self.transport.hooks_of(node))
         self.network.is_hooked = chains.has(TransportHooks) or any(each.kind.name == MESSAGE_FIELD for each in faults)

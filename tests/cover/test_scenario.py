@@ -261,7 +261,7 @@ ON_THE_LINE = [
     ("no tokens", "output_tokens = 16", "output_tokens = 0", "", "output_tokens must be above 0"),
     ("fault", '"message_delay"', '"message_dealy"', "",
      "unknown fault 'message_dealy' (did you mean 'message_delay'?)"),
-    ("fault type", '"message_delay"', "5", "", "unknown fault '5' (valid: abort_storm, allocation_failure, bootstrap_amnesia, bootstrap_crash, bootstrap_error, bootstrap_late, bootstrap_slow, cache_eviction, client_abort, clock_offset, connection_refused, connection_reset, ...)"),
+    ("fault type", '"message_delay"', "5", "", "unknown fault '5' (valid: abort_storm, activity_pause, allocation_failure, bootstrap_amnesia, bootstrap_crash, bootstrap_error, bootstrap_late, bootstrap_slow, cache_eviction, client_abort, clock_offset, connection_refused, ...)"),
     ("target", '"P0/dp1"', '"P0/dp2"', "", "unknown node 'P0/dp2' (did you mean 'P0/dp1'?)"),
     ("target type", '"P0/dp1"', "0", "", "`target` must be text, got 0"),
     ("fault time", "at_s = 1.5", "at_s = -1.5", "", "`at_s` must be a non-negative number, got -1.5"),

@@ -66,6 +66,7 @@ def test_a_report_breaks_with_its_hooks_and_holds_without(name, first, text, kvp
     for more, wanted in (([], 0), (["--hooks", str(code)], 1)):
         status, printed = kvpoll("run", scenario, *more)
         assert status == wanted and f"exactly as {name} expects" in printed
+    assert kvpoll("reproduce", scenario, "--hooks", str(code))[0] == 0
     found = json.loads(kvpoll("run", scenario, "--hooks", str(code), "--json")[1])["violations"][0]
     assert found["invariant"] == first and re.search(text, found["text"])
 
@@ -197,6 +198,7 @@ EVERY_STEP = requests(4000, 4000, 9000, 4000, 4000, 4000, 4000) | {
         {"kind": "preemption", "target": "D0"},
         {"kind": "write_error", "target": "P0"},
         {"kind": "message_malformed", "target": "P0"},
+        {"kind": "prefill_abort", "share": 1.0, "at_s": 1.055, "for_s": 0.01, "after_s": 0.02},
         {"kind": "connection_reset", "target": "D0", "at_s": 1.035, "after_s": 0.02},
     ],
 }

@@ -78,9 +78,12 @@ def add_checks(parser: argparse.ArgumentParser) -> None:
     """--check FILE.py:NAME, --hooks FILE.py:NAME"""
     says = "also check your own invariant NAME, or all of the file's; this runs the Python file (repeatable)"
     parser.add_argument("--check", metavar="FILE.py[:NAME]", action="append", default=[], dest="checks", help=says)
-    says = (
-        "simulate with your own bug: the hooks class NAME, or all of the file's; this runs the Python file (repeatable)"
-    )
+    add_hooks(parser, "simulate with your own bug: the class of hooks NAME, or all of the file's")
+
+
+def add_hooks(parser: argparse.ArgumentParser, says: str) -> None:
+    """--hooks FILE.py:NAME"""
+    says += "; this runs the Python file (repeatable)"
     parser.add_argument("--hooks", metavar="FILE.py[:NAME]", action="append", default=[], help=says)
 
 

@@ -10,7 +10,16 @@ from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
-from kvpoll.commands.options import add_profile, add_real, add_seed, add_verbose, check_company, open_to_write, repeated
+from kvpoll.commands.options import (
+    add_hooks,
+    add_profile,
+    add_real,
+    add_seed,
+    add_verbose,
+    check_company,
+    open_to_write,
+    repeated,
+)
 from kvpoll.commands.run import run_of
 from kvpoll.commands.screen import HOLDS, INTERRUPTED, VIOLATED, Screen, plural, seconds
 from kvpoll.commands.verdict import show_violations
@@ -30,6 +39,7 @@ def add(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("--all", action="store_true", help="run every race of `kvpoll list races`")
     add_profile(parser, None, "run only this profile")
+    add_hooks(parser, "load the classes of hooks that the scenarios' defects list")
     add_seed(parser)
     add_verbose(parser, "also show a table of all runs, and every broken invariant with its evidence")
     parser.add_argument("--trace-dir", metavar="DIR", help="write the trace of every run into this folder")
@@ -63,7 +73,8 @@ def play(arguments: argparse.Namespace, screen: Screen) -> list[Row]:
     runs = []
     if arguments.all and arguments.names:
         raise BadInput("--all cannot be combined with scenario names; leave out one or the other")
-    for prepared in choose(race_names(load()) if arguments.all else arguments.names, arguments.profile):
+    names = race_names(load()) if arguments.all else arguments.names
+    for prepared in choose(names, arguments.profile, getattr(arguments, "hooks", ())):
         try:
             runs.append((prepared, run_of(prepared, arguments)))
         except BadInput:
@@ -186,7 +197,7 @@ def as_row(row: Row) -> dict[str, Any]:
 
 
 def _line(arguments: argparse.Namespace) -> str:
-    given = repeated(arguments, "names", "all", "profile", "real", "speed", "transport", "seed")
+    given = repeated(arguments, "names", "all", "profile", "hooks", "real", "speed", "transport", "seed")
     return shlex.join(["kvpoll", "reproduce", *given])
 
 

@@ -16,7 +16,7 @@ from kvpoll.judge.rows_taken import rows_taken
 from kvpoll.reports.timeline import Timeline
 from kvpoll.reports.viewer import Shown
 from kvpoll.sim.ordered import Missing
-from kvpoll.sim.plan import Plan, Prepared, chosen_profile, prepare, recorded_profile
+from kvpoll.sim.plan import Prepared, chosen_profile, prepare, prepare_with_listed_hooks, recorded_profile
 from kvpoll.spec.protocol import REFERENCE, Profile, Protocol, load
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import Surveyed
@@ -75,15 +75,10 @@ def simulated(arguments: argparse.Namespace, screen: Screen) -> Subject:
         other = other or (holding[0] if holding and not scenario.order else None)
     elif plan.hooks and not (plan.profile or other or scenario.order):
         other = holding[0] if holding else None
-    runs = [first] if other is None else [first, _compared(replace(plan, profile=other, defects=(), changes=()))]
+    beside = replace(plan, profile=other, defects=(), changes=())
+    runs = [first] if other is None else [first, prepare_with_listed_hooks(beside)]
     title = f"{scenario.name}: {scenario.title}"
     return Subject(scenario.name, title, scenario.story, [_play(each, arguments.seed or 0, screen) for each in runs])
-
-
-def _compared(plan: Plan) -> Prepared:
-    """The run beside the first. It has the user's hooks only if its own profile needs them."""
-    without = prepare(replace(plan, hooks=()))
-    return prepare(plan) if without.profile.hooks else without
 
 
 def _play(prepared: Prepared, seed: int, screen: Screen) -> Shown:
