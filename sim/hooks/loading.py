@@ -6,7 +6,6 @@ import contextlib
 import dataclasses
 import inspect
 from collections.abc import Iterable, Sequence
-from pathlib import Path
 from typing import Any, Final
 
 from kvpoll.sim.hooks.steps import DecodeHooks, Hooks, PrefillHooks, RouterHooks, TransportHooks
@@ -45,7 +44,8 @@ def overridden(hooks: type[Hooks]) -> list[str]:
 
 def place_of_class(hooks: type[Hooks]) -> str:
     """The file and line of a class's first method, or just its name if it has none."""
-    return next((place_of(each) for each in own_members(hooks).values() if inspect.isfunction(each)), hooks.__name__)
+    members = (*vars(hooks).values(), *own_members(hooks).values())  # its own before those that it inherits
+    return next((place_of(each) for each in members if inspect.isfunction(each)), hooks.__name__)
 
 
 def file_of(hooks: type[Hooks]) -> str:
@@ -134,4 +134,4 @@ def _defect_of(hooks: type[Hooks]) -> Defect:
     name, place = hooks.__name__, place_of_class(hooks)
     title = (hooks.__doc__ or name).strip().partition("\n")[0]
     entry = {"title": title, "hooks": [name]}
-    return Defect(name, title, "", (), {}, {}, {}, {"title": place, "hooks": place}, entry, str(Path(file_of(hooks))))
+    return Defect(name, title, "", (), {}, {}, {}, {"title": place, "hooks": place}, entry, file_of(hooks))
