@@ -73,8 +73,9 @@ class OverRdma(TransportConformance):
                     side.call(changes[side.name])
             writer.call("begin", WRITER, 1, [nbytes], 7, False)
             descriptor, _ = owner.call("begin", OWNER, 1, [nbytes], None, False)
-            switch("limit", 2000)
-            for generation in range(FENCES):
+            switch("limit", 3000)
+            struck = 0
+            for generation in range(2 * FENCES):  # on a busy machine a write can be over before its fence
                 following = owner.call("open_generation", generation + 1)
                 peer = writer.call("connect", descriptor, OWNER, 1)
                 copies = self.scattered(nbytes, 1.0, page_bytes=64 << 10)
@@ -83,9 +84,12 @@ class OverRdma(TransportConformance):
                 owner.call("close_generation", generation)
                 self.let_time_pass()
                 assert not owner.call("changed"), f"bytes have landed after fence {generation + 1}"
-                assert writer.call("poll", handle).state != "done", "the write was over before the fence"
+                struck += writer.call("poll", handle).state != "done"
+                if struck == FENCES:
+                    break
                 writer.call("generations_closed", generation + 1)
                 descriptor = following
+            assert struck == FENCES, f"only {struck} fences met a running writer"
         finally:
             writer.child.kill()
             owner.child.kill()
