@@ -196,7 +196,7 @@ class DecodeScheduler(Scheduler):
 
     def _move(self, job: Job, fact: str) -> None:
         is_gone = self.move(self.host.machines.decode_request, job, fact)
-        if job.state.state in self.QUEUES:
+        if job.state[0] in self.QUEUES:
             self.waiting[job.request.rid] = job
         else:
             self.waiting.pop(job.request.rid, None)

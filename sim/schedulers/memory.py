@@ -103,7 +103,8 @@ def _told(contents: dict[int, Placed], pages: tuple[int, ...]) -> Iterator[PageT
             place += 1
             continue
         tag, theirs = placed
-        if pages[place : place + tag.length] != theirs or [*map(contents.get, theirs)].count(placed) < tag.length:
-            tag = tag._replace(part=tag.part + theirs.index(pages[place]), length=1)
+        length, mine = len(theirs), pages[place : place + len(theirs)]
+        if (mine is not theirs and mine != theirs) or [*map(contents.get, theirs)].count(placed) < length:
+            tag, length = tag._replace(part=tag.part + theirs.index(pages[place]), length=1), 1
         yield tag
-        place += tag.length
+        place += length

@@ -399,7 +399,7 @@ class PrefillScheduler(Scheduler):
         topology = self.host.topology
         budget, page_tokens, batch, has_room = topology.chunk_tokens, topology.page_tokens, [], True
         for rid, job in self.jobs.items():
-            if job.state.state != "Waiting":
+            if job.state[0] != "Waiting":
                 continue
             if budget < page_tokens:
                 break

@@ -79,8 +79,8 @@ class BoundedEnd(RequestMonitor, MortalMonitor, TimedMonitor):
         return before != after and before not in TERMINAL_POLLS and ends(step)
 
     def on_stepped(self, event: trace.Stepped) -> None:
-        opened, pair = event.poll_after in LIVE_POLLS, self.request_of(event.node, event.incarnation)
-        ending = self._endings.get(pair)
+        pair = self.request_of(event.node, event.incarnation) if self._requests else event.incarnation[:2]
+        opened, ending = event.poll_after in LIVE_POLLS, self._endings.get(pair)
         if ending is None or event.node not in ending.pending:
             return
         if opened:
@@ -260,7 +260,8 @@ class HonestTimer(RequestMonitor, MortalMonitor):
             self._judge(event)
         if event.role != "receiver":
             return
-        pair, after = self.request_of(event.node, event.incarnation), event.poll_after
+        pair = self.request_of(event.node, event.incarnation) if self._requests else event.incarnation[:2]
+        after = event.poll_after
         if after in LIVE_POLLS:
             self._opened_t.setdefault((event.node, pair), event.t)
         if after == "WaitingForInput":

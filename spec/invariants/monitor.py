@@ -229,7 +229,10 @@ class RequestMonitor(Monitor):
             self._requests.remember((event.node, event.incarnation), event.request)
 
     def request_of(self, node: str, incarnation: Incarnation) -> Pair:
-        """The router's (room, attempt) of what a rank calls ``incarnation``."""
+        """The router's (room, attempt) of what a rank calls ``incarnation``.
+
+        The handlers of the most frequent events skip this call while ``_requests`` is empty, for speed.
+        """
         return self._requests.get((node, incarnation), incarnation[:2]) if self._requests else incarnation[:2]
 
 

@@ -49,19 +49,19 @@ class Propagate(RequestMonitor, TimedMonitor):
 
     def on_stepped(self, event: trace.Stepped) -> None:
         before, after = event.poll_before, event.poll_after
+        pair = self.request_of(event.node, event.incarnation) if self._requests else event.incarnation[:2]
         if after in LIVE_POLLS:
             if before not in LIVE_POLLS:
-                self._open(event)
+                self._open(event, pair)
             else:
-                self._progress(event)
+                self._progress(event, pair)
             return
         if after == "Failed":
-            self._fail(event)
+            self._fail(event, pair)
         if before in LIVE_POLLS:
-            self._let_go(self.request_of(event.node, event.incarnation), event.node)
+            self._let_go(pair, event.node)
 
-    def _progress(self, event: trace.Stepped) -> None:
-        pair = self.request_of(event.node, event.incarnation)
+    def _progress(self, event: trace.Stepped, pair: Pair) -> None:
         if event.role == "receiver" and event.poll_after != "Bootstrapping":
             if searching := self._searching.get(pair):
                 searching.discard(event.node)
@@ -79,8 +79,7 @@ class Propagate(RequestMonitor, TimedMonitor):
             return node not in self._unrelayed[pair]
         return bool(self._searching.get(pair))
 
-    def _open(self, event: trace.Stepped) -> None:
-        pair = self.request_of(event.node, event.incarnation)
+    def _open(self, event: trace.Stepped, pair: Pair) -> None:
         self._holders.setdefault(pair, {})[event.node] = event.role
         if event.role == "receiver":
             self._searching.setdefault(pair, set()).add(event.node)
@@ -97,8 +96,7 @@ class Propagate(RequestMonitor, TimedMonitor):
             if pair not in self._failed:
                 self._admitted.pop(pair, None)
 
-    def _fail(self, event: trace.Stepped) -> None:
-        pair = self.request_of(event.node, event.incarnation)
+    def _fail(self, event: trace.Stepped, pair: Pair) -> None:
         failed = self._failed.get(pair)
         if failed is None:
             failed = {}
