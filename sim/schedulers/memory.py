@@ -72,7 +72,7 @@ class KVMemory(Pool):
 
     def place(self, source: str, pair: Pair, chunk: int, first: int, pages: tuple[int, ...]) -> None:
         """Bytes of a prompt arrive, from its page ``first`` on, whoever owns these pages now."""
-        placed = tuple.__new__(Placed, (PageTag(pair, source, first, chunk, len(pages)), pages))
+        placed = tuple.__new__(Placed, (tuple.__new__(PageTag, (pair, source, first, chunk, len(pages))), pages))
         self.contents.setdefault(source, {}).update(zip(pages, repeat(placed)))
 
     def place_row(self, row: int | None, pair: Pair, source: str) -> None:
@@ -103,7 +103,8 @@ def _told(contents: dict[int, Placed], pages: tuple[int, ...]) -> Iterator[PageT
             place += 1
             continue
         tag, theirs = placed
-        if pages[place : place + tag.length] != theirs or [*map(contents.get, theirs)].count(placed) < tag.length:
-            tag = tag._replace(part=tag.part + theirs.index(pages[place]), length=1)
+        length, mine = len(theirs), pages[place : place + len(theirs)]
+        if (mine is not theirs and mine != theirs) or [*map(contents.get, theirs)].count(placed) < length:
+            tag, length = tag._replace(part=tag.part + theirs.index(pages[place]), length=1), 1
         yield tag
-        place += tag.length
+        place += length

@@ -106,6 +106,16 @@ class Job:
         self.aborted: str | None = None
         self.was_given_pages = False
 
+    @property
+    def pair(self) -> Pair:
+        """Its (room, attempt) on this rank."""
+        return self.own.pair
+
+    @property
+    def queue(self) -> str:
+        """The name of its scheduler queue."""
+        return self.state.state
+
 
 class Worker(ABC):
     """One rank's share of an engine, and its ``Client``. jobs: by request id. by_pair: by the rank's attempt.
@@ -184,7 +194,7 @@ class Worker(ABC):
     def tag_for(self, own: Incarnation, written: Pair | None) -> Pair:
         """Whose bytes a write to this incarnation holds. written: the ``request_of`` on the writer."""
         is_foreign = written is not None and self.request_of(own) not in (None, written)
-        return (own.room, OTHER_REQUEST) if is_foreign else own.pair
+        return (own.room, OTHER_REQUEST) if is_foreign else own[:2]
 
     def has_own_prompt(self, entry: Entry) -> bool:
         return self.kv.rows.get(entry.row, (None,))[0] != (entry.incarnation.room, OTHER_REQUEST)
