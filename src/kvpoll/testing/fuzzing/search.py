@@ -1,7 +1,7 @@
 """The search: run generated cases, put aside the violations that a finding already explains, and shrink the others.
 
-A finding explains a violation that has one of its symptoms, in a case that has all of its ingredients. Shrinking gets
-about a third of the time, and new invariants and symptoms go first.
+A finding explains a violation that has one of its symptoms, in a case that has all of its ingredients. The first
+violation of each invariant is shrunk at once. The others get a third of the time, new symptoms first.
 """
 
 from __future__ import annotations
@@ -57,10 +57,11 @@ class Search:
         self._check_plain_request()
         while time.monotonic() < self._end:
             elapsed_s, suspect = time.monotonic() - self._began, min(self._suspects, key=self._rank, default=None)
-            if suspect and (self._shrinking_s < elapsed_s / 3 or not self._rank(suspect)[0]):
+            is_first = suspect is not None and not self._rank(suspect)[0]
+            if suspect and (is_first or self._shrinking_s < elapsed_s / 3):
                 self._suspects.remove(suspect)
                 self._shrink(*suspect)
-                self._shrinking_s += time.monotonic() - self._began - elapsed_s
+                self._shrinking_s += 0 if is_first else time.monotonic() - self._began - elapsed_s
             else:
                 self._explore(next(self._cases))
             yield self.report
