@@ -58,7 +58,12 @@ def later_stage_keeps_a_request(finding):
 
 SCHEDULERS = "kvpoll.testing.fuzzing.scheduler_driver:SchedulerCluster"
 RACES = {
-    "24772": Race("failed set-up overwritten", "0.5.11", "0.5.12", "mooncake", "sglang-24772", overwrites_failed),
+    "24772": Race(
+        "failed set-up overwritten", "0.5.11", "0.5.12", "mooncake", "sglang-24772", overwrites_failed,
+        "The profile predicts more than 0.5.11 does. There, the status table goes from Failed back to WaitingForInput, but\n"
+        "`poll` still returns Failed, which the receiver has stored. So the scheduler does not crash (S10), and nothing that\n"
+        "follows from the crash happens. L1 and L2 in both releases are prefill waiting for its timeout.",
+    ),
     "25125": Race("late bootstrap server", "0.5.11", "0.5.12", "mooncake", "sglang-25125", never_registers),
     "22901": Race("DP rank conflict", "0.5.10", "0.5.11", "mooncake", "sglang-22901", waits_for_the_wrong_rank),
     "21299": Race(
