@@ -41,8 +41,8 @@ REJECTION: Final = "RejectRequest"
 
 PAUSE: Final = "pause"
 SCHEDULER_PAUSE: Final = "scheduler_pause"
-PAUSES: Final = (PAUSE, "rank_pause", SCHEDULER_PAUSE)
-"""Kinds of the faults that pause the processes of a node (SIGSTOP), or only their schedulers, for a while."""
+PAUSES: Final = (PAUSE, "rank_pause", SCHEDULER_PAUSE, "activity_pause")
+"""Kinds of the faults that pause the processes of a node (SIGSTOP), or one of their activities, for a while."""
 
 DRAIN: Final = "drain"
 """Kind of the fault in which an engine finishes its requests, exits as planned and starts again."""
@@ -229,8 +229,11 @@ class RequestMonitor(Monitor):
             self._requests.remember((event.node, event.incarnation), event.request)
 
     def request_of(self, node: str, incarnation: Incarnation) -> Pair:
-        """The router's (room, attempt) of what a rank calls ``incarnation``."""
-        return self._requests.get((node, incarnation), incarnation.pair) if self._requests else incarnation.pair
+        """The router's (room, attempt) of what a rank calls ``incarnation``.
+
+        The handlers of the most frequent events skip this call while ``_requests`` is empty, for speed.
+        """
+        return self._requests.get((node, incarnation), incarnation[:2]) if self._requests else incarnation[:2]
 
 
 class MortalMonitor(Monitor):
