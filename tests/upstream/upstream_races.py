@@ -76,6 +76,7 @@ RACES = {
         "This runs SGLang's schedulers. In 0.5.12 a request is orphaned when stage 0 drops it before a later stage has\n"
         "seen it fail, as with their separate bootstrap timeouts. An abort on prefill reaches the stages in step and\n"
         "orphans nothing. The profile predicts more than that: there, later stages keep every failed request.\n"
-        "The stored search used an earlier revision of the generator, and ran out of time before shrinking.",
+        "The stored search used an earlier revision of the generator, and ran out of time before shrinking.\n"
+        "On the real clock, this case does not leave the stages' timeouts far enough apart.",
     ),
 }  # fmt: skip
