@@ -41,7 +41,7 @@ class Outbox:
             return send_bytes(connection, data, *flags)
 
         zmq.Socket.send = send  # type: ignore[method-assign, assignment]
-        socket.socket.send = respond  # type: ignore[method-assign, assignment]
+        socket.socket.send = respond  # type: ignore[method-assign]
 
     def _spares(self) -> bool:
         with self._lock:
