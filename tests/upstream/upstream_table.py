@@ -26,6 +26,7 @@ from kvpoll.testing.fuzzing.api import replay, replay_all
 from kvpoll.testing.fuzzing.case import Case, describe, ingredients
 
 RELEASES = Path(sys.prefix) / "releases"
+SEEDS = 10
 PAGE = FOLDER.with_suffix(".md")
 HEAD = f"""# Five races, predicted and observed
 
@@ -108,6 +109,9 @@ def row(number, results):
 def page():
     results = {number: each for number in RACES if "after" in (each := stored(number))}
     text = HEAD + "".join(row(number, each) for number, each in results.items())
+    if any(len(each["searches"]) < SEEDS for each in results.values()):
+        seeds = "; ".join(f"#{number}: {', '.join(each['searches'])}" for number, each in results.items())
+        text += f"\nFewer than {SEEDS} seeds were run, so this does not show how reliably a race is found. Seeds: {seeds}.\n"
     for number, each in results.items():
         topology, *steps = describe(found_cases(each)[0])
         text += (
@@ -121,7 +125,7 @@ def page():
 def main():
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("races", nargs="*", help=f"of {', '.join(RACES)} (default: all)")
-    parser.add_argument("--seeds", type=int, default=10, help="0 keeps the stored searches")
+    parser.add_argument("--seeds", type=int, default=SEEDS, help="0 keeps the stored searches")
     parser.add_argument("--observe", choices=("before", "after"), help=argparse.SUPPRESS)
     arguments = parser.parse_args()
     numbers = arguments.races or list(RACES)
