@@ -107,7 +107,7 @@ def row(number, results):
 
 
 def page():
-    results = {number: each for number in RACES if "after" in (each := stored(number))}
+    results = {number: each for number in RACES if (each := stored(number)).keys() >= {"before", "after"}}
     text = HEAD + "".join(row(number, each) for number, each in results.items())
     if any(len(each["searches"]) < SEEDS for each in results.values()):
         seeds = "; ".join(f"#{number}: {', '.join(each['searches'])}" for number, each in results.items())
