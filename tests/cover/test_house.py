@@ -60,7 +60,12 @@ HOMES = {
     "mooncake": ("runtime/transports/**", "src/kvpoll/testing/sglang_backends.py"),
     "nixl_cu12": ("runtime/transports/**",),
     "pytest": ("src/kvpoll/testing/**",),
-    "sglang": ("src/kvpoll/testing/sglang_rank.py", "src/kvpoll/testing/fuzzing/scheduler_*.py", "src/kvpoll/engines/**", "src/kvpoll/staging/servers/**"),
+    "sglang": (
+        "src/kvpoll/testing/sglang_rank.py",
+        "src/kvpoll/testing/fuzzing/scheduler_*.py",
+        "src/kvpoll/engines/**",
+        "src/kvpoll/staging/servers/**",
+    ),
     "vllm": ("src/kvpoll/engines/**", "src/kvpoll/staging/servers/**"),
     "hypothesis": ("src/kvpoll/testing/strategies.py", "src/kvpoll/testing/fuzzing/generator.py"),
 }
