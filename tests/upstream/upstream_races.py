@@ -77,6 +77,7 @@ RACES = {
         "seen it fail, as with their separate bootstrap timeouts. An abort on prefill reaches the stages in step and\n"
         "orphans nothing. The profile predicts more than that: there, later stages keep every failed request.\n"
         "The stored search used an earlier revision of the generator, and ran out of time before shrinking.\n"
-        "On the real clock, this case does not leave the stages' timeouts far enough apart.",
+        "On the real clock, this case does not leave the stages' timeouts far enough apart. A pause of stage 1 as the\n"
+        "request arrives does, and the request is then orphaned in 0.5.12 without clock control.",
     ),
 }  # fmt: skip
