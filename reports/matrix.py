@@ -268,7 +268,7 @@ def page(matrix: Mapping[str, Any]) -> str:
         f"Each profile was explored in {len(names)} small scenarios ({', '.join(names)}) and simulated in the "
         f"{len(names_available()) - 1} others. Of {len(explored)} explorations, {whole} were exhaustive. The rest "
         f"stopped at {STATES:,} states, or at {STATES_OF_REFERENCE:,} for the reference. They visited "
-        f"{states:,} states in {matrix['seconds']:,} s on {matrix['jobs']} processes."
+        f"{states:,} states in {sum(each['seconds'] for each in explored):,.0f} s of CPU time."
         + f" {matrix['left']} are not done yet; `make matrix` resumes them." * bool(matrix["left"]), "",
         "- *as vLLM*, *as SGLang*: the reference with the settings of that adapter (`--adapter`).",
         "- A number is the length of the shortest counterexample, which was also replayed in the simulator.",
