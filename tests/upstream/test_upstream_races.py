@@ -16,7 +16,7 @@ from kvpoll.testing import fuzz
 from upstream_races import RACES
 
 is_shown_by = RACES["25125"].is_shown_by
-next(filter(is_shown_by, fuzz("mooncake", budget_s=600, until=is_shown_by).findings)).save(Path(sys.argv[1]))
+next(filter(is_shown_by, fuzz("mooncake", budget_s=600, seed=4, until=is_shown_by).findings)).save(Path(sys.argv[1]))
 """
 
 

@@ -12,7 +12,7 @@ import time
 from dataclasses import dataclass, field
 from importlib import import_module
 from pathlib import Path
-from typing import Any, ClassVar, Final
+from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from kvpoll.spec import trace
 from kvpoll.spec.source import BadInput, nearest
@@ -24,15 +24,12 @@ from kvpoll.testing.fuzzing.cluster import Cluster, Job
 from kvpoll.testing.fuzzing.processes import Processes
 from kvpoll.testing.sglang_backends import BUILT_IN, LAUNCHED
 
+if TYPE_CHECKING:
+    from kvpoll.testing.fuzzing.backend_rank import Order
+
 PORT: Final = 8998
 TRANSFER_S: Final = 0.25
 """The real seconds that a transfer is given before virtual time passes. Native code waits on the real clock."""
-
-Order = tuple[Any, ...]
-"""(name, request number, arguments...)"""
-
-Note = tuple[str, int, Any]
-"""(what happened, request number, value); or ("stored", room, poll)."""
 
 
 def driver_of(backend: Any) -> type[Cluster]:

@@ -13,9 +13,14 @@ from typing import Any, Final
 
 from kvpoll.runtime import KVPoll
 from kvpoll.testing import sglang_rank
-from kvpoll.testing.fuzzing.backend_driver import Note, Order
 from kvpoll.testing.fuzzing.case import ROOM_BASE
 from kvpoll.testing.sglang_rank import PAGES, Place
+
+Order = tuple[Any, ...]
+"""(name, request number, arguments...)"""
+
+Note = tuple[str, int, Any]
+"""(what happened, request number, value); or ("stored", room, poll)."""
 
 REQUEST_PAGES: Final = 4
 DRAIN_S: Final = 30.0
