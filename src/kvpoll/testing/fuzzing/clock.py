@@ -61,7 +61,7 @@ class Clock:
 
 
 class VirtualClock(Clock):
-    """A clock that stands still until it is advanced. ``install`` must have been called."""
+    """A clock that changes only when it is advanced. ``install`` must have been called."""
 
     is_virtual = True
 
