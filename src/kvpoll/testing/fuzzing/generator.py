@@ -19,6 +19,8 @@ TURNS: Final = (1, 2, 3, 4, 5, 6, 10)
 
 STEPS_MAX: Final = 8
 BATCH: Final = 100
+KINDS_MAX: Final = (1, 1, 3)
+"""How many kinds of disturbance the cases of successive batches combine. Simple cases run and shrink faster."""
 
 _durations: Final = st.sampled_from(DURATIONS_S)
 _sides: Final = st.sampled_from(SIDES)
@@ -63,10 +65,10 @@ def topologies(draw: st.DrawFn, pipelines: bool = False) -> Topology:
 
 
 @st.composite
-def cases(draw: st.DrawFn, pipelines: bool = False) -> Case:
-    """A case uses only one to three kinds of disturbance, so that a frequent violation does not hide the others."""
+def cases(draw: st.DrawFn, pipelines: bool = False, kinds_max: int = 3) -> Case:
+    """A case uses only a few kinds of disturbance, so that a frequent violation does not hide the others."""
     topology = draw(topologies(pipelines))
-    kinds = draw(st.lists(st.sampled_from(range(len(DISTURBANCES))), min_size=1, max_size=3, unique=True))
+    kinds = draw(st.lists(st.sampled_from(range(len(DISTURBANCES))), min_size=1, max_size=kinds_max, unique=True))
     disturbance = st.one_of([DISTURBANCES[kind] for kind in kinds])
     actions = [Request(room=0)] * draw(st.sampled_from((1, 1, 0)))
     actions += draw(st.lists(disturbance, min_size=1, max_size=STEPS_MAX // 2))
@@ -86,14 +88,14 @@ def cases(draw: st.DrawFn, pipelines: bool = False) -> Case:
 def generate(seed: int, pipelines: bool = False) -> Iterator[Case]:
     """An endless stream of different cases, the same for the same seed and Hypothesis release."""
     seen: set[Case] = set()
-    for batch in itertools.count():
-        for case in _batch(f"{seed}/{batch}", pipelines):
+    for batch, kinds_max in enumerate(itertools.cycle(KINDS_MAX)):
+        for case in _batch(f"{seed}/{batch}", cases(pipelines, kinds_max)):
             if case not in seen:
                 seen.add(case)
                 yield case
 
 
-def _batch(seed: str, pipelines: bool) -> list[Case]:
+def _batch(seed: str, strategy: st.SearchStrategy[Case]) -> list[Case]:
     """Hypothesis follows a case with several variations of it. Only one is kept for each set of disturbances."""
     drawn: list[Case] = []
 
@@ -102,7 +104,7 @@ def _batch(seed: str, pipelines: bool) -> list[Case]:
         max_examples=BATCH, database=None, deadline=None, derandomize=False, phases=[hypothesis.Phase.generate],
         suppress_health_check=list(hypothesis.HealthCheck), verbosity=hypothesis.Verbosity.quiet,
     )  # fmt: skip
-    @hypothesis.given(cases(pipelines))
+    @hypothesis.given(strategy)
     def collect(case: Case) -> None:
         drawn.append(case)
 
