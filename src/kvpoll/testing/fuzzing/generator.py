@@ -17,7 +17,7 @@ DURATIONS_S: Final = (0.5, 3.0, 8.0, 20.0, 45.0)
 TURNS: Final = (1, 2, 3, 4, 5, 6, 10)
 """A healthy request takes about six scheduler steps."""
 
-STEPS_MAX: Final = 8
+DISTURBANCES_MAX: Final = 3
 BATCH: Final = 100
 KINDS_MAX: Final = (1, 1, 3)
 """How many kinds of disturbance the cases of successive batches combine. Simple cases run and shrink faster."""
@@ -42,12 +42,11 @@ DISTURBANCES: Final[list[st.SearchStrategy[Any]]] = [
 ]
 """Room 0 stands for a room that the case has not used yet."""
 
-_waits: Final = st.one_of(
-    st.builds(Wait, turns=st.sampled_from(TURNS)),
-    st.builds(Wait, turns=st.sampled_from(TURNS)),
-    st.builds(Wait, for_s=_durations),
-    st.none(),
-)
+_turns: Final = st.builds(Wait, turns=st.sampled_from(TURNS))
+_short_waits: Final = st.one_of(_turns, st.none())
+"""What follows a fault comes while the fault lasts. The probe requests cover the time after it."""
+
+_waits: Final = st.one_of(_short_waits, _turns, st.builds(Wait, for_s=_durations))
 
 
 @st.composite
@@ -66,20 +65,25 @@ def topologies(draw: st.DrawFn, pipelines: bool = False) -> Topology:
 
 @st.composite
 def cases(draw: st.DrawFn, pipelines: bool = False, kinds_max: int = 3) -> Case:
-    """A case uses only a few kinds of disturbance, so that a frequent violation does not hide the others."""
+    """A case uses only a few kinds of disturbance, so that a frequent violation does not hide the others.
+
+    A fault is usually followed by a request that meets it, and an abort usually has a fresh request to hit.
+    """
     topology = draw(topologies(pipelines))
     kinds = draw(st.lists(st.sampled_from(range(len(DISTURBANCES))), min_size=1, max_size=kinds_max, unique=True))
     disturbance = st.one_of([DISTURBANCES[kind] for kind in kinds])
-    actions = [Request(room=0)] * draw(st.sampled_from((1, 1, 0)))
-    actions += draw(st.lists(disturbance, min_size=1, max_size=STEPS_MAX // 2))
-    for _ in range(draw(st.sampled_from(range(STEPS_MAX // 2)))):
-        actions.insert(draw(st.sampled_from(range(len(actions) + 1))), Request(room=0))
+    actions = [Request(room=0)] * draw(st.sampled_from((1, 0)))
+    for each in draw(st.lists(disturbance, min_size=1, max_size=DISTURBANCES_MAX)):
+        before = draw(st.sampled_from((1, 1, 0) if isinstance(each, Abort) else (0, 0, 1)))
+        after = draw(st.sampled_from((1, 2, 0) if isinstance(each, Fault) else (0, 0, 1)))
+        actions += [*[Request(room=0)] * before, each, *[Request(room=0)] * after]
     steps: list[Step] = []
     for action in actions:
         if isinstance(action, Request) and action.room == 0:
             room = 1 + max((step.room for step in steps if isinstance(step, Request)), default=0)
             action = Request(room, action.dp_shift, action.late, action.late_s)
-        steps += filter(None, [draw(_waits) if steps else None, action])
+        waits = _short_waits if steps and isinstance(steps[-1], Fault) else _waits
+        steps += filter(None, [draw(waits) if steps else None, action])
     if any(isinstance(step, Request) and step.dp_shift for step in steps):  # in other topologies it would do nothing
         topology = Topology(Engine(topology.prefill.tp, 2), topology.decode, router_cancels=topology.router_cancels)
     return Case(topology, tuple(steps))
@@ -109,4 +113,10 @@ def _batch(seed: str, strategy: st.SearchStrategy[Case]) -> list[Case]:
         drawn.append(case)
 
     collect()
-    return list({ingredients(Case(Topology(Engine(dp=2)), case.steps)): case for case in drawn}.values())
+    return list({_disturbances(case): case for case in drawn}.values())
+
+
+def _disturbances(case: Case) -> tuple[frozenset[str], int]:
+    """The kinds of disturbance in a case, and after how many messages its first fault strikes."""
+    spared = next((step.spared for step in case.steps if isinstance(step, Fault)), 0)
+    return ingredients(Case(Topology(Engine(dp=2)), case.steps)), spared
