@@ -23,6 +23,8 @@ from kvpoll.statemachine.machine import Machine, RoomMachine
 PROTOCOL = load()
 SCENARIOS = ("happy", "sglang-24772", "sglang-25125", "sglang-22901", "bootstrap-double-put")
 """Their faults do not hold on to anything inside a process."""
+PUSH_PROFILES = sorted(name for name, each in PROTOCOL.profiles.items() if each["transfer"] != "pull")
+"""The ranks of the pull protocol are not frozen: the explorer has its own model of them."""
 
 
 def renew(thing: Any) -> None:
@@ -55,7 +57,7 @@ class Renewed(sim_cluster.Cluster):
 
 
 @settings(max_examples=8, deadline=None)
-@given(st.sampled_from(SCENARIOS), st.sampled_from(sorted(PROTOCOL.profiles)), st.integers(0, 1 << 30))
+@given(st.sampled_from(SCENARIOS), st.sampled_from(PUSH_PROFILES), st.integers(0, 1 << 30))
 def test_a_run_whose_processes_are_frozen_and_thawed_at_random_points_is_the_same(
     name: str, profile: str, seed: int
 ) -> None:
