@@ -56,6 +56,7 @@ waits_for_every_rank = _decided("group_release", "every_rank")
 queues_at_arrival = _decided("decode_enqueue", "at_arrival")
 stage0_decides_by_id = _decided("pp_decision", "rank0_by_request_id")
 stage0_decides_by_position = _decided("pp_decision", "rank0_by_position")
+stages_follow_seen_failures = _decided("pp_decision", "consensus_and_local_failed")
 stages_drop_local_failures = _decided("pp_decision", "consensus_or_local_failed")
 
 # -- processes and their servers
@@ -67,7 +68,7 @@ _routes_by_address = _decided("route_cache", "by_address")
 registers_until_heard = _decided("dp_registration", "until_heard")
 _blocks = _decided("http_calls", "blocking")
 _shares_attempts = _decided("topology_count", "shared")
-_searches_late = _decided("late_search", "yes")
+searches_late = _decided("late_search", "yes")
 _is_alive = _decided("health", "process_alive")
 
 
@@ -145,7 +146,7 @@ def tells_failure(profile: Profile, room: Searched) -> bool:
     """
     has_failed = room.poll == "Failed" or (room.poll == "Retired" and room.cause is not None)
     is_awaited = room.cause == "client_left" or room.cause not in ROOMLESS_CAUSES
-    return has_failed and _searches_late(profile) and is_awaited
+    return has_failed and searches_late(profile) and is_awaited
 
 
 MISMATCH: Final = "mismatch"

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, ClassVar, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple
 
 from kvpoll.spec.trace import Stalled
 from kvpoll.spec.vocabulary import Incarnation
@@ -26,8 +26,10 @@ from kvpoll.statemachine.machine import Local
 from kvpoll.statemachine.mapping import Mapping, map_ranks, unwritten_layers
 from kvpoll.statemachine.ranks.client import Entry
 from kvpoll.statemachine.ranks.host import Listing, Plan, Reply, contacts
-from kvpoll.statemachine.ranks.rank import Rank
 from kvpoll.statemachine.roles import Resolution
+
+if TYPE_CHECKING:
+    from kvpoll.statemachine.ranks.receiver import Receiver
 
 REPEATS_MAX: Final = 3
 """How far repeated queries are counted; they are told apart from first ones, and end with a deadline."""
@@ -66,7 +68,7 @@ class Finder:
 
     FORGETTABLE: ClassVar = {"_found", "_mappings"}
 
-    def __init__(self, rank: Rank, on_found: Callable[[Incarnation, tuple[PeerRank, ...]], None]) -> None:
+    def __init__(self, rank: Receiver, on_found: Callable[[Incarnation, tuple[PeerRank, ...]], None]) -> None:
         self.rank = rank
         self._on_found = on_found
         self._mappings: dict[Plan, Mapping] = {}
@@ -149,6 +151,8 @@ class Finder:
         return room is not None and room.poll == "Bootstrapping"
 
     def _is_wanted(self, entry: Entry) -> bool:
+        if entry.rejected is not None:
+            return self.rank.rivals is not None and entry in self.rank.rivals.routes
         room = self._room(entry)
         return room is not None and still_looks(self.host.profile, room)
 
@@ -316,6 +320,10 @@ class Finder:
 
     def _finish(self, entry: Entry, peers: tuple[PeerRank, ...], gap: str | None) -> None:
         rank, own = self.rank, entry.incarnation
+        if entry.rejected is not None and rank.rivals is not None:
+            rank.rivals.routes[entry] = peers
+            rank.rivals.notify(own.room)
+            return
         self._on_found(own, peers)
         mask = sum([1 << peer.bit for peer in peers])
         rank.deliver("RoutesResolved", own, (mask, self.mapping(entry.engine).responses_required))
@@ -326,6 +334,9 @@ class Finder:
 
     def _fail(self, entry: Entry, cause: str) -> None:
         """The set-up call of the receiver fails, and then returns; what that does is in the table (sglang#24772)."""
+        if entry.rejected is not None and self.rank.rivals is not None:
+            self.rank.rivals.routes.pop(entry, None)
+            return
         self.host.mark(self.rank.node, "setup_failed")
         self.rank.deliver("RouteUnavailable", entry.incarnation, cause)
         self.rank.deliver("SetupFinished", entry.incarnation)

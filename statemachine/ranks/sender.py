@@ -19,6 +19,7 @@ from kvpoll.statemachine.ranks.fence import Dropped
 from kvpoll.statemachine.ranks.host import Destination, Host, Listing, PeerInstance, unique_index
 from kvpoll.statemachine.ranks.rank import LIVE, Rank
 from kvpoll.statemachine.ranks.registration import Registrar
+from kvpoll.statemachine.ranks.rejections import CONFLICT_CHECK_S, Conflicts
 from kvpoll.statemachine.ranks.uses import unless_taken, use_of
 
 SENDING: Final = ("WaitingForInput", "Transferring")
@@ -66,6 +67,7 @@ class Sender(Rank):
         self.registrar = Registrar(self, self._part)
         self.backlog = Backlog()
         self.dropped: Dropped | None = None
+        self.conflicts = Conflicts(self) if config.sizes.dp > 1 and decisions.searches_late(host.profile) else None
         self.rows = AuxRows(self, config.rows)
         self._writes = self._unsent_chunks = 0
         self._counts_pages = decisions.counts_pages(host.profile)
@@ -130,6 +132,8 @@ class Sender(Rank):
         if cause is not None:
             self.host.mark(self.node, "dp_conflict")
             self.deliver("DpConflictFound", own, cause)
+            if self.conflicts is not None and not self.unique_index and entry.rejected is None and not known:
+                self.conflicts.report(own, dp)
         elif decisions.must_register(profile, config.sizes.dp, config.follows_room) and not self.unique_index:
             self.registrar.tell_dp_rank(own, dp)
 
@@ -462,7 +466,8 @@ class Sender(Rank):
         """The local incarnation that a message of decode is about. None if it was refused, or has to wait."""
         room = self.rooms.get(told.room)
         if (room is None or not room.local.owned) and not self.backlog.has_room(node, nbytes):
-            self._refuse(message, node, theirs)
+            self.host.dropped("too_many_rooms", f"{message} of {node} for room {theirs.room}")
+            self._refuse(message, node, theirs, "too_many_rooms")
             return None
         own = told
         if room is not None or told.epoch == self.epoch:
@@ -472,9 +477,8 @@ class Sender(Rank):
                 own = unless_taken(own, node, theirs, known.values())
         if room is None or own[1] <= room[0][1]:
             return own
-        if message == "Metadata" and self.uses.was_skipped(room, own) and own.room not in self._parked:
-            self.peers.meet(node, Listing(theirs.epoch))  # its request was rejected, so nobody will open this attempt
-            self.host.send(self.node, node, "Status Failed", theirs, self.unique_index, "Failed", "room_in_use")
+        if self.uses.was_skipped(room, own) and own.room not in self._parked:
+            self._refuse(message, node, theirs, "room_in_use")  # prefill rejected it, so nobody will open this attempt
             return None
         if not self.machine.is_ahead(room, own):
             return own
@@ -482,12 +486,11 @@ class Sender(Rank):
             self.host.mark(self.node, "attempt_ahead")
         return None
 
-    def _refuse(self, message: str, node: str, theirs: Incarnation) -> None:
-        """Answer a peer that has announced too many rooms, without keeping anything."""
-        self.host.dropped("too_many_rooms", f"{message} of {node} for room {theirs.room}")
+    def _refuse(self, message: str, node: str, theirs: Incarnation, cause: str) -> None:
+        """Answer decode's metadata with a failure, or acknowledge its abort, without keeping anything."""
         self.peers.meet(node, Listing(theirs.epoch))
         if message == "Metadata":
-            self.host.send(self.node, node, "Status Failed", theirs, self.unique_index, "Failed", "too_many_rooms")
+            self.host.send(self.node, node, "Status Failed", theirs, self.unique_index, "Failed", cause)
         else:
             self._acknowledge(node, theirs)
 
@@ -495,6 +498,8 @@ class Sender(Rank):
         self.backlog.charge(room.incarnation.room, node, nbytes, self.timers.clock_s())
         if self.is_draining:
             self._never_open(room)
+        elif self.conflicts is not None:
+            self.timers.repeat(CONFLICT_CHECK_S, self.conflicts.check)
 
     def _check(self, own: Incarnation, destination: Destination, is_replaced: bool = False) -> None:
         """Fail a request at once, not after its KV is computed, if this rank cannot write to its destination."""

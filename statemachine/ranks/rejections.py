@@ -1,0 +1,114 @@
+"""Tells the other side about a request that one side rejected before the two had met.
+
+A router may wait for both legs of a request. Without this, the other leg would run until its timeout.
+Both classes are active only if the profile has ``late_search``.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from kvpoll.spec.vocabulary import ROOM_MAX, Incarnation
+from kvpoll.statemachine.ranks.client import Entry
+from kvpoll.statemachine.ranks.rank import LIVE
+
+if TYPE_CHECKING:
+    from kvpoll.statemachine.ranks.finder import PeerRank
+    from kvpoll.statemachine.ranks.receiver import Receiver
+    from kvpoll.statemachine.ranks.sender import Sender
+
+CONFLICT_CHECK_S: Final = 0.5
+"""How long a room is only announced before its rank asks whether another DP rank rejected it, and how often it asks."""
+
+
+def conflict_key(room: int) -> int:
+    """The number under which the bootstrap server keeps a conflict. It differs from the room's own entry."""
+    return ROOM_MAX + 1 - room
+
+
+class Conflicts:
+    """Passes a ``dp_conflict`` from the prefill DP rank that found it to the one that decode has contacted.
+
+    Prefill ranks have no connections to each other, so the bootstrap server's table of DP ranks carries the news.
+    """
+
+    def __init__(self, rank: Sender) -> None:
+        self.rank = rank
+        self._is_asking = False
+
+    def report(self, own: Incarnation, dp: int) -> None:
+        """Record that this DP rank has rejected a request. If the call is lost, decode's timeout ends the request."""
+        rank = self.rank
+        detail = (conflict_key(own.room), dp)
+        rank.host.request(rank.node, rank.config.engine, "POST /register_dp_rank", detail, 0, _ignore_reply)
+
+    def check(self) -> bool:
+        """Ask the server about the rooms that have been announced for a while. Returns whether any room is announced."""
+        rank, before_s = self.rank, self.rank.timers.clock_s() - CONFLICT_CHECK_S
+        rooms = [rank.rooms.get(number) for number, since_s in rank.backlog.announced_s.items() if since_s <= before_s]
+        asked = {
+            (conflict_key(room.incarnation.room), room.incarnation.attempt): room.incarnation
+            for room in rooms
+            if room is not None and self._is_awaited(room.incarnation)
+        }
+        if asked and not self._is_asking and not rank.stopped:
+            self._is_asking, config = True, rank.config
+            detail = (tuple(asked), (config.engine, config.dp, rank.epoch))
+            rank.host.request(
+                rank.node, config.engine, "POST /query_dp_ranks", detail, 1, partial(self._answered, asked)
+            )
+        return bool(rank.backlog.announced_s)
+
+    def _is_awaited(self, own: Incarnation) -> bool:
+        room = self.rank.rooms.get(own.room)
+        return room is not None and (room.incarnation, room.local.poll, room.local.cause) == (own, "Announced", None)
+
+    def _answered(self, asked: dict[tuple[int, int], Incarnation], status: int | str, body: Any) -> None:
+        rank, self._is_asking = self.rank, False
+        for key, dp in body.items() if status == 200 and not rank.stopped else ():
+            if (own := asked.get(key)) is not None and self._is_awaited(own):
+                rank.host.mark(rank.node, "dp_conflict_relayed")
+                cause = f"dp_conflict: prefill's dp {dp} got the request, and decode looked on dp {rank.config.dp}"
+                for each in rank.destinations.get(rank.key(own), {}).values():
+                    failed = (each.incarnation, rank.unique_index, "Failed", cause)
+                    rank.host.send(rank.node, each.node, "Status Failed", *failed)
+
+
+def _ignore_reply(status: int | str, body: Any) -> None:
+    pass
+
+
+class Rivals:
+    """Sends an abort to the prefill ranks of each request that decode rejected because its room was in use.
+
+    routes: for each such request, its prefill ranks; None while they are looked up.
+    """
+
+    def __init__(self, rank: Receiver) -> None:
+        self.rank = rank
+        self.routes: dict[Entry, tuple[PeerRank, ...] | None] = {}
+
+    def notify(self, number: int) -> None:
+        """Send the aborts for a room that cannot harm the request that holds it.
+
+        A prefill rank that serves the holder may not have heard of it yet, and would apply the abort to it. Such a
+        rank gets the abort only when the holder has ended.
+        """
+        rank, holder = self.rank, self.rank.rooms.get(number)
+        is_over = holder is None or holder.local.poll not in LIVE
+        serving = set() if holder is None else {each.node for each in rank.others(holder)}
+        for entry, routes in list(self.routes.items()):
+            own = entry.incarnation
+            if own.room != number or routes is None:
+                continue
+            if is_over or (serving and serving.isdisjoint(each.node for each in routes)):
+                del self.routes[entry]
+                rank.host.mark(rank.node, "rival_aborted")
+                for each in routes:
+                    theirs = own._replace(epoch=each.epoch)
+                    rank.host.send(rank.node, each.node, "Abort", theirs, rank.config.tp, rank.node, own, "room_in_use")
+
+    def forget(self, number: int) -> None:
+        """Stop looking: the room is gone or has a new holder, whose prefill ranks a lookup would now find."""
+        self.routes = {entry: routes for entry, routes in self.routes.items() if entry.incarnation.room != number}
