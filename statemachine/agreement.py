@@ -5,7 +5,7 @@ per iteration, keyed by request, so neither queue order nor an empty queue matte
 per queue instead and zip it with its own queue (decision ``agreement``).
 
 Pipeline stages share the verdicts of stage 0 (``verdicts.py``). The other answers to the decision ``pp_decision`` are
-defects, and are modelled here; the two ``consensus_*`` are the ring of sglang#27028 before and after its fix.
+defects, and are modelled here; the ``consensus_*`` are variants of the ring of sglang#27028.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from kvpoll.statemachine.decisions import (
     stage0_decides_by_id,
     stage0_decides_by_position,
     stages_drop_local_failures,
+    stages_follow_seen_failures,
     waits_for_every_rank,
 )
 
@@ -144,12 +145,14 @@ class Ring(NamedTuple):
 
     decisions: stage 0's decisions, in order. queue: stage 0's bootstrap queue when it decided (for by_position).
     candidates: requests that every stage so far found ready. agreed: the closed result of the round before.
+    dropped: what the previous stage has dropped from its bootstrap queue. A stage follows only if it sees the failure too.
     """
 
     decisions: tuple[Decision, ...] = ()
     queue: tuple[str, ...] = ()
     candidates: tuple[str, ...] = ()
     agreed: tuple[str, ...] = ()
+    dropped: tuple[str, ...] = ()
 
 
 def stage_decisions(
@@ -158,9 +161,9 @@ def stage_decisions(
     """Without verdicts: what a later stage applies to its bootstrap queue, given stage 0's step and its failures."""
     if stage0_decides_by_position(profile):
         return _zip_positions(ring, queue)
-    dropped: list[Decision] = []
-    if stages_drop_local_failures(profile):
-        dropped = [Decision(rid, "drop", failed[rid]) for rid in queue if rid in failed]
+    named = ring.dropped if stages_follow_seen_failures(profile) else ()
+    named = tuple(queue) if stages_drop_local_failures(profile) else named
+    dropped = [Decision(rid, "drop", failed[rid]) for rid in queue if rid in failed and rid in named]
     gone = {decision.rid for decision in dropped}
     here = set(queue) - gone
     return dropped + [Decision(rid, "admit") for rid in ring.agreed if rid in here]

@@ -253,7 +253,8 @@ class PrefillScheduler(Scheduler):
             return NOTHING.ring
         decisions = (*bootstrap, *transfer)
         ready = tuple(rid for rid in queue if self.report(self.jobs[rid]).poll == WAITING)
-        return Ring(tuple(transfer) if self._uses_ring else decisions, tuple(queue), ready, agreed)
+        dropped = tuple(each.rid for each in bootstrap if each.outcome == "drop" and self._uses_ring)
+        return Ring(tuple(transfer) if self._uses_ring else decisions, tuple(queue), ready, agreed, dropped)
 
     def queue(self, name: str) -> list[str]:
         """The queue "Transfer" has the requests past the bootstrap queue whose polls this profile still looks at."""
@@ -296,13 +297,14 @@ class PrefillScheduler(Scheduler):
         polls = {rid: self.report(self.jobs[rid]) for rid in queue}
         failed = {rid: report.cause for rid, report in polls.items() if report.poll == 0}
         decisions = stage_decisions(profile, step.ring, queue, failed)
+        dropped = tuple(each.rid for each in decisions if each.outcome == "drop" and self._uses_ring)
         if self._uses_ring:
             decisions += [decision for decision in step.ring.decisions if decision.rid not in queue]
         self._obey(step.commands)
         self._apply(decisions)
         ready = tuple(rid for rid in step.ring.candidates if rid in polls and polls[rid].poll == WAITING)
         batch = self._pick(len(self.kv.free))
-        self._hand_on(step._replace(ring=step.ring._replace(candidates=ready)))
+        self._hand_on(step._replace(ring=step.ring._replace(candidates=ready, dropped=dropped)))
         self._compute_step(step, batch)
 
     def _compute_step(self, step: Step, batch: tuple[Work, ...]) -> None:

@@ -164,7 +164,7 @@ def test_by_consensus_or_failure_it_drops_what_was_agreed_and_has_failed_since()
 def test_only_consensus_rules_and_only_pipelines_use_the_ring() -> None:
     values = load().decisions["pp_decision"].answers
     assert {rule for rule in values if uses_ring(rules(pp_decision=rule), 4)} == {
-        "consensus_good_only", "consensus_or_local_failed",
+        "consensus_good_only", "consensus_and_local_failed", "consensus_or_local_failed",
     }  # fmt: skip
     assert not any(uses_ring(rules(pp_decision=rule), 1) for rule in values)
 

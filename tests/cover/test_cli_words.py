@@ -48,11 +48,11 @@ def test_the_demo_is_narrow_and_leads_with_the_five_races_in_words(
 
 
 def test_the_words_come_from_the_run_and_not_from_the_expectation(capsys: pytest.CaptureFixture[str]) -> None:
-    [row] = reproduce.play(read(["reproduce", *RACE.split()]), Screen())
+    [row] = reproduce.play(read(["reproduce", "sglang-22901", "--profile", "before-sglang-22901"]), Screen())
     for broken, expected in (({"R1": row.outcome.violations["R1"]}, SYMPTOMS["R1"]), ({}, "holds under before-")):
         reproduce.show_race([row._replace(outcome=replace(row.outcome, violations=broken))], False, Screen())
         out = capsys.readouterr().out
-        assert expected in out and SYMPTOMS["S3"] not in out
+        assert expected in out and SYMPTOMS["S6"] not in out
 
 
 @pytest.mark.parametrize(

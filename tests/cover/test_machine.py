@@ -550,7 +550,7 @@ def test_sglang_cleared_waits_for_the_pages_and_leaves_nothing() -> None:
 
 def test_before_24772_the_end_of_set_up_overwrites_a_failure() -> None:
     """sglang#24772: no routes, WaitingForInput all the same, then an attribute error in the loop."""
-    machines = Machines(PROTOCOL, PROTOCOL.profile("before-sglang-24772"))
+    machines = Machines(PROTOCOL, PROTOCOL.profile("sglang-0.5.23+set-up-overwrites-failed"))
     story = Story(machines.receiver)
     story.hears("RequestOpened", poll="Bootstrapping", owned=True)
     story.hears("RouteUnavailable", "no_endpoint", "CancelDeadline(bootstrap)", poll="Failed", cause="no_endpoint")

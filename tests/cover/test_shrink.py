@@ -262,7 +262,7 @@ RACES = [
     ("sglang-21299", "before-sglang-21299", "S7", 18),
     ("sglang-22901", "before-sglang-22901", "S6", 8),
     ("sglang-24772", "before-sglang-24772", "S3", 6),
-    ("sglang-24772", "before-sglang-24772", "S10", 6),
+    ("sglang-24772", "sglang-0.5.23+set-up-overwrites-failed", "S10", 6),
     ("sglang-25125", "before-sglang-25125", "L4", 6),
     ("sglang-26912", "before-sglang-27028", "R1", 10),
     ("sglang-29725", "sglang-0.5.23", "L1", 10),

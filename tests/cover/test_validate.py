@@ -82,7 +82,7 @@ def test_the_mended_profile_names_the_step_of_the_old_defect() -> None:
     assert found.before == "Failed/Unreserved (route_refused)"
     assert found.allowed[0] == "SetupFinished is ignored in Failed/Unreserved (route_refused)"
     assert found.explained_by == ("before-sglang-24772",)
-    assert {"S3", "S10"} <= set(judged.broken)
+    assert set(judged.broken) == {"S3"}
     assert judged.broken["S3"].line == judged.line
 
 

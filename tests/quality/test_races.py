@@ -141,9 +141,16 @@ def test_every_race_breaks_somewhere_and_the_reference_holds_everywhere() -> Non
 # ----------------------------------------------------------------------------------------------------- #24772
 
 
-def test_24772_before_the_receiver_is_revived_without_a_route() -> None:
-    """sglang#24772: the set-up call returned early with bootstrap_infos = None and WaitingForInput stored."""
+def test_24772_before_only_the_status_goes_back_as_in_sglang_0_5_11() -> None:
     run = play("sglang-24772", "before-sglang-24772")
+    polls = run.polls("D0", run.admitted("r0").pair)
+    assert polls[:5] == ["Absent", "Bootstrapping", "Failed", "WaitingForInput", "Failed"]
+    assert list(run.outcome.violations) == ["S3"] and run.left() == {}
+
+
+def test_24772_a_receiver_that_polls_the_overwritten_status_stops_its_scheduler() -> None:
+    """sglang#24772: the set-up call returned early with bootstrap_infos = None and WaitingForInput stored."""
+    run = play("sglang-24772", "sglang-0.5.23+set-up-overwrites-failed")
     pair = run.admitted("r0").pair
     assert run.polls("D0", pair) == ["Absent", "Bootstrapping", "Failed", "WaitingForInput"]
     (revival,) = run.of_pair(trace.Stepped, pair, node="D0", fact="SetupFinished")
@@ -195,16 +202,24 @@ STAGES = [f"P0/pp{stage}" for stage in range(4)]
 
 
 def test_26912_before_the_gauge_of_later_stages_never_comes_back() -> None:
-    """sglang#26912: three aborted requests stood in num_prefill_bootstrap_queue_reqs of PP1 to PP3 until restart."""
+    """sglang#26912: aborted requests stay in num_prefill_bootstrap_queue_reqs of the later stages until a restart."""
     run = play("sglang-26912", "before-sglang-27028")
-    assert run.gauge(BOOTSTRAP_QUEUE) == {"P0/pp0": 0, "P0/pp1": 3, "P0/pp2": 3, "P0/pp3": 3}
+    kept = run.gauge(BOOTSTRAP_QUEUE)
+    assert 0 == kept["P0/pp0"] < kept["P0/pp1"] <= kept["P0/pp2"] <= kept["P0/pp3"]
     last = max(event.t for event in run.of(trace.Queued))
     (survey, *_) = run.of(trace.Surveyed)
     assert survey.t - last > 400  # no traffic for minutes, and still there
-    assert run.outcome.causes == {"client_left": 3}
+    assert run.outcome.causes == {"decode_abort": 5}
     reported = {event.node: dict(event.gauges)[BOOTSTRAP_QUEUE] for event in run.of(trace.Surveyed) if event.gauges
                 and event.node in STAGES}  # fmt: skip
-    assert reported == {"P0/pp0": 0.0, "P0/pp1": 3.0, "P0/pp2": 3.0, "P0/pp3": 3.0}
+    assert reported == kept
+
+
+def test_26912_before_an_abort_that_reaches_the_stages_in_step_orphans_nothing() -> None:
+    """As in SGLang 0.5.12."""
+    scenario = SCENARIOS["sglang-26912"]
+    outcome = Run(PROTOCOL, scenario, PROTOCOL.profile("before-sglang-27028"), faults=scenario.faults[:1])()
+    assert outcome.causes == {"decode_abort": 5} and outcome.violations == {}
 
 
 @pytest.mark.parametrize("label", ["after-sglang-27028", "reference"])
@@ -212,7 +227,7 @@ def test_26912_after_every_stage_is_back_at_zero(label: str) -> None:
     """sglang#27028: every stage drops what has failed locally (now: what stage 0 says has failed)."""
     run = play("sglang-26912", label)
     assert run.gauge(BOOTSTRAP_QUEUE) == dict.fromkeys(STAGES, 0)
-    assert run.outcome.causes == {"client_left": 3}
+    assert run.outcome.causes == {"decode_abort": 5}
     assert run.left() == {}
 
 

@@ -16,6 +16,12 @@ FORMAT: Final = 3
 TIMEOUT_BOUND_S: Final = 240.0
 """The only bound that format 2 put on a request that waits for a lost message: that of L1."""
 
+CORRECTED_PROFILES: Final = {
+    "before-sglang-24772": "sglang-0.5.23+set-up-overwrites-failed",
+    "before-sglang-27028": "after-sglang-27028+pp_decision=consensus_good_only",
+}
+"""Profiles that predicted more than SGLang's releases do, and what they stood for in files of the first two formats."""
+
 FAULTS: Final = {
     "slowness": "slow_rank", "disconnect": "message_drop", "write_fail": "write_partial",
     "route_failure": "bootstrap_error", "http_error": "bootstrap_error", "answer_lost": "bootstrap_slow",
@@ -51,7 +57,16 @@ def upgraded(source: Source, bundled: Path) -> Document:
     if isinstance(data.get("schedule"), dict):
         data = _from_schedule(source, bundled)
     changed = {key: upgrade for key, upgrade in (("expect", _expectation), ("fault", _fault)) if _are_tables(data, key)}
-    return _without_serials(data | {key: [upgrade(each) for each in data[key]] for key, upgrade in changed.items()})
+    data = data | {key: [upgrade(each) for each in data[key]] for key, upgrade in changed.items()}
+    return _without_serials(data | _released_profile(data))
+
+
+def _released_profile(table: Document) -> Document:
+    """The key ``profile`` of this table, if it names a profile that has been corrected since."""
+    name, plus, changes = str(table.get("profile")).partition("+")
+    if name not in CORRECTED_PROFILES:
+        return {}
+    return {"profile": CORRECTED_PROFILES[name] + (f",{changes}" if plus else "")}
 
 
 def _without_serials(data: Document) -> Document:
@@ -72,11 +87,13 @@ def _are_tables(data: Document, key: str) -> bool:
 
 
 def _expectation(entry: Document) -> Document:
-    """``rules`` become part of the profile's label."""
+    """``rules`` become part of the profile's label. ``--profile`` still finds the expectation by its written name."""
+    if released := _released_profile(entry):
+        entry = {"label": entry["profile"]} | entry | released
     if not isinstance(entry.get("rules"), dict) or not isinstance(entry.get("profile"), str):
         return entry
     changes = ",".join(f"{name}={value}" for name, value in entry["rules"].items())
-    profile = f"{entry['profile']}+{changes}".removesuffix("+")
+    profile = f"{entry['profile']}{',' if released else '+'}{changes}".rstrip("+,")
     rest = {key: value for key, value in entry.items() if key != "rules"}
     return {"label": entry["profile"], **rest, "profile": profile}
 
