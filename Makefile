@@ -89,7 +89,7 @@ delays: $(FULL_STAMP)
 
 THREAD_SEEDS ?= 0:500
 threads: $(FULL_STAMP)
-	@THREAD_SEEDS=$(THREAD_SEEDS) $(PYTEST) tests/cover/test_endpoint_threads.py $(ARGS)
+	@THREAD_SEEDS=$(THREAD_SEEDS) $(PYTEST) tests/cover/runtime/endpoint/test_endpoint_threads.py $(ARGS)
 
 # Not run as a script, which every process of every cluster would import again.
 SEEDS ?= 0 20

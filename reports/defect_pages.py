@@ -15,7 +15,7 @@ from typing import Final
 from kvpoll.reports.diagrams import markdown
 from kvpoll.sim import hooks
 from kvpoll.sim.hooks.loading import PARTS, steps_of
-from kvpoll.sim.message_fields import AUX_ROW, FIELDS
+from kvpoll.sim.inputs.message_fields import AUX_ROW, FIELDS
 from kvpoll.spec.protocol import SPEC, Protocol, load
 from kvpoll.spec.source import Source
 from kvpoll.statemachine.words import GUARDS, TIMERS, UPDATES

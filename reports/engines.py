@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from kvpoll.reports import style
-from kvpoll.sim.scenario import find, load_scenario, names_available
+from kvpoll.sim.inputs.scenario import find, load_scenario, names_available
 from kvpoll.spec.protocol import load
 
 LOOKS_S: Final = (1, 15, 60)

@@ -29,9 +29,9 @@ from kvpoll import sim, spec, statemachine
 from kvpoll.reports import presets
 from kvpoll.sim.explorer.counterexample import write
 from kvpoll.sim.explorer.explore import UNENDED, Limits, explore
-from kvpoll.sim.run import Run
-from kvpoll.sim.scenario import Scenario, find, load_scenario, names_available
-from kvpoll.sim.topology import TRANSPORTS, WITHOUT_AGENTS
+from kvpoll.sim.inputs.scenario import Scenario, find, load_scenario, names_available
+from kvpoll.sim.inputs.topology import TRANSPORTS, WITHOUT_AGENTS
+from kvpoll.sim.simulator.run import Run
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.invariants import INVARIANTS
 from kvpoll.spec.protocol import REFERENCE, Protocol, load

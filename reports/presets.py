@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
-from kvpoll.sim.topology import TRANSPORTS
+from kvpoll.sim.inputs.topology import TRANSPORTS
 from kvpoll.spec.adapters import ADAPTERS
 
 SCENARIOS: Final = ("late-write", "false-suspicion", "peer-restart-small", "stale-resume", "write-unsettled", "drain")

@@ -9,8 +9,8 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from kvpoll.sim.catalogue import Race, known_races, link
-from kvpoll.sim.scenario import SCENARIOS, find
+from kvpoll.sim.inputs.scenario import SCENARIOS, find
+from kvpoll.sim.outcomes.catalogue import Race, known_races, link
 from kvpoll.spec.protocol import load
 
 BEGIN: Final = "<!-- Generated from sim/scenarios by `make docs`; do not edit up to the next comment. -->"

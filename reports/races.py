@@ -15,9 +15,9 @@ from typing import Any
 
 from kvpoll.reports.gauges import draw_success_curve, gauge_row
 from kvpoll.reports.spacetime import Panel, draw
-from kvpoll.sim.run import Run
-from kvpoll.sim.scenario import Expectation, Scenario, find, load_scenario
-from kvpoll.sim.workload import Arrival
+from kvpoll.sim.inputs.scenario import Expectation, Scenario, find, load_scenario
+from kvpoll.sim.inputs.workload import Arrival
+from kvpoll.sim.simulator.run import Run
 from kvpoll.spec.protocol import Protocol, load
 from kvpoll.spec.trace import Admitted
 

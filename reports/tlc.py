@@ -19,13 +19,13 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from kvpoll.reports.tla import tables
-from kvpoll.sim.collector import collecting_rarely
 from kvpoll.sim.explorer.faults import add_faults
 from kvpoll.sim.explorer.judges import Judge, judges
 from kvpoll.sim.explorer.moves import Cluster
 from kvpoll.sim.explorer.search import Search
-from kvpoll.sim.ordered import asks_of
-from kvpoll.sim.scenario import find, load_scenario
+from kvpoll.sim.inputs.scenario import find, load_scenario
+from kvpoll.sim.simulator.collector import collecting_rarely
+from kvpoll.sim.simulator.ordered import asks_of
 from kvpoll.spec.invariants.memory import PageLifetime
 from kvpoll.spec.protocol import SPEC, Profile, Protocol, load
 from kvpoll.spec.source import BadInput

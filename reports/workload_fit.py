@@ -19,7 +19,7 @@ from pathlib import Path
 from statistics import linear_regression, median, variance
 from typing import Any, Final, NamedTuple, TypeVar
 
-from kvpoll.sim.workload import WORKLOADS, Arrival, from_model, read_model, read_mooncake
+from kvpoll.sim.inputs.workload import WORKLOADS, Arrival, from_model, read_model, read_mooncake
 from kvpoll.spec.source import BadInput
 
 Number = TypeVar("Number", int, float)

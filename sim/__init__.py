@@ -16,9 +16,9 @@ from kvpoll.lazy import import_lazily
 
 if TYPE_CHECKING:
     from kvpoll.sim.api import Options, explore, run, shrink
-    from kvpoll.sim.findings import Counterexample, ExploreResult, RunResult, ShrinkResult, Violation
-    from kvpoll.sim.run import Outcome, Run
-    from kvpoll.sim.scenario import Scenario, find, load_scenario, names_available
+    from kvpoll.sim.inputs.scenario import Scenario, find, load_scenario, names_available
+    from kvpoll.sim.outcomes.findings import Counterexample, ExploreResult, RunResult, ShrinkResult, Violation
+    from kvpoll.sim.simulator.run import Outcome, Run
 
 __all__ = [
     "Counterexample", "ExploreResult", "Options", "Outcome", "Run", "RunResult", "Scenario", "ShrinkResult",
@@ -27,9 +27,9 @@ __all__ = [
 
 _HOMES = {
     **dict.fromkeys(("Options", "explore", "run", "shrink"), "api"),
-    **dict.fromkeys(("Counterexample", "ExploreResult", "RunResult", "ShrinkResult", "Violation"), "findings"),
-    **dict.fromkeys(("Outcome", "Run"), "run"),
-    **dict.fromkeys(("Scenario", "find", "load_scenario", "names_available"), "scenario"),
+    **dict.fromkeys(("Counterexample", "ExploreResult", "RunResult", "ShrinkResult", "Violation"), "outcomes.findings"),
+    **dict.fromkeys(("Outcome", "Run"), "simulator.run"),
+    **dict.fromkeys(("Scenario", "find", "load_scenario", "names_available"), "inputs.scenario"),
 }
 _ALSO_MODULES = ("run", "shrink")
 

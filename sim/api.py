@@ -10,18 +10,18 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import IO, Any, TypedDict, Unpack
 
+from kvpoll.sim.campaigns.plan import MAIN, Plan, Prepared, prepare, shown
+from kvpoll.sim.campaigns.shrink import Judge, Tell, size_of
+from kvpoll.sim.campaigns.shrink import shrink as minimize
 from kvpoll.sim.explorer.counterexample import order_of
 from kvpoll.sim.explorer.explore import Limits
 from kvpoll.sim.explorer.explore import explore as search
 from kvpoll.sim.explorer.search import Progress as SearchProgress
 from kvpoll.sim.explorer.search import Search
-from kvpoll.sim.findings import SAVED, Counterexample, ExploreResult, RunResult, ShrinkResult, Violation
 from kvpoll.sim.hooks import Hooks
-from kvpoll.sim.plan import MAIN, Plan, Prepared, prepare, shown
-from kvpoll.sim.run import Progress
-from kvpoll.sim.scenario_text import write
-from kvpoll.sim.shrink import Judge, Tell, size_of
-from kvpoll.sim.shrink import shrink as minimize
+from kvpoll.sim.inputs.scenario_text import write
+from kvpoll.sim.outcomes.findings import SAVED, Counterexample, ExploreResult, RunResult, ShrinkResult, Violation
+from kvpoll.sim.simulator.run import Progress
 from kvpoll.spec.invariants import Invariant
 from kvpoll.spec.source import BadInput, nearest
 

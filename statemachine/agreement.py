@@ -145,7 +145,7 @@ class Ring(NamedTuple):
 
     decisions: stage 0's decisions, in order. queue: stage 0's bootstrap queue when it decided (for by_position).
     candidates: requests that every stage so far found ready. agreed: the closed result of the round before.
-    dropped: what the previous stage has dropped from its bootstrap queue. A stage follows only if it sees the failure too.
+    dropped: what the previous stage has dropped from its bootstrap queue.
     """
 
     decisions: tuple[Decision, ...] = ()

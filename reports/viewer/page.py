@@ -23,7 +23,7 @@ from typing import Any, Final
 from kvpoll.reports import palette
 from kvpoll.reports.timeline import Timeline
 from kvpoll.reports.viewer import wording
-from kvpoll.sim.symptoms import symptom
+from kvpoll.sim.outcomes.symptoms import symptom
 from kvpoll.spec import trace
 from kvpoll.spec.invariants import INVARIANTS, Invariant
 from kvpoll.spec.protocol import Profile

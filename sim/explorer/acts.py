@@ -5,9 +5,9 @@ from __future__ import annotations
 from functools import partial
 from typing import Any, Final
 
-from kvpoll.sim.bootstrap import BootstrapServer
 from kvpoll.sim.explorer.host import SURVIVOR, Process, Write
-from kvpoll.sim.ordered import GAP, Ask, submit, without_memory
+from kvpoll.sim.simulator.bootstrap import BootstrapServer
+from kvpoll.sim.simulator.ordered import GAP, Ask, submit, without_memory
 from kvpoll.spec.trace import WriteSettled
 from kvpoll.statemachine.ranks.host import Request, engine_of
 from kvpoll.statemachine.ranks.rank import Rank

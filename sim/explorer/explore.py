@@ -16,9 +16,9 @@ from kvpoll.sim.explorer.properties import broken_promises
 from kvpoll.sim.explorer.pull import PullCluster, check_pull
 from kvpoll.sim.explorer.reductions import ALL, OF_PROOFS, reuses_rooms
 from kvpoll.sim.explorer.search import Broken, Progress, Search, Witnessed
-from kvpoll.sim.ordered import asks_of
-from kvpoll.sim.scenario import Scenario
-from kvpoll.sim.topology import SERIALS
+from kvpoll.sim.inputs.scenario import Scenario
+from kvpoll.sim.inputs.topology import SERIALS
+from kvpoll.sim.simulator.ordered import asks_of
 from kvpoll.spec.invariants import INVARIANTS, Invariant
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.trace import Admitted, FaultBegan, FaultEnded, Healed, NodeStarted, NodeStopped, Stepped

@@ -15,8 +15,8 @@ from kvpoll.sim.explorer import acts, budget
 from kvpoll.sim.explorer.host import REFUSED, SURVIVOR, Lives, State
 from kvpoll.sim.explorer.moves import LIVES, Cluster, Room
 from kvpoll.sim.explorer.system import Move, Outcome, has_news
-from kvpoll.sim.ordered import GAP, write_name
-from kvpoll.sim.simulated import is_refused
+from kvpoll.sim.schedulers.simulated import is_refused
+from kvpoll.sim.simulator.ordered import GAP, write_name
 from kvpoll.spec.trace import FaultBegan
 from kvpoll.spec.vocabulary import NOBODY
 from kvpoll.statemachine.decisions import follows_wall_clock

@@ -14,14 +14,14 @@ from functools import partial
 from operator import itemgetter
 from typing import Any, ClassVar, Final, NamedTuple, TypeVar
 
-from kvpoll.sim import cluster
-from kvpoll.sim.engines import places_of, process_name
 from kvpoll.sim.explorer.frozen import Freezer, new_freezer, share
-from kvpoll.sim.ordered import name_of
+from kvpoll.sim.inputs.topology import Topology
 from kvpoll.sim.schedulers.scheduler import Scheduler
+from kvpoll.sim.schedulers.simulated import Simulated
 from kvpoll.sim.schedulers.worker import Worker
-from kvpoll.sim.simulated import Simulated
-from kvpoll.sim.topology import Topology
+from kvpoll.sim.simulator import cluster
+from kvpoll.sim.simulator.engines import places_of, process_name
+from kvpoll.sim.simulator.ordered import name_of
 from kvpoll.spec.invariants import Watch
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.trace import Pair, Requested, Stream, WritePosted, WriteSettled

@@ -12,8 +12,6 @@ from functools import partial
 from operator import attrgetter
 from typing import Any, ClassVar, Final
 
-from kvpoll.sim.bootstrap import BootstrapServer
-from kvpoll.sim.engines import DecodeEngine, Engine, Place, PrefillEngine
 from kvpoll.sim.explorer import acts, budget
 from kvpoll.sim.explorer.host import REFUSED, SURVIVOR, Host, Lives, State, Step, Write, time_of
 from kvpoll.sim.explorer.reductions import (
@@ -29,10 +27,12 @@ from kvpoll.sim.explorer.reductions import (
     with_injected_aborts,
 )
 from kvpoll.sim.explorer.system import AT_ONCE, CLEAR, CLOSED, OWED, Cell, Move, Outcome, System, has_news, send
-from kvpoll.sim.ordered import Ask, call_name, write_name
+from kvpoll.sim.inputs.topology import Topology
 from kvpoll.sim.schedulers.prefill import REPLACED_BY_LATER, TAKEN_BY_TURNS
-from kvpoll.sim.simulated import is_fenced, is_refused
-from kvpoll.sim.topology import Topology
+from kvpoll.sim.schedulers.simulated import is_fenced, is_refused
+from kvpoll.sim.simulator.bootstrap import BootstrapServer
+from kvpoll.sim.simulator.engines import DecodeEngine, Engine, Place, PrefillEngine
+from kvpoll.sim.simulator.ordered import Ask, call_name, write_name
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.trace import FaultBegan, Healed, WriteLanded
 from kvpoll.spec.vocabulary import Incarnation

@@ -15,11 +15,11 @@ from typing import Any, Final, NamedTuple
 
 import numpy as np
 
-from kvpoll.sim.collector import collecting_rarely
 from kvpoll.sim.explorer import native
 from kvpoll.sim.explorer.properties import broken_in, with_moves
 from kvpoll.sim.explorer.search import Broken, Progress, Search, Taken, Witnessed
 from kvpoll.sim.explorer.system import Outcome
+from kvpoll.sim.simulator.collector import collecting_rarely
 
 FOUND: Final = "found"
 """Why the C code stops at a state that breaks an invariant, or that it was asked to find."""

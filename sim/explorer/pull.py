@@ -12,17 +12,17 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Any, Final
 
-from kvpoll.sim.engines import Engine, Place
 from kvpoll.sim.explorer import pull_host
 from kvpoll.sim.explorer.faults import ALWAYS_TRIED
 from kvpoll.sim.explorer.host import Lives, State, time_of
 from kvpoll.sim.explorer.moves import Cluster
 from kvpoll.sim.explorer.pull_host import CLOCK, CalmStage, ExploredHolder, ExploredReader, PullHost
 from kvpoll.sim.explorer.system import Outcome
-from kvpoll.sim.mechanisms.model import Model
-from kvpoll.sim.mechanisms.pull import HEARTBEATS_PER_LEASE
-from kvpoll.sim.ordered import name_of, write_name
-from kvpoll.sim.scenario import TOTAL, Scenario
+from kvpoll.sim.inputs.scenario import TOTAL, Scenario
+from kvpoll.sim.simulator.engines import Engine, Place
+from kvpoll.sim.simulator.mechanisms.model import Model
+from kvpoll.sim.simulator.mechanisms.pull import HEARTBEATS_PER_LEASE
+from kvpoll.sim.simulator.ordered import name_of, write_name
 from kvpoll.spec.protocol import Profile
 from kvpoll.spec.source import BadInput
 from kvpoll.statemachine.ranks.host import engine_of

@@ -11,12 +11,12 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, Final
 
-from kvpoll.sim.engines import Engine
 from kvpoll.sim.explorer.host import Host, Process, Write
-from kvpoll.sim.mechanisms.pull_engines import HolderEngine, ReaderEngine
-from kvpoll.sim.mechanisms.stage import Stage
-from kvpoll.sim.mechanisms.transport import Copied, paste
-from kvpoll.sim.ordered import name_of
+from kvpoll.sim.simulator.engines import Engine
+from kvpoll.sim.simulator.mechanisms.pull_engines import HolderEngine, ReaderEngine
+from kvpoll.sim.simulator.mechanisms.stage import Stage
+from kvpoll.sim.simulator.mechanisms.transport import Copied, paste
+from kvpoll.sim.simulator.ordered import name_of
 from kvpoll.spec.trace import WriteLanded, WriteSettled
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.ranks.host import Destination, Writer

@@ -11,12 +11,12 @@ from functools import partial
 from operator import attrgetter
 from typing import Any, Final
 
-from kvpoll.sim.detectors import ServerDetector
 from kvpoll.sim.explorer import acts, budget
 from kvpoll.sim.explorer.host import OVER, Host, Lives, Process, State, Step
 from kvpoll.sim.explorer.system import Outcome
-from kvpoll.sim.ordered import Ask
 from kvpoll.sim.schedulers.prefill import TAKEN_BY_TURNS
+from kvpoll.sim.simulator.detectors import ServerDetector
+from kvpoll.sim.simulator.ordered import Ask
 from kvpoll.spec.protocol import Profile
 from kvpoll.spec.trace import CollectiveEntered
 from kvpoll.statemachine.machine import Change, Room, RoomMachine

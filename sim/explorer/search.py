@@ -19,12 +19,12 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from kvpoll.sim.collector import collecting_rarely
 from kvpoll.sim.explorer import budget, native
 from kvpoll.sim.explorer.judges import Judge, cell_of
 from kvpoll.sim.explorer.system import Cell, Move, Outcome, System
 from kvpoll.sim.explorer.tables import Effects, Group, Growing, Hashes, Ints, Learned, Orders, Values
 from kvpoll.sim.explorer.visited import Visited
+from kvpoll.sim.simulator.collector import collecting_rarely
 from kvpoll.spec.trace import Surveyed
 
 BLOCK: Final = 1 << 15

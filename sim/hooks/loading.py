@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
 from kvpoll.sim.hooks.steps import DecodeHooks, Hooks, PrefillHooks, RouterHooks, TransportHooks
-from kvpoll.sim.user_files import place_of, reference_of, run_file
+from kvpoll.sim.inputs.user_files import place_of, reference_of, run_file
 from kvpoll.spec.defects import Defect
 from kvpoll.spec.protocol import Protocol
 from kvpoll.spec.source import BadInput, nearest

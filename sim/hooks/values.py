@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
-from kvpoll.sim import message_fields
+from kvpoll.sim.inputs import message_fields
 from kvpoll.sim.schedulers.worker import Job
 from kvpoll.spec.source import nearest
 from kvpoll.spec.trace import Pair

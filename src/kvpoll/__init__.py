@@ -19,7 +19,7 @@ class _MovedModules:
 
     @staticmethod
     def find_spec(name: str, path: object = None, target: object = None) -> ModuleSpec | None:
-        if not name.startswith(("kvpoll.commands.", "kvpoll.engines.", "kvpoll.runtime.", "kvpoll.statemachine.")):
+        if not name.startswith("kvpoll."):
             return None
         from kvpoll.moved import find_spec
 

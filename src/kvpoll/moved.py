@@ -19,10 +19,37 @@ from kvpoll.lazy import import_lazily
 PACKAGES: Final = {
     "kvpoll.runtime.cluster": ("kvpoll.staging.cluster", "child config launcher pattern process staged"),
     "kvpoll.engines.servers": ("kvpoll.staging.servers", "cpu_stubs model server sglang vllm"),
+    "kvpoll.sim.mechanisms": (
+        "kvpoll.sim.simulator.mechanisms",
+        "cluster decode model network prefill pull pull_engines router stage transport",
+    ),
 }
 """Old package -> its new name and its released modules."""
 
+SIM: Final = {
+    "inputs": "faults own_invariants released scenario scenario_text topology triggers workload workload_formats "
+    "workload_rows",
+    "simulator": "bootstrap cluster collector detectors engines ordered run transport world",
+    "schedulers": "simulated",
+    "campaigns": "campaign mutants plan races ray_campaign replay seed_file seed_store shrink swarm",
+    "outcomes": "catalogue findings results shrunk_text steps symptoms",
+}
+"""Package of ``kvpoll.sim`` -> its modules that were released directly in ``kvpoll.sim``."""
+
+ENGINES: Final = {
+    "sglang": "caches hooks plugin quarantine recompute stages timeouts transfers",
+    "vllm": "caches internals metrics timeouts workers",
+}
+"""Package of ``kvpoll.engines`` -> its modules that were released as ``ENGINE_MODULE``."""
+
 MODULES: Final = {
+    **{f"kvpoll.sim.{name}": f"kvpoll.sim.{new}.{name}" for new, names in SIM.items() for name in names.split()},
+    **{
+        f"kvpoll.engines.{new}_{name}": f"kvpoll.engines.{new}.{name}"
+        for new, names in ENGINES.items()
+        for name in names.split()
+    },
+    "kvpoll.engines.dynamo_sglang": "kvpoll.engines.sglang.dynamo",
     "kvpoll.runtime.transports.memory": "kvpoll.compat.memory_transport",
     "kvpoll.commands.incident": "kvpoll.staging.incident",
     "kvpoll.statemachine.ranks.lockstep": "kvpoll.sim.schedulers.lockstep",
@@ -36,12 +63,12 @@ SPLIT: Final = {
     "kvpoll.commands.doctor": ("kvpoll.staging.transport_check",),
     "kvpoll.commands.engine": ("kvpoll.staging.engine_run",),
     "kvpoll.commands.live": ("kvpoll.staging.supervised",),
-    "kvpoll.commands.plan": ("kvpoll.sim.plan",),
-    "kvpoll.commands.reproduce": ("kvpoll.sim.races",),
+    "kvpoll.commands.plan": ("kvpoll.sim.campaigns.plan",),
+    "kvpoll.commands.reproduce": ("kvpoll.sim.campaigns.races",),
     "kvpoll.commands.screen": ("kvpoll.staging.signals",),
-    "kvpoll.commands.seeds": ("kvpoll.sim.campaign", "kvpoll.sim.seed_file"),
+    "kvpoll.commands.seeds": ("kvpoll.sim.campaigns.campaign", "kvpoll.sim.campaigns.seed_file"),
     "kvpoll.commands.staging": ("kvpoll.staging.real_run", "kvpoll.commands.real"),
-    "kvpoll.commands.verdict": ("kvpoll.sim.results",),
+    "kvpoll.commands.verdict": ("kvpoll.sim.outcomes.results",),
     "kvpoll.runtime.embedded": (f"{RANKS}.sender", f"{RANKS}.receiver", f"{RANKS}.backlog"),
     f"{RANKS}.prefill": (f"{RANKS}.sender", f"{RANKS}.backlog", "kvpoll.sim.schedulers.prefill"),
     f"{RANKS}.decode": (f"{RANKS}.receiver", "kvpoll.sim.schedulers.decode"),

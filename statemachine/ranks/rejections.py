@@ -44,7 +44,7 @@ class Conflicts:
         rank.host.request(rank.node, rank.config.engine, "POST /register_dp_rank", detail, 0, _ignore_reply)
 
     def check(self) -> bool:
-        """Ask the server about the rooms that have been announced for a while. Returns whether any room is announced."""
+        """Ask the server about rooms that have been announced for a while. Returns whether any is announced."""
         rank, before_s = self.rank, self.rank.timers.clock_s() - CONFLICT_CHECK_S
         rooms = [rank.rooms.get(number) for number, since_s in rank.backlog.announced_s.items() if since_s <= before_s]
         asked = {

@@ -10,9 +10,9 @@ from typing import Final
 
 from measured import Rounds, Row
 
-from kvpoll.sim.campaign import Record, played
-from kvpoll.sim.plan import Plan, prepare
-from kvpoll.sim.ray_campaign import connected, played_on_ray
+from kvpoll.sim.campaigns.campaign import Record, played
+from kvpoll.sim.campaigns.plan import Plan, prepare
+from kvpoll.sim.campaigns.ray_campaign import connected, played_on_ray
 
 SEEDS_PER_CORE: Final = 20
 WHAT: Final = "campaign on Ray"

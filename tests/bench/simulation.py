@@ -19,10 +19,10 @@ import simpy
 from measured import Rounds, Row
 
 from kvpoll.commands.plan import Plan, prepare
-from kvpoll.sim.run import Outcome, Run
-from kvpoll.sim.scenario import Scenario, Timing
-from kvpoll.sim.topology import Topology
-from kvpoll.sim.workload import read_mooncake, synthetic
+from kvpoll.sim.inputs.scenario import Scenario, Timing
+from kvpoll.sim.inputs.topology import Topology
+from kvpoll.sim.inputs.workload import read_mooncake, synthetic
+from kvpoll.sim.simulator.run import Outcome, Run
 from kvpoll.spec.protocol import load
 from kvpoll.statemachine.ranks.engine import EngineShape
 

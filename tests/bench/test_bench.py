@@ -19,7 +19,7 @@ from measured import Rounds, Row
 from transitions import MachineError
 
 from kvpoll.cli import main
-from kvpoll.sim.scenario import Timing
+from kvpoll.sim.inputs.scenario import Timing
 from kvpoll.spec.vocabulary import Fact
 from kvpoll.statemachine import IllegalFact
 

@@ -21,7 +21,7 @@ from kvpoll import sim
 from kvpoll.cli import main
 from kvpoll.commands.verbs import parser_of, read
 from kvpoll.compat.rules import RULES
-from kvpoll.sim.mutants import MUTANTS
+from kvpoll.sim.campaigns.mutants import MUTANTS
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
 

@@ -8,10 +8,10 @@ import pytest
 from release_source import unpacked
 
 from kvpoll import sim
-from kvpoll.sim.results import deviations
-from kvpoll.sim.run import Run
-from kvpoll.sim.scenario import SCENARIOS, load_scenario
-from kvpoll.sim.scenario_text import document_of, read
+from kvpoll.sim.inputs.scenario import SCENARIOS, load_scenario
+from kvpoll.sim.inputs.scenario_text import document_of, read
+from kvpoll.sim.outcomes.results import deviations
+from kvpoll.sim.simulator.run import Run
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
 

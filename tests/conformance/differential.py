@@ -17,9 +17,9 @@ from pathlib import Path
 from random import Random
 from typing import Any, Final, NamedTuple
 
-from kvpoll.sim.run import Outcome, Run
-from kvpoll.sim.scenario import Scenario
-from kvpoll.sim.scenario_text import Document, read, write
+from kvpoll.sim.inputs.scenario import Scenario
+from kvpoll.sim.inputs.scenario_text import Document, read, write
+from kvpoll.sim.simulator.run import Outcome, Run
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.protocol import load
 from kvpoll.spec.trace import Admitted, Assigned, NodeStopped, Released, Reserved, Resulted

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from kvpoll.sim.run import Outcome, Run
-from kvpoll.sim.scenario import Scenario, find, load_scenario
+from kvpoll.sim.inputs.scenario import Scenario, find, load_scenario
+from kvpoll.sim.simulator.run import Outcome, Run
 from kvpoll.spec.protocol import load
 from kvpoll.spec.trace import Committed
 from kvpoll.staging.real_run import Staging

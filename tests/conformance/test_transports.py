@@ -12,8 +12,8 @@ from typing import Any
 
 import numpy as np
 import pytest
-from memory_transport import Fabric, MemoryTransport, Peer
-from slow_transports import SlowShm, SlowTcp
+from support.memory_transport import Fabric, MemoryTransport, Peer
+from support.slow_transports import SlowShm, SlowTcp
 
 from kvpoll.runtime.transports.interface import DONE, Copies, Death, Progress, Region, Tag, Transport, Wake
 from kvpoll.runtime.transports.shm import ShmTransport

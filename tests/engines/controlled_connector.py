@@ -16,7 +16,7 @@ from typing import Any
 import page_probe
 from unsent_layers import leaving_out
 
-from kvpoll.engines import vllm
+from kvpoll.engines.vllm import connector as vllm
 from kvpoll.runtime.pools.plan import Copier
 from kvpoll.runtime.pools.pool import bytes_of
 from kvpoll.staging.servers.server import DELAY

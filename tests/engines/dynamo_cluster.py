@@ -100,7 +100,7 @@ class Worker(Process):
             "PYTHONPATH": f"{site}{os.pathsep}{os.environ['PYTHONPATH']}",
             "DYN_SYSTEM_PORT": str(self.port),
         }
-        module = "dynamo.vllm" if IS_VLLM else "kvpoll.engines.dynamo_sglang"
+        module = "dynamo.vllm" if IS_VLLM else "kvpoll.engines.sglang.dynamo"
         (given,) = (each for each in commands(PAGE, f"python -m {module}", {}) if side in each)
         given = [str(model) if each == MODEL else each for each in given]
         if IS_VLLM:

@@ -8,8 +8,11 @@ import functools
 import os
 from pathlib import Path
 
-from kvpoll.engines import identity, vllm, vllm_caches, vllm_params
-from kvpoll.engines.vllm import KvpollConnector
+from kvpoll.engines import identity
+from kvpoll.engines.vllm import caches as vllm_caches
+from kvpoll.engines.vllm import connector as vllm
+from kvpoll.engines.vllm import params as vllm_params
+from kvpoll.engines.vllm.connector import KvpollConnector
 from kvpoll.runtime import DecodeEndpoint, DecodeTransfer, PrefillEndpoint, PrefillTransfer
 from kvpoll.runtime.metrics_export import Exporter
 from kvpoll.staging.servers.server import DELAY

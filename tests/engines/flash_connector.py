@@ -2,8 +2,8 @@
 
 from types import SimpleNamespace
 
-from kvpoll.engines import vllm
-from kvpoll.engines.vllm import KvpollConnector
+from kvpoll.engines.vllm import connector as vllm
+from kvpoll.engines.vllm.connector import KvpollConnector
 
 __all__ = ["KvpollConnector"]
 

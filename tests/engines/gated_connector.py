@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import kvpoll
-from kvpoll.engines.vllm import KvpollConnector
+from kvpoll.engines.vllm.connector import KvpollConnector
 
 STEP_S = 0.5
 os.environ["VLLM_SERVER_DEV_MODE"] = "1"  # for /pause

@@ -10,7 +10,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from kvpoll.engines.sglang import Manager
+from kvpoll.engines.sglang.backend import Manager
 from kvpoll.runtime.transports.interface import TransportError
 
 start = Manager.__init__

@@ -21,7 +21,7 @@ from typing import Any
 
 from kvpoll.commands.engine import serving, stage
 from kvpoll.commands.plan import Plan, prepare
-from kvpoll.sim.scenario import names_available
+from kvpoll.sim.inputs.scenario import names_available
 from kvpoll.spec.source import BadInput
 from kvpoll.staging.incident import Result
 

@@ -2,7 +2,7 @@
 
 import page_probe
 
-from kvpoll.engines.vllm import KvpollConnector
+from kvpoll.engines.vllm.connector import KvpollConnector
 
 __all__ = ["KvpollConnector"]
 

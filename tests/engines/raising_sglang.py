@@ -15,7 +15,12 @@ from typing import Any
 import multiprocess_metrics  # noqa: F401
 from sglang.srt.runtime_context import get_disagg, get_parallel
 
-from kvpoll.engines import sglang, sglang_caches, sglang_quarantine, sglang_recompute, sglang_releases, sglang_stages
+from kvpoll.engines.sglang import backend as sglang
+from kvpoll.engines.sglang import caches as sglang_caches
+from kvpoll.engines.sglang import quarantine as sglang_quarantine
+from kvpoll.engines.sglang import recompute as sglang_recompute
+from kvpoll.engines.sglang import releases as sglang_releases
+from kvpoll.engines.sglang import stages as sglang_stages
 from kvpoll.runtime import DecodeEndpoint, PrefillEndpoint
 from kvpoll.runtime.endpoint import Endpoint
 from kvpoll.runtime.transfer import DecodeTransfer, PrefillTransfer, Transfer

@@ -18,7 +18,7 @@ from pathlib import Path
 import numpy as np
 from sglang.srt.runtime_context import get_parallel
 
-from kvpoll.engines.sglang import Receiver, Sender
+from kvpoll.engines.sglang.backend import Receiver, Sender
 from kvpoll.runtime.host import Host
 from kvpoll.runtime.writes import Writes
 from kvpoll.staging.servers.server import DELAY

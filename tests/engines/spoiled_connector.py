@@ -4,7 +4,7 @@ from typing import Any
 
 from page_bytes import note, spoiled
 
-from kvpoll.engines.vllm import KvpollConnector
+from kvpoll.engines.vllm.connector import KvpollConnector
 
 
 class SpoiledConnector(KvpollConnector):

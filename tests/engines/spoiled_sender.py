@@ -4,7 +4,7 @@ from typing import Any
 
 from page_bytes import note, spoiled
 
-from kvpoll.engines.sglang import Sender
+from kvpoll.engines.sglang.backend import Sender
 
 send = Sender.send
 

@@ -28,7 +28,9 @@ from vllm.v1 import kv_cache_interface
 from vllm.v1.request import RequestStatus
 from vllm_without_model import UNWRITTEN, Engine, Pair
 
-from kvpoll.engines import identity, vllm_caches, vllm_internals
+from kvpoll.engines import identity
+from kvpoll.engines.vllm import caches as vllm_caches
+from kvpoll.engines.vllm import internals as vllm_internals
 from kvpoll.runtime import Layout
 from kvpoll.runtime.metrics_export import Exporter
 from kvpoll.runtime.pools.layout import mismatch
@@ -272,7 +274,7 @@ def released(path: str, monkeypatch: pytest.MonkeyPatch) -> Any:
 def test_the_layouts_fit_those_of_release_64d13b9(start: Start, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each release reads the other's layout from bytes, as prefill does, and both have the same page numbers."""
     old, old_caches = (
-        released(each, monkeypatch) for each in ("runtime/pools/layout.py", "src/kvpoll/engines/vllm_caches.py")
+        released(each, monkeypatch) for each in ("runtime/pools/layout.py", "src/kvpoll/engines/vllm/caches.py")
     )
     rank = start(CASES[name]._replace(tp=(2, 2))).prefill.ranks[0]
     arguments = rank.tensors, rank.config, rank.connector._kv_cache_config, identity.Identity("", ()), (0, 2)

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from kvpoll.engines import dynamo_sglang
+from kvpoll.engines.sglang import dynamo as dynamo_sglang
 from kvpoll.spec.source import BadInput
 
 

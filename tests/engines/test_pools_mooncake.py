@@ -26,7 +26,11 @@ from sglang.srt.disaggregation.base.conn import KVArgs
 from sglang.srt.mem_cache.deepseek_v4_memory_pool import DeepSeekV4TokenToKVPool
 from sglang.srt.mem_cache.memory_pool import HybridLinearKVPool, MambaPool
 
-from kvpoll.engines import identity, sglang, sglang_caches, sglang_groups, sglang_plugin
+from kvpoll.engines import identity
+from kvpoll.engines.sglang import backend as sglang
+from kvpoll.engines.sglang import caches as sglang_caches
+from kvpoll.engines.sglang import groups as sglang_groups
+from kvpoll.engines.sglang import plugin as sglang_plugin
 from kvpoll.runtime.pools.layout import mismatch
 from kvpoll.runtime.pools.plan import Copier
 from kvpoll.testing import BackendClasses, BackendConformance, sglang_rank

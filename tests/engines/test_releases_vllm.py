@@ -39,7 +39,7 @@ def test_another_release_is_checked_before_the_connector_is_imported() -> None:
     code = """
 import sys, vllm, vllm.v1.request, vllm.distributed.parallel_state as state
 vllm.__version__ = "0.99.0"
-from kvpoll.engines import vllm_releases
+from kvpoll.engines.vllm import releases as vllm_releases
 vllm_releases.check()
 del state.get_pp_group, vllm.v1.request.RequestStatus._member_map_["FINISHED_STOPPED"]
 type.__delattr__(vllm.v1.request.RequestStatus, "FINISHED_STOPPED")

@@ -152,8 +152,8 @@ def test_requests_that_decode_retracts_are_computed_again(pair: Pair, other_deco
 @pytest.mark.parametrize("api", ["not registered", "closed", "refuses"])
 def test_a_retracted_request_fails_at_once_if_prefill_cannot_be_asked(pair: Pair, api: str) -> None:
     """Real endpoints. The API that refuses is that of the real prefill, which gets a request without a prompt."""
-    from kvpoll.engines.sglang import Receiver
-    from kvpoll.engines.sglang_recompute import recompute
+    from kvpoll.engines.sglang.backend import Receiver
+    from kvpoll.engines.sglang.recompute import recompute
 
     port, says = {
         "not registered": (None, "has not registered its port"), "closed": (free_port(), "ConnectionError"),
@@ -210,7 +210,7 @@ def test_a_second_prefill_at_the_same_bootstrap_port_says_so_and_ends(pair: Pair
 def test_what_is_not_supported_is_refused_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
     from sglang.srt.disaggregation.base.conn import StateType
 
-    from kvpoll.engines import sglang
+    from kvpoll.engines.sglang import backend as sglang
     from kvpoll.spec.source import BadInput
 
     parallel = SimpleNamespace(attn_cp_size=2, dcp_size=2, pp_size=1, enable_dsa_cache_layer_split=True)
@@ -232,7 +232,7 @@ def test_what_is_not_supported_is_refused_by_name(monkeypatch: pytest.MonkeyPatc
 
 
 def test_the_digest_of_a_prompt_covers_its_adapter_and_images() -> None:
-    from kvpoll.engines.sglang import prompt_digest
+    from kvpoll.engines.sglang.backend import prompt_digest
 
     def digest(lora: str | None = None, known_as: str = "id", image: int | None = None) -> bytes:
         loras = SimpleNamespace(lora_refs={known_as: SimpleNamespace(lora_name=lora, lora_path="nowhere")})
@@ -249,8 +249,8 @@ def test_page_numbers_that_are_still_on_the_gpu_are_awaited_beside_the_scheduler
     """The device is a double whose copy finishes late. After an abort, what is still waiting is never sent."""
     import torch
 
-    from kvpoll.engines.sglang import Sender
-    from kvpoll.engines.sglang_groups import Pages, Source
+    from kvpoll.engines.sglang.backend import Sender
+    from kvpoll.engines.sglang.groups import Pages, Source
 
     sent, copied, forward = [], threading.Event(), object()
     transfer = mock.Mock(wanted_by_group={"": 2}, failure=None)
@@ -297,7 +297,7 @@ def test_a_hook_that_sglang_skips_is_refused(monkeypatch: pytest.MonkeyPatch) ->
     """SGLang's registry silently skips a function that it has already hooked for another plugin."""
     from sglang.srt.plugins.hook_registry import HookRegistry
 
-    from kvpoll.engines import sglang_hooks
+    from kvpoll.engines.sglang import hooks as sglang_hooks
     from kvpoll.spec.source import BadInput
 
     monkeypatch.setattr(HookRegistry, "_hooks", defaultdict(list))
@@ -309,7 +309,7 @@ def test_a_hook_that_sglang_skips_is_refused(monkeypatch: pytest.MonkeyPatch) ->
 def test_a_defect_of_kvpoll_costs_one_request_and_no_server() -> None:
     from sglang.srt.disaggregation.common.conn import KVTransferError
 
-    from kvpoll.engines.sglang import Receiver
+    from kvpoll.engines.sglang.backend import Receiver
 
     def admit(*where: Any, **more: Any) -> None:
         raise RuntimeError("a defect")
@@ -349,8 +349,9 @@ def test_sglang_is_as_the_adapter_knows_it() -> None:
     from sglang.srt.disaggregation.base import conn
     from sglang.srt.managers import disagg_service, scheduler
 
-    from kvpoll.engines import sglang_hooks, sglang_releases
-    from kvpoll.engines.sglang import CLASSES
+    from kvpoll.engines.sglang import hooks as sglang_hooks
+    from kvpoll.engines.sglang import releases as sglang_releases
+    from kvpoll.engines.sglang.backend import CLASSES
     from kvpoll.runtime import KVPoll
 
     assert {each.name: each.value for each in KVPoll} == {

@@ -167,8 +167,8 @@ def test_the_tp_ranks_of_stage_0_keep_one_verdict_when_only_one_of_them_raises(m
 
 def test_an_exception_in_the_page_number_thread_fails_its_request_and_the_thread_goes_on() -> None:
     """Only servers on a GPU have this thread, so the endpoint is a double."""
-    from kvpoll.engines.sglang import Sender
-    from kvpoll.engines.sglang_groups import Pages, Source
+    from kvpoll.engines.sglang.backend import Sender
+    from kvpoll.engines.sglang.groups import Pages, Source
 
     broken, working = (mock.Mock(wanted_by_group={"": 1}, failure=None) for _ in range(2))
     broken.send.side_effect = broken.abort.side_effect = RuntimeError("injected")
@@ -186,7 +186,7 @@ def test_an_exception_in_the_page_number_thread_fails_its_request_and_the_thread
 
 
 def test_an_argument_of_a_newer_sglang_fails_the_request_by_name() -> None:
-    from kvpoll.engines.sglang import Receiver, Sender
+    from kvpoll.engines.sglang.backend import Receiver, Sender
 
     transfer = mock.Mock(failure=None)
     manager = mock.Mock(**{"endpoint.admit.return_value": transfer})
@@ -199,8 +199,8 @@ def test_an_argument_of_a_newer_sglang_fails_the_request_by_name() -> None:
 
 def test_a_quarantined_release_that_raises_spares_the_others_and_sglangs_leak_check() -> None:
     """An idle scheduler that misses pages exits."""
-    from kvpoll.engines import sglang_hooks
-    from kvpoll.engines.sglang_quarantine import Quarantine
+    from kvpoll.engines.sglang import hooks as sglang_hooks
+    from kvpoll.engines.sglang.quarantine import Quarantine
 
     quarantine, release = Quarantine(None), mock.Mock(side_effect=[RuntimeError("injected"), None])
     for _ in range(2):

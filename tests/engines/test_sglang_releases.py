@@ -20,7 +20,8 @@ import pytest
 if find_spec("sglang") is None:
     pytest.skip("needs SGLang: make test-sglang", allow_module_level=True)
 
-from kvpoll.engines import sglang_plugin, sglang_releases
+from kvpoll.engines.sglang import plugin as sglang_plugin
+from kvpoll.engines.sglang import releases as sglang_releases
 from kvpoll.spec.source import BadInput
 from kvpoll.staging.cluster.launcher import free_port
 from kvpoll.staging.servers.server import prompt

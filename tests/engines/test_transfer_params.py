@@ -5,7 +5,7 @@ import json
 import pytest
 from sidecar import NUMBERS
 
-from kvpoll.engines.vllm_params import Params, draw_room, for_decode, read
+from kvpoll.engines.vllm.params import Params, draw_room, for_decode, read
 from kvpoll.spec.source import BadInput
 
 

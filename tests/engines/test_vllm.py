@@ -65,7 +65,8 @@ def test_the_interface_is_as_the_connector_knows_it() -> None:
     """Fails for a hook that is new, gone or changed. ``make test-newest`` runs it on every release."""
     from vllm.distributed.kv_transfer.kv_connector.v1 import base
 
-    from kvpoll.engines import vllm, vllm_releases
+    from kvpoll.engines.vllm import connector as vllm
+    from kvpoll.engines.vllm import releases as vllm_releases
 
     ours = hooks_in(inspect.getsource(vllm.KvpollConnector).replace("KvpollConnector", "SupportsHMA"))
     theirs = hooks_in(inspect.getsource(base))
@@ -77,7 +78,8 @@ def test_the_interface_is_as_the_connector_knows_it() -> None:
 def test_a_hook_that_has_moved_is_refused_at_start(monkeypatch: pytest.MonkeyPatch) -> None:
     from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1
 
-    from kvpoll.engines import vllm, vllm_internals
+    from kvpoll.engines.vllm import connector as vllm
+    from kvpoll.engines.vllm import internals as vllm_internals
 
     monkeypatch.delattr(KVConnectorBase_V1, "on_new_request")
     monkeypatch.setattr(KVConnectorBase_V1, "get_finished", lambda self: None)
@@ -88,7 +90,7 @@ def test_a_hook_that_has_moved_is_refused_at_start(monkeypatch: pytest.MonkeyPat
 def test_what_is_not_supported_is_refused_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
     from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1
 
-    from kvpoll.engines.vllm_internals import check_settings
+    from kvpoll.engines.vllm.internals import check_settings
 
     monkeypatch.delattr(KVConnectorBase_V1, "unregister_kv_caches", raising=False)
     config = mock.Mock(**{"kv_transfer_config.kv_role": "kv_consumer"})
@@ -118,7 +120,7 @@ def test_the_bootstrap_address_that_the_second_dp_rank_gives_to_decode(extra: di
 
 
 def test_blocks_whose_pins_have_raised_are_not_given_back_to_vllm_until_they_are_pinned() -> None:
-    from kvpoll.engines.vllm_workers import Quarantine
+    from kvpoll.engines.vllm.workers import Quarantine
 
     connector, pool = schedulers_half({}), mock.Mock(blocks=range(9))
     pool.touch.side_effect = [None, MemoryError, MemoryError, None]
@@ -139,7 +141,7 @@ def test_blocks_whose_pins_have_raised_are_not_given_back_to_vllm_until_they_are
 
 def schedulers_half(extra: dict[str, str]) -> Any:
     """A connector of the second DP rank. This half opens no socket."""
-    from kvpoll.engines.vllm import KvpollConnector
+    from kvpoll.engines.vllm.connector import KvpollConnector
 
     sizes = dict.fromkeys((f"{name}_parallel_size" for name in ("pipeline", "decode_context", "prefill_context")), 1)
     config = SimpleNamespace(
@@ -155,7 +157,7 @@ def schedulers_half(extra: dict[str, str]) -> Any:
     [({}, 45), ({"bootstrap_timeout_s": 30}, 22.5), ({"bootstrap_timeout_s": "600"}, 45), (SHORT_HOLD, 29)],
 )
 def test_a_shorter_hold_of_unclaimed_blocks_is_not_refused(given: dict[str, Any], admission_s: float) -> None:
-    from kvpoll.engines.vllm_timeouts import numbers
+    from kvpoll.engines.vllm.timeouts import numbers
 
     protocol = load()
     profile = protocol.changed(protocol.profile("reference"), (), numbers(given))
@@ -182,8 +184,8 @@ def test_kv_caches_as_gpus_have_them_fit_or_are_refused() -> None:
     from vllm.v1.attention.backends.utils import get_supported_kv_cache_layouts, resolve_kv_cache_layout
 
     from kvpoll.engines.identity import Identity
-    from kvpoll.engines.vllm_caches import Caches
-    from kvpoll.engines.vllm_kinds import Block
+    from kvpoll.engines.vllm.caches import Caches
+    from kvpoll.engines.vllm.kinds import Block
     from kvpoll.runtime.pools.layout import mismatch
 
     transfer = KVTransferConfig("KvpollConnector", kv_connector_module_path="kvpoll.engines.vllm", kv_role="kv_both")

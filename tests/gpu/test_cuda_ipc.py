@@ -1,7 +1,7 @@
 """``cuda_ipc`` between two processes on one GPU: bytes verified, order of work, aborts, killed and stopped peers.
 
 Everything here skips without a GPU. What a machine without one can test of the same adapter is in
-``tests/cover/test_engine_cuda_ipc.py`` and ``tests/integration/test_engine_conformance.py``.
+``tests/cover/runtime/transports/test_engine_cuda_ipc.py`` and ``tests/integration/test_engine_conformance.py``.
 """
 
 from __future__ import annotations

@@ -10,8 +10,8 @@ import sys
 from pathlib import Path
 from typing import Any
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "cover"))
-from slow_transports import SLOW
+sys.path.insert(0, str(Path(__file__).parents[1]))
+from support.slow_transports import SLOW
 
 from kvpoll.runtime import DecodeEndpoint, KVPoll, Layout, PrefillEndpoint, Settings
 

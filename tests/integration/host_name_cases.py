@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 
 import pytest
-from endpoint_stage import LAYOUT, LIMIT_S, PROTOCOL, REFERENCE, Stage
+from support.endpoint_stage import LAYOUT, LIMIT_S, PROTOCOL, REFERENCE, Stage
 
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, PrefillEndpoint, Settings
 from kvpoll.runtime.addresses import Address, advertised

@@ -10,8 +10,8 @@ from pathlib import Path
 
 from ray.cluster_utils import Cluster
 
-from kvpoll.sim.campaign import record_of
-from kvpoll.sim.plan import Plan, prepare
+from kvpoll.sim.campaigns.campaign import record_of
+from kvpoll.sim.campaigns.plan import Plan, prepare
 
 SPY = """
 import os, time

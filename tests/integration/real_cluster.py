@@ -22,8 +22,8 @@ from typing import Any, Final, NamedTuple
 
 import numpy as np
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "cover"))
-from slow_transports import SLOW
+sys.path.insert(0, str(Path(__file__).parents[1]))
+from support.slow_transports import SLOW
 
 from kvpoll.judge.merged import Tail, merged
 from kvpoll.runtime.pools.layout import Layout

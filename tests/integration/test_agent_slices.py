@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from transport_stage import eventually
+from support.transport_stage import eventually
 
 from kvpoll.runtime import KVPool, Layout
 from kvpoll.runtime.pools.plan import Copier

@@ -6,7 +6,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from endpoint_stage import Stage
+from support.endpoint_stage import Stage
 
 from kvpoll.runtime.metrics_export import snapshot
 

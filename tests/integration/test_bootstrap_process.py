@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from bootstrap_stage import Client
+from support.bootstrap_stage import Client
 
 from kvpoll.runtime.bootstrap.client import Reply
 from kvpoll.runtime.bootstrap.rows import Endpoint, RankInfo

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 import requests
-from bootstrap_stage import Client
+from support.bootstrap_stage import Client
 
 from kvpoll.runtime.bootstrap.client import Reply
 from kvpoll.runtime.bootstrap.rows import Coordinate, Endpoint, RankInfo, Topology

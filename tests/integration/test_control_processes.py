@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 from control_stage import CALL_BOUND_S
-from peer_stage import Observer
+from support.peer_stage import Observer
 
 from kvpoll.runtime.control.messages import Command, Goodbye, Missed, Ping, Pong, Reply
 from kvpoll.runtime.control.plane import CLOSE_BOUND_S, ControlPlane

@@ -19,7 +19,7 @@ from typing import Any
 
 import pytest
 from endpoint_rank import LAYOUT, LIMIT_S, PAGES, PREFILLS, UNTOUCHED, count, fill
-from slow_transports import SLOW as SLOWED
+from support.slow_transports import SLOW as SLOWED
 
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, PrefillEndpoint, Settings, host
 from kvpoll.spec.protocol import load

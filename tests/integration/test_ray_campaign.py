@@ -17,8 +17,8 @@ TIMED = dict.fromkeys(("wall_s", "events_per_s", "simulated_per_real"))
 
 PRIVATE = """
 import subprocess
-from kvpoll.sim.plan import Plan, prepare
-from kvpoll.sim import ray_campaign
+from kvpoll.sim.campaigns.plan import Plan, prepare
+from kvpoll.sim.campaigns import ray_campaign
 from kvpoll.spec.source import BadInput
 
 with ray_campaign.connected(1):
@@ -60,6 +60,6 @@ def test_a_private_cluster_listens_on_loopback_only_and_refuses_another_simulato
 
 
 def test_without_ray_the_error_names_the_extra(monkeypatch, capsys):
-    monkeypatch.setattr("kvpoll.sim.ray_campaign.find_spec", lambda name: None)
+    monkeypatch.setattr("kvpoll.sim.campaigns.ray_campaign.find_spec", lambda name: None)
     assert main(["run", "happy", "--seeds", "1", "--backend", "ray"]) == 2
     assert "kvpoll[ray]" in capsys.readouterr().err

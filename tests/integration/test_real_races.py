@@ -8,7 +8,7 @@ from typing import Final
 import pytest
 from real_cluster import protocol
 
-from kvpoll.sim.scenario import find, load_scenario
+from kvpoll.sim.inputs.scenario import find, load_scenario
 from kvpoll.spec.trace import Admitted, Assigned
 from kvpoll.staging.real_run import Staging
 

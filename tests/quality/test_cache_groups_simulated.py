@@ -9,7 +9,7 @@ import pytest
 
 from kvpoll import sim
 from kvpoll.cli import main
-from kvpoll.sim.scenario import find
+from kvpoll.sim.inputs.scenario import find
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import WritePosted, WriteSettled
 from kvpoll.statemachine.ranks.sender import Sender

@@ -6,9 +6,9 @@ import random
 
 import pytest
 
-from kvpoll.sim.run import Run
-from kvpoll.sim.scenario import parse_scenario
-from kvpoll.sim.workload import Arrival
+from kvpoll.sim.inputs.scenario import parse_scenario
+from kvpoll.sim.inputs.workload import Arrival
+from kvpoll.sim.simulator.run import Run
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import Source
 

@@ -13,9 +13,9 @@ from kvpoll.sim.explorer.counterexample import write
 from kvpoll.sim.explorer.explore import Explored, Limits, explore
 from kvpoll.sim.explorer.host import Host
 from kvpoll.sim.explorer.reductions import ALL, OF_PROOFS
-from kvpoll.sim.run import Run
-from kvpoll.sim.scenario import find, load_scenario, parse_scenario
-from kvpoll.sim.world import World
+from kvpoll.sim.inputs.scenario import find, load_scenario, parse_scenario
+from kvpoll.sim.simulator.run import Run
+from kvpoll.sim.simulator.world import World
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput, Source
 

@@ -11,11 +11,11 @@ from unreduced import PROTOCOL, compared, scenario_of
 
 from kvpoll import spec, statemachine
 from kvpoll.sim import schedulers
+from kvpoll.sim.campaigns.mutants import MUTANTS, made
 from kvpoll.sim.explorer import frozen, native
 from kvpoll.sim.explorer.counterexample import write
 from kvpoll.sim.explorer.explore import Explored, Limits, explore
 from kvpoll.sim.explorer.reductions import ALL, INJECTED, INTERCHANGEABLE, OF_PROOFS
-from kvpoll.sim.mutants import MUTANTS, made
 from kvpoll.statemachine.decisions import tells_failure
 from kvpoll.statemachine.machine import Local
 

@@ -5,7 +5,7 @@ import tomllib
 import pytest
 
 from kvpoll import sim
-from kvpoll.sim.scenario import find
+from kvpoll.sim.inputs.scenario import find
 
 PULL = {"transfer": "pull"}
 

@@ -4,7 +4,7 @@ import pytest
 
 from kvpoll.sim.explorer.counterexample import write
 from kvpoll.sim.explorer.explore import explore
-from kvpoll.sim.scenario import parse_scenario
+from kvpoll.sim.inputs.scenario import parse_scenario
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import Source
 from kvpoll.statemachine.ranks.fence import Dropped, Generations

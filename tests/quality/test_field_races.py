@@ -7,9 +7,9 @@ import pytest
 
 from kvpoll.cli import main
 from kvpoll.reports import race_list
-from kvpoll.sim.races import FIELD, choose
-from kvpoll.sim.results import deviations
-from kvpoll.sim.scenario import names_available
+from kvpoll.sim.campaigns.races import FIELD, choose
+from kvpoll.sim.inputs.scenario import names_available
+from kvpoll.sim.outcomes.results import deviations
 
 
 @pytest.mark.parametrize("name", names_available(FIELD))

@@ -9,7 +9,7 @@ import pytest
 
 from kvpoll.reports import matrix
 from kvpoll.sim.explorer.explore import Limits, explore
-from kvpoll.sim.scenario import find, load_scenario
+from kvpoll.sim.inputs.scenario import find, load_scenario
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.protocol import load
 

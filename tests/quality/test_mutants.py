@@ -1,4 +1,4 @@
-"""Every invariant catches its mutants (``sim/mutants.py``), in runs in which the unchanged code breaks nothing."""
+"""Every invariant catches its mutants (``sim/campaigns/mutants.py``), in runs in which the unchanged code breaks nothing."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from kvpoll.sim.mutants import MUTANTS, Mutant, caught_by, run
+from kvpoll.sim.campaigns.mutants import MUTANTS, Mutant, caught_by, run
 from kvpoll.spec.invariants import INVARIANTS
 
 

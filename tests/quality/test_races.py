@@ -21,10 +21,10 @@ from typing import Any, NamedTuple
 import pytest
 
 from kvpoll.reports.races import FIGURES
-from kvpoll.sim.faults import draw_faults
-from kvpoll.sim.run import Outcome, Run
-from kvpoll.sim.scenario import Expectation, Scenario, find, load_scenario, names_available
-from kvpoll.sim.workload import Arrival
+from kvpoll.sim.inputs.faults import draw_faults
+from kvpoll.sim.inputs.scenario import Expectation, Scenario, find, load_scenario, names_available
+from kvpoll.sim.inputs.workload import Arrival
+from kvpoll.sim.simulator.run import Outcome, Run
 from kvpoll.spec import trace
 from kvpoll.spec.protocol import load
 from kvpoll.spec.trace import Pair

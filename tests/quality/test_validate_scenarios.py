@@ -12,8 +12,8 @@ import tempfile
 import pytest
 
 from kvpoll.judge import Trace, Verdict, judge
-from kvpoll.sim.run import Outcome, Run
-from kvpoll.sim.scenario import Scenario, find, load_scenario, names_available
+from kvpoll.sim.inputs.scenario import Scenario, find, load_scenario, names_available
+from kvpoll.sim.simulator.run import Outcome, Run
 from kvpoll.spec.protocol import Profile, load
 
 PROTOCOL = load()

@@ -11,10 +11,10 @@ import sys
 from collections.abc import Iterator
 
 from kvpoll.reports.matrix import profile_digests
+from kvpoll.sim.campaigns.mutants import MUTANTS, made
 from kvpoll.sim.explorer.explore import Limits, explore
 from kvpoll.sim.explorer.reductions import ALL, OF_PROOFS
-from kvpoll.sim.mutants import MUTANTS, made
-from kvpoll.sim.scenario import Scenario, parse_scenario
+from kvpoll.sim.inputs.scenario import Scenario, parse_scenario
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import Source

@@ -8,11 +8,11 @@ import dataclasses
 import sys
 from collections.abc import Iterator
 
-from kvpoll.sim import mutants
+from kvpoll.sim.campaigns import mutants
+from kvpoll.sim.campaigns.swarm import draw_swarm
 from kvpoll.sim.explorer.explore import Limits, explore
-from kvpoll.sim.run import Run
-from kvpoll.sim.scenario import Scenario, find, load_scenario, names_available
-from kvpoll.sim.swarm import draw_swarm
+from kvpoll.sim.inputs.scenario import Scenario, find, load_scenario, names_available
+from kvpoll.sim.simulator.run import Run
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.protocol import REFERENCE, load
 

@@ -11,11 +11,11 @@ from kvpoll.commands.options import add_seed, add_verbose
 from kvpoll.commands.plan import plan_of
 from kvpoll.commands.screen import INTERRUPTED, Screen, plural
 from kvpoll.commands.verbs import read
-from kvpoll.sim.plan import MAIN, Plan, prepare
-from kvpoll.sim.races import Row
-from kvpoll.sim.results import as_object, in_order
-from kvpoll.sim.run import Outcome
-from kvpoll.sim.symptoms import symptom
+from kvpoll.sim.campaigns.plan import MAIN, Plan, prepare
+from kvpoll.sim.campaigns.races import Row
+from kvpoll.sim.outcomes.results import as_object, in_order
+from kvpoll.sim.outcomes.symptoms import symptom
+from kvpoll.sim.simulator.run import Outcome
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.protocol import REFERENCE
 

@@ -16,8 +16,8 @@ from typing import Final
 from kvpoll.commands.screen import HOLDS, VIOLATED, Screen, seconds
 from kvpoll.commands.verdict import show_view_command
 from kvpoll.moved import forward
-from kvpoll.sim.plan import Prepared
-from kvpoll.sim.scenario import Scenario
+from kvpoll.sim.campaigns.plan import Prepared
+from kvpoll.sim.inputs.scenario import Scenario
 from kvpoll.spec.protocol import REFERENCE
 from kvpoll.spec.source import BadInput
 from kvpoll.staging.engine_run import check, pair_class, serving, stage

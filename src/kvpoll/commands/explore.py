@@ -22,11 +22,11 @@ from kvpoll.commands.plan import plan_of
 from kvpoll.commands.screen import DEFECT, HOLDS, INTERRUPTED, VIOLATED, Screen, plural
 from kvpoll.commands.verdict import show_view_command
 from kvpoll.sim.api import SMALL
+from kvpoll.sim.campaigns.plan import Prepared, prepare
 from kvpoll.sim.explorer.counterexample import order_of
 from kvpoll.sim.explorer.explore import Explored, Limits
 from kvpoll.sim.explorer.search import Broken, Progress
-from kvpoll.sim.plan import Prepared, prepare
-from kvpoll.sim.symptoms import symptom
+from kvpoll.sim.outcomes.symptoms import symptom
 from kvpoll.spec.source import BadInput, nearest
 from kvpoll.staging.signals import hearing
 

@@ -8,12 +8,12 @@ from typing import Any, Final
 
 from kvpoll.commands.options import add_changes, add_profile
 from kvpoll.commands.screen import HOLDS, Screen
-from kvpoll.sim.catalogue import known_races, link, races_of
-from kvpoll.sim.faults import engine_kinds, kinds
-from kvpoll.sim.plan import chosen_profile
-from kvpoll.sim.races import FIELD
-from kvpoll.sim.scenario import find, load_scenario, names_available
-from kvpoll.sim.symptoms import with_names
+from kvpoll.sim.campaigns.plan import chosen_profile
+from kvpoll.sim.campaigns.races import FIELD
+from kvpoll.sim.inputs.faults import engine_kinds, kinds
+from kvpoll.sim.inputs.scenario import find, load_scenario, names_available
+from kvpoll.sim.outcomes.catalogue import known_races, link, races_of
+from kvpoll.sim.outcomes.symptoms import with_names
 from kvpoll.spec.invariants import INVARIANTS
 from kvpoll.spec.protocol import REFERENCE, Profile, Protocol, load
 from kvpoll.spec.source import BadInput, nearest

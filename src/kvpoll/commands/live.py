@@ -22,9 +22,9 @@ from kvpoll.commands.options import open_to_write
 from kvpoll.commands.real import staged
 from kvpoll.commands.screen import Screen
 from kvpoll.moved import forward
-from kvpoll.sim.plan import Prepared
-from kvpoll.sim.results import as_object, by_count
-from kvpoll.sim.symptoms import symptom
+from kvpoll.sim.campaigns.plan import Prepared
+from kvpoll.sim.outcomes.results import as_object, by_count
+from kvpoll.sim.outcomes.symptoms import symptom
 from kvpoll.spec.invariants import PAUSE
 from kvpoll.spec.trace import FaultBegan, FaultEnded, NodeStopped
 from kvpoll.spec.vocabulary import POLL_NUMBERS

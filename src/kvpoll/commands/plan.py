@@ -6,7 +6,7 @@ import argparse
 from dataclasses import fields
 
 from kvpoll.moved import forward
-from kvpoll.sim.plan import Plan
+from kvpoll.sim.campaigns.plan import Plan
 
 
 def plan_of(arguments: argparse.Namespace) -> Plan:

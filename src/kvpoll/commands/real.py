@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import argparse
 
-from kvpoll.sim.plan import Prepared
+from kvpoll.sim.campaigns.plan import Prepared
 from kvpoll.staging.real_run import Staging, real_run
 
 

@@ -14,8 +14,8 @@ from kvpoll.commands.plan import plan_of
 from kvpoll.commands.run import add_arguments
 from kvpoll.commands.screen import HOLDS, INTERRUPTED, VIOLATED, Screen
 from kvpoll.compat.flags import rewritten
-from kvpoll.sim.plan import prepare
-from kvpoll.sim.replay import recorded_line, replay
+from kvpoll.sim.campaigns.plan import prepare
+from kvpoll.sim.campaigns.replay import recorded_line, replay
 from kvpoll.spec.source import BadInput
 
 SHOWN: Final = 300

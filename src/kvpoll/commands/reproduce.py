@@ -24,9 +24,9 @@ from kvpoll.commands.run import run_of
 from kvpoll.commands.screen import HOLDS, INTERRUPTED, VIOLATED, Screen, plural, seconds
 from kvpoll.commands.verdict import show_violations
 from kvpoll.moved import forward
-from kvpoll.sim.races import Row, choose, race_names
-from kvpoll.sim.results import as_object, in_order
-from kvpoll.sim.symptoms import symptom, with_names
+from kvpoll.sim.campaigns.races import Row, choose, race_names
+from kvpoll.sim.outcomes.results import as_object, in_order
+from kvpoll.sim.outcomes.symptoms import symptom, with_names
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
 

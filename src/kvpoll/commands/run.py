@@ -27,13 +27,13 @@ from kvpoll.commands.options import (
 from kvpoll.commands.plan import plan_of
 from kvpoll.commands.screen import HOLDS, INTERRUPTED, VIOLATED, Advance, Screen, plural
 from kvpoll.commands.verdict import show_answers, show_view_command, show_violations
-from kvpoll.sim.faults import FOR_EVER_S, Fault
-from kvpoll.sim.plan import FAULT_MODES, MAIN, SWARM, Prepared, prepare
-from kvpoll.sim.results import by_count, by_time, deviations
-from kvpoll.sim.run import Outcome
-from kvpoll.sim.swarm import draw_swarm
-from kvpoll.sim.symptoms import with_names
-from kvpoll.sim.workload_formats import TIME_UNITS
+from kvpoll.sim.campaigns.plan import FAULT_MODES, MAIN, SWARM, Prepared, prepare
+from kvpoll.sim.campaigns.swarm import draw_swarm
+from kvpoll.sim.inputs.faults import FOR_EVER_S, Fault
+from kvpoll.sim.inputs.workload_formats import TIME_UNITS
+from kvpoll.sim.outcomes.results import by_count, by_time, deviations
+from kvpoll.sim.outcomes.symptoms import with_names
+from kvpoll.sim.simulator.run import Outcome
 from kvpoll.spec.source import BadInput
 
 

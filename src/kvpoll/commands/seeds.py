@@ -9,12 +9,12 @@ from contextlib import closing
 from kvpoll.commands.screen import DEFECT, HOLDS, INTERRUPTED, VIOLATED, Screen, plural, seconds
 from kvpoll.compat.stores import open_released_store
 from kvpoll.moved import forward
-from kvpoll.sim.campaign import CRASHED, Record, played, section_summary, summary
-from kvpoll.sim.plan import SWARM, Plan, Prepared, prepare
-from kvpoll.sim.ray_campaign import played_on_ray
-from kvpoll.sim.seed_file import open_store
-from kvpoll.sim.swarm import draw_swarm
-from kvpoll.sim.symptoms import SYMPTOMS, symptom
+from kvpoll.sim.campaigns.campaign import CRASHED, Record, played, section_summary, summary
+from kvpoll.sim.campaigns.plan import SWARM, Plan, Prepared, prepare
+from kvpoll.sim.campaigns.ray_campaign import played_on_ray
+from kvpoll.sim.campaigns.seed_file import open_store
+from kvpoll.sim.campaigns.swarm import draw_swarm
+from kvpoll.sim.outcomes.symptoms import SYMPTOMS, symptom
 
 
 def act(plan: Plan, arguments: argparse.Namespace, screen: Screen) -> int:

@@ -14,13 +14,13 @@ from kvpoll.commands.plan import plan_of
 from kvpoll.commands.replay import parse_line, parse_recorded
 from kvpoll.commands.run import add_arguments
 from kvpoll.commands.screen import HOLDS, INTERRUPTED, Screen, plural, seconds
-from kvpoll.sim.findings import SIZE_NAMES
-from kvpoll.sim.plan import Prepared, prepare
-from kvpoll.sim.replay import recorded_line
-from kvpoll.sim.scenario_text import Document
-from kvpoll.sim.shrink import BUDGET
-from kvpoll.sim.shrink import INTERRUPTED as BY_CTRL_C
-from kvpoll.sim.symptoms import symptom
+from kvpoll.sim.campaigns.plan import Prepared, prepare
+from kvpoll.sim.campaigns.replay import recorded_line
+from kvpoll.sim.campaigns.shrink import BUDGET
+from kvpoll.sim.campaigns.shrink import INTERRUPTED as BY_CTRL_C
+from kvpoll.sim.inputs.scenario_text import Document
+from kvpoll.sim.outcomes.findings import SIZE_NAMES
+from kvpoll.sim.outcomes.symptoms import symptom
 from kvpoll.spec.protocol import REFERENCE
 from kvpoll.spec.source import BadInput
 

@@ -10,9 +10,9 @@ from typing import Any, Final
 from kvpoll.commands.options import PROFILE_HELP, add_changes, add_profile, add_seed, lasting, repeated, whole
 from kvpoll.commands.plan import plan_of
 from kvpoll.commands.screen import Screen
-from kvpoll.sim.faults import Fault, kinds
-from kvpoll.sim.plan import Prepared, prepare
-from kvpoll.sim.topology import Topology
+from kvpoll.sim.campaigns.plan import Prepared, prepare
+from kvpoll.sim.inputs.faults import Fault, kinds
+from kvpoll.sim.inputs.topology import Topology
 from kvpoll.spec.source import BadInput, nearest
 
 CLUSTER: Final = "two-pairs"

@@ -10,9 +10,9 @@ from kvpoll.commands.options import add_defects, add_profile, counted
 from kvpoll.commands.screen import HOLDS, INTERRUPTED, VIOLATED, Screen, plural
 from kvpoll.commands.verdict import show_view_command
 from kvpoll.judge import Trace, Traces, Verdict, judge
-from kvpoll.sim.plan import chosen_profile, recorded_profile
-from kvpoll.sim.results import violation_objects
-from kvpoll.sim.symptoms import with_names
+from kvpoll.sim.campaigns.plan import chosen_profile, recorded_profile
+from kvpoll.sim.outcomes.results import violation_objects
+from kvpoll.sim.outcomes.symptoms import with_names
 from kvpoll.spec.invariants import INVARIANTS
 from kvpoll.spec.protocol import Profile, Protocol, load
 from kvpoll.spec.source import BadInput, nearest

@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 
 from kvpoll.commands.screen import Screen, plural, seconds
 from kvpoll.moved import forward
-from kvpoll.sim.results import by_count, by_first_violation, percentiles
-from kvpoll.sim.symptoms import in_words
+from kvpoll.sim.outcomes.results import by_count, by_first_violation, percentiles
+from kvpoll.sim.outcomes.symptoms import in_words
 from kvpoll.spec.invariants import INVARIANTS, Invariant
 from kvpoll.spec.trace import Violated
 

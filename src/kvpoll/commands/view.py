@@ -14,7 +14,7 @@ from kvpoll.commands.run import add_arguments
 from kvpoll.commands.screen import HOLDS, Screen
 from kvpoll.commands.view_input import Subject
 from kvpoll.reports.viewer import html
-from kvpoll.sim.plan import SWARM
+from kvpoll.sim.campaigns.plan import SWARM
 from kvpoll.spec.source import BadInput, nearest
 
 FIGURES: Final = (".png", ".svg", ".pdf")

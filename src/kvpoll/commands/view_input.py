@@ -15,8 +15,8 @@ from kvpoll.judge.excerpt import Excerpt, Salvaged
 from kvpoll.judge.rows_taken import rows_taken
 from kvpoll.reports.timeline import Timeline
 from kvpoll.reports.viewer import Shown
-from kvpoll.sim.ordered import Missing
-from kvpoll.sim.plan import Prepared, chosen_profile, prepare, prepare_with_listed_hooks, recorded_profile
+from kvpoll.sim.campaigns.plan import Prepared, chosen_profile, prepare, prepare_with_listed_hooks, recorded_profile
+from kvpoll.sim.simulator.ordered import Missing
 from kvpoll.spec.protocol import REFERENCE, Profile, Protocol, load
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import Surveyed

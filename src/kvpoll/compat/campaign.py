@@ -13,9 +13,9 @@ from kvpoll.commands.options import counted
 from kvpoll.commands.plan import plan_of
 from kvpoll.commands.screen import DEFECT, HOLDS, VIOLATED, Screen
 from kvpoll.compat.stores import Database, record_of_row, row_of_record
-from kvpoll.sim.campaign import CRASHED, Record, summary
-from kvpoll.sim.faults import kinds
-from kvpoll.sim.plan import SWARM, simulator_digest
+from kvpoll.sim.campaigns.campaign import CRASHED, Record, summary
+from kvpoll.sim.campaigns.plan import SWARM, simulator_digest
+from kvpoll.sim.inputs.faults import kinds
 from kvpoll.spec.source import BadInput
 
 

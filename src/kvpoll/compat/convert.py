@@ -9,9 +9,9 @@ from pathlib import Path
 from kvpoll.commands.options import folder_to_write
 from kvpoll.commands.screen import HOLDS, Screen
 from kvpoll.compat.spec_files import SpecFile
-from kvpoll.sim.plan import shown
-from kvpoll.sim.scenario import load_scenario
-from kvpoll.sim.scenario_text import write
+from kvpoll.sim.campaigns.plan import shown
+from kvpoll.sim.inputs.scenario import load_scenario
+from kvpoll.sim.inputs.scenario_text import write
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput, Source
 

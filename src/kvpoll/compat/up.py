@@ -8,10 +8,10 @@ from typing import Any, Final
 
 from kvpoll.commands.options import Parser, counted, lasting, whole
 from kvpoll.compat.saved import saved
-from kvpoll.sim.faults import FOR_EVER_S
-from kvpoll.sim.scenario import find
-from kvpoll.sim.scenario_text import write
-from kvpoll.sim.workload import WORKLOADS, poisson, read_model
+from kvpoll.sim.inputs.faults import FOR_EVER_S
+from kvpoll.sim.inputs.scenario import find
+from kvpoll.sim.inputs.scenario_text import write
+from kvpoll.sim.inputs.workload import WORKLOADS, poisson, read_model
 from kvpoll.spec.source import BadInput, Source
 
 SIZES: Final = {

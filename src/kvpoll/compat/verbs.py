@@ -12,8 +12,8 @@ from typing import Any, Final
 
 from kvpoll.commands.options import add_defects, add_profile, counted, folder_to_write, lasting, open_to_write
 from kvpoll.commands.screen import HOLDS, VIOLATED, Screen, plural
-from kvpoll.sim.plan import chosen_profile
-from kvpoll.sim.scenario import find, names_available
+from kvpoll.sim.campaigns.plan import chosen_profile
+from kvpoll.sim.inputs.scenario import find, names_available
 from kvpoll.spec.invariants import INVARIANTS
 from kvpoll.spec.protocol import REFERENCE, load
 from kvpoll.spec.source import BadInput, nearest
@@ -131,7 +131,7 @@ def _add_mutants(parser: argparse.ArgumentParser) -> None:
 
 
 def _mutants(arguments: argparse.Namespace, screen: Screen) -> int:
-    from kvpoll.sim.mutants import MUTANTS, caught_by
+    from kvpoll.sim.campaigns.mutants import MUTANTS, caught_by
 
     if arguments.file is not None:
         fix = "write each mistake as a defect file, and run `kvpoll explore SCENARIO --defect FILE --invariant ID`"

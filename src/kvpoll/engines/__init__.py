@@ -1,1 +1,1 @@
-"""kvpoll inside serving engines: one module for each, imported by the engine and by nobody else."""
+"""The adapters for serving engines: one package for each engine, and the modules that both share."""

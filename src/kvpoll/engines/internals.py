@@ -62,7 +62,7 @@ class Internals:
 
     def imports(self) -> Iterator[str]:
         """Each "module:name" that a file of the adapter imports from the engine unconditionally."""
-        for path in sorted(Path(__file__).parent.glob(f"{self.package}*.py")):
+        for path in sorted(Path(__file__).with_name(self.package).glob("*.py")):
             for node in ast.parse(path.read_bytes()).body:
                 if isinstance(node, ast.ImportFrom) and (node.module or "").partition(".")[0] == self.package:
                     yield from (f"{node.module}:{each.name}" for each in node.names)

@@ -12,10 +12,10 @@ from pathlib import Path
 from typing import Any, Final
 
 from kvpoll.judge import Trace, Traces, judge
-from kvpoll.sim.faults import Fault
-from kvpoll.sim.plan import Prepared
-from kvpoll.sim.scenario import Scenario
-from kvpoll.sim.topology import Topology
+from kvpoll.sim.campaigns.plan import Prepared
+from kvpoll.sim.inputs.faults import Fault
+from kvpoll.sim.inputs.scenario import Scenario
+from kvpoll.sim.inputs.topology import Topology
 from kvpoll.spec.protocol import REFERENCE, Protocol
 from kvpoll.spec.source import BadInput
 from kvpoll.staging.incident import MOMENT, SIDES, Incident, Inside, Result

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from kvpoll.lazy import import_lazily
 
 if TYPE_CHECKING:
-    from kvpoll.sim.own_invariants import invariant
+    from kvpoll.sim.inputs.own_invariants import invariant
     from kvpoll.testing.assertions import InvariantViolated, assert_holds
     from kvpoll.testing.backend import BackendClasses, BackendConformance
     from kvpoll.testing.conformance import TransportConformance

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from kvpoll import sim
-from kvpoll.sim.findings import SAVED
+from kvpoll.sim.outcomes.findings import SAVED
 
 SHRINK_S: Final = 30.0
 STEPS_SHOWN: Final = 40

@@ -15,7 +15,7 @@ import pytest
 from kvpoll import sim
 from kvpoll.sim.hooks import Hooks
 from kvpoll.sim.hooks.loading import load_hooks
-from kvpoll.sim.own_invariants import load_invariants
+from kvpoll.sim.inputs.own_invariants import load_invariants
 from kvpoll.spec.invariants import Invariant
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput

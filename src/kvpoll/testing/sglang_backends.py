@@ -19,7 +19,7 @@ LAUNCHED: Final = "KVPOLL_TEST_LAUNCHED_US"
 def use_launch_time() -> None:
     """kvpoll's backend tells engines apart by the start of their parent process, which is the same for all here."""
     if LAUNCHED in os.environ:
-        vars(import_module("kvpoll.engines.sglang"))["_parent_start_us"] = lambda: int(os.environ[LAUNCHED])
+        vars(import_module("kvpoll.engines.sglang.backend"))["_parent_start_us"] = lambda: int(os.environ[LAUNCHED])
 
 
 def _built_in(module: str, prefix: str) -> BackendClasses:
@@ -73,14 +73,14 @@ class Kvpoll(BackendConformance):
     def classes(self) -> BackendClasses:
         for slow in ("sglang.srt.managers.scheduler", "transformers.models.llama.configuration_llama"):
             import_module(slow)  # once here, and not again in every forked rank
-        return BackendClasses(**import_module("kvpoll.engines.sglang").CLASSES)
+        return BackendClasses(**import_module("kvpoll.engines.sglang.backend").CLASSES)
 
     def make_manager(self, kv_args: Any, mode: Any, server_args: Any) -> Any:
-        vars(import_module("kvpoll.engines.sglang_hooks"))["install"] = lambda hooks: None  # there is no scheduler
+        vars(import_module("kvpoll.engines.sglang.hooks"))["install"] = lambda hooks: None  # there is no scheduler
         use_launch_time()
         kv_args.kvpoll_pool = SimpleNamespace(start_layer=0)
         manager = super().make_manager(kv_args, mode, server_args)
-        manager.rows = import_module("kvpoll.engines.sglang_caches").Rows(kv_args, "cpu")
+        manager.rows = import_module("kvpoll.engines.sglang.caches").Rows(kv_args, "cpu")
         return manager
 
     def opened(self, transfer: Any, prompt: bytes) -> None:

@@ -11,10 +11,10 @@ from typing import Any, Final
 
 from hypothesis import strategies as st
 
-from kvpoll.sim.faults import draw_fault, drawable
-from kvpoll.sim.faults import kinds as all_kinds
-from kvpoll.sim.scenario_text import Document, fault_entry, read
-from kvpoll.sim.topology import CHOICES, TRANSPORTS, Topology
+from kvpoll.sim.inputs.faults import draw_fault, drawable
+from kvpoll.sim.inputs.faults import kinds as all_kinds
+from kvpoll.sim.inputs.scenario_text import Document, fault_entry, read
+from kvpoll.sim.inputs.topology import CHOICES, TRANSPORTS, Topology
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput, nearest
 

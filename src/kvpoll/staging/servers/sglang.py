@@ -37,7 +37,7 @@ from kvpoll.statemachine.mapping import Sizes
 IMPORTED: Final = [
     "kvpoll.staging.servers.cpu_stubs", "sglang.srt.entrypoints.http_server", "sglang.srt.managers.scheduler",
     "sglang.srt.models.llama", "sglang.srt.disaggregation.decode", "sglang.srt.managers.detokenizer_manager",
-    "kvpoll.engines.sglang",
+    "kvpoll.engines.sglang.backend",
 ]  # fmt: skip
 """In this order, once."""
 
@@ -84,7 +84,7 @@ def serve(arguments: list[str], mistake: str) -> None:
     import_module("kvpoll.staging.servers.cpu_kernels").install(model, arguments)
     options = json.loads(os.environ.get("KVPOLL_OPTIONS", "{}"))
     if "stage" in options:
-        from kvpoll.engines.sglang import CLASSES
+        from kvpoll.engines.sglang.backend import CLASSES
         from kvpoll.staging.servers.bootstrap import Controlled
 
         CLASSES["bootstrap_server"] = partial(Controlled, Path(options["trace"]).parent)

@@ -28,7 +28,7 @@ QUIET: Final = {
 
 IMPORTED: Final = [
     __name__, "vllm.entrypoints.launchers.api_server.entry", "vllm.v1.engine.core", "vllm.v1.worker.cpu_worker",
-    "vllm.model_executor.models.llama", "kvpoll.engines.vllm",
+    "vllm.model_executor.models.llama", "kvpoll.engines.vllm.connector",
 ]  # fmt: skip
 """In this order, once."""
 

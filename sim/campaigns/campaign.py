@@ -1,0 +1,123 @@
+"""A campaign: many seeds of one plan, run in worker processes, and the summary of their results."""
+
+from __future__ import annotations
+
+import multiprocessing
+import signal
+from collections import Counter
+from collections.abc import Generator, Mapping, Sequence
+from concurrent.futures import ProcessPoolExecutor, as_completed
+from concurrent.futures.process import BrokenProcessPool
+from typing import Any, Final
+
+from kvpoll.sim.campaigns.plan import Prepared
+from kvpoll.sim.campaigns.seed_store import Section
+from kvpoll.sim.hooks.loading import HookError
+from kvpoll.sim.outcomes.results import as_object, by_count
+from kvpoll.spec.source import BadInput
+
+Record = dict[str, Any]
+"""What ``kvpoll run --json`` prints of a seed, or its verdict "crashed", a text, and the line that repeats it."""
+
+
+CRASHED: Final = "crashed"
+
+
+_prepared: Prepared
+"""What a worker was started with."""
+
+
+def played(prepared: Prepared, seeds: Sequence[int], jobs: int) -> Generator[Record]:
+    """Run seeds in so many processes and yield what came of each as it ends. Closed early, it ends them at once.
+
+    The processes are forks, so that they run what was checked here, whatever becomes of the files meanwhile.
+    """
+    if not seeds:
+        return
+    executor = ProcessPoolExecutor(jobs, multiprocessing.get_context("fork"), _begin, (prepared,))
+    try:
+        for future in as_completed([executor.submit(_one, seed) for seed in seeds]):
+            yield future.result()
+    except BrokenProcessPool:
+        cause = "a process was killed from outside (out of memory?)"
+        raise BadInput(f"{cause}: use fewer --jobs; what is in the --store is kept") from None
+    finally:
+        for worker in multiprocessing.active_children():
+            worker.terminate()
+        executor.shutdown(cancel_futures=True)
+
+
+def record_of(prepared: Prepared, seed: int) -> Record:
+    """Run one seed in this process and return its record."""
+    # A single run reports progress, and the pauses for that count as events.
+    return as_object(prepared.run(seed, progress=lambda done, whole: None)(), prepared.expectation)
+
+
+def _begin(prepared: Prepared) -> None:
+    global _prepared
+    _prepared = prepared
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent hears it, and ends this process
+
+
+def _one(seed: int) -> Record:
+    return record_or_crash(_prepared, seed)
+
+
+def record_or_crash(prepared: Prepared, seed: int) -> Record:
+    """Run one seed in a worker. A crash of the simulator is a result too, so that the other seeds go on."""
+    try:
+        return record_of(prepared, seed)
+    except HookError:
+        raise
+    except Exception as error:
+        text = " ".join(f"{type(error).__name__}: {error}".split())
+        return {"seed": seed, "verdict": CRASHED, "text": text, "repeat": prepared.plan.line(seed)}
+
+
+def summary(records: Sequence[Record]) -> Record:
+    """What many seeds say: by kind of fault, by first cause of failure, by invariant; the frequent first.
+
+    A kind of fault with which seeds break far more often than without is the one to look at.
+    """
+    done = [record for record in records if record["verdict"] != CRASHED]
+    broken = [record for record in done if record["verdict"] == "breaks"]
+    kinds, causes, names = Counter[str](), Counter[str](), Counter[str]()
+    for record in done:
+        kinds.update({fault["kind"] for fault in record["faults"]})
+        causes.update(record["failed_by_first_cause"])
+        names.update({each["invariant"] for each in record["violations"]})
+    return {
+        "seeds": len(records),
+        "hold": len(done) - len(broken),
+        "broken": len(broken),
+        "crashed": len(records) - len(done),
+        "by_fault": [_of_fault(kind, done, len(broken)) for kind in by_count(kinds)],
+        "by_first_cause": [
+            {"cause": cause, "requests": count, "seeds": sum(cause in each["failed_by_first_cause"] for each in done)}
+            for cause, count in by_count(causes).items()
+        ],
+        "by_invariant": [_of_invariant(name, broken) for name in by_count(names)],
+    }
+
+
+def section_summary(section: Section, identity: Mapping[str, Any]) -> Record:
+    """Results that another simulator, protocol or scenario text left in the store, with their own summary."""
+    runs = [section.results[seed] for seed in sorted(section.results)]
+    return {"identity": section.identity, "differs_in": section.differences(identity), **summary(runs), "runs": runs}
+
+
+def _of_fault(kind: str, done: Sequence[Record], broken: int) -> Record:
+    drawn = [record for record in done if any(fault["kind"] == kind for fault in record["faults"])]
+    fired = sum(any(fault["kind"] == kind and fault["fired"] for fault in record["faults"]) for record in drawn)
+    with_it = sum(record["verdict"] == "breaks" for record in drawn)
+    return {
+        "kind": kind, "drawn": len(drawn), "fired": fired, "broken_with": with_it, "broken_without": broken - with_it
+    }  # fmt: skip
+
+
+def _of_invariant(name: str, broken: Sequence[Record]) -> Record:
+    """In how many seeds it broke, in how many first, how often, and the line of the first seed."""
+    found = [(record, each) for record in broken for each in record["violations"] if each["invariant"] == name]
+    first_in = sum(record["violations"][0] is each for record, each in found)
+    times, repeat = sum(each["times"] for _, each in found), found[0][0]["repeat"]
+    return {"invariant": name, "seeds": len(found), "first_in": first_in, "times": times, "repeat": repeat}

@@ -1,0 +1,525 @@
+"""Every invariant has a mutant that it must catch: a judge that has never said no may be asleep.
+
+A mutant is one mistake in the code that ships: something of it, named by module and attribute, does something else.
+Each is caught by one simulated run, in which the code as it is breaks nothing. `kvpoll mutants` prints the table.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import importlib.util
+from collections.abc import Callable
+from typing import Any, NamedTuple
+from unittest import mock
+
+from kvpoll.sim.inputs.scenario import Scenario, find, load_scenario, names_available, parse_scenario
+from kvpoll.sim.simulator.run import Outcome, Run
+from kvpoll.spec.protocol import load
+from kvpoll.spec.source import Source
+from kvpoll.spec.trace import Violated
+from kvpoll.statemachine.agreement import FAILED
+from kvpoll.statemachine.ranks.pool import Pool
+from kvpoll.statemachine.ranks.receiver import Receiver
+from kvpoll.statemachine.ranks.router import Router
+from kvpoll.statemachine.ranks.sender import Sender
+from kvpoll.statemachine.words import GUARDS, UPDATES
+
+# ---------------------------------------------------------------------------------------------------- scenarios
+
+ONE = """
+[workload]
+kind = "requests"
+requests = [{ at_s = 1.0, input_tokens = 4000, output_tokens = 16 }]
+"""
+TWO = """
+[workload]
+kind = "requests"
+requests = [
+  { at_s = 1.0, input_tokens = 4000, output_tokens = 200 },
+  { at_s = 1.5, input_tokens = 4000, output_tokens = 16 },
+]
+[topology.prefill]
+kv_pages = 12
+[topology.decode]
+kv_pages = 12
+"""
+"""The second request waits for the memory of the first."""
+
+LATE_WRITE = """
+[[fault]]
+kind = "write_late"
+target = "P0"
+for_s = 1.4
+share = 1.0
+late_s = 2.0
+[[fault]]
+kind = "prefill_abort"
+for_s = 1.4
+share = 1.0
+after_s = 0.2
+"""
+
+LOSS = """
+[[fault]]
+kind = "message_loss"
+target = "{}"
+message = "{}"
+"""
+
+SMALL: dict[str, str] = {
+    "one request": ONE,
+    "a prompt of two chunks": ONE.replace("4000", "12000"),
+    "two pipeline stages": ONE + "[topology.prefill]\npp = 2\n",
+    "two windows": ONE + "[topology.groups]\nnear = { tokens = 512 }\nfar = { tokens = 512 }\n",
+    "two data-parallel replicas": ONE + "[topology.prefill]\ndp = 2\n",
+    "a late write, and its request is given up": TWO + LATE_WRITE,
+    "a late write of one of two stages": TWO.replace("kv_pages = 12", "pp = 2\nkv_pages = 12", 1).replace(
+        "decode]\nkv_pages = 12", "decode]\nkv_pages = 24"
+    ) + LATE_WRITE.replace('"P0"', '"P0/pp1"'),
+    "rooms are used again while they are alive": """
+[workload]
+kind = "poisson"
+rate_per_s = 10
+input_tokens = 4000
+output_tokens = 64
+until_s = 3
+[[fault]]
+kind = "room_reuse"
+share = 0.5
+""",
+    "a scheduler hangs for ten minutes": ONE.replace("4000", "80000") + """
+[timing]
+hostile_s = 600
+[[fault]]
+kind = "scheduler_pause"
+target = "P0"
+at_s = 1.5
+""",
+    "the first message is lost": ONE + LOSS.format("D0", "Metadata"),
+    "the last message is lost": ONE + LOSS.format("P0", "Status"),
+    "a grant is lost": ONE + LOSS.format("D0", "WriteGrant") + '[topology]\ntransport = "unfenced"\n',
+    "the bootstrap server forgets a DP rank": ONE + """
+[topology]
+load_balance = "total_requests"
+prefill = { dp = 2 }
+[[fault]]
+kind = "bootstrap_amnesia"
+target = "B0"
+trigger = { event = "Answered", route = "POST /register_dp_rank" }
+for_s = 1
+""",
+    "two decode engines wait in one room": """
+[topology]
+adapter = "sglang"
+decode = { count = 2 }
+[workload]
+kind = "requests"
+requests = [
+  { at_s = 1.0, input_tokens = 4000, output_tokens = 16, room = 7 },
+  { at_s = 1.0, input_tokens = 4000, output_tokens = 16, room = 7 },
+]
+[[fault]]
+kind = "message_delay"
+target = "P0"
+for_s = 2
+delay_s = 0.3
+[[fault]]
+kind = "message_delay"
+target = "D0"
+for_s = 2
+delay_s = 0.6
+[[fault]]
+kind = "message_delay"
+target = "R"
+at_s = 1.001
+for_s = 1
+delay_s = 1.0
+""",
+    "writes fail": ONE + """
+[[fault]]
+kind = "write_fail"
+target = "P0"
+for_s = 5
+share = 1.0
+""",
+    "prefill gives up while decode's answer is on its way": ONE + """
+[[fault]]
+kind = "message_delay"
+target = "D0"
+trigger = { event = "Stepped", node = "D0", fact = "SetupFinished" }
+for_s = 10
+delay_s = 1.0
+[[fault]]
+kind = "prefill_abort"
+for_s = 10
+share = 1.0
+after_s = 0.5
+""",
+    "one of two prefill ranks has a slow link": ONE + """
+[topology.prefill]
+tp = 2
+[[fault]]
+kind = "slow_link"
+target = "P0/tp1"
+for_s = 10
+factor = 20
+""",
+    "a write takes longer than any deadline": ONE + """
+[[fault]]
+kind = "write_late"
+target = "P0"
+for_s = 5
+share = 1.0
+late_s = 300
+""",
+    "prefill gives up while decode waits for memory": TWO + """
+[[fault]]
+kind = "prefill_abort"
+at_s = 1.4
+for_s = 10
+share = 1.0
+after_s = 0.1
+""",
+    "the bootstrap server loses its memory": ONE.replace("1.0", "15.0") + """
+[[fault]]
+kind = "bootstrap_amnesia"
+target = "B0"
+at_s = 5
+for_s = 3
+""",
+    "the bootstrap server is late": ONE.replace("1.0", "15.0") + """
+[timing]
+hostile_s = 60
+[[fault]]
+kind = "bootstrap_late"
+target = "B0"
+for_s = 20
+""",
+    "prefill drains before decode has looked it up": ONE + """
+[[fault]]
+kind = "drain"
+target = "P0"
+at_s = 1.0001
+for_s = 10
+""",
+    "the bootstrap server is slow": ONE + """
+[[fault]]
+kind = "bootstrap_slow"
+target = "B0"
+at_s = 0.5
+for_s = 5
+slow_s = 2
+""",
+    "decode has no memory for two minutes": TWO.replace("= 200", "= 4500") + "[timing]\nhostile_s = 160\n",
+    "decode has no memory for an hour": TWO.replace("= 200", "= 120_000") + "[timing]\nhostile_s = 4000\n",
+    "prefill never hears of a request": ONE + """
+[timing]
+hostile_s = 200
+[[fault]]
+kind = "partition"
+target = "P0"
+peer = "R"
+at_s = 0.5
+for_s = 199
+""",
+    "a server is asked for a rank that it does not know": ONE + """
+[timing]
+hostile_s = 200
+[topology]
+load_balance = "total_requests"
+[topology.prefill]
+dp = 2
+[[fault]]
+kind = "partition"
+target = "P0"
+peer = "R"
+at_s = 0.5
+for_s = 199
+""",
+}  # fmt: skip
+
+
+@functools.cache
+def scenario(name: str) -> Scenario:
+    """One of the scenarios that come with kvpoll, or a small one of this file."""
+    if name in names_available() + names_available("field"):
+        return load_scenario(find(name), load())
+    timing = "" if "[timing]" in SMALL[name] else "[timing]\nhostile_s = 20\n"
+    return parse_scenario(Source(f"{name}.toml", f'title = "{name}"\n{timing}{SMALL[name]}'), load(), name)
+
+
+# ------------------------------------------------------------------------------------------------- the mistakes
+
+
+def yes(*_: Any) -> bool:
+    return True
+
+
+def no(*_: Any) -> bool:
+    return False
+
+
+def nothing(*_: Any) -> None:
+    """What should be done is not."""
+
+
+def revive(state: Any, detail: Any) -> Any:
+    poll = "Transferring" if state.poll == "Failed" else state.poll
+    return state._replace(outstanding=max(0, state.outstanding - 1), poll=poll)
+
+
+def take_the_room(self: Any, room: Any, kind: str, incarnation: Any, detail: Any) -> Any:
+    after, orders, _ = self.take(self.absent(incarnation), kind, incarnation, detail)
+    return after, incarnation, orders
+
+
+def take_the_fact(self: Any, room: Any, kind: str, incarnation: Any, detail: Any) -> Any:
+    after, orders, _ = self.take(room, kind, room.incarnation, detail)
+    return after, room.incarnation, orders
+
+
+def release_and_lose_one(self: Pool, incarnation: Any) -> None:
+    REAL["release"](self, incarnation)
+    self.free.pop()
+
+
+def release_twice(self: Receiver, own: Any, about: Any, origin: Any) -> None:
+    REAL["release_pages"](self, own, about, origin)
+    REAL["release_pages"](self, own, about, origin)
+
+
+def reserve_seldom(self: Pool, incarnation: Any, count: int) -> Any:
+    return None if count == 8 else REAL["reserve"](self, incarnation, count)
+
+
+def publish_unreserved(self: Receiver, entry: Any, pages: Any) -> None:
+    self.deliver("MetadataSent", entry.incarnation)
+
+
+def see_own_failures(self: Any, changes: Any) -> Any:
+    seen = REAL["take_verdicts"](self, changes)
+    return seen | {rid: own for rid, job in self.jobs.items() if (own := self.report(job)).poll == FAILED}
+
+
+def final_when_failed(*given: Any) -> Any:
+    verdict = REAL["merge"](*given)
+    return verdict._replace(is_quiet=verdict.poll == FAILED)
+
+
+def post_the_whole_prompt(self: Sender, entry: Any, targets: Any, first: int, pages: Any, last: bool, aux: Any) -> None:
+    client: Any = self.client
+    REAL["post"](self, entry, targets, 0, client.by_pair[entry.incarnation.pair].pages, last, aux)
+
+
+def contact_backwards(*given: Any) -> dict[str, int]:
+    return dict(reversed(REAL["contacts"](*given).items()))
+
+
+def answer_ok(self: Router, request: Any, state: Any, ok: bool) -> None:
+    REAL["answer"](self, request, state, True)
+
+
+def cancel_prefill(self: Router, request: Any, side: str | None, cause: str) -> None:
+    if side == "prefill":
+        REAL["cancel"](self, request, side, cause)
+
+
+def ring_the_first_only(self: Any, name: str, at: float) -> None:
+    self._rings.pop(name, None)
+    due = self._due[name]
+    while due and due[first := next(iter(due))] <= self.host.now + 1e-9:
+        del due[first]
+        self._fire(first, name)
+
+
+def never_ring(self: Any, incarnation: Any, name: str) -> None:
+    self.repeat = nothing  # the periodic check, which enforces the overall limit, is never scheduled either
+
+
+def renew_for_ever(self: Any) -> bool:
+    for entry in self.entries.values():
+        entry.admitted_s = max(entry.admitted_s, self.timers.clock_s() - 60.0)
+    return bool(REAL["renew"](self))
+
+
+def accuse_the_peer(self: Receiver, own: Any, about: Any, origin: Any) -> None:
+    REAL["arm_deadline"](self, own, "waiting" if about == "admission" else about, origin)
+
+
+def announce_for_ever(self: Sender, own: Any, about: Any, origin: Any) -> None:
+    if about != "announced":
+        REAL["arm_deadline"](self, own, about, origin)
+
+
+def leave_untold(self: Any, machine: Any, entry: Any, fact: str) -> bool:
+    after, _ = machine.step(entry.state, fact)
+    if after.state in self.GAUGES:
+        return bool(REAL["move"](self, machine, entry, fact))
+    entry.state = after
+    return True
+
+
+def ask_at_once(self: Any) -> None:
+    if self._unanswered:
+        self.host.after(0.01, self._ask_again)
+
+
+def unregister_at_once(self: Sender) -> None:
+    self.registrar.register("LeaveRequested")
+
+
+def forget_at_once(profile: Any) -> dict[str, float]:
+    return {**REAL["prefill_timers"](profile), "tombstone": 0.0}
+
+
+def keep_failed_rows(self: Any, write: Any, outcome: str) -> None:
+    if outcome != "settled":
+        REAL["ended"](self, write, outcome)
+
+
+class Mutant(NamedTuple):
+    """One mistake: the invariant that must catch it, what it is, in which scenario it shows, where it is made, and what
+    is done there instead.
+    """
+
+    invariant: str
+    says: str
+    scenario: str
+    where: str
+    instead: Callable[..., Any]
+
+
+RANKS, LATE = "statemachine.ranks.", "a late write, and its request is given up"
+LATE_STAGE = "a late write of one of two stages"
+REUSED = "rooms are used again while they are alive"
+
+_ROWS: tuple[tuple[str, str, str, str, Callable[..., Any]], ...] = (
+    ("S1", "destination pages go back before any writer is quiet", LATE,
+     "guard all_have_drained", yes),
+    ("S1", "source pages go back under running writes", LATE,
+     "guard no_write_outstanding", yes),
+    ("S1", "a verdict of Failed frees the pages of every stage", LATE_STAGE,
+     "statemachine.verdicts.Verdicts.merge", final_when_failed),
+    ("S1", "a group reuses the pages of a dropped request at once", LATE_STAGE,
+     "sim.schedulers.scheduler.needs_quarantine", no),
+    ("S1", "the blocks of a failed load are not pinned", "pinned-blocks",
+     "statemachine.pins.FailedLoads.add", nothing),
+    ("S1", "a failed load is reported as over although its pin has failed", "pinned-blocks",
+     "statemachine.pins.Pins.finished", lambda self, loads, failed: loads),
+    ("S2", "what was meant for another attempt is taken", REUSED,
+     "statemachine.machine.RoomMachine._take_foreign", take_the_fact),
+    ("S3", "the end of a failed write brings its room back", "writes fail",
+     "update uncount_write", revive),
+    ("S4", "nothing is remembered of a cleared room", "prefill gives up while decode's answer is on its way",
+     RANKS + "sender.prefill_timers", forget_at_once),
+    ("S5", "one prefill rank's Success completes the room", "one of two prefill ranks has a slow link",
+     "guard response_completes", lambda state, detail, profile: detail[1] == "Success"),
+    ("S5", "a stage without the first token fills the aux row", "two pipeline stages",
+     RANKS + "finder.contacts", contact_backwards),
+    ("S5", "the prompt in the aux row is not compared", "two decode engines wait in one room",
+     RANKS + "receiver.Receiver._is_of_another_prompt", nothing),
+    ("S5", "the pages of one cache group are not written", "cache-groups",
+     RANKS + "sender.Sender.parts", lambda *arguments: REAL["parts"](*arguments)[:-1]),
+    ("S5", "cache groups are matched by position", "two windows",
+     "statemachine.groups.partners", lambda prefill, decode: [*range(len(prefill))]),
+    ("S6", "decode looks on the next DP rank", "two data-parallel replicas",
+     "update resolve_by_room", lambda state, detail: state._replace(rank=(detail[2] + 1) % detail[0])),
+    ("S7", "a stage drops what has failed with itself", "sglang-34572",
+     "sim.schedulers.scheduler.Scheduler.take_verdicts", see_own_failures),
+    ("S8", "a page is lost with every release", "one request",
+     RANKS + "pool.Pool.release", release_and_lose_one),
+    ("S8", "pages are released twice", "writes fail",
+     RANKS + "receiver.Receiver.release_pages", release_twice),
+    ("S9", "a failed leg is answered with success", "writes fail",
+     RANKS + "router.Router._answer", answer_ok),
+    ("S9", "messages do not say why", "decode has no memory for an hour",
+     RANKS + "rank.Rank.cause_of", nothing),
+    ("S10", "metadata is sent before there is memory", "one request",
+     RANKS + "receiver.Receiver._publish", publish_unreserved),
+    ("S11", "the first chunk's write takes the whole prompt", "a prompt of two chunks",
+     RANKS + "sender.Sender.post", post_the_whole_prompt),
+    ("S12", "a newcomer takes a room that is alive", REUSED,
+     "statemachine.machine.RoomMachine._take_foreign", take_the_room),
+    ("L1", "no timer ever rings", "a write takes longer than any deadline",
+     RANKS + "timers.Timers.arm", never_ring),
+    ("L1", "timeouts are renewed without an overall limit", "decode has no memory for an hour",
+     RANKS + "rank.Rank._renew", renew_for_ever),
+    ("L1", "a rank renews its requests although its scheduler hangs", "a scheduler hangs for ten minutes",
+     RANKS + "rank.Rank.progressed", nothing),
+    ("L2", "the router does not cancel decode's leg", "prefill gives up while decode waits for memory",
+     RANKS + "router.Router._cancel", cancel_prefill),
+    ("L3", "a request that was computed ahead of decode never gives way", "sglang-31473",
+     "sim.mechanisms.prefill.DetailedPrefill._yield", nothing),
+    ("L4", "nobody registers again with a server that lost its memory", "the bootstrap server loses its memory",
+     "sim.engines.watches_server", no),
+    ("L5", "the reaper needs new work", "one request",
+     RANKS + "timers.Timers._ring", ring_the_first_only),
+    ("L6", "the scheduler waits for HTTP", "the bootstrap server is slow",
+     RANKS + "finder.waits_for_http", yes),
+    ("L7", "decode's wait for its own memory counts as prefill's silence", "decode has no memory for two minutes",
+     RANKS + "receiver.Receiver.arm_deadline", accuse_the_peer),
+    ("L8", "eight pages are never granted", "one request",
+     RANKS + "pool.Pool.reserve", reserve_seldom),
+    ("L8", "a draining sender unregisters at once", "prefill drains before decode has looked it up",
+     RANKS + "sender.Sender._withdraw", unregister_at_once),
+    ("L9", "any serial may be the first", "the first message is lost",
+     "statemachine.serials.before_first", lambda serial: serial - 1),
+    ("L9", "nothing is sent again after a gap", "the last message is lost",
+     RANKS + "peers.PeerTable.restored", nothing),
+    ("L9", "a grant is asked for only once", "a grant is lost",
+     RANKS + "sender.Sender.restored", nothing),
+    ("L9", "a restarted server is not told the DP ranks", "the bootstrap server forgets a DP rank",
+     RANKS + "registration.Registrar._tell_again", nothing),
+    ("R1", "a finished transfer keeps its source pages", "one request",
+     RANKS + "sender.Sender.release_pages", nothing),
+    ("R1", "a failed write keeps its aux row for ever", "writes fail",
+     RANKS + "aux_rows.AuxRows.ended", keep_failed_rows),
+    ("L4", "writes that wait for an aux row are never posted", "prefill-rows",
+     RANKS + "aux_rows.AuxRows._start_waiting", nothing),
+    ("R2", "an announced room waits for its owner for ever", "prefill never hears of a request",
+     RANKS + "sender.Sender.arm_deadline", announce_for_ever),
+    ("R3", "a server is asked again a hundred times a second", "a server is asked for a rank that it does not know",
+     RANKS + "finder.Finder._arm_retry", ask_at_once),
+    ("O1", "a request that leaves a queue is still counted", "one request",
+     "sim.schedulers.scheduler.Scheduler.move", leave_untold),
+    ("O2", "health says that a thread answers", "the bootstrap server is late",
+     "sim.engines.reports_healthy", yes),
+)  # fmt: skip
+MUTANTS = [Mutant(*row) for row in _ROWS]
+
+REAL: dict[str, Any] = {}
+"""What stands where a mistake is made, by its name, for mistakes that use it."""
+
+
+def made(mutant: Mutant) -> contextlib.AbstractContextManager[Any]:
+    """The context in which the mistake is made."""
+    kind, _, name = mutant.where.partition(" ")
+    if name:
+        return mock.patch.dict(GUARDS if kind == "guard" else UPDATES, {name: mutant.instead})
+    *path, name = mutant.where.split(".")
+    length = next(n for n in range(len(path), 0, -1) if _is_module(".".join(("kvpoll", *path[:n]))))
+    owner: Any = importlib.import_module(".".join(("kvpoll", *path[:length])))
+    for step in path[length:]:
+        owner = getattr(owner, step)
+    REAL[name.strip("_")] = getattr(owner, name)
+    return mock.patch.object(owner, name, mutant.instead)
+
+
+def _is_module(name: str) -> bool:
+    try:
+        return importlib.util.find_spec(name) is not None
+    except ModuleNotFoundError:
+        return False
+
+
+@functools.cache
+def run(name: str) -> Outcome:
+    """The code as it is."""
+    return Run(load(), scenario(name), load().profile("reference"))()
+
+
+def caught_by(mutant: Mutant) -> Violated | None:
+    """The violation by which the mutant's invariant catches it; None if it survives."""
+    with made(mutant):
+        return run.__wrapped__(mutant.scenario).violations.get(mutant.invariant)

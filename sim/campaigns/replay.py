@@ -1,0 +1,62 @@
+"""Repeats a recorded run and compares it with its trace, line by line."""
+
+from __future__ import annotations
+
+from itertools import zip_longest
+from pathlib import Path
+from tempfile import TemporaryFile
+from typing import Any, NamedTuple
+
+from kvpoll.sim.inputs.released import as_recorded
+from kvpoll.sim.simulator.run import Outcome, Run
+from kvpoll.spec.source import BadInput
+from kvpoll.spec.trace import read_header
+
+
+class Replayed(NamedTuple):
+    """The result of a replay.
+
+    lines: how many were compared. difference: the last of them as (recorded, repeated), if they differ; a side is None
+    where its trace has ended.
+    """
+
+    outcome: Outcome
+    lines: int
+    difference: tuple[str | None, str | None] | None
+
+
+def replay(run: Run, path: Path) -> Replayed:
+    """Simulate ``run``, which was made from the command in the trace at ``path``, and compare. Raises BadInput."""
+    run.scenario = as_recorded(run.scenario, _header(path).get("scenario_digest"))
+    run.line = recorded_line(path)  # it is part of the header, so even its spacing must be the same
+    with (
+        path.open(encoding="utf-8", errors="replace", newline="\n") as recorded,
+        TemporaryFile("w+", encoding="utf-8", newline="\n") as run.trace,
+    ):
+        outcome, number = run(), 0
+        run.trace.seek(0)
+        for number, (old, new) in enumerate(zip_longest(recorded, run.trace), start=1):
+            if old != new:
+                return Replayed(outcome, number, (old, new))
+    return Replayed(outcome, number, None)
+
+
+def _header(path: Path) -> dict[str, Any]:
+    """The header of a recorded trace. Raises BadInput."""
+    try:
+        with path.open(encoding="utf-8") as file:
+            return read_header(file.readline(), f"{path}:1")
+    except OSError as error:
+        raise BadInput(f"{path}: cannot be read: {error.strerror}; check the path") from None
+    except UnicodeDecodeError:
+        raise BadInput(f"{path}:1: is not UTF-8 text; a kvpoll trace was expected") from None
+
+
+def recorded_line(path: Path) -> str:
+    """The command in the header of a recorded trace. Raises BadInput."""
+    line = _header(path).get("repeat")
+    if not isinstance(line, str) or not line:
+        raise BadInput(
+            f"{path}:1: the header has no command to repeat; only traces of `kvpoll run --record` can be replayed"
+        )
+    return line

@@ -1,0 +1,73 @@
+"""A user's own invariants: defining them, and naming them on the command line as ``FILE.py:NAME``."""
+
+from __future__ import annotations
+
+import inspect
+import typing
+from collections.abc import Callable
+from typing import Any
+
+from kvpoll.sim.inputs.user_files import reference_of, run_file
+from kvpoll.spec.invariants import Invariant, Monitor
+from kvpoll.spec.source import BadInput, nearest
+from kvpoll.spec.trace import EVENTS, Event
+
+
+def invariant(sentence: str) -> Callable[[Callable[[Any], bool | None] | type[Monitor]], Invariant]:
+    """Decorator that makes an invariant, named after what it decorates. ``sentence`` states what must hold.
+
+    A function takes one event; its annotation selects the event types of ``kvpoll.spec.trace``. It reports a violation
+    with ``assert`` or by returning False, and must keep no state. A check that needs state is a subclass of
+    ``kvpoll.spec.invariants.Monitor``.
+    """
+    if not isinstance(sentence, str):
+        raise TypeError('@invariant needs a sentence: write @invariant("What must hold.")')
+
+    def define(check: Callable[[Any], bool | None] | type[Monitor]) -> Invariant:
+        monitor = check if isinstance(check, type) else _monitor_of(check)
+        if not issubclass(monitor, Monitor) or not monitor.handles:
+            raise TypeError(f"{check.__name__} must be a Monitor with a handler, such as on_resulted(self, event)")
+        monitor.invariant = check.__name__
+        origin = inspect.stack(0)[1].filename
+        return Invariant(check.__name__, check.__name__, "safety", monitor, sentence, origin=origin)
+
+    return define
+
+
+def _monitor_of(check: Callable[[Any], bool | None]) -> type[Monitor]:
+    names = list(inspect.signature(check).parameters)
+    hint = typing.get_type_hints(check, localns=EVENTS).get(names[0]) if len(names) == 1 else None
+    kinds = tuple(EVENTS.values()) if hint is Event else typing.get_args(hint) or (hint,)
+    if not all(kind in EVENTS.values() for kind in kinds):
+        example = f"def {check.__name__}(event: Resulted)"
+        raise TypeError(f"annotate the one parameter with event types of kvpoll.spec.trace, as in `{example}`")
+
+    class FunctionMonitor(Monitor):
+        def check_event(self, event: Any) -> None:
+            try:
+                text = None if check(event) is not False else ""
+            except AssertionError as error:
+                text = str(error).partition("\n")[0]
+            if text is not None:
+                pair = getattr(event, "pair", None) or getattr(getattr(event, "incarnation", None), "pair", None)
+                self.violate(event.t, event.node, pair, text or repr(event))
+
+        on_stepped = check_event  # Watch calls this one by name
+
+    FunctionMonitor.handles = {kind: "check_event" for kind in kinds if kind is not EVENTS["Violated"]}
+    return FunctionMonitor
+
+
+def reference_to(own: Invariant) -> str:
+    """The value of ``--check`` that loads this invariant."""
+    return reference_of(own.origin or "?", own.id)
+
+
+def load_invariants(reference: str) -> list[Invariant]:
+    """Run ``FILE.py`` and return the invariant ``:NAME``, or all that it defines. Raises BadInput."""
+    names, name = run_file("--check", reference)
+    found = {each.id: each for each in names.values() if isinstance(each, Invariant) and each.origin}
+    if not found or (name and name not in found):
+        hint = nearest(name, found) if found else ""
+        raise BadInput(f"--check {reference}: no such invariant{hint}; define it with @invariant at the top level")
+    return [found[name]] if name else list(found.values())

@@ -1,0 +1,545 @@
+"""Scenario files: a cluster, a workload, faults and what must come of it, as readable text.
+
+A scenario reads like an incident report. It is checked completely before it runs; an error names file, line,
+cause and the nearest valid name.
+"""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import hashlib
+import math
+import operator
+import random
+import re
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Final
+
+from kvpoll.compat.scenarios import upgraded
+from kvpoll.sim.inputs.faults import ACTIVITIES, FOR_EVER_S, Fault, Kind, draw_fault, engine_kinds, kinds
+from kvpoll.sim.inputs.message_fields import FIELDS, problem_with
+from kvpoll.sim.inputs.topology import CHOICES, TRANSPORTS, WITHOUT_AGENTS, Topology, settings_of
+from kvpoll.sim.inputs.triggers import check_trigger
+from kvpoll.sim.inputs.workload import Arrival, WorkloadFile, bursts, fixed, poisson, synthetic
+from kvpoll.sim.inputs.workload_formats import TIME_UNITS, TOKENS_MAX
+from kvpoll.sim.schedulers import cache_groups
+from kvpoll.sim.schedulers.cache_groups import CacheGroup
+from kvpoll.sim.simulator.mechanisms.model import PULL_SETTINGS, Model
+from kvpoll.sim.simulator.ordered import is_known
+from kvpoll.spec.adapters import ADAPTERS
+from kvpoll.spec.defects import Defect
+from kvpoll.spec.protocol import REFERENCE, Profile, Protocol, changes_of, labelled
+from kvpoll.spec.source import BadInput, Place, Source, nearest
+from kvpoll.spec.vocabulary import MESSAGES, ROOM_MAX
+from kvpoll.statemachine.mapping import Sizes
+from kvpoll.statemachine.ranks.engine import EngineShape
+
+SCENARIOS = Path(__file__).parents[1] / "scenarios"
+RANKS_MAX = 1024
+PAGES_MAX = 10_000_000
+
+TOTAL = "total"
+"""The key of a budget that bounds all kinds together."""
+
+ANY = "*"
+"""In an expectation: whatever else breaks."""
+
+SIDES = ("client", "prefill", "decode", "both")
+
+
+@dataclass(frozen=True)
+class Expectation:
+    """Under this profile exactly these invariants break, and these marks are seen.
+
+    In a file `shows` lists what the race is about and `follows` what else breaks in its wake; both together are
+    ``violates``. Neither means that every invariant holds; `follows = ["*"]`, that anything else may break too.
+    label: a name under which --profile finds it.
+    """
+
+    profile: Profile
+    shows: tuple[str, ...]
+    violates: tuple[str, ...]
+    marks: tuple[str, ...]
+    causes: tuple[str, ...]
+    label: str = ""
+
+    def allows(self, invariant: str) -> bool:
+        """May this invariant break? L9 may follow any violation, because files of earlier releases cannot list it."""
+        return invariant in self.violates or ANY in self.violates or (invariant == "L9" and bool(self.violates))
+
+
+@dataclass(frozen=True)
+class Timing:
+    """hostile_s: how long requests and faults come. grace_s: from the heal to the probes. probes: requests then.
+
+    quiet_s: after the last probe, with no traffic, before the cluster is surveyed. real_speed: how much faster than
+    the wall time may run where it is staged on real processes, so that the race is still one.
+    """
+
+    hostile_s: float = 30.0
+    grace_s: float = 15.0
+    probes: int = 4
+    quiet_s: float = 450.0
+    real_speed: float = 20.0
+
+
+@dataclass(frozen=True)
+class Scenario:
+    """One checked scenario file: ``source``, which says where what stands.
+
+    profile: what it is played under when nobody says otherwise. defects: those that the file brings.
+    seed: added to the seed of a run, so that a file can name the chance it needs. requests: those that are listed.
+    budget: how many faults of which kind may come, and TOTAL of all: every order of them is explored, one is drawn for
+    a run. order: what happens, step by step (``sim/simulator/ordered.py``). analogue: how the scenario differs from its
+    upstream report, if it shares only the symptom. has_moves: the file is a counterexample of release 324105f, whose
+    moves only that release's models could play. model: optional behaviour of the engines.
+    """
+
+    title: str
+    workload: Callable[[random.Random, float], list[Arrival]]
+    name: str = ""
+    source: Source = field(default_factory=lambda: Source("", ""))
+    story: str = ""
+    upstream: str | None = None
+    race: str | None = None
+    topology: Topology = field(default_factory=Topology)
+    timing: Timing = field(default_factory=Timing)
+    faults: tuple[Fault, ...] = ()
+    expectations: tuple[Expectation, ...] = ()
+    profile: str = REFERENCE
+    defects: tuple[Defect, ...] = ()
+    seed: int = 0
+    requests: tuple[Arrival, ...] | None = None
+    budget: Mapping[str, int] = field(default_factory=dict)
+    order: tuple[str, ...] = ()
+    has_moves: bool = False
+    analogue: str = ""
+    model: Model = field(default_factory=Model)
+
+    @property
+    def digest(self) -> str:
+        """Identifies the file's text in traces."""
+        return hashlib.sha256(self.source.text.encode()).hexdigest()[:12]
+
+    def as_adapter(self, name: str) -> Scenario:
+        """This scenario with the settings of an engine adapter: "vllm" or "sglang". Raises BadInput.
+
+        What a file expects is true of its own settings. With others, only this remains: where the reference protocol
+        holds, it still does, and the same faults fire.
+        """
+        topology = self.topology.as_adapter(name)
+        if topology == self.topology:
+            return self
+        if self.order:
+            told = f"an `order` names steps of its own settings, so it cannot run with adapter {name!r}"
+            raise self.source.error(("order",), f"{told}; leave the adapter out")
+        kept = [
+            Expectation(said.profile, (), (), tuple(mark for mark in said.marks if mark.startswith("fault:")), ())
+            for said in self.expectations if said.profile.name == REFERENCE and not said.violates
+        ]  # fmt: skip
+        return dataclasses.replace(self, topology=topology, expectations=tuple(kept))
+
+    def tuned(self, profile: Profile) -> Profile:
+        """A profile with the timeouts and limits of this scenario's adapter, if it has one."""
+        return profile.with_adapter(self.topology.adapter)
+
+    def schedule(self, seed: int) -> tuple[Fault, ...]:
+        """The faults of a run: those of the file and, where it has a budget instead, as many as that allows, drawn."""
+        if self.faults or self.order or not self.budget:
+            return self.faults
+        rng, known = random.Random(f"{seed}/budget"), kinds()
+        left = [kind for kind, count in sorted(self.budget.items()) if kind != TOTAL for _ in range(count)]
+        drawn = rng.sample(left, min(self.budget[TOTAL], len(left)))
+        return tuple(draw_fault(rng, known[kind], self.topology, self.timing.hostile_s) for kind in drawn)
+
+    def profile_named(self, name: str) -> str:
+        """The profile that --profile means: that of the expectation with this label, or else ``name`` itself."""
+        is_plain = any(said.profile.name == name for said in self.expectations)
+        return next((said.profile.name for said in self.expectations if said.label == name and not is_plain), name)
+
+    def mechanisms(self, profile: Profile, faults: Iterable[Fault]) -> list[str]:
+        """The optional mechanisms of a run with this profile and these faults, by the names that ask for them."""
+        decided = [f"{name}={profile[name]}" for name in profile.engine_changes]
+        struck = [each.kind.name for each in faults if each.kind.name in engine_kinds()]
+        return [*(f"hooks ({name})" for name in profile.hooks), *self.model.in_use, *decided, *struck]
+
+    def require_plain(self, profile: Profile, what: str, has_pull: bool = False) -> None:
+        """Raises BadInput if optional mechanisms are in use, which ``what`` does not have, except perhaps pull."""
+        had = PULL_SETTINGS if has_pull and profile["transfer"] == "pull" else ()
+        if used := [each for each in self.mechanisms(profile, self.faults) if each.partition("=")[0] not in had]:
+            told = f"{what} does not support {', '.join(dict.fromkeys(used))}"
+            raise self.source.error((), f"{told}; only timed simulation does, so use plain `kvpoll run`")
+
+    def check_topology(self, profile: Profile, faults: Iterable[Fault]) -> None:
+        """Raises BadInput if the mechanisms in use cannot run on this topology."""
+        used = self.mechanisms(profile, faults)
+        if used and (problem := self.model.check(self.topology, profile)):
+            raise self.source.error(("topology",), f"cannot simulate {used[0]} on this topology: {problem}")
+
+    def expectation(self, profile: str) -> Expectation | None:
+        """What the file says of the profile of that name."""
+        return next((said for said in self.expectations if said.profile.name == profile), None)
+
+
+def find(name: str) -> Path:
+    """The path of a scenario given as a path or as the name of one that comes with kvpoll. Raises BadInput."""
+    path = Path(name)
+    if path.suffix == ".toml" or path.is_file():
+        return path
+    names = {path.stem: path for path in SCENARIOS.rglob("*.toml")}
+    if name not in names:
+        raise BadInput(f"unknown scenario {name!r}{nearest(name, names)}")
+    return names[name]
+
+
+def names_available(kind: str = "") -> list[str]:
+    """The scenarios that come with kvpoll: races, "small" ones of which every order can be explored, "engines",
+    incidents that can be staged on the servers of a real engine, "up", clusters to watch, "field", the races of
+    public reports beyond those of the demo, "pull", small ones for the pull protocol, or "production", large topologies
+    for campaigns.
+    """
+    return sorted(path.stem for path in (SCENARIOS / kind).glob("*.toml"))
+
+
+def load_scenario(path: Path, protocol: Protocol) -> Scenario:
+    """Read and check one scenario file. Raises BadInput."""
+    return parse_scenario(Source(path), protocol, path.stem)
+
+
+def parse_scenario(source: Source, protocol: Protocol, name: str) -> Scenario:
+    """Check a parsed scenario. Raises BadInput at the offending line."""
+    has_moves, source = "schedule" in source.data, copy.copy(source)
+    data = source.data = upgraded(source, SCENARIOS / "small")
+    source.require_forms((), data, KEYS, ("title", "workload"), "a scenario")
+    topology, timing = _topology(source), data.get("timing", {})
+    source.require_forms(("timing",), timing, _scalars(Timing))
+    shipped = protocol.defects
+    protocol = protocol.with_defects([protocol.read_defect(source, ("defect", own)) for own in data.get("defect", {})])
+    expected = data.get("expect", ())
+    for index, said in enumerate(expected):
+        source.require_forms(("expect", index), said, EXPECTATION, ("profile",), "an expectation")
+    labels = [data.get("profile", REFERENCE)]
+    labels += [labelled(said["profile"], said.get("defects", ())) for said in expected]
+    protocol = knowing(protocol, labels, Path(source.name).parent)
+    with source.blames(("profile",)):
+        profile = protocol.sound(protocol.profile(labels[0], topology.adapter)).name
+    faults = tuple(_fault(source, n, entry, protocol, topology) for n, entry in enumerate(data.get("fault", ())))
+    workload, is_listed = _workload(source, data["workload"]), data["workload"]["kind"] == "requests"
+    return Scenario(
+        name=name,
+        source=source,
+        title=data["title"],
+        story=data.get("story", "").strip(),
+        upstream=data.get("upstream"),
+        race=data.get("race"),
+        analogue=data.get("analogue", ""),
+        model=_model(source),
+        topology=topology,
+        timing=Timing(**timing),
+        workload=workload,
+        faults=faults,
+        expectations=tuple(
+            _expectation(source, ("expect", n), said, protocol, topology.adapter) for n, said in enumerate(expected)
+        ),
+        profile=profile,
+        defects=tuple(defect for name, defect in protocol.defects.items() if name not in shipped),
+        seed=data.get("seed", 0),
+        requests=tuple(workload(random.Random(0), math.inf)) if is_listed else None,
+        budget=_budget(source, faults, topology, len(data["workload"]["requests"]) if is_listed else 2),
+        order=_order(source, topology),
+        has_moves=has_moves,
+    )
+
+
+KEYS: Final = {
+    "title": str, "story": str, "upstream": str, "race": str, "profile": str, "seed": int, "topology": dict,
+    "workload": dict, "timing": dict, "faults": dict, "order": list, "fault": tuple, "expect": tuple, "defect": dict,
+    "analogue": str, "model": dict, "format": int,
+}  # fmt: skip
+FAULT: Final = {"kind": str, "target": str, "at_s": float, "for_s": float, "trigger": dict}
+EXPECTATION: Final = {
+    "profile": str, "defects": list, "decisions": dict, "numbers": dict, "shows": list, "follows": list, "marks": list,
+    "causes": list, "label": str,
+}  # fmt: skip
+
+
+def _scalars(kind: type[Any]) -> dict[str, type]:
+    """The plain fields of a dataclass, and what each can be: what its default is."""
+    fields = dataclasses.fields(kind)
+    return {field.name: type(field.default) for field in fields if isinstance(field.default, bool | int | float | str)}
+
+
+def _order(source: Source, topology: Topology) -> tuple[str, ...]:
+    lines, nodes = tuple(source.data.get("order", ())), _nodes(topology)
+    for index, line in enumerate(lines):
+        if not is_known(line):
+            told = f"unknown step {line!r}; sim/simulator/ordered.py lists the valid forms"
+            raise source.error(("order", index), told)
+        source.require_known(("order", index), re.findall(r"\b[BDP]\d+(?:/\w+)*", line), nodes, "node")
+    return lines
+
+
+def _budget(source: Source, faults: tuple[Fault, ...], topology: Topology, requests: int) -> dict[str, int]:
+    """The table [faults]; without one, each fault of the file may come once. What can never come is refused."""
+    entry = source.data.get("faults")
+    if entry is None:
+        found = dict(Counter(fault.kind.name for fault in faults))
+        return found | ({TOTAL: len(faults)} if faults else {})
+    if faults:
+        raise source.error(("faults",), "use either [faults] (a fault budget) or [[fault]] (a schedule), not both")
+    source.require_known(("faults",), entry, (TOTAL, *kinds()), "fault")
+    source.require_forms(("faults",), entry, dict.fromkeys(entry, int))
+    sizes, most = topology.prefill.sizes, sum(count for kind, count in entry.items() if kind != TOTAL)
+    for kind, is_possible, needs in (
+        ("dp_override", sizes.dp > 1, "a prefill engine with dp = 2 or more"),
+        ("pp_abort", sizes.pp > 1, "a prefill engine with pp = 2 or more"),
+        ("engine_call", topology.scheduler == "direct", 'scheduler = "direct" in [topology]'),
+        ("scheduler_pause", topology.scheduler == "batch", 'scheduler = "batch" in [topology]'),
+        ("room_reuse", requests > 1, "two requests or more"),
+        (TOTAL, entry.get(TOTAL, 0) <= most, f"at least that many faults, but the kinds add up to {most}"),
+    ):
+        if entry.get(kind) and not is_possible:
+            raise source.error(("faults", kind), f"{kind} = {entry[kind]} needs {needs}")
+    return {TOTAL: most, **entry}
+
+
+# ------------------------------------------------------------------------------------------------ the cluster
+
+MAY_BE_ZERO: Final = ("latency_s", "http_latency_s", "jitter", "skew", "stall_s")
+
+
+def _topology(source: Source) -> Topology:
+    place, entry = ("topology",), dict(source.data.get("topology", {}))
+    tables = dict.fromkeys(("prefill", "decode", "groups"), dict)
+    source.require_forms(place, entry, {**_scalars(Topology), **tables, "transport": str})
+    entry["groups"] = _groups(source, entry.get("groups", {}))
+    prefill, decode = (_shape(source, side, entry.pop(side, {})) for side in ("prefill", "decode"))
+    for name, choices in (*CHOICES.items(), ("transport", tuple(TRANSPORTS)), ("adapter", ("", *ADAPTERS))):
+        source.require_known((*place, name), [entry.get(name, choices[0])], choices, name)
+    proofs = WITHOUT_AGENTS | TRANSPORTS[entry.pop("transport")] if "transport" in entry else {}
+    entry = (settings_of(entry["adapter"]) if entry.get("adapter") else {}) | proofs | entry
+    _require_above_0(source, place, entry, MAY_BE_ZERO)
+    topology = Topology(prefill, decode, **entry)
+    if problem := topology.check():
+        raise source.error(place, f"invalid topology: {problem}")
+    return topology
+
+
+def _groups(source: Source, entries: Mapping[str, Any]) -> tuple[CacheGroup, ...]:
+    place, forms = ("topology", "groups"), _scalars(CacheGroup)
+    del forms["name"]
+    source.require_forms(place, entries, dict.fromkeys(entries, dict))
+    if len(entries) > cache_groups.GROUPS_MAX or "" in entries:
+        raise source.error(place, f"give at most {cache_groups.GROUPS_MAX} cache groups, each with a name")
+    for name, entry in entries.items():
+        source.require_forms((*place, name), entry, forms)
+        source.require_known((*place, name, "on"), [entry.get("on", "both")], cache_groups.SIDES, "side")
+    return tuple(CacheGroup(name, **entry) for name, entry in entries.items())
+
+
+def _model(source: Source) -> Model:
+    entry = source.data.get("model", {})
+    source.require_forms(("model",), entry, _scalars(Model))
+    return Model(**entry)
+
+
+def _require_above_0(source: Source, place: Place, entry: Mapping[str, Any], but: Collection[str]) -> None:
+    for name, value in entry.items():
+        if value == 0 and value is not False and name not in but:
+            raise source.error((*place, name), f"{name} must be above 0")
+
+
+def _shape(source: Source, side: str, entry: Mapping[str, Any]) -> EngineShape:
+    place = ("topology", side)
+    source.require_forms(place, entry, {**_scalars(EngineShape), **dict.fromkeys(Sizes._fields, int)})
+    _require_above_0(source, place, entry, MAY_BE_ZERO)
+    sizes = {name: value for name, value in entry.items() if name in Sizes._fields}
+    shape = EngineShape(sizes=Sizes(**sizes), **{name: entry[name] for name in entry.keys() - sizes})
+    for name, number, most in (
+        ("ranks", shape.count * math.prod(shape.sizes), RANKS_MAX),
+        *((name, getattr(shape, name), PAGES_MAX) for name in ("kv_pages", "rows", "slots")),
+    ):
+        if number > most:
+            raise source.error((*place, name), f"{side} has {number} {name}; at most {most} are simulated")
+    return shape
+
+
+# ------------------------------------------------------------------------------------ faults and expectations
+
+
+def _fault(source: Source, index: int, entry: Mapping[str, Any], protocol: Protocol, topology: Topology) -> Fault:
+    place: Place = ("fault", index)
+    known = kinds() | engine_kinds()
+    kind = known[_kind(source, place, entry, known, "fault")]
+    needed = [name for name, default in kind.parameters.items() if default == "required"]
+    source.require_forms(place, entry, FAULT | kind.forms, needed, f"fault {kind.name!r}")
+    parameters = {name: entry.get(name, default) for name, default in kind.parameters.items()}
+    for name, limit in (("share", 1), ("places", 1), ("stage", topology.prefill.sizes.pp - 1)):
+        if parameters.get(name, 0) > limit:
+            raise source.error((*place, name), f"{name} must be at most {limit}, got {parameters[name]!r}")
+    source.require_known((*place, "side"), [parameters.get("side", SIDES[0])], SIDES, "side")
+    source.require_known((*place, "activity"), [parameters.get("activity", ACTIVITIES[0])], ACTIVITIES, "activity")
+    _check_message(source, place, parameters)
+    target, trigger = entry.get("target", "R"), entry.get("trigger")
+    for name, node in (("peer", parameters.get("peer", "*")), ("target", target)):
+        source.require_known((*place, name), [node], _nodes(topology), "node")
+    _require_victim(source, place, kind, target, parameters)
+    if trigger is not None:
+        check_trigger(source, (*place, "trigger"), trigger, protocol, topology)
+    moment = entry.get("at_s", 0.0), entry.get("for_s", FOR_EVER_S)
+    return Fault(f"{kind.name}-{index}", kind, target, *moment, parameters, trigger)
+
+
+def _check_message(source: Source, place: Place, parameters: Mapping[str, Any]) -> None:
+    """The parameters ``message``, ``field`` and ``value`` of a fault name something that exists."""
+    known = tuple(FIELDS) if "field" in parameters else MESSAGES
+    meant = [name for name in known if name.startswith(parameters.get("message", ""))]
+    if not meant:
+        source.require_known((*place, "message"), [parameters["message"]], known, "message")
+    if "field" in parameters:
+        name, value, fields = parameters["field"], parameters["value"], {f for each in meant for f in FIELDS[each]}
+        if not fields:
+            raise source.error((*place, "field"), f"{meant[0]} has no fields; use the fault message_loss")
+        source.require_known((*place, "field"), [name], sorted(fields), f"field of {parameters['message']}")
+        if wanted := problem_with(name, value):
+            raise source.error((*place, "value"), f"the value of `{name}` must be {wanted}, got {value!r}")
+
+
+def _kind(source: Source, place: Place, entry: Mapping[str, Any], valid: Iterable[str], what: str) -> str:
+    """Which of the ``valid`` kinds of such a thing an entry is."""
+    if "kind" not in entry:
+        raise source.error(place, f"a {what} is missing `kind`")
+    source.require_known((*place, "kind"), [str(entry["kind"])], valid, what)
+    return str(entry["kind"])
+
+
+def _require_victim(source: Source, place: Place, kind: Kind, target: str, parameters: Mapping[str, Any]) -> None:
+    """A fault of servers, engines or writers needs one of them as its target."""
+    wanted, what = VICTIMS.get(kind.draw.get("target", ""), (target[0], ""))
+    if kind.name in engine_kinds() or kind.effect == "lose_messages":
+        wanted, what = SIDES_STRUCK.get(parameters.get("activity", kind.name), ("PD*", "an engine or rank (P0, D0)"))
+    if target[0] not in wanted:
+        raise source.error((*place, "target"), f"fault {kind.name!r} needs {what} as its target, got {target!r}")
+
+
+SIDES_STRUCK: Final = {
+    **dict.fromkeys(("write_error", "transfer"), ("P*", "a prefill node (P0)")),
+    "scheduler": ("PD", "an engine or rank (P0, D0)"),
+    "message_field": ("PDR*", "an engine, a rank or the router (P0, D0, R)"),
+    **dict.fromkeys(("rejection", "cache_eviction"), ("D*", "a decode node (D0)")),
+}
+"""The targets of faults of engines, by kind or by paused activity, where they are not just any ranks."""
+
+VICTIMS: Final = {
+    "server": ("B", "a bootstrap server (B0)"),
+    "any_engine": ("PD", "an engine or rank (P0, D0)"),
+    "prefill_engine": ("PR", "a prefill node (P0)"),
+    "prefill_rank": ("P*", "a prefill node (P0)"),
+}
+"""First letters of the nodes that a fault can strike, by what a seed draws for it, and how they are called."""
+
+
+def _nodes(topology: Topology) -> set[str]:
+    """All that a fault can name: processes, and whatever stands between an engine and its ranks."""
+    above = {rank[:end] for rank in topology.ranks for end in range(len(rank)) if rank[end] == "/"}
+    return {"*", *topology.processes, *above}
+
+
+def knowing(protocol: Protocol, labels: Iterable[str], folder: Path) -> Protocol:
+    """The protocol, knowing those defects of these profiles too that lie as NAME.toml in the folder."""
+    names = {change for label in labels for change in changes_of(label)} - protocol.defects.keys()
+    files = [folder / f"{name}.toml" for name in sorted(names)]
+    return protocol.with_files([str(file) for file in files if file.is_file()])
+
+
+def _expectation(
+    source: Source, place: Place, entry: Mapping[str, Any], protocol: Protocol, adapter: str
+) -> Expectation:
+    with source.blames((*place, "profile")):
+        profile = protocol.profile(entry["profile"], adapter)
+    source.require_known((*place, "defects"), entry.get("defects", ()), protocol.defects, "defect")
+    values = protocol.read_values(source, place)
+    with source.blames(place):
+        profile = protocol.sound(protocol.changed(profile, entry.get("defects", ()), values))
+    for key in ("shows", "follows"):
+        others = (ANY,) if key == "follows" else ()
+        for name in entry.get(key, ()):
+            if name not in protocol.invariants and re.fullmatch(r"[A-Za-z_]\w{3,}", name):
+                raise source.error((*place, key), f"unknown invariant {name!r}; add yours with --check FILE.py:{name}")
+        source.require_known((*place, key), entry.get(key, ()), (*protocol.invariants, *others), "invariant")
+    shows, follows = tuple(entry.get("shows", ())), tuple(entry.get("follows", ()))
+    marks, causes = tuple(entry.get("marks", ())), tuple(entry.get("causes", ()))
+    return Expectation(profile, shows, shows + follows, marks, causes, entry.get("label", ""))
+
+
+# ---------------------------------------------------------------------------------------------------- workloads
+
+WORKLOADS: Final[dict[str, dict[str, type]]] = {
+    "requests": {"requests": tuple},
+    "poisson": {"rate_per_s": float, "input_tokens": int, "output_tokens": int, "until_s": float},
+    "bursts": {
+        "rate_per_s": float, "burst_rate_per_s": float, "burst_s": float, "period_s": float, "input_tokens": int,
+        "output_tokens": int, "until_s": float,
+    },
+    "synthetic": {},
+    "file": {"path": str, "time_unit": str},
+    "mooncake": {"path": str, "time_unit": str},  # the released name of "file"
+}  # fmt: skip
+REQUEST: Final = {"at_s": float, "input_tokens": int, "output_tokens": int, "leaves_at_s": float, "room": int}
+
+
+def _workload(source: Source, entry: Mapping[str, Any]) -> Callable[[random.Random, float], list[Arrival]]:
+    place = ("workload",)
+    kind = _kind(source, place, entry, WORKLOADS, "workload")
+    forms = {"kind": str, **WORKLOADS[kind]}
+    source.require_forms(place, entry, forms, forms.keys() - {"until_s", "time_unit"}, f"workload {kind!r}")
+    _require_above_0(source, place, entry, ("rate_per_s",) if kind == "bursts" else ())
+    _require_token_limit(source, place, entry)
+    if kind == "requests":
+        return _listed(source, entry["requests"])
+    if kind == "synthetic":
+        return synthetic
+    if "path" in entry:
+        if not Path(entry["path"]).is_file():
+            raise source.error((*place, "path"), f"path {entry['path']!r} is not a file; give a workload file")
+        source.require_known((*place, "time_unit"), [entry.get("time_unit", "s")], TIME_UNITS, "time unit")
+        return WorkloadFile(entry["path"], entry.get("time_unit"))
+    lengths, rate = fixed(entry["input_tokens"], entry["output_tokens"]), entry["rate_per_s"]
+    if kind == "bursts" and entry["period_s"] <= entry["burst_s"]:
+        raise source.error((*place, "period_s"), f"period_s must be above burst_s ({entry['burst_s']!r})")
+
+    def draw(rng: random.Random, until_s: float) -> list[Arrival]:
+        until_s = min(until_s, entry.get("until_s", math.inf))
+        with source.blames((*place, "rate_per_s")):
+            if kind == "poisson":
+                return poisson(rng, rate, until_s, lengths)
+            return bursts(rng, rate, entry["burst_rate_per_s"], entry["burst_s"], entry["period_s"], until_s, lengths)
+
+    return draw
+
+
+def _require_token_limit(source: Source, place: Place, entry: Mapping[str, Any]) -> None:
+    for name in ("input_tokens", "output_tokens"):
+        if entry.get(name, 0) > TOKENS_MAX:
+            raise source.error((*place, name), f"{name} is {entry[name]:,}; at most {TOKENS_MAX:,} are simulated")
+
+
+def _listed(source: Source, entries: list[Mapping[str, Any]]) -> Callable[[random.Random, float], list[Arrival]]:
+    """Requests one by one."""
+    arrivals = []
+    for index, entry in enumerate(entries):
+        place = ("workload", "requests", index)
+        source.require_forms(place, entry, REQUEST, ("at_s", "input_tokens", "output_tokens"), "a request")
+        _require_above_0(source, place, entry, ("at_s", "leaves_at_s"))
+        _require_token_limit(source, place, entry)
+        if entry.get("room", 0) > ROOM_MAX:
+            raise source.error((*place, "room"), "room must be below 2**64")
+        if entry.get("leaves_at_s", math.inf) < entry["at_s"]:
+            raise source.error((*place, "leaves_at_s"), "leaves_at_s must not be before at_s")
+        lengths = entry["input_tokens"], entry["output_tokens"]
+        arrivals.append(Arrival(float(entry["at_s"]), *lengths, entry.get("room"), entry.get("leaves_at_s")))
+    return lambda rng, until_s: sorted(arrivals, key=operator.attrgetter("t"))

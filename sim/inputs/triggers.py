@@ -1,0 +1,89 @@
+"""What a fault can wait for: the words that trace events use, so that a trigger which can never match is refused."""
+
+from __future__ import annotations
+
+import types
+import typing
+from collections.abc import Collection, Mapping
+from typing import Any, Final
+
+from kvpoll.sim.inputs.topology import Topology
+from kvpoll.spec.invariants import INVARIANTS
+from kvpoll.spec.protocol import REFERENCE, Protocol
+from kvpoll.spec.source import Source, nearest
+from kvpoll.spec.trace import EVENTS
+from kvpoll.spec.vocabulary import MESSAGES, ROUTES
+from kvpoll.statemachine.ranks.receiver import Receiver
+from kvpoll.statemachine.ranks.sender import Sender
+
+KIND_NAMES: Final[dict[Any, str]] = {
+    bool: "true or false", str: "text in quotes", int: "an integer", float: "a number",
+}  # fmt: skip
+"""What values of a file are called."""
+
+ROLES: Final = {"P": "sender", "D": "receiver"}
+"""Whose rooms are of which role."""
+
+UNSENT: Final = {"P": Sender.MESSAGES.keys() - Receiver.MESSAGES, "D": Receiver.MESSAGES.keys() - Sender.MESSAGES}
+"""What a side is told by the other one, and never says itself."""
+
+NODES: Final = ("node", "to", "sender", "peer", "server", "target")
+"""Fields that name a process."""
+
+
+def check_trigger(
+    source: Source, path: tuple[str | int, ...], trigger: Mapping[str, Any], protocol: Protocol, topology: Topology
+) -> None:
+    """Can an event of this cluster ever have these values? Raises BadInput with the nearest value that one can have."""
+    event = trigger.get("event")
+    if event is None:
+        raise source.error(path, "a trigger needs `event`")
+    if not isinstance(event, str) or event not in EVENTS:
+        raise source.error((*path, "event"), f"unknown trace event {event!r}{nearest(event, EVENTS)}")
+    source.require_known(path, trigger, ("event", *EVENTS[event].__struct_fields__), "field")
+    roles = [
+        role for side, role in ROLES.items()
+        if trigger.get("role", role) == role and str(trigger.get("node", side))[:1] in (side, "*")
+    ]  # fmt: skip
+    if not roles and "role" in EVENTS[event].__struct_fields__:
+        told = f"a {trigger['role']}'s rooms" if "role" in trigger else "rooms"
+        raise source.error(path, f"{trigger['node']} never has {told}: a prefill rank is a sender, decode a receiver")
+    forms, words = typing.get_type_hints(EVENTS[event]), _words(protocol, topology, roles)
+    sender = str(trigger.get("node" if event == "Sent" else "sender", ""))
+    words["message"] = [each for each in MESSAGES if each.partition(" ")[0] not in UNSENT.get(sender[:1], ())]
+    for name in trigger.keys() - {"event"}:
+        _check_value(source, (*path, name), name, trigger[name], forms[name], words.get(name, ()))
+
+
+def _check_value(
+    source: Source, path: tuple[str | int, ...], name: str, value: Any, form: Any, words: Collection[str]
+) -> None:
+    if name == "t":
+        raise source.error(path, "a trigger cannot match on `t`; remove it and set the fault's `at_s`")
+    kinds = typing.get_args(form) if typing.get_origin(form) is types.UnionType else (form,)
+    kinds = (str,) if typing.get_origin(form) is typing.Literal else kinds
+    if form is not Any and not any(isinstance(kind, type) and isinstance(value, kind) for kind in kinds):
+        wanted = " or ".join(KIND_NAMES[kind] for kind in kinds if kind in KIND_NAMES)
+        told = f"must be {wanted}, got {value!r}" if wanted else "is not a scalar, so a trigger cannot match on it"
+        raise source.error(path, f"{name} {told}")
+    if (
+        words
+        and isinstance(value, str)
+        and not any(word == value or (value[-1:] == "*" and word.startswith(value[:-1])) for word in words)
+    ):
+        raise source.error(path, f"no event has the {name} {value!r}{nearest(value, words)}")
+
+
+def _words(protocol: Protocol, topology: Topology, roles: Collection[str]) -> dict[str, Collection[str]]:
+    """Field -> all that it can say, where that is known before a run; of rooms of these roles."""
+    rooms = [protocol.profile(REFERENCE).roles[role] for role in roles]
+    polls = {state for role in rooms for state in role.states}
+    leases = {lease for role in rooms for lease in role.leases}
+    return {
+        **dict.fromkeys(NODES, topology.processes),
+        "route": ROUTES, "role": tuple(ROLES.values()),
+        "fact": {fact for role in rooms for fact in role.facts}, "poll_before": polls, "poll_after": polls,
+        "lease_before": leases, "lease_after": leases, "state": polls,
+        "status": ("refused", "timeout"), "pool": ("kv", "aux"), "outcome": ("admit", "conclude", "drop"),
+        "invariant": INVARIANTS,
+    }  # fmt: skip

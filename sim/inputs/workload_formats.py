@@ -1,0 +1,208 @@
+"""The public workload formats: which columns they have, in which unit they count time, and how values are spelled."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import re
+from array import array
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from kvpoll.sim.inputs.workload_rows import read_rows
+from kvpoll.spec.source import BadInput
+
+TIME_UNITS: Final = {"s": 1, "ms": 1_000, "us": 1_000_000, "ns": 1_000_000_000}
+"""Unit -> how many of it make a second."""
+
+DATES: Final = "dates"
+TOKENS_MAX: Final = 100_000_000
+ROWS_MAX: Final = 50_000_000
+
+UNIX_TIMES_S: Final = (1e9, 4e9)
+"""The years 2001 to 2096. The range is narrow enough to give away the unit of a Unix time."""
+
+PLAUSIBLE_PER_S: Final = 1_000
+"""A file that claims more requests a second in its format's unit may well use another unit."""
+
+
+class Format(NamedTuple):
+    """A public format. columns: time, prompt length, output length, and any others that identify it."""
+
+    name: str
+    columns: tuple[str, ...]
+    unit: str | None
+
+
+FORMATS: Final = (
+    Format("Qwen-Bailian", ("timestamp", "inputlength", "outputlength", "chatid", "parentchatid"), "s"),
+    Format("Mooncake", ("timestamp", "inputlength", "outputlength"), "ms"),
+    Format("Azure LLM inference", ("timestamp", "contexttokens", "generatedtokens"), None),
+    Format("BurstGPT", ("timestamp", "requesttokens", "responsetokens"), "s"),
+    Format("Vidur", ("arrivedat", "numprefilltokens", "numdecodetokens"), "s"),
+)
+
+_TIMES: Final = ("timestamp", "time", "arrival", "arrivaltime", "arrivaltimestamp", "arrivedat", "at", "t", "ts")
+_UNIT_OF_COLUMN: Final = {name + unit: unit or None for unit in (*TIME_UNITS, "") for name in _TIMES}
+_INPUTS: Final = ("inputtokens", "prompttokens", "inputlen", "promptlen", "promptlength", "promptsize", "isl")
+_OUTPUTS: Final = ("outputtokens", "completiontokens", "outputlen", "tokensize", "osl")
+
+
+def format_of(names: Collection[str]) -> Format | None:
+    """The format with these normalized column names, or a generic one if each of the three has a common name."""
+    for known in FORMATS:
+        if all(name in names for name in known.columns):
+            return known
+    choices = (
+        _UNIT_OF_COLUMN,
+        (*_INPUTS, *(known.columns[1] for known in FORMATS)),
+        (*_OUTPUTS, *(known.columns[2] for known in FORMATS)),
+    )
+    columns = tuple(next((name for name in each if name in names), "") for each in choices)
+    return Format("generic", columns, _UNIT_OF_COLUMN[columns[0]]) if all(columns) else None
+
+
+@dataclass
+class Requests:
+    """All rows of a workload file, in the file's order. times: in ``unit``, or in seconds if they were dates."""
+
+    format: str = ""
+    container: str = ""
+    unit: str = ""
+    is_absolute: bool = False
+    times: array[float] = field(default_factory=lambda: array("d"))
+    inputs: array[int] = field(default_factory=lambda: array("i"))
+    outputs: array[int] = field(default_factory=lambda: array("i"))
+
+
+def read_requests(path: Path, time_unit: str | None = None) -> Requests:
+    """Read a workload file whole. A damaged row is refused, or it would pass for a lighter load. Raises BadInput."""
+    found, known, clock = Requests(), None, _Clock()
+    for found.container, (number, row) in read_rows(path, lambda names: format_of(names) is not None):
+        known = known or format_of(row)
+        try:
+            if known is None:
+                told = f"no time, prompt length and output length among the keys {', '.join(row)[:200]}"
+                raise ValueError(f"{told}; name them time_s, input_tokens and output_tokens")
+            found.times.append(clock.time_of(row, known.columns[0]))
+            found.inputs.append(_tokens(row.get(known.columns[1]), "prompt length"))
+            found.outputs.append(_tokens(row.get(known.columns[2]), "output length"))
+            if len(found.times) > ROWS_MAX:
+                raise ValueError(f"at most {ROWS_MAX:,} rows are read; cut the file")
+        except ValueError as error:
+            raise BadInput(f"{path}:{number}: {error}") from None
+    if known is None:
+        raise BadInput(f"{path}:1: the file has no rows; give a workload with one request a row")
+    if clock.doubtful and not clock.has_decimal_comma:
+        told = f"the time {clock.doubtful!r} may have a decimal comma or a thousands separator"
+        raise BadInput(f"{path}: {told}; write times with a decimal point and no separator")
+    found.format = known.name
+    found.unit, found.is_absolute = (DATES, True) if clock.has_dates else _unit(path, known, found.times, time_unit)
+    return found
+
+
+def _unit(path: Path, known: Format, times: array[float], given: str | None) -> tuple[str, bool]:
+    """The unit of numeric times, and whether they are Unix times. Raises BadInput where the file does not tell."""
+    first, last = min(times), max(times)
+    unix = next(
+        (unit for unit, per_s in TIME_UNITS.items() if UNIX_TIMES_S[0] <= first / per_s < UNIX_TIMES_S[1]), None
+    )
+    if given is not None:
+        return given, unix == given
+    if known.unit is None and unix is None:
+        doubt = "its column names do not give the unit of time"
+    elif known.unit is not None and unix is not None and TIME_UNITS[unix] < TIME_UNITS[known.unit]:
+        doubt = f"the time {first:.0f} may be a Unix time in {unix}, or a count of {known.unit}"
+    elif unix is not None:
+        return unix, True
+    elif known.unit == "ms" and _look_like_seconds(times, last - first):
+        doubt = f"as milliseconds, its fractional times put {len(times):,} requests into {(last - first) / 1000:.3g} s"
+    else:
+        return str(known.unit), False
+    raise BadInput(f"{path}: {doubt}; pass --time-unit {'|'.join(TIME_UNITS)} (in a scenario file: time_unit)")
+
+
+def _look_like_seconds(times: array[float], span_ms: float) -> bool:
+    is_dense = span_ms > 0 and len(times) * 1000 / span_ms > PLAUSIBLE_PER_S
+    return is_dense and not all(time.is_integer() for time in times)
+
+
+_GROUPED: Final = re.compile(r"[1-9]\d{0,2}(?:([,'’ \xa0\u202f])\d{3})(?:\1\d{3})*(\.\d+)?")
+_DECIMAL_COMMA: Final = re.compile(r"\d+,\d+|[1-9]\d{0,2}(\.\d{3})+,\d+")
+
+
+def _number(value: Any) -> float:
+    """A number as programs and spreadsheets write it; NaN for anything else."""
+    if type(value) not in (int, float, str):
+        return math.nan
+    try:
+        return float(value)
+    except OverflowError:
+        return math.nan
+    except ValueError:
+        text = value.strip()
+    if grouped := _GROUPED.fullmatch(text):
+        return float(text.replace(grouped[1], ""))
+    return float(text.replace(".", "").replace(",", ".")) if _DECIMAL_COMMA.fullmatch(text) else math.nan
+
+
+def _tokens(value: Any, what: str) -> int:
+    if value is None or value == "":
+        raise ValueError(f"the row has no {what}; fill it in, or delete the row")
+    if isinstance(value, str) and re.fullmatch(r"\s*[1-9]\d{0,2}\.000\s*", value):
+        raise ValueError(f"the {what} {value!r} may have a decimal point or a thousands separator; use digits only")
+    number = _number(value)
+    if not (0 <= number <= TOKENS_MAX and number.is_integer()):
+        raise ValueError(f"the {what} must be a whole number from 0 to {TOKENS_MAX:,}, got {str(value)[:40]!r}")
+    return int(number)
+
+
+class _Clock:
+    """Reads the time of each row, and remembers what the file has shown about its notation."""
+
+    def __init__(self) -> None:
+        self.has_dates: bool | None = None
+        self.has_decimal_comma = False
+        self.doubtful = ""
+        self._sessions: dict[str, float] = {}
+
+    def time_of(self, row: Mapping[str, Any], column: str) -> float:
+        value, session = row.get(column), row.get("sessionid")
+        if value is not None and value != "":
+            time = self._read(value)
+        elif str(session) in self._sessions and _number(row.get("delay")) >= 0:
+            time = self._sessions[str(session)] + _number(row["delay"])  # a later turn of a conversation
+        else:
+            raise ValueError("the row has no time; fill it in, or delete the row")
+        if session is not None and not self.has_dates:
+            self._sessions[str(session)] = time
+        return time
+
+    def _read(self, value: Any) -> float:
+        time = _number(value)
+        is_date = math.isnan(time) and isinstance(value, str)
+        if is_date:
+            time = _date(value.strip())
+        elif isinstance(value, str) and _DECIMAL_COMMA.fullmatch(value.strip()):
+            is_doubtful = _GROUPED.fullmatch(value.strip()) is not None
+            self.has_decimal_comma |= not is_doubtful
+            self.doubtful = value if is_doubtful else self.doubtful
+            time = float(value.replace(".", "").replace(",", "."))
+        if not 0 <= time < math.inf:
+            told = "a number from 0 on, or a date like 2024-05-10 09:00:01.5"
+            raise ValueError(f"the time must be {told}, got {str(value)[:40]!r}")
+        if self.has_dates not in (None, is_date):
+            raise ValueError(f"the time {str(value)[:40]!r} mixes dates and numbers; use one notation in all rows")
+        self.has_dates = is_date
+        return time
+
+
+def _date(text: str) -> float:
+    """The Unix time of a date that starts with its year, in UTC unless it names a zone; NaN for anything else."""
+    with contextlib.suppress(ValueError):
+        moment = datetime.fromisoformat(text.replace("/", "-").removesuffix(" UTC"))
+        return (moment if moment.tzinfo else moment.replace(tzinfo=UTC)).timestamp()
+    return math.nan

@@ -1,0 +1,1 @@
+"""What runs have found, as result objects, JSON records and text."""

@@ -1,0 +1,150 @@
+"""What the simulator's host and the explorer's host have in common: what a simulated transport lets a rank observe."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Container
+from random import Random
+from typing import Any, Final
+
+from kvpoll.sim.inputs.topology import Topology
+from kvpoll.sim.schedulers.worker import EngineHost
+from kvpoll.spec.protocol import Profile
+from kvpoll.spec.trace import Pair, engine_of
+from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.statemachine.ranks.fence import write_guard
+from kvpoll.statemachine.ranks.host import Destination, PeerInstance, Plan
+from kvpoll.statemachine.roles import Machines
+
+GENERATION_S: Final = 0.2
+"""How long it takes to open or to close a generation."""
+
+
+def generation_key(node: str, epoch: int, generation: int) -> tuple[str, Incarnation]:
+    """How a closed generation stands among the refused rooms: as room 0, which no request has."""
+    return node, Incarnation(0, generation, epoch)
+
+
+def is_fenced(destination: Destination, refused: Container[tuple[str, Incarnation]]) -> bool:
+    """Is the generation closed through which this destination is written?"""
+    return generation_key(destination.node, destination.epoch, destination.generation) in refused
+
+
+def is_refused(destination: Destination, refused: Container[tuple[str, Incarnation]]) -> bool:
+    """Can nothing be written to this destination any more?"""
+    return destination[:2] in refused or is_fenced(destination, refused)
+
+
+class Simulated(EngineHost, ABC):
+    """A host of simulated ranks. It knows which processes live, and tells a rank only what its transport could prove.
+
+    alive, epochs: by engine or server. survivors: engine -> the epoch of an instance that was replaced while paused.
+    """
+
+    profile: Profile
+    machines: Machines
+    topology: Topology = Topology()
+    now: float = 0.0
+    alive: dict[str, bool]
+    epochs: dict[str, int]
+    survivors: dict[str, int]
+
+    @abstractmethod
+    def random(self, purpose: str) -> Random:
+        """A random generator for one purpose."""
+
+    @abstractmethod
+    def random_of(self, node: str, epoch: int) -> Random:
+        """The random generator of a rank that starts. ``jitter`` draws from it too."""
+
+    @abstractmethod
+    def is_silent(self, node: str, other: str) -> bool:
+        """Would a heartbeat from one to the other get no answer, and no refusal either?"""
+
+    def is_refused(self, node: str, other: str) -> bool:
+        """Would a new connection from one rank to another be refused?"""
+        return not self.alive.get(engine_of(other), False) and not self.is_silent(node, other)
+
+    def keeps_address(self, engine: str) -> bool:
+        """Does a successor of this engine listen at the same address, so that it answers its predecessor's probes?"""
+        return True
+
+    @abstractmethod
+    def crashed(self, engine: str) -> None:
+        """An engine has died."""
+
+    @abstractmethod
+    def forget_after(self, delay_s: float, function: Callable[..., None], *arguments: Any) -> None:
+        """Call a function that expires a table entry, after every timeout that is running."""
+
+    def has_exited(self, peer: PeerInstance, fence: bool) -> bool:
+        """True if the transport can prove it, and the process really is gone. It is first seen with a successor."""
+        engine = engine_of(peer.name)
+        is_gone = peer.epoch < self.epochs[engine] and self.survivors.get(engine) != peer.epoch
+        return self.topology.proves_exit and is_gone
+
+    @abstractmethod
+    def after(self, delay_s: float, function: Callable[..., None], *arguments: Any) -> None:
+        """Call a function later."""
+
+    @abstractmethod
+    def refuse_generation(self, key: tuple[str, Incarnation]) -> None:
+        """Let no write land any more that goes through this generation (``generation_key``)."""
+
+    @property
+    def write_guard(self) -> str:
+        topology = self.topology
+        return write_guard(topology.refuses_writes, topology.proves_exit, topology.fences_writes)
+
+    def can_ask(self, peer: str, epoch: int) -> bool:
+        """True: all simulated ranks are of this release."""
+        return True
+
+    def open_generation(self, node: str, generation: int, then: Callable[[bool], None]) -> None:
+        self.after(GENERATION_S, then, True)
+
+    def close_generation(self, node: str, epoch: int, generation: int, then: Callable[[bool], None]) -> None:
+        """Writes go on landing until the moment at which it is reported closed."""
+        self.after(GENERATION_S, _Closing(self, node).close_generation, generation_key(node, epoch, generation), then)
+
+    def plan(self, engine: str) -> Plan:
+        return self.topology.plan
+
+    def true_epoch(self, engine: str) -> int:
+        return self.epochs[engine]
+
+    def problem(self, destination: Destination) -> str | None:
+        """None: every simulated rank can write to every other."""
+        return None
+
+    def abandon(self, own: Incarnation) -> None:
+        """No-op: simulated writes cannot be cancelled."""
+
+    def explain(self, own: Incarnation, reason: str) -> None:
+        """No-op: the simulator does not keep failure details."""
+
+    def why(self, pair: Pair, cause: str) -> str:
+        return cause
+
+    def log(self, event: str, **fields: Any) -> None:
+        """No-op: the trace is the simulator's log."""
+
+    def dropped(self, reason: str, detail: str) -> None:
+        """No-op: the simulator has no metrics."""
+
+    def unwatch_peer(self, node: str, peer: PeerInstance) -> None:
+        """No-op: a simulated connection costs nothing."""
+
+    def probe_peer(self, node: str, peer: PeerInstance) -> None:
+        """No-op: simulated engines never reuse an epoch."""
+
+
+class _Closing:
+    """A generation that is being closed. The step is named after ``node`` in a counterexample."""
+
+    def __init__(self, host: Simulated, node: str) -> None:
+        self.host, self.node = host, node
+
+    def close_generation(self, key: tuple[str, Incarnation], then: Callable[[bool], None]) -> None:
+        self.host.refuse_generation(key)
+        then(True)

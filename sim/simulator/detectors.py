@@ -1,0 +1,92 @@
+"""Simulated heartbeats. A probe of a healthy peer changes nothing, so probes are sent only after a disturbance."""
+
+from __future__ import annotations
+
+from kvpoll.sim.schedulers.simulated import Simulated
+from kvpoll.statemachine.ranks.host import PeerInstance
+from kvpoll.statemachine.ranks.probes import QuickRetries, ServerWatch
+from kvpoll.statemachine.ranks.rank import Rank
+
+
+class Detector:
+    """The heartbeats of one rank to the ranks of one engine, ``target``. The rank's peer table judges the results.
+
+    ``disturb`` starts the probes at the next interval boundary; they stop when everyone answers again. A target that
+    has closed its connections is also retried in between (``QuickRetries``).
+    """
+
+    def __init__(self, host: Simulated, rank: Rank, target: str, phase: float) -> None:
+        """phase: where in the interval this rank probes, from 0 to 1."""
+        self.host = host
+        self.rank = rank
+        self.target = target
+        self._interval_s = host.profile.number("heartbeat_interval_s")
+        self._phase_s = phase * self._interval_s
+        self._probing = False
+        self._retries = QuickRetries(rank, self._is_refused, self._refused)
+
+    def disturb(self) -> None:
+        """Something has happened to the target, or to the link."""
+        if not self._probing:
+            self._probing = True
+            now = self.host.now
+            periods = int((now - self._phase_s) // self._interval_s) + 1
+            self.host.after(self._phase_s + periods * self._interval_s - now, self._probe)
+        for peer in self.rank.peers.instances(self.target):
+            if self._is_refused(peer):
+                self._retries.closed(peer)
+
+    def _is_refused(self, peer: PeerInstance) -> bool:
+        return self.host.is_refused(self.rank.node, peer.name)
+
+    def _refused(self, peer: PeerInstance) -> None:
+        self.rank.missed(peer, is_refused=True)
+
+    def _probe(self) -> None:
+        if self.rank.stopped:
+            return
+        if self.observe():
+            self._probing = False
+        else:
+            self.host.after(self._interval_s, self._probe)
+
+    def observe(self) -> bool:
+        """Report one round of heartbeats to the rank. Returns whether all were answered."""
+        host, peers, node = self.host, self.rank.peers, self.rank.node
+        is_up, epoch = host.alive.get(self.target, False), host.epochs[self.target]
+        all_answer = is_up and not host.is_silent(node, self.target)
+        for peer in peers.instances(self.target):
+            is_silent = host.is_silent(node, peer.name)
+            if is_up and not is_silent and (peer.epoch == epoch or host.keeps_address(self.target)):
+                peers.heard(peer.name, epoch)
+            else:
+                all_answer = False
+            if (is_silent or not is_up or peer.epoch != epoch) and not peer.has_ended:
+                self.rank.missed(peer, is_refused=not is_silent or self._is_refused(peer))
+        return all_answer
+
+    def suspect_falsely(self) -> bool:
+        """Lose heartbeats until the rank gives up on the live target. Returns False if it watches none of its ranks."""
+        host, peers = self.host, self.rank.peers
+        live = [each for each in peers.instances(self.target) if each.epoch == host.epochs[self.target]]
+        if not live or self.rank.stopped or not host.alive[self.target]:
+            return False
+        for peer in live:
+            for _ in range(int(max(map(host.profile.number, ("heartbeat_max_silent", "heartbeat_max_failure"))))):
+                self.rank.missed(peer, is_refused=False)
+        self.disturb()
+        return True
+
+
+class ServerDetector(Detector):
+    """The health checks of one rank to the bootstrap server of a prefill engine. ``ServerWatch`` judges the results."""
+
+    def __init__(self, host: Simulated, rank: Rank, engine: str, phase: float) -> None:
+        super().__init__(host, rank, f"B{engine[1:]}", phase)
+        self.watch = ServerWatch(rank, engine, host.epochs.get(self.target, 0))
+
+    def observe(self) -> bool:
+        host = self.host
+        answers = host.alive.get(self.target, False) and not host.is_silent(self.rank.node, self.target)
+        self.watch.answered(200 if answers else "refused", host.epochs.get(self.target))
+        return answers

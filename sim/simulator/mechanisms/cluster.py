@@ -1,0 +1,73 @@
+"""Builds the cluster of a run that uses optional mechanisms."""
+
+from __future__ import annotations
+
+from kvpoll.sim.hooks import SchedulerHooks, TransportHooks
+from kvpoll.sim.hooks.chain import Chains
+from kvpoll.sim.inputs.faults import Fault, Injector
+from kvpoll.sim.schedulers.lockstep import Group
+from kvpoll.sim.schedulers.worker import Worker
+from kvpoll.sim.simulator.cluster import Cluster, Fleet
+from kvpoll.sim.simulator.engines import DecodeEngine, PrefillEngine
+from kvpoll.sim.simulator.mechanisms.decode import DetailedDecode
+from kvpoll.sim.simulator.mechanisms.model import Model
+from kvpoll.sim.simulator.mechanisms.network import FallibleNetwork
+from kvpoll.sim.simulator.mechanisms.prefill import DetailedPrefill
+from kvpoll.sim.simulator.mechanisms.pull_engines import HolderEngine, ReaderEngine
+from kvpoll.sim.simulator.mechanisms.router import RetryingRouter
+from kvpoll.sim.simulator.mechanisms.stage import MESSAGE_FIELD, Stage
+from kvpoll.sim.simulator.mechanisms.transport import DetailedTransport
+from kvpoll.sim.simulator.world import World
+
+
+class DetailedCluster(Cluster):
+    """A cluster whose network, transport, router and schedulers have the optional mechanisms."""
+
+    transport: DetailedTransport
+    router: RetryingRouter
+
+    def __init__(self, world: World, model: Model, chains: Chains, faults: list[Fault]) -> None:
+        """Raises HookError for hooks that it cannot apply."""
+        stage = self.stage = Stage(world, model)
+        self.pulls = stage.chooses("transfer", "pull")
+        if self.pulls:
+            chains.require_none(SchedulerHooks, "the schedulers of transfer=pull have no hooks")
+        stage.chains, chains.retry = chains, lambda request, same_room: self.router.retry(request, same_room)
+        world.network = self.network = FallibleNetwork(stage, lambda node: self.transport.hooks_of(node))
+        self.network.is_hooked = chains.has(TransportHooks) or any(each.kind.name == MESSAGE_FIELD for each in faults)
+        super().__init__(world)
+        stage.injector = Injector(self, faults)
+
+    def make_transport(self) -> DetailedTransport:
+        return DetailedTransport(self.stage, self.worker, self.network.transmit)
+
+    def make_prefill(self, number: int) -> PrefillEngine:
+        return HolderEngine(self.stage, number) if self.pulls else _Prefill(self, number)
+
+    def make_decode(self, number: int) -> DecodeEngine:
+        return ReaderEngine(self.stage, self.transport, number) if self.pulls else _Decode(self, number)
+
+    def make_router(self) -> RetryingRouter:
+        fleet = Fleet(self)
+        fleet.prefill_first |= self.pulls
+        return RetryingRouter(self.stage, fleet)
+
+
+class _Prefill(PrefillEngine):
+    def __init__(self, cluster: DetailedCluster, number: int) -> None:
+        super().__init__(cluster.world, number)
+        self.cluster = cluster
+        self.prefill_first |= cluster.stage.model.optimistic_prefill  # it computes ahead, whatever the router does
+
+    def make_worker(self, group: Group, node: str, cp: int, tp: int) -> Worker:
+        return DetailedPrefill(self.cluster.stage, self, group, node, tp, cp)
+
+
+class _Decode(DecodeEngine):
+    def __init__(self, cluster: DetailedCluster, number: int) -> None:
+        super().__init__(cluster.world, number)
+        self.cluster = cluster
+
+    def make_worker(self, group: Group, node: str, cp: int, tp: int) -> Worker:
+        cluster = self.cluster
+        return DetailedDecode(cluster.stage, cluster.router, cluster.transport, self, group, node)

@@ -1,0 +1,184 @@
+"""A decode scheduler with hooks, a prefix cache, a staging ring, asynchronous steps and preemption."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvpoll.sim.hooks import AuxRow, DecodeHooks, Pages
+from kvpoll.sim.schedulers.decode import DecodeScheduler
+from kvpoll.sim.schedulers.lockstep import Group
+from kvpoll.sim.schedulers.scheduler import Commands
+from kvpoll.sim.schedulers.worker import Home, Job
+from kvpoll.sim.simulator.mechanisms.router import RetryingRouter
+from kvpoll.sim.simulator.mechanisms.scheduler import HookedScheduler
+from kvpoll.sim.simulator.mechanisms.stage import Stage
+from kvpoll.sim.simulator.mechanisms.transport import DetailedTransport
+from kvpoll.spec.trace import Committed, GivenUp, Pair
+from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.statemachine.agreement import FAILED, Memory, Report
+from kvpoll.statemachine.ranks.client import Entry
+from kvpoll.statemachine.ranks.host import Request
+
+BAD_ROW: Final = "aux_row_mismatch"
+
+
+class DetailedDecode(HookedScheduler, DecodeScheduler):
+    """The decode scheduler of a run with mechanisms.
+
+    prefixes: the pages of each request that are filled from the cache. ring: the staging slots in use, oldest first,
+    and whether each is done; only the oldest can be reused. bad_rows: requests whose aux row has failed its check.
+    """
+
+    def __init__(
+        self, stage: Stage, router: RetryingRouter, transport: DetailedTransport, engine: Home, group: Group, node: str
+    ) -> None:
+        super().__init__(engine, group, node, group.own.index(node))
+        self.router, self.transport = router, transport
+        self.prefixes: dict[Pair, Pages] = {}
+        self.ring: dict[Incarnation, bool] = {}
+        self.bad_rows: set[Incarnation] = set()
+        queued, grant, publish = self.if_queued, super()._grant, super().publish
+        self.install(stage, DecodeHooks, {
+            "open": self._accept_request,
+            "finish": self._finish,
+            "preempt": lambda job: None,  # recomputing locally needs nothing from the protocol
+            "admit": queued(lambda job: grant(job, self.pages_of(job.request)), "Preallocation"),
+            "load_prefix": self._load_prefix,
+            "publish": lambda job, pages: publish(job, tuple(pages)),
+            "clear_row": super().clear_row,
+            "check_row": lambda job, row: bool(row.room and row.first_token),
+            "free_slot": self._free_slot,
+            "cached": lambda job: len(self.prefixes.get(job.pair, ())),
+            "upstream": self._upstream,
+            "row": self._row,
+        })  # fmt: skip
+
+    def kept(self) -> dict[str, int]:
+        return super().kept() | {"staging_slots": len(self.ring), "prefixes": len(self.prefixes)}
+
+    # -- turns
+
+    def turn(self, commands: Commands, reports: dict[str, Report], memory: Memory) -> None:
+        super().turn(commands, reports, memory)
+        queued = [self.jobs[rid] for rid in self.queue("Preallocation")]
+        if self._free_slots() == 0:
+            resource, holders = "a staging slot", tuple(own.pair for own in self.ring)
+        else:
+            resource, holders = "KV pages", tuple(self.kv.held)
+            queued = [job for job in queued if self.pages_of(job.request) > len(self.kv.free)]
+        self.end_turn({job.own.pair: (resource, holders) for job in queued})
+
+    def _upstream(self) -> list[Pair]:
+        engine, active = int(self.engine.name[1:]), self.router.active
+        return [
+            request.pair for rid, (request, _) in active.items() if request.decode == engine and rid not in self.jobs
+        ]
+
+    # -- admission
+
+    def _accept_request(self, request: Request) -> None:
+        """A front end that rejects a request declines it, so that prefill lets go at once."""
+        if self.stage.strikes("rejection", self.node):
+            self.host.emit(GivenUp(self.host.now, self.node, request.pair, "declined"))
+            self.rank.decline(self.pair_of(request), f"P{request.prefill}")
+            self.report_failure(request, "declined")
+        else:
+            DecodeScheduler.accept(self, ("open", request))
+
+    def _free_slots(self) -> int | None:
+        return self.stage.model.staging_slots - len(self.ring) if self.stage.model.staging_slots else None
+
+    def _admit(self, reports: dict[str, Report], memory: Memory) -> None:
+        if 0 < len(self.jobs) < self.stage.model.min_batch:
+            self.host.mark(self.node, "below_min_batch")
+        if (slots := self._free_slots()) is not None:
+            memory = memory._replace(slots=min(memory.slots, slots))
+        super()._admit(reports, memory)
+
+    def _grant(self, job: Job, needed: int) -> None:
+        self.hooks.admit(job)
+
+    def clear_row(self, row: int) -> None:
+        self.hooks.clear_row(row)
+
+    def publish(self, job: Job, pages: Pages) -> None:
+        """Ask prefill for the pages that the cache does not have. The last page is always transferred."""
+        if self.stage.model.staging_slots:
+            self.host.mark(self.node, "staged")
+            self.ring[job.own] = False
+        cached = min(self.stage.model.cached_tokens // self.host.topology.page_tokens, len(pages) - 1)
+        if cached > 0 and self.hooks.load_prefix(job, pages[:cached]):
+            self.host.mark(self.node, "prefix_hit")
+            self.prefixes[job.pair], pages = pages[:cached], pages[cached:]
+        self.hooks.publish(job, pages)
+
+    def _load_prefix(self, job: Job, pages: Pages) -> bool:
+        if self.stage.strikes("cache_eviction", self.node):
+            return False
+        for route in self.rank.routes.get(self.rank.key(job.own), ()):
+            self.kv.place(route.node, job.pair, 0, 0, pages)
+        return True
+
+    # -- the end of the transfer
+
+    def polled(self, pair: Pair, poll: str, cause: str | None) -> None:
+        job = self.by_pair.get(pair) if poll == "Success" else None
+        if job is not None and (row := self._row(job)) and not self.hooks.check_row(job, row):
+            self.give_up_here(job, BAD_ROW)
+            self.bad_rows.add(job.own)
+        super().polled(pair, poll, cause)
+
+    def _row(self, job: Job) -> AuxRow | None:
+        pair, source = self.kv.read_row(job.entry.row, ()) if job.entry.pages else (None, None)
+        return None if pair is None else AuxRow(*pair, source or "")
+
+    def usual_report(self, job: Job) -> Report:
+        return Report(FAILED, BAD_ROW) if job.own in self.bad_rows else DecodeScheduler.report(self, job)
+
+    def _move(self, job: Job, fact: str) -> None:
+        super()._move(job, fact)
+        if fact == "DropAgreed":
+            self.bad_rows.discard(job.own)
+        if fact in ("TransferAgreed", "DropAgreed") and self.ring.get(job.own) is False:
+            self.hooks.free_slot(job, fact == "TransferAgreed")
+
+    def _free_slot(self, job: Job, succeeded: bool) -> None:
+        if job.own in self.ring:
+            self.ring[job.own] = True
+        while self.ring and self.ring[oldest := next(iter(self.ring))]:
+            del self.ring[oldest]
+            self.turns.again(self.index)
+
+    def committed(self, entry: Entry) -> None:
+        """S5 checks the cached pages together with those that were transferred."""
+        own, routes = entry.incarnation, self.rank.routes.get(self.rank.key(entry.incarnation), ())
+        writers = tuple(each.node for each in routes if not each.dummy)
+        contents = self.kv.read(self.prefixes.get(own.pair, ()) + entry.pages, writers)
+        self.host.emit(
+            Committed(self.host.now, self.node, own, writers, contents, *self.kv.read_row(entry.row, routes))
+        )
+
+    def _commit(self, job: Job) -> None:
+        super()._commit(job)
+        if self.collectives.size == 1 and self.stage.strikes("preemption", self.node):
+            self.host.after(2 * self.engine.shape.iteration_s, self.if_queued(self.hooks.preempt, "Running"), job)
+
+    # -- the end of the request
+
+    def _finish(self, job: Job) -> None:
+        """With asynchronous steps, one more step is in flight, and writes to the request's last page."""
+        if self.stage.model.async_steps:
+            step_s = self.engine.shape.iteration_s
+            self.host.mark(self.node, "step_in_flight")
+            self.transport.write_locally(self.node, job.own, job.entry.pages[-1], step_s)
+            self.host.after(step_s, self._finish_now, job)
+        else:
+            self._finish_now(job)
+
+    def _finish_now(self, job: Job) -> None:
+        if not self.rank.stopped:
+            DecodeScheduler.finish(self, job)
+
+    def pages_freed(self, own: Incarnation, pages: Pages, were_taken: bool) -> None:
+        self.prefixes.pop(own.pair, None)
+        super().pages_freed(own, pages, were_taken)

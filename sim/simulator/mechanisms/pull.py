@@ -1,0 +1,345 @@
+"""vLLM's pull protocol: prefill holds finished KV under a lease, and the decode ranks read it and release it.
+
+This is a model of another protocol, for the races that were reported against it. kvpoll's runtime pushes, so no
+`Sender` or `Receiver` takes part; each worker has an idle one only because its engine reports health through it.
+A read is traced as a write from the holder's pages to the reader's, since the same bytes move. There are no room
+steps, so the invariants about rooms have nothing to check, and decode traces its failures as ``GivenUp``.
+
+The numbers follow NixlConnector in vLLM 0.32: six heartbeats per lease, each extending it to two thirds of its length.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple, Protocol
+
+from kvpoll.sim.schedulers.lockstep import Group
+from kvpoll.sim.schedulers.worker import Home, Job, Worker, rank_config
+from kvpoll.sim.simulator.mechanisms.stage import Stage
+from kvpoll.sim.simulator.mechanisms.transport import SourceMemory
+from kvpoll.spec.trace import Committed, GivenUp, Pair, Surveyed, engine_of
+from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.statemachine.ranks.host import Destination, Request, Writer
+from kvpoll.statemachine.ranks.receiver import Receiver
+from kvpoll.statemachine.ranks.sender import Sender
+
+HEARTBEATS_PER_LEASE: Final = 6
+EXTENSION: Final = 2 / 3
+MARGIN: Final = 1 / 6
+"""Shares of a lease: how far a heartbeat extends it, and how much must be left for a read to start."""
+
+
+class Offer(NamedTuple):
+    """What prefill's answer carries to decode through the router. expires_s is by the holder's wall clock."""
+
+    holder: str
+    own: Incarnation
+    pages: tuple[int, ...]
+    made_s: float
+    expires_s: float
+
+
+class Reads(Protocol):
+    """The transport of a reader: the simulator's, or the explorer's."""
+
+    def post(self, source: Writer, own: Incarnation, destination: Destination, chunk: int, first: int,
+             source_pages: tuple[int, ...], last: bool) -> None:  # fmt: skip
+        """Start a read of the holder's pages, whose end is reported to ``source``."""
+
+
+@dataclass
+class Lease:
+    """Finished KV that waits for its readers. It is registered one scheduler step after prefill has answered."""
+
+    job: Job
+    expires_s: float
+    readers: set[str]
+    is_registered: bool = False
+
+
+class PullWorker(Worker):
+    """What the holder and the readers share."""
+
+    def __init__(self, stage: Stage, engine: Home, node: str) -> None:
+        super().__init__(engine, node)
+        self.stage = stage
+        self.lease_s = self.host.profile.number("kv_lease_s")
+
+    @property
+    def wall_s(self) -> float:
+        """This node's wall clock, which a ``clock_offset`` fault moves."""
+        offsets = (fault.parameters["offset_s"] for fault in self.stage.active("clock_offset", self.node))
+        return self.host.now + float(sum(offsets))
+
+    def polled(self, pair: Pair, poll: str, cause: str | None) -> None:
+        """No-op: the rank is idle."""
+
+    def pages_freed(self, own: Incarnation, pages: tuple[int, ...], were_taken: bool) -> None:
+        """No-op: the rank is idle."""
+
+    def answer_error(self, request: Request, side: str, cause: str) -> None:
+        """Answer the router's leg with an error."""
+        self.host.emit(GivenUp(self.host.now, self.node, request.pair, cause))
+        self.host.leg_answered(self.node, request, side, cause)
+
+
+class Holder(PullWorker):
+    """A prefill rank: computes one prompt after another, and holds each until it is released or its lease expires."""
+
+    def __init__(self, stage: Stage, engine: Home, group: Group, node: str) -> None:
+        super().__init__(stage, engine, node)
+        self.rank = Sender(self.host, self, rank_config(engine, node, group.dp, 0, 0))
+        self.kv = SourceMemory(self.host, node, self.kv.size)
+        self.queue: deque[Job] = deque()
+        self.leases: dict[Pair, Lease] = {}
+        self._is_computing = False
+
+    def accept(self, command: tuple[Any, ...]) -> None:
+        if command[0] == "open":
+            request: Request = command[1]
+            if self.pages_of(request) > self.kv.size:
+                self.answer_error(request, "prefill", "prompt_too_long")
+                return
+            job = self.jobs[request.rid] = Job(request, Incarnation(*request.pair, self.rank.epoch))
+            self.queue.append(job)
+            self._reap()
+        elif command[0] == "drain":
+            self.rank.drain()
+        elif (known := self.jobs.get(command[1])) is not None and known.own.pair not in self.leases:
+            known.aborted = command[2]  # once prefill has answered, only decode or the reaper ends the lease
+        self._start()
+
+    def _start(self) -> None:
+        while self.queue and self.queue[0].aborted:
+            del self.jobs[self.queue.popleft().request.rid]
+        if self._is_computing or not self.queue:
+            return
+        pages = self.kv.reserve(self.queue[0].own, self.pages_of(self.queue[0].request))
+        if pages is not None:
+            job, self._is_computing = self.queue.popleft(), True
+            job.pages = pages
+            duration_s = job.request.input_tokens / self.engine.shape.tokens_per_s * self.engine.pace(self.node)
+            self.host.after(duration_s, self._finish, job)
+
+    def _finish(self, job: Job) -> None:
+        if self.rank.stopped:
+            return
+        self._is_computing, now = False, self.host.now
+        if job.aborted:
+            self._free(job)
+            return
+        self.compute(job, 0, job.pages)
+        lease = self.leases[job.own.pair] = Lease(job, now + self.lease_s, set())
+        offer = Offer(self.node, job.own, job.pages, now, self.wall_s + self.lease_s)
+        self.host.mark(self.node, "lease_granted")
+        self.host.leg_answered(self.node, job.request._replace(handover=offer), "prefill", None)
+        self.host.after(self.engine.shape.idle_s, self._register, lease)
+        self._reap_at(lease.expires_s)
+        self._start()
+
+    def _register(self, lease: Lease) -> None:
+        lease.is_registered = True
+
+    def receive(self, message: str, incarnation: Incarnation, *arguments: Any) -> None:
+        """Handle "Heartbeat" (reader, the time it was sent) and "Release" (reader, number of readers)."""
+        lease = self.leases.get(incarnation.pair) if incarnation.epoch == self.rank.epoch else None
+        if lease is None:
+            self.host.mark(self.node, "unknown_lease")
+        elif message == "Heartbeat":
+            reader, sent_s = arguments
+            lease.expires_s = max(lease.expires_s, self.host.now + EXTENSION * self.lease_s)
+            self.host.mark(self.node, "lease_renewed")
+            self.host.send(self.node, reader, "HeartbeatAck", incarnation, sent_s)
+            self._reap_at(lease.expires_s)
+        elif lease.is_registered or self.stage.chooses("early_release", "counted"):
+            reader, readers = arguments
+            lease.readers.add(reader)
+            if len(lease.readers) == readers:
+                self._free(lease.job)
+        else:
+            self.host.mark(self.node, "early_release_dropped")
+
+    def _reap_at(self, due_s: float) -> None:
+        if not self.stage.chooses("lease_reaper", "on_traffic"):
+            self.host.after(due_s - self.host.now + 1e-6, self._reap)
+
+    def _reap(self) -> None:
+        for lease in [] if self.rank.stopped else list(self.leases.values()):
+            if lease.expires_s <= self.host.now:
+                self.host.mark(self.node, "lease_expired")
+                self._free(lease.job)
+            elif self.stage.chooses("lease_reaper", "stops_at_live"):
+                return
+
+    def _free(self, job: Job) -> None:
+        self.leases.pop(job.own.pair, None)
+        del self.jobs[job.request.rid]
+        self.kv.release(job.own)
+        self._start()
+
+    def survey(self) -> Surveyed:
+        return super().survey()._replace(overdue=sum(each.expires_s < self.host.now for each in self.leases.values()))
+
+
+class Reading:
+    """A request on a decode replica. state: "Queued", "Reading", "Running" or "Done".
+
+    valid_s: until when the lease is known to last, by the replica's own clock. running: reads that have not ended.
+    """
+
+    def __init__(self, job: Job, offer: Offer, valid_s: float) -> None:
+        self.job, self.offer, self.valid_s = job, offer, valid_s
+        self.running = 0
+        self.state = "Queued"
+
+
+class Read:
+    """One rank's read, as the transport's ``Writer``."""
+
+    unique_index = 0
+
+    def __init__(self, leader: Reader, reader: Reader, reading: Reading) -> None:
+        self.node, self.epoch = reading.offer.holder, reading.offer.own.epoch
+        self._leader, self._reader, self._reading = leader, reader, reading
+
+    def write_ended(self, incarnation: Incarnation, outcome: str) -> None:
+        self._leader.read_ended(self._reader, self._reading, outcome)
+
+
+class Reader(PullWorker):
+    """A decode rank. The first of a replica schedules for all of ``replica``; each reads and releases for itself."""
+
+    def __init__(self, stage: Stage, transport: Reads, engine: Home, group: Group, node: str) -> None:
+        super().__init__(stage, engine, node)
+        self.rank = Receiver(self.host, self, rank_config(engine, node, group.dp, 0, group.own.index(node)))
+        self.transport = transport
+        self.replica: list[Reader] = [self]
+        self.readings: dict[str, Reading] = {}
+
+    def accept(self, command: tuple[Any, ...]) -> None:
+        if command[0] == "open":
+            self._open(command[1])
+        elif command[0] == "drain":
+            for reader in self.replica:
+                reader.rank.drain()
+        elif command[1] in self.readings:
+            self._fail(self.readings[command[1]], command[2])
+        self._admit()
+
+    def _open(self, request: Request) -> None:
+        offer, job = request.handover, Job(request, Incarnation(*request.pair, self.rank.epoch))
+        reading = Reading(job, offer, offer.made_s + self.lease_s)
+        if self.stage.strikes("rejection", self.node):
+            self.answer_error(request, "decode", "declined")
+            for reader in self.replica if self.stage.chooses("rejection_notice", "sent") else ():
+                self._release(reader, reading)
+            return
+        self.jobs[request.rid], self.readings[request.rid] = job, reading
+        if self.pages_of(request) > self.kv.size:
+            self._fail(reading, "prompt_too_long")
+        self.host.after(self.lease_s / HEARTBEATS_PER_LEASE, self._beat, reading)
+
+    # -- the lease
+
+    def _is_holder_gone(self, reading: Reading) -> bool:
+        world, engine = self.stage.world, engine_of(reading.offer.holder)
+        return not world.alive[engine] or world.epochs[engine] != reading.offer.own.epoch
+
+    def _beat(self, reading: Reading) -> None:
+        """Renew the lease until the reads are over. A read from a process that has died ends with an error."""
+        if self.rank.stopped or reading.state not in ("Queued", "Reading"):
+            return
+        if self._is_holder_gone(reading):
+            reading.running = 0
+            self._fail(reading, "prefill_lost")
+            return
+        if not self.stage.chooses("lease_renewal", "none"):
+            own, is_known = reading.offer.own, self.stage.chooses("lease_renewal", "heartbeats")
+            told = own if is_known else own._replace(attempt=-1 - own.attempt)
+            self.host.send(self.node, reading.offer.holder, "Heartbeat", told, self.node, self.host.now)
+        self.host.after(self.lease_s / HEARTBEATS_PER_LEASE, self._beat, reading)
+
+    def receive(self, message: str, incarnation: Incarnation, *arguments: Any) -> None:
+        """Handle "HeartbeatAck" (the time that the heartbeat was sent)."""
+        for reading in self.readings.values():
+            if reading.offer.own == incarnation:
+                reading.valid_s = max(reading.valid_s, arguments[0] + EXTENSION * self.lease_s)
+
+    def _is_valid(self, reading: Reading, margin: float) -> bool:
+        """Does the lease last for this share of its length from now, as far as this reader checks?"""
+        if self.stage.chooses("lease_check", "holder_clock"):
+            return self.wall_s + margin * self.lease_s < reading.offer.expires_s
+        return self.stage.chooses("lease_check", "none") or self.host.now + margin * self.lease_s < reading.valid_s
+
+    def _release(self, reader: Reader, reading: Reading) -> None:
+        self.host.send(reader.node, reading.offer.holder, "Release", reading.offer.own, reader.node, len(self.replica))
+
+    # -- reading
+
+    def _admit(self) -> None:
+        """Start the reads of queued requests in order, as far as the memory reaches."""
+        while reading := next((each for each in self.readings.values() if each.state == "Queued"), None):
+            job, offer = reading.job, reading.offer
+            if len(offer.pages) > len(self.kv.free):
+                self.host.mark(self.node, "decode_memory_full")
+                return
+            if self._is_holder_gone(reading) or not self._is_valid(reading, MARGIN):
+                self._fail(reading, "prefill_lost" if self._is_holder_gone(reading) else "lease_expired")
+                return
+            reading.state = "Reading"
+            for reader in self.replica:
+                if (pages := reader.kv.reserve(job.own, len(offer.pages))) is None:
+                    self._fail(reading, "allocation_failed")
+                    return
+                reading.running += 1
+                destination = Destination(reader.node, job.own, 0, pages, pages[0])
+                self.transport.post(Read(self, reader, reading), offer.own, destination, 0, 0, offer.pages, True)
+
+    def read_ended(self, reader: Reader, reading: Reading, outcome: str) -> None:
+        """One rank's read has "completed"; or it has "failed", and is "settled" later."""
+        if self.rank.stopped or reading.state != "Reading":
+            return
+        if outcome == "failed":
+            self._fail(reading, "transfer_error")
+            return
+        reading.running -= 1
+        self._release(reader, reading)
+        if reading.running:
+            return
+        if reading.job.aborted:
+            self._end(reading)
+        elif self._is_valid(reading, 0.0):
+            self._commit(reading)
+        else:  # the read has outlasted the lease, and may have copied another request's KV
+            self.answer_error(reading.job.request, "decode", "lease_expired")
+            self._end(reading)
+
+    def _commit(self, reading: Reading) -> None:
+        job, writers, reading.state = reading.job, (reading.offer.holder,), "Running"
+        for reader in self.replica:
+            pages = reader.kv.held[job.own.pair]
+            contents, row = reader.kv.read(pages, writers), reader.kv.read_row(pages[0], ())
+            self.host.emit(Committed(self.host.now, reader.node, job.own, writers, contents, *row))
+        self.host.leg_answered(self.node, job.request, "decode", None)
+        self.host.after(self.engine.shape.iteration_s * job.request.output_tokens, self._end, reading)
+
+    def _fail(self, reading: Reading, cause: str) -> None:
+        """Fail a request. Its pages stay until no read is running."""
+        if not reading.job.aborted:
+            reading.job.aborted = cause
+            self.answer_error(reading.job.request, "decode", cause)
+        if not reading.running:
+            for reader in self.replica if reading.state != "Running" else ():
+                self._release(reader, reading)
+            self._end(reading)
+
+    def _end(self, reading: Reading) -> None:
+        if self.rank.stopped or reading.state == "Done":
+            return
+        reading.state, job = "Done", reading.job
+        del self.jobs[job.request.rid], self.readings[job.request.rid]
+        for reader in self.replica:
+            if job.own.pair in reader.kv.held:
+                reader.kv.release(job.own)
+        self.host.after(0.0, self._admit)

@@ -1,0 +1,82 @@
+"""A router with hooks, whose legs can be late, rejected or cut, and which retries."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from kvpoll.sim.hooks import RouterHooks
+from kvpoll.sim.simulator.mechanisms.stage import Stage
+from kvpoll.spec.trace import GivenUp
+from kvpoll.statemachine.ranks.host import Request
+from kvpoll.statemachine.ranks.router import Fleet, Router
+
+RESET: Final = "connection_reset"
+
+
+class RetryingRouter(Router):
+    """The router of a run with mechanisms. A retry counts as a request of its own, named ``r0-retry``."""
+
+    def __init__(self, stage: Stage, fleet: Fleet) -> None:
+        super().__init__(stage.world, fleet)
+        self.stage = stage
+        self.hooks = stage.chains.build(RouterHooks, "R", 0, {
+            "dispatch": self._dispatch,
+            "cancel": self._send_cancel,
+            "answered": super().leg_answered,
+            "connection_lost": self._start_over,
+            "abandon": self._abandon,
+        })  # fmt: skip
+
+    def _send(self, side: str, request: Request, message: str, command: tuple[Any, ...]) -> None:
+        if message == "Request":
+            self.hooks.dispatch(request, side)
+        elif message == "Cancel":
+            self.hooks.cancel(request, side, command[2])
+        else:
+            super()._send(side, request, message, command)
+
+    def leg_answered(self, request: Request, side: str, cause: str | None) -> None:
+        self.hooks.answered(request, side, cause)
+
+    def _dispatch(self, request: Request, side: str) -> None:
+        engine = self._engine(side, request)
+        if reset := self.stage.strikes(RESET, engine):
+            self.host.after(reset.parameters["after_s"], self._reset, side, request)
+        if delay := self.stage.strikes("leg_delay", engine):
+            self.host.after(delay.parameters["delay_s"], self._send_request, side, request)
+        else:
+            self._send_request(side, request)
+
+    def _send_request(self, side: str, request: Request) -> None:
+        """A leg that was cancelled on its way never arrives."""
+        if request.rid in self.active:
+            super()._send(side, request, "Request", ("open", request))
+
+    def _send_cancel(self, request: Request, side: str, cause: str) -> None:
+        super()._send(side, request, "Cancel", ("abort", request.rid, cause))
+
+    def _reset(self, side: str, request: Request) -> None:
+        """A leg's connection has broken, and the router cannot know whether the engine runs the request."""
+        if request.rid in self.active:
+            self.host.emit(GivenUp(self.host.now, "R", request.pair, RESET))
+            self.hooks.connection_lost(request, side)
+
+    def _start_over(self, request: Request, side: str) -> None:
+        self._cancel(request, side, RESET)
+        super().leg_answered(request, side, RESET)
+        self.retry(request, False)
+
+    def _abandon(self, request: Request, cause: str) -> None:
+        if request.rid in self.active:
+            self._answer(request, self.active[request.rid][1]._replace(cause=cause), False)
+            self.computing.discard(request.rid)
+
+    def retry(self, request: Request, keeps_room: bool) -> None:
+        """Dispatch a request again. Its prefill rank is chosen afresh."""
+        room, attempt = request.pair
+        self.attempts.setdefault(room, attempt)
+        self.host.mark("R", "retried")
+        rid = f"{request.rid}-retry"
+        while rid in self.active:
+            rid += "-retry"
+        self.submit(rid, request.input_tokens, request.output_tokens, room if keeps_room else None)

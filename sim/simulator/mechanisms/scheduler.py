@@ -1,0 +1,152 @@
+"""What the prefill and decode schedulers of a run with mechanisms share: their memory, and their hooks."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
+from typing import Any, Final
+
+from kvpoll.sim.hooks import Hooks, Pages
+from kvpoll.sim.schedulers.scheduler import Scheduler
+from kvpoll.sim.schedulers.worker import Job
+from kvpoll.sim.simulator.mechanisms.stage import Stage
+from kvpoll.sim.simulator.mechanisms.transport import SourceMemory
+from kvpoll.spec.trace import GivenUp, Pair, Released
+from kvpoll.spec.vocabulary import POLL_NUMBERS, Incarnation
+from kvpoll.statemachine.agreement import FAILED, Report
+from kvpoll.statemachine.ranks.host import Host
+
+POLL_NAMES: Final = {number: name for name, number in POLL_NUMBERS.items()}
+
+Waits = dict[Pair, tuple[str, tuple[Pair, ...]]]
+
+
+class HookedMemory(SourceMemory):
+    """Memory whose allocator is reached through the steps ``allocate`` and ``free`` of ``hooks``."""
+
+    hooks: Any
+
+    def __init__(self, host: Host, node: str, size: int, epoch: int) -> None:
+        super().__init__(host, node, size)
+        self.epoch = epoch
+
+    def reserve(self, incarnation: Incarnation, count: int) -> Pages | None:
+        pages: Pages | None = self.hooks.allocate(incarnation.pair, count)
+        return pages
+
+    def release(self, incarnation: Incarnation) -> None:
+        self.hooks.free(incarnation.pair, self.held.pop(incarnation.pair, ()))
+
+    def allocate(self, pair: Pair, count: int) -> Pages | None:
+        """The usual step."""
+        if count < 0:
+            raise ValueError(f"cannot allocate {count} pages")
+        return super().reserve(Incarnation(*pair, self.epoch), count)
+
+    def give_back(self, pair: Pair, pages: Pages) -> None:
+        """The usual step ``free``."""
+        if left := tuple(page for page in self.held.pop(pair, ()) if page not in pages):
+            self.held[pair] = left
+        self.free.extend(pages)
+        own = Incarnation(*pair, self.epoch)
+        self.host.emit(Released(self.host.now, self.node, self.kind, own, tuple(pages), len(self.free)))
+
+
+class HookedScheduler(Scheduler):
+    """A scheduler whose steps go through ``hooks``. It stands before a plain scheduler among the base classes.
+
+    waits: what hooks have recorded for L3 in this turn.
+    """
+
+    stage: Stage
+    hooks: Any
+    waits: Waits
+
+    def install(self, stage: Stage, part: type[Hooks], usual: Mapping[str, Callable[..., Any]]) -> None:
+        """Build the hooks, from the ``usual`` steps and actions of this side and those that both sides have."""
+        rank, memory = self.rank, HookedMemory(self.host, self.node, self.kv.size, self.rank.epoch)
+        self.stage, self.kv, self.waits = stage, memory, {}
+        plain: Any = super()
+        common = {
+            "open": lambda request: plain.accept(("open", request)),
+            "begin_turn": lambda: None,
+            "end_turn": lambda: None,
+            "abort": self.if_queued(plain._abort),
+            "drop": self.if_queued(plain._drop),
+            "finish": plain.finish,
+            "release": plain.finish,
+            "forget": self.if_queued(lambda job: plain._move(job, "DropAgreed")),
+            "poll": lambda job: POLL_NAMES[self.usual_report(job).poll],
+            "allocate": memory.allocate,
+            "free": partial(self._give_back, memory),
+            "jobs": lambda: list(self.jobs.values()),
+            "free_pages": lambda: len(memory.free),
+            "held": lambda job: memory.held.get(job.pair, ()),
+            "in_transfer": lambda job: rank.held.get(job.pair, ()),
+            "cause": lambda job: self.usual_report(job).cause,
+            "fail": lambda job, cause: rank.abort(job.pair, cause),
+            "wait": self._wait,
+            "wake": self.turns.wake,
+            "stop": rank.stop_loop,
+        }
+        self.hooks = memory.hooks = stage.chains.build(part, self.node, rank.epoch, {**common, **usual})
+
+    def accept(self, command: tuple[Any, ...]) -> None:
+        if command[0] == "open":
+            self.hooks.open(command[1])
+        else:
+            super().accept(command)
+
+    def begin_turn(self) -> None:
+        if not self.rank.stopped:
+            self.hooks.begin_turn()
+        super().begin_turn()  # type: ignore[safe-super]
+
+    def _abort(self, job: Job, cause: str) -> None:
+        self.hooks.abort(job, cause)
+
+    def _drop(self, job: Job, cause: str) -> None:
+        self.hooks.drop(job, cause)
+
+    def finish(self, job: Job) -> None:
+        self.hooks.finish(job)
+
+    def if_queued(self, step: Callable[..., None], *queues: str) -> Callable[..., None]:
+        """A step that does nothing once its job has left the scheduler, or these queues: hooks may call it late."""
+
+        def call(job: Job, *arguments: Any) -> None:
+            if self.has(job) and (not queues or job.queue in queues):
+                step(job, *arguments)
+
+        return call
+
+    def has(self, job: Job) -> bool:
+        """Is this job in a queue of a scheduler that runs?"""
+        return self.jobs.get(job.request.rid) is job and not self.rank.stopped
+
+    @abstractmethod
+    def usual_report(self, job: Job) -> Report:
+        """How a request stands on this rank, before hooks."""
+
+    def report(self, job: Job) -> Report:
+        """How it stands as the hooks see it."""
+        poll, usual = POLL_NUMBERS[self.hooks.poll(job)], self.usual_report(job)
+        return usual if poll == usual.poll else Report(poll, "failed" if poll == FAILED else None)
+
+    def give_up_here(self, job: Job, cause: str) -> None:
+        """Trace that the engine itself gives a request up."""
+        self.host.emit(GivenUp(self.host.now, self.node, job.request.pair, cause))
+
+    def _give_back(self, memory: HookedMemory, pair: Pair, pages: Pages) -> None:
+        memory.give_back(pair, pages)
+        self.memory_came_back()
+
+    def _wait(self, job: Job, resource: str, holders: Iterable[Pair]) -> None:
+        self.waits[job.pair] = resource, tuple(holders)
+
+    def end_turn(self, usual: Waits) -> None:
+        """Trace the waits that the scheduler knows of, and those that hooks have recorded."""
+        self.hooks.end_turn()
+        waits, self.waits = usual | self.waits, {}
+        self.stage.report_waits(self.node, {pair: wait for pair, wait in waits.items() if wait[1]})

@@ -1,0 +1,315 @@
+"""One run: a hostile phase with faults, a heal, probes, quiet, a survey. Invariants are checked all along."""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import json
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import IO, Any
+
+from kvpoll.sim.hooks.chain import Chains
+from kvpoll.sim.inputs.faults import Fault, Injector
+from kvpoll.sim.inputs.scenario import Scenario, Timing
+from kvpoll.sim.inputs.workload import Arrival
+from kvpoll.sim.simulator.cluster import Cluster
+from kvpoll.sim.simulator.collector import collecting_rarely
+from kvpoll.sim.simulator.mechanisms.cluster import DetailedCluster
+from kvpoll.sim.simulator.mechanisms.stage import MESSAGE_FIELD
+from kvpoll.sim.simulator.ordered import Missing, Order, OrderedWorld, asks_of
+from kvpoll.sim.simulator.world import Enough as Enough
+from kvpoll.sim.simulator.world import World
+from kvpoll.spec.protocol import Profile, Protocol
+from kvpoll.spec.source import BadInput
+from kvpoll.spec.trace import WITH_ASSIGNED, Healed, Stream, Violated, encode
+from kvpoll.statemachine.ranks.engine import remembered_s
+from kvpoll.statemachine.ranks.rank import EXPIRY_CHECK_S
+
+UP_S = 5.0
+"""By then every rank of a cluster that starts undisturbed has registered."""
+PROBE_GAP_S = 0.25
+PROBE = (1024, 8)
+"""Tokens of a probe: prompt and answer."""
+GENERATING = ("_first_token", "_last_token", "_end")
+"""The calls that are pending while a simulated decode engine generates tokens."""
+Progress = Callable[[float, float], None]
+
+
+@dataclass
+class Outcome:
+    """What came of one run. unfired: ids of faults that did nothing."""
+
+    scenario: str
+    profile: str
+    seed: int | str
+    line: str
+    violations: dict[str, Violated]
+    counts: dict[str, int]
+    marks: dict[str, int]
+    unfired: list[str]
+    requests: int
+    succeeded: int
+    causes: dict[str, int]
+    ttft_s: list[float]
+    events: int
+    simulated_s: float
+    wall_s: float
+    digest: str | None = None
+    interrupted: bool = False
+    faults: list[Fault] = field(default_factory=list)
+
+    @property
+    def holds(self) -> bool:
+        """Did every invariant hold?"""
+        return not self.violations
+
+
+class Recorder:
+    """Writes a trace as JSON lines, and its digest, so that a repeat can be compared byte by byte."""
+
+    def __init__(self, stream: Stream, header: dict[str, Any], file: IO[str] | None) -> None:
+        self._file = file
+        self._hash = hashlib.sha256()
+        self._write(json.dumps(header, sort_keys=True))
+        stream.subscribe_all(lambda event: self._write(encode(event)))
+
+    def _write(self, line: str) -> None:
+        self._hash.update(line.encode())
+        self._hash.update(b"\n")
+        if self._file is not None:
+            self._file.write(line)
+            self._file.write("\n")
+
+    @property
+    def digest(self) -> str:
+        """sha256 of all lines so far."""
+        return self._hash.hexdigest()[:16]
+
+
+@dataclass
+class Run:
+    """One run to be made. ``trace`` receives JSON lines; ``collect`` receives the events themselves.
+
+    ``check`` False leaves the invariants out, which is for measuring what they cost. ``listen`` subscribes to the
+    stream after the invariants; what it subscribes may raise Enough.
+    """
+
+    protocol: Protocol
+    scenario: Scenario
+    profile: Profile
+    seed: int | str = 0
+    line: str = ""
+    arrivals: list[Arrival] | None = None
+    faults: tuple[Fault, ...] | None = None
+    trace: IO[str] | None = None
+    record: bool = False
+    collect: list[Any] | None = None
+    progress: Progress | None = None
+    check: bool = True
+    listen: Callable[[Stream], None] | None = None
+
+    def __post_init__(self) -> None:
+        self.profile = self.scenario.tuned(self.profile)
+
+    @collecting_rarely()
+    def __call__(self) -> Outcome:
+        """Simulate. An interrupt ends the run early; what was recorded so far stays readable."""
+        began = time.perf_counter()
+        stream = Stream()
+        seed = self.seed if not self.scenario.seed else self.scenario.seed + int(self.seed)
+        kind = OrderedWorld if self.scenario.order else World
+        world = kind(self.protocol, self.profile, self.scenario.topology, seed, stream, self.check)
+        arrivals = self.arrivals
+        if arrivals is None:
+            arrivals = self.scenario.workload(world.random("workload"), self.scenario.timing.hostile_s)
+        recorder = None
+        if self.trace is not None or self.record:
+            recorder = Recorder(stream, self.header(arrivals), self.trace)
+        if self.collect is not None:
+            stream.subscribe_all(self.collect.append)
+        if self.listen is not None:
+            self.listen(stream)
+        chains = Chains(world, self.scenario.model)
+        with chains.blaming():
+            cluster, injector = self._cluster(world, chains)
+            interrupted = self._play_to_end(world, cluster, injector, arrivals)
+        return Outcome(
+            scenario=self.scenario.name,
+            profile=self.profile.name,
+            seed=self.seed,
+            line=self.line,
+            violations=dict(world.watch.first),
+            counts={name: count for name, count in world.watch.counts.items() if count},
+            marks=dict(world.marks),
+            unfired=injector.unfired,
+            requests=cluster.router.admitted,
+            succeeded=cluster.router.succeeded,
+            causes=dict(cluster.router.causes),
+            ttft_s=cluster.router.ttft_s,
+            events=world.scheduled_events(),
+            simulated_s=world.now,
+            wall_s=time.perf_counter() - began,
+            digest=recorder.digest if recorder is not None else None,
+            interrupted=interrupted,
+            faults=injector.faults,
+        )
+
+    def _play_to_end(self, world: World, cluster: Cluster, injector: Injector, arrivals: list[Arrival]) -> bool:
+        """Play the run. Returns whether Ctrl-C has ended it."""
+        try:
+            if isinstance(world, OrderedWorld):
+                self._play_in_order(world, cluster, arrivals)
+            else:
+                self._play(world, cluster, injector, arrivals)
+        except Enough:
+            pass
+        except KeyboardInterrupt:
+            return True
+        except Exception as error:
+            self._blame_altered_field(error, injector)
+            raise
+        return False
+
+    def _blame_altered_field(self, error: Exception, injector: Injector) -> None:
+        """Raises BadInput if a fault has put a value into a message that the simulator has no meaning for."""
+        for index, fault in enumerate(() if self.profile.hooks or isinstance(error, BadInput) else injector.faults):
+            if fault.kind.name == MESSAGE_FIELD and fault.id in injector.acted:
+                told = f"the simulator cannot go on with this value of `{fault.parameters['field']}`"
+                raise self.scenario.source.error(("fault", index), f"{told} ({error!r}); choose another") from error
+
+    def _cluster(self, world: World, chains: Chains) -> tuple[Cluster, Injector]:
+        """The plain cluster, unless the run uses optional mechanisms. Raises BadInput if it cannot have them."""
+        scenario = self.scenario
+        if not scenario.mechanisms(self.profile, self.schedule):
+            cluster = Cluster(world)
+            return cluster, Injector(cluster, self.schedule)
+        if scenario.order:
+            scenario.require_plain(self.profile, "an `order`", has_pull=True)
+        scenario.check_topology(self.profile, self.schedule)
+        detailed = DetailedCluster(world, scenario.model, chains, self.schedule)
+        return detailed, detailed.stage.injector
+
+    @property
+    def schedule(self) -> list[Fault]:
+        """The faults that are to come."""
+        return list(self.scenario.faults if self.faults is None else self.faults)
+
+    def header(self, arrivals: list[Arrival]) -> dict[str, Any]:
+        """What the trace says of itself."""
+        workload = hashlib.sha256(repr([tuple(arrival) for arrival in arrivals]).encode()).hexdigest()[:12]
+        topology = self.scenario.topology
+        stall_s = topology.bounds(self.protocol.bounds).stall_s
+        more: dict[str, Any] = {
+            "adapter": topology.adapter,
+            "stall_s": stall_s != self.protocol.bounds.stall_s and stall_s,
+        }
+        more["hook_defects"] = [each.name for each in self.profile.defects if each.has_only_hooks]
+        return {key: value for key, value in more.items() if value} | {
+            "kvpoll_trace": 1 if topology.counts_attempts else WITH_ASSIGNED,
+            "spec": self.profile.digest,
+            "scenario": self.scenario.name,
+            "scenario_digest": self.scenario.digest,
+            "title": self.scenario.title,
+            "profile": self.profile.name,
+            "seed": self.seed,
+            "repeat": self.line,
+            "workload": workload,
+        }
+
+    def _play(self, world: World, cluster: Cluster, injector: Injector, arrivals: list[Arrival]) -> None:
+        timing = self.scenario.timing
+        injector.schedule()
+        cluster.start(injector.down_from_the_start())
+        if world.bounds.pulls:  # only its leases have a reaper; the timers of ranks fire when they are due
+            cluster.look_for_overdue()
+        world.env.process(_arrive(world, cluster, arrivals))
+        for number, arrival in enumerate(arrivals):
+            if arrival.leaves_at_s is not None:
+                world.after(arrival.leaves_at_s, cluster.router.client_leaves, f"r{number}")
+        self._advance(world, timing.hostile_s)
+        settle(world, cluster, injector, timing, functools.partial(self._advance, world))
+
+    def _play_in_order(self, world: OrderedWorld, cluster: Cluster, arrivals: list[Arrival]) -> None:
+        """What the scenario says, line by line; after that everything goes on by itself until nothing is left to do.
+
+        Where a server may come late, everybody begins with the first line; else the cluster is up by then.
+        """
+        scenario = self.scenario
+        late = [server.name for server in cluster.servers] if "bootstrap_late" in scenario.budget else []
+        if not late:
+            cluster.start()
+            self._advance(world, UP_S)
+        world.hold()
+        order = Order(world, cluster, asks_of(arrivals, scenario.timing.probes))
+        if late:
+            order.begin_without(late)
+        for index, line in enumerate(scenario.order):
+            try:
+                order.play(line)
+            except Missing as error:
+                raise Missing(f"{scenario.source.where(('order', index))}: {line!r}: {error}") from None
+        world.release()
+        _wait_until_quiet(world, scenario.timing, functools.partial(self._advance, world))
+        cluster.survey()
+        world.watch.finish(world.now)
+
+    def _advance(self, world: World, until_s: float) -> None:
+        """Run to a time; with progress, in slices of ten simulated seconds."""
+        if self.progress is None:
+            world.env.run(until=max(until_s, world.now + 1e-9))
+            return
+        timing = self.scenario.timing
+        whole = timing.hostile_s + timing.grace_s + timing.probes * PROBE_GAP_S + timing.quiet_s
+        while world.now < until_s:
+            world.env.run(until=min(until_s, world.now + 10.0))
+            self.progress(world.now, whole)
+
+
+def settle(
+    world: World, cluster: Cluster, injector: Injector, timing: Timing, advance: Callable[[float], None]
+) -> None:
+    """The healed phase: faults stop, probes must succeed, and after a quiet time nothing may be left."""
+    injector.heal()
+    give_up_at = world.now + world.bounds.limit_s + world.bounds.end_s
+    while cluster.router.draining and world.now < give_up_at:  # a drain that has begun runs to its end
+        advance(world.now + 1.0)
+    advance(world.now + timing.grace_s)
+    world.emit(Healed(world.now, "R"))
+    for number in range(timing.probes):
+        cluster.router.submit(f"probe{number}", *PROBE)
+        advance(world.now + PROBE_GAP_S)
+    _wait_until_quiet(world, timing, advance)
+    cluster.survey()
+    world.watch.finish(world.now)
+
+
+def quiet_time_s(timing: Timing, protocol: Protocol, profile: Profile) -> float:
+    """The scenario's quiet time, and more where the profile has raised its timeouts."""
+    return timing.quiet_s + protocol.bounds_of(profile).end_s - protocol.bounds.end_s
+
+
+def expiry_s(profile: Profile) -> float:
+    """How long decode may keep the number of a finished room, if the engines count no attempts."""
+    return remembered_s(profile) + EXPIRY_CHECK_S
+
+
+def _wait_until_quiet(world: World, timing: Timing, advance: Callable[[float], None]) -> None:
+    """Let a quiet time pass in which no timeout is renewed, and in whose second half nothing is generated."""
+    quiet_s = quiet_time_s(timing, world.protocol, world.profile)
+    while True:
+        renewals, generates_until_s = world.marks.get("deadline_renewed"), world.last_due_s(GENERATING)
+        advance(world.now + quiet_s)
+        is_busy = max(generates_until_s, world.last_due_s(GENERATING)) > world.now - quiet_s / 2
+        if world.marks.get("deadline_renewed") == renewals and not is_busy:
+            break
+    if world.last_due_s(["_repeat"]) > world.now and not world.topology.counts_attempts:
+        advance(world.now + expiry_s(world.profile))
+
+
+def _arrive(world: World, cluster: Cluster, arrivals: list[Arrival]) -> Any:
+    for number, arrival in enumerate(arrivals):
+        if arrival.t > world.now:
+            yield world.env.timeout(arrival.t - world.now)
+        cluster.router.submit(f"r{number}", arrival.input_tokens, arrival.output_tokens, arrival.room)

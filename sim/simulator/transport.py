@@ -1,0 +1,243 @@
+"""One-sided KV writes over shared links.
+
+Each rank has one network card of ``link_bytes_per_s``. A write occupies the writer's and the target's card from
+the moment both are free, so writes queue behind each other as they do on real links. A write is posted, later
+lands, and then settles; with a fault it lands in part, fails, or lands late, when its pages may be someone
+else's. Failing is one fact, having drained is another: a failed write settles only afterwards,
+and over a transport that cannot confirm it (``Topology.settles_writes``), one that was cut off does so only
+when its target has fenced it. Where the writer can destroy its own agent (``Topology.drops_writes``), such a write is
+dropped if it has not settled by then: it reads no more, and may still land.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from kvpoll.sim.schedulers.simulated import GENERATION_S, is_fenced, is_refused
+from kvpoll.sim.schedulers.worker import Worker
+from kvpoll.sim.simulator.world import World
+from kvpoll.spec.trace import Pair, WriteLanded, WritePosted, WriteSettled, covers, engine_of
+from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.statemachine.ranks.host import Destination, PeerInstance, Writer
+
+
+class Write(NamedTuple):
+    """One posted write: pages ``first`` .. of the prompt, from ``source`` (a prefill rank) to a destination."""
+
+    serial: int
+    source: Writer
+    own: Incarnation
+    destination: Destination
+    chunk: int
+    first: int
+    pages: tuple[int, ...]
+    last: bool
+    epochs: tuple[int, int]
+    request: Pair | None = None
+
+
+class Transport:
+    """Moves bytes in virtual time and suffers the write faults.
+
+    orphans: unsettled writes of an engine that was replaced while paused.
+    """
+
+    def __init__(self, world: World, worker: Callable[[str], Worker | None]) -> None:
+        self.world = world
+        self.orphans: dict[int, Write] = {}
+        self._worker = worker
+        self._unsettled: dict[int, Write] = {}
+        self._failed: dict[int, Write] = {}
+        self.slow: list[tuple[str, float]] = []
+        self.faults: list[Any] = []
+        self.refused: set[tuple[str, Incarnation]] = set()
+        self._busy: dict[str, float] = {}
+        self._flying: dict[int, tuple[Write, float]] = {}
+        self._serial = 0
+        self._draw = world.random("writes")
+        topology = world.topology
+        self._page_bytes = topology.page_tokens * topology.kv_bytes_per_token
+        self._share = topology.prefill.sizes.pp * max(topology.prefill.sizes.tp, topology.decode.sizes.tp)
+
+    def post(self, source: Writer, own: Incarnation, destination: Destination, chunk: int, first: int,
+             source_pages: tuple[int, ...], last: bool) -> None:  # fmt: skip
+        """Post a write of ``len(source_pages)`` pages."""
+        world = self.world
+        self._serial += 1
+        target = destination.node
+        pages = destination.pages[first : first + len(source_pages)]
+        row = destination.row if last else None
+        theirs, number = destination.incarnation, self._serial
+        if world.observers[WritePosted]:
+            posted = (number, theirs, target, chunk, last, source_pages, pages, row)
+            world.emit(WritePosted(world.now, source.node, *posted))
+        epochs = (source.epoch, theirs.epoch)
+        worker = None if world.topology.counts_attempts else self._worker(source.node)
+        request = None if worker is None else worker.request_of(own)
+        if destination.spans and (owner := self._worker(source.node)) is not None:
+            first = owner.kv.part_of(own, source_pages, first)
+        write = tuple.__new__(Write, (number, source, own, destination, chunk, first, pages, last, epochs, request))
+        self._unsettled[number] = write
+        fault = self._fault_for(source.node)
+        if fault is None:
+            self._begin(write)
+        else:
+            fault.strike(self, write, self._end_s(write) - world.now)
+
+    def _begin(self, write: Write) -> None:
+        """It is under way, and will be over when the links are as they are now."""
+        end_s = self._end_s(write)
+        self._flying[write.serial] = write, end_s
+        self.world.after(end_s - self.world.now, self.finish, write, end_s)
+
+    def _end_s(self, write: Write) -> float:
+        """When it will be over. Until then the cards of both sides are busy."""
+        source, target, busy = write.source.node, write.destination.node, self._busy
+        start_s = max(self.world.now, busy.get(source, 0.0), busy.get(target, 0.0))
+        end_s = busy[source] = busy[target] = start_s + self._duration_s(source, target, len(write.pages))
+        return end_s
+
+    def hurry(self) -> None:
+        """A link is quick again, and so is all that is under way."""
+        self._busy.clear()
+        for write, _ in list(self._flying.values()):
+            self._begin(write)
+
+    def _duration_s(self, source: str, target: str, pages: int) -> float:
+        topology = self.world.topology
+        size = max(1, pages) * self._page_bytes / self._share
+        factor = 1.0
+        for prefix, slowdown in self.slow:
+            if covers(prefix, source) or covers(prefix, target):
+                factor *= slowdown
+        return topology.latency_s + factor * size / topology.link_bytes_per_s
+
+    def _fault_for(self, node: str) -> Any:
+        for fault in self.faults:
+            if covers(fault.target, node) and self._draw.random() < fault.share:
+                return fault
+        return None
+
+    def finish(self, write: Write, end_s: float | None = None) -> None:
+        """The write's time is over: place everything and tell the writer, or fail. end_s: what was thought to be its
+        end; the last thought counts.
+        """
+        network = self.world.network
+        if end_s is not None and self._flying.get(write.serial, (write, None))[1] != end_s:
+            return
+        if network.paused and network.keeps((write.source.node,), self.finish, write, end_s):
+            return
+        self._flying.pop(write.serial, None)
+        if self.is_writer_gone(write):
+            return
+        if self._is_cut(write):
+            self.fail(write, settle_s=1.0, is_confirmed=False)
+            return
+        self._place(write, write.pages)
+        self._settle(write, True)
+        write.source.write_ended(write.own, "completed")
+
+    def _is_cut(self, write: Write) -> bool:
+        world, target = self.world, write.destination.node
+        engine = engine_of(target)
+        if not world.alive[engine] or world.epochs[engine] != write.epochs[1]:
+            return True
+        if self.refused and is_refused(write.destination, self.refused):
+            return True
+        return world.network.is_severed(write.source.node, target)
+
+    def is_writer_gone(self, write: Write) -> bool:
+        """Did the writing process die meanwhile? Then nothing more is read, placed or reported."""
+        engine = engine_of(write.source.node)
+        return not self.world.alive[engine] or self.world.epochs[engine] != write.epochs[0]
+
+    def land(self, write: Write, count: int) -> None:
+        """Place the first ``count`` pages of a write, whoever owns them now; the aux row with the last of all."""
+        if not self.is_writer_gone(write) and not self._is_cut(write):
+            self._place(write, write.pages[:count])
+
+    def _place(self, write: Write, pages: tuple[int, ...]) -> None:
+        world = self.world
+        target = self._worker(write.destination.node)
+        assert target is not None
+        pair, source = target.tag_for(write.destination.incarnation, write.request), write.source.node
+        target.kv.place(source, pair, write.chunk, write.first, pages)
+        if write.last and len(pages) == len(write.pages):
+            target.kv.place_row(write.destination.row, pair, source)
+        if world.observers[WriteLanded]:
+            world.emit(WriteLanded(world.now, target.node, write.serial, write.destination.incarnation, pages))
+
+    def fail(self, write: Write, settle_s: float, is_confirmed: bool = True) -> None:
+        """Report a write as failed. It settles later; if its end is not confirmed, only where the transport can."""
+        if self.is_writer_gone(write):
+            return
+        self._failed[write.serial] = write
+        write.source.write_ended(write.own, "failed")
+        if write.serial not in self._failed:
+            return
+        if is_confirmed or self.world.topology.settles_writes:
+            self.world.after(settle_s, self._settle_failed, write)
+            return
+        if self.world.topology.drops_writes:
+            number = self.world.profile.number
+            delay_s = number("drain_timeout_s") + 2 * number("heartbeat_interval_s")
+            self.world.after(delay_s + 2 * GENERATION_S, self.drop, write)
+        if self.world.topology.fences_writes:
+            self.await_fence(write)
+
+    def drop(self, write: Write) -> None:
+        """The writer has destroyed the agent of a failed write."""
+        self._settle_failed(write, "dropped")
+
+    def await_fence(self, write: Write) -> None:
+        """A write whose end nobody confirms settles when a heartbeat's answer reports its generation as closed."""
+        world, target = self.world, write.destination
+        engine = engine_of(target.node)
+        is_target_gone = not world.alive[engine] or world.epochs[engine] != target.epoch
+        if write.serial not in self._failed or self.is_writer_gone(write) or is_target_gone:
+            return
+        if is_fenced(target, self.refused) and not world.is_silent(write.source.node, target.node):
+            self._settle_failed(write)
+        else:
+            world.after(world.profile.number("heartbeat_interval_s"), self.await_fence, write)
+
+    def settle_writes(self, node: str, peer: PeerInstance) -> None:
+        """Report the failed writes of a rank to a peer as settled, whether their end is confirmed or not."""
+        for write in list(self._failed.values()):
+            if (write.source.node, write.destination.node, write.epochs[1]) == (node, peer.name, peer.epoch):
+                self._settle_failed(write)
+
+    def _settle_failed(self, write: Write, outcome: str = "settled") -> None:
+        if self._failed.pop(write.serial, None) is not None and not self.is_writer_gone(write):
+            self._settle(write, False)
+            write.source.write_ended(write.own, outcome)
+
+    def _settle(self, write: Write, ok: bool) -> None:
+        self._unsettled.pop(write.serial, None)
+        world = self.world
+        if world.observers[WriteSettled]:
+            world.emit(WriteSettled(world.now, write.source.node, write.serial, ok))
+
+    def orphan(self, engine: str) -> None:
+        """An engine is paused and will be replaced: its writes stay where they are until ``resume``."""
+        self.orphans |= {
+            number: write for number, write in self._unsettled.items() if covers(engine, write.source.node)
+        }
+
+    def resume(self, write: Write) -> None:
+        """The replaced process goes on with a write: the bytes land unless they are refused, and it reports Success."""
+        del self.orphans[write.serial]
+        lands = not self._is_cut(write)
+        if lands:
+            self._place(write, write.pages)
+        self._settle(write, lands)
+        if lands and write.last and not write.first:  # of a longer prompt, another chunk may have been lost
+            told = (write.destination.incarnation, write.source.unique_index, "Success", None)
+            self.world.send(write.source.node, write.destination.node, "Status Success", *told)
+
+    def forget(self, engine: str) -> None:
+        """An engine has died: its cards are idle, and its writes are gone."""
+        for node in [node for node in self._busy if engine_of(node) == engine]:
+            del self._busy[node]
+        self._unsettled = {n: write for n, write in self._unsettled.items() if not covers(engine, write.source.node)}

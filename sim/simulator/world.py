@@ -1,0 +1,221 @@
+"""Virtual time and everything that is shared in it: clock, chance, messages, HTTP, links, events.
+
+SimPy's heap of (time, priority, order) is the only scheduler, so equal times keep insertion order; chance comes
+from generators named by purpose and derived from the seed; nothing else is a source of difference between two
+runs. A repeat is byte-identical.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Container
+from heapq import heappop, heappush
+from random import Random
+from typing import Any, Final
+from typing import Protocol as Interface
+
+import simpy
+from simpy.events import NORMAL
+
+from kvpoll.sim.inputs.topology import Topology
+from kvpoll.sim.schedulers.simulated import Simulated
+from kvpoll.sim.simulator.network import Network
+from kvpoll.spec.invariants import Watch
+from kvpoll.spec.protocol import Profile, Protocol
+from kvpoll.spec.trace import Marked, Stream
+from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.statemachine.ranks.host import Destination, PeerInstance, Reply, Request, Writer
+from kvpoll.statemachine.ranks.timers import Timers
+from kvpoll.statemachine.roles import Machines
+
+
+class Enough(Exception):
+    """Raised by a listener that has seen what it wanted: the run ends here, unhealed and without a survey."""
+
+
+class Nodes(Interface):
+    """The processes of a world, to which it delivers what ranks ask for (``sim.cluster.Cluster``)."""
+
+    def hand(self, node: str, message: str, incarnation: Incarnation, arguments: tuple[Any, ...]) -> None:
+        """Deliver a control message."""
+
+    def request(self, node: str, engine: str, route: str, detail: Any, repeat: int, reply: Reply) -> None:
+        """Deliver an HTTP request."""
+
+    def post(self, rank: Writer, own: Incarnation, destination: Destination, chunk: int, first: int,
+             pages: tuple[int, ...], last: bool) -> None:  # fmt: skip
+        """Start a write."""
+
+    def settle_writes(self, node: str, peer: PeerInstance) -> None:
+        """Report the failed writes of a rank to a peer as settled."""
+
+    def refuse(self, node: str, own: Incarnation) -> None:
+        """Place no more bytes for this room."""
+
+    def watch_peer(self, node: str, peer: PeerInstance) -> None:
+        """Start the heartbeats of a rank to a peer."""
+
+    def leg_answered(self, request: Request, side: str, cause: str | None) -> None:
+        """Deliver an engine's answer to the router."""
+
+    def crashed(self, engine: str) -> None:
+        """Reset the connections of an engine that has died."""
+
+
+SOON_S: Final = 0.5
+"""Calls with a shorter delay go into a heap of their own. It stays small, so it takes few comparisons."""
+
+
+class Clock(simpy.Environment):
+    """SimPy's environment. Nearly all that happens here is a call for which nobody waits, so plain calls stand in its
+    heap beside its events: (time, priority, order, function, arguments), as ``World.after`` puts them there.
+
+    soon: a second heap of such calls. The earlier of the two first entries is next.
+    """
+
+    _queue: list[Any]
+
+    def __init__(self, world: World) -> None:
+        super().__init__()
+        self._world = world
+        self.soon: list[Any] = []
+
+    def step(self) -> None:
+        """All calls before SimPy's next event, and that event. Deadlines that pass are judged before what follows."""
+        world, queue, soon = self._world, self._queue, self.soon
+        watch = world.watch
+        while soon or queue:
+            if soon and (not queue or soon[0][0] < queue[0][0] or soon[0] < queue[0]):  # the times mostly decide
+                now, _, _, function, arguments = heappop(soon)
+            elif len(queue[0]) == 5:
+                now, _, _, function, arguments = heappop(queue)
+            else:  # one of SimPy's own
+                now = world.now = queue[0][0]
+                watch.advance(now)
+                break
+            world.now = now
+            if now > watch.due:
+                watch.advance(now)
+            function(*arguments)
+        super().step()
+
+
+class World(Simulated):
+    """The stage of one run. ``now`` is in seconds since its start."""
+
+    wants: Callable[..., object]
+    emit: Callable[..., None]
+
+    def __init__(
+        self,
+        protocol: Protocol,
+        profile: Profile,
+        topology: Topology,
+        seed: int | str,
+        stream: Stream,
+        check: bool = True,
+    ) -> None:
+        self.env = Clock(self)
+        self._calls, self._soon, self._order = self.env._queue, self.env.soon, self.env._eid
+        self.now: float = self.env.now
+        self.protocol = protocol
+        self.profile = profile
+        self.topology = topology
+        self.seed = seed
+        self.stream = stream
+        self.observers = stream.observers
+        self.wants = stream.wants
+        self.emit = stream.emit  # to invariants and recorder
+        self.bounds = topology.bounds(protocol.bounds_of(profile))
+        self.watch = Watch(stream, self.bounds, None if check else (), protocol.invariants)
+        self.machines = Machines(protocol, profile, self.watch.heeds)
+        self.network = Network(self)
+        self.marks: dict[str, int] = {}
+        self.epochs: dict[str, int] = {}
+        self.alive: dict[str, bool] = {}
+        self.survivors: dict[str, int] = {}
+        self.cluster: Nodes
+        self._tempos: dict[str, Random] = {}
+
+    def random(self, purpose: str) -> Random:
+        """A random generator of its own for every purpose, so that a change in one disturbs no other."""
+        return Random(f"{self.seed}/{purpose}")
+
+    def random_of(self, node: str, epoch: int) -> Random:
+        rng = self._tempos[node] = self.random(f"{node}/{epoch}")
+        return rng
+
+    def after(self, delay_s: float, function: Callable[..., object], *arguments: Any) -> None:
+        """Call a function later; equal times keep the order in which they were asked for."""
+        call = (self.now + delay_s, NORMAL, next(self._order), function, arguments)
+        heappush(self._soon if delay_s < SOON_S else self._calls, call)
+
+    later = forget_after = after
+
+    def jitter(self, node: str, delay_s: float, low: float, high: float) -> float:
+        rng = self._tempos[node]
+        return delay_s * (low + (high - low) * rng.random())
+
+    def timers(self, durations_s: dict[str, float], fire: Callable[[Incarnation, str], None]) -> Timers:
+        return Timers(self, durations_s, fire)
+
+    # -- what ranks ask of the rest of the cluster, as ``statemachine.ranks.host.Host`` explains it
+
+    def send(self, node: str, to: str, message: str, incarnation: Incarnation, *arguments: Any) -> None:
+        self.network.send(node, to, message, incarnation, self.cluster.hand, to, message, incarnation, arguments)
+
+    def request(self, node: str, engine: str, route: str, detail: Any, repeat: int, reply: Reply) -> None:
+        self.cluster.request(node, engine, route, detail, repeat, reply)
+
+    def post(self, rank: Writer, own: Incarnation, destination: Destination, chunk: int, first: int,
+             pages: tuple[int, ...], last: bool, aux: Any = None) -> None:  # fmt: skip
+        self.cluster.post(rank, own, destination, chunk, first, pages, last)
+
+    def settle_writes(self, node: str, peer: PeerInstance) -> None:
+        self.cluster.settle_writes(node, peer)
+
+    def refuse(self, node: str, own: Incarnation) -> bool:
+        if self.topology.refuses_writes:
+            self.cluster.refuse(node, own)
+        return self.topology.refuses_writes
+
+    def refuse_generation(self, key: tuple[str, Incarnation]) -> None:
+        self.cluster.refuse(*key)
+
+    def watch_peer(self, node: str, peer: PeerInstance) -> None:
+        self.cluster.watch_peer(node, peer)
+
+    def is_silent(self, node: str, other: str) -> bool:
+        return self.network.is_silent(node, other)
+
+    def is_refused(self, node: str, other: str) -> bool:
+        return self.network.is_refusing(node, other) or super().is_refused(node, other)
+
+    def keeps_address(self, engine: str) -> bool:
+        return self.network.keeps_address(engine)
+
+    def crashed(self, engine: str) -> None:
+        self.cluster.crashed(engine)
+
+    def leg_answered(self, node: str, request: Request, side: str, cause: str | None) -> None:
+        identity = tuple.__new__(Incarnation, (*request.pair, 0))
+        message = "FirstToken" if cause is None else "Error"
+        self.network.send(node, "R", message, identity, self.cluster.leg_answered, request, side, cause)
+
+    # -- telling
+
+    def scheduled_events(self) -> int:
+        """How many calls and events this run has scheduled. SimPy numbers them and says the next number only so."""
+        return int(repr(self._order).removeprefix("count(").removesuffix(")"))
+
+    def last_due_s(self, names: Container[str]) -> float:
+        """When the last pending call of a function with one of these names is due; -inf if there is none."""
+        pending = (*self._calls, *self._soon)
+        calls = [each for each in pending if len(each) == 5 and getattr(each[3], "__name__", "") in names]
+        return max([float(each[0]) for each in calls], default=-math.inf)
+
+    def mark(self, node: str, mark: str) -> None:
+        """Witness something that a scenario waits for."""
+        self.marks[mark] = self.marks.get(mark, 0) + 1
+        if self.marks[mark] == 1 or self.observers[Marked]:
+            self.emit(Marked(self.now, node, mark))

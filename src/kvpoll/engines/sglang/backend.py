@@ -1,0 +1,347 @@
+"""kvpoll as a KV-transfer backend of SGLang, which needs no change for it (``docs/sglang.md``).
+
+SGLang's scheduler makes one manager, which owns the endpoint, and for each request a sender on prefill or a receiver on
+decode (``sglang_transfers``). The protocol's decisions are made in ``statemachine``.
+
+Rules that no signature of SGLang shows:
+
+* its scheduler calls all of this between two steps, so nothing may wait; and whatever is raised ends the server, but
+  for ``failure_exception``, which has to raise;
+* when any rank polls Failed, it answers the client and frees the request's pages on all ranks; ``sglang_quarantine``
+  postpones the second part until every rank has finished with them;
+* after Success it decodes from the pages and frees them itself; ``clear`` comes long before;
+* it says nothing of a request's prompt to a sender or receiver: a hook does, where it makes them;
+* prefill's metadata row, a piece of each of several buffers, is written when the last pages are sent, and decode reads
+  its own as soon as it hears Success.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import socket
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from http import HTTPStatus
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, Final
+
+import torch
+import torch.distributed as dist
+from sglang.srt.disaggregation.base.conn import BaseKVBootstrapServer, BaseKVManager
+from sglang.srt.environ import envs
+from sglang.srt.runtime_context import (
+    get_device,
+    get_disagg,
+    get_exec,
+    get_memory,
+    get_observability,
+    get_parallel,
+    get_serving,
+)
+
+from kvpoll.engines import identity, options
+from kvpoll.engines.containment import logged
+from kvpoll.engines.sglang import caches as sglang_caches
+from kvpoll.engines.sglang import dynamo as dynamo_sglang
+from kvpoll.engines.sglang import hooks as sglang_hooks
+from kvpoll.engines.sglang import recompute as sglang_recompute
+from kvpoll.engines.sglang import releases as sglang_releases
+from kvpoll.engines.sglang import timeouts as sglang_timeouts
+from kvpoll.engines.sglang.groups import STATES
+from kvpoll.engines.sglang.quarantine import Quarantine
+from kvpoll.engines.sglang.stages import Stages
+from kvpoll.engines.sglang.transfers import Receiver, Sender, Transfer
+from kvpoll.runtime import DecodeEndpoint, PrefillEndpoint, logs
+from kvpoll.runtime.addresses import Address, advertised
+from kvpoll.runtime.metrics_export import Exporter, snapshot
+from kvpoll.runtime.transports.cuda_device import selector
+from kvpoll.spec.adapters import ADAPTERS
+from kvpoll.spec.source import BadInput
+from kvpoll.statemachine.mapping import Sizes
+
+logger = logging.getLogger(__name__)
+
+VARIABLE: Final = "KVPOLL_OPTIONS"
+"""Names the environment variable with the options, as JSON: SGLang has no place for those of a backend."""
+
+EXPORT_S: Final = 1.0
+"""The interval at which metrics are copied to SGLang's."""
+
+WORKAROUNDS: Final = {
+    "block_scale": " (use a --kv-cache-dtype without block scales, such as fp8_e4m3)",
+    "draft_ring": " (leave out --speculative-dflash-draft-kv-ring)",
+}
+"""How to avoid some of the state components that are refused."""
+
+
+class Manager(BaseKVManager):
+    """The endpoint of one scheduler, and the memory that SGLang gives it.
+
+    prefill_dp: the DP rank that the request names whose sender or receiver is being created. copies: on a GPU, the
+    thread that waits for page numbers, so that the scheduler need not. unreleased: transfers whose release has raised.
+    """
+
+    deferred_bootstrap = None
+    enable_all_cp_ranks_for_transfer = False
+    kv_shard_size = 1
+    rows: sglang_caches.Rows
+
+    def __init__(
+        self, args: Any, disaggregation_mode: Any, server_args: Any, is_mla_backend: bool | None = False
+    ) -> None:
+        _check(args)
+        self.kv_args = args
+        self.is_hybrid_mla_backend = args.is_hybrid_mla_backend
+        self.prefill_info_table = _AnyPrefill()
+        self.prefill_dp: int | None = None
+        self.unreleased = deque[Transfer]()
+        self._has_prefix_cache = get_disagg().disaggregation_decode_enable_radix_cache
+        given, parallel = read_options(), get_parallel()
+        is_mla = bool(is_mla_backend or args.is_hybrid_mla_backend)
+        pool, self.pages = sglang_caches.adopt(args, server_args, given, is_mla)
+        self.is_dummy_cp_rank = parallel.attn_cp_rank > 0  # it has the same cache as the first one, which sends
+        on_cpu = get_device().device == "cpu"
+        self.copies = None if on_cpu else ThreadPoolExecutor(1, "kvpoll page numbers", selector(pool.regions()))
+        self.recomputes = ThreadPoolExecutor(sglang_recompute.AT_ONCE, "kvpoll recompute")
+        self.group = _scheduler_group()
+        self.quarantine = Quarantine(self.group)
+        self.stages = Stages(self.group) if parallel.pp_size > 1 else None
+        sglang_hooks.install(self.quarantine.hooks | {
+            sglang_hooks.CREATE_SENDER: self._create_sender, sglang_hooks.CREATE_RECEIVER: self._create_receiver,
+            sglang_hooks.INGEST_REQUESTS: self._begin_step, sglang_hooks.PREPARE_ABORT: self._prepare_abort,
+            sglang_hooks.RETIRE_TRANSFERS: sglang_releases.relay_failures,
+            **sglang_releases.match_prefix_hook(self._prefix_limit),
+        })  # fmt: skip
+        epoch, machine, name, port, address = parallel.world_group.broadcast_object(_of_first_rank(given), src=0)
+        options.check_node(given, machine)
+        place = _place(args, epoch)
+        self.endpoint: Any
+        if disaggregation_mode.value == "prefill":
+            settings = options.settings(given, pool, bootstrap=address, place=place)
+            self.endpoint = PrefillEndpoint(replace(settings, http_port=port))
+        else:
+            self.endpoint = DecodeEndpoint(options.settings(given, pool, name=name, place=place))
+        logging.getLogger(logs.NAME).setLevel(logging.WARNING)  # SGLang has a line for each request already
+        self.admin = options.begin([self.endpoint], given, place)
+        if get_observability().enable_metrics:
+            threading.Thread(target=self._export_metrics, name="kvpoll metrics", daemon=True).start()
+        logger.info("%s moves KV: %d pages of %d tokens", self.endpoint.node, pool.layout.pages, args.page_size)
+
+    def register_to_bootstrap(self) -> None:
+        """The endpoint does it by itself, and again when the server was restarted."""
+
+    def should_verify_kv_checksum(self, bootstrap_addr: str) -> bool:
+        """Prefill's checksum is one of the whole prompt, decode's of what it had not in its cache."""
+        return not self._has_prefix_cache
+
+    def submit_prefill_recompute(self, kv_receiver: Receiver, payload: dict[str, Any]) -> None:
+        """Have prefill compute a retracted request again. Every rank is called, and the first one asks for all."""
+        if isinstance(kv_receiver, Receiver) and not self.endpoint.settings.tp and not self.endpoint.settings.pp:
+            with kv_receiver.failing_on_error():
+                self.recomputes.submit(sglang_recompute.recompute, kv_receiver, payload, self.endpoint.host.profile)
+
+    def shared_cause(self, own: str | None) -> str | None:
+        """A request's cause of failure on this rank, or else on the first of its group that has one. A collective."""
+        causes = [own] * dist.get_world_size(self.group)
+        if len(causes) > 1:
+            dist.all_gather_object(causes, own, group=self.group)
+        return own or next(filter(None, causes), None)
+
+    def _export_metrics(self) -> None:
+        exporter = Exporter()
+        while True:
+            with logged("exporting metrics"):
+                exporter.apply(snapshot(self.endpoint.metrics, self.endpoint.node))
+            time.sleep(EXPORT_S)
+
+    # -- hooks
+
+    def _create_sender(self, create: Callable[..., Any], queue: Any, req: Any, *rest: Any, **more: Any) -> Any:
+        """Prefill gives a request its sender, unless it refuses the request."""
+        self.prefill_dp = req.disagg_prefill_dp_rank
+        created = create(queue, req, *rest, **more)
+        self._attach(queue, req, req.disagg_kv_sender)
+        return created
+
+    def _create_receiver(self, create: Callable[..., Any], queue: Any, req: Any, *rest: Any, **more: Any) -> Any:
+        """Decode gives a request its receiver."""
+        self.prefill_dp = req.disagg_prefill_dp_rank
+        if created := create(queue, req, *rest, **more):
+            self._attach(queue, req, created.kv_receiver)
+        return created
+
+    def _attach(self, queue: Any, req: Any, transfer: Any) -> None:
+        if not isinstance(transfer, Transfer):  # warm-up and health checks use SGLang's fake backend
+            return
+        with transfer.failing_on_error():
+            if self.stages is not None:  # first, because all ranks must number the same transfers
+                self.stages.watch(transfer)
+            self.quarantine.watch(req, transfer)
+            if not hasattr(self, "rows"):
+                hidden = queue.metadata_buffers.output_hidden_states
+                self.rows = sglang_caches.Rows(self.kv_args, hidden.device.type, hidden.data_ptr())
+            transfer.prompt = prompt_digest(req, queue.scheduler)
+
+    def _begin_step(self, ingest: Callable[..., Any], scheduler: Any, *rest: Any, **more: Any) -> Any:
+        """Every scheduler loop reads its input once per step, even while it is paused."""
+        for _ in range(len(self.unreleased)):
+            self.unreleased.popleft().release()
+        with logged("checking quarantined pages"):
+            self.quarantine.release_free()
+        received = ingest(scheduler, *rest, **more)
+        with logged("reporting the scheduler's progress"):
+            if not sglang_releases.is_paused(scheduler):
+                self.endpoint.progressed()
+        if self.stages is not None:
+            with logged("merging the pipeline stages"):
+                received = self.stages.step(received)
+        return received
+
+    def _prefix_limit(self, req: Any) -> int | None:
+        """Keep the last page out of decode's cache hit. A transfer has at least one, and it brings the first token."""
+        transfer = self.quarantine.user_of(req)
+        if isinstance(transfer, Receiver) and not transfer.was_given_pages:
+            with transfer.failing_on_error():
+                return len(req.origin_input_ids) - 1
+        return None
+
+    def _prepare_abort(
+        self, prepare: Callable[..., None], req: Any, error_message: str, status_code: Any = None, *rest: Any,
+        **more: Any,
+    ) -> None:  # fmt: skip
+        """SGLang reports every failed transfer as HTTP 500.
+
+        In a decode pipeline it also marks an aborted request at once. A later stage would drop that request although
+        stage 0 has just given it pages, and stage 0 would wait for ever. The receiver's failure ends it on all stages.
+        """
+        transfer = self.quarantine.user_of(req)
+        is_waiting_for_pages = isinstance(transfer, Receiver) and transfer.was_dropped and not transfer.was_given_pages
+        if self.stages is not None and is_waiting_for_pages and status_code is None:
+            return
+        is_client_error = isinstance(transfer, Transfer) and transfer.is_client_error
+        prepare(req, error_message, HTTPStatus.BAD_REQUEST if is_client_error else status_code, *rest, **more)
+
+
+class _AnyPrefill:
+    """What decode asks of a prefill engine before it makes a receiver: its DP ranks. kvpoll finds the rank itself."""
+
+    def get(self, bootstrap_addr: str) -> Any:
+        return SimpleNamespace(dp_size=1)
+
+
+class Server(BaseKVBootstrapServer):
+    """Where decode finds prefill; in the main process of prefill's first node."""
+
+    def __init__(self, host: str, port: int) -> None:
+        given = read_options()
+        if dynamo_sglang.worker_id():
+            dynamo_sglang.publish_host(given, get_parallel().dist_init_addr)
+        address = Address(options.host(given), port)
+        self.server = options.start_bootstrap(given, address, "--disaggregation-bootstrap-port")
+
+
+CLASSES: Final[dict[str, Any]] = {
+    "manager": Manager, "sender": Sender, "receiver": Receiver, "bootstrap_server": Server
+}  # fmt: skip
+"""By the values of SGLang's ``KVClassType``."""
+
+
+def read_options() -> dict[str, Any]:
+    """The options in ``VARIABLE``, with SGLang's timeouts as defaults. Raises BadInput."""
+    try:
+        given = json.loads(os.environ.get(VARIABLE, "{}"))
+    except ValueError as error:
+        raise BadInput(f"{VARIABLE} is no JSON: {error}") from None
+    if not isinstance(given, dict):
+        raise BadInput(f'{VARIABLE} is no JSON object; give {{"NAME": VALUE, ...}}')
+    options.check(given, VARIABLE)
+    numbers = sglang_timeouts.numbers(given.get("numbers", {}))
+    return {"transport": ADAPTERS["sglang"].transport, **given, "numbers": numbers}
+
+
+def prompt_digest(req: Any, scheduler: Any) -> bytes:
+    """A digest of everything in a request that its KV depends on. A retracted one has what prefill is sent again."""
+    tokens = req.build_rebootstrap_payload()["input_ids"] if req.output_ids else req.origin_input_ids_unpadded
+    return identity.digest(tokens, _beside_tokens(req, scheduler))
+
+
+def _beside_tokens(req: Any, scheduler: Any) -> Iterator[str | bytes]:
+    if req.lora_id is not None:  # the id is the server's own
+        lora = scheduler.tp_worker.model_runner.lora_manager.lora_refs[req.lora_id]
+        yield identity.adapter(lora.lora_name, lora.lora_path, req.lora_id)
+    if req.multimodal_inputs is not None and not envs.SGLANG_MM_SKIP_COMPUTE_HASH.get():  # then hashes are random
+        yield from (str(item.hash) for item in req.multimodal_inputs.mm_items)
+    if req.input_embeds is not None:
+        yield torch.as_tensor(req.input_embeds, dtype=torch.float32).cpu().numpy().tobytes()
+
+
+def _of_first_rank(given: dict[str, Any]) -> tuple[int, str, str, int | None, str]:
+    """What the ranks of all nodes take from the first one: the epoch, its host name, decode's default name, the API
+    port (a Dynamo worker has none), and the address of the bootstrap server.
+    """
+    host = advertised(options.host(given), given.get("advertise"))
+    address = Address(host, get_disagg().disaggregation_bootstrap_port)
+    machine, worker = socket.gethostname(), dynamo_sglang.worker_id()
+    port = None if worker else get_serving().port
+    return _parent_start_us(), machine, f"{machine}:{worker or port}", port, str(address)
+
+
+def _parent_start_us() -> int:
+    """When the process began that started this scheduler. Plain DP replicas share no process group, but this parent."""
+    ticks = int(Path(f"/proc/{os.getppid()}/stat").read_text(encoding="utf-8").rpartition(")")[2].split()[19])
+    booted = next(line for line in Path("/proc/stat").read_text(encoding="ascii").splitlines() if line[:5] == "btime")
+    return int(booted.split()[1]) * 10**6 + ticks * 10**6 // os.sysconf("SC_CLK_TCK")
+
+
+def _place(args: Any, epoch: int) -> options.Place:
+    parallel = get_parallel()
+    sizes = Sizes(sglang_releases.dp_size(parallel), parallel.pp_size, parallel.attn_tp_size, parallel.attn_cp_size)
+    dp = parallel.attn_dp_rank if parallel.attn_dp_size > 1 else args.system_dp_rank or 0
+    follows_room = parallel.load_balance_method == "follow_bootstrap_room"
+    is_queried = envs.SGLANG_DISAGGREGATION_FORCE_QUERY_PREFILL_DP_RANK.get()
+    place = options.Place(sizes, epoch if sizes != Sizes() else None, dp, args.pp_rank, follows_room and not is_queried)
+    return place._replace(cp=parallel.attn_cp_rank)
+
+
+def _scheduler_group() -> Any:
+    """The CPU process group of the ranks that schedule the same requests in one stage: TP and CP. A collective."""
+    parallel = get_parallel()
+    if parallel.attn_cp_size == 1:
+        return parallel.attn_tp_group.cpu_group
+    own = parallel.pp_rank, parallel.attn_dp_rank
+    places = [own] * dist.get_world_size()
+    dist.all_gather_object(places, own, group=parallel.world_group.cpu_group)
+    members = {place: [rank for rank, each in enumerate(places) if each == place] for place in places}
+    return {place: dist.new_group(ranks, backend="gloo") for place, ranks in members.items()}[own]
+
+
+def _check(args: Any) -> None:
+    """Raises BadInput, at start, naming everything that is not supported, and what to do instead."""
+    if not hasattr(args, "kvpoll_pool"):
+        raise sglang_hooks.not_applied([sglang_hooks.SETUP_STATE])
+    parallel, disagg = get_parallel(), get_disagg()
+    states = [each.value for each in args.state_types]
+    has_both = len(args.kv_data_ptrs) > args.num_draft_entries and all(args.state_data_ptrs)
+    one_kind = "a model or pipeline stage with only one of the two kinds of layer in a hybrid pool"
+    refused = {
+        f"decode context parallelism (--dcp-size {parallel.dcp_size})": parallel.dcp_size > 1,
+        "context parallelism with Mamba state (use --attn-cp-size 1)": parallel.attn_cp_size > 1 and "mamba" in states,
+        **{f"the state component {each!r}{WORKAROUNDS.get(each, '')}": each not in STATES for each in states},
+        f"{one_kind} (use fewer stages{' or --disable-hybrid-swa-memory' * ('swa' in states)})": (
+            not has_both and not args.mla_compression_ratios
+        ),
+        "DeepSeek-V4 in a pipeline (use --pp-size 1)": args.mla_compression_ratios and parallel.pp_size > 1,
+        "--enable-hisparse": get_memory().enable_hisparse,
+        "--enable-memory-saver": get_exec().features.enable_memory_saver,
+        "--enable-pd-role-switch": disagg.enable_pd_role_switch,
+        **sglang_releases.unsupported(parallel, disagg),
+    }
+    if found := [name for name, is_used in refused.items() if is_used]:
+        raise BadInput(f"--disaggregation-transfer-backend kvpoll does not support: {', '.join(found)}")

@@ -1,0 +1,85 @@
+"""Makes ``--disaggregation-transfer-backend kvpoll`` known to SGLang, through SGLang's own way for plugins.
+
+SGLang calls ``register`` early in each of its processes, whatever backend is asked for, so nothing of kvpoll's runtime
+is imported here, and for another backend every hook only calls the original. ``sglang_releases`` checks SGLang's
+internals in two parts: those of the plugin in ``register``, and those of the backend before it is imported.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from enum import Enum
+from functools import cache
+from typing import Any, Final
+
+from kvpoll.engines.containment import logged
+from kvpoll.engines.sglang import releases as sglang_releases
+from kvpoll.spec.source import BadInput
+
+logger = logging.getLogger(__name__)
+
+BACKEND: Final = "kvpoll"
+PLACE: Final = "sglang.srt.disaggregation.utils"
+NORMALIZE: Final = "sglang.srt.managers.io_struct.GenerateReqInput.normalize_batch_and_arguments"
+
+
+def register() -> None:
+    """The entry point of the group ``sglang.srt.plugins``. It changes nothing in a release that it cannot run in."""
+    try:
+        sglang_releases.check_plugin()
+    except BadInput as error:
+        logger.error("--disaggregation-transfer-backend kvpoll is not available: %s", error)
+        return
+    from sglang.srt.arg_groups.choices import add_disagg_transfer_backend_choices
+    from sglang.srt.disaggregation.utils import TransferBackend
+    from sglang.srt.plugins.hook_registry import HookRegistry, HookType
+
+    add_disagg_transfer_backend_choices([BACKEND])
+    names = {each.name: each.value for each in TransferBackend} | {BACKEND.upper(): BACKEND}
+    backends = Enum("TransferBackend", names, module=PLACE)  # type: ignore[misc]  # an Enum cannot get another member
+    HookRegistry.register(f"{PLACE}.TransferBackend", backends, HookType.REPLACE)
+    HookRegistry.register(f"{PLACE}.get_kv_class", kv_class, HookType.AROUND)
+    HookRegistry.register(f"{PLACE}.setup_state_kv_args", note_pool, HookType.AROUND)
+    HookRegistry.register(NORMALIZE, refuse_samples, HookType.AROUND)
+
+
+def kv_class(original: Callable[..., Any], transfer_backend: Any, class_type: Any, *rest: Any, **more: Any) -> Any:
+    """The class of a backend that does this part of a transfer. Raises BadInput if kvpoll cannot run in this SGLang."""
+    if transfer_backend.value != BACKEND or class_type.value == "kvargs":
+        return original(transfer_backend, class_type, *rest, **more)
+    return _classes()[class_type.value]
+
+
+@cache
+def _classes() -> dict[str, Any]:
+    sglang_releases.check()
+    from kvpoll.engines.sglang.backend import CLASSES
+
+    return CLASSES
+
+
+def note_pool(original: Callable[..., Any], *arguments: Any, **more: Any) -> Any:
+    """Let the backend see the KV pools: the addresses that it is given do not say how a page is laid out."""
+    if _is_selected():
+        kv_args, pool, *_ = *arguments, *more.values()
+        kv_args.kvpoll_draft_pool = arguments[2] if len(arguments) > 2 else more.get("draft_token_to_kv_pool")
+        kv_args.kvpoll_pool = sglang_releases.kv_pool(pool)
+    return original(*arguments, **more)
+
+
+def refuse_samples(original: Callable[..., Any], request: Any, *rest: Any, **more: Any) -> Any:
+    """Answer ``n`` > 1 with HTTP 400. SGLang gives all samples the same room, so no backend can serve them."""
+    result = original(request, *rest, **more)
+    if getattr(request, "parallel_sample_num", 1) > 1 and _is_selected():
+        raise ValueError("n > 1 is not supported with prefill/decode disaggregation; send n requests instead")
+    return result
+
+
+def _is_selected() -> bool:
+    from sglang.srt.runtime_context import get_disagg
+
+    with logged("reading --disaggregation-transfer-backend"):
+        disagg = get_disagg()
+        return bool(disagg.disaggregation_transfer_backend == BACKEND and disagg.disaggregation_mode != "null")
+    return False

@@ -1,0 +1,42 @@
+"""Asks prefill to compute a request again that decode has retracted, as SGLang does during a weight update.
+
+No router takes part. Decode posts the request to prefill's own API, whose port the bootstrap server lists.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import requests
+
+from kvpoll.engines.sglang.transfers import Receiver
+from kvpoll.runtime.addresses import parse_address
+from kvpoll.runtime.bootstrap.client import BootstrapClient, ask
+from kvpoll.spec.protocol import Profile
+
+AT_ONCE: Final = 16
+"""How many requests wait for prefill's answer at a time."""
+
+
+def recompute(receiver: Receiver, payload: dict[str, Any], profile: Profile) -> None:
+    """Post a request to its prefill and wait for the answer. If that fails, so does the transfer."""
+    try:
+        if receiver.cause is None and (problem := _post(receiver.bootstrap_addr, payload, profile)):
+            receiver.recompute_failed(problem)
+    except Exception as error:  # the executor would keep it in a future that nobody reads
+        receiver.recompute_failed(error)
+
+
+def _post(bootstrap: str, payload: dict[str, Any], profile: Profile) -> str | None:
+    """Returns what went wrong, or None."""
+    reply = ask(BootstrapClient(bootstrap, profile), BootstrapClient.topology)
+    if reply.status != 200:
+        return f"the bootstrap server {bootstrap} answered {reply.status}"
+    if reply.body.prefill_http_port is None:
+        return "prefill has not registered its port: it is a Dynamo worker, or its kvpoll needs an upgrade"
+    url = f"http://{parse_address(bootstrap)._replace(port=reply.body.prefill_http_port)}/generate"
+    try:
+        answer = requests.post(url, json=payload, timeout=(profile.number("http_timeout_s"), profile.limit_s))
+    except requests.RequestException as error:
+        return f"{url}: {type(error).__name__}"
+    return None if answer.ok else f"{url} answered {answer.status_code}: {answer.text[:200]}"

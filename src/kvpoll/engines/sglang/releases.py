@@ -1,0 +1,243 @@
+"""The SGLang releases that the adapter runs in: the start-up check, and everything that differs between them.
+
+This module imports SGLang only inside functions, because its checks run before an import of the adapter can fail.
+Differences are found by looking for the feature, not by the version number, so they also hold for untested releases.
+"""
+
+from __future__ import annotations
+
+import inspect
+import logging
+import re
+from collections.abc import Callable, Iterator
+from enum import Enum
+from importlib import import_module
+from importlib.util import find_spec
+from pkgutil import resolve_name
+from typing import Any, Final
+
+from kvpoll.engines.containment import logged
+from kvpoll.engines.internals import Internals
+from kvpoll.engines.sglang import hooks as sglang_hooks
+
+logger = logging.getLogger(__name__)
+
+TESTED: Final = ("0.5.21", "0.5.23", "1.0.1")
+
+MATCH_PREFIX: Final = "mem_cache.common.match_kv_cache"
+MATCH_PREFIX_0_5_21: Final = "managers.schedule_policy.match_prefix_for_req"
+STAGE_STORE: Final = "sglang.srt.disaggregation.pp_consensus_store"
+
+SHARDING: Final = (
+    "enable_kv_cache_sharding",
+    "enable_dsa_cache_layer_split",
+    "enable_cp_tp_group_sharing",
+    "cp_kv_layout",
+)
+"""The settings with which the CP ranks of prefill hold different parts of the cache."""
+
+SENDING_MODULES: Final = ("sglang.srt.disaggregation.prefill", "sglang.srt.managers.scheduler_pp_mixin")
+
+PLUGIN_MEMBERS: Final = {
+    "arg_groups.choices.add_disagg_transfer_backend_choices": (),
+    "disaggregation.utils.TransferBackend": (),
+    "disaggregation.utils.get_kv_class": ("transfer_backend", "class_type"),
+    sglang_hooks.SETUP_STATE: ("kv_args",),
+    "managers.io_struct.GenerateReqInput.normalize_batch_and_arguments": ("self",),
+    "managers.io_struct.GenerateReqInput.parallel_sample_num": (),
+    "plugins.hook_registry.HookRegistry.register": ("target", "hook", "hook_type"),
+    "plugins.hook_registry.HookType.AROUND": (),
+    "plugins.hook_registry.HookType.REPLACE": (),
+    "runtime_context.get_disagg": (),
+}
+"""What the plugin uses in every SGLang process, whatever its backend, with the parameters that each must start with."""
+
+ATTRIBUTES: Final = {
+    "disaggregation.base.conn.BaseKVReceiver": "init send_metadata poll failure_exception clear abort",
+    "disaggregation.base.conn.BaseKVSender": "init send poll failure_exception get_transfer_metric clear abort",
+    "disaggregation.base.conn.KVArgs": "aux_data_ptrs aux_data_lens aux_item_lens kv_data_ptrs kv_data_lens "
+    "kv_item_lens kv_layer_ids kv_cache_dtype_str state_types state_data_ptrs state_data_lens state_item_lens "
+    "state_layer_ids page_size pp_rank system_dp_rank num_draft_entries is_hybrid_mla_backend "
+    "state_dim_per_tensor state_slice_outer_counts state_conv_shard_groups mla_compression_ratios",
+    "disaggregation.base.conn.KVTransferMetric": "transfer_total_bytes",
+    "disaggregation.decode.DecodePreallocQueue": "scheduler metadata_buffers",
+    "disaggregation.decode.DecodeRequest": "req kv_receiver",
+    "disaggregation.prefill.PrefillBootstrapQueue": "scheduler metadata_buffers",
+    "disaggregation.utils.MetadataBuffers": "output_hidden_states",
+    "environ.envs": "SGLANG_DISAGGREGATION_BOOTSTRAP_TIMEOUT SGLANG_DISAGGREGATION_WAITING_TIMEOUT "
+    "SGLANG_DISAGGREGATION_HEARTBEAT_INTERVAL SGLANG_DISAGGREGATION_HEARTBEAT_MAX_FAILURE "
+    "SGLANG_DISAGGREGATION_FORCE_QUERY_PREFILL_DP_RANK SGLANG_MM_SKIP_COMPUTE_HASH",
+    "managers.io_struct.AbortReq": "rid abort_message",
+    "managers.schedule_batch.Req": "kv session disagg_kv_sender disagg_prefill_dp_rank origin_input_ids "
+    "origin_input_ids_unpadded output_ids lora_id multimodal_inputs input_embeds",
+}
+"""The attributes of SGLang's classes that the adapter reads, sets or overrides."""
+
+MEMBERS: Final = {
+    sglang_hooks.CREATE_SENDER: ("self", "req"),
+    sglang_hooks.CREATE_RECEIVER: ("self", "req"),
+    sglang_hooks.RELEASE_KV: ("req", "tree_cache"),
+    sglang_hooks.INGEST_REQUESTS: ("self",),
+    sglang_hooks.IS_FULLY_IDLE: ("self", "for_health_check"),
+    sglang_hooks.RETIRE_TRANSFERS: ("self", "release_rids"),
+    sglang_hooks.PREPARE_ABORT: ("req", "error_message", "status_code"),
+    "configs.model_config.ModelConfig.from_server_args": ("server_args",),
+    "configs.model_config.ModelConfig.get_total_num_kv_heads": ("self",),
+    "managers.schedule_batch.Req.build_rebootstrap_payload": ("self",),
+    "managers.schedule_batch.Req.detach_kv": ("self",),
+    "managers.schedule_batch.ReqKvInfo.holds_kv|managers.req.ReqKvInfo.holds_kv": (),
+    "managers.scheduler.Scheduler._engine_paused|managers.scheduler_components.pause_state.PauseState.paused": (),
+    "mem_cache.base_prefix_cache.BasePrefixCache.claim_kv_row": ("self", "req"),
+    "plugins.hook_registry.HookRegistry.apply_hooks": (),
+    **{f"{kind}.{name}": () for kind, names in ATTRIBUTES.items() for name in names.split()},
+}
+"""What the backend hooks or uses at run time. Alternatives are separated by "|"."""
+
+
+# -- the start-up check
+
+
+class _PluginInternals(Internals):
+    """The plugin's needs, which do not include the imports of the backend."""
+
+    def imports(self) -> Iterator[str]:
+        return iter(())
+
+
+def check_plugin() -> None:
+    """Raises BadInput, naming what the plugin lacks to add its backend without affecting the others."""
+    quiet = logging.Logger(__name__, logging.ERROR)  # servers with another backend need no warning about the release
+    internals = _PluginInternals("SGLang", "sglang", TESTED, _qualified(PLUGIN_MEMBERS))
+    internals.check(_version(), quiet)
+    backends = resolve_name("sglang.srt.disaggregation.utils:TransferBackend")
+    methods = [name for name in vars(backends) if name[0] != "_" and name not in getattr(backends, "__members__", ())]
+    if backends.__bases__ != (Enum,) or methods:  # the plugin's replacement would lose them
+        raise internals.refusal(_version(), ["TransferBackend is not a plain Enum"])
+
+
+def check() -> None:
+    """Raises BadInput, naming every internal that the backend lacks. Logs a warning if the release is untested."""
+    members: dict[str, tuple[str, ...]] = dict(MEMBERS)
+    if match_prefix_target() == MATCH_PREFIX:
+        members[MATCH_PREFIX] = ("req", "tree_cache", "token_ids")
+    else:
+        members[f"{MATCH_PREFIX_0_5_21}|{MATCH_PREFIX}"] = ("tree_cache", "req", "token_ids")
+    if _has_stage_store():
+        members["disaggregation.pp_consensus_store.PPConsensusStore"] = ("pp_size", "pp_rank", "pp_group")
+        members["disaggregation.pp_consensus_store.PPConsensusStore.collect"] = ()
+    Internals("SGLang", "sglang", TESTED, _qualified(members)).check(_version(), logger, _event_problems())
+
+
+def _version() -> str:
+    return str(getattr(import_module("sglang"), "__version__", "(unknown version)"))
+
+
+def _qualified(members: dict[str, Any]) -> dict[str, Any]:
+    """Rewrite names below ``sglang.srt`` as ``Internals`` takes them."""
+    return {"|".join(f"sglang.srt:{each}" for each in name.split("|")): value for name, value in members.items()}
+
+
+def _event_problems() -> list[str]:
+    """SGLang hands over a GPU event by assigning it to the sender. Under another name it would be ignored, and pages
+    would be read before they are computed; so every such assignment in its source must be a known one.
+    """
+    try:
+        source = "".join(inspect.getsource(import_module(name)) for name in SENDING_MODULES)
+    except (ImportError, OSError):
+        return [f"the source of {' or '.join(SENDING_MODULES)} is missing"]
+    assigned, known = set(re.findall(r"sender\.(\w+) = ", source)), sglang_hooks.WAIT_EVENTS
+    unknown = [f"the scheduler sets an unknown sender.{name}" for name in sorted(assigned - {*known})]
+    return unknown if assigned else [f"the scheduler does not set sender.{known[-1]}"]
+
+
+# -- settings
+
+
+def unsupported(parallel: Any, disagg: Any) -> dict[str, bool]:
+    """Features that kvpoll refuses and only some releases have or lack, and whether the server uses each one."""
+    policy = getattr(disagg, "disaggregation_decode_allocation_policy", None)
+    return {
+        **{f"--{name.replace('_', '-')}": getattr(parallel, name, False) for name in SHARDING},
+        "--disaggregation-decode-allocation-policy prefill_complete": policy == "prefill_complete",
+        f"--pp-size {parallel.pp_size} in SGLang {_version()} (it needs 0.5.23 or later)": (
+            parallel.pp_size > 1 and not _has_stage_store()
+        ),
+    }
+
+
+def dp_size(parallel: Any) -> int:
+    """The number of DP ranks. With DP attention, 0.5.21 counts the same ranks in both of SGLang's sizes."""
+    if parallel.attn_dp_size > 1 and getattr(parallel, "enable_dp_attention", False):
+        return int(parallel.attn_dp_size)
+    return int(parallel.dp_size * parallel.attn_dp_size)
+
+
+def kv_pool(given: Any) -> Any:
+    """The KV pool in the second argument of ``setup_state_kv_args``. SGLang 1.0 wraps it in a storage."""
+    return given.view(given.owner) if hasattr(given, "owner") else given
+
+
+# -- the scheduler
+
+
+def is_paused(scheduler: Any) -> bool:
+    """True between ``/pause_generation`` and ``/continue_generation``. SGLang 1.0 keeps this in an object."""
+    return bool(scheduler.pause_state.paused if hasattr(scheduler, "pause_state") else scheduler._engine_paused)
+
+
+def match_prefix_target() -> str:
+    """The function with which decode looks a prompt up in its prefix cache."""
+    try:
+        resolve_name(f"sglang.srt.{MATCH_PREFIX}")
+    except (ImportError, AttributeError):
+        return MATCH_PREFIX_0_5_21
+    return MATCH_PREFIX
+
+
+def match_prefix_hook(limit_of: Callable[[Any], int | None]) -> dict[str, Callable[..., Any]]:
+    """The hook that limits a request's cache hit to ``limit_of(req)`` tokens, unless that is None."""
+
+    def with_limit(match: Callable[..., Any], req: Any, *rest: Any, **more: Any) -> Any:
+        if (limit := limit_of(req)) is not None:
+            more["max_prefix_len"] = min(each for each in (more.get("max_prefix_len"), limit) if each is not None)
+        return match(req, *rest, **more)
+
+    def with_fewer_tokens(
+        match: Callable[..., Any], tree_cache: Any, req: Any, token_ids: Any = None, **more: Any
+    ) -> Any:
+        if token_ids is not None and (limit := limit_of(req)) is not None:
+            token_ids = token_ids[:limit]
+        return match(tree_cache, req, token_ids, **more)
+
+    target = match_prefix_target()
+    return {target: with_limit if target == MATCH_PREFIX else with_fewer_tokens}
+
+
+def drop_cache_lock(req: Any) -> None:
+    """Remove the prefix cache lock from a request whose copy will release it. In 0.5.21 a request has no such lock."""
+    if hasattr(req, "lock"):
+        req.lock = None
+
+
+# -- pipeline stages
+
+
+def _has_stage_store() -> bool:
+    return find_spec(STAGE_STORE) is not None
+
+
+def stage_store(parallel: Any) -> Any:
+    """The store through which pipeline stages report to stage 0. SGLang has it from 0.5.23 on. A collective."""
+    return import_module(STAGE_STORE).PPConsensusStore(parallel.pp_size, parallel.pp_rank, parallel.pp_group)
+
+
+def relay_failures(retire: Callable[..., Any], scheduler: Any, release_rids: Any) -> Any:
+    """Hook: a decode stage tells the next one which transfers it has ended. SGLang 0.5.23 names only the successes, so
+    later stages would keep every failed request and its pages. Later releases pass outcomes, in a dict.
+    """
+    ended = retire(scheduler, release_rids)
+    if isinstance(ended, list):
+        with logged("relaying failures to the next pipeline stage"):
+            waiting = {each.req.rid for each in scheduler.disagg_decode_transfer_queue.queue}
+            ended = [rid for rid in release_rids if rid not in waiting]
+    return ended

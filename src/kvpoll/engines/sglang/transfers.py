@@ -1,0 +1,290 @@
+"""The sender and the receiver that SGLang's scheduler gets for each request. Each wraps one kvpoll transfer."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, Final
+
+from sglang.srt.disaggregation.base.conn import BaseKVReceiver, BaseKVSender, KVTransferMetric
+from sglang.srt.disaggregation.common.conn import KVTransferError
+
+from kvpoll.engines import identity
+from kvpoll.engines.containment import cause_of, logged
+from kvpoll.engines.sglang import hooks as sglang_hooks
+from kvpoll.runtime import KVPoll
+from kvpoll.statemachine.agreement import needs_quarantine
+from kvpoll.statemachine.ranks.receiver import OTHER_PROMPT
+from kvpoll.statemachine.verdicts import Verdict, own_verdict
+
+logger = logging.getLogger(__name__)
+
+ELSEWHERE: Final = "failed on another pipeline stage, whose log has the cause"
+SAME_ROOM: Final = ": another request has it; give each request a bootstrap_room of its own"
+
+CLIENT_ERRORS: Final = ("room_in_use", "bad_room", "bad_address", "dp_conflict", OTHER_PROMPT)
+"""Causes that lie in the request. They get HTTP 400, which a router neither retries nor holds against the server."""
+
+ADAPTER_CAUSES: Final = ("internal_error", "not_computed", "recompute_failed", "layout_mismatch: metadata row")
+"""Causes that arise in the adapter. They are counted even if the endpoint has no live transfer to count them for."""
+
+
+class Transfer:
+    """What sender and receiver have in common. A defect of kvpoll costs this one request:
+    no method that SGLang calls raises, except ``failure_exception``.
+
+    prompt: its digest. verdict: of all pipeline stages, if there are several; the scheduler then sees only that.
+    """
+
+    def __init__(self, manager: Any, room: int, *where: str) -> None:
+        self.kv_mgr = manager
+        self.room = self.bootstrap_room = room
+        self.row = -1
+        self.prompt = b""
+        self.cause: str | None = None
+        self.verdict: Verdict | None = None
+        self.transfer: Any = None
+        self.was_given_pages = self.was_dropped = False  # by the scheduler, so on all ranks alike
+        self._ending = threading.RLock()  # a sender's pages may be sent by another thread
+        self._has_logged = False
+        with self.failing_on_error():
+            self.transfer = manager.endpoint.admit(room, *where, prefill_dp=manager.prefill_dp)
+
+    @property
+    def needs_quarantine(self) -> bool:
+        """True if the scheduler gave this transfer pages and then dropped it."""
+        return needs_quarantine(self.was_given_pages, self.was_dropped)
+
+    @property
+    def pages_free(self) -> bool:
+        """True if nothing can read or write the request's pages on this rank, or on any stage, any more."""
+        return self._is_quiet() if self.verdict is None else self.verdict.is_final
+
+    @property
+    def is_client_error(self) -> bool:
+        """True if it has failed because of what the client sent."""
+        return self.cause is not None and self.cause.startswith(CLIENT_ERRORS)
+
+    def _is_quiet(self) -> bool:
+        with self.failing_on_error():
+            return self.transfer is None or bool(self.transfer.pages_free)
+        return False
+
+    def contained(self, order: Callable[[], Any]) -> None:
+        """Carry out an order of the scheduler, unless the request was given up. What it raises fails the request."""
+        with self._ending, self.failing_on_error():
+            if self.cause is None:
+                order()
+
+    @contextmanager
+    def failing_on_error(self) -> Iterator[None]:
+        """Fail the request if the block raises, and continue after the block."""
+        try:
+            yield
+        except Exception as error:
+            self.give_up(self.report(error))
+
+    def _fail_if_any(self, unknown: dict[str, Any]) -> None:
+        """An unknown keyword argument may change what the pages mean, so it cannot be ignored."""
+        if unknown:
+            self.give_up(self.report(TypeError(f"SGLang passed the unknown argument {', '.join(unknown)}")))
+
+    def report(self, error: Exception) -> str:
+        """Log an unexpected exception with the room, once per request. Returns it as a cause of failure."""
+        if not self._has_logged:
+            self._has_logged = True
+            logger.error("kvpoll: internal_error in room %s", self.room, exc_info=error)
+        return cause_of(error)
+
+    def give_up(self, cause: str) -> None:
+        """The request has failed, whatever the other side says; unless it had failed before, for this cause."""
+        with self._ending:
+            is_first, self.cause = self.cause is None, self.cause or cause
+            try:
+                if is_first:
+                    self._abort(cause)
+            except Exception as error:
+                self.report(error)
+            self.release()
+
+    def _abort(self, cause: str) -> None:
+        transfer = self.transfer
+        if transfer is not None:
+            self.cause = transfer.failure or cause
+            transfer.abort(self.cause)
+        if cause.startswith(ADAPTER_CAUSES) and (transfer is None or transfer.poll() == KVPoll.Success):
+            self.kv_mgr.endpoint.note_failure(cause, (self.room, 0) if transfer is None else transfer.pair)
+
+    def release(self) -> None:
+        """Release the endpoint's transfer. If that raises, the manager repeats it in the next step, because the
+        endpoint would refuse these pages to every later request.
+        """
+        try:
+            if self.transfer is not None:
+                self.transfer.release()
+        except Exception as error:
+            self.report(error)
+            self.kv_mgr.unreleased.append(self)
+
+    def _own_poll(self) -> int:
+        try:  # no context manager, because this runs for every request in every step
+            return int(KVPoll.Failed if self.cause is not None else self.transfer.poll())
+        except Exception as error:
+            self.give_up(self.report(error))
+            return int(KVPoll.Failed)
+
+    def poll(self) -> int:
+        """One of the five numbers, which SGLang counts as kvpoll does."""
+        if self.verdict is None:
+            return self._own_poll()
+        return int(KVPoll.Failed) if self.was_dropped else self.verdict.poll
+
+    poll_pp_consensus = poll_pp_release = poll
+
+    def own_verdict(self) -> Verdict:
+        """How it stands on this rank."""
+        poll, is_given_up = self._own_poll(), self.cause is not None
+        return own_verdict(poll, is_given_up, is_given_up and self._is_quiet())
+
+    def failed_in_pipeline(self, cause: str | None) -> None:
+        """The verdict of all stages is Failed."""
+        self.give_up(cause or ELSEWHERE)
+
+    def failure_exception(self) -> None:
+        """Raises the cause of the failure. The client reads that of rank 0, which may not be the rank that failed.
+
+        SGLang calls this only after a merged poll of Failed, so all ranks enter the collective together.
+        """
+        self.was_dropped = True
+        own = None
+        with self.failing_on_error():
+            own = self.cause or self.transfer.failure
+        with self.failing_on_error():
+            self.give_up(self.kv_mgr.shared_cause(own or self.cause) or "given up by SGLang")
+        raise KVTransferError(self.room, str(self.cause) + (SAME_ROOM if self.cause == "room_in_use" else ""))
+
+    def abort(self) -> None:
+        """The client has left, or SGLang will not serve the request."""
+        self.was_dropped = True
+        self.give_up("aborted")
+
+    def clear(self) -> None:
+        """SGLang is done with the transfer."""
+        if self._own_poll() == KVPoll.Success:
+            self.release()
+        else:
+            self.give_up("given up by SGLang")
+
+
+class Sender(Transfer, BaseKVSender):
+    """A request on prefill."""
+
+    def __init__(
+        self, mgr: Any, bootstrap_addr: str, bootstrap_room: int, req_has_disagg_prefill_dp_rank: bool = False,
+        **unused: Any,
+    ) -> None:  # fmt: skip
+        self.pages = self.sent = 0
+        self.supports_host_tensor_indices = mgr.copies is not None
+        super().__init__(mgr, bootstrap_room)
+
+    def init(self, num_kv_indices: int, aux_index: int = -1) -> None:
+        """So many pages will come, and this will be the metadata row."""
+        self.pages, self.row = num_kv_indices, aux_index
+
+    def send(
+        self, kv_indices: Any, state_indices: Any = None, num_kv_tokens: int | None = None, indices_event: Any = None,
+        **unknown: Any,
+    ) -> None:  # fmt: skip
+        """The next pages, int32 [pages]. With ``indices_event``, their numbers are still being copied from the GPU."""
+        self.was_given_pages = True
+        self._fail_if_any(unknown)
+        self.contained(partial(self._order, kv_indices, state_indices, indices_event))
+
+    def _order(self, pages: Any, state_indices: Any, copied: Any) -> None:
+        """Take what the scheduler may change after this call: the metadata row, and the event of the forward pass."""
+        first, self.sent = self.sent, self.sent + len(pages)
+        row = self.kv_mgr.rows.read(self.row) if self.sent == self.pages else None
+        after = next(filter(None, [self.__dict__.pop(name, None) for name in sglang_hooks.WAIT_EVENTS]), None)
+        send = partial(self._send, first, pages, state_indices, row, after)
+        if self.kv_mgr.copies is None:
+            send()
+        else:
+            self.kv_mgr.copies.submit(self._send_when_copied, copied, send)
+
+    def _send_when_copied(self, copied: Any, send: Callable[[], None]) -> None:
+        try:
+            if copied is not None:
+                copied.synchronize()
+        except Exception as error:  # a device error
+            self.give_up(f"not_computed: {type(error).__name__}: {error}")
+        self.contained(send)
+
+    def _send(self, first: int, pages: Any, state_indices: Any, row: tuple[bytes, bytes] | None, after: Any) -> None:
+        """Send the pages that decode lacks, which are the last ones. row: None before the last chunk."""
+        wanted = self.transfer.wanted_by_group
+        if wanted is None:  # it failed before decode published
+            return
+        new = self.kv_mgr.pages.sent(wanted, pages, self.pages - first, state_indices if row else None)
+        if row:
+            self.transfer.send(new, True, payload=self.prompt + row[0], optional_payload=row[1], after=after)
+        elif new:
+            self.transfer.send(new, after=after)
+
+    def get_transfer_metric(self) -> Any:
+        """The size of a transfer that has succeeded. SGLang leaves an unknown size out of its metrics."""
+        with logged("measuring a transfer"):
+            return KVTransferMetric(transfer_total_bytes=self._total_bytes())
+        return KVTransferMetric()
+
+    def _total_bytes(self) -> int:
+        wanted = self.transfer.wanted_by_group
+        return 0 if wanted is None else int(self.kv_mgr.pages.total_bytes(wanted))
+
+
+class Receiver(Transfer, BaseKVReceiver):
+    """A request on decode."""
+
+    def __init__(self, mgr: Any, bootstrap_addr: str, bootstrap_room: int | None = None) -> None:
+        self.is_told, self.bootstrap_addr = False, bootstrap_addr
+        super().__init__(mgr, bootstrap_room or 0, bootstrap_addr)
+
+    def init(self, prefill_dp_rank: int) -> None:
+        """No-op: the endpoint finds the rank, or was given it with the request."""
+
+    def send_metadata(
+        self, kv_indices: Any, aux_index: int = -1, state_indices: Any = None,
+        decode_prefix_len: int | None = None, destination: Any = None, **unknown: Any,
+    ) -> None:  # fmt: skip
+        """There is room for the pages that decode has not in its cache, int32 [pages]."""
+        self.row, self.was_given_pages = aux_index, True
+        self._fail_if_any(unknown)
+        self.contained(partial(self._publish, kv_indices, state_indices))
+
+    def _publish(self, kv_indices: Any, state_indices: Any) -> None:
+        self.transfer.publish(self.kv_mgr.pages.published(kv_indices, state_indices), expect=self.prompt)
+
+    def recompute_failed(self, problem: str | Exception) -> None:
+        """Give the request up, unless the scheduler has been told that its KV is here. From any thread."""
+        defect = self.report(problem) if isinstance(problem, Exception) else None
+        with self._ending:
+            if not self.is_told:
+                self.give_up(defect if defect else f"recompute_failed: {problem}")
+
+    def _own_poll(self) -> int:
+        poll = super()._own_poll()
+        if poll == KVPoll.Success and not self.is_told:
+            self.is_told = True
+            self.contained(self._tell)
+            return super()._own_poll()
+        return poll
+
+    def _tell(self) -> None:
+        rows, data = self.kv_mgr.rows, self.transfer.aux().payload[identity.DIGEST_BYTES :]
+        if problem := rows.problem(data):
+            self.give_up(f"layout_mismatch: {problem}")
+        else:
+            rows.write(self.row, data)
+            self.transfer.commit()

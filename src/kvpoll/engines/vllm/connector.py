@@ -1,0 +1,540 @@
+"""kvpoll as a KV connector of vLLM, which needs no change for it (``docs/vllm.md``).
+
+vLLM makes two objects of ``KvpollConnector``, in two processes. The one beside the scheduler writes down orders; the
+one in the worker owns the endpoints (``vllm_workers``). An order travels with the metadata of the next step, and what
+became of it comes back through ``get_transfer_results``, ``get_block_ids_with_load_errors`` and ``Quarantine``.
+
+No timeout runs out while a request is healthy. Prefill admits it as computing, so its wait for decode starts when the
+prompt is complete. Decode admits it on arrival, so keep-alives flow while it waits for a slot or for blocks.
+
+Rules that no signature of vLLM shows:
+
+* whatever a hook raises ends the engine, so after start-up every hook is ``contained`` and costs one request at most;
+* a request is reported as sent or received once, and only if that was promised; vLLM reuses its blocks when every TP
+  rank has reported it, so they must be free by then, or pinned (``Quarantine``);
+* ``get_finished`` is told of every request that has ended, aborted ones too; for a client that hangs up vLLM makes a
+  second request with the same ``kv_transfer_params``, which it aborts at once.
+"""
+
+# ruff: noqa: E402  (the release is checked before anything is imported from it)
+
+from __future__ import annotations
+
+from kvpoll.engines.vllm import releases as vllm_releases
+
+vllm_releases.check()
+
+import logging
+import os
+import re
+import socket
+import threading
+import time
+import traceback
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final
+
+import torch
+from vllm.distributed.kv_transfer.kv_connector.utils import get_current_attn_backends
+from vllm.distributed.kv_transfer.kv_connector.v1.base import (
+    KVConnectorBase_V1,
+    KVConnectorHandshakeMetadata,
+    KVConnectorRole,
+    KVConnectorTransferResults,
+    SupportsHMA,
+)
+from vllm.distributed.parallel_state import get_pp_group, get_tp_group
+from vllm.v1.core.sched.interface import PauseState, SchedulerInterface
+from vllm.v1.request import RequestStatus
+
+from kvpoll.engines import identity, options
+from kvpoll.engines.containment import contained
+from kvpoll.engines.vllm import caches as vllm_caches
+from kvpoll.engines.vllm import dynamo as vllm_dynamo
+from kvpoll.engines.vllm import internals as vllm_internals
+from kvpoll.engines.vllm import kinds as vllm_kinds
+from kvpoll.engines.vllm import params as vllm_params
+from kvpoll.engines.vllm import timeouts as vllm_timeouts
+from kvpoll.engines.vllm.metrics import PromMetrics, Stats
+from kvpoll.engines.vllm.params import Params
+from kvpoll.engines.vllm.workers import DecodeWorker, Orders, PrefillWorker, Quarantine, logger
+from kvpoll.runtime import BootstrapServer, logs
+from kvpoll.runtime.addresses import WILDCARDS, Address, advertised, parse_address
+from kvpoll.runtime.admin import Admin
+from kvpoll.runtime.bootstrap.server import PORT
+from kvpoll.runtime.metrics_export import Snapshot, snapshot
+from kvpoll.runtime.own_host import next_epoch
+from kvpoll.spec.adapters import ADAPTERS
+from kvpoll.spec.source import BadInput
+from kvpoll.statemachine.mapping import Sizes
+from kvpoll.statemachine.pins import Pins
+from kvpoll.statemachine.ranks.receiver import DECLINED
+from kvpoll.statemachine.room_choice import RoomChoice, remember
+
+vllm_dynamo.register("KvpollConnector")
+
+STATS_S: Final = 1.0
+"""Metrics go out in every step in which a transfer ends, and otherwise at this interval."""
+
+SAMPLE: Final = re.compile(r"\d+_(.+)")
+LATER_PROMPT: Final = re.compile(r"(?:\d+_)?cmpl-.+-[1-9]\d*-[0-9a-f]{8}")
+"""vLLM's ids of one of ``n`` samples, and of a prompt other than the first of a list. A response has room for one set
+of ``kv_transfer_params``, so blocks that were kept for these would never be fetched.
+"""
+
+IDLE_S: Final = 0.002
+"""While blocks wait for a hand-over vLLM steps without work; such a step waits so long for news instead of spinning."""
+
+DONE: Final = (RequestStatus.FINISHED_LENGTH_CAPPED, RequestStatus.FINISHED_STOPPED)
+"""How a request ends on prefill when its KV is whole."""
+
+
+@dataclass
+class Bootstrap(KVConnectorHandshakeMetadata):
+    """From the workers to the scheduler, at start: the address at which decode finds this prefill."""
+
+    address: str
+
+
+class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
+    """What vLLM calls; see ``KVConnectorBase_V1`` for when. Every public method is one of its hooks.
+
+    rooms: of the requests that prefill computes. families: the room of the first sample of each request with ``n`` > 1.
+    choice, pins: which rooms may be used, and which blocks must stay allocated; ``statemachine`` decides both.
+    """
+
+    _cache_hit_source = vllm_releases.cache_hit_source()
+
+    def __init__(self, vllm_config: Any, role: KVConnectorRole, kv_cache_config: Any) -> None:
+        super().__init__(vllm_config, role, kv_cache_config)
+        for handler in logging.getLogger("vllm").handlers:  # vLLM shows what its own loggers say, and nobody else's
+            logging.getLogger("kvpoll").addHandler(handler)
+        logging.getLogger(logs.NAME).setLevel(logging.WARNING)
+        self.extra = {"transport": ADAPTERS["vllm"].transport, **self._kv_transfer_config.kv_connector_extra_config}
+        self.kv_role = self._kv_transfer_config.kv_role
+        vllm_internals.check_hooks(KvpollConnector)
+        options.check(self.extra, "kv_connector_extra_config", "bootstrap")
+        vllm_internals.check_settings(vllm_config, kv_cache_config, self.extra["transport"])
+        self.extra["numbers"] = vllm_timeouts.numbers(self.extra.get("numbers", {}))
+        self.groups = vllm_releases.groups(kv_cache_config, vllm_config)
+        self.held_back = vllm_kinds.held_back(vllm_config, self.groups)
+        self.bootstrap = "" if self.kv_role == "kv_consumer" else self._reachable(self._listens_at().port)
+        self.orders = Orders()
+        self.rooms: dict[str, int] = {}
+        self.families: dict[str, int] = {}
+        self.choice = RoomChoice()
+        self.scheduler = _scheduler_under_construction()
+        self.block_pool: Any = None
+        self.pins: Pins[str, int] = Pins()
+        self.sender: PrefillWorker | None = None
+        self.receiver: DecodeWorker | None = None
+        self.workers: list[PrefillWorker | DecodeWorker] = []
+        self.bootstrap_server: BootstrapServer | None = None
+        self.admin: Admin | None = None
+        self.place = options.Place(Sizes())
+        self._reopen: Callable[[options.Place], None] = lambda place: None
+        self._is_asleep = False
+        self._last_samples: Snapshot = []
+        self.news = threading.Event()
+        self._stats_due_s = 0.0
+
+    @classmethod
+    def get_required_kvcache_layout(cls, vllm_config: Any) -> str | None:
+        """Heads before tokens, as on a CPU; most GPU backends default to the opposite. MLA has only one head."""
+        return None if getattr(vllm_config.model_config, "use_mla", False) else "LBHNC"
+
+    @classmethod
+    def kv_cache_access(cls, kv_transfer_config: Any) -> Any:
+        """How vLLM must allocate the cache so that the transport can reach it."""
+        from vllm.config.kv_transfer import KVCacheAccess
+
+        transport = kv_transfer_config.kv_connector_extra_config.get("transport", ADAPTERS["vllm"].transport)
+        if transport in vllm_internals.IN_PROCESS:
+            return KVCacheAccess.IN_PROCESS
+        if transport == "nixl":
+            return KVCacheAccess.REGISTERS | KVCacheAccess.EXPORTS_FABRIC
+        return KVCacheAccess.REGISTERS if transport == "mooncake" else KVCacheAccess.LEGACY_IPC
+
+    def _listens_at(self) -> Address:
+        """The address of the bootstrap server. Each DP rank has its own, at the next port.
+
+        With ``kv_both`` a decode server has one too, so its default is any free port.
+        """
+        given = self.extra.get("bootstrap")
+        default = Address(options.host(self.extra), 0 if self.kv_role == "kv_both" else PORT)
+        host, port = default if given is None else parse_address(str(given), 0)
+        return Address(host, port and port + self._vllm_config.parallel_config.data_parallel_index)
+
+    def _reachable(self, port: int) -> str:
+        """The address of the bootstrap server as decode is to use it; "" while its port is not known."""
+        host = self._listens_at().host
+        if host in WILDCARDS or "bootstrap" not in self.extra:
+            host = advertised(self.extra.get("host") or host, self.extra.get("advertise"))
+        return str(Address(host, port)) if port else ""
+
+    # -- beside the scheduler
+
+    def set_xfer_handshake_metadata_pp_aware(self, metadata: dict[tuple[int, int], Any]) -> None:
+        if isinstance(first := metadata.get((0, 0)), Bootstrap):
+            self.bootstrap = first.address
+
+    def _params(self, request: Any) -> Params:
+        """A request's ``kv_transfer_params``. If they are invalid, it is served as if it had none."""
+        try:
+            return vllm_params.read(request.kv_transfer_params, self.kv_role)
+        except BadInput as error:
+            self._drop(request, 0, f"bad_params: {error}")
+            return Params()
+
+    def _drop(self, request: Any, room: int, cause: str) -> None:
+        """Go on with a request without a transfer. The workers end its transfer, or else log and count the cause."""
+        request.kv_transfer_params = {}
+        self.orders.give_up.setdefault(request.request_id, (room, cause))
+
+    def _abandon(self, cause: str, request: Any, blocks: Any = None, num_external_tokens: int = 0) -> None:
+        """After an exception in a hook, forget the request. If vLLM now waits for its load, that load fails."""
+        rid = request.request_id
+        claimed = self.choice.abandon(rid)
+        self.orders.send.pop(rid, None)
+        if num_external_tokens > 0:
+            self.orders.receive[rid] = [], b""
+        self._drop(request, self.rooms.pop(rid, claimed), cause)
+
+    def _abandon_load(self, cause: str, request: Any, *rest: Any, **more: Any) -> tuple[int, bool]:
+        self._abandon(cause, request)
+        return 0, False
+
+    def _abandon_blocks(self, cause: str, request: Any, *rest: Any, **more: Any) -> tuple[bool, None]:
+        self._abandon(cause, request)
+        return False, None
+
+    @contained(_abandon)
+    def on_new_request(self, request: Any) -> None:
+        """Decode claims the room at once; the other hooks are not called while the request waits for a slot.
+
+        Of several samples of one prompt the first loads; the others find it cached, or compute it. So does a request
+        whose room was used before: prefill has forgotten it.
+        """
+        (sends, loads, room, bootstrap), rid = self._params(request), request.request_id
+        if sends:
+            self._offer(request, room)
+        elif loads and self.choice.claim(room, rid):
+            self.orders.expect[rid] = room, bootstrap
+
+    def _offer(self, request: Any, room: int) -> None:
+        """Choose the room of a request on prefill. A request that gets none is served, and decode computes alone."""
+        rid, family = request.request_id, _family(request)
+        if family in self.families or LATER_PROMPT.fullmatch(rid) or not self.bootstrap or not self._shorten(request):
+            return
+        self.rooms[rid] = room = self.choice.offer(room, vllm_params.draw_room)
+        if family is not None:
+            remember(self.families, family, room)
+
+    def _shorten(self, request: Any) -> bool:
+        """Take the tokens that are left to decode off a prompt. Returns False for a prompt that has to stay whole."""
+        tokens = request.num_prompt_tokens - self.held_back
+        if self.held_back:
+            media = [each.mm_position for each in request.mm_features]
+            media_end = max((each.offset + each.length for each in media), default=1)
+            if tokens < media_end or request.prompt_embeds is not None or vllm_releases.skips_loads(request):
+                return False
+            vllm_releases.truncate(request, tokens, self._vllm_config, self._kv_cache_config)
+            request.max_tokens = 1
+        return True
+
+    def _awaits_blocks(self, request: Any) -> bool:
+        """Has this request claimed a room, and neither started nor declined its load?"""
+        params = self._params(request)
+        return params.loads and self.choice.has_claimed(params.room, request.request_id)
+
+    @contained(_abandon_load)
+    def get_num_new_matched_tokens(self, request: Any, num_computed_tokens: int) -> tuple[int | None, bool]:
+        if not self._awaits_blocks(request):
+            return 0, False
+        count = len(request.prompt_token_ids or ()) - self.held_back - num_computed_tokens
+        return max(0, count), count > 0
+
+    def get_loaded_kv_cache_group_ids(self, request: Any) -> tuple[int, ...]:
+        """A load fills every group, also those without a prefix cache. vLLM would zero or recompute any other."""
+        return tuple(range(len(self.groups)))
+
+    @contained(_abandon)
+    def update_state_after_alloc(self, request: Any, blocks: Any, num_external_tokens: int) -> None:
+        params, rid = self._params(request), request.request_id
+        if rid in self.rooms:
+            self.orders.admit[rid] = self.rooms[rid]  # again after a preemption, which the worker ignores
+        if not params.loads:
+            return
+        if not self._awaits_blocks(request):
+            if _family(request) is None and not LATER_PROMPT.fullmatch(rid):
+                self.orders.give_up[rid] = params.room, "room_in_use: another request had these kv_transfer_params"
+        elif num_external_tokens > 0:
+            new = [
+                [None if each.is_null or each.block_hash else each.block_id for each in group]
+                for group in blocks.blocks
+            ]
+            self.orders.receive[rid] = self._prompt(request, new, request.num_prompt_tokens - self.held_back)
+        else:
+            self.orders.give_up[rid] = params.room, DECLINED
+        request.kv_transfer_params["do_remote_prefill"] = False  # this is called again when the KV is there
+
+    def _prompt(self, request: Any, lists: Any, tokens: int) -> tuple[list[vllm_kinds.Block], bytes]:
+        """The blocks of the first tokens of a request, and a digest of everything that their contents depend on."""
+        more: list[str | bytes] = [each.mm_hash or each.identifier for each in request.mm_features]
+        if (lora := request.lora_request) is not None:
+            more.append(identity.adapter(lora.lora_name, lora.lora_path, lora.lora_int_id))
+        if request.prompt_embeds is not None:
+            more.append(request.prompt_embeds[:tokens].contiguous().view(torch.uint8).numpy().tobytes())
+        blocks = vllm_kinds.prompt_blocks(self.groups, lists, tokens)
+        return blocks, identity.digest((request.prompt_token_ids or ())[:tokens], more)
+
+    def build_connector_meta(self, scheduler_output: Any) -> Orders:
+        orders, self.orders = self.orders, Orders()
+        self._describe_step(orders, scheduler_output)
+        return orders
+
+    @contained()
+    def _describe_step(self, orders: Orders, scheduler_output: Any) -> None:
+        orders.has_forward = scheduler_output.total_num_scheduled_tokens > 0
+        orders.is_paused = self.scheduler is not None and self.scheduler.pause_state != PauseState.UNPAUSED
+
+    def request_finished(self, request: Any, block_ids: list[int]) -> tuple[bool, dict[str, Any] | None]:
+        """Called instead of the next one inside a MultiConnector that has a member with only one group."""
+        return self.request_finished_all_groups(request, (block_ids,))
+
+    @contained(_abandon_blocks)
+    def request_finished_all_groups(self, request: Any, block_ids: Any) -> tuple[bool, dict[str, Any] | None]:
+        room, rid = self._params(request).room, request.request_id
+        if self._awaits_blocks(request):
+            self.orders.give_up[rid] = room, DECLINED
+        self.choice.finish(room, rid)
+        own = self.rooms.pop(rid, None)
+        named = own or self.families.get(_family(request) or "")
+        if named is None or request.status not in DONE:
+            return False, None  # the worker hears of it by ``get_finished``
+        if own is not None:
+            null = self.block_pool.null_block.block_id
+            kept = [[None if number == null else number for number in group] for group in block_ids]
+            self.orders.send[rid] = self._prompt(request, kept, request.num_prompt_tokens)
+        return own is not None, vllm_params.for_decode(named, self.bootstrap)
+
+    def bind_gpu_block_pool(self, gpu_block_pool: Any) -> None:
+        self.block_pool = gpu_block_pool
+
+    @contained()
+    def update_connector_output(self, connector_output: Any) -> None:
+        """Pin and unpin blocks. vLLM calls this before it frees the blocks of the loads that the same step finished.
+
+        If pinning raises, it is retried in later steps. Until then vLLM must not learn that a failed load is over.
+        """
+        if (reported := connector_output.kv_connector_worker_meta) is not None:
+            self.pins.add(reported.pin, reported.unpin)
+        self._change_pins()
+        finished, failed = connector_output.finished_recving or set(), connector_output.failed_recving
+        connector_output.finished_recving = self.pins.finished(finished, failed)
+
+    @contained()
+    def _change_pins(self) -> None:
+        pool = self.block_pool
+        self.pins.change(
+            lambda number: pool.touch([pool.blocks[number]]), lambda number: pool.free_blocks([pool.blocks[number]])
+        )
+
+    def has_pending_push_work(self) -> bool:
+        """Keep an idle engine stepping while blocks are pinned: workers can report only in a step."""
+        return self.pins.has_work
+
+    # -- in the worker
+
+    def register_kv_caches(self, kv_caches: dict[str, Any]) -> None:
+        config, tp, pp = self._vllm_config, get_tp_group(), get_pp_group()
+        ranks = tp.rank_in_group, tp.world_size
+        caches = vllm_caches.Caches(kv_caches, config, self._kv_cache_config, self._identify(), ranks)
+        first = self._lead() if tp.rank_in_group == pp.rank_in_group == 0 else None
+        epoch, machine, pid, self.bootstrap = pp.broadcast_object(tp.broadcast_object(first))
+        options.check_node(self.extra, machine)
+        sizes, replica = Sizes(pp=pp.world_size, tp=tp.world_size), config.parallel_config.data_parallel_index
+        place = options.Place(sizes, epoch, pp=pp.rank_in_group, replica=replica)
+        self._reopen = partial(self._open_workers, caches, f"decode@{machine}:{pid}")
+        self._reopen(place)
+
+    def _open_workers(self, caches: vllm_caches.Caches, name: str, place: options.Place) -> None:
+        """Open this rank's endpoints. name: of decode."""
+        self.place = place
+        if self.kv_role != "kv_consumer":
+            settings = options.settings(self.extra, caches.pool(), self.bootstrap, place=place)
+            self.sender = PrefillWorker(settings, caches, self.news)
+        if self.kv_role != "kv_producer":
+            settings = options.settings(self.extra, caches.pool(), name=name, place=place)
+            self.receiver = DecodeWorker(settings, caches, self.news)
+            if settings.transport == "shm":
+                logger.warning("vLLM's KV memory cannot be shared, so it is written over tcp in place of shm")
+        self.workers = [each for each in (self.sender, self.receiver) if each is not None]
+        self.admin = options.begin([each.endpoint for each in self.workers], self.extra, place)
+
+    def _close_workers(self) -> None:
+        for each in filter(None, [*(worker.endpoint for worker in self.workers), self.admin]):
+            each.close()
+        self.admin = None
+
+    def unregister_kv_caches(self) -> None:
+        """Before sleep, which keeps the cache's addresses and replaces its memory. No block is in use by then.
+
+        An endpoint registers its memory once, so one whose transport holds on to that memory is closed.
+        """
+        if self.extra["transport"] not in vllm_internals.IN_PROCESS and self.workers and not self._is_asleep:
+            last = self._samples()
+            self._last_samples = last + [(*each[:4], 0.0) for each in last if each[0] == "counter"]
+            self._close_workers()
+            self._is_asleep = True
+
+    def restore_kv_caches(self) -> None:
+        """After sleep. To its peers, this engine has restarted."""
+        if self._is_asleep:
+            self._reopen(self.place._replace(epoch=(self.place.epoch or 0) + 1))
+            self._is_asleep = False
+
+    def _lead(self) -> tuple[int, str, int, str]:
+        """What the first rank chooses for those of all nodes: the epoch, its host and pid, the bootstrap address."""
+        process = next_epoch(), socket.gethostname(), os.getpid()
+        if self.kv_role == "kv_consumer":
+            return *process, ""
+        option = '"bootstrap" in kv_connector_extra_config'
+        self.bootstrap_server = options.start_bootstrap(self.extra, self._listens_at(), option)
+        return *process, self._reachable(self.bootstrap_server.port)
+
+    def _identify(self) -> identity.Identity:
+        """The traits of the draft model are named only by a server that has one, so one side alone may have it."""
+        config, speculation = self._vllm_config, self._vllm_config.speculative_config
+
+        def identify(model: Any) -> identity.Identity:
+            files = model.model, model.revision, config.load_config.download_dir
+            return identity.identify(self.extra, model.hf_text_config.to_dict(), model.max_model_len, *files)
+
+        def backends(names: list[str]) -> str:
+            return ", ".join(sorted({each.get_name() for each in get_current_attn_backends(config, names)}))
+
+        weights, traits = identify(config.model_config)
+        layers = list(config.compilation_config.static_forward_context)
+        target = backends([name for name in layers if not vllm_caches.is_draft(name, config)])
+        everything = backends(layers)
+        more = {"attention backend" + " with the draft model" * (everything != target): everything}
+        more["attention backend of the target model"] = target
+        if vllm_releases.has_draft_layers(speculation):
+            draft = f"{speculation.method} {identify(speculation.draft_model_config).weights}"
+            more["draft model (--speculative-config)"] = draft[:200]
+        return identity.Identity(weights, (*traits, *more.items()))
+
+    def get_handshake_metadata(self) -> Bootstrap | None:
+        return Bootstrap(self.bootstrap) if self.bootstrap else None
+
+    @contained()
+    def bind_connector_metadata(self, connector_metadata: Any) -> None:
+        """Prefill sends here, before the forward pass. vLLM calls ``start_load_kv`` only after it."""
+        super().bind_connector_metadata(connector_metadata)
+        for worker in self.workers if connector_metadata.has_forward or not connector_metadata.is_paused else ():
+            worker.progressed()
+        if self.sender is not None:
+            self.sender.carry_out(connector_metadata)
+
+    @contained()
+    def start_load_kv(self, forward_context: Any, **kwargs: Any) -> None:
+        orders = self._get_connector_metadata()
+        if self.receiver is not None:
+            self.receiver.carry_out(orders)
+        for rid, (room, cause) in orders.give_up.items():
+            worker = next((each for each in self.workers if rid in each.live), self.workers[-1])
+            worker.give_up(rid, room, cause)
+
+    def wait_for_layer_load(self, layer_name: str) -> None:
+        """Loads are over before a request is scheduled."""
+
+    def save_kv_layer(self, layer_name: str, kv_layer: Any, attn_metadata: Any, **kwargs: Any) -> None:
+        """Blocks are sent when the request has ended."""
+
+    def wait_for_save(self) -> None:
+        """vLLM keeps the blocks until they are sent."""
+
+    @contained(lambda *arguments, **more: (None, None))
+    def get_finished(self, finished_req_ids: set[str]) -> tuple[set[str] | None, set[str] | None]:
+        self.news.clear()
+        done = self._finished(finished_req_ids)
+        if (
+            not any(done)
+            and any(each.is_waiting for each in self.workers)
+            and not self._get_connector_metadata().has_forward
+        ):
+            self.news.wait(IDLE_S)
+            done = self._finished(set())
+        if any(done) or finished_req_ids:
+            self._stats_due_s = 0.0
+        return done
+
+    def _finished(self, ended: set[str]) -> tuple[set[str] | None, set[str] | None]:
+        sent, received = (None if each is None else each.finished(ended) for each in (self.sender, self.receiver))
+        return sent, received
+
+    def get_transfer_results(self, finished_req_ids: set[str]) -> KVConnectorTransferResults:
+        """Name failed loads by request too. Only then does vLLM give up all their blocks, and not recompute in them."""
+        results = super().get_transfer_results(finished_req_ids)
+        if self.receiver is not None:
+            results.failed_recving, self.receiver.failed = self.receiver.failed, set()
+        return results
+
+    def build_connector_worker_meta(self) -> Quarantine | None:
+        if self.receiver is None:
+            return None
+        quarantine = Quarantine(*self.receiver.loads.report())
+        return quarantine if quarantine.pin or quarantine.unpin else None
+
+    def get_block_ids_with_load_errors(self) -> set[int]:
+        """vLLM acts on these without waiting for the other TP ranks. It accepts them only with one group of caches."""
+        if self.receiver is None:
+            return set()
+        lost, self.receiver.lost = self.receiver.lost, set()
+        return lost if len(self.groups) == 1 else set()
+
+    @contained()
+    def get_kv_connector_stats(self) -> Stats | None:
+        unpins = self.receiver is not None and self.receiver.loads.unpin
+        if not self.workers or self._is_asleep or (time.monotonic() < self._stats_due_s and not unpins):
+            return None
+        self._stats_due_s = time.monotonic() + STATS_S
+        return Stats({"samples": self._samples()})
+
+    def _samples(self) -> Snapshot:
+        """The endpoints' metrics. After sleep they follow the last ones of the closed endpoints, and their reset."""
+        found = [sample for each in self.workers for sample in snapshot(each.endpoint.metrics, each.endpoint.node)]
+        last, self._last_samples = self._last_samples, []
+        return last + found
+
+    @classmethod
+    def build_kv_connector_stats(cls, data: dict[str, Any] | None = None) -> Stats:
+        return Stats(data or {})
+
+    @classmethod
+    def build_prom_metrics(
+        cls, vllm_config: Any, metric_types: Any, labelnames: Any, per_engine_labelvalues: Any
+    ) -> PromMetrics:
+        return PromMetrics(vllm_config, metric_types, labelnames, per_engine_labelvalues)
+
+    @contained()
+    def shutdown(self) -> None:
+        self._close_workers()
+        if self.bootstrap_server is not None:
+            self.bootstrap_server.close()
+        self.bootstrap_server = None
+
+
+def _family(request: Any) -> str | None:
+    """The id of the request of which this one is a sample, if ``n`` > 1."""
+    found = SAMPLE.fullmatch(request.request_id)
+    return found[1] if found else None
+
+
+def _scheduler_under_construction() -> Any:
+    """The scheduler that is creating the connector; None in a worker. No hook reports that it is paused."""
+    callers = (frame.f_locals.get("self") for frame, _ in traceback.walk_stack(None))
+    return next((each for each in callers if isinstance(each, SchedulerInterface)), None)

@@ -1,0 +1,240 @@
+"""The worker's half of the vLLM connector: carries out the scheduler's orders on an endpoint, and reports back."""
+
+from __future__ import annotations
+
+import threading
+from abc import ABC, abstractmethod
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorMetadata, KVConnectorWorkerMetadata
+from vllm.logger import init_logger
+
+from kvpoll.engines.containment import contained
+from kvpoll.engines.vllm.caches import Caches
+from kvpoll.engines.vllm.kinds import Block
+from kvpoll.runtime import DecodeEndpoint, KVPoll, PrefillEndpoint, Settings
+from kvpoll.statemachine.pins import FailedLoads
+
+logger = init_logger("vllm.kvpoll")
+
+CLIENT_LEFT: Final = "client_left"
+"""The cause of a load whose request vLLM has ended."""
+
+
+@dataclass
+class Orders(KVConnectorMetadata):
+    """From the scheduler to the worker, by vLLM's request id.
+
+    Prefill. admit: rooms of requests that are being computed. send: blocks whose KV is whole, and the prompt's digest.
+
+    Decode. expect: room and bootstrap address of requests that have arrived. receive: blocks that decode lacks, and the
+    digest.
+
+    give_up: room and cause of requests that go on without a transfer. This or ``receive`` follows ``expect``.
+    """
+
+    admit: dict[str, int] = field(default_factory=dict)
+    send: dict[str, tuple[list[Block], bytes]] = field(default_factory=dict)
+    expect: dict[str, tuple[int, str]] = field(default_factory=dict)
+    receive: dict[str, tuple[list[Block], bytes]] = field(default_factory=dict)
+    give_up: dict[str, tuple[int, str]] = field(default_factory=dict)
+    has_forward: bool = True
+    is_paused: bool = False
+
+
+@dataclass
+class Quarantine(KVConnectorWorkerMetadata):
+    """From decode's workers to the scheduler: the blocks to pin and to unpin (``statemachine.pins``)."""
+
+    pin: list[int] = field(default_factory=list)
+    unpin: list[int] = field(default_factory=list)
+
+    def aggregate(self, other: Any) -> Quarantine:
+        """Combine the reports of two ranks. A block appears once per rank."""
+        return Quarantine(self.pin + other.pin, self.unpin + other.unpin)
+
+
+class Worker(ABC):
+    """The transfers of one endpoint by vLLM's request id. Each side has ``carry_out``, for orders of the scheduler, and
+    ``finished``, which gets the requests that vLLM is done with, and returns those whose blocks it may use again.
+
+    Everything that is done for one request is contained: an exception aborts its transfer, which then ends like any
+    other failed one. awaited: blocks and prompt digest of each request whose report vLLM waits for. unsent: the same,
+    until one of the two threads gives them to the transfer. news: is set when a transfer may have changed.
+    """
+
+    endpoint: Any
+
+    def __init__(self, caches: Caches, news: threading.Event) -> None:
+        self.live: dict[str, Any] = {}
+        self.awaited: dict[str, tuple[list[Block], bytes]] = {}
+        self.unsent: dict[str, tuple[list[Block], bytes]] = {}
+        self.caches, self.news = caches, news
+
+    @property
+    def is_waiting(self) -> bool:
+        """Is a transfer open?"""
+        return bool(self.live)
+
+    def heard(self, *of: Any) -> None:
+        """Something has changed. In the endpoint's thread."""
+        self.news.set()
+
+    @contained()
+    def progressed(self) -> None:
+        """The scheduler has taken a step."""
+        self.endpoint.progressed()
+
+    @contained()
+    def give_up(self, rid: str, room: int, cause: str) -> None:
+        """End a request's transfer with this cause. If it has none, log and count the cause."""
+        if rid not in self.live:
+            self.endpoint.note_failure(cause, (room, 0) if room else None, rid)
+            return
+        self.live[rid].abort(cause)
+        if rid not in self.awaited:
+            self.live.pop(rid).release()
+
+    def _open_failed(self, cause: str, rid: str, room: int, *rest: Any, **more: Any) -> None:
+        self.give_up(rid, room, cause)
+
+    @contained()
+    def _abort(self, cause: str, rid: str) -> None:
+        if (transfer := self.live.get(rid)) is not None:
+            transfer.abort(cause)
+
+    @contained(_open_failed)
+    def _open(self, rid: str, room: int, *where: str, **more: bool) -> None:
+        callbacks = {"on_poll": self._polled, "on_pages_free": self.heard}
+        self.live[rid] = self.endpoint.admit(room, *where, rid=rid, **callbacks, **more)
+
+    def _polled(self, transfer: Any, poll: KVPoll) -> None:
+        self._hand_over(transfer.rid)
+        self.heard()
+
+    @contained(_abort)
+    def _hand_over(self, rid: str) -> None:
+        """Give a transfer its pages, once both are ready. That is in a step of vLLM or in the endpoint's thread."""
+        transfer = self.live.get(rid)
+        if transfer is not None and transfer.poll() == KVPoll.WaitingForInput and (ready := self.unsent.pop(rid, None)):
+            self._give(transfer, *ready)
+
+    @abstractmethod
+    def _give(self, transfer: Any, blocks: list[Block], prompt: bytes) -> None:
+        """Send or publish the pages of these blocks."""
+
+    def _settled(self) -> set[str]:
+        """Remove and return the awaited requests with which vLLM may continue."""
+        done = {rid for rid in list(self.awaited) if self._is_over(rid)}
+        for rid in done:
+            for table in (self.live, self.awaited, self.unsent):
+                table.pop(rid, None)
+        return done
+
+    @contained(_abort)
+    def _is_over(self, rid: str) -> bool:
+        transfer = self.live.get(rid)
+        has_ended = transfer is None or transfer.poll() in (KVPoll.Success, KVPoll.Failed)
+        return has_ended and self._settle(rid, transfer)
+
+    @abstractmethod
+    def _settle(self, rid: str, transfer: Any) -> bool:
+        """Finish a transfer that has ended, or could not be opened (None). Returns whether vLLM may continue."""
+
+
+class PrefillWorker(Worker):
+    """Blocks go out when they are computed and decode has published, whichever comes last."""
+
+    def __init__(self, settings: Settings, caches: Caches, news: threading.Event) -> None:
+        super().__init__(caches, news)
+        self.endpoint = PrefillEndpoint(settings)
+
+    def carry_out(self, orders: Orders) -> None:
+        self.awaited |= orders.send
+        self.unsent |= orders.send
+        for rid, room in orders.admit.items():
+            if rid not in self.live:
+                self._open(rid, room, computing=True)
+        for rid in orders.send:
+            self._computed(rid)
+            self._hand_over(rid)
+
+    @contained(Worker._abort)
+    def _computed(self, rid: str) -> None:
+        if rid in self.live:
+            self.live[rid].computed()
+
+    def _give(self, transfer: Any, blocks: list[Block], prompt: bytes) -> None:
+        """Send the pages that decode lacks. An MLA rank of which it needs nothing sends none."""
+        transfer.send(self.caches.pages(blocks, transfer.wanted_by_group), last=True, payload=prompt)
+
+    def finished(self, ended: set[str]) -> set[str]:
+        for rid in ended & self.live.keys() - self.awaited.keys():  # aborted: nothing was sent
+            self.give_up(rid, 0, "aborted")
+        return self._settled()
+
+    def _settle(self, rid: str, transfer: Any) -> bool:
+        """Release a transfer that has ended. vLLM may continue when its pages are free."""
+        if transfer is not None:
+            transfer.release()
+        return transfer is None or bool(transfer.pages_free)
+
+
+class DecodeWorker(Worker):
+    """Admits a request when it arrives, and publishes its blocks when vLLM has allocated them and prefill is found.
+
+    loads: the failed ones whose blocks are not free yet. failed, lost: the requests and the blocks of failed loads, for
+    the next report.
+    """
+
+    def __init__(self, settings: Settings, caches: Caches, news: threading.Event) -> None:
+        super().__init__(caches, news)
+        self.endpoint = DecodeEndpoint(settings)
+        self.loads: FailedLoads[Any, int] = FailedLoads()
+        self.failed: set[str] = set()
+        self.lost: set[int] = set()
+
+    @property
+    def is_waiting(self) -> bool:
+        """Is a transfer open, or a block pinned?"""
+        return bool(self.live or self.loads.pinned)
+
+    def carry_out(self, orders: Orders) -> None:
+        self.awaited |= orders.receive
+        self.unsent |= {rid: load for rid, load in orders.receive.items() if rid not in orders.give_up}
+        for rid, (room, bootstrap) in orders.expect.items():
+            self._open(rid, room, bootstrap)
+        for rid in orders.receive:
+            self._hand_over(rid)
+
+    def _give(self, transfer: Any, blocks: list[Block], prompt: bytes) -> None:
+        transfer.publish(self.caches.pages(blocks), expect=prompt)
+
+    def finished(self, ended: set[str]) -> set[str]:
+        for rid in ended & self.awaited.keys():
+            self._abort(CLIENT_LEFT, rid)
+        self.loads.unpin_free(lambda transfer: transfer.pages_free)
+        return self._settled()
+
+    def _settle(self, rid: str, transfer: Any) -> bool:
+        """Commit a load that has succeeded, or report one that has failed."""
+        if transfer is not None and transfer.poll() == KVPoll.Success and transfer.given_up_as is None:
+            if transfer.absent_layers:
+                self.caches.clear(self.awaited[rid][0], transfer.absent_layers)
+            transfer.commit()
+            transfer.release()
+            return bool(transfer.pages_free)
+        numbers = [block.number for block in self.awaited[rid][0]]
+        if transfer is not None:
+            transfer.release()
+            self.loads.add(transfer, numbers, transfer.pages_free)
+        self.failed.add(rid)
+        if transfer is None or transfer.given_up_as != CLIENT_LEFT:
+            self.lost.update(numbers)
+        if transfer is not None and transfer.given_up_as != CLIENT_LEFT:
+            cause = transfer.failure or transfer.given_up_as
+            if transfer.poll() == KVPoll.Success:  # the endpoint has seen no failure
+                self.endpoint.note_failure(cause, transfer.pair, rid)
+            logger.warning("%s, room %d: its KV did not arrive: %s", rid, transfer.pair[0], cause)
+        return True

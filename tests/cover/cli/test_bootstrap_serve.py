@@ -1,0 +1,117 @@
+"""``kvpoll serve`` as a user meets it: one line when it listens, one line when it cannot, and a clean end."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+import requests
+from support.bootstrap_stage import WAIT_S, rank, server
+
+from kvpoll.commands import verbs
+from kvpoll.commands.screen import BAD_INPUT
+
+RUN = "import sys; from kvpoll.commands import verbs; verbs.VERBS['serve'] = 'serve'; sys.exit(verbs.perform(sys.argv[1:]))"
+"""The command line with the verb in it, whether or not it is in the list of verbs yet."""
+
+
+@pytest.fixture(autouse=True)
+def _registered(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(verbs.VERBS, "serve", "serve")
+
+
+@contextmanager
+def serving(*options: str) -> Iterator[tuple[subprocess.Popen[str], str]]:
+    """The running command and the first line that it printed."""
+    process = subprocess.Popen(
+        [sys.executable, "-P", "-c", RUN, "serve", "--port", "0", *options],
+        stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
+    )  # fmt: skip
+    try:
+        assert process.stdout is not None
+        yield process, process.stdout.readline()
+    finally:
+        process.kill()
+        process.communicate(timeout=WAIT_S)
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+def test_it_says_where_it_listens_and_ends_when_told(number: int) -> None:
+    with serving() as (process, line):
+        found = re.fullmatch(r"bootstrap server at (http://127\.0\.0\.1:\d+), profile reference, epoch \d+\n", line)
+        assert found, line
+        assert requests.get(f"{found[1]}/health", timeout=WAIT_S).text == "OK"
+        process.send_signal(number)
+        out, err = process.communicate(timeout=WAIT_S)
+        assert (process.returncode, out, err) == (0, "", "")
+
+
+def test_options_reach_the_server(tmp_path: Path) -> None:
+    token = tmp_path / "token"
+    token.write_text("secret\n", encoding="utf-8")
+    with serving("--json", "--profile", "sglang-0.5.23", "--token-file", str(token)) as (_, line):
+        told = json.loads(line)
+        assert (told["host"], told["profile"]) == ("127.0.0.1", "sglang-0.5.23")
+        url = f"http://127.0.0.1:{told['port']}/route"
+        answers = [
+            requests.put(url, json=rank(0, 2).as_json(), headers=headers, timeout=WAIT_S)
+            for headers in ({}, {"Authorization": "Bearer secret"})
+        ]
+        assert [answer.status_code for answer in answers] == [401, 200]
+        assert answers[1].headers["X-Kvpoll-Epoch"] == str(told["epoch"])
+
+
+def test_a_server_that_takes_ranks_from_anyone_says_so() -> None:
+    with serving("--host", "0.0.0.0", "--open") as (_, line):
+        assert line.endswith("; registration is not authenticated\n")
+
+
+def test_a_taken_port_is_one_line(capsys: pytest.CaptureFixture[str]) -> None:
+    with server() as taken:
+        assert verbs.perform(["serve", "--port", str(taken.port)]) == BAD_INPUT
+    told = capsys.readouterr()
+    assert told.out == ""
+    mend = "Address already in use; choose another port, or stop the process that uses it"
+    assert told.err == f"kvpoll: 127.0.0.1:{taken.port}: cannot listen: {mend}\n"
+
+
+@pytest.mark.parametrize(
+    ("options", "told"),
+    [
+        (("--host", "0.0.0.0"), "other hosts could register ranks; set a token"),
+        (("--host", "192.0.2.1", "--open"), "cannot listen"),
+        (("--host", "no such host", "--open"), "is not a host name or address"),
+        (("--port", "70000"), "port 70000 is not between 0 and 65535"),
+        (("--port", "http"), "must be an integer"),
+        (("--profile", "referense"), "did you mean 'reference'?"),
+        (("--token-file", "gone"), "gone: cannot be read: No such file or directory"),
+        (("--token-file", os.devnull), "the token must be printable ASCII"),
+    ],
+)
+def test_bad_input_is_one_line(options: tuple[str, ...], told: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert verbs.perform(["serve", *options]) == BAD_INPUT
+    said = capsys.readouterr()
+    assert said.out == "" and said.err.count("\n") == 1 and told in said.err
+
+
+def test_without_its_packages_it_names_the_mend(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setitem(sys.modules, "aiohttp", None)
+    for name in [
+        name for name in sys.modules if name.startswith(("kvpoll.runtime.bootstrap", "kvpoll.commands.serve"))
+    ]:
+        monkeypatch.delitem(sys.modules, name)
+    assert verbs.perform(["serve"]) == BAD_INPUT
+    assert (
+        capsys.readouterr().err
+        == "kvpoll: `kvpoll serve` needs aiohttp, which is not installed: pip install '/path/to/kvpoll[sim]'\n"
+    )

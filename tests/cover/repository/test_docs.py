@@ -1,0 +1,199 @@
+"""The manual matches the product: links resolve, examples run, and every failure cause has a troubleshooting row.
+
+``test_house.py`` checks that linked files exist; this file checks the anchors.
+"""
+
+from __future__ import annotations
+
+import ast
+import json
+import re
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from kvpoll.engines import options
+from kvpoll.runtime import BootstrapServer, DecodeEndpoint, Layout, Settings
+from kvpoll.spec.protocol import load
+from kvpoll.statemachine.decisions import MISMATCH
+
+ROOT = Path(__file__).resolve().parents[3]
+FOLDERS = ("docs", "tests", "spec", "statemachine", "reports")
+PAGES = sorted([*ROOT.glob("*.md"), *(page for folder in FOLDERS for page in (ROOT / folder).rglob("*.md"))])
+FENCE = re.compile(r"^```.*?^```$", re.MULTILINE | re.DOTALL)
+
+
+def read(page: str | Path) -> str:
+    return (ROOT / page).read_text(encoding="utf-8")
+
+
+def blocks(page: str, language: str) -> list[str]:
+    return re.findall(rf"^```{language}\n(.*?)^```$", read(page), re.MULTILINE | re.DOTALL)
+
+
+def first_column(text: str) -> set[str]:
+    """The code spans in the first column of all tables."""
+    cells = re.findall(r"^\| (.*?) \|", text, re.MULTILINE)
+    return {name for cell in cells for name in re.findall(r"`([^`]+)`", cell)}
+
+
+# --- links ----------------------------------------------------------------------------------------
+
+
+def links(page: Path) -> Iterator[tuple[Path, str]]:
+    """(file, anchor) of each relative link."""
+    for target in re.findall(r"\]\(([^):\s]+)\)", FENCE.sub("", read(page))):
+        name, _, anchor = target.partition("#")
+        yield (page.parent / name).resolve() if name else page, anchor
+
+
+def anchors(page: Path) -> set[str]:
+    headings = re.findall(r"^#+ (.*)$", FENCE.sub("", read(page)), re.MULTILINE)
+    return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
+
+
+def test_every_link_to_a_section_resolves() -> None:
+    found = [(page, file, anchor) for page in PAGES for file, anchor in links(page) if anchor]
+    assert len(found) > 30
+    assert [f"{page}: {file.name}#{anchor}" for page, file, anchor in found if anchor not in anchors(file)] == []
+
+
+@pytest.mark.parametrize(("index", "folder"), [("README.md", "docs"), ("docs/decisions/README.md", "docs/decisions")])
+def test_every_page_is_listed_in_its_index(index: str, folder: str) -> None:
+    listed = {file for file, _ in links(ROOT / index)}
+    assert set((ROOT / folder).glob("*.md")) - listed - {ROOT / index} == set()
+
+
+def test_no_page_or_message_installs_kvpoll_from_a_package_index() -> None:
+    by_name = re.compile(r"""pip install ['"]?kvpoll(?![\w\[\],-]* @|-)""")
+    assert by_name.search("pip install 'kvpoll[sim]'") and not by_name.search('pip install "kvpoll[sim] @ git+ssh://x"')
+    packages = ("spec", "statemachine", "sim", "runtime", "reports", "src")
+    sources = [path for package in packages for path in (ROOT / package).rglob("*.py")]
+    assert [path for path in (*PAGES, *sources) if by_name.search(read(path))] == []
+
+
+# --- examples -------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("page", ["README.md", "docs/architecture.md"])
+def test_the_python_examples_run(page: str, tmp_path: Path) -> None:
+    examples = blocks(page, "python")
+    assert examples
+    with BootstrapServer(load(), load().profile("reference"), port=0) as server:
+        for example in examples:
+            command = [sys.executable, "-P", "-c", example.replace("127.0.0.1:8998", server.address)]
+            ran = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)
+            assert ran.returncode == 0, ran.stderr
+
+
+def test_every_engine_option_is_documented() -> None:
+    assert first_column(read("docs/engine-options.md")) == {*options.OPTIONS, "bootstrap"}
+
+
+def test_the_suggested_timeouts_are_accepted_and_every_metric_is_documented() -> None:
+    (example,) = blocks("docs/engine-options.md", "json")
+    layout = Layout(layers=(0,), pages=4, page_tokens=4, heads=1, head_dim=8, rows=2)
+    with DecodeEndpoint(Settings(layout, **json.loads(example))) as endpoint:
+        metrics = set(re.findall(r"^# TYPE (\S+)(?<!_created) ", endpoint.metrics.text().decode(), re.MULTILINE))
+        keys = set(endpoint.health())
+    alerts = set(re.findall(r"alert: (\w+)", read("examples/prometheus-alerts.yml")))
+    assert {name.partition("{")[0] for name in first_column(read("docs/monitoring.md"))} == metrics | keys | alerts
+
+
+def test_the_headline_ratios_are_those_of_the_benchmark_page() -> None:
+    results = re.findall(r"^\| .* \| (.*) \|$", read("README.md").partition("## Headline")[2], re.MULTILINE)
+    ratios = {ratio for result in results for ratio in re.findall(r"\d[\d.,]*x\b", result)}
+    assert len(ratios) > 5
+    assert ratios - set(re.findall(r"\d[\d.,]*x\b", read("docs/benchmarks.md"))) == set()
+
+
+# --- failure causes -------------------------------------------------------------------------------
+
+TAKES_A_CAUSE = {
+    "abort", "give_up", "refuse", "move", "_fail", "_drop", "_reject", "cancel", "_cancel", "leg_answered", "Report",
+    "Problem",
+}  # fmt: skip
+"""Functions whose last argument is a failure cause."""
+
+EXPLAINS_A_CAUSE = {"fail"}
+"""Functions whose last two arguments are a failure cause and its details."""
+
+CARRIES_A_CAUSE = {"AbortRequested", "RouteUnavailable", "Status Failed", "leg_answered"}
+"""Facts, messages and callbacks that make the last argument of any call a failure cause."""
+
+RETURNS_A_CAUSE = {"_unknown", "conflict"}
+
+LOOKALIKES = {"announced", "first token"}
+"""Found by the search, but a timer's name and the label of an explorer step."""
+
+
+def name_of(node: ast.AST) -> object:
+    return getattr(node, "id", None) or getattr(node, "attr", None) or getattr(node, "value", None)
+
+
+def cause_expressions(tree: ast.AST) -> Iterator[ast.AST | None]:
+    """The expressions that a module uses as failure causes."""
+    for node in ast.walk(tree):
+        match node:
+            case ast.Call(func=function, args=[*_, cause, _]) if name_of(function) in EXPLAINS_A_CAUSE:
+                yield cause
+            case ast.Call(func=function, args=[*before, last]):
+                if name_of(function) in TAKES_A_CAUSE or CARRIES_A_CAUSE & set(map(name_of, before)):
+                    yield last
+            case ast.BoolOp(op=ast.Or(), values=[first, *_, default]) if name_of(getattr(first, "func", first)) in (
+                "cause",
+                "shared_cause",
+            ):
+                yield default
+            case ast.FunctionDef(name=name) if name in RETURNS_A_CAUSE:
+                yield from (inner.value for inner in ast.walk(node) if isinstance(inner, ast.Return))
+            case ast.FunctionDef(name="abort"):
+                yield from node.args.defaults
+
+
+def texts(node: ast.AST | None, constants: dict[object, ast.AST | None]) -> list[str]:
+    """The strings that an expression can be. A placeholder of an f-string becomes ``<name>``."""
+    match node:
+        case ast.Constant(value=str(text)):
+            return [text]
+        case ast.JoinedStr(values=parts):
+            return ["".join(text for part in parts for text in texts(part, constants))]
+        case ast.FormattedValue(value=value):
+            return ["<exception>" if name_of(value) == "__name__" else f"<{name_of(value)}>"]
+        case ast.IfExp(body=one, orelse=other):
+            return texts(one, constants) + texts(other, constants)
+        case ast.Name() | ast.Attribute() if str(name_of(node)).isupper():
+            return texts(constants.get(name_of(node)), constants)
+    return []
+
+
+def causes_in(sources: list[str]) -> set[str]:
+    """Causes without their details, which follow a colon."""
+    trees = [ast.parse(source) for source in sources]
+    assigned = (node for tree in trees for node in tree.body if isinstance(node, ast.AnnAssign))
+    constants = {name_of(node.target): node.value for node in assigned}
+    found = (text for tree in trees for node in cause_expressions(tree) for text in texts(node, constants))
+    return {text.partition(":")[0] for text in found}
+
+
+def test_the_search_finds_a_new_cause() -> None:
+    source = """
+LATE: Final = "too_late"
+rank.deliver("AbortRequested", own, "one" if flag else f"two_{status}: details")
+transfer.abort(LATE)
+rank.fail(own, "three", "its details")
+print("not_a_cause")
+"""
+    assert causes_in([source]) == {"one", "two_<status>", "three", "too_late"}
+
+
+def test_troubleshooting_has_one_row_for_every_failure_cause() -> None:
+    folders = ("statemachine", "runtime", "sim", "src/kvpoll/engines")
+    in_code = causes_in([read(path) for folder in folders for path in (ROOT / folder).rglob("*.py")])
+    tables = "\n".join(read(path) for path in (ROOT / "spec").rglob("*.toml"))
+    in_spec = set(re.findall(r"(?:-> \w+|\"\w+(?:, \w+)*) because (\w+)", tables)) - {"detail"}
+    section = read("docs/troubleshooting.md").partition("## Failure causes")[2].partition("\n## ")[0]
+    assert first_column(section) == (in_code - LOOKALIKES) | in_spec | {f"topology_{MISMATCH}"}

@@ -1,0 +1,223 @@
+"""``close`` comes at the worst moment, and still ends everything."""
+
+from __future__ import annotations
+
+import multiprocessing
+import os
+import pkgutil
+import socket
+import sys
+import threading
+from contextlib import ExitStack
+from typing import Any
+
+import pytest
+from support.endpoint_stage import LAYOUT, LIMIT_S, Stage, until
+
+from kvpoll.runtime import DecodeEndpoint, KVPoll, Settings, TransferError
+
+
+class Interrupted(dict[Any, Any]):
+    """A table whose first entry is interrupted by a call, as by a signal handler or another thread."""
+
+    def __init__(self, call: Any) -> None:
+        super().__init__()
+        self.calls = [call]
+
+    def __setitem__(self, *given: Any) -> None:
+        if self.calls:
+            self.calls.pop()()
+        super().__setitem__(*given)
+
+
+def within_limit(work: Any) -> None:
+    """Run it in a thread that must end."""
+    thread = threading.Thread(target=work, daemon=True)
+    thread.start()
+    thread.join(LIMIT_S)
+    assert not thread.is_alive(), "it hangs"
+
+
+def test_a_signal_handler_closes_while_its_thread_hands_over_pages(monkeypatch: pytest.MonkeyPatch) -> None:
+    """SIGTERM came while a long prompt was published, and the handler waited for the lock that its own thread held."""
+    with Stage() as stage:
+        _, target = stage.admit()
+        assert target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput
+        give = target._give
+
+        def interrupted(pages: Any) -> None:
+            stage.decode.close()
+            give(pages)
+
+        monkeypatch.setattr(target, "_give", interrupted)
+        within_limit(lambda: target.publish([1, 2]))
+        assert target.poll() == KVPoll.Failed and target.failure == "endpoint_closed"
+
+
+def test_a_signal_handler_closes_while_its_thread_writes_a_log_line(caplog: pytest.LogCaptureFixture) -> None:
+    """The endpoint's thread waited for the lock of that line, and the handler for the thread."""
+    endpoint = DecodeEndpoint(Settings(LAYOUT))
+    target = endpoint.admit(1, "127.0.0.1:9")
+    until(lambda: endpoint.rank.rooms, "its room being open")
+    lock = caplog.handler.lock
+    assert lock is not None
+    with lock:
+        endpoint.close()
+        assert not endpoint._thread.is_alive() and target.failure == "endpoint_closed"
+    assert "cause=endpoint_closed" in caplog.text, "it is said afterwards"
+
+
+def test_close_ends_all_threads_beside_a_router_that_names_ever_new_engines() -> None:
+    """Each had a thread and a client for good, and ``close`` returned while they ran."""
+    threads = set(threading.enumerate())
+    endpoint = DecodeEndpoint(Settings(LAYOUT))
+    hundreds = threading.Event()
+
+    def route() -> None:
+        for room in range(1, 1 << 40):
+            endpoint.admit(room, f"127.0.{room >> 8 & 255}.{room & 255}:9")
+            if room == 500:
+                hundreds.set()
+            if not endpoint._thread.is_alive():
+                return
+
+    router = threading.Thread(target=route, daemon=True)
+    router.start()
+    assert hundreds.wait(LIMIT_S)
+    endpoint.close()
+    assert set(threading.enumerate()) - threads <= {router}
+    router.join(LIMIT_S)
+    assert not endpoint.transfers or {each.failure for each in endpoint.transfers.values()} == {"endpoint_closed"}
+
+
+def test_close_ends_a_call_to_a_server_that_hangs() -> None:
+    """Its thread and its socket stayed until the call's own time limit."""
+    threads = set(threading.enumerate())
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        server.settimeout(LIMIT_S)
+        endpoint = DecodeEndpoint(Settings(LAYOUT))
+        endpoint.admit(1, f"127.0.0.1:{server.getsockname()[1]}")
+        with server.accept()[0] as connection:
+            connection.settimeout(LIMIT_S)
+            assert connection.recv(65_536).startswith(b"GET /route")
+            endpoint.close()
+            assert set(threading.enumerate()) <= threads
+            assert connection.recv(1) == b""
+
+
+def test_nothing_is_admitted_while_the_endpoint_closes() -> None:
+    """A request that came between the look and the entry was Bootstrapping for ever."""
+    endpoint = DecodeEndpoint(Settings(LAYOUT))
+    endpoint._arriving = Interrupted(endpoint.close)
+    assert endpoint.admit(1, "127.0.0.1:9").failure == "endpoint_closed"
+    assert not endpoint.transfers
+
+
+def test_a_forked_child_is_told_and_its_parent_serves_on() -> None:
+    """The child has the object and none of its threads: whatever it ordered was never done."""
+    with Stage(transport="shm") as stage:
+        stage.served()
+        child = os.fork()
+        if not child:
+            told = 1
+            try:
+                stage.decode.do(print)
+            except TransferError as error:
+                told = 0 if "make endpoints after the fork" in str(error) else 2
+            stage.decode.close()
+            os._exit(told)
+        assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
+        stage.served()
+
+
+def test_a_forked_child_keeps_no_port_of_its_parent() -> None:
+    """While a worker lived, nobody could listen where its parent had, and peers went on talking to nobody."""
+    forks = multiprocessing.get_context("fork")
+    here, there = forks.Pipe()
+    with ExitStack() as stack:
+        with socket.create_server(("127.0.0.1", 0)) as engines_own, Stage(transport="tcp") as stage:
+            control = int(stage.decode.host.plane.endpoint.rpartition(":")[2])
+            ports = control, stage.server.port, stage.decode.serve_metrics(0)
+            peer = stack.enter_context(socket.create_connection(("127.0.0.1", control), LIMIT_S))
+            assert peer.recv(1), "ZeroMQ greets"
+            child = forks.Process(target=lambda: (there.send(engines_own.getsockname()), there.recv()))
+            child.start()
+            stack.callback(child.join)
+            stack.callback(child.kill)
+            assert here.poll(LIMIT_S) and here.recv() == engines_own.getsockname()
+            stage.served()
+        for port in ports:
+            socket.create_server(("127.0.0.1", port)).close()
+        until(lambda: not peer.recv(100), "the end of the connection")
+
+
+def test_a_callback_that_leaves_the_process_leaves_nothing_but_itself() -> None:
+    """SystemExit and CancelledError are no Exception, and ended the endpoint's thread."""
+
+    def leave(*told: Any) -> None:
+        sys.exit("a callback")
+
+    with Stage() as stage:
+        transfer = stage.decode.admit(77, stage.address, on_poll=leave)
+        transfer.abort()
+        assert transfer.wait(timeout_s=LIMIT_S) == KVPoll.Failed
+        stage.decode.do(sys.exit, "an order")
+        stage.served()
+        assert stage.decode.callback_errors == 1 and stage.decode.host.loop.failed["SystemExit: an order"] == 1
+
+
+def test_close_ends_the_thread_although_a_request_cannot_be_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    def raises(*order: Any) -> None:
+        raise LookupError("a defect")
+
+    endpoint = DecodeEndpoint(Settings(LAYOUT))
+    transfer = endpoint.admit(1, "127.0.0.1:9")
+    monkeypatch.setattr(endpoint.rank, "abort", raises)
+    monkeypatch.setattr(endpoint.host, "close", raises)
+    endpoint.close()
+    endpoint.close()
+    assert not endpoint._thread.is_alive() and endpoint._plane._closed
+    assert transfer.poll() == KVPoll.Failed
+
+
+@pytest.mark.parametrize("inside", ["os.eventfd_write", "kvpoll.runtime.transfer.Transfer._give"])
+def test_a_signal_handler_closes_all_of_it_whatever_call_it_has_interrupted(
+    monkeypatch: pytest.MonkeyPatch, inside: str
+) -> None:
+    """The endpoint's thread waited for a lock of the interrupted call, and ``close`` for that thread, in vain."""
+    real, caller, states = pkgutil.resolve_name(inside), threading.current_thread(), []
+
+    def interrupted(*given: object) -> None:
+        if threading.current_thread() is caller:
+            monkeypatch.undo()
+            stage.decode.close()
+            states.append(stage.decode.health()["state"])
+        real(*given)
+
+    with Stage() as stage:
+        _, target = stage.admit(on_poll=lambda end, poll: poll == KVPoll.Failed and (end.abort(), end.release()))
+        assert target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput
+        until(lambda: not stage.decode._plane._is_woken, "a loop that has to be woken")
+        monkeypatch.setattr(inside, interrupted)
+        target.publish([0])
+    assert states == ["closed"]
+
+
+def test_a_callback_may_close_its_endpoint() -> None:
+    with Stage() as stage:
+        _, target = stage.admit(on_poll=lambda end, poll: stage.decode.close())
+        assert target.wait(timeout_s=LIMIT_S) == KVPoll.Failed and target.failure == "endpoint_closed"
+        until(lambda: not any(each.name.startswith("kvpoll D") for each in threading.enumerate()), "its threads ending")
+        assert stage.decode.callback_errors == 0
+
+
+def test_a_request_that_reaches_the_rank_after_close_began_fails_as_closed() -> None:
+    with DecodeEndpoint(Settings(LAYOUT)) as endpoint:
+        may_go_on = threading.Event()
+        endpoint.do(may_go_on.wait, LIMIT_S)
+        endpoint.do(endpoint.rank.drain)  # as close does, here between admit's check and its turn
+        transfer = endpoint.admit(1, "127.0.0.1:9")
+        endpoint.is_closed = True
+        may_go_on.set()
+        transfer.wait(timeout_s=LIMIT_S)
+        assert transfer.failure == "endpoint_closed"

@@ -1,0 +1,59 @@
+"""A prefill that decode cannot talk to is reported by what is wrong, and not as lost."""
+
+import json
+
+from support.endpoint_stage import LIMIT_S, SOON, Stage
+
+import kvpoll
+from kvpoll.cli import main
+from kvpoll.runtime import KVPoll, endpoint
+from kvpoll.runtime.control.messages import VERSION
+from kvpoll.runtime.host import rank_info
+
+
+def doctor(capsys, stage, *options):
+    status = main(["doctor", "--peer", f"http://{stage.address}", "--json", *options])
+    found = json.loads(capsys.readouterr().out)
+    assert status == (not found["healthy"])
+    return found["failed"], found["steps"][-1]["note"]
+
+
+def test_a_wrong_secret(capsys, tmp_path):
+    with Stage(transport="shm", numbers=SOON, prefill={"secret": b"one"}, decode={"secret": b"two"}) as stage:
+        for _ in range(2):  # the second finds the rank known to be unusable
+            transfer = stage.admit()[1]
+            assert transfer.wait(timeout_s=LIMIT_S) is KVPoll.Failed
+            assert (
+                transfer.failure
+                == f"wrong_secret: {stage.address} rejects this rank's secret; give both sides the same one"
+            )
+        assert doctor(capsys, stage)[0] == "secret"
+        (tmp_path / "secret").write_bytes(b"one\r\n")
+        assert doctor(capsys, stage, "--secret-file", str(tmp_path / "secret")) == (
+            None,
+            "every rank wrote 64256 bytes over shm",
+        )
+
+
+def test_another_wire_version(capsys, monkeypatch):
+    def of_the_next_release(*given):
+        info = rank_info(*given)
+        return type(info)(
+            **{name: getattr(info, name) for name in info.__struct_fields__} | {"wire_version": VERSION + 1}
+        )
+
+    monkeypatch.setattr(endpoint, "rank_info", of_the_next_release)
+    with Stage(transport="tcp") as stage:
+        transfer = stage.admit()[1]
+        assert transfer.wait(timeout_s=LIMIT_S) is KVPoll.Failed
+        told = f"{stage.address} has wire version {VERSION + 1}, this process version {VERSION}; run the same kvpoll on both sides"
+        assert transfer.failure == f"wrong_version: {told}" and doctor(capsys, stage) == ("wire version", told)
+
+
+def test_both_sides_report_their_own_and_each_others_release():
+    with Stage() as stage:
+        stage.served()
+        prefill, decode = stage.prefill.health(), stage.decode.health()
+        assert prefill["version"] == decode["version"] == kvpoll.__version__ == "0.2.0"
+        assert prefill["peer_versions"] == {"D": "0.2.0"}
+        assert decode["peer_versions"] == {stage.address: "0.2.0"}

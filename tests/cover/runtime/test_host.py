@@ -1,0 +1,276 @@
+"""The outside of a rank and its loop, without sockets: what one listener, handler or timer raises concerns no other."""
+
+from __future__ import annotations
+
+import errno
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import Mock
+
+import numpy as np
+import pytest
+from support.endpoint_stage import LAYOUT
+from support.memory_transport import Fabric, MemoryTransport
+
+from kvpoll.runtime.control import messages as wire
+from kvpoll.runtime.control.messages import Envelope
+from kvpoll.runtime.host import Host, Memory
+from kvpoll.runtime.loop import Loop
+from kvpoll.runtime.trace_file import TraceFile
+from kvpoll.runtime.transports.interface import Progress
+from kvpoll.runtime.writes import Reach
+from kvpoll.spec.protocol import load
+from kvpoll.spec.trace import Marked
+from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.staging.cluster.launcher import Launcher
+from kvpoll.statemachine.ranks.host import Destination, Listing
+from kvpoll.statemachine.ranks.peers import PeerTable
+from kvpoll.statemachine.ranks.sender import Sender
+
+PROTOCOL = load()
+PROFILE = PROTOCOL.profile("reference").with_values({"heartbeat_interval_s": 0.2})
+
+MEMORY = Memory(LAYOUT, MemoryTransport, {"fabric": Fabric()})
+
+
+class Wire:
+    """A control plane of nobody: what is in ``inbox`` arrives, what is sent is kept."""
+
+    node, epoch = "D0", 1
+
+    def __init__(self) -> None:
+        self.inbox: list[tuple[Envelope, Any]] = []
+        self.sent: list[tuple[str, Any]] = []
+
+    def receive(self) -> list[tuple[Envelope, Any]]:
+        inbox, self.inbox = self.inbox, []
+        return inbox
+
+    def send(self, endpoint: str, node: str, epoch: int | None, message: Any, may_wait: bool = False) -> bool:
+        self.sent.append((node, message))
+        return True
+
+    def hear(self, node: str, *messages: Any, epoch: int = 1) -> None:
+        """These messages arrive from a node."""
+        envelope = Envelope(node, epoch, f"tcp://127.0.0.1:{1000 + sum(node.encode())}", 1, self.node)
+        self.inbox += [(envelope, message) for message in messages]
+
+    def retire(self, endpoint: str) -> None:
+        self.sent.append((endpoint, "retired"))
+
+    def is_refused(self, endpoint: str) -> bool:
+        return True
+
+    def is_rejected(self, endpoint: str) -> bool:
+        return False
+
+    def drop(self, reason: str, what: str) -> None: ...
+    def flush(self) -> None: ...
+    def wake(self) -> None: ...
+
+
+class Rank:
+    """Notes what it is told; an acknowledgement of room 13 is more than it can bear."""
+
+    MESSAGES = ("Abort", "AbortAck")
+
+    node = "D0"
+
+    def __init__(self, host: Host) -> None:
+        self.host = host
+        self.peers = PeerTable(self)
+        self.told: list[Any] = []
+        self.busy_with: set[str] = set()
+        self.entries: dict[Any, Any] = {}
+
+    def concerns(self, node: str, epoch: int) -> bool:
+        return node in self.busy_with
+
+    def receive(self, kind: str, incarnation: Incarnation, *more: Any) -> None:
+        if incarnation.room == 13:
+            raise LookupError("room 13")
+        if kind == "Goodbye":
+            self.peers.ended(*more)
+        elif kind == "AbortAck":
+            self.told.append(incarnation.room)
+
+    def missed(self, peer: Any, is_refused: bool) -> None:
+        self.peers.missed(peer, is_refused)
+
+    def suspect(self, name: str, epoch: int) -> None:
+        self.told.append(f"{name} is suspected")
+
+    def declare_dead(self, name: str, epoch: int) -> None: ...
+    def rerouted(self, name: str) -> None: ...
+
+    def restored(self, name: str) -> None:
+        self.told.append(f"{name} is back")
+
+
+@pytest.fixture
+def host() -> Any:
+    plane: Any = Wire()
+    made = Host(PROTOCOL, PROFILE, plane, Loop(plane), SimpleNamespace(page_tokens=4, chunk_tokens=0), {}, MEMORY, Rank)
+    made.start()
+    yield made
+    made.close()
+
+
+def turn(host: Any, forward_s: float = 0.0) -> None:
+    """One turn of the loop, so much later."""
+    host.loop.origin -= forward_s
+    host.loop.turn(host.receive, wait_s=0)
+
+
+def test_a_message_that_raises_leaves_the_rest_of_the_inbox(host: Any) -> None:
+    host.plane.hear("P0", *(wire.AbortAck(Incarnation(room, 0, 1), 0) for room in (12, 13, 14)))
+    turn(host)
+    assert host.rank.told == [12, 14]
+    assert dict(host.loop.failed) == {"LookupError: room 13": 1}
+
+
+def test_a_listener_that_raises_is_counted_and_the_others_hear_the_event(host: Any, caplog: Any) -> None:
+    heard: list[Any] = []
+
+    def full(event: Any) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    host.stream.subscribe(Marked, full)
+    host.stream.subscribe(Marked, heard.append)
+    for number in range(100):
+        host.emit(Marked(0.0, "D0", f"mark {number}"))
+    assert len(heard) == 100
+    assert host.loop.failed.total() == 100
+    assert len(caplog.records) == 1, "one line a kind, and not one an event"
+
+
+def test_the_rank_that_fills_the_aux_row_may_do_so_though_the_others_are_told_of_none(host: Any) -> None:
+    allowed: dict[Incarnation, Any] = {}
+    host.transport = SimpleNamespace(
+        caps=SimpleNamespace(one_sided=False), accept=allowed.__setitem__, invite=lambda node, own: b""
+    )
+    own, page = Incarnation(1, 0, 1), LAYOUT.page_bytes
+    for node, row in (("P0/tp0", 1), ("P0/tp1", None)):
+        host.rank.peers.meet(node, Listing(1))
+        host.send("D0", node, "Metadata", own, Destination("D0", own, 0, (2, 3), row))
+    assert allowed[own](np.array([2 * page, LAYOUT.row_offset(1)]), np.array([2 * page, LAYOUT.row_bytes]))
+
+
+def test_failure_detection_goes_on_after_a_tick_that_raised(host: Any) -> None:
+    host.rank.peers.meet("P0", Listing(1))
+    turn(host)
+
+    def broken(name: str, epoch: int) -> None:
+        raise LookupError("once")
+
+    host.rank.suspect = broken
+    for _ in range(12):
+        turn(host, 0.15)
+    assert host.loop.failed["LookupError: once"] == 1
+    del host.rank.suspect
+    host.rank.peers.meet("P1", Listing(1))
+    for _ in range(12):
+        turn(host, 0.15)
+    assert "P1 is suspected" in host.rank.told
+
+
+def test_a_silent_peer_is_forgotten_once_no_room_waits_for_it(host: Any) -> None:
+    """Every decode process has a name of its own: what was kept of the crashed ones was never given back, nor that of 100,000
+    names that told of a room and asked nothing.
+    """
+    host.rank.busy_with = {"busy"}
+    own = Incarnation(1, 0, 1)
+    for node in ("busy", "idle"):
+        host.plane.hear(node, wire.Abort(own, 0, own))
+    host.plane.hear("passer-by", wire.Ping(1), wire.Status(own, 0, "Failed"))
+    for _ in range(12):
+        turn(host, 0.15)
+    assert host.rank.told == ["busy is suspected", "idle is suspected"]
+    assert list(host.rank.peers.watched) == [peer.name for peer in host._heartbeats._watched] == ["busy"]
+    assert ("tcp://127.0.0.1:1414", "retired") in host.plane.sent
+    host.plane.hear("busy", wire.Goodbye())
+    turn(host)
+    assert not host.rank.peers.watched and not host._heartbeats._watched
+
+
+def test_what_was_dropped_for_want_of_a_channel_is_said_again_when_there_is_one(host: Any) -> None:
+    """No gap told of it: decode had its bytes, and waited for their Success until its deadline."""
+    own = Incarnation(1, 0, 1)
+    for has_channel, told in ((False, []), (True, ["P0 is back"])):
+        host.plane.send = lambda *what, is_sent=has_channel: is_sent
+        for _ in range(6):
+            host.plane.hear("P0", wire.Abort(own, 0, own))
+            turn(host, 0.15)
+            host.send("D0", "P0", "AbortAck", own, 0)
+        assert host.rank.told == told
+
+
+def test_a_write_that_never_drains_is_over_with_its_owner_also_where_that_has_a_successor(host: Any) -> None:
+    """Only the present life of a silent peer was looked after: source pages were kept for good after a quick restart."""
+    own, stuck = Incarnation(1, 0, 1), Progress("failed", False, "broken off")
+    writer = SimpleNamespace(write_ended=lambda own, outcome: host.rank.told.append(outcome))
+    host.rank._writes = 1
+    host.rank.declare_dead = partial(Sender._settle_if_ended, host.rank)
+    host.plane.hear("D", wire.Abort(own, 0, own))
+    host.writes.transport = Mock(poll=lambda handle: stuck)
+    host.writes.post(
+        writer, own, Destination("D", own, 0, (1,), None, memory=Reach(b"", LAYOUT.to_bytes(), 1)), 0, 0, (1,), True
+    )
+    host.plane.hear("D", wire.Abort(own, 0, own), epoch=2)
+    turn(host, 0.15)
+    assert host.rank.told == ["failed"]
+    host.has_exited = lambda peer, fence: peer.epoch == 1
+    for _ in range(4):
+        turn(host, 0.15)
+    assert host.rank.told[:2] == ["failed", "settled"]
+
+
+def test_a_trace_ends_where_the_disk_is_full(tmp_path: Path) -> None:
+    """It raises once, and keeps no file; a line that was cut short is the last one, as after SIGKILL."""
+    trace = TraceFile(tmp_path / "trace", {})
+    trace._file.close()
+    room = 70
+
+    class Disk:
+        name = "disk"
+        content = b""
+        closed = False
+
+        def close(self) -> None:
+            self.closed = True
+
+        def write(self, data: bytes) -> int:
+            placed = data[: room - len(self.content)]
+            self.content += placed
+            return len(placed)
+
+    disk: Any = Disk()
+    trace._file = disk
+    trace(Marked(0.0, "D0", "one"))
+    whole = disk.content
+    with pytest.raises(OSError, match="the trace ends here"):
+        trace(Marked(0.0, "D0", "two"))
+    room = 1000
+    trace(Marked(0.0, "D0", "three"))
+    assert disk.content.startswith(whole) and b"three" not in disk.content and disk.closed
+
+
+def test_what_was_due_before_the_end_happens_however_late_the_process_is(host: Any) -> None:
+    """A load lost two thirds of its requests: its process had waited for a core, and found the time to be over."""
+    done: list[str] = []
+    cluster: Any = SimpleNamespace(loop=host.loop, receive=host.receive)
+    host.loop.after(0.0, lambda: setattr(host.loop, "origin", host.loop.origin - 100))
+    host.loop.after(5.0, done.append, "due")
+    host.loop.after(500.0, done.append, "too early")
+    Launcher.run_until(cluster, host.loop.now + 10)
+    assert done == ["due"]
+
+
+def test_what_the_engine_asked_before_a_message_came_is_done_before_it_is_heard(host: Any) -> None:
+    """Decode published for a room that came back, and was told how its former use had ended on prefill."""
+    host.plane.hear("P0", wire.AbortAck(Incarnation(12, 0, 1), 0))
+    host.loop.post(host.rank.told.append, "asked")
+    turn(host)
+    assert host.rank.told == ["asked", 12]

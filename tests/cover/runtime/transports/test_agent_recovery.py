@@ -1,0 +1,128 @@
+"""Transports over doubles of their libraries: prefill replaces its own agent, and agents keep their NICs."""
+
+import sys
+import time
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+from support.endpoint_stage import LIMIT_S, SOON, Stage, until
+from support.nixl_double import OPTIONS, Library
+
+from kvpoll.runtime import KVPoll
+from kvpoll.runtime.transports import mooncake, nics
+from kvpoll.runtime.transports.ranges import Plan
+from kvpoll.runtime.transports.writer_thread import Broken
+
+QUICK = SOON | {"heartbeat_interval_s": 0.05, "heartbeat_max_failure": 40, "drain_timeout_s": 0.1}
+
+
+@pytest.fixture
+def library(monkeypatch):
+    return Library(monkeypatch)
+
+
+def stage_of(**options):
+    return Stage(transport="nixl", options=OPTIONS | options, numbers=QUICK)
+
+
+def written(stage, library, outcome, pages=(0, 1)):
+    """A request whose write has this outcome."""
+    library.outcome = outcome
+    source, target = stage.ready(pages)
+    source.send(pages, last=True)
+    return source, target
+
+
+def test_prefill_gets_its_pages_back_and_never_claims_that_the_write_has_ended(library):
+    with stage_of(fence=False) as stage:
+        first = stage.prefill.transport.agent.name
+        source, target = written(stage, library, "ERR")
+        assert source.wait(timeout_s=LIMIT_S) == target.wait(timeout_s=LIMIT_S) == KVPoll.Failed
+        source.release(), target.release()
+        assert source.wait_pages_free(LIMIT_S) and first not in library.agents
+        library.outcome = "DONE"
+        stage.served((2, 3))
+        stage.prefill.drain(LIMIT_S)
+        stage.prefill.close()
+        assert not target.wait_pages_free(0.5), "neither an acknowledgement nor a Goodbye may free them"
+
+
+def test_the_old_agent_lasts_until_its_other_writes_have_ended(library):
+    with stage_of(fence=False) as stage:
+        transport = stage.prefill.transport
+        first, (_, slow) = transport.agent.name, written(stage, library, "PROC", (4, 5))
+        until(lambda: any(peer._flying for peer in transport.peers), "the slow write being in flight")
+        broken, _ = written(stage, library, "ERR")
+        assert broken.wait(timeout_s=LIMIT_S) == KVPoll.Failed
+        broken.release()
+        until(lambda: transport.agent.name != first, "a new agent")
+        assert not broken.wait_pages_free(0.3) and first in library.agents
+        library.outcome = "DONE"
+        assert slow.wait(timeout_s=LIMIT_S) == KVPoll.Success and broken.wait_pages_free(LIMIT_S)
+
+
+@pytest.fixture
+def link(monkeypatch, tmp_path):
+    """The state file of the one NIC, which every agent opens."""
+    state = tmp_path / "infiniband" / "mlx5_0" / "ports" / "1" / "state"
+    state.parent.mkdir(parents=True)
+    state.write_text("4: ACTIVE\n")
+    monkeypatch.setattr(nics, "CLASSES", tmp_path)
+    monkeypatch.setattr(nics, "WATCH_PAUSE_S", 0.02)
+    monkeypatch.setattr(nics, "behind", lambda files: {"mlx5_0"})
+    return state
+
+
+def test_no_agent_is_accepted_while_the_link_is_down_and_both_sides_replace_theirs_afterwards(library, link, caplog):
+    with stage_of() as stage:
+        first = set(library.agents)
+        link.write_text("1: DOWN\n")
+        source, target = written(stage, library, "ERR")
+        assert target.wait(timeout_s=LIMIT_S) == KVPoll.Failed
+        source.release(), target.release()
+        until(lambda: caplog.text.count("no link of mlx5_0 is up") >= 4, "attempts of both sides")
+        assert set(library.agents) == first and not target.pages_free
+        library.outcome = "DONE"
+        link.write_text("4: ACTIVE\n")
+        assert target.wait_pages_free(LIMIT_S) and source.wait_pages_free(LIMIT_S)
+        stage.served()
+
+
+def test_a_link_that_comes_back_gets_new_agents_although_nothing_has_failed(library, link):
+    with stage_of() as stage:
+        first = set(library.agents)
+        link.write_text("1: DOWN\n")
+        watches = [each.transport._watch for each in (stage.prefill, stage.decode)]
+        until(lambda: all(each._was_down for each in watches), "both sides seeing the link down")
+        link.write_text("4: ACTIVE\n")
+        until(lambda: first.isdisjoint(list(library.agents)), "both agents being replaced")
+        stage.served()
+        time.sleep(0.2)
+        assert len(library.agents) == 2
+
+
+class FlakyMooncake:
+    """Its first submission fails while ranges of it still run. The synchronous call hides that by submitting again."""
+
+    def initialize(self, *settings):
+        return 0
+
+    def get_rpc_port(self):
+        return 1
+
+    def batch_transfer_sync_write(self, *batch):
+        return 0
+
+    def batch_transfer_async_write(self, *batch):
+        return 7
+
+    def get_batch_transfer_status(self, batches):
+        return -1
+
+
+def test_mooncake_reports_a_batch_whose_first_submission_has_failed(monkeypatch):
+    monkeypatch.setitem(sys.modules, "mooncake.engine", SimpleNamespace(TransferEngine=FlakyMooncake))
+    agent, part = mooncake.MooncakeAgent("127.0.0.1", "tcp", ""), Plan(*[np.array([8])] * 5)
+    with pytest.raises(Broken):
+        agent.write(mooncake.Descriptor("D", 0, "127.0.0.1:2", []), part)

@@ -1,0 +1,173 @@
+"""GPU memory over tcp, shm and nixl, on a double of several devices whose copies finish late."""
+
+import threading
+from dataclasses import replace
+
+import numpy as np
+import pytest
+from support.endpoint_stage import LIMIT_S, SOON, Stage, until
+from support.nixl_double import OPTIONS, Library
+
+from kvpoll.runtime import KVPoll, Layout
+from kvpoll.runtime.pools.plan import Copier
+from kvpoll.runtime.pools.pool import bytes_of
+from kvpoll.runtime.transports import bounce, cuda_device, make, nics, payload
+from kvpoll.runtime.transports.interface import DONE, Region, Tag
+from kvpoll.runtime.transports.mooncake import nics_of
+from kvpoll.runtime.transports.nixl import bypasses
+from kvpoll.spec.vocabulary import Incarnation
+
+pytest.importorskip("torch")
+from support.late_device import Machine
+
+LAYOUT = Layout((0, 1, 2), pages=2048, page_tokens=16, heads=2, head_dim=64, rows=4)
+"""48 MiB: more than all bounce buffers together."""
+
+
+@pytest.fixture
+def machine(monkeypatch):
+    """Prefill has GPU 1 and decode GPU 2. No thread may use GPU 0, on which each of them starts."""
+    made = Machine()
+    monkeypatch.setattr(cuda_device, "torch_with_cuda", lambda user: made)
+    monkeypatch.setattr("kvpoll.runtime.pools.pool._torch", lambda: made)
+    yield made
+    made.close()
+    assert not [thread for number, thread in made.contexts if number == 0]
+
+
+def hand_over(machine, transport, decode_on_device):
+    """The pages that were sent, what decode held at the moment of Success, and whether its other pages changed."""
+    (ours, source), (theirs, target) = machine.pool(LAYOUT, 1), machine.pool(LAYOUT, 2)
+    draw = np.random.default_rng(0)
+    source[:] = draw.integers(1, 256, len(source), np.uint8)
+    sent, published = (draw.permutation(LAYOUT.pages)[:700] for _ in range(2))
+    with Stage(
+        transport=transport, layout=LAYOUT, prefill={"pool": ours}, decode={"pool": theirs} if decode_on_device else {}
+    ) as stage:
+        if not decode_on_device:
+            target = bytes_of(stage.decode.pool.regions()[0])[: LAYOUT.kv_bytes]
+        seen = []
+        writer, reader = stage.ready(
+            published, on_poll=lambda _, poll: poll is KVPoll.Success and seen.append(target.copy())
+        )
+        computed = machine.cuda.Event()
+        computed.record(machine.devices[1])
+        writer.send(sent, last=True, first_token=7, after=computed)
+        assert reader.wait(timeout_s=LIMIT_S) is KVPoll.Success, reader.failure
+        until(lambda: seen, "the callback")
+        assert reader.aux().first_token == 7
+    source, target = (each.reshape(6, LAYOUT.pages, -1) for each in (source, seen[0]))
+    return source[:, sent], target[:, published], np.delete(target, published, axis=1).any()
+
+
+@pytest.mark.parametrize(("transport", "decode_on_device"), [("tcp", True), ("shm", True), ("shm", False)])
+def test_success_comes_after_the_copies_through_small_buffers(machine, transport, decode_on_device):
+    sent, arrived, others_changed = hand_over(machine, transport, decode_on_device)
+    assert np.array_equal(sent, arrived) and not others_changed
+    assert {number for number, _ in machine.contexts} == {1, 1 + decode_on_device}
+    for device in machine.devices[1 : 2 + decode_on_device]:
+        assert 0 < device.pinned_bytes <= 4 * bounce.BOUNCE_BYTES
+        assert all(name.startswith("kvpoll-") for name in device.threads), "not in the protocol's thread"
+
+
+def test_the_double_shows_wrong_bytes_if_events_are_not_awaited(machine):
+    machine.waits = False
+    sent, arrived, _ = hand_over(machine, "shm", False)
+    assert not np.array_equal(sent, arrived)
+
+
+def test_pages_of_an_aborted_request_are_free_only_after_the_copy_into_them(machine):
+    (ours, source), (theirs, target) = machine.pool(LAYOUT, 1), machine.pool(LAYOUT, 2)
+    source[:] = 1
+    with Stage(transport="tcp", layout=LAYOUT, prefill={"pool": ours}, decode={"pool": theirs}) as stage:
+        seen = []
+        writer, reader = stage.ready((0, 1), on_pages_free=lambda _: seen.append(target.copy()))
+        machine.devices[2].running.clear()
+        writer.send((0, 1), last=True)
+        until(lambda: machine.devices[2].threads, "a copy being queued on decode's device")
+        reader.abort()
+        threading.Timer(0.5, machine.devices[2].running.set).start()
+        until(lambda: seen, "the pages being free")
+        machine.devices[2].close()
+        assert seen[0].any() and np.array_equal(seen[0], target)
+
+
+def test_tcp_copies_the_next_window_from_the_gpu_while_it_sends_one(machine, monkeypatch):
+    steps, stream, start = [], payload.stream, bounce.Bounce.start_gathering
+
+    def noted(step, function):
+        return lambda *given: (steps.append((threading.get_ident(), step(*given))), function(*given))[1]
+
+    def direction(connection, sends, addresses, nbytes, *rest):
+        return "send" if sends and nbytes[0] == bounce.BOUNCE_BYTES else ""
+
+    monkeypatch.setattr(payload, "stream", noted(direction, stream))
+    monkeypatch.setattr(bounce.Bounce, "start_gathering", noted(lambda *given: "copy", start))
+    sent, arrived, _ = hand_over(machine, "tcp", True)
+    sender = next(thread for thread, step in steps if step == "send")
+    assert [step for thread, step in steps if thread == sender and step][:3] == ["copy", "copy", "send"]
+    assert np.array_equal(sent, arrived)
+
+
+@pytest.mark.parametrize("sizes", [(1, 2), (2, 1)])
+def test_with_unequal_tp_nixl_reads_only_registered_gpu_memory(machine, monkeypatch, sizes):
+    library, small = Library(monkeypatch, machine.touch), replace(LAYOUT, pages=64)
+    layouts = [replace(small, tp_size=size, tp_rank=size - 1) for size in sizes]
+    (ours, source), (theirs, target) = machine.pool(layouts[0], 1), machine.pool(layouts[1], 2)
+    source[:] = np.random.default_rng(0).integers(1, 256, len(source), np.uint8)
+    writer, owner = (make("nixl", node, 0, int, print, **OPTIONS) for node in ("P", "D"))
+    writer.register(ours.regions())
+    peer, pages = writer.connect(owner.register(theirs.regions()), "D", 0), np.arange(0, 64, 2)
+    handle = writer.post(peer, Copier(*layouts).plan(pages, pages + 1), Tag(Incarnation(1, 0, 0), 1))
+    until(lambda: writer.poll(handle).state != "pending", "the end of the write")
+    assert writer.poll(handle) == DONE
+    writer.close(), owner.close()
+    source, target = (each.reshape(6, 64, 16, -1, 128) for each in (source, target))
+    assert np.array_equal(source[:, pages, :, -1], target[:, pages + 1, :, -1])
+    _test, *ranges = library.written
+    assert all(kind == "VRAM" and machine.devices[1].holds(address) for kind, address in ranges)
+    assert not machine.devices[1].pinned_bytes and len(ranges) == 6 * len(pages) * (1 if sizes == (1, 2) else 16)
+
+
+def test_agents_are_replaced_on_their_own_gpu(machine, monkeypatch):
+    library, small = Library(monkeypatch, machine.touch), replace(LAYOUT, pages=4)
+    pools = {side: {"pool": machine.pool(small, number)[0]} for number, side in enumerate(("prefill", "decode"), 1)}
+    with Stage(transport="nixl", options=OPTIONS | {"fence": True}, layout=small, numbers=SOON, **pools) as stage:
+        first, library.outcome = set(library.agents), "ERR"
+        stage.ready()[0].send((0, 1), last=True)
+        stage.prefill.transport.renewal.replace_now()
+        until(lambda: first.isdisjoint(list(library.agents)), "both agents being replaced")
+    assert {(1, "kvpoll-renewal"), (2, "kvpoll-fence")} <= machine.contexts
+
+
+@pytest.mark.parametrize(("option", "on_prefill"), [({}, False), ({"progress_thread": True}, True)])
+def test_prefill_on_a_gpu_starts_no_nixl_thread_that_lacks_a_cuda_context(machine, monkeypatch, option, on_prefill):
+    library, small = Library(monkeypatch, machine.touch), replace(LAYOUT, pages=4)
+    pools = {side: {"pool": machine.pool(small, number)[0]} for number, side in enumerate(("prefill", "decode"), 1)}
+    with Stage(transport="nixl", options=OPTIONS | option, layout=small, **pools) as stage:
+        agents = [library.agents[side.transport.agent.name] for side in (stage.prefill, stage.decode)]
+        assert [each.has_progress_thread for each in agents] == [on_prefill, True]
+        del agents
+
+
+@pytest.mark.parametrize("devices", [[], ["mlx5_0"]])
+def test_gpu_memory_over_tcp_warns_if_the_machine_has_rdma(machine, monkeypatch, caplog, devices):
+    monkeypatch.setattr(nics, "present", lambda: devices)
+    small = replace(LAYOUT, pages=4)
+    with Stage(transport="tcp", layout=small, prefill={"pool": machine.pool(small, 1)[0]}):
+        assert caplog.text.count('RDMA (mlx5_0); to use it, set the option "transport": "nixl"') == len(devices)
+
+
+@pytest.mark.parametrize(
+    ("selection", "kind", "found"),
+    [
+        ("all", "host", ["cma"]), ("^cma", "host", []), ("rc,sm", "host", ["cma"]), ("^sm", "cuda", ["cuda_ipc"]),
+        ("rc,cuda", "cuda", ["cuda_ipc"]), ("rc,cuda_copy", "cuda", []), ("^sm,cuda_ipc", "cuda", []),
+    ],
+)  # fmt: skip
+def test_nixl_has_no_fence_where_a_writer_can_map_the_memory(selection, kind, found):
+    assert [name for name in bypasses(selection, [Region(1, 1, kind)]) if name in ("cma", "cuda_ipc")] == found
+
+
+def test_each_gpu_gets_its_own_nics():
+    assert [nics_of(given, 1) for given in ("mlx5_0", {"0": "mlx5_0", "1": "mlx5_3"})] == ["mlx5_0", "mlx5_3"]

@@ -1,0 +1,122 @@
+"""Long prompts: compact plans, the check of published pages, and the limits of messages."""
+
+import tracemalloc
+from dataclasses import replace
+
+import numpy as np
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from support.endpoint_stage import LIMIT_S, Stage, until
+
+from kvpoll.runtime import KVPoll, Layout
+from kvpoll.runtime.pools import plan
+from kvpoll.runtime.pools.plan import Copier
+from kvpoll.runtime.pools.pool import bytes_of
+from kvpoll.runtime.pools.published import Published
+from kvpoll.runtime.transports import compact, memcpy
+from kvpoll.runtime.transports.compact import CompactPlan
+from kvpoll.runtime.transports.ranges import BadRange, Space, cut
+
+
+@st.composite
+def layouts(draw):
+    """A layout whose planes lie end to end, or interleaved in blocks with or without gaps."""
+    order, tp = draw(st.sampled_from(["NHD", "HND"])), draw(st.sampled_from([1, 2]))
+    layout = Layout((0, 1), pages=6, page_tokens=2, heads=2, head_dim=1, order=order, tp_size=tp, rows=2, row_bytes=4)
+    if draw(st.booleans()):
+        return layout
+    step = layout.page_bytes + draw(st.sampled_from([0, 2]))
+    stride = 4 * step + draw(st.sampled_from([0, 2]))
+    return replace(
+        layout, offsets=tuple(draw(st.permutations(range(0, 4 * step, step)))), stride=stride, rows_at=6 * stride
+    )
+
+
+def size(layout):
+    return layout.row_offset(1) + layout.row_bytes
+
+
+def byte_pairs(source, target, nbytes):
+    return sorted((s + n, t + n) for s, t, length in zip(source, target, nbytes, strict=True) for n in range(length))
+
+
+PAGES = st.permutations(range(6)) | st.just(list(range(6)))
+
+
+@given(layouts(), layouts(), PAGES, PAGES, st.integers(1, 6), st.integers(1, 9))
+def test_a_compact_plan_moves_the_same_bytes_as_the_listed_ranges(source, target, ours, theirs, count, piece):
+    copier, given = Copier(replace(source, order=target.order), target), (ours[:count], theirs[:count], (0, 1))
+    listed = copier.copies(*given)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(plan, "FEW_RANGES", 0)
+        patch.setattr(plan, "LISTED_RANGES", 0)
+        patch.setattr(compact, "PIECE_RANGES", piece)
+        copies = copier.plan(*given)
+        parts = list(cut(CompactPlan(copies, Space([size(source)]), Space([size(target)])), 5, 7))
+    assert byte_pairs(*map(np.concatenate, list(zip(*parts, strict=True))[:3])) == byte_pairs(*listed)
+    assert copies.total == listed.total
+    pages_only, too_small = (
+        copies._replace(rest=listed._make(column[:0] for column in listed)),
+        int(listed.target[:-1].max()) + 1,
+    )
+    with pytest.raises(BadRange, match="target"):
+        CompactPlan(pages_only, Space([size(source)]), Space([too_small]))
+
+
+@given(layouts(), st.sets(st.integers(0, 5)), st.integers(0, 1))
+def test_exactly_the_published_bytes_may_be_written(layout, pages, row):
+    allowed = {
+        start + page * layout.page_stride + n
+        for start in layout.starts
+        for page in pages
+        for n in range(layout.page_bytes)
+    }
+    allowed |= set(range(layout.row_offset(row), layout.row_offset(row) + layout.row_bytes))
+    allows = Published(layout, tuple(pages), row)
+    for at in range(0, size(layout) + 2, 2):
+        longest = next(n for n in range(size(layout) + 1) if at + n not in allowed)
+        assert not allows(np.array([at]), np.array([longest + 1]))
+        assert not longest or allows(np.array([at]), np.array([longest]))
+
+
+@pytest.mark.parametrize(("transport", "is_compiled"), [("tcp", True), ("shm", True), ("tcp", False), ("shm", False)])
+def test_millions_of_ranges_arrive_in_little_memory(transport, is_compiled, monkeypatch):
+    """One list of the ranges of this prompt would take 100 MiB."""
+    tokens = 16_384 if is_compiled else 256
+    monkeypatch.setattr(memcpy, "compiled", memcpy.compiled if is_compiled else None)
+    layout = Layout(tuple(range(80)), pages=tokens, page_tokens=1, heads=1, head_dim=4, rows=1)
+    draw = np.random.default_rng(0)
+    sent, published = draw.permutation(tokens), draw.permutation(tokens)
+    with Stage(transport=transport, layout=layout) as stage:
+        source, target = (
+            bytes_of(side.pool.regions()[0])[: layout.kv_bytes].view(np.int64).reshape(160, -1)
+            for side in (stage.prefill, stage.decode)
+        )
+        source[:] = np.arange(source.size).reshape(source.shape)
+        tracemalloc.start()
+        writer, reader = stage.ready(published)
+        writer.send(sent, last=True)
+        end = reader.wait(timeout_s=LIMIT_S)
+        peak = tracemalloc.get_traced_memory()[1]
+        tracemalloc.stop()
+        assert end is KVPoll.Success, reader.failure
+        assert np.array_equal(target[:, published], source[:, sent]) and peak < 40 << 20
+
+
+def test_a_burst_of_long_prompts_may_be_published_before_prefill_has_admitted_any():
+    pages, count = 1 << 19, 8
+    layout = Layout(
+        (0,), pages=pages * count, page_tokens=1, heads=1, head_dim=1, dtype="uint8", kind="mla", rows=count
+    )
+    with Stage(transport="tcp", layout=layout) as stage:
+        readers = [stage.decode.admit(room, stage.address) for room in range(1, count + 1)]
+        for place, reader in enumerate(readers):
+            reader.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S)
+            reader.publish(np.arange(place * pages, (place + 1) * pages))
+        until(lambda: len(stage.prefill.rank.rooms) == count, "prefill keeping all of them")
+        for reader in readers:
+            writer = stage.prefill.admit(reader.pair[0])
+            assert writer.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) is KVPoll.WaitingForInput, reader.failure
+            writer.send(np.arange(pages), last=True)
+            assert reader.wait(timeout_s=LIMIT_S) is KVPoll.Success, reader.failure

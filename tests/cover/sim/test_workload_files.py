@@ -1,0 +1,153 @@
+"""Workload files in the public formats play as they are; damaged, ambiguous and absurd ones are refused."""
+
+import gzip
+import json
+from pathlib import Path
+
+import pytest
+
+from kvpoll import sim
+from kvpoll.cli import main
+from kvpoll.sim.inputs.workload import Arrival, WorkloadFile
+from kvpoll.spec.source import BadInput
+
+WANTED = [Arrival(0.0, 600, 5), Arrival(1.5, 1200, 7), Arrival(3.0, 90, 1)]
+
+
+def rows(times=(0, 1500, 3000), names=("timestamp", "input_length", "output_length"), **more):
+    return [dict(zip(names, (t, *each[1:3]), strict=True)) | more for t, each in zip(times, WANTED, strict=True)]
+
+
+def lines(objects):
+    return "".join(json.dumps(each) + "\n" for each in objects)
+
+
+AZURE = "TIMESTAMP,ContextTokens,GeneratedTokens\r\n2023-11-20 23:59:59.1200300,600,5\r\n2023-11-21 00:00:00.6200300,1200,7\r\n2023-11-21 00:00:02.1200300,90,1\r\n"
+BURST = "Timestamp,Model,Request tokens,Response tokens,Total tokens,Log Type\n0,A,600,5,605,x\n1.5,B,1200,7,1207,x\n2,B,0,0,0,x\n3,B,90,0,90,x\n"
+FILES = {
+    "mooncake": (lines(rows(hash_ids=[1, 2])), "Mooncake", "ms"),
+    "blank lines, no hashes": ("\n" + lines(rows()).replace("\n", "\n \n"), "Mooncake", "ms"),
+    "floats and extra keys": (lines(rows((0.0, 1500.0, 3e3), model="m")).replace("600", "600.0"), "Mooncake", "ms"),
+    "unsorted": (lines(rows()[::-1]), "Mooncake", "ms"),
+    "unix ms": (lines(rows([1790000000000 + t for t in (0, 1500, 3000)])), "Mooncake", "ms"),
+    "unix ns": (lines(rows([1790000000 * 10**9 + t * 10**6 for t in (0, 1500, 3000)])), "Mooncake", "ns"),
+    "a later slice": (lines(rows([7_200_000 + t for t in (0, 1500, 3000)])), "Mooncake", "ms"),
+    "turns with delays": (lines(rows(session_id="a")).replace('"timestamp": 3000', '"delay": 1500'), "Mooncake", "ms"),
+    "bailian": (lines(rows((0, 1.5, 3), chat_id=1, parent_chat_id=-1)), "Qwen-Bailian", "s"),
+    "array": (json.dumps(rows(), indent=2), "Mooncake", "ms"),
+    "array on one line": (json.dumps(rows()), "Mooncake", "ms"),
+    "azure": (AZURE, "Azure LLM inference", "dates"),
+    "azure with zones": (AZURE.replace("0300,", "03+00:00,"), "Azure LLM inference", "dates"),
+    "burstgpt": (BURST, "BurstGPT", "s"),
+    "spreadsheet": (
+        "My trace;;\n;;\n" + BURST.upper().replace(",", ";").replace("1.5", "1,5") + ";;\n",
+        "BurstGPT",
+        "s",
+    ),
+    "pasted": (f"```csv\n# a comment\n{BURST}# another\n```\n", "BurstGPT", "s"),
+    "tabs": (BURST.replace(",", "\t").replace("1200", "1,200"), "BurstGPT", "s"),
+    "vidur": ("arrived_at,num_prefill_tokens,num_decode_tokens\n0,600,5\n1.5,1200,7\n3,90,1", "Vidur", "s"),
+    "unit in the name": (lines(rows(names=("Time_ms", "prompt_tokens", "completion_tokens"))), "generic", "ms"),
+}
+PACKINGS = {
+    "plain": str.encode,
+    "gzip": lambda text: gzip.compress(text.encode("utf-8-sig")),
+    "utf-16": lambda text: text.encode("utf-16"),
+}
+
+
+@pytest.fixture(autouse=True)
+def in_tmp_path(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def played(content, unit=None, until_s=60.0):
+    Path("w").write_bytes(content if isinstance(content, bytes) else content.encode())
+    return WorkloadFile("w", unit).played(until_s)
+
+
+@pytest.mark.parametrize("packing", PACKINGS)
+@pytest.mark.parametrize("name", FILES)
+def test_every_form_of_one_workload_plays_the_same_requests(name, packing):
+    text, known, unit = FILES[name]
+    found = played(PACKINGS[packing](text))
+    assert (found.arrivals, found.format, found.time_unit) == (WANTED, known, unit)
+
+
+def test_relative_times_keep_their_offset_and_the_run_ends_before_its_last_moment():
+    assert [each.t for each in played(lines(rows((500, 2999, 3000))), until_s=3.0).arrivals] == [0.5, 2.999]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        lines(rows((0, 1.5, 3), ("time", "input_tokens", "output_tokens"))),
+        lines(rows([1790000000 + t for t in (0, 1.5, 3)])),
+    ],
+)
+def test_an_ambiguous_unit_needs_the_flag(text):
+    with pytest.raises(BadInput, match=r"pass --time-unit s\|ms\|us\|ns"):
+        played(text)
+    assert played(text, "s").arrivals == WANTED
+
+
+@pytest.mark.parametrize(
+    ("content", "told"),
+    [
+        (lines(rows())[:-9], "w:3: not a whole JSON object; is the line truncated?"),
+        (json.dumps(rows(), indent=1)[:-2], "not a whole JSON object"),
+        (lines(rows()) + "[" * 100_000, "w:4: not a whole JSON object"),
+        (gzip.compress(BURST.encode())[:-12], "the gzip data is damaged or truncated"),
+        (BURST + "4,B,77", "w:6: the row has no output length"),
+        (BURST.replace("1200", "1,200"), "w:3: 7 cells for 6 columns"),
+        (BURST.replace("1200", "-4"), "w:3: the prompt length must be a whole number from 0 to 100,000,000, got '-4'"),
+        (BURST.replace("1200", "12.5"), "w:3: the prompt length must be a whole number"),
+        (BURST.replace("1.5", "#N/A"), "w:3: the time must be"),
+        (BURST.replace("1.5", "nan"), "w:3: the time must be a number from 0 on, or a date"),
+        (BURST.replace("1.5", '"1,500"'), "may have a decimal comma or a thousands separator"),
+        (AZURE.replace("2023-11-21", "01/02/2023"), "w:3: the time must be"),
+        (lines(rows()).replace(": 7", ": true"), "w:2: the output length must be"),
+        (lines(rows((0, 0.4, 0.9))), "as milliseconds, its fractional times put 3 requests into 0.0009 s"),
+        ('{"prompt": "hello"}', "w:1: no time, prompt length and output length among the keys prompt"),
+        ("a,b\n1,2\n", "w:1: no JSON and no known CSV header"),
+        ("time_s,isl,osl\n1,0,0\n", "nothing would be played"),
+        ("time_s,isl,osl\n", "the file has no rows"),
+        ("\n", "the file is empty"),
+    ],
+    ids=lambda value: str(value)[-30:],
+)
+def test_a_damaged_file_is_refused_and_never_a_lighter_load(content, told):
+    with pytest.raises(BadInput) as caught:
+        played(content)
+    assert told in str(caught.value) and "\n" not in str(caught.value)
+
+
+def test_the_command_prints_format_unit_and_rows_and_repeats_the_unit(capsys):
+    Path("b.csv").write_text(BURST + "99,A,5,5,10,x\n")
+    assert main(["run", "happy", "--trace", "b.csv", "--time-unit", "s"]) == 0
+    printed = capsys.readouterr().out
+    assert (
+        "workload b.csv: BurstGPT format, CSV, times in s; 3 of 5 rows played; 1 with 0 output tokens played with 1; 1 with 0 prompt tokens skipped; 1 after the end"
+        in printed
+    )
+    assert "7 requests: 7 succeeded" in printed and "--trace b.csv --time-unit s --seed 0" in printed
+    result = sim.run({"workload": {"kind": "file", "path": "b.csv"}, "timing": {"probes": 0}})
+    assert result.as_json()["workload"]["rows_played"] == result.outcome.requests == 3
+
+
+POISSON = {"kind": "poisson", "input_tokens": 10, "output_tokens": 1}
+
+
+@pytest.mark.parametrize(
+    ("workload", "minutes", "told"),
+    [
+        (POISSON | {"rate_per_s": 1e9}, 1, "are 60,000,000,000 requests, and a run simulates at most 1,000,000"),
+        ({"kind": "synthetic"}, 1e9, "a run simulates at most 1,000,000"),
+        (POISSON | {"rate_per_s": 1, "output_tokens": 10**12}, 1, "at most 100,000,000 are simulated"),
+        (POISSON | {"rate_per_s": 1e-9}, 1, "no request of the workload arrives in 60 s"),
+        ({"kind": "requests", "requests": [{"at_s": 1e6, "input_tokens": 1, "output_tokens": 1}]}, 1, "no request"),
+    ],
+)
+def test_an_absurd_or_unplayed_workload_is_refused(workload, minutes, told):
+    with pytest.raises(BadInput, match=told):
+        sim.run({"workload": workload}, minutes=minutes)

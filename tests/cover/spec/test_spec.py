@@ -1,0 +1,373 @@
+"""What the spec says, and what its loader refuses: every mistake gets one line with file, line, cause and mend."""
+
+from __future__ import annotations
+
+import itertools
+import re
+from pathlib import Path
+
+import pytest
+
+from kvpoll.reports.diagrams import COMMAND, documents, mermaid, svg, write_docs
+from kvpoll.spec.protocol import SPEC, Protocol, load, parse, with_profiles
+from kvpoll.spec.source import BadInput, Source, nearest
+from kvpoll.spec.vocabulary import POLL_NUMBERS, TERMINAL_POLLS, UNPOLLED
+from kvpoll.statemachine import STARTS, Machine, Machines
+
+TEXT = (SPEC / "protocol.toml").read_text(encoding="utf-8")
+HOUSE = Path(__file__).resolve().parents[3]
+REFERENCE = load().profile("reference")
+
+
+def changed(old: str, new: str, after: str = "") -> tuple[str, int]:
+    """The real text with the first ``old`` behind ``after`` replaced by ``new``, and the line of that."""
+    begin = TEXT.index(old, TEXT.index(after))
+    return TEXT[:begin] + new + TEXT[begin + len(old) :], TEXT.count("\n", 0, begin) + 1
+
+
+def refusal(text: str) -> str:
+    with pytest.raises(BadInput) as refused:
+        parse(Source("protocol.toml", text))
+    assert "\n" not in str(refused.value)
+    return str(refused.value)
+
+
+# --- what the real files say ----------------------------------------------------------------------
+
+
+def test_every_machine_can_be_made_under_every_profile() -> None:
+    assert {"reference", "sglang-0.5.23", "before-sglang-24772"} <= load().profiles.keys()
+    for profile in load().profiles.values():
+        assert Machines(load(), profile).router.role is profile.roles["router"]
+
+
+def test_every_defect_can_stand_alone() -> None:
+    """None needs another one, so a person may add any to any profile that does not contradict it."""
+    for name, defect in load().defects.items():
+        alone = load().profile(f"reference+{name}")
+        assert alone.digest != REFERENCE.digest, f"{name} changes nothing"
+        assert defect.title and defect.source
+        Machines(load(), alone)
+
+
+def test_rooms_speak_of_polls_and_of_nothing_else() -> None:
+    for name in ("sender", "receiver"):
+        role = REFERENCE.roles[name]
+        assert set(role.states) <= POLL_NUMBERS.keys() | UNPOLLED and set(role.terminal) == TERMINAL_POLLS
+
+
+def test_a_pair_of_profiles_differs_from_sglang_in_its_defect_alone() -> None:
+    """sglang#24772 and its like: http_calls used to be switched as well, which nobody saw."""
+    shipped = {defect.name for defect in load().profile("sglang-0.5.23").defects}
+    for name, profile in load().profiles.items():
+        if name.startswith(("before-", "after-")):
+            has = {defect.name for defect in profile.defects}
+            assert len(has - shipped) == (name.startswith("before-") or "27028" in name), name
+            assert shipped - has == profile.without.keys() and all(profile.without.values()), name
+
+
+def test_every_number_is_read_by_code() -> None:
+    code = "".join(
+        path.read_text() for room in ("spec", "statemachine", "sim", "runtime") for path in (HOUSE / room).rglob("*.py")
+    )
+    timers = {f"{name}_timeout_s" for name in re.findall(r'"(\w+)"', code)}
+    assert [name for name in load().numbers if f'"{name}"' not in code and name not in timers] == []
+
+
+# --- labels ---------------------------------------------------------------------------------------
+
+
+def test_a_label_names_a_profile_and_all_that_is_changed_in_it() -> None:
+    profile = load().profile("reference+waiting_timeout_s=30,set-up-overwrites-failed,dp_lookup=query")
+    assert profile.name == "reference+set-up-overwrites-failed,dp_lookup=query,waiting_timeout_s=30"
+    assert profile["dp_lookup"] == "query" and profile.number("waiting_timeout_s") == 30.0
+    assert [defect.name for defect in profile.defects] == ["set-up-overwrites-failed"]
+    assert load().profile(profile.name).digest == profile.digest
+    assert load().profile("reference+dp_lookup=derive").name == "reference", "nothing is changed"
+
+
+@pytest.mark.parametrize(
+    ("label", "cause"),
+    [
+        ("sglang-0.5.32", "unknown profile 'sglang-0.5.32' (did you mean 'sglang-0.5.23'?)"),
+        ("reference+set-up-overwrite", "unknown defect 'set-up-overwrite' (did you mean 'set-up-overwrites-failed'?)"),
+        ("reference+dp_lokup=query", "unknown decision or number 'dp_lokup' (did you mean 'dp_lookup'?)"),
+        ("reference+dp_lookup=ask", "dp_lookup cannot be 'ask' (valid: derive, query)"),
+        ("reference+drain_timeout_s=-5", "drain_timeout_s must be a non-negative number, got '-5'"),
+        ("reference+drain_timeout_s=5 s", "drain_timeout_s must be a non-negative number, got '5 s'"),
+    ],
+)
+def test_a_label_that_names_what_there_is_not(label: str, cause: str) -> None:
+    with pytest.raises(BadInput) as refused:
+        load().profile(label)
+    assert str(refused.value) == cause
+
+
+def test_numbers_stand_to_each_other_as_they_must_but_where_a_defect_breaks_it_anyway() -> None:
+    """Prefill gave up on a decode that waited for memory, and the only word about it was a comment."""
+    with pytest.raises(BadInput) as refused:
+        load().sound(load().profile("reference+admission_timeout_s=200"))
+    assert str(refused.value) == (
+        "admission_timeout_s < bootstrap_timeout_s is 200 < 120, so L7 breaks: "
+        "A timeout starts only once the peer that it blames is able to act."
+    )
+    mine = with_defect("[numbers]\nadmission_timeout_s = 200")
+    with pytest.raises(BadInput, match=r"^mine.toml:3: admission_timeout_s < .* so L7 breaks"):
+        mine.sound(mine.profile("reference+mine"))
+    with pytest.raises(BadInput, match="so L4 breaks"):
+        load().sound(load().profile("reference+topology_attempts=15"))
+    assert load().sound(load().profile("sglang-0.5.23")).number("topology_attempts") == 15
+
+
+# --- defects --------------------------------------------------------------------------------------
+
+
+def with_defect(rows: str, name: str = "mine", protocol: Protocol | None = None) -> Protocol:
+    known = protocol or load()
+    return known.with_defects([known.read_defect(Source(f"{name}.toml", f'title = "{name}"\n{rows}'))])
+
+
+KEEPS_THE_OTHER_LEG = """
+[router]
+LegFailed = [
+  "- Waiting -> Answered because detail: AnswerClient(failed), CancelLeg(other_leg)",
+  "+ Waiting -> Answered because detail: AnswerClient(failed)  # nobody cancels the other leg",
+]
+"""
+
+
+def test_a_defect_changes_a_step_and_leaves_the_reference_as_it_was() -> None:
+    protocol, fails = with_defect(KEEPS_THE_OTHER_LEG), (STARTS["router"], "LegFailed", ("prefill", "why"))
+    _, orders = Machine("router", protocol.profile("reference+mine")).step(*fails)
+    assert orders == (("AnswerClient", "failed"),)
+    _, orders = Machine("router", protocol.profile("reference")).step(*fails)
+    assert orders == (("AnswerClient", "failed"), ("CancelLeg", "decode"))
+
+
+def test_rows_stand_where_one_was_taken_out_or_else_before_all_others() -> None:
+    protocol = with_defect("""
+[sender]
+PeerAborted = [
+  "+ Failed if abort_was_asked ignored",
+  "- Failed if no_write_outstanding: note_abort, AcknowledgeAbort(peer)",
+  "+ Failed if not no_write_outstanding: AcknowledgeAbort(peer)",
+]
+Cleared = ["+ Failed ignored"]
+""")
+    sender = protocol.profile("reference+mine").roles["sender"]
+    told = [str(row) for row in sender.rows("Failed", "PeerAborted")]
+    assert told == [
+        " if abort_was_asked ignored", " if not no_write_outstanding: AcknowledgeAbort(peer)", ": note_abort"
+    ]  # fmt: skip
+    assert [str(row) for row in sender.rows("Failed", "Cleared")] == [" ignored"], "what stood there is out of reach"
+    assert sender.rows("Success", "PeerAborted") == REFERENCE.roles["sender"].rows("Success", "PeerAborted")
+
+
+DEFECTS = [
+    ("role", "[recever]", 2, "unknown key or role 'recever' (did you mean 'receiver'?)"),
+    ("key", 'brakes = ["S1"]', 2, "unknown key or role 'brakes' (did you mean 'breaks'?)"),
+    ("fact", "[router]\nClientLeaves = []", 3, "unknown key 'ClientLeaves' (did you mean 'ClientLeft'?)"),
+    ("invariant", 'breaks = ["S31"]', 2, "unknown invariant 'S31' (did you mean 'S3'?)"),
+    ("state", '[router]\nClientLeft = ["+ Wating ignored"]', 3, "unknown state 'Wating' (did you mean 'Waiting'?)"),
+    (
+        "action", '[router]\nClientLeft = ["+ Waiting: AnswrClient"]', 3,
+        "unknown action 'AnswrClient' (did you mean 'AnswerClient'?)",
+    ),
+    ("sign", '[router]\nClientLeft = ["Waiting ignored"]', 3, "a defect row must begin with + or -"),
+    ("decision", 'decisions = { helth = "process_alive" }', 2, "unknown decision or number 'helth' (did you mean 'health'?)"),
+    ("answer", 'decisions = { health = "alive" }', 2, "health cannot be 'alive' (did you mean 'process_alive'?)"),
+]  # fmt: skip
+
+
+@pytest.mark.parametrize(("text", "line", "cause"), [case[1:] for case in DEFECTS], ids=[case[0] for case in DEFECTS])
+def test_a_mistake_in_a_defect_is_named_on_its_line(text: str, line: int, cause: str) -> None:
+    with pytest.raises(BadInput) as refused:
+        with_defect(text)
+    assert str(refused.value) == f"mine.toml:{line}: {cause}"
+
+
+TAKEN_OUT = '"- Waiting -> Answered because detail: AnswerClient(failed), CancelLeg(other_leg)"'
+
+
+@pytest.mark.parametrize(
+    ("rows", "said"),
+    [
+        ('"- Waiting -> Answered: CancelLeg"', "mine.toml:3: Waiting has no such row on LegFailed"),
+        (
+            TAKEN_OUT,
+            "mine.toml:2: role 'router': no row handles LegFailed in Waiting; add a row, or mark it ignored or illegal",
+        ),
+        (
+            f'{TAKEN_OUT}, "+ Waiting ignored"',
+            "mine.toml:3: Waiting has no such row on LegFailed any more: contradicts defect 'other' (other.toml:5)",
+        ),
+        ('"+ Waiting ignored"', "mine.toml:3: contradicts defect 'other' (other.toml:6)"),
+        (
+            '"+ Waiting ignored", "+ Waiting: CancelLeg"',
+            "mine.toml:3: unreachable in Waiting: a row above it has no guards",
+        ),
+    ],
+)
+def test_defects_that_contradict_the_protocol_or_each_other_are_both_named(rows: str, said: str) -> None:
+    protocol = with_defect(f"[router]\nLegFailed = [{rows}]", protocol=with_defect(KEEPS_THE_OTHER_LEG, "other"))
+    with pytest.raises(BadInput) as refused:
+        protocol.profile("reference+other,mine" if "other" in said else "reference+mine")
+    assert str(refused.value) == said
+
+
+def test_two_defects_that_decide_otherwise_contradict_each_other() -> None:
+    protocol = with_defect("numbers = { drain_timeout_s = 7 }")
+    protocol = with_defect("numbers = { drain_timeout_s = 8 }", "other", protocol)
+    with pytest.raises(BadInput) as refused:
+        protocol.profile("reference+mine,other")
+    assert str(refused.value) == "other.toml:2: drain_timeout_s contradicts defect 'mine' (mine.toml:2)"
+
+
+def test_a_name_is_taken_once() -> None:
+    with pytest.raises(BadInput, match=r"^health-says-alive.toml:1: defect 'health-says-alive' is already defined \(/"):
+        with_defect("", "health-says-alive")
+
+
+# --- profiles -------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("entry", "cause"),
+    [
+        ('base = "refrence"', "2: unknown profile 'refrence' (did you mean 'reference'?)"),
+        ('defects = ["set-up"]', "2: unknown defect 'set-up' (did you mean 'set-up-overwrites-failed'?)"),
+        ("numbers = { drain_s = 3 }", "1: unknown decision or number 'drain_s' (did you mean 'drain_timeout_s'?)"),
+        ('without = { set-up = "why" }', "2: unknown defect of the base 'set-up' (valid: )"),
+    ],
+)
+def test_a_mistake_in_a_profile(entry: str, cause: str) -> None:
+    with pytest.raises(BadInput) as refused:
+        with_profiles(load(), Source("profiles.toml", f'[mine]\n{entry}\ntitle = "mine"'))
+    assert str(refused.value).startswith(f"profiles.toml:{cause}")
+
+
+# --- mistakes in the protocol ---------------------------------------------------------------------
+
+SENDER, ROUTER = "[role.sender]", "[role.router]"
+
+# name, what stands there, what is written instead, behind which text, the message behind "protocol.toml:LINE"
+ON_THE_LINE = [
+    ("section", "[bounds]", "[bound]", "", "unknown key 'bound' (did you mean 'bounds'?)"),
+    ("poll", "[poll]", "[poll]\nOdd = 7", "", f"the poll values must match the engines': {POLL_NUMBERS}"),
+    ("state left", '"Transferring -> Failed', '"Transfering -> Failed', SENDER, "unknown state 'Transfering' (did you mean 'Transferring'?)"),
+    ("state reached", "-> Failed because transfer", "-> Fialed because transfer", SENDER, "unknown state 'Fialed' (did you mean 'Failed'?)"),
+    ("lease", "Success with Exposed", "Success with Exposd", SENDER, "unknown state 'Exposd' (did you mean 'Exposed'?)"),
+    ("action", "NotifyDecode(Success)", "NotifDecode(Success)", SENDER, "unknown action 'NotifDecode' (did you mean 'NotifyDecode'?)"),
+    ("no row", "Waiting -> Answered", "Waiting => Answered", ROUTER, "'Waiting => Answered: AnswerClient(ok)' is not a valid row; write "),
+    ("nothing said", '"Answered ignored"', '"Answered"', ROUTER, "'Answered' is not a valid row; write "),
+    ("out of reach", '"Answered ignored"', '"Waiting ignored"', ROUTER, "unreachable in Waiting: a row above it has no guards"),
+    ("a pair elsewhere", "Unreserved -> Reserved", "Failed with Unreserved -> Released", SENDER, "'Poll with Lease' is a row of `pairs`, and only there"),
+    ("a pair that rests", "Failed with Exposed -> Draining", "Failed with Exposed ignored", SENDER, "a row of pairs must lead to another state"),
+    ("number", "value = 5, says", 'value = "5", says', "", "`value` must be a non-negative number, got '5'"),
+    ("bound", "recover_s = 60", "recover_s = -60", "", "`recover_s` must be a non-negative number, got -60"),
+    ("limit", "< bootstrap_timeout_s", "< bootstrap_s", "[limits]", "unknown number 'bootstrap_s' (did you mean 'bootstrap_timeout_s'?)"),
+]  # fmt: skip
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "after", "cause"), [c[1:] for c in ON_THE_LINE], ids=[c[0] for c in ON_THE_LINE]
+)
+def test_a_mistake_is_named_on_its_line(old: str, new: str, after: str, cause: str) -> None:
+    text, line = changed(old, new, after)
+    said = refusal(text)
+    assert said.startswith(f"protocol.toml:{line}: {cause}"), said
+
+
+def test_a_cell_of_which_nothing_is_said() -> None:
+    text, _ = changed('"Absent, Announced, Success', '"Announced, Success', "[role.sender.AbortRequested]")
+    said = "role 'sender': no row handles AbortRequested in Absent; add a row, or mark it ignored or illegal"
+    assert refusal(text).endswith(said)
+    text, _ = changed('"Unknown, Known -> Known', '"Unknown, Known if rank_is_known -> Known')
+    assert "no row handles DpRankRegistered in Unknown when no guard holds" in refusal(text)
+
+
+def test_a_state_that_nothing_leads_to_and_a_way_out_of_a_terminal_one() -> None:
+    text = TEXT.replace('states = ["Waiting", "Answered"]', 'states = ["Waiting", "Answered", "Limbo"]')
+    text = text.replace('"Answered ignored"', '"Answered, Limbo ignored"')
+    assert refusal(text).endswith("role 'router': no row ever leads to state 'Limbo'")
+    text, line = changed('"Answered ignored"', '"Answered -> Waiting"', ROUTER)
+    assert refusal(text).endswith(f"terminal state 'Answered' has an exit to 'Waiting' (protocol.toml:{line})")
+
+
+def test_what_no_code_carries_out_is_refused_where_machines_are_made() -> None:
+    text, line = changed("was_last_write", "was_last_rite", SENDER)
+    with pytest.raises(BadInput, match=rf"^protocol.toml:{line}: unknown guard 'was_last_rite' \(did you mean"):
+        Machine("sender", parse(Source("protocol.toml", text)).profile("reference"))
+    text, line = changed("uncount_write", "discount_write", SENDER)
+    with pytest.raises(BadInput, match=rf"^protocol.toml:{line}: unknown update 'discount_write' \(did you mean"):
+        Machine("sender", parse(Source("protocol.toml", text)).profile("reference"))
+    for old, new, cause in (
+        ("[numbers]", '[decision.mood]\nasks = "?"\ngood = "1"\nbad = "2"\n[numbers]', "carries out mood = 'bad'"),
+        ("stops_scheduler =", "ends_scheduler =", "lacks the answer 'stops_scheduler'"),
+    ):
+        protocol = parse(Source("protocol.toml", changed(old, new)[0]))
+        with pytest.raises(BadInput, match=cause):
+            Machines(protocol, protocol.profile("reference"))
+
+
+# --- what is no TOML at all -----------------------------------------------------------------------
+
+
+def test_toml_that_does_not_parse_names_its_line() -> None:
+    text, line = changed('title = "', "title = ", SENDER)
+    assert refusal(text).startswith(f"protocol.toml:{line}: not valid TOML: ")
+    assert refusal('[role.sender]\nstates = ["Absent",\n').startswith("protocol.toml:3: not valid TOML: ")
+
+
+def test_a_file_that_cannot_be_read(tmp_path: Path) -> None:
+    with pytest.raises(BadInput, match="cannot be read: No such file or directory; check the path"):
+        Source(tmp_path / "gone.toml")
+    (tmp_path / "binary.toml").write_bytes(b"\xff\xfe\x00")
+    with pytest.raises(BadInput, match=":1: is not UTF-8 text; a TOML file was expected"):
+        Source(tmp_path / "binary.toml")
+
+
+def test_nearest_lists_what_is_valid_when_nothing_is_close() -> None:
+    assert nearest("zzz", ["b", "a"]) == " (valid: a, b)"
+    assert nearest("zzz", map(str, range(13))) == f" (valid: {', '.join(sorted(map(str, range(13)))[:12])}, ...)"
+
+
+# --- pages that show the spec ---------------------------------------------------------------------
+
+
+def test_a_comment_changes_no_digest_and_a_row_does() -> None:
+    """Committed results belong to the tables, not to their text."""
+    text, _ = changed("# nobody else knows the addresses", "# another reason")
+    commented = parse(Source("protocol.toml", f"# new\n{text}"))
+    assert commented.profile("reference").digest == REFERENCE.digest
+    text, _ = changed("uncount_write, CancelDeadline(transfer), ", "uncount_write, ", SENDER)
+    assert parse(Source("protocol.toml", text)).profile("reference").digest != REFERENCE.digest
+
+
+def test_generated_pages_are_fresh_and_none_is_left_over(tmp_path: Path) -> None:
+    pages = documents(load())
+    for name, text in pages.items():
+        assert (HOUSE / name).read_text(encoding="utf-8") == text, f"{name} is stale: run {COMMAND}"
+    found = {f"docs/diagrams/{path.name}" for path in (HOUSE / "docs" / "diagrams").iterdir()}
+    assert found == {name for name in pages if name.startswith("docs/diagrams/")}
+    assert {path.relative_to(tmp_path).as_posix() for path in write_docs(tmp_path)} == pages.keys()
+
+
+def test_pictures_follow_the_profile() -> None:
+    sglang = load().profile("sglang-0.5.23").roles["router"]
+    assert mermaid(REFERENCE.roles["router"]) == (
+        "stateDiagram-v2\n    [*] --> Waiting\n    Waiting --> Answered : DecodeAnswered<br/>LegFailed<br/>ClientLeft\n"
+    )
+    assert "Waiting --> HalfFailed : LegFailed\n" in mermaid(sglang) and ">HalfFailed<" in svg(sglang, "sglang")
+
+
+def test_texts_of_a_picture_never_overlap() -> None:
+    """A monospaced letter is at most 0.61 of its size wide, so the room that a text takes is known."""
+    for profile in load().profiles.values():
+        for role in profile.roles.values():
+            drawn = re.findall(r'<text x="(\d+)" y="(\d+)" [^>]*size="(\d+)"[^>]*>([^<]+)<', svg(role, profile.name))
+            boxes = sorted((int(y), int(x), int(x) + len(text) * int(size) * 0.61) for x, y, size, text in drawn)
+            assert len(boxes) > len(role.states) / 2
+            for number, (y, left, right) in enumerate(boxes):
+                below = itertools.takewhile(lambda box, y=y: box[0] < y + 11, boxes[number + 1 :])
+                assert not [box for box in below if box[1] < right and left < box[2]], (role.name, profile.name)

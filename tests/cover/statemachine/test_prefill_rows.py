@@ -1,0 +1,100 @@
+"""Prefill's aux rows, and the end of failed writes: a sender whose host does nothing until the test says so."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from support.sim_stage import Stage, shape
+
+from kvpoll.sim.inputs.topology import Topology
+from kvpoll.spec.trace import HealthReported
+from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.statemachine.ranks.host import Destination, Listing
+
+
+class Scene(Stage):
+    """posted: room -> to whom the end of its write is reported. settled: peers whose failed writes were ended."""
+
+    def __init__(self, rows: int) -> None:
+        super().__init__(Topology(prefill=shape(rows=rows), decode=shape(count=2), proves_exit=False))
+        self.posted: dict[int, Any] = {}
+        self.settled: list[str] = []
+        world: Any = self.world
+        world.post = lambda writer, own, *rest: self.posted.update({own.room: writer})
+        world.settle_writes = lambda node, peer: self.settled.append(peer.name)
+        world.send = lambda *message: None
+        self.rank: Any = self.cluster().rank("P0")
+
+    def send(self, target: str, room: int, row: int | None = 0) -> None:
+        own = Incarnation(room, 0, 0)
+        self.rank.admit(own.pair)
+        self.rank.receive("Metadata", own, Destination(target, own, 0, (room,), row))
+        self.rank.send(own.pair, (room,), True)
+
+    def end(self, room: int, outcome: str) -> None:
+        self.posted[room].write_ended(Incarnation(room, 0, 0), outcome)
+        self.until(self.world.now + 0.01)
+
+    def counts(self) -> tuple[int, int]:
+        kept = self.rank.kept()
+        return kept["aux_rows"], kept["waiting_writes"]
+
+
+def test_a_paused_peer_leaves_the_last_quarter_of_the_rows_to_the_others() -> None:
+    scene = Scene(rows=8)
+    for room in range(1, 21):
+        scene.send("D0", room)
+    assert scene.counts() == (6, 14)
+    scene.send("D1", 100)
+    assert [writer.row for writer in scene.posted.values()] == [0, 1, 2, 3, 4, 5, 6]
+    for room in (100, *range(1, 21)):
+        scene.end(room, "completed")
+        rows = [writer.row for writer in scene.rank.rows.in_use.values()]
+        assert len(set(rows)) == len(rows) and all(row < 8 for row in rows)
+    assert [room for room in scene.posted if room != 100] == list(range(1, 21))
+    assert scene.counts() == (0, 0) and scene.rank.is_quiet
+
+
+def test_a_write_that_waits_for_a_row_is_given_up_with_its_request() -> None:
+    scene = Scene(rows=1)
+    for room in (1, 2, 3):
+        scene.send("D0", room)
+    scene.rank.abort((2, 0), "client_left")
+    scene.end(1, "completed")
+    assert list(scene.posted) == [1, 3] and (2, 0) not in scene.rank.held
+
+
+def test_a_write_whose_row_another_rank_fills_takes_none() -> None:
+    scene = Scene(rows=1)
+    scene.send("D0", 1)
+    scene.send("D0", 2, row=None)
+    assert list(scene.posted) == [1, 2] and scene.counts() == (1, 0)
+
+
+def test_a_rank_is_unhealthy_while_failed_writes_hold_all_its_rows() -> None:
+    scene = Scene(rows=1)
+    scene.send("D0", 1)
+    scene.send("D1", 2)
+    scene.end(1, "failed")
+    assert list(scene.posted) == [1] and not scene.of(HealthReported, node="P0")[-1].healthy
+    scene.end(1, "settled")
+    assert list(scene.posted) == [1, 2] and scene.of(HealthReported, node="P0")[-1].healthy
+
+
+def test_a_failed_write_is_over_when_its_target_has_ended_and_not_when_it_has_a_successor() -> None:
+    scene = Scene(rows=1)
+    scene.send("D0", 1)
+    scene.end(1, "failed")
+    scene.rank.peers.meet("D0", Listing(1))
+    assert scene.rank.peers.find("D0", 0).is_replaced and scene.settled == []
+    scene.rank.peers.ended("D0", 0)
+    assert scene.settled == ["D0"]
+
+
+def test_a_write_that_fails_after_its_target_has_ended_is_over_too() -> None:
+    scene = Scene(rows=1)
+    scene.send("D0", 1)
+    scene.rank.peers.ended("D0", 0)
+    scene.settled.clear()
+    scene.end(1, "failed")
+    assert scene.settled == ["D0"]

@@ -1,0 +1,1 @@
+"""Helpers and test doubles that tests in several folders share. Import them as ``support.NAME``."""
