@@ -1,13 +1,15 @@
 """The search: run generated cases, put aside the violations that a finding already explains, and shrink the others.
 
 A finding explains a violation that has one of its symptoms, in a case that has all of its ingredients. The first
-violation of each invariant is shrunk at once. The others get a third of the time, new symptoms first.
+violation of each invariant is shrunk at once. The others get a third of the time, and the invariants take turns,
+so that one that is violated in many ways does not hold up the rest.
 """
 
 from __future__ import annotations
 
 import os
 import time
+from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
@@ -51,6 +53,7 @@ class Search:
         self._cases = (case for case in generate(seed, driver.pipelines) if driver.accepts(case.topology))
         self._suspects: list[tuple[Symptom, Case, Run]] = []
         self._shrinking_s = 0.0
+        self._shrinks: Counter[str] = Counter()  # by invariant
 
     def __iter__(self) -> Iterator[Report]:
         """Search until the budget is used. Yields the report after each case, and after each shrinking."""
@@ -105,11 +108,11 @@ class Search:
     def _rank(self, suspect: tuple[Symptom, Case, Run]) -> tuple[int, ...]:
         wanted, case, _ = suspect
         known = [symptom(violated) for finding in self.report.findings for violated in finding.violations]
-        same_invariant = sum(invariant == wanted[0] for invariant, _ in known)
-        return min(same_invariant, 1), known.count(wanted), same_invariant, len(ingredients(case)), len(case.steps)
+        return self._shrinks[wanted[0]], known.count(wanted), len(ingredients(case)), len(case.steps)
 
     def _shrink(self, wanted: Symptom, case: Case, run: Run) -> None:
         runs = {case: run}
+        self._shrinks[wanted[0]] += 1
 
         def fails(candidate: Case) -> bool:
             if time.monotonic() >= self._end or self._explaining(wanted, next(reversed(runs))):
