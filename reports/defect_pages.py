@@ -83,8 +83,9 @@ def _methods(kind: type[hooks.Hooks]) -> str:
     for heading, is_step in (("Step", True), ("Action or value", False)):
         rows = [
             (f"`{_signature(name, member)}`", str(member.__doc__).replace("``", "`"))
-            for name, member in members.items() if (name in steps_of(kind)) == is_step
-        ]  # fmt: skip
+            for name, member in members.items()
+            if (name in steps_of(kind)) == is_step
+        ]
         found += [markdown((heading, "What it does"), rows)] if rows else []
     return "\n\n".join(found)
 

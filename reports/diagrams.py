@@ -317,10 +317,15 @@ def page(protocol: Protocol) -> str:
         for name, invariant in INVARIANTS.items()
     ]
     parts = [
-        PREFACE.rstrip(), "## Machines", *machines,
-        "## Defects", DEFECTS, markdown(("defect", "what happens", "violates", "source"), defects),
-        "## Invariants", markdown(("id", "name", "class", "what must hold", "violated by"), invariants),
-    ]  # fmt: skip
+        PREFACE.rstrip(),
+        "## Machines",
+        *machines,
+        "## Defects",
+        DEFECTS,
+        markdown(("defect", "what happens", "violates", "source"), defects),
+        "## Invariants",
+        markdown(("id", "name", "class", "what must hold", "violated by"), invariants),
+    ]
     return "\n\n".join(parts) + "\n"
 
 

@@ -119,9 +119,18 @@ def _board(axes: Axes, queue_name: str) -> None:
 
 def _key(axes: Axes) -> None:
     box = axes.legend(
-        loc="upper left", fontsize=style.SMALL_PT, facecolor=_BOARD, edgecolor="none", framealpha=0.7,
-        ncols=2, columnspacing=1.2, handlelength=1.0, handletextpad=0.5, borderpad=0.2, labelspacing=0.15,
-    )  # fmt: skip
+        loc="upper left",
+        fontsize=style.SMALL_PT,
+        facecolor=_BOARD,
+        edgecolor="none",
+        framealpha=0.7,
+        ncols=2,
+        columnspacing=1.2,
+        handlelength=1.0,
+        handletextpad=0.5,
+        borderpad=0.2,
+        labelspacing=0.15,
+    )
     for words in box.get_texts():
         words.set_color(_CHALK)
 
@@ -187,9 +196,18 @@ def _curve(axes: Axes, points: Mapping[str, Iterable[Point]], xlabel: str, ylabe
         below = [max(0.0, rate - bound.low) for rate, bound in zip(rates, bounds, strict=True)]
         above = [max(0.0, bound.high - rate) for rate, bound in zip(rates, bounds, strict=True)]
         axes.errorbar(
-            xs, rates, yerr=[below, above], label=label, color=colour, marker=marker, markersize=5,
-            linestyle=dashes, linewidth=1.5, capsize=2.5, elinewidth=1.0,
-        )  # fmt: skip
+            xs,
+            rates,
+            yerr=[below, above],
+            label=label,
+            color=colour,
+            marker=marker,
+            markersize=5,
+            linestyle=dashes,
+            linewidth=1.5,
+            capsize=2.5,
+            elinewidth=1.0,
+        )
     axes.set_ylim(-0.03, 1.05)
     axes.grid(visible=True, color=style.RULE, linewidth=0.6)
     axes.set_axisbelow(True)

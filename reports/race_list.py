@@ -24,8 +24,11 @@ def tables() -> str:
     lines = [
         f"Of these {len(races)} scenarios, {len(races) - analogues} model the mechanism of their report. Those marked "
         "*analogue* share only its symptom.",
-        "", "| Report | Symptom | Cause | Violates | Command |", "|---|---|---|---|---|", *map(_row, races),
-    ]  # fmt: skip
+        "",
+        "| Report | Symptom | Cause | Violates | Command |",
+        "|---|---|---|---|---|",
+        *map(_row, races),
+    ]
     return "\n".join(lines)
 
 

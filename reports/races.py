@@ -60,9 +60,12 @@ def draw_all(out: Path, progress: Progress = lambda line: None, trials: int = 40
     progress(f"success against lateness: {trials} seeds at each of {len(LATENESS_S)} points")
     curve = out / "registration-lateness.png"
     draw_success_curve(
-        lateness_points(protocol, trials), curve, "bootstrap server late by (s)",
-        "requests that succeed once it listens", "sglang#25125: five attempts cover about 12 s, reference any lateness",
-    )  # fmt: skip
+        lateness_points(protocol, trials),
+        curve,
+        "bootstrap server late by (s)",
+        "requests that succeed once it listens",
+        "sglang#25125: five attempts cover about 12 s, reference any lateness",
+    )
     return [*drawn, curve]
 
 
@@ -125,9 +128,13 @@ def _succeeds_when_late(protocol: Protocol, scenario: Scenario, profile: Any, la
     timing = dataclasses.replace(scenario.timing, hostile_s=late_s + 80.0, probes=0, quiet_s=1.0)
     late = tuple(dataclasses.replace(fault, for_s=late_s) for fault in scenario.faults)
     run = Run(
-        protocol, dataclasses.replace(scenario, timing=timing), profile, seed,
-        arrivals=[Arrival(late_s + 45.0, 2000, 8)], faults=late,
-    )  # fmt: skip
+        protocol,
+        dataclasses.replace(scenario, timing=timing),
+        profile,
+        seed,
+        arrivals=[Arrival(late_s + 45.0, 2000, 8)],
+        faults=late,
+    )
     return run().succeeded == 1
 
 

@@ -204,7 +204,10 @@ def story(events: Sequence[Any], focus: Pair | None = None) -> Story:
     drawn = _thinned([arrow for arrow in drawn if arrow.begin_s <= end_s and arrow.end_s >= begin_s])
     clipped = [arrow._replace(end_s=min(arrow.end_s, end_s)) for arrow in drawn]
     return Story(
-        pair, begin_s, end_s, taking_part,
+        pair,
+        begin_s,
+        end_s,
+        taking_part,
         [bar._replace(end_s=min(bar.end_s, end_s)) for bar in _bars(timeline, pair) if bar.begin_s <= end_s],
         clipped,
         _faults(timeline, taking_part, begin_s, end_s),
@@ -213,7 +216,7 @@ def story(events: Sequence[Any], focus: Pair | None = None) -> Story:
         violations,
         next((e.t for e in events if isinstance(e, trace.Healed) and begin_s <= e.t <= end_s), None),
         {lane: timeline.roles.get(lane) or ROLES.get(lane[:1], "") for lane in taking_part},
-    )  # fmt: skip
+    )
 
 
 def _window(

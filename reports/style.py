@@ -196,9 +196,14 @@ class Sheet:
         """Words in white on a small red plate."""
         x0, y0, x1, y1 = box
         plate = FancyBboxPatch(
-            (x0 + 0.5, y0 + 0.5), x1 - x0 - 1, y1 - y0 - 1, boxstyle="round,pad=0,rounding_size=2",
-            facecolor=ALARM, linewidth=0, zorder=7,
-        )  # fmt: skip
+            (x0 + 0.5, y0 + 0.5),
+            x1 - x0 - 1,
+            y1 - y0 - 1,
+            boxstyle="round,pad=0,rounding_size=2",
+            facecolor=ALARM,
+            linewidth=0,
+            zorder=7,
+        )
         self.axes.add_patch(plate)
         self.text((x0 + x1) / 2, (y0 + y1) / 2, words, PAPER, ha="center", weight="bold")
 

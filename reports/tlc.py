@@ -31,7 +31,12 @@ from kvpoll.spec.protocol import SPEC, Profile, Protocol, load
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import Released
 
-PROFILES: Final = ("reference", "before-sglang-24772", "before-sglang-21299", "reference+pages-reused-at-once")
+PROFILES: Final = (
+    "reference",
+    "sglang-0.5.23+set-up-overwrites-failed",
+    "before-sglang-21299",
+    "reference+pages-reused-at-once",
+)
 FOLDER: Final = Path("build/tlc")
 LIMIT_S: Final = 120
 

@@ -79,9 +79,10 @@ class Admin(Collector):
     def _declare_dead(self, death: _Death) -> tuple[HTTPStatus, Any]:
         named = {"engine": death.engine, "epoch": death.epoch}
         concerned = [
-            each for each in self._endpoints
+            each
+            for each in self._endpoints
             if any(named.items() <= peer.items() for peer in each.health()["waiting_for"])
-        ]  # fmt: skip
+        ]
         if not concerned:
             return HTTPStatus.NOT_FOUND, {"error": "no page of this rank waits for that peer; see GET /health"}
         for endpoint in concerned:

@@ -129,9 +129,13 @@ class Endpoint(RankClient, ABC):
         self._metrics_closes: list[Callable[[], None]] = []
         with selected(settings.pool.regions() if settings.pool else ()), ExitStack() as undo:
             self._plane = ControlPlane(
-                self.node, self.epoch, settings.host, settings.port, advertise=settings.advertise,
+                self.node,
+                self.epoch,
+                settings.host,
+                settings.port,
+                advertise=settings.advertise,
                 secret=own_secret() if settings.secret is None else settings.secret,
-            )  # fmt: skip
+            )
             undo.callback(self._plane.close)
             self._build(undo)
             self._thread = Thread(f"kvpoll {self.node}", self._run, defects=self.host.loop.defects)
@@ -176,10 +180,21 @@ class Endpoint(RankClient, ABC):
         layout, fallback = settings.layout, listens("tcp", settings.host, settings.advertise)
         memory = Memory(layout, settings.transport, options, settings.pool, fallback)
         config = RankConfig(
-            self.name, self.node, self.epoch, settings.sizes, layout.page_count, layout.rows, settings.dp, settings.pp,
-            settings.tp, settings.cp, layout.all_layers, settings.follows_room, self._has_dp_attention,
+            self.name,
+            self.node,
+            self.epoch,
+            settings.sizes,
+            layout.page_count,
+            layout.rows,
+            settings.dp,
+            settings.pp,
+            settings.tp,
+            settings.cp,
+            layout.all_layers,
+            settings.follows_room,
+            self._has_dp_attention,
             layout.rank_groups,
-        )  # fmt: skip
+        )
 
         def make_rank(host: Host) -> Sender | Receiver:
             self.rank = self._make_rank(host, config, watch)
@@ -187,11 +202,22 @@ class Endpoint(RankClient, ABC):
             return self.rank
 
         self.host = host = Host(
-            self.protocol, self.profile, self._plane, loop, _Lengths(layout.page_tokens), self._servers(),
-            memory, make_rank,
-            seed=self.epoch, token=self._token(), info=self._info(), fits=self._problem, moment=self.log,
-            stream=stream, watch=watch,
-        )  # fmt: skip
+            self.protocol,
+            self.profile,
+            self._plane,
+            loop,
+            _Lengths(layout.page_tokens),
+            self._servers(),
+            memory,
+            make_rank,
+            seed=self.epoch,
+            token=self._token(),
+            info=self._info(),
+            fits=self._problem,
+            moment=self.log,
+            stream=stream,
+            watch=watch,
+        )
         undo.callback(host.close)
         undo.callback(host.transport.close)
         self._end_life = begin_life(self.node, self.epoch)
@@ -218,9 +244,13 @@ class Endpoint(RankClient, ABC):
 
     def _record(self, path: Path, origin: float) -> TraceFile:
         header = {
-            "node": self.node, "epoch": self.epoch, "profile": self.profile.name, "spec": self.profile.digest,
-            "part": True, **began(origin),
-        }  # fmt: skip
+            "node": self.node,
+            "epoch": self.epoch,
+            "profile": self.profile.name,
+            "spec": self.profile.digest,
+            "part": True,
+            **began(origin),
+        }
         try:
             return TraceFile(unwritten(path), header)
         except OSError as error:
@@ -249,9 +279,10 @@ class Endpoint(RankClient, ABC):
         is_ending, defects = self.is_draining or self.is_closed, self.host.loop.defects
         return self._status._replace(
             ending="closed" if not self._thread.is_alive() else "draining" if is_ending else None,
-            transfers=len(self._admitted), defects=tuple(defects.counts),
+            transfers=len(self._admitted),
+            defects=tuple(defects.counts),
             broken_threads=(*defects.broken_names(), *[self._thread.name] * self._is_stuck()),
-        )  # fmt: skip
+        )
 
     def health_changed(self) -> None:
         """Keep the last answer current, for a caller that finds the endpoint's thread busy."""

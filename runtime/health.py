@@ -44,14 +44,22 @@ def measure(host: Host) -> Status:
     is_blocked = isinstance(rank, Sender | Receiver) and rank.is_starved
     waiting = len(rank.rowless) if isinstance(rank, Receiver) else host.writes.waiting
     return Status(
-        can_serve=rank.can_serve(), is_drained=rank.is_drained, is_blocked=is_blocked, is_stalled=rank.is_stalled,
-        is_bootstrap_down=host.is_bootstrap_down, last_answer=host.last_answer,
+        can_serve=rank.can_serve(),
+        is_drained=rank.is_drained,
+        is_blocked=is_blocked,
+        is_stalled=rank.is_stalled,
+        is_bootstrap_down=host.is_bootstrap_down,
+        last_answer=host.last_answer,
         state=rank.registrar.state.lower() if isinstance(rank, Sender) else "serving",
         used_up=(*host.plane.used_up, *["aux_rows"] * bool(waiting), *["quarantine"] * is_blocked),
-        quarantined_pages=rank.quarantined_pages(), waiting_for=rank.quarantined_by_peer(), waiting_writes=waiting,
-        peer_versions=host.peer_releases(), rooms=len(rank.rooms), writes=len(host.writes),
+        quarantined_pages=rank.quarantined_pages(),
+        waiting_for=rank.quarantined_by_peer(),
+        waiting_writes=waiting,
+        peer_versions=host.peer_releases(),
+        rooms=len(rank.rooms),
+        writes=len(host.writes),
         bytes_written=host.writes.bytes_done,
-    )  # fmt: skip
+    )
 
 
 def report(status: Status) -> dict[str, Any]:

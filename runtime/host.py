@@ -14,7 +14,7 @@ from functools import partial
 from operator import attrgetter
 from random import Random
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 from zlib import crc32
 
 from kvpoll.runtime.bootstrap.client import Act, BootstrapClient, Caller
@@ -33,6 +33,7 @@ from kvpoll.runtime.pools.layout import Layout
 from kvpoll.runtime.pools.published import Published
 from kvpoll.runtime.probes import Probes
 from kvpoll.runtime.writes import Reach, Writes
+from kvpoll.spec.bounded import put_newest
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.trace import Answered, Delivered, Lost, Marked, Pair, Requested, Sent, Stream
 from kvpoll.spec.vocabulary import Incarnation
@@ -82,27 +83,43 @@ ASKS: Final = (wire.Metadata, wire.Abort, wire.KeepAlive)
 OWNED: Final[dict[str, Any]] = {each.__name__: each for each in (wire.KeepAlive, wire.WriteRequest, wire.WriteGrant)}
 """The hints that carry the sender's own incarnation."""
 
-K = TypeVar("K")
-V = TypeVar("V")
 _log = logging.getLogger("kvpoll.runtime")
 
 
 def rank_info(
-    plane: ControlPlane, layout: Layout, sizes: Sizes, place: Coordinate, follows_room: bool, dp_attention: bool,
+    plane: ControlPlane,
+    layout: Layout,
+    sizes: Sizes,
+    place: Coordinate,
+    follows_room: bool,
+    dp_attention: bool,
     http_port: int | None = None,
-) -> RankInfo:  # fmt: skip
+) -> RankInfo:
     """What the prefill rank at this place of its engine registers as."""
     ip, _, port = plane.endpoint.removeprefix("tcp://").rpartition(":")
     kind = "attn_dp" if dp_attention else "system_dp"
     dp: dict[str, Any] = {f"{kind}_size": sizes.dp, f"{kind}_rank": place.dp}
     return RankInfo(
-        rank_ip=ip, rank_port=int(port), page_size=layout.page_tokens, kv_cache_dtype=layout.dtype,
-        attn_tp_size=sizes.tp, attn_tp_rank=place.tp, attn_cp_size=sizes.cp, attn_cp_rank=place.cp,
-        pp_size=sizes.pp, pp_rank=place.pp, **dp,
+        rank_ip=ip,
+        rank_port=int(port),
+        page_size=layout.page_tokens,
+        kv_cache_dtype=layout.dtype,
+        attn_tp_size=sizes.tp,
+        attn_tp_rank=place.tp,
+        attn_cp_size=sizes.cp,
+        attn_cp_rank=place.cp,
+        pp_size=sizes.pp,
+        pp_rank=place.pp,
+        **dp,
         load_balance_method="follow_bootstrap_room" if follows_room else "total_requests",
-        process_epoch=plane.epoch, rank_name=plane.node, node=plane.node, layers=layout.all_layers,
-        wire_version=wire.VERSION, features=wire.FEATURES, prefill_http_port=http_port,
-    )  # fmt: skip
+        process_epoch=plane.epoch,
+        rank_name=plane.node,
+        node=plane.node,
+        layers=layout.all_layers,
+        wire_version=wire.VERSION,
+        features=wire.FEATURES,
+        prefill_http_port=http_port,
+    )
 
 
 class Host:
@@ -170,9 +187,13 @@ class Host:
         self._heartbeats = Heartbeats(profile.number("heartbeat_interval_s"), loop.now, self._ping, self._missed)
         with ExitStack() as undo, loop.defects.collecting():
             self.transport, self.pool, self._behind, probe_at = open_memory(
-                memory, self.node, self.epoch, info is not None, lambda: self.writes.wake(),
+                memory,
+                self.node,
+                self.epoch,
+                info is not None,
+                lambda: self.writes.wake(),
                 lambda node, epoch: loop.post(self._saw_close, node, epoch),
-            )  # fmt: skip
+            )
             undo.callback(self.transport.close)
             self._probes = Probes(loop, self.transport, probe_at)
             self._guard = Guard(loop, self.transport)
@@ -323,7 +344,7 @@ class Host:
         if not reason:
             self._reasons.pop(own[:2], None)
         elif own.pair not in self._reasons:
-            _keep(self._reasons, own.pair, reason)
+            put_newest(self._reasons, own.pair, reason, REASONS_MAX)
 
     def _cause_in(self, own: Incarnation, told: str | None) -> str | None:
         """The cause that a peer names. The reason behind its colon is kept for people."""
@@ -354,7 +375,7 @@ class Host:
                 self._probes.answer(envelope, hint)
                 return
             if type(hint) is wire.Hello:
-                _keep(self._releases, (envelope.node, envelope.epoch), hint.release)
+                put_newest(self._releases, (envelope.node, envelope.epoch), hint.release, REASONS_MAX)
                 return
             message = hint
         kind, peers, epoch = type(message), self.rank.peers, envelope.epoch
@@ -507,7 +528,7 @@ class Host:
         if fence and self.info is None and self.transport.caps.one_sided and self.transport.fence(*life):
             return True
         if life not in self._ended and has_ended(*life):
-            _keep(self._ended, life, monotonic())
+            put_newest(self._ended, life, monotonic(), REASONS_MAX)
         return monotonic() > self._ended.get(life, math.inf) + PLACED_S
 
     def _saw_close(self, own_name: str, epoch: int) -> None:
@@ -568,14 +589,14 @@ class Host:
             problem = self._fits(body)
             if problem is not None:
                 _log.error("%s: prefill engine %s cannot be used: %s", self.node, engine, problem)
-                _keep(self.misfits, engine, problem)
+                put_newest(self.misfits, engine, problem, REASONS_MAX)
                 status = MISMATCH
         elif status == 200 and route == "GET /route":
-            _keep(self._features, (detail, body.process_epoch or 0), tuple(body.features or ()))
+            put_newest(self._features, (detail, body.process_epoch or 0), tuple(body.features or ()), REASONS_MAX)
             body = {detail: listing_of(body)}
         elif route == "GET /route":
             told = f"GET {engine}/route: {status}; is this the address of prefill's bootstrap server?"
-            _keep(self.misfits, engine, told)
+            put_newest(self.misfits, engine, told, REASONS_MAX)
         answered(status, body)
 
     def plan(self, engine: str) -> Plan:
@@ -584,8 +605,17 @@ class Host:
 
     # -- writes
 
-    def post(self, rank: Writer, own: Incarnation, destination: Destination, chunk: int, first: int,
-             pages: tuple[int, ...], last: bool, aux: Any = None) -> None:  # fmt: skip
+    def post(
+        self,
+        rank: Writer,
+        own: Incarnation,
+        destination: Destination,
+        chunk: int,
+        first: int,
+        pages: tuple[int, ...],
+        last: bool,
+        aux: Any = None,
+    ) -> None:
         """Write pages of a prompt to decode's."""
         self.writes.post(rank, own, destination, chunk, first, pages, last, aux)
 
@@ -618,14 +648,6 @@ class Host:
         """End all HTTP calls, and their thread."""
         self._guard.join(1.0)
         self._caller.close()
-
-
-def _keep(table: dict[K, V], key: K, value: V) -> None:
-    """Note the newest; the oldest is forgotten where there are many."""
-    table.pop(key, None)
-    table[key] = value
-    if len(table) > REASONS_MAX:
-        del table[next(iter(table))]
 
 
 def _of(message: wire.Metadata | wire.Abort | wire.KeepAlive, envelope: Envelope) -> Incarnation:

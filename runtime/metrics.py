@@ -99,8 +99,9 @@ class EndpointMetrics(Collector):
         """Every metric, as it is now. Any thread."""
         node, status = self._endpoint.node, self._endpoint.status()
         for name, when, count in (
-            ("bootstrap", "before", self._bootstrap_failed), ("transfer", "after", self._transfer_failed)
-        ):  # fmt: skip
+            ("bootstrap", "before", self._bootstrap_failed),
+            ("transfer", "after", self._transfer_failed),
+        ):
             says = f"Requests that failed {when} pages were assigned."
             failed = CounterMetricFamily(f"sglang:num_{name}_failed_reqs", says, labels=["node"])
             failed.add_metric([node], count)

@@ -26,8 +26,10 @@ def snapshot(metrics: EndpointMetrics, node: str) -> Snapshot:
     """The current values, and the latencies since the last snapshot."""
     found: Snapshot = [
         (family.type, family.name, family.documentation, sample.labels, sample.value)
-        for family in metrics.collect() if family.name.startswith("kvpoll_") for sample in family.samples
-    ]  # fmt: skip
+        for family in metrics.collect()
+        if family.name.startswith("kvpoll_")
+        for sample in family.samples
+    ]
     says, latencies = "From WaitingForInput to Success.", metrics.latencies_ms
     return found + [("histogram", LATENCY, says, {"node": node}, latencies.popleft()) for _ in range(len(latencies))]
 

@@ -99,10 +99,13 @@ def resolved(settings: Settings) -> Settings:
     is_far = settings.transport is DEFAULT_TRANSPORT and not is_loopback(host)
     bootstrap = str(server or "")
     return replace(
-        settings, host=host, advertise=None if own == host else own, bootstrap=bootstrap,
+        settings,
+        host=host,
+        advertise=None if own == host else own,
+        bootstrap=bootstrap,
         name=bootstrap if server and settings.name == settings.bootstrap else settings.name,
         transport="tcp" if is_far else settings.transport,
-    )  # fmt: skip
+    )
 
 
 def check(settings: Settings, side: str) -> None:

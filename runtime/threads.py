@@ -148,9 +148,14 @@ class Thread(threading.Thread):
     """
 
     def __init__(
-        self, name: str, work: Callable[[], object], recover: Callable[[str], None] | None = None, *,
-        defects: Defects | None = None, daemon: bool = True,
-    ) -> None:  # fmt: skip
+        self,
+        name: str,
+        work: Callable[[], object],
+        recover: Callable[[str], None] | None = None,
+        *,
+        defects: Defects | None = None,
+        daemon: bool = True,
+    ) -> None:
         super().__init__(name=name, target=work, daemon=daemon)
         self._recover, self._defects = recover, defects or current()
         self._prepare: Callable[[], None] | None = getattr(_local, "prepare", None)

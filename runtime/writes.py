@@ -146,9 +146,16 @@ class Writes:
             disconnect(node, epoch)
 
     def post(
-        self, writer: Writer, own: Incarnation, destination: Destination, chunk: int, first: int,
-        pages: tuple[int, ...], last: bool, aux: AuxRow | Offer | None = None,
-    ) -> None:  # fmt: skip
+        self,
+        writer: Writer,
+        own: Incarnation,
+        destination: Destination,
+        chunk: int,
+        first: int,
+        pages: tuple[int, ...],
+        last: bool,
+        aux: AuxRow | Offer | None = None,
+    ) -> None:
         """Write pages of a prompt to the destination's, and the aux row if the write holds one."""
         self._serial += 1
         serial, host = self._serial, self.host
@@ -186,9 +193,15 @@ class Writes:
         writer.write_ended(own, "settled")
 
     def _ranges(
-        self, own: Incarnation, destination: Destination, pages: tuple[int, ...], targets: tuple[int, ...],
-        row: int | None, sent: int, aux: AuxRow | Offer | None,
-    ) -> tuple[Any, Any]:  # fmt: skip
+        self,
+        own: Incarnation,
+        destination: Destination,
+        pages: tuple[int, ...],
+        targets: tuple[int, ...],
+        row: int | None,
+        sent: int,
+        aux: AuxRow | Offer | None,
+    ) -> tuple[Any, Any]:
         reach: Reach = destination.memory
         known = self._copier(reach.layout)
         plan = known.plan if isinstance(self.transport, PostingTransport) else known.copies

@@ -57,9 +57,14 @@ class Options(TypedDict, total=False):
 
 
 def run(
-    scenario: ScenarioLike = MAIN, *, seed: int = 0, record: IO[str] | None = None, events: list[Any] | None = None,
-    progress: Progress | None = None, **options: Unpack[Options],
-) -> RunResult:  # fmt: skip
+    scenario: ScenarioLike = MAIN,
+    *,
+    seed: int = 0,
+    record: IO[str] | None = None,
+    events: list[Any] | None = None,
+    progress: Progress | None = None,
+    **options: Unpack[Options],
+) -> RunResult:
     """Simulate one seed of a scenario and check the invariants. Raises BadInput for input that cannot be run.
 
     record: an open text file that receives the trace. events: a list that receives its events. progress: called with
@@ -71,10 +76,17 @@ def run(
 
 
 def explore(
-    scenario: ScenarioLike = SMALL, *, states: int = Limits.states, memory_gib: float = Limits.memory_bytes / 2**30,
-    only: Sequence[str] = (), depth: int | None = None, first: bool = False, liveness: bool = True,
-    progress: Callable[[SearchProgress], bool | None] | None = None, **options: Unpack[Options],
-) -> ExploreResult:  # fmt: skip
+    scenario: ScenarioLike = SMALL,
+    *,
+    states: int = Limits.states,
+    memory_gib: float = Limits.memory_bytes / 2**30,
+    only: Sequence[str] = (),
+    depth: int | None = None,
+    first: bool = False,
+    liveness: bool = True,
+    progress: Callable[[SearchProgress], bool | None] | None = None,
+    **options: Unpack[Options],
+) -> ExploreResult:
     """Check every interleaving of a small scenario, up to a number of states and an amount of memory.
 
     only: check just these invariants. depth: stop after so many steps. first: stop at the first depth at which anything
@@ -106,9 +118,14 @@ def explore(
 
 
 def shrink(
-    failure: RunResult | ScenarioLike, *, seed: int = 0, invariant: str | None = None, budget_s: float = math.inf,
-    progress: Tell | None = None, **options: Unpack[Options],
-) -> ShrinkResult:  # fmt: skip
+    failure: RunResult | ScenarioLike,
+    *,
+    seed: int = 0,
+    invariant: str | None = None,
+    budget_s: float = math.inf,
+    progress: Tell | None = None,
+    **options: Unpack[Options],
+) -> ShrinkResult:
     """Minimize a failing run: a result of ``run``, or the arguments for one. Raises BadInput if it does not fail.
 
     invariant: the one that must stay violated; default: the first to break. budget_s: return the smallest run so far

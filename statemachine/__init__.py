@@ -1,7 +1,7 @@
-"""The protocol as pure step functions. See ``statemachine/machine.py`` for the theory of operation.
+"""The protocol logic. Start with ``machine.py``, which explains the whole protocol.
 
-``ranks`` is what stands around the steps: it keeps state, but has no clock, no chance and no I/O either. Each of those
-it asks of its host.
+The modules here are pure functions over the tables of ``spec/protocol.toml``. The package ``ranks`` keeps the state of
+one rank around them. It has no clock, randomness or I/O either, and asks its host for those.
 """
 
 from kvpoll.statemachine.machine import ABSENT, IllegalFact, Local, Machine, Room, RoomMachine

@@ -1,8 +1,8 @@
-"""How ranks of one group come to the same decisions. Pure; who sends what to whom is the driver's business.
+"""How the ranks of a group reach the same decisions. The functions are pure; the caller exchanges the messages.
 
-Polls merge by minimum: Failed (0) dominates, Success (4) needs everyone. Ranks exchange one message of fixed shape
-per iteration, keyed by request, so neither queue order nor an empty queue matters; an engine may exchange one vector
-per queue instead and zip it with its own queue (decision ``agreement``).
+Polls merge by minimum: Failed (0) dominates, and Success (4) needs every rank. Ranks exchange one message of fixed
+shape per iteration, keyed by request, so neither queue order nor an empty queue matters. A profile may instead exchange
+one vector per queue and match it by position (decision ``agreement``).
 
 Pipeline stages share the verdicts of stage 0 (``verdicts.py``). The other answers to the decision ``pp_decision`` are
 defects, and are modelled here; the ``consensus_*`` are variants of the ring of sglang#27028.
@@ -27,7 +27,10 @@ FAILED, BOOTSTRAPPING, WAITING, TRANSFERRING, SUCCESS = (POLL_NUMBERS[name] for 
 
 
 class Decision(NamedTuple):
-    """What a group does about one request: admit it, conclude it (its transfer is over), or drop it."""
+    """What a group does about the request ``rid``. outcome: "admit", "conclude" (its transfer has succeeded) or "drop".
+
+    cause: why it is dropped.
+    """
 
     rid: str
     outcome: str
@@ -35,18 +38,21 @@ class Decision(NamedTuple):
 
 
 class Report(NamedTuple):
-    """What one rank says of one request: its poll, and why it failed if it did."""
+    """One rank's report on one request: its poll number, and its failure cause if it has failed."""
 
     poll: int
     cause: str | None = None
 
 
 REPORTS: Final = {poll: Report(POLL_NUMBERS.get(poll, FAILED)) for poll in (*POLL_NUMBERS, *UNPOLLED)}
-"""What a room in each state is to its scheduler; one that nobody polls has failed."""
+"""The report for each room state. The states without a poll number count as Failed."""
 
 
 def merge_by_request(contributions: Sequence[Mapping[str, Report]]) -> dict[str, Report]:
-    """Minimum per request over the ranks that know it; a rank that does not know it holds it in Bootstrapping."""
+    """Merge the ranks' reports, each keyed by request id, to the minimum poll of each request of the first rank.
+
+    A rank that does not know a request counts as Bootstrapping.
+    """
     first, *others = contributions
     merged = dict(first)
     for other in others:
@@ -57,7 +63,7 @@ def merge_by_request(contributions: Sequence[Mapping[str, Report]]) -> dict[str,
 
 
 UNKNOWN: Final = Report(BOOTSTRAPPING)
-"""What a rank, or a stage, says of a request that it has not heard of."""
+"""The report of a rank or stage that does not know the request."""
 
 
 def free_in_group(profile: Profile, free: Iterable[bool]) -> bool:
@@ -77,15 +83,15 @@ def needs_quarantine(was_given_pages: bool, was_dropped: bool) -> bool:
 
 
 def merge_by_position(vectors: Sequence[Sequence[int]]) -> list[int]:
-    """The all-reduce MIN of SGLang: element k of every rank, whatever request each of them means by k."""
+    """SGLang's all-reduce MIN: element k of every rank, whichever request each rank has at position k."""
     return [min(column) for column in zip(*vectors, strict=False)]
 
 
 class Ballot:
-    """One turn's agreement by position: queue after queue, as SGLang's ranks take their vectors.
+    """One iteration's agreement by position, queue after queue, as in SGLang.
 
-    mine: what this rank says of its requests. queues: names of those that are still to be agreed on. queue: the
-    requests of the one that is being agreed on. merged: what came of those before it.
+    mine: this rank's reports. queues: the names of the queues still to be agreed on. queue: the requests of the current
+    one. merged: the results so far.
     """
 
     def __init__(self, mine: dict[str, Report], queues: Sequence[str]) -> None:
@@ -95,17 +101,17 @@ class Ballot:
         self.merged: dict[str, Report] = {}
 
     def vector(self) -> list[int]:
-        """What this rank brings for the queue."""
+        """This rank's polls for the current queue."""
         return [self.mine[rid].poll for rid in self.queue]
 
     def count(self, vectors: Sequence[Sequence[int]]) -> None:
-        """Every rank has brought its vector."""
+        """Merge the vectors of all ranks for the current queue."""
         for rid, poll in zip(self.queue, merge_by_position(vectors), strict=False):
             self.merged[rid] = Report(poll, self.mine[rid].cause)
 
 
 def decide_bootstrap(rid: str, report: Report) -> Decision | None:
-    """What to do with a request in a bootstrap or preallocation queue."""
+    """Decide on a request in a bootstrap or preallocation queue from its merged report. None: it keeps waiting."""
     if report.poll == FAILED:
         return Decision(rid, "drop", report.cause)
     if report.poll >= WAITING:
@@ -114,7 +120,7 @@ def decide_bootstrap(rid: str, report: Report) -> Decision | None:
 
 
 def decide_transfer(rid: str, report: Report) -> Decision | None:
-    """What to do with a request whose transfer runs (waiting, in flight, or decode's transfer queue)."""
+    """Decide on a request whose transfer may be running from its merged report. None: it keeps waiting."""
     if report.poll == FAILED:
         return Decision(rid, "drop", report.cause)
     if report.poll == SUCCESS:
@@ -123,7 +129,7 @@ def decide_transfer(rid: str, report: Report) -> Decision | None:
 
 
 def given_up(cause: str, report: Report | None) -> Report:
-    """A request that this side gave up for ``cause`` is Failed whatever its room says; the first cause stays."""
+    """The report of a request that this side has aborted for ``cause``. An earlier failure keeps its own cause."""
     return report if report is not None and report.poll == FAILED else Report(FAILED, cause)
 
 
@@ -170,7 +176,7 @@ def stage_decisions(
 
 
 def _zip_positions(ring: Ring, queue: Sequence[str]) -> list[Decision]:
-    """The list says "third request: admit"; which request is third here, nobody checks."""
+    """Apply stage 0's decisions to whichever requests have the same positions in this stage's queue."""
     outcomes = {decision.rid: decision for decision in ring.decisions}
     applied: list[Decision] = []
     for theirs, ours in zip(ring.queue, queue, strict=False):
@@ -226,7 +232,7 @@ class Memory(NamedTuple):
 
 
 def tightest(budgets: Iterable[Memory]) -> Memory:
-    """What every rank of the group has at least: memory is granted by this, so that all ranks decide alike."""
+    """The minimum over the ranks of a group. Memory is granted from it, so that all ranks decide alike."""
     return tuple.__new__(Memory, map(min, zip(*budgets, strict=True)))
 
 

@@ -1,7 +1,6 @@
-"""What the tables leave to code: a named question for each decision of ``spec/protocol.toml``.
+"""The decisions of ``spec/protocol.toml`` that code implements instead of a table, as one function each.
 
-Explorer, simulator and runtime ask the same question in the same words, so none of them reads a decision by itself.
-``check`` refuses a decision that no question here is about.
+The explorer, the simulator and the runtime all call these functions, and none reads a decision itself.
 """
 
 from __future__ import annotations
@@ -15,17 +14,17 @@ from kvpoll.spec.source import BadInput, nearest
 from kvpoll.spec.vocabulary import ROOMLESS_CAUSES
 
 KNOWN: Final[dict[str, set[str]]] = {}
-"""Decision -> the answers that code tells from the others."""
+"""Decision -> the answers that a function here tests for."""
 
 
 def _decided(decision: str, answer: str) -> Callable[[Profile], bool]:
-    """The question whether a profile gives this answer. What is asked, and what the answers mean, the protocol says."""
+    """A function that returns whether a profile gives this answer to the decision."""
     KNOWN.setdefault(decision, set()).add(answer)
     return lambda profile: profile.values[decision] == answer
 
 
 def check(protocol: Protocol) -> None:
-    """Code tells all answers apart that the protocol declares, and asks for no other. Raises BadInput."""
+    """Check that the code implements every answer that the protocol declares, and no other. Raises BadInput."""
     for name, known in KNOWN.items():
         if name not in protocol.decisions:
             raise BadInput(f"decision {name!r} is not declared{nearest(name, protocol.decisions)}")
@@ -73,18 +72,18 @@ _is_alive = _decided("health", "process_alive")
 
 
 def awaits_prefill(profile: Profile) -> bool:
-    """Does the router make anything of prefill's answer? If not, it is not sent."""
+    """Does the router use prefill's response? If not, it is not sent."""
     cells = profile.roles["router"].cells.items()
     return any(not row.end for (_, fact), rows in cells if fact == "PrefillAnswered" for row in rows)
 
 
 def waits_for_http(profile: Profile, route: str) -> bool:
-    """Does the scheduler stand still until this request is answered? What it sends by POST, it never awaits."""
+    """Does the scheduler block until this HTTP request is answered? It never blocks on a POST."""
     return _blocks(profile) and not route.startswith("POST")
 
 
 def reports_healthy(profile: Profile, process_alive: bool, registered: bool, loops_running: bool) -> bool:
-    """What the health endpoint of an engine says."""
+    """The result of an engine's health check."""
     return process_alive and (_is_alive(profile) or (registered and loops_running))
 
 
@@ -109,7 +108,7 @@ def gives_up(profile: Profile, own: int, shared: int, status: int | str | None =
 
 
 def gives_up_endpoint(profile: Profile, useless: int, status: int | str | None = None) -> bool:
-    """Has a request waited long enough for an endpoint, after so many answers that were of no use to it?"""
+    """Has a request waited long enough for an endpoint, after ``useless`` answers without a usable one?"""
     return not asks_together(profile) or useless >= _lookups_max(profile, status)
 
 
@@ -130,19 +129,19 @@ class Searched(typing.Protocol):
 
 
 def still_looks(profile: Profile, room: Searched) -> bool:
-    """Is it worth while to look for the prefill ranks of this room: to set it up, or to tell them that it has failed?
+    """Should decode keep looking up the prefill ranks of this room, to set it up or to report its failure?
 
-    A room that has failed is looked for until they are found, or until it is forgotten: at the end of its tombstone.
+    The lookup for a failed room ends when they are found, or when its tombstone expires.
     """
     return room.poll == "Bootstrapping" or (room.contacted == 0 and tells_failure(profile, room))
 
 
 def tells_failure(profile: Profile, room: Searched) -> bool:
-    """Has this room failed, in a way that is worth a search for the prefill instance that may hold its request?
+    """Has this room failed in a way that prefill may not know of, so that decode should look for it?
 
-    Not if the router saw an engine go down, or the room was refused: the search would end at another instance of
-    prefill, which knows no such request and would keep its abort for minutes (R2). If the client has left, prefill must
-    be told: a router that dispatches to prefill first has no connection left on which to cancel it.
+    Not if the router saw an engine go down: the lookup would find a restarted prefill, which never got the request and
+    would keep the abort for minutes (R2). If the client has left, prefill must be notified, because a router that
+    dispatches to prefill first has no connection left on which to cancel it.
     """
     has_failed = room.poll == "Failed" or (room.poll == "Retired" and room.cause is not None)
     is_awaited = room.cause == "client_left" or room.cause not in ROOMLESS_CAUSES
@@ -188,7 +187,7 @@ def conflict(
 
 
 def must_register(profile: Profile, dp_size: int, follows_room: bool) -> bool:
-    """Does the prefill rank have to tell the bootstrap server where the room runs?"""
+    """Must prefill register each request's DP rank at the bootstrap server?"""
     return dp_size > 1 and not (follows_room and derives_dp_rank(profile))
 
 

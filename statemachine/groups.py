@@ -52,9 +52,7 @@ def _keys(groups: Sequence[Group], others: Sequence[Group]) -> list[str | int]:
         return list(range(len(groups)))
     is_by_position = is_unnamed and len(others) == sum(not each.optional for each in groups)
     position = count()
-    return [
-        each.name if each.name and (each.optional or not is_by_position) else next(position) for each in groups
-    ]  # fmt: skip
+    return [each.name if each.name and (each.optional or not is_by_position) else next(position) for each in groups]
 
 
 def unmatched(prefill: Sequence[Group], decode: Sequence[Group], is_only_stage: bool) -> str | None:
@@ -64,8 +62,8 @@ def unmatched(prefill: Sequence[Group], decode: Sequence[Group], is_only_stage: 
     alone += [("prefill", each) for index, each in enumerate(decode) if index not in found]
     for side, group in alone:
         if not group.name:
-            told = f"groups of caches differ: prefill has {len(prefill)}, decode has {len(decode)}"
-            return f"{told}; serve the same model on both sides"
+            problem = f"groups of caches differ: prefill has {len(prefill)}, decode has {len(decode)}"
+            return f"{problem}; serve the same model on both sides"
         if not group.optional and (side == "decode" or is_only_stage):
             return f"{side} lacks the cache group {group.name!r}; serve the same model with the same options on both"
         if side == "decode" and any(not set(group.layers).isdisjoint(each.layers) for each in decode):

@@ -1,30 +1,55 @@
-"""How the protocol moves: pure steps over the tables of ``spec/protocol.toml``.
+"""The KV transfer protocol, and the interpreter of its tables (``spec/protocol.toml``).
 
-Theory of operation
--------------------
-A *machine* is one role's table under one profile. A *step* takes a state and a fact and returns the next
-state and the actions it orders; it reads no clock, draws no number, sends nothing. Drivers (explorer, simulator,
-runtime) decide which fact comes next and carry the actions out. All of them call the same step, so what was
-verified is what runs.
+The protocol
+------------
 
-A prefill or decode rank holds one *room* per incarnation. A room is two machines side by side:
+A router sends each request to a prefill engine and to a decode engine, with the same random number, its *room*. Each
+prefill rank runs a *sender* for the room, and each decode rank a *receiver*. A healthy request goes like this:
 
-* the **poll** says what the rank reports (Failed 0, Bootstrapping 1, WaitingForInput 2, Transferring 3,
-  Success 4), plus three states nobody polls: Absent, Announced (the peer spoke first), Retired (a tombstone);
-* the **lease** says who may still touch the room's pages. It can be Draining long after the poll said Failed.
+    receiver (decode)                                     sender (prefill)
+    Bootstrapping     looks up prefill's ranks            Bootstrapping
+    WaitingForInput   ------ Metadata: its pages ----->   WaitingForInput
+                      <----- one write per chunk ------   Transferring
+    Success           <----- Status Success -----------   Success
 
-A step offers the fact to the poll, then to the lease if that one hears it, then takes the rows of *pairs*, which the
-two states trigger by themselves, until none applies. Taking Failed for "the memory is free" is the most expensive
-mistake of this field (sglang#24527), so no row of a poll may say ReleasePages.
+Either side can become Failed at any point, and then notifies the other. Decode sends Abort, and prefill answers
+AbortAck once none of its writes is running. Timeouts and heartbeats end the request if the other side is silent.
 
-Identity comes first. A fact carries the (room, attempt, epoch) it was meant for. If that is not the room's own,
-the fact is a newcomer's or a latecomer's, and `RoomMachine.step` settles it before any table is asked.
+Two machines for each room
+--------------------------
 
-An illegal fact raises `IllegalFact` and moves nothing. What a driver does about it is a decision (``illegal_fact``).
+* The **poll** is what the engine sees: the five states above. Three more are internal. Absent: nothing is known.
+  Announced: decode's message arrived before the request. Retired: a tombstone that answers late messages.
+* The **lease** is who may touch the room's pages. Unreserved, then Reserved, then Exposed to the other side. After
+  Success they are Settled on decode. After a failure they are Draining, and on decode Quarantined if that takes
+  long. They are Released only on proof that no write can reach them.
 
-What this file will not do: no timers (it orders ArmDeadline and later hears DeadlineReached), no retries, no
-queues. Known wart: steps are memoised in the machine, so a machine is not safe to share between threads that
-step different rooms without the interpreter lock; the results are pure all the same.
+The two are separate because a write can still be in flight when the poll is Failed. An engine that frees its pages at
+that moment gives another request the wrong KV (sglang#24527). So only the lease releases pages.
+
+A step
+------
+
+A step takes a state and a *fact* (an input event), and returns the next state and a list of actions, such as "send an
+abort". It reads no clock and sends nothing. It has four stages:
+
+* Identity. Room numbers are reused and processes restart, so a fact names an *incarnation*: (room, attempt, epoch).
+  A fact for an older one gets the table's ``stale`` answer. A newer attempt takes over a room that nobody owns.
+* The poll takes the first row for its state and this fact whose guards hold. The guards are in ``words.py``.
+* The lease does the same, if it has rows for this fact.
+* Rows for a *pair* of states, such as "Failed with Exposed", apply until none does. They couple the two machines.
+
+If the table calls the fact illegal, the step raises ``IllegalFact`` and changes nothing. The smaller machines in
+``roles.py`` (registration, peers, the router) use the same interpreter, without identity or lease.
+
+What is elsewhere
+-----------------
+
+``ranks/`` turns engine calls, messages and timers into facts, and executes the actions. It also has the lookups,
+retries and queues. The explorer, the simulator and the runtime all run that code, so what is verified is what runs. A
+*profile* is the tables with a list of defects applied, which is how an engine's bugs are reproduced.
+
+Known wart: a machine memoizes its steps, so sharing one between threads relies on the interpreter lock.
 """
 
 from __future__ import annotations
@@ -48,7 +73,10 @@ _new: Final[Any] = tuple.__new__  # building a NamedTuple this way halves the co
 
 
 class IllegalFact(Exception):
-    """A machine was offered a fact that its table declares illegal in this state. Nothing moved."""
+    """A fact that the table declares illegal in the current state. The state is unchanged.
+
+    role, state, fact: the names of the machine, of its state and of the fact.
+    """
 
     def __init__(self, role: str, state: str, fact: str) -> None:
         super().__init__(role, state, fact)
@@ -61,13 +89,13 @@ class IllegalFact(Exception):
 
 
 class Local(NamedTuple):
-    """What a room knows apart from its identity. Drawn from a small set, hence shared between rooms.
+    """The state of a room, apart from its identity. There are few distinct values, so rooms share them.
 
-    Masks have bit i set for the peer rank with index i. ``expected``: destinations a sender needs, or responses a
-    receiver needs. ``arrived``: which have come. ``contacted``: peers that may write (receiver). ``drained``:
-    those proven quiet. ``outstanding``: writes posted and not settled (sender). ``last``: the final write is
-    posted. ``owned``: a scheduler opened the room. ``asked``: peers whose abort awaits acknowledgement.
-    ``cause``: first failure cause.
+    Masks have bit i set for the peer rank with index i. expected: how many destinations a sender needs, or responses a
+    receiver. arrived: the mask of those that have come. contacted: the peers that may write to a receiver. drained:
+    those proven to have stopped. outstanding: a sender's writes that are posted and not settled. last: the final write
+    is posted. owned: a scheduler has opened the room. cleared: it is done with it. asked: the peers whose abort awaits
+    an acknowledgement. cause: the first failure cause.
     """
 
     poll: str = "Absent"
@@ -85,20 +113,20 @@ class Local(NamedTuple):
 
 
 class Change(NamedTuple):
-    """What a step did to a room, apart from whose it is; learned with the step.
+    """What a step did to a room, for the trace. It is memoized with the step.
 
-    told: what ``Stepped`` says of it: poll and lease before and after, first cause, names of the actions. is_news: does
-    anybody want to hear of it who does not record everything? whose: for which incarnation the orders are, if it is not
-    that of the fact.
+    summary: the fields of ``Stepped``: poll and lease before and after, first cause, and the names of the actions.
+    is_news: a monitor needs this step even if the trace is not recorded. whose: the incarnation that the actions apply
+    to, if it differs from the fact's.
     """
 
-    told: tuple[str, str, str, str, str | None, tuple[str, ...]]
+    summary: tuple[str, str, str, str, str | None, tuple[str, ...]]
     is_news: bool
     whose: Incarnation | None = None
 
 
 class Room(NamedTuple):
-    """One room of one rank: whose it is, and what is known. 184 bytes with its incarnation."""
+    """One room of one rank: its incarnation and its state. It takes 184 bytes."""
 
     incarnation: Incarnation
     local: Local
@@ -117,7 +145,7 @@ class Machine:
         _check_names(self.role)
 
     def step(self, state: Any, fact: str, detail: Any = None) -> tuple[Any, Orders]:
-        """Next state and orders, each order being (action name, detail). Raises IllegalFact; then nothing moved."""
+        """Return the next state and the actions, each as (name, argument). Raises IllegalFact."""
         try:
             return self._taken[state, fact, detail]
         except KeyError:
@@ -143,7 +171,7 @@ class Machine:
         return after, orders
 
     def _take(self, state: Any, place: int, fact: str, detail: Any) -> tuple[Any, Orders]:
-        """Offer the fact to one machine: the poll stands in field 0 of the state, the lease in field 1."""
+        """Apply a fact to one machine. place: 0 for the poll, 1 for the lease."""
         row = self._row((state[place], fact), state, detail)
         if row is None or row.end == ILLEGAL:
             error = IllegalFact(self.role.name, str(state[0]), fact)
@@ -174,13 +202,13 @@ class Machine:
             state = state._replace(cause=_cause(row.cause, fact, detail))
         if row.to:
             state = state._replace(**{state._fields[row.to in self.role.leases]: row.to})
-        return state, tuple([(name, _argue(words, detail)) for name, words in row.actions])
+        return state, tuple([(name, _argument(words, detail)) for name, words in row.actions])
 
 
 class RoomMachine(Machine):
-    """A machine whose states are rooms: settles identity first, and remembers every step it has taken once.
+    """A machine whose states are rooms. It checks the identity of a fact first, and memoizes every step.
 
-    heeds: says of a step's role, fact, and poll before and after whether it is news; without it all are.
+    heeds(role, fact, poll before, poll after): whether a monitor needs that step. The default is that all are needed.
     """
 
     def __init__(self, role: str, profile: Profile, heeds: Heeds | None = None) -> None:
@@ -205,7 +233,9 @@ class RoomMachine(Machine):
         return after, tuple([Action(name, whose, argument) for name, argument in orders])
 
     def take(self, room: Room, kind: str, incarnation: Incarnation, detail: Any = None) -> tuple[Room, Orders, Change]:
-        """The same for a fact in its parts: next room, orders, and what the step did, as a trace tells it."""
+        """``step_room`` for a fact given as its fields. Returns the next room, the actions, and a summary for the
+        trace.
+        """
         own, local = room[0], room[1]  # unpacking a named tuple is slower
         if incarnation is not own and incarnation != own:
             if local.poll != "Absent" or (self._strict and incarnation.epoch != own.epoch):
@@ -219,9 +249,10 @@ class RoomMachine(Machine):
         return room if after is local else _new(Room, (own, after)), orders, change
 
     def remembered(self, room: Room) -> Room:
-        """The room without what no step will read any more. A row from Retired reads why it failed, whom it had
-        contacted, and who has drained; who has arrived or asked it does not, unless the next attempt takes over what
-        the last one knew. A receiver that has failed does not read who has arrived either.
+        """The room without the fields that no later step reads, so that the explorer sees fewer distinct states.
+
+        A Retired room still needs its cause, and which peers it contacted and which have drained. Profiles that ignore
+        attempt numbers keep everything, because the next attempt inherits it.
         """
         own, local = room
         if local.poll == "Failed" and local.contacted and local.arrived and self._strict:  # of a receiver
@@ -233,10 +264,10 @@ class RoomMachine(Machine):
         return Room(own, local._replace(expected=0, arrived=0, outstanding=0, last=False, asked=0))
 
     def is_ahead(self, room: Room, incarnation: Incarnation) -> bool:
-        """Is this a later attempt at a room that is not over? A step can only drop what is said of it; a rank keeps it.
+        """Is this a later attempt at a room whose current attempt has not ended?
 
-        Decode may be quicker with the next attempt than prefill is with clearing the last one. Were it dropped, both
-        sides would wait for their timers.
+        Decode may start the next attempt before prefill has cleared the last one. A step would drop its messages, and
+        both sides would wait for their timeouts, so the rank keeps them for later.
         """
         own, local = room
         is_later = incarnation.epoch == own.epoch and incarnation.attempt > own.attempt
@@ -245,8 +276,8 @@ class RoomMachine(Machine):
     def _take_foreign(
         self, room: Room, kind: str, incarnation: Incarnation, detail: Any
     ) -> tuple[Room, Incarnation, Orders]:
-        """The fact was meant for another incarnation of this room number. The second of what comes back is for whom the
-        orders are.
+        """Handle a fact for another incarnation of this room. Returns the room, whom the actions apply to, and the
+        actions.
         """
         own, is_opening = room.incarnation, kind == "RequestOpened"
         if not self._strict:
@@ -265,7 +296,7 @@ class RoomMachine(Machine):
                 return room, incarnation, self.take(room, "RivalOpened", own, detail)[1]
             return room, incarnation, ()
         answers = self.role.stale.get(kind, ())
-        return room, incarnation, tuple([(name, _argue(words, detail)) for name, words in answers])
+        return room, incarnation, tuple([(name, _argument(words, detail)) for name, words in answers])
 
     def _learn(self, local: Local, kind: str, detail: Any) -> tuple[Local, Orders, Change]:
         """Take a step for the first time and remember it: tables are pure, so once is enough. Raises IllegalFact."""
@@ -283,7 +314,7 @@ class RoomMachine(Machine):
 
 
 def _misfit(row: Row, fact: str, detail: Any) -> BadInput:
-    """A word of a row reads what its fact tells. That of somebody's own defect may stand below another fact."""
+    """The error for a row whose guard or update needs a detail that its fact lacks, as can happen in a user's defect."""
     return BadInput(f"{row.place}: this row asks for what {fact} does not tell ({detail!r})")
 
 
@@ -304,13 +335,13 @@ OF_THE_FACT: Final[dict[str, Callable[[Any], Any]]] = {
     "peer": lambda detail: detail[0] if isinstance(detail, tuple) else detail,
     "other_leg": lambda detail: "decode" if detail[0] == "prefill" else "prefill",
 }
-"""Words in the brackets of an action that stand for something that the fact tells."""
+"""Action arguments that stand for a part of the fact's detail."""
 
 
-def _argue(words: tuple[str, ...], detail: Any) -> Any:
-    """What an action is about: the word in its brackets, or all of them."""
-    told = tuple([OF_THE_FACT[word](detail) if word in OF_THE_FACT else word for word in words])
-    return told if len(told) > 1 else told[0] if told else None
+def _argument(words: tuple[str, ...], detail: Any) -> Any:
+    """The argument of an action: the word in its brackets, or a tuple of several."""
+    values = tuple([OF_THE_FACT[word](detail) if word in OF_THE_FACT else word for word in words])
+    return values if len(values) > 1 else values[0] if values else None
 
 
 def _check_names(role: Role) -> None:

@@ -1,9 +1,8 @@
-"""Who talks to whom: which prefill ranks one decode rank contacts, and how many answers each side counts.
+"""Which prefill ranks a decode rank contacts, and how many messages each side waits for.
 
-Pure arithmetic over parallel sizes: what SGLang 0.5.23 computes in ``CommonKVManager._resolve_rank_mapping``, once per
-decode rank and prefill address, where no KV is sharded over ranks. Both sides must know alike whether it is
-MLA: prefill decides by itself which of its ranks are dummies, and a decode rank that expects one more
-answer than there are senders waits for its deadline.
+The arithmetic gives the results of ``CommonKVManager._resolve_rank_mapping`` in SGLang 0.5.23, for KV that is not
+sharded over context ranks. Both sides must agree on whether the model uses MLA. Prefill decides by itself which of its
+ranks send nothing, and a decode rank that expects one more response waits for its timeout.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The states of the smaller machines, and all machines of one profile together.
 
-Prefill senders and decode receivers are rooms (``statemachine/machine.py``). Everything else that the protocol
-decides is one of these: small tuples whose first field names the state in ``spec/protocol.toml``.
+Senders and receivers are rooms (``machine.py``). Every other state is a small tuple whose first field names a state in
+``spec/protocol.toml``.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from kvpoll.statemachine.machine import Heeds, Machine, RoomMachine
 
 
 class Registration(NamedTuple):
-    """A prefill rank's registration; ``attempt`` counts PUTs of the current series.
+    """A prefill rank's registration. attempt: the number of PUTs in the current series.
 
-    replaced: the server restarted since the last PUT was sent, so an answer to it says nothing of the new server.
+    replaced: the server has restarted since the last PUT was sent, so its answer may come from the old server.
     """
 
     state: str = "Unregistered"
@@ -37,7 +37,7 @@ class Registry(NamedTuple):
 
 
 class DpEntry(NamedTuple):
-    """Which prefill DP rank runs a room, as told to the bootstrap server."""
+    """Which prefill DP rank runs a room, as registered at the bootstrap server."""
 
     state: str = "Unknown"
     rank: int | None = None
@@ -51,7 +51,7 @@ class Resolution(NamedTuple):
 
 
 class Peer(NamedTuple):
-    """What one process believes of another: its epoch (None before the first answer) and missed probes."""
+    """The failure detector of one peer: its epoch (None before the first answer) and its missed heartbeats."""
 
     state: str = "Alive"
     epoch: int | None = None
@@ -59,13 +59,13 @@ class Peer(NamedTuple):
 
 
 class Queued(NamedTuple):
-    """Where a request stands in a scheduler."""
+    """The scheduler queue that a request is in."""
 
     state: str = "Unqueued"
 
 
 class Collective(NamedTuple):
-    """Who has entered (mask), and the kind and shape that the first one brought."""
+    """One collective call: the mask of the ranks that have entered, and the kind and shape that the first one passed."""
 
     state: str = "Open"
     entered: int = 0
@@ -73,7 +73,7 @@ class Collective(NamedTuple):
 
 
 class Routed(NamedTuple):
-    """The router's view of one request; ``cause`` is the first failure it heard of."""
+    """The router's state for one request. cause: the first failure that it received."""
 
     state: str = "Waiting"
     cause: str | None = None
@@ -93,9 +93,9 @@ STARTS: dict[str, Any] = {
 
 
 class Machines:
-    """Every machine of the protocol under one profile. Raises BadInput for a decision that no code carries out.
+    """Every machine of the protocol under one profile, as attributes named after their roles.
 
-    heeds: which steps of a room are news (``RoomMachine``).
+    heeds: see ``RoomMachine``. Raises BadInput if the protocol has a decision that no code implements.
     """
 
     def __init__(self, protocol: Protocol, profile: Profile, heeds: Heeds | None = None) -> None:

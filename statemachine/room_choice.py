@@ -7,20 +7,12 @@ one number would get each other's KV. The vLLM adapter and the engines that are 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final
+
+from kvpoll.spec.bounded import put_newest
 
 KNOWN_MAX: Final = 4096
 """How many used rooms an engine remembers."""
-
-Key = TypeVar("Key")
-Value = TypeVar("Value")
-
-
-def remember(table: dict[Key, Value], key: Key, value: Value) -> None:
-    """Add an entry to a table that forgets its oldest one beyond ``KNOWN_MAX``."""
-    table[key] = value
-    if len(table) > KNOWN_MAX:
-        del table[next(iter(table))]
 
 
 class RoomChoice:
@@ -33,7 +25,7 @@ class RoomChoice:
     def offer(self, named: int, draw: Callable[[], int]) -> int:
         """Prefill: the room of a request. named: the one that it asks for, or 0."""
         room = draw() if not named or named in self.used else named
-        remember(self.used, room, None)
+        put_newest(self.used, room, None, KNOWN_MAX)
         return room
 
     def claim(self, room: int, rid: str) -> bool:
@@ -51,7 +43,7 @@ class RoomChoice:
         """Decode: a request has ended. If the room was its own, no other can have it."""
         if self.has_claimed(room, rid):
             del self.claims[room]
-            remember(self.used, room, None)
+            put_newest(self.used, room, None, KNOWN_MAX)
 
     def abandon(self, rid: str) -> int:
         """Decode: withdraw the claim of a request after an error. Returns its room, or 0."""

@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Hashable
 from typing import Final, Literal
 
+from kvpoll.spec.bounded import put_newest
+
 FORMER_S: Final = 10.0
 """How long late messages of a process are dropped after its successor has been heard at the same address.
 
@@ -41,12 +43,8 @@ class Serials:
         """Take ``count`` messages, numbered from ``serial``. Returns how many are missing before them, or why they
         must be dropped.
         """
-        seen = self.senders.pop(channel, None)
-        if seen is None:
-            if len(self.senders) >= self._limit:
-                del self.senders[next(iter(self.senders))]
-            seen = _Sender(epoch, before_first(serial))
-        self.senders[channel] = seen
+        seen = self.senders.get(channel) or _Sender(epoch, before_first(serial))
+        put_newest(self.senders, channel, seen, self._limit)
         if epoch != seen.epoch:
             if epoch == seen.former[0] and now_s < seen.former[1]:
                 return "stale_sender"

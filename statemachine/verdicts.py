@@ -2,7 +2,7 @@
 
 If one stage succeeded and another failed, one would run the request and the other drop it. If they freed its pages in
 different steps, they would form different batches. So every rank reports to stage 0, which merges the reports and
-sends each change down the pipeline. A scheduler sees only these verdicts. How they travel is the caller's business.
+sends each change down the pipeline. A scheduler sees only these verdicts. The caller transports them.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from kvpoll.statemachine.agreement import BOOTSTRAPPING, FAILED, SUCCESS, TRANSF
 
 
 class Verdict(NamedTuple):
-    """How a transfer stands, on one rank or on all.
+    """The state of a transfer, on one rank or on all.
 
     is_quiet: it has been given up, and nothing can read or write its pages any more. cause: why it has failed, where
     the caller's messages can carry that.

@@ -1,17 +1,16 @@
-"""The same tables seen through the ``transitions`` library, for users who want callbacks and its diagrams.
+"""The protocol tables as machines of the ``transitions`` library, for users who want its callbacks and diagrams.
 
-A view holds no decision of its own. Rows of the table become transitions of the library (facts are triggers,
-guards are conditions), and every step is taken by ``Machine.step``; a test walks every reachable state and
-fact and finds the two equal. It is slow beside the table, so no driver uses it.
+Facts become triggers and guards become conditions, but every step is still taken by ``Machine.step``. A test compares
+the two in every reachable state. A view is much slower than the table, so kvpoll itself does not use it.
 
     view = as_transitions("sender", profile)
     view.machine.on_enter_Failed(page_someone)
     view.offer("RequestOpened", 1)          # or view.model.RequestOpened(1)
     view.state, view.lease, view.actions    # "Bootstrapping", "Unreserved", (("ArmDeadline", "bootstrap"),)
 
-What this file will not do: identity. A view is one incarnation; ``RoomMachine.step_room`` settles whose fact
-it is. ``may_<fact>()`` says nothing, since only the step itself knows where it leads. A callback runs after the step is
-decided, so what it reads of the view (``local``, ``lease``, ``actions``) is already the outcome.
+A view is one incarnation, and does not check the identity of facts. ``may_<fact>()`` is not meaningful, because only
+the step knows its result. Callbacks run after the step is decided, so ``local``, ``lease`` and ``actions`` are already
+the new ones.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ if TYPE_CHECKING:
 
 
 class Model:
-    """What carries the triggers, one method a fact, when the user brings no object of his own."""
+    """The default model, which gets one trigger method for each fact."""
 
     view: View
     state: str
@@ -54,7 +53,7 @@ class View:
 
     @property
     def state(self) -> str:
-        """Name of the state that the library has its model in; a room's poll."""
+        """The name of the current state; for a room, its poll."""
         return str(self.model.state)
 
     @property
@@ -63,9 +62,10 @@ class View:
         return str(self.local.lease) if self.table.role.leases else None
 
     def offer(self, fact: str, detail: Any = None) -> Orders:
-        """Take one step and return what it orders.
+        """Take one step and return its actions.
 
-        Raises IllegalFact; then nothing moved and no callback ran. Raises BadInput for an unknown fact.
+        Raises IllegalFact, in which case nothing has changed and no callback has run. Raises BadInput for an unknown
+        fact.
         """
         if fact not in self.table.role.facts:
             known = self.table.role.facts
@@ -80,12 +80,14 @@ class View:
         self.machine.set_state(local[0], self.model)
 
     def take(self, event: Any) -> None:
-        """First callback of every step: let the table decide, before anything is moved."""
+        """The first callback of every step. It lets the table decide before the library changes any state."""
         self._before, self.actions = self.local, ()
         self.local, self.actions = self.table.step(self.local, event.event.name, _detail(event))
 
     def recover(self, event: Any) -> None:
-        """No way leads on: the table knows whether that is illegal. A callback that raises undoes its step."""
+        """Handle an error of the library. The table decides if a fact is illegal; a callback that raises undoes its
+        step.
+        """
         if event.transition is None:
             self.take(event)
         else:
@@ -144,9 +146,9 @@ def _library_machine() -> type[transitions.Machine]:
 
 
 def _transitions(view: View) -> Iterator[dict[str, Any]]:
-    """Where each fact may lead from each state. Which way it goes the table has said by then; guards are for diagrams.
+    """The transitions of the library for each state and fact. Their guards are only shown in diagrams.
 
-    A fact that leads nowhere under this profile gets a way too, or the library would not know its name.
+    A fact that changes no state under this profile gets one too, so that the library knows its name.
     """
     role = view.table.role
     pairs = [(poll, row) for poll, lease in role.cells if lease in role.leases for row in role.rows(poll, lease)]

@@ -1,8 +1,7 @@
-"""The words that rows of a table name: what they ask of a state and a fact's detail, and what they note in the state.
+"""The guards and updates that the rows of a table name.
 
-Each *guard* is called as ``guard(state, detail, profile)`` and answers yes or no; a row may say ``not`` before it. Of
-the profile it reads numbers and what is no defect (how a DP rank is looked up). Each *update* is called as
-``update(state, detail)`` and returns the state with that noted. All are pure.
+A *guard* is called as ``guard(state, detail, profile)`` and returns a truth value; a row may put ``not`` before it. An
+*update* is called as ``update(state, detail)`` and returns the changed state. All are pure.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ from kvpoll.spec.rows import Row
 from kvpoll.statemachine.decisions import derives_dp_rank
 
 HELD: Final = ("Reserved", "Exposed", "Draining", "Quarantined")
-"""Leases of a room that holds pages which nobody else may have."""
+"""The leases in which a room holds pages."""
 
 TIMERS: Final = ("bootstrap", "transfer", "announced", "tombstone", "waiting", "admission", "drain")
 

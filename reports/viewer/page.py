@@ -82,18 +82,28 @@ class Shown:
 
 
 def html(
-    runs: Sequence[Shown], title: str, *, story: str = "", command: str = "", request: str | None = None,
+    runs: Sequence[Shown],
+    title: str,
+    *,
+    story: str = "",
+    command: str = "",
+    request: str | None = None,
     by_order: bool = True,
-) -> str:  # fmt: skip
+) -> str:
     """The whole page. The same runs give the same text.
 
     command: what makes this page again. request: the name of the request to open with, if not the run's own focus.
     """
     data = {
-        "title": title, "story": " ".join(story.split()), "command": command, "request": request, "byOrder": by_order,
+        "title": title,
+        "story": " ".join(story.split()),
+        "command": command,
+        "request": request,
+        "byOrder": by_order,
         "invariants": {name: each.sentence for name, each in runs[0].invariants.items()},
-        "looks": _looks(runs), "runs": [_run(shown) for shown in runs],
-    }  # fmt: skip
+        "looks": _looks(runs),
+        "runs": [_run(shown) for shown in runs],
+    }
     packed = gzip.compress(json.dumps(data, separators=(",", ":")).encode(), compresslevel=6, mtime=0)
     script = "\n".join(['"use strict";', *map(_asset, SCRIPTS)])
     summary = [f"{shown.name}: {line}" for shown in runs for line in (shown.headline()[1], *shown.notices)]
@@ -148,30 +158,44 @@ def _run(shown: Shown) -> dict[str, Any]:
     }
     first, sentence = shown.headline()
     return {
-        "name": shown.name, "notices": list(shown.notices), "first": first, "headline": sentence,
-        "focus": request.get(timeline.focus, -1), "lanes": list(timeline.roles.items()),
+        "name": shown.name,
+        "notices": list(shown.notices),
+        "first": first,
+        "headline": sentence,
+        "focus": request.get(timeline.focus, -1),
+        "lanes": list(timeline.roles.items()),
         "blamed": {index: request.get(pair, -1) for index, pair in timeline.blamed.items()},
         "requests": _requests(timeline, request),
         "nodes": [[node, [lane[name] for name in timeline.lanes_of(str(node))]] for node in nodes],
-        "events": columns, "notes": list(notes), "details": list(details),
+        "events": columns,
+        "notes": list(notes),
+        "details": list(details),
         "spans": [
             [lane[span.node], request[span.pair], span.machine, span.state, span.begin, span.end - span.begin]
-            for span in timeline.spans if span.node in lane
+            for span in timeline.spans
+            if span.node in lane
         ],
         "links": [
             [link.kind, lane[link.source], lane[link.target], link.begin, link.end - link.begin, link.outcome]
-            for link in timeline.links if link.source in lane and link.target in lane
+            for link in timeline.links
+            if link.source in lane and link.target in lane
         ],
         "holds": [
-            [lane[hold.node], request[hold.pair], wording.pages_of(hold.pool, hold.pages), hold.begin,
-             hold.end + hold.is_open - hold.begin]
-            for hold in timeline.holds if hold.node in lane
+            [
+                lane[hold.node],
+                request[hold.pair],
+                wording.pages_of(hold.pool, hold.pages),
+                hold.begin,
+                hold.end + hold.is_open - hold.begin,
+            ]
+            for hold in timeline.holds
+            if hold.node in lane
         ],
         "faults": [
             [sorted(lane[name] for name in {*each.struck, *each.severed}), each.begin, each.end - each.begin]
             for each in timeline.outages
         ],
-    }  # fmt: skip
+    }
 
 
 def _requests(timeline: Timeline, request: Mapping[Pair | None, int]) -> list[list[Any]]:

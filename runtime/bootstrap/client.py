@@ -65,8 +65,9 @@ class BootstrapClient:
     async def __aenter__(self) -> Self:
         self._session = aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(resolver=aiohttp.ThreadedResolver()),
-            headers={"Accept-Encoding": "identity"}, auto_decompress=False,
-        )  # fmt: skip
+            headers={"Accept-Encoding": "identity"},
+            auto_decompress=False,
+        )
         self._session._retry_connection = False  # it would repeat a PUT whose connection broke, and has no option
         return self
 
@@ -122,11 +123,17 @@ class BootstrapClient:
     ) -> Reply:
         """One request; ``form`` is what a good answer holds, else its body is the epoch of the server."""
         try:
-            async with asyncio.timeout(self._timeout_s), self._session.request(
-                method, f"http://{self.address}{path}", json=payload, allow_redirects=False,
-                params={name: value for name, value in (query or {}).items() if value is not None},
-                headers=self._token if method != "GET" else {},
-            ) as response:  # fmt: skip
+            async with (
+                asyncio.timeout(self._timeout_s),
+                self._session.request(
+                    method,
+                    f"http://{self.address}{path}",
+                    json=payload,
+                    allow_redirects=False,
+                    params={name: value for name, value in (query or {}).items() if value is not None},
+                    headers=self._token if method != "GET" else {},
+                ) as response,
+            ):
                 body = await _read(response)
             if response.status != 200 and (response.status, path) != (404, "/health"):
                 return Reply(response.status, _reason(body))

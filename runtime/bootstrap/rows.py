@@ -95,9 +95,15 @@ class Topology(Struct, frozen=True):
         mapping it computes itself; those fields are null on the wire.
         """
         told = msgspec.to_builtins(self) | dict.fromkeys(
-            ("target_tp_rank", "target_tp_ranks", "target_cp_ranks", "target_pp_ranks", "required_dst_info_num",
-             "required_prefill_response_num")
-        )  # fmt: skip
+            (
+                "target_tp_rank",
+                "target_tp_ranks",
+                "target_cp_ranks",
+                "target_pp_ranks",
+                "required_dst_info_num",
+                "required_prefill_response_num",
+            )
+        )
         left_out = {"server_epoch", *(name for name in ("dsv41_spec_layout", "kv_layout") if told[name] is None)}
         return {name: value for name, value in told.items() if name not in left_out}
 

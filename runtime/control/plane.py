@@ -63,6 +63,7 @@ from kvpoll.runtime.control.messages import (
 )
 from kvpoll.runtime.forks import keep_port_from_children
 from kvpoll.runtime.logs import Moments, is_due
+from kvpoll.spec.bounded import put_newest
 from kvpoll.spec.source import BadInput
 from kvpoll.statemachine.serials import Serials
 
@@ -310,9 +311,8 @@ class ControlPlane:
         channel = self._channels.pop(endpoint, None)
         if channel is not None:
             self._shut(channel)
-            self._retired[endpoint] = channel.serial
-            if len(self._retired) > SENDERS_MAX:
-                self._serial_floor = max(self._serial_floor, self._retired.pop(next(iter(self._retired))))
+            evicted = put_newest(self._retired, endpoint, channel.serial, SENDERS_MAX)
+            self._serial_floor = max(self._serial_floor, evicted or 0)
 
     def is_refused(self, endpoint: str) -> bool:
         """Has the connection to a silent peer closed, and can no new one be made? A paused process keeps it open.
@@ -607,9 +607,14 @@ def _settle(socket: zmq.Socket[bytes], keys: tuple[bytes, bytes] | None) -> None
         socket.setsockopt(zmq.CURVE_PUBLICKEY, keys[0])
         socket.setsockopt(zmq.CURVE_SECRETKEY, keys[1])
     for option, value in (
-        (zmq.LINGER, 0), (zmq.TCP_KEEPALIVE, 1), (zmq.TCP_KEEPALIVE_IDLE, 30), (zmq.TCP_KEEPALIVE_INTVL, 10),
-        (zmq.TCP_KEEPALIVE_CNT, 3), (zmq.HEARTBEAT_IVL, 10_000), (zmq.HEARTBEAT_TIMEOUT, 30_000),
-    ):  # fmt: skip
+        (zmq.LINGER, 0),
+        (zmq.TCP_KEEPALIVE, 1),
+        (zmq.TCP_KEEPALIVE_IDLE, 30),
+        (zmq.TCP_KEEPALIVE_INTVL, 10),
+        (zmq.TCP_KEEPALIVE_CNT, 3),
+        (zmq.HEARTBEAT_IVL, 10_000),
+        (zmq.HEARTBEAT_TIMEOUT, 30_000),
+    ):
         socket.setsockopt(option, value)
 
 

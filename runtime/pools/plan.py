@@ -43,8 +43,9 @@ class Copier:
         self.row_bytes = min(source.row_bytes, target.row_bytes)
         self._groups = [
             (here, there, _GroupCopier(ours, theirs, *pieces))
-            for (here, ours), (there, theirs) in paired(source, target) for pieces in _all_pieces(ours, theirs)
-        ]  # fmt: skip
+            for (here, ours), (there, theirs) in paired(source, target)
+            for pieces in _all_pieces(ours, theirs)
+        ]
         self._is_single = len(self._groups) == 1 and not source.more and not target.more
 
     def copies(self, source_pages: Pages, target_pages: Pages, rows: tuple[int, int] | None = None) -> Copies:

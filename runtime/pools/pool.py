@@ -43,8 +43,9 @@ class KVPool(ReleasedPool):
         self._groups = [group for _, group in layout.groups]
         self._planes = {
             plane: self._table(start, group.pages, group.page_stride, group.page_bytes)
-            for group in self._groups for plane, start in zip(group.planes, group.starts, strict=True)
-        }  # fmt: skip
+            for group in self._groups
+            for plane, start in zip(group.planes, group.starts, strict=True)
+        }
         at = layout.row_offset(0) if layout.rows else 0
         rows = self._table(at, layout.rows, layout.row_bytes, layout.row_bytes).reshape(-1)
         self._rows = rows.data if isinstance(rows, np.ndarray) else rows  # numpy is slow for 64 bytes

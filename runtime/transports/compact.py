@@ -121,6 +121,9 @@ def _expand(placed: _Placed) -> Iterator[Plan]:
             theirs = grid.target._replace(planes=grid.target.planes[planes], pages=target[runs])
             lengths = nbytes[runs].repeat(slices)
             yield Plan(
-                ours.starts(), theirs.starts(), np.tile(lengths, len(ours.planes)),
-                placed.source_region[planes].repeat(len(lengths)), placed.target_region[planes].repeat(len(lengths)),
-            )  # fmt: skip
+                ours.starts(),
+                theirs.starts(),
+                np.tile(lengths, len(ours.planes)),
+                placed.source_region[planes].repeat(len(lengths)),
+                placed.target_region[planes].repeat(len(lengths)),
+            )

@@ -121,9 +121,15 @@ class CudaDevice:
             raise TransportError(f"cuda_ipc: the peer's GPU {given.uuid} is not visible here: CUDA_VISIBLE_DEVICES")
         try:
             storage = self.torch.UntypedStorage._new_shared_cuda(
-                index, given.handle, given.size_bytes, given.offset_bytes, given.counter_handle,
-                given.counter_offset, given.event_handle, given.event_sync_required,
-            )  # fmt: skip
+                index,
+                given.handle,
+                given.size_bytes,
+                given.offset_bytes,
+                given.counter_handle,
+                given.counter_offset,
+                given.event_handle,
+                given.event_sync_required,
+            )
         except RuntimeError as error:
             raise TransportError(f"cuda_ipc: the peer's memory cannot be mapped: {one_line(error)}") from None
         tensor = self._bytes(storage, self.torch.device("cuda", index), given.region_offset, given.region_bytes)

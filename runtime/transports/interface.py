@@ -107,9 +107,14 @@ class Caps(_Caps):
     __slots__ = ()
 
     def __new__(
-        cls, one_sided: bool, proves_death: bool, memory: frozenset[str], *released: Any, cancel: str = "",
+        cls,
+        one_sided: bool,
+        proves_death: bool,
+        memory: frozenset[str],
+        *released: Any,
+        cancel: str = "",
         copies_max: int | None = None,
-    ) -> Caps:  # fmt: skip
+    ) -> Caps:
         return super().__new__(cls, *caps_fields(one_sided, proves_death, memory, released))
 
 

@@ -186,10 +186,19 @@ class MooncakeTransport(AgentTransport):
     part_ranges = BATCH_RANGES
 
     def __init__(
-        self, node: str, epoch: int, wake: Wake, on_death: Death, *, host: str = "127.0.0.1", protocol: str = "tcp",
-        device: str | Mapping[Any, str] = "", allow_all_interfaces: bool = False, advertise: str | None = None,
+        self,
+        node: str,
+        epoch: int,
+        wake: Wake,
+        on_death: Death,
+        *,
+        host: str = "127.0.0.1",
+        protocol: str = "tcp",
+        device: str | Mapping[Any, str] = "",
+        allow_all_interfaces: bool = False,
+        advertise: str | None = None,
         fence: bool | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         super().__init__(node, epoch, wake, on_death)
         if not allow_all_interfaces:
             refuse_open_interfaces()

@@ -84,9 +84,14 @@ class NixlAgent:
     """One NIXL agent. It has no locks of its own, so threads take turns."""
 
     def __init__(
-        self, api: ModuleType, name: str, backend: str, parameters: dict[str, str], device: int | None,
+        self,
+        api: ModuleType,
+        name: str,
+        backend: str,
+        parameters: dict[str, str],
+        device: int | None,
         has_thread: bool = True,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.name, self._device = name, device
         self._lock = threading.Lock()
         self._registered: list[Any] = []
@@ -123,9 +128,14 @@ class NixlAgent:
             metadata = self._agent.get_agent_metadata()
         places = [(region.address, region.nbytes) for region in regions]
         return Descriptor(
-            agent=self.name, metadata=metadata, regions=places, kind=kind, device=self._number(kind), on_host=on_host,
+            agent=self.name,
+            metadata=metadata,
+            regions=places,
+            kind=kind,
+            device=self._number(kind),
+            on_host=on_host,
             **common,
-        )  # fmt: skip
+        )
 
     def _number(self, kind: Kind) -> int:
         return (self._device or 0) if kind == "cuda" else 0
@@ -205,10 +215,20 @@ class NixlTransport(AgentTransport):
     depth = 2
 
     def __init__(
-        self, node: str, epoch: int, wake: Wake, on_death: Death, *, module: str | None = None,
-        device: int | None = None, backend: str = "UCX", parameters: dict[str, str] | None = None,
-        host: str = "127.0.0.1", fence: bool | None = None, progress_thread: bool | None = None,
-    ) -> None:  # fmt: skip
+        self,
+        node: str,
+        epoch: int,
+        wake: Wake,
+        on_death: Death,
+        *,
+        module: str | None = None,
+        device: int | None = None,
+        backend: str = "UCX",
+        parameters: dict[str, str] | None = None,
+        host: str = "127.0.0.1",
+        fence: bool | None = None,
+        progress_thread: bool | None = None,
+    ) -> None:
         super().__init__(node, epoch, wake, on_death)
         os.environ.setdefault("NIXL_LOG_LEVEL", "ERROR")
         module = module or next(filter(_is_installed, MODULES), MODULES[0])

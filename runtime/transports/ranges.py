@@ -127,9 +127,12 @@ def plan_of(copies: Copies, source: Space, target: Space, merged: bool = True) -
     source_region = source.regions_of("source", starts, nbytes)
     target_region = target.regions_of("target", ends, nbytes)
     made = Plan(
-        source.addresses_of(starts, source_region), target.addresses_of(ends, target_region), nbytes,
-        source_region, target_region,
-    )  # fmt: skip
+        source.addresses_of(starts, source_region),
+        target.addresses_of(ends, target_region),
+        nbytes,
+        source_region,
+        target_region,
+    )
     return merge(made) if merged and len(nbytes) > 1 else made
 
 

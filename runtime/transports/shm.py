@@ -447,9 +447,7 @@ class ShmTransport(PostingTransport[ShmPeer]):
             seal(file)
         self._listener = Listener(files, self._on_death, self.discards)
         sizes, shared = [region.nbytes for region in regions], [region.file is not None for region in regions]
-        return Descriptor(
-            self.node, self.epoch, self._listener.address, self._listener.secret, sizes, shared
-        )  # fmt: skip
+        return Descriptor(self.node, self.epoch, self._listener.address, self._listener.secret, sizes, shared)
 
     def _reach(self, body: Descriptor) -> ShmPeer:
         """The connection itself is made by the first write."""

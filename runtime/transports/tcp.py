@@ -350,9 +350,16 @@ class TcpTransport(PostingTransport[TcpPeer]):
     form = wire.Descriptor
 
     def __init__(
-        self, node: str, epoch: int, wake: Wake, on_death: Death, *, host: str = "127.0.0.1", port: int = 0,
+        self,
+        node: str,
+        epoch: int,
+        wake: Wake,
+        on_death: Death,
+        *,
+        host: str = "127.0.0.1",
+        port: int = 0,
         advertise: str | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         del on_death  # the end of a connection is no proof of a process's end
         host, advertise = parse_host(host or "*"), advertise and parse_host(advertise, "advertise")
         if host in WILDCARDS and advertise is None:

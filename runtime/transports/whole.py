@@ -62,9 +62,16 @@ class WholePlan:
         return bool(memcpy.compiled.copy_plan(self._native, mapped.table, connection.fileno(), stop))
 
     def send(
-        self, connection: socket.socket, room: bytes, number: int, limits: tuple[int, int], heard: bytes,
-        unanswered: int, waits: bool, stop: bytearray,
-    ) -> Sent:  # fmt: skip
+        self,
+        connection: socket.socket,
+        room: bytes,
+        number: int,
+        limits: tuple[int, int],
+        heard: bytes,
+        unanswered: int,
+        waits: bool,
+        stop: bytearray,
+    ) -> Sent:
         """Send tcp frames (``tcp_owner.Frame``) for a packed incarnation, numbered from ``number`` on.
 
         limits: ranges and bytes of a frame. heard: the start of an answer that has already been received. unanswered:

@@ -93,9 +93,14 @@ class Peer:
     """Which of the owner's ways into its memory this is (``generations.py``)."""
 
     def __init__(
-        self, name: str, owner: str, writes: PostedWrites, space: Space, parts: Callable[[Any], Iterator[Any]],
+        self,
+        name: str,
+        owner: str,
+        writes: PostedWrites,
+        space: Space,
+        parts: Callable[[Any], Iterator[Any]],
         depth: int,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._name, self._owner, self._writes, self.space = name, owner, writes, space
         self._cut, self._depth = parts, depth
         self.holds = 0

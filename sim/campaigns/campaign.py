@@ -111,8 +111,12 @@ def _of_fault(kind: str, done: Sequence[Record], broken: int) -> Record:
     fired = sum(any(fault["kind"] == kind and fault["fired"] for fault in record["faults"]) for record in drawn)
     with_it = sum(record["verdict"] == "breaks" for record in drawn)
     return {
-        "kind": kind, "drawn": len(drawn), "fired": fired, "broken_with": with_it, "broken_without": broken - with_it
-    }  # fmt: skip
+        "kind": kind,
+        "drawn": len(drawn),
+        "fired": fired,
+        "broken_with": with_it,
+        "broken_without": broken - with_it,
+    }
 
 
 def _of_invariant(name: str, broken: Sequence[Record]) -> Record:

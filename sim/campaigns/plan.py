@@ -77,9 +77,13 @@ class Plan:
     def words(self) -> list[str]:
         """The scenario and the options that `kvpoll run` and `kvpoll explore` share."""
         options = {
-            "--profile": filter(None, [self.profile]), "--defect": self.defects, "--set": self.changes,
-            "--check": self.checks, "--hooks": self.hooks, "--adapter": filter(None, [self.adapter]),
-        }  # fmt: skip
+            "--profile": filter(None, [self.profile]),
+            "--defect": self.defects,
+            "--set": self.changes,
+            "--check": self.checks,
+            "--hooks": self.hooks,
+            "--adapter": filter(None, [self.adapter]),
+        }
         return [
             self.scenario,
             *(word for option, given in options.items() for each in given for word in (option, each)),
@@ -251,9 +255,13 @@ def _check_options(plan: Plan) -> None:
 
 
 def chosen_profile(
-    protocol: Protocol, label: str, defects: Iterable[str] = (), changes: Iterable[str] = (), folder: Path = Path(),
+    protocol: Protocol,
+    label: str,
+    defects: Iterable[str] = (),
+    changes: Iterable[str] = (),
+    folder: Path = Path(),
     adapter: str = "",
-) -> Profile:  # fmt: skip
+) -> Profile:
     """What --profile, --defect and --set say together, with all hooks that the protocol has loaded.
 
     A defect is known, a file, or NAME.toml in the folder.

@@ -115,9 +115,19 @@ def explore(
     unjudged |= {name: "it was not asked for" for name in known if name not in wanted}
     fired = {"total", *AT_START, *ALWAYS_TRIED, *(mark.removeprefix("fault ") for mark in seen.marks)}
     return Explored(
-        scenario, profile, reached.states, reached.edges, reached.depth, time.monotonic() - began, reached.bytes,
-        stopped, broken, unjudged, tuple(sorted(scenario.budget.keys() - fired)), frozenset(seen.marks),
-    )  # fmt: skip
+        scenario,
+        profile,
+        reached.states,
+        reached.edges,
+        reached.depth,
+        time.monotonic() - began,
+        reached.bytes,
+        stopped,
+        broken,
+        unjudged,
+        tuple(sorted(scenario.budget.keys() - fired)),
+        frozenset(seen.marks),
+    )
 
 
 class _Searched(NamedTuple):

@@ -228,10 +228,16 @@ class State:
         self.last = tuple(map(name_of, process.last)) if process.last else ()
         self.calls = tuple([call[:5] for call in process.calls]) if process.calls else ()
         self.writes = tuple(process.writes.items())
-        self.timers = _one_of(tuple(
-            [(place, each) for place, timers in enumerate(process.timers) if not timers.stopped
-             for each in sorted(timers.running)]
-        ))  # fmt: skip
+        self.timers = _one_of(
+            tuple(
+                [
+                    (place, each)
+                    for place, timers in enumerate(process.timers)
+                    if not timers.stopped
+                    for each in sorted(timers.running)
+                ]
+            )
+        )
         self.name = str(getattr(body, "name", "R"))
         self.waits = len(process.soon) + len(process.later) + len(process.calls) + len(process.writes)
         workers, ended, self.is_met = getattr(body, "workers", {}), [], False
@@ -306,8 +312,9 @@ class Host(Simulated):
         self.parts = {
             process_name(each.name, shape.sizes, *place): (each.name, place)
             for engines, shape in ((self.prefill, topology.prefill), (self.decode, topology.decode))
-            for each in engines for place in places_of(shape.sizes, each.name)
-        }  # fmt: skip
+            for each in engines
+            for place in places_of(shape.sizes, each.name)
+        }
         self.ranks = topology.ranks
         self.process_of = {rank: next(part for part in self.parts if is_of(rank, part)) for rank in self.ranks}
         self.fleet = Fleet(self)  # type: ignore[arg-type]
@@ -441,8 +448,17 @@ class Host(Simulated):
         life = self.epochs[server] if self.alive[server] else None
         self.process.calls.append((server, life, node, route, detail, reply))
 
-    def post(self, rank: Writer, own: Incarnation, destination: Destination, chunk: int, first: int,
-             pages: tuple[int, ...], last: bool, aux: Any = None) -> None:  # fmt: skip
+    def post(
+        self,
+        rank: Writer,
+        own: Incarnation,
+        destination: Destination,
+        chunk: int,
+        first: int,
+        pages: tuple[int, ...],
+        last: bool,
+        aux: Any = None,
+    ) -> None:
         """Post a write."""
         placed = destination.pages[first : first + len(pages)]
         worker = self.process.body.workers[rank.node]

@@ -50,8 +50,17 @@ class PullHost(Host):
         else:
             self.process.due.append((self.now + math.ceil(round(delay_s, 3)), partial(function, *arguments)))
 
-    def post(self, rank: Writer, own: Incarnation, destination: Destination, chunk: int, first: int,
-             pages: tuple[int, ...], last: bool, aux: Any = None) -> None:  # fmt: skip
+    def post(
+        self,
+        rank: Writer,
+        own: Incarnation,
+        destination: Destination,
+        chunk: int,
+        first: int,
+        pages: tuple[int, ...],
+        last: bool,
+        aux: Any = None,
+    ) -> None:
         """Start a read."""
         read = Write(rank.node, own, destination, chunk, first, destination.pages, last)
         self.process.reads[self.start_transfer(destination.node, read, pages)] = (rank, pages)

@@ -33,8 +33,17 @@ OF_PROOFS: Final = frozenset({"causes", "receipts", "relays", "contents", "unnee
 """The reductions that only the depth-first search uses, so that counterexamples are found without them."""
 
 ALL: Final = OF_PROOFS | {
-    "silent", "rounds", "commands", "answered", "unheeded", "steps", "statuses", "repeats", "retired", "counts",
-}  # fmt: skip
+    "silent",
+    "rounds",
+    "commands",
+    "answered",
+    "unheeded",
+    "steps",
+    "statuses",
+    "repeats",
+    "retired",
+    "counts",
+}
 
 INJECTED: Final = "injected"
 INTERCHANGEABLE: Final = frozenset(
@@ -87,7 +96,7 @@ class _Renaming:
         after, orders, change = self.inner.take(room, *fact)
         if room.local.cause is None and after.local.cause in INTERCHANGEABLE:
             after = after._replace(local=after.local._replace(cause=INJECTED))
-            change = change._replace(told=(*change.told[:4], INJECTED, change.told[5]))
+            change = change._replace(summary=(*change.summary[:4], INJECTED, change.summary[5]))
         return after, orders, change
 
 
@@ -184,9 +193,11 @@ def forget_unneeded(requests: int, process: Process) -> None:
 def tidying(reductions: frozenset[str], requests: int) -> list[Callable[[Process], None]]:
     """Those of these reductions that change a process before it is frozen."""
     known: dict[str, Callable[[Process], None]] = {
-        "retired": retire, "counts": forget_counts, "contents": forget_contents,
+        "retired": retire,
+        "counts": forget_counts,
+        "contents": forget_contents,
         "unneeded": partial(forget_unneeded, requests),
-    }  # fmt: skip
+    }
     return [tidy for name, tidy in known.items() if name in reductions]
 
 

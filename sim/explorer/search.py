@@ -182,9 +182,12 @@ class Search:
 
     @collecting_rarely()
     def run(
-        self, progress: Callable[[Progress], None] = lambda progress: None, max_states: float = math.inf,
-        max_depth: float = math.inf, until_first: bool = False,
-    ) -> None:  # fmt: skip
+        self,
+        progress: Callable[[Progress], None] = lambda progress: None,
+        max_states: float = math.inf,
+        max_depth: float = math.inf,
+        until_first: bool = False,
+    ) -> None:
         """Explore level by level until nothing is left, a limit is reached, memory is full, or ``stop`` is set."""
         self.stopped, began = "", time.monotonic() - self.seconds
         while len(self._frontier) and not self.stopped:

@@ -68,10 +68,13 @@ class Chains:
         classes = [each for each in self.classes if issubclass(each, part)]
         if classes:
             steps |= self._common | {
-                "node": node, "now": lambda: world.now, "random": world.random(f"{part.__name__}/{node}/{epoch}"),
-                "after": functools.partial(self._after, node, epoch), "mark": functools.partial(world.mark, node),
+                "node": node,
+                "now": lambda: world.now,
+                "random": world.random(f"{part.__name__}/{node}/{epoch}"),
+                "after": functools.partial(self._after, node, epoch),
+                "mark": functools.partial(world.mark, node),
                 "retry": self.retry,
-            }  # fmt: skip
+            }
         for each in classes:
             hooks = each.__new__(each)
             hooks._next = SimpleNamespace(**steps)

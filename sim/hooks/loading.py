@@ -62,10 +62,14 @@ def load_hooks(reference: str) -> list[type[Hooks]]:
     """Run ``FILE.py`` and return its class ``:NAME``, or all that have public names. Raises BadInput."""
     names, name = run_file("--hooks", reference)
     found = {
-        key: each for key, each in names.items()
-        if isinstance(each, type) and issubclass(each, Hooks) and each.__module__ != Hooks.__module__
-        and key == each.__name__ and (key == name or (each.__module__ == names["__name__"] and key[0] != "_"))
-    }  # fmt: skip
+        key: each
+        for key, each in names.items()
+        if isinstance(each, type)
+        and issubclass(each, Hooks)
+        and each.__module__ != Hooks.__module__
+        and key == each.__name__
+        and (key == name or (each.__module__ == names["__name__"] and key[0] != "_"))
+    }
     if not found or (name and name not in found):
         hint = nearest(name, found) if found else "; define one at the top level, as a subclass from kvpoll.sim.hooks"
         raise BadInput(f"--hooks {reference}: no such class of hooks{hint}")

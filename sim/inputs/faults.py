@@ -50,7 +50,7 @@ DRAIN_CHECK_S: Final = 0.05
 """How often a draining engine is checked for being done."""
 
 CONSULTED: Final = "consulted"
-"""The effect of a fault that does nothing by itself: a mechanism looks whether it is active (``sim/simulator/mechanisms``)."""
+"""The effect of a fault that does nothing by itself: one of the optional mechanisms checks whether it is active."""
 
 FAULTS_PATH = Path(__file__).parents[2] / "spec" / "faults.toml"
 
@@ -205,9 +205,10 @@ class Injector:
     def down_from_the_start(self) -> set[str]:
         """Processes that a fault holds down from the first moment on: they begin when it ends."""
         return {
-            fault.target for fault in self.faults
+            fault.target
+            for fault in self.faults
             if fault.kind.effect == "process_down" and fault.trigger is None and fault.at_s == 0
-        }  # fmt: skip
+        }
 
 
 # ------------------------------------------------------------------------------------------------------ effects
@@ -618,8 +619,9 @@ def draw_fault(
     """One fault of a kind, somewhere in [0, until_s), with values from this part of the ranges that it declares."""
     values = {
         name: _value(rng, value, topology, WHOLE if name in MOMENTS else part)
-        for name, value in kind.draw.items() if name != "target"
-    }  # fmt: skip
+        for name, value in kind.draw.items()
+        if name != "target"
+    }
     target = _target(rng, kind.draw["target"], topology)
     parameters = {name: values.get(name, default) for name, default in kind.parameters.items()}
     if "peer" in parameters and parameters["peer"] == "required":

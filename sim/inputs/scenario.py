@@ -139,8 +139,9 @@ class Scenario:
             raise self.source.error(("order",), f"{told}; leave the adapter out")
         kept = [
             Expectation(said.profile, (), (), tuple(mark for mark in said.marks if mark.startswith("fault:")), ())
-            for said in self.expectations if said.profile.name == REFERENCE and not said.violates
-        ]  # fmt: skip
+            for said in self.expectations
+            if said.profile.name == REFERENCE and not said.violates
+        ]
         return dataclasses.replace(self, topology=topology, expectations=tuple(kept))
 
     def tuned(self, profile: Profile) -> Profile:

@@ -42,9 +42,10 @@ def check_trigger(
         raise source.error((*path, "event"), f"unknown trace event {event!r}{nearest(event, EVENTS)}")
     source.require_known(path, trigger, ("event", *EVENTS[event].__struct_fields__), "field")
     roles = [
-        role for side, role in ROLES.items()
+        role
+        for side, role in ROLES.items()
         if trigger.get("role", role) == role and str(trigger.get("node", side))[:1] in (side, "*")
-    ]  # fmt: skip
+    ]
     if not roles and "role" in EVENTS[event].__struct_fields__:
         told = f"a {trigger['role']}'s rooms" if "role" in trigger else "rooms"
         raise source.error(path, f"{trigger['node']} never has {told}: a prefill rank is a sender, decode a receiver")
@@ -81,9 +82,16 @@ def _words(protocol: Protocol, topology: Topology, roles: Collection[str]) -> di
     leases = {lease for role in rooms for lease in role.leases}
     return {
         **dict.fromkeys(NODES, topology.processes),
-        "route": ROUTES, "role": tuple(ROLES.values()),
-        "fact": {fact for role in rooms for fact in role.facts}, "poll_before": polls, "poll_after": polls,
-        "lease_before": leases, "lease_after": leases, "state": polls,
-        "status": ("refused", "timeout"), "pool": ("kv", "aux"), "outcome": ("admit", "conclude", "drop"),
+        "route": ROUTES,
+        "role": tuple(ROLES.values()),
+        "fact": {fact for role in rooms for fact in role.facts},
+        "poll_before": polls,
+        "poll_after": polls,
+        "lease_before": leases,
+        "lease_after": leases,
+        "state": polls,
+        "status": ("refused", "timeout"),
+        "pool": ("kv", "aux"),
+        "outcome": ("admit", "conclude", "drop"),
         "invariant": INVARIANTS,
-    }  # fmt: skip
+    }

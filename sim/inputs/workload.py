@@ -101,9 +101,14 @@ def poisson(rng: random.Random, rate_per_s: float, duration_s: float, lengths: L
 
 
 def bursts(
-    rng: random.Random, quiet_rate_per_s: float, burst_rate_per_s: float, burst_s: float, period_s: float,
-    duration_s: float, lengths: Lengths,
-) -> list[Arrival]:  # fmt: skip
+    rng: random.Random,
+    quiet_rate_per_s: float,
+    burst_rate_per_s: float,
+    burst_s: float,
+    period_s: float,
+    duration_s: float,
+    lengths: Lengths,
+) -> list[Arrival]:
     """Poisson arrivals whose rate is higher for the last ``burst_s`` of every period. The quiet rate may be 0."""
     periods, windows = duration_s / period_s, ((quiet_rate_per_s, period_s - burst_s), (burst_rate_per_s, burst_s))
     expected = periods * sum(rate_per_s * window_s for rate_per_s, window_s in windows)
@@ -256,9 +261,16 @@ class WorkloadFile:
             for place in places
         ]
         return Played(
-            arrivals, str(self.path), rows.format, rows.container, rows.unit, len(rows.times), from_first_row,
-            sum(not rows.outputs[place] for place in places), len(inside) - len(places),
-        )  # fmt: skip
+            arrivals,
+            str(self.path),
+            rows.format,
+            rows.container,
+            rows.unit,
+            len(rows.times),
+            from_first_row,
+            sum(not rows.outputs[place] for place in places),
+            len(inside) - len(places),
+        )
 
 
 def read_mooncake(path: Path | str, until_s: float = math.inf) -> list[Arrival]:

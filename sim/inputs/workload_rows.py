@@ -75,9 +75,11 @@ def _lines(file: IO[str], path: Path) -> Iterator[tuple[int, str]]:
 
 
 def _detect(
-    path: Path, head: list[tuple[int, str]], rest: Iterator[tuple[int, str]],
+    path: Path,
+    head: list[tuple[int, str]],
+    rest: Iterator[tuple[int, str]],
     is_header: Callable[[Collection[str]], bool],
-) -> tuple[str, Iterator[Row]]:  # fmt: skip
+) -> tuple[str, Iterator[Row]]:
     for place, (_, line) in enumerate(head):
         lines = itertools.chain(head[place:], rest)
         if line.lstrip().startswith("{"):

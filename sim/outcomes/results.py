@@ -57,17 +57,27 @@ def as_object(outcome: Outcome, said: Expectation | None) -> dict[str, Any]:
         {} if said is None else {"as_expected": not deviations(outcome, said), "deviations": deviations(outcome, said)}
     )
     return {
-        "scenario": outcome.scenario, "profile": outcome.profile, "seed": outcome.seed,
-        "verdict": "holds" if outcome.holds else "breaks", "interrupted": outcome.interrupted, **judged,
+        "scenario": outcome.scenario,
+        "profile": outcome.profile,
+        "seed": outcome.seed,
+        "verdict": "holds" if outcome.holds else "breaks",
+        "interrupted": outcome.interrupted,
+        **judged,
         "violations": violation_objects(outcome.violations, outcome.counts),
-        "faults": [fault_object(fault, outcome) for fault in by_time(outcome.faults)], "requests": outcome.requests,
-        "succeeded": outcome.succeeded, "failed_by_first_cause": by_count(outcome.causes),
-        "ttft_s": percentiles(outcome.ttft_s), "marks": dict(sorted(outcome.marks.items())), "events": outcome.events,
-        "simulated_s": outcome.simulated_s, "wall_s": round(outcome.wall_s, 3),
+        "faults": [fault_object(fault, outcome) for fault in by_time(outcome.faults)],
+        "requests": outcome.requests,
+        "succeeded": outcome.succeeded,
+        "failed_by_first_cause": by_count(outcome.causes),
+        "ttft_s": percentiles(outcome.ttft_s),
+        "marks": dict(sorted(outcome.marks.items())),
+        "events": outcome.events,
+        "simulated_s": outcome.simulated_s,
+        "wall_s": round(outcome.wall_s, 3),
         "events_per_s": round(outcome.events / outcome.wall_s),
-        "simulated_per_real": round(outcome.simulated_s / outcome.wall_s, 1), "digest": outcome.digest,
+        "simulated_per_real": round(outcome.simulated_s / outcome.wall_s, 1),
+        "digest": outcome.digest,
         "repeat": outcome.line,
-    }  # fmt: skip
+    }
 
 
 def violation_objects(first: Mapping[str, Violated], counts: Mapping[str, int]) -> list[dict[str, Any]]:
@@ -91,7 +101,11 @@ def by_time(faults: Sequence[Fault]) -> list[Fault]:
 def fault_object(fault: Fault, outcome: Outcome) -> dict[str, Any]:
     """One fault of a schedule; for_s is None when it lasts to the end of the hostile phase."""
     return {
-        "kind": fault.kind.name, "target": fault.target, "at_s": fault.at_s,
-        "for_s": None if fault.for_s >= FOR_EVER_S else fault.for_s, "trigger": fault.trigger,
-        "parameters": dict(fault.parameters), "fired": fault.id not in outcome.unfired,
-    }  # fmt: skip
+        "kind": fault.kind.name,
+        "target": fault.target,
+        "at_s": fault.at_s,
+        "for_s": None if fault.for_s >= FOR_EVER_S else fault.for_s,
+        "trigger": fault.trigger,
+        "parameters": dict(fault.parameters),
+        "fired": fault.id not in outcome.unfired,
+    }

@@ -159,8 +159,9 @@ class Scheduler(Worker):
                 self._free(self.dropped.pop(rid))
         return {
             rid: tuple.__new__(Report, ((seen[rid].verdict or UNDECIDED).poll, job.aborted))
-            for rid, job in self.jobs.items() if rid in seen
-        }  # fmt: skip
+            for rid, job in self.jobs.items()
+            if rid in seen
+        }
 
     def _enter(self, kind: str, shape: Any, payload: Any, then: Callable[[list[Any]], None]) -> None:
         self.collectives.enter(self.index, self.node, kind, shape, payload, then)

@@ -81,10 +81,20 @@ def rank_config(engine: Home, node: str, dp: int, pp: int, tp: int, cp: int = 0)
     shape, is_told_dp = engine.shape, engine.prefill_first and not engine.counts_attempts  # see ``Worker.named_dp``
     cache = cache_of(engine, node)
     return RankConfig(
-        engine.name, node, engine.epoch, shape.sizes, shape.kv_pages, shape.rows, dp, pp, tp, cp,
-        follows_room=engine.follows_room or is_told_dp, dp_attention=engine.dp_attention,
+        engine.name,
+        node,
+        engine.epoch,
+        shape.sizes,
+        shape.kv_pages,
+        shape.rows,
+        dp,
+        pp,
+        tp,
+        cp,
+        follows_room=engine.follows_room or is_told_dp,
+        dp_attention=engine.dp_attention,
         groups=() if cache is None else cache.groups,
-    )  # fmt: skip
+    )
 
 
 class Job:

@@ -60,8 +60,16 @@ class Transport:
         self._page_bytes = topology.page_tokens * topology.kv_bytes_per_token
         self._share = topology.prefill.sizes.pp * max(topology.prefill.sizes.tp, topology.decode.sizes.tp)
 
-    def post(self, source: Writer, own: Incarnation, destination: Destination, chunk: int, first: int,
-             source_pages: tuple[int, ...], last: bool) -> None:  # fmt: skip
+    def post(
+        self,
+        source: Writer,
+        own: Incarnation,
+        destination: Destination,
+        chunk: int,
+        first: int,
+        source_pages: tuple[int, ...],
+        last: bool,
+    ) -> None:
         """Post a write of ``len(source_pages)`` pages."""
         world = self.world
         self._serial += 1

@@ -42,8 +42,16 @@ class Nodes(Interface):
     def request(self, node: str, engine: str, route: str, detail: Any, repeat: int, reply: Reply) -> None:
         """Deliver an HTTP request."""
 
-    def post(self, rank: Writer, own: Incarnation, destination: Destination, chunk: int, first: int,
-             pages: tuple[int, ...], last: bool) -> None:  # fmt: skip
+    def post(
+        self,
+        rank: Writer,
+        own: Incarnation,
+        destination: Destination,
+        chunk: int,
+        first: int,
+        pages: tuple[int, ...],
+        last: bool,
+    ) -> None:
         """Start a write."""
 
     def settle_writes(self, node: str, peer: PeerInstance) -> None:
@@ -167,8 +175,17 @@ class World(Simulated):
     def request(self, node: str, engine: str, route: str, detail: Any, repeat: int, reply: Reply) -> None:
         self.cluster.request(node, engine, route, detail, repeat, reply)
 
-    def post(self, rank: Writer, own: Incarnation, destination: Destination, chunk: int, first: int,
-             pages: tuple[int, ...], last: bool, aux: Any = None) -> None:  # fmt: skip
+    def post(
+        self,
+        rank: Writer,
+        own: Incarnation,
+        destination: Destination,
+        chunk: int,
+        first: int,
+        pages: tuple[int, ...],
+        last: bool,
+        aux: Any = None,
+    ) -> None:
         self.cluster.post(rank, own, destination, chunk, first, pages, last)
 
     def settle_writes(self, node: str, peer: PeerInstance) -> None:

@@ -64,8 +64,9 @@ class BoundedEnd(RequestMonitor, MortalMonitor, TimedMonitor):
         """Is one of its engines paused for too long? One that has restarted since is not."""
         return any(
             covers(engine, node) and self.stopped_at(node) < stalled_t - self.bounds.engine_stall_s and stalled_t < t
-            for (engine, _), stalled_t in self._stalls.items() for node in ending.pending
-        )  # fmt: skip
+            for (engine, _), stalled_t in self._stalls.items()
+            for node in ending.pending
+        )
 
     def on_admitted(self, event: trace.Admitted) -> None:
         ending = self._endings[event.pair] = _Ending(event)

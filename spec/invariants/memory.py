@@ -93,9 +93,10 @@ class PageLifetime(Monitor):
     def _under_way(self, place: Place, pages: set[int]) -> dict[int, tuple[int, ...]]:
         """Writes that are not settled and touch one of these pages, with all that they touch there."""
         return {
-            number: touched for number, write in self._writes.items()
+            number: touched
+            for number, write in self._writes.items()
             if not pages.isdisjoint(touched := _touched(write, *place))
-        }  # fmt: skip
+        }
 
     def on_released(self, event: trace.Released) -> None:
         _take_back(self._owners[event.node, event.pool], event.incarnation[:2], event.pages)
@@ -160,9 +161,10 @@ class PageLifetime(Monitor):
                 self._surviving.add(number)
                 self._writes[number] = write._replace(source_pages=())
         self._writes = {
-            number: write for number, write in self._writes.items()
+            number: write
+            for number, write in self._writes.items()
             if node != write.target and (node != write.node or number in self._surviving)
-        }  # fmt: skip
+        }
         _forget(self._owners, node)
 
 

@@ -117,8 +117,9 @@ class RightPeer(RequestMonitor, MortalMonitor, TimedMonitor):
         super().on_fault_ended(event)
         self._severed_t = {
             key: min(t, event.t) if key[0] == event.fault else t
-            for key, t in self._severed_t.items() if t > event.t - 2 * self.bounds.propagate_s
-        }  # fmt: skip
+            for key, t in self._severed_t.items()
+            if t > event.t - 2 * self.bounds.propagate_s
+        }
 
     def on_node_started(self, event: trace.NodeStarted) -> None:
         super().on_node_started(event)

@@ -31,9 +31,12 @@ class Watch:
     """
 
     def __init__(
-        self, stream: Stream, bounds: Bounds, only: Iterable[str] | None = None,
+        self,
+        stream: Stream,
+        bounds: Bounds,
+        only: Iterable[str] | None = None,
         known: Mapping[str, Invariant] = INVARIANTS,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Subscribe the monitors of all ``known`` invariants, or of ``only``. Raises InvariantError for a wrong id."""
         self.violations: list[Violated] = []
         self.counts: dict[str, int] = {}

@@ -32,18 +32,21 @@ class EngineShape:
 def share_of(
     tokens: int, page_tokens: int, prefill: EngineShape, decode: EngineShape, tokens_per_s: float, within_s: float
 ) -> float:
-    """How much of what one prefill and one decode replica can serve at once a prompt takes: of the pages of either, of
-    decode's requests, or of the tokens that are computed and sent ``within_s``; whatever is scarcest.
+    """The fraction of one prefill and one decode replica that a prompt takes, by the scarcest resource.
+
+    The resources are the pages of either side, decode's request slots, and the tokens that can be computed and sent in
+    ``within_s``.
     """
     pages = -(-tokens // page_tokens)
     return max(
-        pages / min(prefill.kv_pages, decode.kv_pages), 1 / min(decode.rows, decode.slots),
+        pages / min(prefill.kv_pages, decode.kv_pages),
+        1 / min(decode.rows, decode.slots),
         tokens / (tokens_per_s * within_s),
-    )  # fmt: skip
+    )
 
 
 MEMORIES = ("tombstone",)
-"""Timers that end a memory and accuse nobody. They are longer than any message can be under way."""
+"""Timers that only delete a record, and fail no request. They are longer than any message can be in flight."""
 
 
 def prefill_timers(profile: Profile) -> dict[str, float]:

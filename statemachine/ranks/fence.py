@@ -16,6 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from kvpoll.spec.bounded import put_newest
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.ranks.rank import Rank
 
@@ -32,7 +33,7 @@ class Generations:
     """The generations of one decode rank. At most two are open: ``oldest``, and ``current`` for new requests.
 
     exposed: the generation of each room whose pages may be written. has_failed: the host's last attempt to open or
-    close one did. on_fenced: hears of each room to which nothing can be written any more.
+    close one did. on_fenced: is called with each room to which nothing can be written any more.
     """
 
     def __init__(self, rank: Rank, on_fenced: Callable[[Incarnation], None]) -> None:
@@ -101,9 +102,7 @@ class Dropped:
 
     def add(self, node: str, theirs: Incarnation) -> None:
         """Bytes may arrive in this room at any time."""
-        self._rooms[node, theirs] = None
-        if len(self._rooms) > DROPPED_MAX:
-            del self._rooms[next(iter(self._rooms))]
+        put_newest(self._rooms, (node, theirs), None, DROPPED_MAX)
 
     def has(self, node: str, theirs: Incarnation) -> bool:
         """Would an acknowledgement of this room's abort be untrue?"""

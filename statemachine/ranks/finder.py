@@ -1,13 +1,13 @@
-"""How a decode rank finds a request's prefill ranks: topology, DP rank, endpoints, with caches and retries.
+"""How a decode rank finds a request's prefill ranks: topology, DP rank and endpoints, with caches and retries.
 
-A request that fails meanwhile may still be looked for, so that its prefill ranks hear of it (``still_looks``).
+The lookup may continue after the request has failed, so that its prefill ranks can be notified (``still_looks``).
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple
+from typing import Any, ClassVar, Final, NamedTuple
 
 from kvpoll.spec.trace import Stalled
 from kvpoll.spec.vocabulary import Incarnation
@@ -26,13 +26,12 @@ from kvpoll.statemachine.machine import Local
 from kvpoll.statemachine.mapping import Mapping, map_ranks, unwritten_layers
 from kvpoll.statemachine.ranks.client import Entry
 from kvpoll.statemachine.ranks.host import Listing, Plan, Reply, contacts
+from kvpoll.statemachine.ranks.rank import Rank
+from kvpoll.statemachine.ranks.rejections import Rivals
 from kvpoll.statemachine.roles import Resolution
 
-if TYPE_CHECKING:
-    from kvpoll.statemachine.ranks.receiver import Receiver
-
 REPEATS_MAX: Final = 3
-"""How far repeated queries are counted; they are told apart from first ones, and end with a deadline."""
+"""The count of repeated queries stops here. It only distinguishes them from first queries; a timeout ends them."""
 
 QUICK_PER_S: Final = 8
 """How many DP rank queries per second are repeated after ``dp_query_quick_s``. R3 bounds all repeats together."""
@@ -41,13 +40,13 @@ Wanted = tuple[str, Entry | None]
 
 
 class BlockingCall:
-    """An HTTP request during which the scheduler stands still."""
+    """An HTTP request on which the scheduler is blocked."""
 
 
 class PeerRank(NamedTuple):
-    """A prefill rank that a room of ours talks to: its bit, its node, its process epoch as we know it.
+    """A prefill rank that serves a room: its bit in the room's masks, its name and its epoch.
 
-    A dummy is told of the room so that its poll can finish; it writes nothing and answers nothing.
+    A dummy gets metadata only so that its poll can finish. It writes nothing and sends no status.
     """
 
     bit: int
@@ -57,18 +56,17 @@ class PeerRank(NamedTuple):
 
 
 class Finder:
-    """The set-up of one rank's receivers. All its HTTP is asynchronous, unless ``http_calls`` says that it blocks.
+    """The lookups of one decode rank. HTTP requests are asynchronous, unless the profile's ``http_calls`` blocks.
 
-    ``_asking``: for each engine whose topology is asked for, who waits for it, and how many answers there had been
-    when it came. ``_unanswered``: for each engine, the requests whose DP rank its server did not know, and how often
-    each has been asked for. ``_fetching``: for each prefill rank whose endpoint is asked for, or will be again, who
-    waits for it, with the DP rank that each was told and how many answers have been of no use to it. Where requests do
-    not ask together, each is a key of its own.
+    ``_asking``: by engine, the requests that wait for its topology, and the number of attempts before each joined.
+    ``_unanswered``: by engine, the requests whose DP rank the server did not know, and how often each was asked for.
+    ``_fetching``: by prefill rank, the requests that wait for its endpoint, with their DP rank and their failed
+    attempts. A profile without ``endpoint_retry`` has one such entry per request.
     """
 
     FORGETTABLE: ClassVar = {"_found", "_mappings"}
 
-    def __init__(self, rank: Receiver, on_found: Callable[[Incarnation, tuple[PeerRank, ...]], None]) -> None:
+    def __init__(self, rank: Rank, on_found: Callable[[Incarnation, tuple[PeerRank, ...]], None]) -> None:
         self.rank = rank
         self._on_found = on_found
         self._mappings: dict[Plan, Mapping] = {}
@@ -84,11 +82,13 @@ class Finder:
         self._fetching: dict[Wanted, dict[Entry, tuple[int, int]]] = {}
         self._asks_again = False
         self._quick_s: list[float] = []
+        self.rivals: Rivals | None = None
 
     def searches(self) -> int:
         """How many searches are under way."""
         tables: tuple[dict[Any, Any], ...] = (self._asking, self._unanswered, self._fetching)
-        return sum(len(waiting) for table in tables for waiting in table.values())
+        rivals = 0 if self.rivals is None else len(self.rivals.routes)
+        return rivals + sum(len(waiting) for table in tables for waiting in table.values())
 
     def mapping(self, engine: str) -> Mapping:
         """The ranks that this rank contacts in a prefill engine whose topology is known."""
@@ -105,8 +105,11 @@ class Finder:
         self._found.clear()
 
     def find(self, entry: Entry) -> None:
-        """Start the set-up of a receiver."""
+        """Start the lookup for a request. The result for one that was rejected goes to ``rivals``."""
         engine = entry.engine
+        if entry.rejected is not None:
+            self.rivals = self.rivals or Rivals(self.rank)
+            self.rivals.routes[entry] = None
         if engine in self._topology:
             self._resolve(engine, [entry])
         elif engine in self._asking:
@@ -146,13 +149,13 @@ class Finder:
         return room.local if room is not None and room[0][:2] == entry.incarnation[:2] else None
 
     def _is_open(self, entry: Entry) -> bool:
-        """Does its set-up wait? One that has failed and is only looked for has all the time that its room has."""
+        """Is the request still waiting for its lookup? One that has failed is looked up until its room is deleted."""
         room = self._room(entry)
         return room is not None and room.poll == "Bootstrapping"
 
     def _is_wanted(self, entry: Entry) -> bool:
         if entry.rejected is not None:
-            return self.rank.rivals is not None and entry in self.rank.rivals.routes
+            return self.rivals is not None and entry in self.rivals.routes
         room = self._room(entry)
         return room is not None and still_looks(self.host.profile, room)
 
@@ -203,8 +206,8 @@ class Finder:
                 self._fetch(entry, after.rank)
 
     def _arm_retry(self) -> None:
-        """One clock for the whole rank. With one for each request, every registration that a server's outage swallows
-        would add its own five repeats a second to those of the others (R3).
+        """Start the retry timer. The rank has only one, so the query rate does not grow with the number of requests
+        (R3).
         """
         if self._unanswered and not self._asks_again:
             self._asks_again = True
@@ -222,7 +225,7 @@ class Finder:
         return quick_s
 
     def _ask_again(self) -> None:
-        """Repeat what one server has not answered, all requests in one batch; the servers take turns."""
+        """Repeat the unanswered queries of one server in one batch. The servers take turns."""
         self._asks_again = False
         engine = next(iter(self._unanswered))
         waiting = self._unanswered.pop(engine)
@@ -314,15 +317,15 @@ class Finder:
             del self._fetching[wanted]
 
     def _go_on(self, wanted: Wanted) -> None:
-        """Who waited for this endpoint looks what is missing now; who asked first asks first."""
+        """Continue the lookups that waited for this endpoint, in the order of their arrival."""
         for entry, (dp, useless) in self._fetching.pop(wanted).items():
             self._fetch(entry, dp, useless)
 
     def _finish(self, entry: Entry, peers: tuple[PeerRank, ...], gap: str | None) -> None:
         rank, own = self.rank, entry.incarnation
-        if entry.rejected is not None and rank.rivals is not None:
-            rank.rivals.routes[entry] = peers
-            rank.rivals.notify(own.room)
+        if entry.rejected is not None and self.rivals is not None:
+            self.rivals.routes[entry] = peers
+            self.rivals.notify(own.room)
             return
         self._on_found(own, peers)
         mask = sum([1 << peer.bit for peer in peers])
@@ -333,9 +336,9 @@ class Finder:
         rank.client.setup_finished(entry)
 
     def _fail(self, entry: Entry, cause: str) -> None:
-        """The set-up call of the receiver fails, and then returns; what that does is in the table (sglang#24772)."""
-        if entry.rejected is not None and self.rank.rivals is not None:
-            self.rank.rivals.routes.pop(entry, None)
+        """Fail a lookup. The table decides what the end of the set-up then does to a failed room (sglang#24772)."""
+        if entry.rejected is not None and self.rivals is not None:
+            self.rivals.routes.pop(entry, None)
             return
         self.host.mark(self.rank.node, "setup_failed")
         self.rank.deliver("RouteUnavailable", entry.incarnation, cause)
@@ -345,7 +348,7 @@ class Finder:
     # -- HTTP
 
     def _request(self, engine: str, route: str, detail: Any, repeat: int, reply: Reply) -> None:
-        """Send one request; under http_calls = "blocking" the scheduler stands still until the answer."""
+        """Send one HTTP request. Under http_calls = "blocking" the scheduler is blocked until the answer."""
         host = self.host
         if waits_for_http(host.profile, route):
             self._blocked_by = BlockingCall()
@@ -353,7 +356,7 @@ class Finder:
         host.request(self.rank.node, engine, route, detail, repeat, reply)
 
     def blocks(self, resume: Callable[[], None]) -> bool:
-        """Does the scheduler stand still in a call? Then it goes on with ``resume`` when that is answered."""
+        """Is the scheduler blocked in a request? If so, ``resume`` is called when that is answered."""
         if self._blocked_by is not None:
             self._resume = resume
         return self._blocked_by is not None

@@ -1,6 +1,6 @@
 """The interface through which a rank reaches the outside: time, messages, HTTP, writes and observations.
 
-A host reports what it observes and makes no protocol decision. There are three: ``sim.world.World`` (virtual time),
+A host reports what it observes and makes no protocol decision. There are three: ``sim.simulator.world`` (virtual time),
 ``sim.explorer.host.Host`` (no time, every interleaving) and ``runtime.host.Host`` (the monotonic clock). Each calls a
 rank from one thread only. A deferred call is a method and its arguments, never a closure, so that between two calls a
 rank is plain data that the explorer can store and restore.
@@ -69,7 +69,7 @@ class Destination(NamedTuple):
 
     @property
     def epoch(self) -> int:
-        """The life of the decode rank that published it."""
+        """The epoch of the decode rank that published it."""
         return self.incarnation.epoch
 
     @property
@@ -79,7 +79,7 @@ class Destination(NamedTuple):
 
 
 class Plan(NamedTuple):
-    """What a decode rank must know of a prefill engine first: sizes, and how requests find their rank."""
+    """A prefill engine's parallel sizes, whether its DP rank follows from the room, and whether its model uses MLA."""
 
     sizes: Sizes
     follows_room: bool
@@ -181,10 +181,10 @@ class Timers(Protocol):
         """How many timers run."""
 
     def overdue(self) -> int:
-        """How many should have rung and have not (L5)."""
+        """How many timers should have fired and have not (L5)."""
 
     def jump(self, offset_s: float) -> None:
-        """The wall clock moved, and these timers compare it."""
+        """Apply a jump of the wall clock, for profiles whose timeouts use it."""
 
 
 class Host(Protocol):
@@ -202,16 +202,16 @@ class Host(Protocol):
     def topology(self) -> Lengths:
         """Sizes that all ranks agree on."""
 
-    # -- telling
+    # -- events and logs
 
     def wants(self, event_type: type[Any], /) -> object:
-        """True if anybody listens for this type. What happens with every request is made an event only then."""
+        """True if this type of event has a subscriber. Per-request events are created only then."""
 
     def emit(self, event: Any) -> None:
-        """Tell invariants and recorder what happened."""
+        """Send an event to the invariant monitors and the trace."""
 
     def mark(self, node: str, mark: str) -> None:
-        """Witness something that a scenario waits for."""
+        """Record a notable event, which a scenario can require."""
 
     def log(self, event: str, **fields: Any) -> None:
         """Log an event for the operator."""
@@ -222,22 +222,18 @@ class Host(Protocol):
     # -- time
 
     def after(self, delay_s: float, function: Callable[..., None], *arguments: Any) -> None:
-        """Go on with something later: the pause between two turns, a computation."""
+        """Call ``function`` after a delay, such as a computation or the pause between two iterations."""
 
     def later(self, delay_s: float, function: Callable[..., None], *arguments: Any) -> None:
-        """Go on after a time that is long beside all that is under way: ask again, forget. Where there is a clock it
-        is the same as ``after``.
-        """
+        """Like ``after``, for retries and expiry. A host without a clock calls it only when nothing else is in flight."""
 
     def timers(self, durations_s: dict[str, float], fire: Callable[[Incarnation, str], None]) -> Timers:
         """The deadlines of a rank, by name, and how long each runs."""
 
     def jitter(self, node: str, delay_s: float, low: float, high: float) -> float:
-        """``delay_s`` times a factor between two. The host picks it, so that ranks do not all act at the same moment; a
-        rank has no randomness of its own, as it has no clock.
-        """
+        """``delay_s`` times a random factor between ``low`` and ``high``. A rank has no randomness of its own."""
 
-    # -- others
+    # -- messages, HTTP and writes
 
     def send(self, node: str, to: str, message: str, incarnation: Incarnation, *arguments: Any) -> None:
         """Send a control message to another rank: its ``receive`` is called, if it arrives."""
@@ -245,15 +241,24 @@ class Host(Protocol):
     def request(self, node: str, engine: str, route: str, detail: Any, repeat: int, reply: Reply) -> None:
         """Send an HTTP request to the bootstrap server of a prefill engine."""
 
-    def post(self, rank: Writer, own: Incarnation, destination: Destination, chunk: int, first: int,
-             pages: tuple[int, ...], last: bool, aux: Any = None) -> None:  # fmt: skip
+    def post(
+        self,
+        rank: Writer,
+        own: Incarnation,
+        destination: Destination,
+        chunk: int,
+        first: int,
+        pages: tuple[int, ...],
+        last: bool,
+        aux: Any = None,
+    ) -> None:
         """Write ``pages``, all of one group, to the destination's from ``first`` on; if ``last``, the aux row too."""
 
     def problem(self, destination: Destination) -> str | None:
         """Why this process cannot write to a destination's memory, or None. Nothing is sent."""
 
     def abandon(self, own: Incarnation) -> None:
-        """A room of this process has failed: ask for the end of its writes. When they are quiet is heard as ever."""
+        """Cancel the writes of a failed room. Each is still reported through ``Writer.write_ended``."""
 
     def settle_writes(self, node: str, peer: PeerInstance) -> None:
         """Stop waiting for the transport: report every failed write of rank ``node`` to this instance as settled."""
@@ -274,7 +279,7 @@ class Host(Protocol):
         """
 
     def refuse(self, node: str, own: Incarnation) -> bool:
-        """Place no byte any more that comes for a room of this rank. True proves it; False: it cannot refuse."""
+        """Reject all further writes to a room of this rank. Returns False if the transport cannot guarantee that."""
 
     @property
     def write_guard(self) -> str:
@@ -283,10 +288,10 @@ class Host(Protocol):
         """
 
     def can_ask(self, peer: str, epoch: int) -> bool:
-        """Does this prefill instance ask for a grant when it is told to? One of an older release does not."""
+        """Can this prefill instance ask for a grant before it writes? One of an older release cannot."""
 
     def open_generation(self, node: str, generation: int, then: Callable[[bool], None]) -> None:
-        """Make the memory writable through one more generation of the transport. ``then`` hears later if it worked."""
+        """Make the memory writable through a new generation of the transport. ``then`` gets whether that worked."""
 
     def close_generation(self, node: str, epoch: int, generation: int, then: Callable[[bool], None]) -> None:
         """End all writes through a generation. ``then(True)`` proves that none of them places a byte any more."""
@@ -301,7 +306,7 @@ class Host(Protocol):
         """A prefill engine whose topology has been learned."""
 
     def true_epoch(self, engine: str) -> int:
-        """Process epoch of an engine as it is, as far as this host can know; for the trace only."""
+        """An engine's actual epoch, as far as this host can know it. Used only for the trace."""
 
 
 def rank_name(engine: str, sizes: Sizes, dp: int, pp: int, tp: int, cp: int = 0) -> str:
@@ -318,8 +323,10 @@ def replica_names(engine: str, sizes: Sizes, dp: int) -> tuple[str, ...]:
     """Every rank of one data-parallel replica, stage by stage."""
     return tuple(
         rank_name(engine, sizes, dp, pp, tp, cp)
-        for pp in range(sizes.pp) for cp in range(sizes.cp) for tp in range(sizes.tp)
-    )  # fmt: skip
+        for pp in range(sizes.pp)
+        for cp in range(sizes.cp)
+        for tp in range(sizes.tp)
+    )
 
 
 def contacts(engine: str, sizes: Sizes, dp: int, mapping: Mapping, with_dummies: bool = True) -> dict[str, int]:

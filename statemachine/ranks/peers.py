@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from typing import Final, Protocol
 
+from kvpoll.spec.bounded import put_newest
 from kvpoll.statemachine.ranks.host import Host, Listing, PeerInstance, is_of
 
 FORMER_MAX: Final = 4096
@@ -226,9 +227,7 @@ class PeerTable:
         if instances.pop(peer.epoch, None) is not None and not instances:
             del self.watched[peer.name]
         if peer.is_replaced:
-            self._former[peer.name, peer.epoch] = peer
-        if len(self._former) > FORMER_MAX:
-            del self._former[next(iter(self._former))]
+            put_newest(self._former, (peer.name, peer.epoch), peer, FORMER_MAX)
         if len(self._aliases) > FORMER_MAX:
             self._aliases = {own: names for own, names in self._aliases.items() if self.watched.keys() & names}
         self.rank.host.unwatch_peer(self.rank.node, peer)

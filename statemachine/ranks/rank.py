@@ -241,10 +241,15 @@ class Rank(ABC):
     def kept(self) -> dict[str, int]:
         """The size of every per-request table. All are 0 on an idle rank (R1)."""
         return {
-            "rooms": len(self.rooms), "former": len(self.former), "by_pair": len(self.entries),
-            "timers": self.timers.armed(), "leases": len(self.held), "rooms_by_peer": len(self._rooms_by_peer),
-            "room_numbers": self.uses.size, "parked": len(self._parked),
-        }  # fmt: skip
+            "rooms": len(self.rooms),
+            "former": len(self.former),
+            "by_pair": len(self.entries),
+            "timers": self.timers.armed(),
+            "leases": len(self.held),
+            "rooms_by_peer": len(self._rooms_by_peer),
+            "room_numbers": self.uses.size,
+            "parked": len(self._parked),
+        }
 
     # -- facts in, actions out
 
@@ -254,7 +259,7 @@ class Rank(ABC):
             getattr(self, self.MESSAGES[message.partition(" ")[0]])(incarnation, *arguments)
 
     def receive_goodbye(self, incarnation: Incarnation, node: str, epoch: int) -> None:
-        """A peer has drained and will write no more."""
+        """Handle Goodbye: a peer has drained and will not write again."""
         self.host.log("peer_left", peer=node)
         self.peers.ended(node, epoch)
 
@@ -286,7 +291,7 @@ class Rank(ABC):
             return True
         if (change.is_news or host.stream.recording) and host.wants(Stepped):
             whose = incarnation if own == incarnation else former
-            host.emit(Stepped(host.now, self.node, self.role, whose, kind, incarnation, detail, *change.told))
+            host.emit(Stepped(host.now, self.node, self.role, whose, kind, incarnation, detail, *change.summary))
         for name, about in orders:
             getattr(self, self.ORDERS[name])(change.whose or incarnation, about, origin)
         if poll != before:
@@ -415,9 +420,10 @@ class Rank(ABC):
         """The rooms that involve the engine or rank of that name: in any instance, or in the one with this epoch."""
         numbers = {number: None for node, each in self._rooms_by_peer.items() if is_of(node, name) for number in each}
         return [
-            room for room in filter(None, map(self.rooms.get, numbers))
+            room
+            for room in filter(None, map(self.rooms.get, numbers))
             if any(is_of(other.node, name) and epoch in (None, other.epoch) for other in self.others(room))
-        ]  # fmt: skip
+        ]
 
     def concerns(self, name: str, epoch: int) -> bool:
         """Does a room that is not over involve this instance?"""
@@ -446,4 +452,4 @@ class Rank(ABC):
             self.deliver("LinkRestored", room.incarnation)
 
     def rerouted(self, name: str) -> None:  # noqa: B027  (only a receiver caches routes)
-        """A peer has a successor."""
+        """Drop cached routes to a peer that has a successor."""

@@ -19,7 +19,6 @@ from kvpoll.statemachine.ranks.finder import Finder, PeerRank
 from kvpoll.statemachine.ranks.host import Destination, Host, PeerInstance, engine_of, is_of
 from kvpoll.statemachine.ranks.pool import Pool
 from kvpoll.statemachine.ranks.rank import LIVE, Rank
-from kvpoll.statemachine.ranks.rejections import Rivals
 from kvpoll.statemachine.ranks.successors import Successors
 
 WRITERS_MAY_WRITE: Final = ("Draining", "Quarantined")
@@ -69,7 +68,6 @@ class Receiver(Rank):
         self.routes: dict[tuple[int, ...], tuple[PeerRank, ...]] = {}
         self.rowless: deque[tuple[Entry, tuple[int, ...]]] = deque()
         self.finder = Finder(self, self._found)
-        self.rivals: Rivals | None = None
         self.successors = Successors(self)
         self._taken: set[int] = set()  # all pages in ``held``
         self._fences = fences(host.profile)
@@ -81,11 +79,15 @@ class Receiver(Rank):
     def kept(self) -> dict[str, int]:
         rows = self.aux.size - len(self.aux.free)
         searches = self.finder.searches() + len(self.successors.searches) + len(self.successors.checks)
-        searches += 0 if self.rivals is None else len(self.rivals.routes)
-        return super().kept() | {"peers": len(self.routes), "searches": searches, "aux_rows": rows} | {
-            "rowless": len(self.rowless), "ungranted": len(self.ungranted or ()),
-            "exposed": 0 if self.generations is None else len(self.generations.exposed),
-        }  # fmt: skip
+        return (
+            super().kept()
+            | {"peers": len(self.routes), "searches": searches, "aux_rows": rows}
+            | {
+                "rowless": len(self.rowless),
+                "ungranted": len(self.ungranted or ()),
+                "exposed": 0 if self.generations is None else len(self.generations.exposed),
+            }
+        )
 
     def can_serve(self) -> bool:
         return not self.stopped and not self.is_starved
@@ -97,13 +99,10 @@ class Receiver(Rank):
         return self._admit(pair, engine, prefill_dp)
 
     def _open(self, entry: Entry) -> None:
-        if not self.deliver("RequestOpened", entry.incarnation):
+        own = entry.incarnation
+        if not self.deliver("RequestOpened", own):
             return
-        if entry.rejected is None:
-            self.finder.find(entry)
-        elif entry.incarnation.room in self.uses and searches_late(self.host.profile):
-            self.rivals = self.rivals or Rivals(self)
-            self.rivals.routes[entry] = None
+        if entry.rejected is None or (own.room in self.uses and searches_late(self.host.profile)):
             self.finder.find(entry)
 
     def decline(self, pair: Pair, engine: str, prefill_dp: int | None = None) -> None:
@@ -141,8 +140,8 @@ class Receiver(Rank):
             page = next(page for page in pages if page in self._taken)
             room, attempt = next(pair for pair, theirs in self.held.items() if page in theirs)
             self.client.pages_freed(own, pages, False)
-            told = f"page {page} is still held by room {room} attempt {attempt}: wait for its pages_free"
-            self.fail(own, "page_in_use", told)
+            reason = f"page {page} is still held by room {room} attempt {attempt}: wait for its pages_free"
+            self.fail(own, "page_in_use", reason)
             return
         entry.pages = self.held[own[:2]] = pages
         self._taken.update(pages)
@@ -237,8 +236,8 @@ class Receiver(Rank):
         self.routes[self.key(own)] = routes
         for each in routes:
             self._index(each.node, own.room)
-        if self.rivals is not None:
-            self.rivals.notify(own.room)
+        if self.finder.rivals is not None:
+            self.finder.rivals.notify(own.room)
         if own.attempt and own.room in self.uses and self._renewal_s and (entry := self.entries.get(own[:2])):
             self.host.later(self.host.profile.number("reuse_wait_s") / 2, self._confirm_retry, entry)
 
@@ -250,13 +249,13 @@ class Receiver(Rank):
     def forget(self, incarnation: Incarnation) -> None:
         for each in self.routes.pop(self.key(incarnation), ()):
             self._unindex(each.node, incarnation.room)
-        if self.rivals is not None:
-            self.rivals.forget(incarnation.room)
+        if self.finder.rivals is not None:
+            self.finder.rivals.forget(incarnation.room)
 
     def poll_changed(self, own: Incarnation, poll: str, cause: str | None) -> None:
         self.client.polled(own[:2], poll, cause)
-        if self.rivals is not None:
-            self.rivals.notify(own.room)
+        if self.finder.rivals is not None:
+            self.finder.rivals.notify(own.room)
         if self.generations is not None and poll == "Success":
             self.generations.withdraw(own)
         if poll == "Failed" and self.rowless:

@@ -16,16 +16,17 @@ from kvpoll.statemachine.roles import Registration
 class Registrar:
     """Drives the registration machine of one sender. ``on_left`` is called when it has unregistered.
 
-    untold, told: the DP ranks that the server has not accepted yet, and those that it has, while decode may ask.
+    unsent, accepted: the requests' DP ranks that the server has not accepted yet, and those that it has, for as long as
+    decode may query them.
     """
 
     def __init__(self, rank: Rank, on_left: Callable[[], None]) -> None:
         self.rank = rank
         self.registration = Registration()
-        self.untold: dict[Incarnation, int] = {}
-        self.told: dict[Incarnation, int] = {}
+        self.unsent: dict[Incarnation, int] = {}
+        self.accepted: dict[Incarnation, int] = {}
         self._on_left = on_left
-        self._tells_later = False
+        self._is_retry_armed = False
 
     @property
     def state(self) -> str:
@@ -53,7 +54,7 @@ class Registrar:
             host.log(self.state.lower(), server=engine)
             rank.client.health_changed()
             if self.state == "Registered":
-                self._tell_again()
+                self._resend_all()
             elif self.state == "Left":
                 self._on_left()
 
@@ -65,46 +66,46 @@ class Registrar:
 
     # -- which DP rank runs a request
 
-    def tell_dp_rank(self, own: Incarnation, dp: int, repeat: int = 0) -> None:
+    def register_dp_rank(self, own: Incarnation, dp: int, repeat: int = 0) -> None:
         """Register the DP rank of a request: under its bare room if the sides count attempts by themselves."""
         rank = self.rank
         key = own.room if own.room in rank.uses else decisions.entry_key(rank.host.profile, own.pair)
-        answered = partial(self._dp_rank_told, own, dp)
+        answered = partial(self._dp_rank_answered, own, dp)
         rank.host.request(rank.node, rank.config.engine, "POST /register_dp_rank", (key, dp), repeat, answered)
 
-    def _dp_rank_told(self, own: Incarnation, dp: int, status: int | str, body: Any) -> None:
+    def _dp_rank_answered(self, own: Incarnation, dp: int, status: int | str, body: Any) -> None:
         """Retry failed calls one at a time, however many there are (R3)."""
         host = self.rank.host
         if status == 200:
             if self._is_sought(own):
-                self.told[own] = dp
-            self._tell_next()
+                self.accepted[own] = dp
+            self._send_next()
         elif decisions.registers_until_heard(host.profile):
-            self.untold[own] = dp
-            if not self._tells_later:
-                self._tells_later = True
-                host.later(host.profile.number("topology_retry_s"), self._tell_later)
+            self.unsent[own] = dp
+            if not self._is_retry_armed:
+                self._is_retry_armed = True
+                host.later(host.profile.number("topology_retry_s"), self._retry)
 
-    def _tell_again(self) -> None:
+    def _resend_all(self) -> None:
         """This rank has registered anew, so the server may have lost the DP ranks that it had accepted."""
-        if self.told and decisions.registers_until_heard(self.rank.host.profile):
-            self.untold, self.told = self.told | self.untold, {}
-            self._tell_next()
+        if self.accepted and decisions.registers_until_heard(self.rank.host.profile):
+            self.unsent, self.accepted = self.accepted | self.unsent, {}
+            self._send_next()
 
     def _is_sought(self, own: Incarnation) -> bool:
         """May decode still ask where this request runs?"""
         room = self.rank.rooms.get(own.room)
         return room is not None and room.incarnation == own and room.local.poll == "Bootstrapping"
 
-    def _tell_later(self) -> None:
-        self._tells_later = False
-        self._tell_next(repeat=1)
+    def _retry(self) -> None:
+        self._is_retry_armed = False
+        self._send_next(repeat=1)
 
-    def _tell_next(self, repeat: int = 0) -> None:
+    def _send_next(self, repeat: int = 0) -> None:
         """Only a call to a server that has just failed counts as a repeat; one that answers gets the backlog."""
-        while self.untold and not self.rank.stopped:
-            own = next(iter(self.untold))
-            dp = self.untold.pop(own)
+        while self.unsent and not self.rank.stopped:
+            own = next(iter(self.unsent))
+            dp = self.unsent.pop(own)
             if self._is_sought(own):
-                self.tell_dp_rank(own, dp, repeat)
+                self.register_dp_rank(own, dp, repeat)
                 return

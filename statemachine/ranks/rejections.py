@@ -6,17 +6,14 @@ Both classes are active only if the profile has ``late_search``.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from kvpoll.spec.vocabulary import ROOM_MAX, Incarnation
+from kvpoll.statemachine.ranks.backlog import Backlog
 from kvpoll.statemachine.ranks.client import Entry
-from kvpoll.statemachine.ranks.rank import LIVE
-
-if TYPE_CHECKING:
-    from kvpoll.statemachine.ranks.finder import PeerRank
-    from kvpoll.statemachine.ranks.receiver import Receiver
-    from kvpoll.statemachine.ranks.sender import Sender
+from kvpoll.statemachine.ranks.rank import LIVE, Counterpart, Rank
 
 CONFLICT_CHECK_S: Final = 0.5
 """How long a room is only announced before its rank asks whether another DP rank rejected it, and how often it asks."""
@@ -31,10 +28,13 @@ class Conflicts:
     """Passes a ``dp_conflict`` from the prefill DP rank that found it to the one that decode has contacted.
 
     Prefill ranks have no connections to each other, so the bootstrap server's table of DP ranks carries the news.
+    fail_decode: sends a failure with the given cause to the decode ranks of a room.
     """
 
-    def __init__(self, rank: Sender) -> None:
+    def __init__(self, rank: Rank, backlog: Backlog, fail_decode: Callable[[Incarnation, str], None]) -> None:
         self.rank = rank
+        self._backlog = backlog
+        self._fail_decode = fail_decode
         self._is_asking = False
 
     def report(self, own: Incarnation, dp: int) -> None:
@@ -46,7 +46,7 @@ class Conflicts:
     def check(self) -> bool:
         """Ask the server about rooms that have been announced for a while. Returns whether any is announced."""
         rank, before_s = self.rank, self.rank.timers.clock_s() - CONFLICT_CHECK_S
-        rooms = [rank.rooms.get(number) for number, since_s in rank.backlog.announced_s.items() if since_s <= before_s]
+        rooms = [rank.rooms.get(number) for number, since_s in self._backlog.announced_s.items() if since_s <= before_s]
         asked = {
             (conflict_key(room.incarnation.room), room.incarnation.attempt): room.incarnation
             for room in rooms
@@ -58,7 +58,7 @@ class Conflicts:
             rank.host.request(
                 rank.node, config.engine, "POST /query_dp_ranks", detail, 1, partial(self._answered, asked)
             )
-        return bool(rank.backlog.announced_s)
+        return bool(self._backlog.announced_s)
 
     def _is_awaited(self, own: Incarnation) -> bool:
         room = self.rank.rooms.get(own.room)
@@ -70,9 +70,7 @@ class Conflicts:
             if (own := asked.get(key)) is not None and self._is_awaited(own):
                 rank.host.mark(rank.node, "dp_conflict_relayed")
                 cause = f"dp_conflict: prefill's dp {dp} got the request, and decode looked on dp {rank.config.dp}"
-                for each in rank.destinations.get(rank.key(own), {}).values():
-                    failed = (each.incarnation, rank.unique_index, "Failed", cause)
-                    rank.host.send(rank.node, each.node, "Status Failed", *failed)
+                self._fail_decode(own, cause)
 
 
 def _ignore_reply(status: int | str, body: Any) -> None:
@@ -85,9 +83,9 @@ class Rivals:
     routes: for each such request, its prefill ranks; None while they are looked up.
     """
 
-    def __init__(self, rank: Receiver) -> None:
+    def __init__(self, rank: Rank) -> None:
         self.rank = rank
-        self.routes: dict[Entry, tuple[PeerRank, ...] | None] = {}
+        self.routes: dict[Entry, Sequence[Counterpart] | None] = {}
 
     def notify(self, number: int) -> None:
         """Send the aborts for a room that cannot harm the request that holds it.

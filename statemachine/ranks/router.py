@@ -1,4 +1,4 @@
-"""The router and the clients: draws rooms, dispatches both legs, joins their answers."""
+"""The simulated router and its clients: draws rooms, dispatches both legs of a request, and joins their responses."""
 
 from __future__ import annotations
 
@@ -41,15 +41,15 @@ class Fleet(Protocol):
         """Hand a command to an engine's controller, which hands it to ``leader``. False: the connection is refused."""
 
     def draw(self, bits: int) -> int:
-        """A whole number of so many bits that hardly any room has had."""
+        """A random room number of this many bits."""
 
 
 class Router:
     """Dispatches every request to one prefill and one decode replica.
 
-    computing: requests that decode has not been sent yet. draining: engines that get no new requests.
-    held_drains: those of them that have not been told yet, because a request that is computing will still come.
-    FORGETTABLE: what is cached, or counted for people, and decides nothing.
+    computing: requests that have not been sent to decode yet. draining: engines that get no new requests. held_drains:
+    those of them whose drain has not started, because a computing request will still come to them. FORGETTABLE: caches
+    and counters, which decide nothing.
     """
 
     FORGETTABLE: ClassVar = {"causes", "succeeded", "ttft_s"}
@@ -238,7 +238,7 @@ class Router:
         host.emit(Resulted(host.now, "R", request.rid, request.pair, ok, state.cause, ttft_s))
 
     def cancel(self, request: Request, side: str | None, cause: str) -> None:
-        """Somebody wants a leg aborted, or both. No effect on a leg that is not open."""
+        """Abort one leg of a request, or both. No effect on a leg that is not open."""
         if side is None or side in self._open_legs(request):
             self.host.emit(GivenUp(self.host.now, "R", request.pair, cause))
             self._cancel(request, side, cause)

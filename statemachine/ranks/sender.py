@@ -67,7 +67,9 @@ class Sender(Rank):
         self.registrar = Registrar(self, self._part)
         self.backlog = Backlog()
         self.dropped: Dropped | None = None
-        self.conflicts = Conflicts(self) if config.sizes.dp > 1 and decisions.searches_late(host.profile) else None
+        self.conflicts: Conflicts | None = None
+        if config.sizes.dp > 1 and decisions.searches_late(host.profile):
+            self.conflicts = Conflicts(self, self.backlog, self._fail_decode)
         self.rows = AuxRows(self, config.rows)
         self._writes = self._unsent_chunks = 0
         self._counts_pages = decisions.counts_pages(host.profile)
@@ -75,11 +77,14 @@ class Sender(Rank):
 
     def kept(self) -> dict[str, int]:
         return super().kept() | {
-            "destinations": len(self.destinations), "askers": len(self.askers), "early": self.backlog.early_count,
+            "destinations": len(self.destinations),
+            "askers": len(self.askers),
+            "early": self.backlog.early_count,
             "announced": len(self.backlog.announced),
-            "untold": len(self.registrar.untold) + len(self.registrar.told), "aux_rows": len(self.rows.in_use),
+            "untold": len(self.registrar.unsent) + len(self.registrar.accepted),
+            "aux_rows": len(self.rows.in_use),
             "waiting_writes": self.rows.waiting_count,
-        }  # fmt: skip
+        }
 
     def can_serve(self) -> bool:
         return self.registrar.state == "Registered" and not self.stopped and not self.is_starved
@@ -119,7 +124,7 @@ class Sender(Rank):
         known = list(self.destinations.get(self.key(own), {}).values())
         required = 0 if config.cp else max([each.siblings for each in known], default=1)
         if self.backlog.announced:
-            self._doubt(entry)
+            self._await_retry_confirmation(entry)
             self.backlog.refund(own.room)
         if not self.deliver("RequestOpened", own, required):
             return
@@ -135,23 +140,25 @@ class Sender(Rank):
             if self.conflicts is not None and not self.unique_index and entry.rejected is None and not known:
                 self.conflicts.report(own, dp)
         elif decisions.must_register(profile, config.sizes.dp, config.follows_room) and not self.unique_index:
-            self.registrar.tell_dp_rank(own, dp)
+            self.registrar.register_dp_rank(own, dp)
 
-    def _doubt(self, entry: Entry) -> None:
-        """Decode has aborted this room before any request came, and the engine counts no attempts. This is either the
-        aborted request or a retry. It is a retry only if decode speaks of the room again within ``reuse_wait_s``.
+    def _await_retry_confirmation(self, entry: Entry) -> None:
+        """Handle a request whose room decode has already aborted, where the engine gives no attempt numbers.
+
+        It is either the aborted request or a retry. It counts as a retry only if decode sends another message for the
+        room within ``reuse_wait_s``.
         """
         room = self.rooms.get(entry.incarnation.room)
         if room is not None and room.local.poll == "Announced" and room.incarnation.room in self.uses:
-            entry.doubt = room.local.cause if room.incarnation.attempt < entry.incarnation.attempt else None
-            if entry.doubt is not None:
-                self.host.later(self.host.profile.number("reuse_wait_s"), self._end_doubt, entry)
+            entry.earlier_abort = room.local.cause if room.incarnation.attempt < entry.incarnation.attempt else None
+            if entry.earlier_abort is not None:
+                self.host.later(self.host.profile.number("reuse_wait_s"), self._fail_unconfirmed_retry, entry)
 
-    def _end_doubt(self, entry: Entry) -> None:
+    def _fail_unconfirmed_retry(self, entry: Entry) -> None:
         own = entry.incarnation
         is_unheard = self.poll(entry) == "Bootstrapping" and self.key(own) not in self.destinations
-        if entry.doubt is not None and is_unheard and not entry.is_computing and not self.stopped:
-            self.fail(own, entry.doubt, "decode gave the request up before it reached prefill")
+        if entry.earlier_abort is not None and is_unheard and not entry.is_computing and not self.stopped:
+            self.fail(own, entry.earlier_abort, "decode gave the request up before it reached prefill")
 
     def wanted(self, pair: Pair) -> int:
         """How many pages decode has published for a request, in the groups that this rank has."""
@@ -166,9 +173,13 @@ class Sender(Rank):
         return wanted
 
     def send(
-        self, pair: Pair, pages: tuple[int, ...], last: bool, aux: Any = None,
+        self,
+        pair: Pair,
+        pages: tuple[int, ...],
+        last: bool,
+        aux: Any = None,
         is_computed: Callable[[], bool] | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Write the next pages of a prompt, in order, each chunk once ``is_computed`` returns True.
 
         The rank holds the pages until ``Client.pages_freed``; those of a request that has failed come back at once.
@@ -242,12 +253,13 @@ class Sender(Rank):
             if destination.spans:
                 counts = [
                     (f" of group {group.name or index!r}", sent + len(part), span.pages)
-                    for index, (group, sent, part, span) in enumerate(self._by_group(entry, destination, pages)) if span
-                ]  # fmt: skip
+                    for index, (group, sent, part, span) in enumerate(self._by_group(entry, destination, pages))
+                    if span
+                ]
             for where, count, wanted in counts:
                 if count > wanted or (last and count < wanted):
-                    told = f"prefill has {count} pages{'' if last else ' or more'}{where}, decode published {wanted}"
-                    self.fail(entry.incarnation, "page_count_mismatch", told)
+                    reason = f"prefill has {count} pages{'' if last else ' or more'}{where}, decode published {wanted}"
+                    self.fail(entry.incarnation, "page_count_mismatch", reason)
                     return False
         return True
 
@@ -314,12 +326,12 @@ class Sender(Rank):
 
     # -- messages from decode
 
-    def receive_metadata(self, told: Incarnation, destination: Destination) -> None:
+    def receive_metadata(self, addressed: Incarnation, destination: Destination) -> None:
         """A decode rank has published its pages."""
         node, theirs = destination[:2]
-        if destination.siblings > 1 and self._refuses_epochs(told.room, destination):
+        if destination.siblings > 1 and self._refuses_epochs(addressed.room, destination):
             return
-        own = self._meant("Metadata", told, node, theirs, (destination,), destination.nbytes)
+        own = self._local_incarnation("Metadata", addressed, node, theirs, (destination,), destination.nbytes)
         if own is None:
             return
         key, peer = self.key(own), self.peers.meet(node, Listing(theirs.epoch))
@@ -339,7 +351,7 @@ class Sender(Rank):
         if room.local.poll == "Announced":
             self._announced(room, node, destination.nbytes)
             if aborted is not None and aborted.incarnation != own:
-                self._doubt_announcement(room, aborted)
+                self._expire_announcement_soon(room, aborted)
         elif own[:2] in self.entries:
             self._check(own, destination, peer.is_replaced)
 
@@ -387,11 +399,11 @@ class Sender(Rank):
         return is_same_replica and known.incarnation.attempt == new.incarnation.attempt
 
     def receive_abort(
-        self, told: Incarnation, index: int, node: str, theirs: Incarnation, cause: str | None, reason: str = ""
+        self, addressed: Incarnation, index: int, node: str, theirs: Incarnation, cause: str | None, reason: str = ""
     ) -> None:
         """A decode rank has given up. The abort applies to this instance even if decode addressed its predecessor."""
         arguments = (index, node, theirs, cause, reason)
-        own = self._meant("Abort", told._replace(epoch=self.epoch), node, theirs, arguments, 0)
+        own = self._local_incarnation("Abort", addressed._replace(epoch=self.epoch), node, theirs, arguments, 0)
         if own is None:
             return
         if reason:
@@ -406,13 +418,15 @@ class Sender(Rank):
             if room is None:
                 self._forget_number(own)
             elif (former := self.former.get(own.room)) and former[0].incarnation == own:
-                self._doubt_announcement(room, former[0])
+                self._expire_announcement_soon(room, former[0])
         elif room.local.poll == "Announced":
             self._announced(room, node, 0)
 
-    def _doubt_announcement(self, room: Room, former: Room) -> None:
-        """Decode has aborted the previous attempt although it succeeded here. Without attempt numbers, that KV may have
-        gone to an earlier request with the same room. The announced request is then its owner, and will not come again.
+    def _expire_announcement_soon(self, room: Room, former: Room) -> None:
+        """Expire an announced room early if decode aborted the previous attempt although that succeeded here.
+
+        Without attempt numbers, that KV may have gone to an earlier request with the same room. The announced request
+        is then its real owner, and will not arrive again.
         """
         if room.local.poll == "Announced" and former.local.cause is None and room.incarnation.room in self.uses:
             self.host.later(self.host.profile.number("reuse_wait_s"), self._end_announcement, room.incarnation)
@@ -430,15 +444,15 @@ class Sender(Rank):
             if any(each[:2] == (node, theirs) for each in known):
                 self._stop_waiting(entry, tuple([each for each in asked if each != node]))
 
-    def receive_keep_alive(self, told: Incarnation, node: str, theirs: Incarnation, has_published: bool) -> None:
+    def receive_keep_alive(self, addressed: Incarnation, node: str, theirs: Incarnation, has_published: bool) -> None:
         """A decode rank still holds a request. This creates no room, and does not decide which attempt is meant."""
-        room = self.rooms.get(told.room)
+        room = self.rooms.get(addressed.room)
         if room is not None and self._renewal_s and not self.is_stalled:
-            own = self.uses.presumed(room, told, use_of(node, theirs))
+            own = self.uses.peek(room, addressed, use_of(node, theirs))
             if own == room.incarnation:
                 self.peers.meet(node, Listing(theirs.epoch))
                 if (entry := self.entries.get(own[:2])) is not None:
-                    entry.doubt = None
+                    entry.earlier_abort = None
                 if not (has_published and self._waits_for(node, own)):
                     self.deliver("KeepAliveReceived", own, self._is_busy_since(own.room), (node, theirs))
 
@@ -460,18 +474,24 @@ class Sender(Rank):
             return False
         return any(self.poll(entry) in LIVE for entry in self.entries.values())
 
-    def _meant(
-        self, message: str, told: Incarnation, node: str, theirs: Incarnation, arguments: tuple[Any, ...], nbytes: int
+    def _local_incarnation(
+        self,
+        message: str,
+        addressed: Incarnation,
+        node: str,
+        theirs: Incarnation,
+        arguments: tuple[Any, ...],
+        nbytes: int,
     ) -> Incarnation | None:
         """The local incarnation that a message of decode is about. None if it was refused, or has to wait."""
-        room = self.rooms.get(told.room)
+        room = self.rooms.get(addressed.room)
         if (room is None or not room.local.owned) and not self.backlog.has_room(node, nbytes):
             self.host.dropped("too_many_rooms", f"{message} of {node} for room {theirs.room}")
             self._refuse(message, node, theirs, "too_many_rooms")
             return None
-        own = told
-        if room is not None or told.epoch == self.epoch:
-            own = self.uses.meant(room, message, told, use_of(node, theirs))
+        own = addressed
+        if room is not None or addressed.epoch == self.epoch:
+            own = self.uses.resolve(room, message, addressed, use_of(node, theirs))
         for known in (self.destinations.get(own[:2]), self.askers.get(own[:2])):
             if known:
                 own = unless_taken(own, node, theirs, known.values())
@@ -504,8 +524,8 @@ class Sender(Rank):
     def _check(self, own: Incarnation, destination: Destination, is_replaced: bool = False) -> None:
         """Fail a request at once, not after its KV is computed, if this rank cannot write to its destination."""
         if is_replaced:
-            told = f"{destination.node} epoch {destination.epoch} has ended; a restarted process needs a new epoch"
-            self.fail(own, "decode_lost", told)
+            reason = f"{destination.node} epoch {destination.epoch} has ended; a restarted process needs a new epoch"
+            self.fail(own, "decode_lost", reason)
         elif destination.pages and (problem := self._problem(destination)) is not None:
             self.fail(own, "layout_mismatch", problem)
 
@@ -528,8 +548,8 @@ class Sender(Rank):
 
     def poll_changed(self, own: Incarnation, poll: str, cause: str | None) -> None:
         self.client.polled(own[:2], poll, cause)
-        if self.registrar.told:
-            self.registrar.told.pop(own, None)
+        if self.registrar.accepted:
+            self.registrar.accepted.pop(own, None)
         if poll == "Failed" and (entry := self.entries.get(own[:2])) is not None and entry.asked:
             self._stop_waiting(entry, ())
         if poll == "Failed" and self._stops_writes:
@@ -551,8 +571,13 @@ class Sender(Rank):
     def _send_status(self, destination: Destination, outcome: str, own: Incarnation) -> None:
         if destination.pages:
             cause = None if outcome == "Success" else self.host.why(own.pair, self.cause_of(own) or self._unknown(own))
-            told = (destination.incarnation, self.unique_index, outcome, cause)
-            self.host.send(self.node, destination.node, f"Status {outcome}", *told)
+            status = (destination.incarnation, self.unique_index, outcome, cause)
+            self.host.send(self.node, destination.node, f"Status {outcome}", *status)
+
+    def _fail_decode(self, own: Incarnation, cause: str) -> None:
+        """Report a failure to the decode ranks of a room that was never opened here. They answer with an abort."""
+        for each in self.destinations.get(self.key(own), {}).values():
+            self.host.send(self.node, each.node, "Status Failed", each.incarnation, self.unique_index, "Failed", cause)
 
     def _unknown(self, own: Incarnation) -> str:
         """Why there is no such room: it was meant for another instance, another request has it, or it is long over."""

@@ -1,4 +1,4 @@
-"""The search for the successor of a prefill instance that is silent or has ended, so that it hears of failed requests.
+"""The search for the successor of a prefill instance that is silent or has ended, to notify it of failed requests.
 
 Decode caches its routes. After a restart it may address the old instance, although the router gave the request to the
 new one. With prefill first, nobody else can tell the new instance, which would hold the KV until its timeout (L2).
@@ -62,7 +62,7 @@ class Successors:
     def look_for(self, name: str, epoch: int) -> None:
         """An instance of a rank or engine has ended. Search for the successors that are not known yet.
 
-        A known one has been told. To tell it again, much later, could bring back a room that it has forgotten (S4).
+        A known one has been notified. A much later repeat could bring back a room that it has deleted (S4).
         """
         rank, engine = self.rank, engine_of(name)
         until_s = rank.timers.clock_s() + rank.host.profile.number("bootstrap_timeout_s")

@@ -61,11 +61,11 @@ class Timers:
         self._due[name].pop(incarnation, None)
 
     def due_s(self, pair: tuple[int, int], name: str) -> float | None:
-        """When the named timer of this room rings, if it runs."""
+        """When the named timer of this room fires, or None if it is not running."""
         return next((at for incarnation, at in self._due.get(name, {}).items() if incarnation.pair == pair), None)
 
     def ring(self, pair: tuple[int, int], name: str) -> None:
-        """It rings now, whoever else is due."""
+        """Fire the named timer of a room now, ahead of any others."""
         incarnation = next(each for each in self._due[name] if each.pair == pair)
         del self._due[name][incarnation]
         self._fire(incarnation, name)
@@ -78,7 +78,7 @@ class Timers:
         return sum(1 for due in self._due.values() for _ in takewhile(lambda at: at < before, due.values()))
 
     def jump(self, offset_s: float) -> None:
-        """The wall clock moved: timers that run, and compare it, ring early (or late); later ones do not care."""
+        """Apply a jump of the wall clock. Running timers fire earlier or later; new ones are not affected."""
         self._jumped = True
         for name, due in self._due.items():
             if due:
@@ -86,7 +86,7 @@ class Timers:
                 self._ring_at(max(self.host.now, next(iter(self._due[name].values()))), name)
 
     def _ring_at(self, at: float, name: str) -> None:
-        """The one call that is awaited for this name is now this one."""
+        """Schedule the one pending call of the host for this timer name."""
         self._rings[name] = at
         self.host.after(max(0.0, at - self.host.now), self._ring, name, at)
 

@@ -1,7 +1,7 @@
-"""Which use of a room number is meant, where engines do not count them: SGLang's do not, and a number comes back.
+"""Attempt numbers for engines that give none, as vLLM and SGLang do not.
 
-Both sides count for their engines. They differ when one of them was restarted, or was never asked for a use that the
-other one was. So prefill remembers which of its uses each of decode's turned out to be.
+A room number may be used again, so each rank counts its uses. The counts of the two sides differ if one has restarted,
+or never got a request that the other did. Prefill therefore maps each of decode's attempt numbers to one of its own.
 """
 
 from __future__ import annotations
@@ -17,26 +17,28 @@ ENDED_MAX: Final = 131_072
 """With the default tombstone of prefill, this is enough for 870 requests per second and rank."""
 
 Use = tuple[str, Incarnation]
-"""One of decode's: which replica has it, and as which incarnation. DP ranks of an engine differ by their names only."""
+"""One use of a room on decode: the replica that has it, and its incarnation there."""
 
 
 def use_of(node: str, theirs: Incarnation) -> Use:
-    """Of which use a decode rank speaks. The ranks of a TP group speak of the same, whatever each calls its engine."""
+    """The use that a message of this decode rank is about. All ranks of a TP group have the same use."""
     replica, is_in_group, _ = node.partition("/tp")
     return replica.partition("/")[2] if is_in_group else replica, theirs
 
 
-def unless_taken(told: Incarnation, node: str, theirs: Incarnation, known: Iterable[tuple[Any, ...]]) -> Incarnation:
-    """An attempt belongs to the use that spoke of it first, and each place in it to one rank. Another is answered as a
-    stale one is: else it would hear of a Success whose bytes have gone elsewhere (S5).
+def unless_taken(
+    addressed: Incarnation, node: str, theirs: Incarnation, known: Iterable[tuple[Any, ...]]
+) -> Incarnation:
+    """Return ``addressed``, or a stale incarnation if another use of the room already has that attempt.
 
-    known: (node, incarnation, ...) of those who have spoken.
+    An attempt belongs to the first use that sent a message for it, and each position in it to one rank. Any other would
+    receive a Success for bytes that went elsewhere (S5). known: (node, incarnation, ...) of the earlier senders.
     """
     for other, its, *_ in known:
         has_place = other != node and other.partition("/")[2] == node.partition("/")[2]
         if has_place or use_of(other, its) != use_of(node, theirs):
-            return told._replace(attempt=-1)
-    return told
+            return addressed._replace(attempt=-1)
+    return addressed
 
 
 class Uses:
@@ -52,17 +54,17 @@ class Uses:
     def __init__(self, keep_s: float, has_clock: bool = True) -> None:
         self.keep_s, self._has_clock = keep_s, has_clock
         self._last: dict[int, int] = {}
-        self._ended: OrderedDict[int, float] = OrderedDict()  # a dict looks for its first behind all that are gone
-        self._heard: dict[int, dict[Use, int]] = {}
+        self._ended: OrderedDict[int, float] = OrderedDict()  # a dict is slow to find its first key after deletions
+        self._mapped: dict[int, dict[Use, int]] = {}
 
     def __contains__(self, number: int) -> bool:
-        """Is this number used without being counted by the engine?"""
+        """Does this rank count the uses of this room number, because its engine does not?"""
         return number in self._last
 
     @property
     def size(self) -> int:
         """How many entries are kept."""
-        return len(self._last) * self._has_clock + len(self._heard)
+        return len(self._last) * self._has_clock + len(self._mapped)
 
     def upcoming(self, number: int, room: Room | None) -> int:
         """The attempt number of the next request. If decode has announced the room, it is that attempt; unless decode
@@ -82,14 +84,14 @@ class Uses:
         return attempt
 
     def counted(self, number: int) -> None:
-        """The engine counts the uses of this number."""
+        """Stop counting the uses of a room number, because the engine has given an attempt number."""
         if number in self._last:
             self._ended.pop(number, None)
             self._drop(number)
 
     def forget(self, number: int, now_s: float) -> bool:
         """The rank has no room of this number any more. Returns whether ``expire`` has to be called later."""
-        self._heard.pop(number, None)
+        self._mapped.pop(number, None)
         if not self.keep_s and number in self._last:
             self._drop(number)
         if number not in self._last or not self._has_clock:
@@ -111,43 +113,47 @@ class Uses:
         if self.on_change is not None:
             self.on_change(number)
 
-    def meant(self, room: Room | None, message: str, told: Incarnation, use: Use) -> Incarnation:
-        """Map decode's attempt number (``told``) to the local one, and remember the mapping."""
-        heard = self._heard.get(told.room, {})
-        if use not in heard:
-            attempt = told.attempt if room is None else self._attempt(room, message, use, heard)
-            heard = {each: ours for each, ours in heard.items() if ours >= attempt - 1} | {use: attempt}
-            self._heard[told.room] = heard
-        return told if told.attempt == heard[use] else told._replace(attempt=heard[use])
+    def resolve(self, room: Room | None, message: str, addressed: Incarnation, use: Use) -> Incarnation:
+        """Map decode's attempt number (``addressed``) to the local one, and remember the mapping."""
+        mapped = self._mapped.get(addressed.room, {})
+        if use not in mapped:
+            attempt = addressed.attempt if room is None else self._attempt(room, message, use, mapped)
+            mapped = {each: ours for each, ours in mapped.items() if ours >= attempt - 1} | {use: attempt}
+            self._mapped[addressed.room] = mapped
+        return addressed if addressed.attempt == mapped[use] else addressed._replace(attempt=mapped[use])
 
     def was_skipped(self, room: Room, own: Incarnation) -> bool:
-        """Has this rank given that attempt to a request that never got the room, and does one use of decode mean it?"""
+        """Did this rank give that attempt number to a request that it rejected, and does one use of decode map to it?"""
         is_skipped = room.incarnation.attempt < own.attempt <= self._last.get(own.room, -1)
-        return is_skipped and [*self._heard.get(own.room, {}).values()].count(own.attempt) == 1
+        return is_skipped and [*self._mapped.get(own.room, {}).values()].count(own.attempt) == 1
 
-    def presumed(self, room: Room, told: Incarnation, use: Use) -> Incarnation:
-        """Like ``meant``, but remember nothing. An unknown use is taken for the one that still waits for decode."""
-        attempt = self._heard.get(told.room, {}).get(use)
+    def peek(self, room: Room, addressed: Incarnation, use: Use) -> Incarnation:
+        """Like ``resolve``, but store nothing. An unknown use maps to the attempt that is still waiting for decode."""
+        attempt = self._mapped.get(addressed.room, {}).get(use)
         if attempt is None:
-            is_waiting = told.room in self and room.local.poll == "Bootstrapping"
-            attempt = room.incarnation.attempt if is_waiting else told.attempt
-        return told._replace(attempt=attempt)
+            is_waiting = addressed.room in self and room.local.poll == "Bootstrapping"
+            attempt = room.incarnation.attempt if is_waiting else addressed.attempt
+        return addressed._replace(attempt=attempt)
 
-    def _attempt(self, room: Room, message: str, use: Use, heard: dict[Use, int]) -> int:
-        """Which of ours a use of decode is that was not heard of before."""
-        (replica, (number, told, epoch)), present = use, room.incarnation.attempt
-        if number not in self:  # counted, or not begun here. Two uses with one count show that nobody counts.
+    def _attempt(self, room: Room, message: str, use: Use, mapped: dict[Use, int]) -> int:
+        """Choose the local attempt number for a use of decode that is not mapped yet."""
+        (replica, (number, remote_attempt, epoch)), present = use, room.incarnation.attempt
+        if number not in self:  # the engine counts, or the request has not arrived yet
             is_given_up = not room.local.owned and room.local.cause is not None
-            return present + 1 if is_given_up and any(each.attempt == told for _, each in heard) else told
+            return (
+                present + 1
+                if is_given_up and any(each.attempt == remote_attempt for _, each in mapped)
+                else remote_attempt
+            )
         later = [
             ours
-            for (name, each), ours in heard.items()
-            if (name, each.epoch) == (replica, epoch) and each.attempt > told
+            for (name, each), ours in mapped.items()
+            if (name, each.epoch) == (replica, epoch) and each.attempt > remote_attempt
         ]
         if later:
             return min(later) - 1
-        if present in heard.values():
+        if present in mapped.values():
             return present + 1
         if room.local.poll == "Bootstrapping":
-            return present if message == "Metadata" or told >= present else told
-        return max(present, told) if message == "Metadata" else told
+            return present if message == "Metadata" or remote_attempt >= present else remote_attempt
+        return max(present, remote_attempt) if message == "Metadata" else remote_attempt

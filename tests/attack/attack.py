@@ -28,9 +28,13 @@ def holds(name: str) -> bool:
     begun_s = time.monotonic()
     with tempfile.TemporaryDirectory() as folder:
         process = subprocess.Popen(  # into a pipe, since some attacks let no file grow
-            [sys.executable, __file__, "--here", name], env=os.environ | {"XDG_STATE_HOME": folder, "TMPDIR": folder},
-            stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, process_group=0,
-        )  # fmt: skip
+            [sys.executable, __file__, "--here", name],
+            env=os.environ | {"XDG_STATE_HOME": folder, "TMPDIR": folder},
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            process_group=0,
+        )
         try:
             with contextlib.suppress(subprocess.TimeoutExpired):
                 process.communicate(timeout=LIMIT_S)

@@ -124,7 +124,10 @@ def d10_wheel_without_symlinks():
         clone, house = Path(tempfile.mkdtemp()), Path(__file__).resolve().parents[2]
         subprocess.run(["git", "clone", "-qc", f"core.symlinks={links}", house, clone], check=True)
         assert (clone / "src/kvpoll/runtime").is_symlink() == links
-        subprocess.run([sys.executable, "-m", "pip", "wheel", "-q", "--no-deps", "--no-build-isolation", "-w", clone, clone], check=True)  # fmt: skip
+        subprocess.run(
+            [sys.executable, "-m", "pip", "wheel", "-q", "--no-deps", "--no-build-isolation", "-w", clone, clone],
+            check=True,
+        )
         return set(zipfile.ZipFile(next(clone.glob("*.whl"))).namelist())
 
     whole, without = built(True), built(False)

@@ -128,8 +128,10 @@ def serve(side: str, address: str = "", settings: str = "{}") -> None:
             gc.freeze()
             before = threads()
             drive = Drive(admit, pages, **json.loads(line), is_busy=is_busy)
-            spent = {name: [now - then for now, then in zip(each, before.get(name, (0, 0)), strict=True)]
-                     for name, each in threads().items()}  # fmt: skip
+            spent = {
+                name: [now - then for now, then in zip(each, before.get(name, (0, 0)), strict=True)]
+                for name, each in threads().items()
+            }
             print(json.dumps({"wall_s": drive.wall_s, "latency_s": drive.latency_s, "threads": spent}), flush=True)
 
 
@@ -170,9 +172,12 @@ class Pair:
         address = ""
         for side in SIDES:
             process = subprocess.Popen(
-                [*command, side, address, *more], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
+                [*command, side, address, *more],
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                text=True,
                 env={**os.environ, "PYTHONPATH": os.pathsep.join(PATHS)},
-            )  # fmt: skip
+            )
             self._processes.append(stack.enter_context(process))
             stack.callback(process.stdin.close)  # type: ignore[union-attr]  (which ends it)
             address = self._hear(process)["ready"]
@@ -192,9 +197,12 @@ class Pair:
         answers = [self._hear(process) for process in self._processes]
         self.latency_s[window] += answers[-1]["latency_s"]
         self.spent += [
-            {(side, kind): [each / requests for each in spent] for side, answer in zip(SIDES, answers, strict=True)
-             for kind, spent in answer.get("threads", {}).items()}
-        ]  # fmt: skip
+            {
+                (side, kind): [each / requests for each in spent]
+                for side, answer in zip(SIDES, answers, strict=True)
+                for kind, spent in answer.get("threads", {}).items()
+            }
+        ]
         return float(requests / max(answer["wall_s"] for answer in answers))
 
     def note(self, window: int) -> str:

@@ -89,14 +89,25 @@ class Ours:
         self.endpoints: list[Any] = []
         for rank, memory in enumerate(memories):
             layout = runtime.Layout(
-                tuple(range(case.layers)), case.pages, case.page_tokens, HEADS, case.head_dim, tp_rank=rank,
-                tp_size=len(memories), offsets=tuple(case.starts(memory)),
-            )  # fmt: skip
+                tuple(range(case.layers)),
+                case.pages,
+                case.page_tokens,
+                HEADS,
+                case.head_dim,
+                tp_rank=rank,
+                tp_size=len(memories),
+                offsets=tuple(case.starts(memory)),
+            )
             settings = runtime.Settings(
-                layout, self.address * (side == "prefill"), "D" * (side == "decode"), runtime.Sizes(tp=len(memories)),
-                tp=rank, epoch=1, transport="tcp",
+                layout,
+                self.address * (side == "prefill"),
+                "D" * (side == "decode"),
+                runtime.Sizes(tp=len(memories)),
+                tp=rank,
+                epoch=1,
+                transport="tcp",
                 pool=runtime.KVPool(layout, [Region(memory.ctypes.data, memory.nbytes, keep=memory)]),
-            )  # fmt: skip
+            )
             self.endpoints.append((runtime.PrefillEndpoint if side == "prefill" else runtime.DecodeEndpoint)(settings))
             self._time_turns(self.endpoints[-1].host.plane)
         if side == "prefill":

@@ -44,9 +44,15 @@ def prefill(address: str, *place: str) -> None:
         ends = {}
         for dp in range(first, first + count):
             made = PrefillEndpoint(
-                Settings(LAYOUT, bootstrap=address, sizes=Sizes(dp=total), dp=dp, epoch=1,
-                         numbers={"heartbeat_interval_s": 60})  # decode asks them, which is enough
-            )  # fmt: skip
+                Settings(
+                    LAYOUT,
+                    bootstrap=address,
+                    sizes=Sizes(dp=total),
+                    dp=dp,
+                    epoch=1,
+                    numbers={"heartbeat_interval_s": 60},
+                )  # decode asks them, which is enough
+            )
             ends[dp] = stack.enter_context(made)
         for end in ends.values():
             end.wait_registered(LIMIT_S)

@@ -30,9 +30,10 @@ DELAYS_S: Final = tuple(0.001 * 7919 * number % 1.0 + 0.001 for number in range(
 """Delays in no order, so that SimPy's heap has to work."""
 
 LONE_PAIR: Final = Topology(
-    prefill=EngineShape(tokens_per_s=120_000.0, kv_pages=4096), decode=EngineShape(kv_pages=8192, rows=512),
+    prefill=EngineShape(tokens_per_s=120_000.0, kv_pages=4096),
+    decode=EngineShape(kv_pages=8192, rows=512),
     chunk_tokens=16_384,
-)  # fmt: skip
+)
 """1P1D of one rank each, large enough to serve the conversation trace: what is overloaded waits, and waiting is cheap."""
 
 
@@ -67,9 +68,12 @@ def lone_pair(trace: str | None, traffic_s: float = 3600.0) -> Job:
     """An hour of the conversation trace, recorded or synthetic, through 1P1D without faults."""
     protocol = load()
     scenario = Scenario(
-        title="conversation traffic through 1P1D", name="bench-1p1d", workload=synthetic,
-        topology=LONE_PAIR, timing=Timing(hostile_s=traffic_s, grace_s=1.0, probes=4, quiet_s=450.0),
-    )  # fmt: skip
+        title="conversation traffic through 1P1D",
+        name="bench-1p1d",
+        workload=synthetic,
+        topology=LONE_PAIR,
+        timing=Timing(hostile_s=traffic_s, grace_s=1.0, probes=4, quiet_s=450.0),
+    )
     arrivals = None if trace is None else read_mooncake(Path(trace), traffic_s)
     return Job(
         "1P1D",
@@ -115,11 +119,15 @@ def simulation(rounds: Rounds) -> Iterator[Row]:
     """Both jobs. An invariant that breaks under `reference` is a defect of kvpoll, and told as one."""
     for job in (lone_pair(rounds.trace), main_job(rounds.trace)):
         outcomes: list[Outcome] = []
-        core_s = rounds.medians({
-            f"{job.name} judged": partial(job.traffic_core_s, True, outcomes),
-            f"{job.name} unjudged": partial(job.traffic_core_s, False, outcomes),
-            f"{job.name} as a bare SimPy loop": lambda job=job, made=outcomes: bare_loop_s(made[0].events, job.pending),
-        })  # fmt: skip
+        core_s = rounds.medians(
+            {
+                f"{job.name} judged": partial(job.traffic_core_s, True, outcomes),
+                f"{job.name} unjudged": partial(job.traffic_core_s, False, outcomes),
+                f"{job.name} as a bare SimPy loop": lambda job=job, made=outcomes: bare_loop_s(
+                    made[0].events, job.pending
+                ),
+            }
+        )
         judged, unjudged, bare = core_s.values()
         outcome = outcomes[0]
         if outcome.violations:

@@ -43,9 +43,12 @@ def test_requests_succeed_and_fail_alike_on_both_sides(released: Path, old: str,
         for role in ROLES:
             command = [sys.executable, "-P", RANK, role, server.address, transport]
             ranks[role] = rank = subprocess.Popen(
-                [*command, loss if RECEIVERS.get(message) == role else "none"], text=True, stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE, env=os.environ | ({"PYTHONPATH": str(released)} if role == old else {}),
-            )  # fmt: skip
+                [*command, loss if RECEIVERS.get(message) == role else "none"],
+                text=True,
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                env=os.environ | ({"PYTHONPATH": str(released)} if role == old else {}),
+            )
             stack.enter_context(rank)
             stack.callback(rank.kill)
         for role, rank in ranks.items():

@@ -18,6 +18,10 @@ RELEASED = {module: names for module, *names in map(str.split, LINES)}
 """Released module -> the public names that it defined."""
 
 NEED_AN_ENGINE = {f"kvpoll.engines.servers.{name}" for name in ("cpu_stubs", "model", "sglang", "vllm")}
+NEED_AN_ENGINE |= {
+    f"kvpoll.engines.sglang_{name}" for name in ("caches", "recompute", "stages", "timeouts", "transfers")
+}
+NEED_AN_ENGINE |= {f"kvpoll.engines.vllm_{name}" for name in ("caches", "internals", "metrics", "workers")}
 
 
 @pytest.mark.parametrize("old", sorted(RELEASED.keys() - NEED_AN_ENGINE))
@@ -49,7 +53,7 @@ print(kvpoll.runtime.cluster.child.Child.__module__, config.__name__, prepare.__
 print(Staging is staging.Staging, incident.Result.__module__)
 """
     done = subprocess.run([sys.executable, "-P", "-c", program], capture_output=True, text=True)
-    expected = "staging.cluster.child staging.cluster.config sim.plan commands.plan True staging.incident"
+    expected = "staging.cluster.child staging.cluster.config sim.campaigns.plan commands.plan True staging.incident"
     assert (done.stdout.replace("kvpoll.", "").split(), done.stderr) == (expected.split(), "")
 
 

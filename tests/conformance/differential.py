@@ -81,9 +81,11 @@ def generate(seed: int, episodes: Iterable[str] | None = None) -> Document:
     topology = {
         "prefill": {**prefill, "kv_pages": KV_PAGES, "rows": rng.choice((2, 8)), "tokens_per_s": TOKENS_PER_S},
         "decode": {**decode, "kv_pages": KV_PAGES, "rows": rng.choice((2, 8))},
-        "page_tokens": PAGE_TOKENS, "chunk_tokens": 2048, "mla": rng.random() < 0.25,
+        "page_tokens": PAGE_TOKENS,
+        "chunk_tokens": 2048,
+        "mla": rng.random() < 0.25,
         "load_balance": rng.choice(("follow_bootstrap_room", "follow_bootstrap_room", "total_requests")),
-    }  # fmt: skip
+    }
     possible = [each for each in EPISODES if each != "dp_override" or prefill["dp"] > 1]
     chosen = list(episodes or rng.choices(possible, k=4))
     requests, faults = [], []
@@ -96,9 +98,12 @@ def generate(seed: int, episodes: Iterable[str] | None = None) -> Document:
         ]
         faults += [fault | {"at_s": at_s + fault["at_s"]} for fault in done]
     return {
-        "title": ", ".join(chosen), "topology": topology, "workload": {"kind": "requests", "requests": requests},
-        "fault": faults, "timing": {"hostile_s": START_S + len(chosen) * EPISODE_S, "grace_s": 5, "probes": 1, "quiet_s": 50},
-    }  # fmt: skip
+        "title": ", ".join(chosen),
+        "topology": topology,
+        "workload": {"kind": "requests", "requests": requests},
+        "fault": faults,
+        "timing": {"hostile_s": START_S + len(chosen) * EPISODE_S, "grace_s": 5, "probes": 1, "quiet_s": 50},
+    }
 
 
 def _episode(name: str, rng: Random, stages: int) -> tuple[list[tuple[float, int, int]], list[Document]]:
@@ -196,9 +201,12 @@ def main(first: str, last: str, *chosen: str) -> int:
             document = generate(seed)
             found = compare(document, settings)
             totals.update(
-                scenarios=1, compared=len(found.compared), timing_dependent=found.skipped,
-                repeated=bool(found.first_differences), different=bool(found.differences),
-            )  # fmt: skip
+                scenarios=1,
+                compared=len(found.compared),
+                timing_dependent=found.skipped,
+                repeated=bool(found.first_differences),
+                different=bool(found.differences),
+            )
             results.update(value for key, value in found.compared.items() if key.endswith("result"))
             verdict = "; ".join(found.differences) or "same"
             if found.first_differences and not found.differences:

@@ -28,8 +28,9 @@ def heads(group: Any, page: Any) -> list[tuple[Any, Any]]:
     count, segments = 4 // group.tp_size, np.split(page, np.cumsum(group.segments))[:-1]
     return [
         (f"{at}.{quarter}", each)
-        for at, segment in enumerate(segments) for quarter, each in enumerate(np.split(segment, count), group.tp_rank * count)
-    ]  # fmt: skip
+        for at, segment in enumerate(segments)
+        for quarter, each in enumerate(np.split(segment, count), group.tp_rank * count)
+    ]
 
 
 def record(transfer: Any, side: str) -> None:

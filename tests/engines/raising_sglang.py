@@ -52,12 +52,20 @@ def raising_store(parallel: Any, make: Any = sglang_releases.stage_store) -> Any
 
 
 for owner, names in (
-    (Transfer, "poll abort release"), (PrefillTransfer, "send"), (DecodeTransfer, "publish commit"),
-    (PrefillEndpoint, "admit"), (DecodeEndpoint, "admit"), (Endpoint, "progressed"),
-    (sglang_caches.Rows, "read write"), (sglang, "prompt_digest snapshot"), (sglang.Sender, "_total_bytes"),
-    (sglang_quarantine.Quarantine, "watch"), (sglang_quarantine, "free_in_group"), (sglang_recompute, "_post"),
+    (Transfer, "poll abort release"),
+    (PrefillTransfer, "send"),
+    (DecodeTransfer, "publish commit"),
+    (PrefillEndpoint, "admit"),
+    (DecodeEndpoint, "admit"),
+    (Endpoint, "progressed"),
+    (sglang_caches.Rows, "read write"),
+    (sglang, "prompt_digest snapshot"),
+    (sglang.Sender, "_total_bytes"),
+    (sglang_quarantine.Quarantine, "watch"),
+    (sglang_quarantine, "free_in_group"),
+    (sglang_recompute, "_post"),
     (sglang_stages.Verdicts, "merge"),
-):  # fmt: skip
+):
     for each in names.split():
         setattr(owner, each, raising(each, getattr(owner, each)))
 Transfer.pages_free = property(raising("pages_free", Transfer.pages_free.fget))

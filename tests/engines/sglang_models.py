@@ -74,8 +74,10 @@ def lora(folder: Path, seed: int = 1) -> None:
     sizes = {"q_proj": HIDDEN, "k_proj": HIDDEN // 2, "v_proj": HIDDEN // 2}
     weights = {
         f"base_model.model.model.layers.{layer}.self_attn.{name}.lora_{half}.weight": torch.randn(shape) / 6
-        for layer in range(LAYERS) for name, size in sizes.items() for half, shape in (("A", (8, HIDDEN)), ("B", (size, 8)))
-    }  # fmt: skip
+        for layer in range(LAYERS)
+        for name, size in sizes.items()
+        for half, shape in (("A", (8, HIDDEN)), ("B", (size, 8)))
+    }
     save_file(weights, folder / "adapter_model.safetensors")
     config = {"peft_type": "LORA", "r": 8, "lora_alpha": 8, "target_modules": [*sizes]}
     (folder / "adapter_config.json").write_text(json.dumps(config))

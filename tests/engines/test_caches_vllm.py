@@ -103,11 +103,16 @@ def start(folder: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
         speculation = next(map(json.loads, flags[case.drafts[side]][1:]), None)
         engines.append(
             Engine(
-                folder / case.model, case.caches, connector, ("kv_producer", "kv_consumer")[side], options,
-                tensor_parallel_size=case.tp[side], decode_context_parallel_size=case.dcp,
+                folder / case.model,
+                case.caches,
+                connector,
+                ("kv_producer", "kv_consumer")[side],
+                options,
+                tensor_parallel_size=case.tp[side],
+                decode_context_parallel_size=case.dcp,
                 speculative_config=speculation,
             )
-        )  # fmt: skip
+        )
         return engines[-1]
 
     def pair(case: Case, connector: str = "kvpoll", conv: str = "SD", **options: str) -> Pair:

@@ -51,9 +51,10 @@ TABLE = {
 def models(tmp_path_factory: pytest.TempPathFactory) -> Models:
     folder = tmp_path_factory.mktemp("models")
     return Models(
-        folder, lambda model, name: SGLang("single", model, folder, FLAGS.get(name, []), {}),
+        folder,
+        lambda model, name: SGLang("single", model, folder, FLAGS.get(name, []), {}),
         lambda answer: answer["output_ids"],
-    )  # fmt: skip
+    )
 
 
 def deployed(models: Models, name: str, folder: Path, prefill: list[str], decode: list[str], **more: Any) -> Any:

@@ -44,9 +44,10 @@ TABLE = {
 def models(tmp_path_factory: pytest.TempPathFactory) -> Models:
     folder = tmp_path_factory.mktemp("models")
     return Models(
-        folder, lambda model, name: VLLM(name, model, folder, {}, FLAGS.get(name, [])),
+        folder,
+        lambda model, name: VLLM(name, model, folder, {}, FLAGS.get(name, [])),
         lambda answer: answer["choices"][0]["token_ids"],
-    )  # fmt: skip
+    )
 
 
 def deployed(models: Models, name: str, folder: Path, prefill: list[str], decode: list[str], **more: Any) -> Any:

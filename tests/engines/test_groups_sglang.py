@@ -61,9 +61,10 @@ def flags(models, name, text):
 def models(tmp_path_factory):
     folder = tmp_path_factory.mktemp("models")
     found = SGLangModels(
-        folder, lambda model, name: SGLang("single", model, folder, flags(found, name, ""), {}),
+        folder,
+        lambda model, name: SGLang("single", model, folder, flags(found, name, ""), {}),
         lambda answer: answer["output_ids"],
-    )  # fmt: skip
+    )
     return found
 
 

@@ -198,9 +198,11 @@ class InMultiConnector(VLLMPair):
         store = {"shared_storage_path": str(self.folder / f"{name}-store")}
         other = {"kv_connector": "ExampleConnector", "kv_role": "kv_both", "kv_connector_extra_config": store}
         return {
-            "kv_connector": "MultiConnector", "kv_role": "kv_both", "kv_load_failure_policy": self.policy,
+            "kv_connector": "MultiConnector",
+            "kv_role": "kv_both",
+            "kv_load_failure_policy": self.policy,
             "kv_connector_extra_config": {"connectors": [super().transfer_config(name), other]},
-        }  # fmt: skip
+        }
 
 
 def sleep_and_wake(server: VLLM) -> None:

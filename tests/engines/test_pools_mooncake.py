@@ -44,11 +44,26 @@ SLOTS = {"prefill": 1, "decode": 3}
 
 def v4_pool(ratios, **more):
     return DeepSeekV4TokenToKVPool(
-        max_num_reqs=4, swa_size=2048, c4_size=512, c128_size=16, c4_state_pool_size=128, c128_state_pool_size=512,
-        page_size=256, swa_page_size=256, dtype=torch.float8_e4m3fn, c4_state_dtype=torch.float32,
-        c128_state_dtype=torch.float32, qk_nope_head_dim=448, qk_rope_head_dim=64, indexer_head_dim=128,
-        layer_num=len(ratios), device="cpu", enable_memory_saver=False, compression_ratios=ratios, **more,
-    )  # fmt: skip
+        max_num_reqs=4,
+        swa_size=2048,
+        c4_size=512,
+        c128_size=16,
+        c4_state_pool_size=128,
+        c128_state_pool_size=512,
+        page_size=256,
+        swa_page_size=256,
+        dtype=torch.float8_e4m3fn,
+        c4_state_dtype=torch.float32,
+        c128_state_dtype=torch.float32,
+        qk_nope_head_dim=448,
+        qk_rope_head_dim=64,
+        indexer_head_dim=128,
+        layer_num=len(ratios),
+        device="cpu",
+        enable_memory_saver=False,
+        compression_ratios=ratios,
+        **more,
+    )
 
 
 def deepseek_v4():
@@ -61,9 +76,15 @@ def deepseek_v4():
 def linear_states(tp_size, blocks=(64, 64, 128)):
     """The pool of a gated delta net, or without blocks of Mamba-2, whose convolution state SGLang does not describe."""
     shape = Mamba2StateShape.create(
-        tp_world_size=tp_size, intermediate_size=128, n_groups=4, num_heads=8, head_dim=16, state_size=16, conv_kernel=4,
+        tp_world_size=tp_size,
+        intermediate_size=128,
+        n_groups=4,
+        num_heads=8,
+        head_dim=16,
+        state_size=16,
+        conv_kernel=4,
         conv_shard_groups=blocks and list(blocks),
-    )  # fmt: skip
+    )
     params = Mamba2CacheParams(
         shape=shape, layers=[0, 2], dtype=Mamba2StateDType(conv=torch.float16, temporal=torch.float32)
     )
@@ -222,12 +243,17 @@ def slices(rank, sizes, blocks):
                 return problem
             copies = zip(*Copier(ours.layout, theirs.layout).copies([0], [0]), strict=True)
             built_in = utils.compute_mamba_state_slice_byte_blocks(
-                src_item_len=sides[0].state_item_lens[0][entry], dst_item_len=sides[1].state_item_lens[0][entry],
-                src_dim=sides[0].state_dim_per_tensor[0][entry], dst_dim=sides[1].state_dim_per_tensor[0][entry],
-                outer_count=sides[0].state_slice_outer_counts[0][entry], src_attn_tp_size=sizes[0],
-                dst_attn_tp_size=sizes[1], dst_tp_rank_in_group=target, local_tp_rank_in_group=source,
+                src_item_len=sides[0].state_item_lens[0][entry],
+                dst_item_len=sides[1].state_item_lens[0][entry],
+                src_dim=sides[0].state_dim_per_tensor[0][entry],
+                dst_dim=sides[1].state_dim_per_tensor[0][entry],
+                outer_count=sides[0].state_slice_outer_counts[0][entry],
+                src_attn_tp_size=sizes[0],
+                dst_attn_tp_size=sizes[1],
+                dst_tp_rank_in_group=target,
+                local_tp_rank_in_group=source,
                 conv_shard_groups=sides[0].state_conv_shard_groups[0][entry],
-            )  # fmt: skip
+            )
             first_layer = [tuple(map(int, each)) for each in copies if each[0] < ours.layout.plane_bytes]
             found.append((sorted(first_layer), built_in))
     return found

@@ -156,9 +156,10 @@ def test_a_retracted_request_fails_at_once_if_prefill_cannot_be_asked(pair: Pair
     from kvpoll.engines.sglang.recompute import recompute
 
     port, says = {
-        "not registered": (None, "has not registered its port"), "closed": (free_port(), "ConnectionError"),
+        "not registered": (None, "has not registered its port"),
+        "closed": (free_port(), "ConnectionError"),
         "refuses": (pair.prefill.port, "/generate answered 400"),
-    }[api]  # fmt: skip
+    }[api]
     layout = Layout((0,), 4, 16, 1, 8)
     with (
         BootstrapServer(load(), load().profile("reference"), port=0) as server,
@@ -224,10 +225,16 @@ def test_what_is_not_supported_is_refused_by_name(monkeypatch: pytest.MonkeyPatc
     with pytest.raises(BadInput) as told:
         sglang._check(SimpleNamespace(state_types=states, mla_compression_ratios=None, kvpoll_pool=None, **buffers))
     for name in (
-        "--dcp-size 2", "Mamba state (use --attn-cp-size 1)", "'block_scale' (use a --kv-cache-dtype", "'of_tomorrow'",
-        "or --disable-hybrid-swa-memory", "--enable-dsa-cache-layer-split", "--enable-hisparse", "--enable-memory-saver",
+        "--dcp-size 2",
+        "Mamba state (use --attn-cp-size 1)",
+        "'block_scale' (use a --kv-cache-dtype",
+        "'of_tomorrow'",
+        "or --disable-hybrid-swa-memory",
+        "--enable-dsa-cache-layer-split",
+        "--enable-hisparse",
+        "--enable-memory-saver",
         "--enable-pd-role-switch",
-    ):  # fmt: skip
+    ):
         assert name in str(told.value)
 
 

@@ -146,9 +146,11 @@ def schedulers_half(extra: dict[str, str]) -> Any:
     sizes = dict.fromkeys((f"{name}_parallel_size" for name in ("pipeline", "decode_context", "prefill_context")), 1)
     config = SimpleNamespace(
         kv_transfer_config=SimpleNamespace(kv_role="kv_producer", kv_connector_extra_config=extra),
-        parallel_config=SimpleNamespace(data_parallel_index=1, **sizes), speculative_config=None,
-        model_config=SimpleNamespace(enable_sleep_mode=False), num_prefill_lookahead_tokens=0,
-    )  # fmt: skip
+        parallel_config=SimpleNamespace(data_parallel_index=1, **sizes),
+        speculative_config=None,
+        model_config=SimpleNamespace(enable_sleep_mode=False),
+        num_prefill_lookahead_tokens=0,
+    )
     return KvpollConnector(config, None, SimpleNamespace(kv_cache_groups=[]))
 
 
@@ -195,10 +197,13 @@ def test_kv_caches_as_gpus_have_them_fit_or_are_refused() -> None:
     def caches(dtype: str = "fp8", block: int = 16, tp: int = 1, names: Any = ("layers.0",), **more: Any) -> Any:
         cache = CacheConfig(cache_dtype=dtype, block_size=block)
         config = SimpleNamespace(
-            cache_config=cache, kv_transfer_config=transfer, model_config=model, speculative_config=None,
+            cache_config=cache,
+            kv_transfer_config=transfer,
+            model_config=model,
+            speculative_config=None,
             parallel_config=SimpleNamespace(decode_context_parallel_size=1, pipeline_parallel_size=1),
             num_prefill_lookahead_tokens=0,
-        )  # fmt: skip
+        )
         order = resolve_kv_cache_layout(config, any_layout).layer_view_order
         memory = {name: torch.zeros([(8, 2, 16, 64)[axis] for axis in order], dtype=torch.uint8) for name in names}
         tensors = {name: each.permute([order.index(axis) for axis in range(4)]) for name, each in memory.items()}

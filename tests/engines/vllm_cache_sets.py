@@ -44,18 +44,31 @@ def _attention(config: Any, name: str, heads: int) -> None:
 
 def _latent(config: Any, name: str, backend: type, indexer: Any = None) -> None:
     _bare(
-        config, MLAAttention, name, kv_cache_dtype=config.cache_config.cache_dtype, head_size=576, sliding_window=None,
-        indexer=indexer, non_causal_multi_token_decode=False, topk_buffer_width=indexer and 2048, attn_backend=backend,
+        config,
+        MLAAttention,
+        name,
+        kv_cache_dtype=config.cache_config.cache_dtype,
+        head_size=576,
+        sliding_window=None,
+        indexer=indexer,
+        non_causal_multi_token_decode=False,
+        topk_buffer_width=indexer and 2048,
+        attn_backend=backend,
         impl=SimpleNamespace(get_fp8_ds_mla_row_bytes=lambda: 656),
-    )  # fmt: skip
+    )
 
 
 def _state(config: Any, name: str, kind: str, shapes: Any, projections: tuple[int, ...]) -> None:
     """projections: the widths of those in the convolution's state, on all ranks together."""
     _bare(
-        config, MambaBase, name, mamba_type=MambaAttentionBackendEnum[kind], projections=projections,
-        get_state_shape=lambda self: shapes, get_state_dtype=lambda self: (torch.bfloat16, torch.float32),
-    )  # fmt: skip
+        config,
+        MambaBase,
+        name,
+        mamba_type=MambaAttentionBackendEnum[kind],
+        projections=projections,
+        get_state_shape=lambda self: shapes,
+        get_state_dtype=lambda self: (torch.bfloat16, torch.float32),
+    )
 
 
 def _pad_states(config: Any, attention_bytes_per_token: int) -> None:
@@ -91,9 +104,14 @@ def deepseek_v4(config: Any) -> None:
         DeepseekV4SWACache(512, 128, torch.uint8, f"{at}.swa_cache", cache)
         if ratio > 1:
             _bare(
-                config, DeepseekV4Attention, at, compress_ratio=ratio, kv_cache_dtype=cache.cache_dtype, head_dim=512,
+                config,
+                DeepseekV4Attention,
+                at,
+                compress_ratio=ratio,
+                kv_cache_dtype=cache.cache_dtype,
+                head_dim=512,
                 backend_cls=DeepseekV4FlashMLABackend,
-            )  # fmt: skip
+            )
             CompressorStateCache(2048 if ratio == 4 else 1024, torch.float32, ratio, f"{at}.compressor.state_cache")
 
 

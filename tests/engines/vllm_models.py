@@ -14,19 +14,31 @@ from kvpoll.staging.servers.model import SIZES, make
 
 MODELS: dict[str, dict[str, Any]] = SHARED | {
     "gpt-oss": {
-        "kind": "gpt_oss", "sliding_window": 64, "layer_types": ["sliding_attention", "full_attention"] * 3,
-        "num_hidden_layers": 6, "num_local_experts": 4, "num_experts_per_tok": 2, "intermediate_size": 128,
+        "kind": "gpt_oss",
+        "sliding_window": 64,
+        "layer_types": ["sliding_attention", "full_attention"] * 3,
+        "num_hidden_layers": 6,
+        "num_local_experts": 4,
+        "num_experts_per_tok": 2,
+        "intermediate_size": 128,
     },
     "qwen3.5": {
-        "kind": "qwen3_5_text", "layer_types": ["linear_attention"] * 3 + ["full_attention"], "linear_num_key_heads": 2,
-        "linear_num_value_heads": 2, "linear_key_head_dim": 128, "linear_value_head_dim": 128, "mtp_num_hidden_layers": 1,
+        "kind": "qwen3_5_text",
+        "layer_types": ["linear_attention"] * 3 + ["full_attention"],
+        "linear_num_key_heads": 2,
+        "linear_num_value_heads": 2,
+        "linear_key_head_dim": 128,
+        "linear_value_head_dim": 128,
+        "mtp_num_hidden_layers": 1,
         "head_dim": 256,
     },
     "windows-first": {
-        "sliding_window": 64, "layer_types": ["sliding_attention"] * 3 + ["full_attention"] * 3, "num_hidden_layers": 6,
+        "sliding_window": 64,
+        "layer_types": ["sliding_attention"] * 3 + ["full_attention"] * 3,
+        "num_hidden_layers": 6,
     },
     "mla-mtp": SHARED["mla"] | {"first_k_dense_replace": 5, "num_nextn_predict_layers": 1},
-}  # fmt: skip
+}
 
 HIDDEN = SIZES["hidden_size"]
 

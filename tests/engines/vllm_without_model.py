@@ -192,9 +192,15 @@ class Engine:
             _nixl_without_threads() if connector == "nixl" else nullcontext(),
         ):
             config = EngineArgs(
-                str(model), dtype="bfloat16", max_model_len=2048, max_num_seqs=4, enforce_eager=True,
-                skip_tokenizer_init=True, kv_transfer_config=transfer, **arguments,
-            ).create_engine_config()  # fmt: skip
+                str(model),
+                dtype="bfloat16",
+                max_model_len=2048,
+                max_num_seqs=4,
+                enforce_eager=True,
+                skip_tokenizer_init=True,
+                kv_transfer_config=transfer,
+                **arguments,
+            ).create_engine_config()
             config.cache_config.enable_prefix_caching = config.scheduler_config.enable_chunked_prefill = True
             config.scheduler_config.max_num_batched_tokens = config.scheduler_config.max_num_scheduled_tokens = 512
             with set_current_vllm_config(config), set_default_torch_dtype(torch.bfloat16):

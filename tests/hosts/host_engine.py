@@ -128,10 +128,13 @@ class Engine:
         """What is wrong with the pages: nothing but zeros on an idle engine."""
         health = self.endpoint.health()
         return {
-            "wrong": self.wrong_pages + self._dirty(list(self.free)), "held": self.layout.pages - len(self.free),
-            "quarantined": health["quarantined_pages"], "aux_rows": self.endpoint.rank.kept().get("aux_rows", 0),
-            "writes": len(self.endpoint.host.writes), "defects": len(health["defects"]) + len(self.endpoint.violations),
-        }  # fmt: skip
+            "wrong": self.wrong_pages + self._dirty(list(self.free)),
+            "held": self.layout.pages - len(self.free),
+            "quarantined": health["quarantined_pages"],
+            "aux_rows": self.endpoint.rank.kept().get("aux_rows", 0),
+            "writes": len(self.endpoint.host.writes),
+            "defects": len(health["defects"]) + len(self.endpoint.violations),
+        }
 
     def counts(self):
         """Writes in flight, and pages that were seen to be wrong. Quicker than ``account``."""

@@ -45,8 +45,16 @@ class Stranger:
     def send(self, *frames: bytes) -> None:
         self.socket.send_multipart(frames)
 
-    def letter(self, message: Any, serial: int, node: str = "D0", epoch: int = 0, target_epoch: int | None = 0,
-               target: str = "P0", endpoint: str = "tcp://127.0.0.1:9") -> None:  # fmt: skip
+    def letter(
+        self,
+        message: Any,
+        serial: int,
+        node: str = "D0",
+        epoch: int = 0,
+        target_epoch: int | None = 0,
+        target: str = "P0",
+        endpoint: str = "tcp://127.0.0.1:9",
+    ) -> None:
         self.send(encode(Envelope(node, epoch, endpoint, serial, target, target_epoch), [message]))
 
     def close(self) -> None:

@@ -36,9 +36,11 @@ def cluster(prefill: tuple[str, str], decode: tuple[str, str]) -> Iterator[Stage
     with BootstrapServer(PROTOCOL, REFERENCE, server_host, 0, "token") as server:
         stage.address, stage.rooms = f"{prefill[1]}:{server.port}", iter(range(1, 100))
         with (
-            PrefillEndpoint(Settings(**common, bootstrap=stage.address, host=prefill[0], advertise=prefill[1])) as stage.prefill,
+            PrefillEndpoint(
+                Settings(**common, bootstrap=stage.address, host=prefill[0], advertise=prefill[1])
+            ) as stage.prefill,
             DecodeEndpoint(Settings(**common, host=decode[0], advertise=decode[1])) as stage.decode,
-        ):  # fmt: skip
+        ):
             stage.prefill.wait_registered(LIMIT_S)
             yield stage
 

@@ -102,17 +102,31 @@ class Play:
     """A running cluster, and everything that its processes have said so far (``events``, read from their traces)."""
 
     def __init__(
-        self, folder: Path, *, prefill: EngineShape | None = None, decode: EngineShape | None = None,
-        numbers: dict[str, Any] | None = None, profile: str = "reference", transport: str = "shm",
-        options: dict[str, Any] | None = None, speed: float = SPEED, layout: Layout = LAYOUT,
-        servers_late: frozenset[str] = frozenset(), server_port: int | None = None,
-    ) -> None:  # fmt: skip
+        self,
+        folder: Path,
+        *,
+        prefill: EngineShape | None = None,
+        decode: EngineShape | None = None,
+        numbers: dict[str, Any] | None = None,
+        profile: str = "reference",
+        transport: str = "shm",
+        options: dict[str, Any] | None = None,
+        speed: float = SPEED,
+        layout: Layout = LAYOUT,
+        servers_late: frozenset[str] = frozenset(),
+        server_port: int | None = None,
+    ) -> None:
         chosen = protocol().profile(profile).with_values({**QUICK, **(numbers or {})})
         plan = Plan(
-            prefill=prefill or EngineShape(kv_pages=256, rows=32), decode=decode or EngineShape(kv_pages=256, rows=32),
-            lengths=Lengths(PAGE_TOKENS, 2048), layout=layout, speed=speed,
-            transport=SLOW[transport] if options else transport, transport_options=options or {}, folder=folder,
-        )  # fmt: skip
+            prefill=prefill or EngineShape(kv_pages=256, rows=32),
+            decode=decode or EngineShape(kv_pages=256, rows=32),
+            lengths=Lengths(PAGE_TOKENS, 2048),
+            layout=layout,
+            speed=speed,
+            transport=SLOW[transport] if options else transport,
+            transport_options=options or {},
+            folder=folder,
+        )
         self.launcher = Launcher(protocol(), chosen, plan)
         self.events: list[Any] = []
         self._tails: dict[Path, Tail] = {}
@@ -446,9 +460,7 @@ def unread_bytes(port: int) -> int:
     """What lies in the kernel for the process that listens on this port, because it has not read it."""
     lines = Path("/proc/net/tcp").read_text().splitlines()[1:]
     rows = [line.split() for line in lines]
-    return sum(
-        int(row[4].partition(":")[2], 16) for row in rows if row[3] == "01" and row[1].endswith(f":{port:04X}")
-    )  # fmt: skip
+    return sum(int(row[4].partition(":")[2], 16) for row in rows if row[3] == "01" and row[1].endswith(f":{port:04X}"))
 
 
 _PIDFD_OPEN: Final = 434  # some builds of Python have no os.pidfd_open

@@ -38,9 +38,13 @@ def real_servers() -> Iterator[dict[str, int]]:
     """Ports of SGLang's own servers, one for each test below, in a process of their own."""
     names = ("client", "reference", "sglang-0.5.23")
     process = subprocess.Popen(
-        [sys.executable, str(SCRIPTS / "real_server.py"), str(len(names))], env=environment(), text=True,
-        stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL,
-    )  # fmt: skip
+        [sys.executable, str(SCRIPTS / "real_server.py"), str(len(names))],
+        env=environment(),
+        text=True,
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.DEVNULL,
+    )
     try:
         assert process.stdout is not None
         line = next((line for line in process.stdout if line.startswith("[")), "")
@@ -66,8 +70,12 @@ def seen() -> Any:
     with ours() as first, ours() as second:
         told = subprocess.run(
             [sys.executable, str(SCRIPTS / "real_clients.py"), str(first.port), str(second.port)],
-            env=environment(), capture_output=True, text=True, timeout=LIMIT_S, check=False,
-        )  # fmt: skip
+            env=environment(),
+            capture_output=True,
+            text=True,
+            timeout=LIMIT_S,
+            check=False,
+        )
     assert told.returncode == 0, told.stderr[-4000:]
     return json.loads(told.stdout.splitlines()[-1])
 
@@ -77,12 +85,25 @@ def test_sglangs_decode_learns_the_topology_from_our_server(seen: Any) -> None:
     info = seen["info"]
     assert info.pop("prefill_http_port") > 0
     assert info == {
-        "attn_tp_size": 1, "attn_cp_size": 1, "dp_size": 1, "pp_size": 1, "page_size": 1, "kv_cache_dtype": "uint8",
-        "follow_bootstrap_room": info["follow_bootstrap_room"], "enable_dsa_cache_layer_split": False,
-        "dsv41_spec_layout": None, "kv_layout": None, "decode_allocation_policy": "early",
-        "enable_kv_cache_sharding": False, "target_tp_rank": 0, "target_tp_ranks": [0], "target_cp_ranks": [0],
-        "target_pp_ranks": [0], "required_dst_info_num": 1, "required_prefill_response_num": 1,
-    }  # fmt: skip
+        "attn_tp_size": 1,
+        "attn_cp_size": 1,
+        "dp_size": 1,
+        "pp_size": 1,
+        "page_size": 1,
+        "kv_cache_dtype": "uint8",
+        "follow_bootstrap_room": info["follow_bootstrap_room"],
+        "enable_dsa_cache_layer_split": False,
+        "dsv41_spec_layout": None,
+        "kv_layout": None,
+        "decode_allocation_policy": "early",
+        "enable_kv_cache_sharding": False,
+        "target_tp_rank": 0,
+        "target_tp_ranks": [0],
+        "target_cp_ranks": [0],
+        "target_pp_ranks": [0],
+        "required_dst_info_num": 1,
+        "required_prefill_response_num": 1,
+    }
 
 
 def test_a_request_of_sglang_succeeds_through_our_server(seen: Any) -> None:

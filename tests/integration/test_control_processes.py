@@ -217,10 +217,13 @@ class Watch(Observer):
 
     def __init__(self, plane: ControlPlane, *peers: Far, silent: int = MISSES) -> None:
         super().__init__(
-            time.monotonic(), lambda peer, serial: plane.send(peer.address, peer.name, None, Ping(serial)),
+            time.monotonic(),
+            lambda peer, serial: plane.send(peer.address, peer.name, None, Ping(serial)),
             lambda peer: plane.is_refused(peer.address),
-            heartbeat_interval_s=INTERVAL_S, heartbeat_max_failure=MISSES, heartbeat_max_silent=silent,
-        )  # fmt: skip
+            heartbeat_interval_s=INTERVAL_S,
+            heartbeat_max_failure=MISSES,
+            heartbeat_max_silent=silent,
+        )
         self.plane = plane
         self.messages = 0
         for peer in peers:

@@ -54,8 +54,11 @@ class Child:
         given = json.dumps({"numbers": NUMBERS, **settings})
         self.process = subprocess.Popen(
             [sys.executable, "-P", str(HERE / "endpoint_rank.py"), role, address, given],
-            stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, start_new_session=True,
-        )  # fmt: skip
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+            start_new_session=True,
+        )
         assert self._answer() == "ready"
 
     def ask(self, verb: str, *arguments: Any) -> Any:

@@ -38,12 +38,22 @@ class TestCudaIpc(TransportConformance):
 @pytest.mark.engines
 @pytest.mark.parametrize("name", ["Mooncake", "Nixl"])
 def test_the_real_engine_conforms(name: str) -> None:
-    with Stage(isolated=name == "Mooncake", MC_TCP_STATUS_TIMEOUT_SEC="3", MC_TCP_PROGRESS_TIMEOUT_SEC="3",
-               UCX_NET_DEVICES="lo", UCX_TLS="tcp") as stage:  # fmt: skip
+    with Stage(
+        isolated=name == "Mooncake",
+        MC_TCP_STATUS_TIMEOUT_SEC="3",
+        MC_TCP_PROGRESS_TIMEOUT_SEC="3",
+        UCX_NET_DEVICES="lo",
+        UCX_TLS="tcp",
+    ) as stage:
         told = subprocess.run(
             [*stage.command, "-m", "pytest", "-rfEs", "-p", "no:cacheprovider", "-k", f"Test{name}", str(SUITE)],
-            env=stage.environment, capture_output=True, text=True, timeout=LIMIT_S, check=False, cwd=SOURCE.parent,
-        )  # fmt: skip
+            env=stage.environment,
+            capture_output=True,
+            text=True,
+            timeout=LIMIT_S,
+            check=False,
+            cwd=SOURCE.parent,
+        )
     assert told.returncode == 0, told.stdout[-6000:]
     passed = re.search(r"(\d+) passed", told.stdout)
     assert passed and int(passed[1]) >= 15, told.stdout[-3000:]

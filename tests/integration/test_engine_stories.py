@@ -67,16 +67,26 @@ def stage(engine: str) -> Iterator[Stage]:
 
 def start_owner(stage: Stage, engine: str, work: Work, epoch: int = 0, regions: int = 1) -> tuple[Rank, str]:
     rank = stage.rank()
-    started = rank.ask("start", name=engine, node="decode0", epoch=epoch, pages=work.pages,
-                       page_bytes=work.page_bytes, regions=regions)  # fmt: skip
+    started = rank.ask(
+        "start", name=engine, node="decode0", epoch=epoch, pages=work.pages, page_bytes=work.page_bytes, regions=regions
+    )
     assert "descriptor" in started, started
     return rank, started["descriptor"]
 
 
 def start_writer(stage: Stage, engine: str, work: Work, regions: int = 1, **options: Any) -> Rank:
     rank = stage.rank()
-    started = rank.ask("start", name=engine, node="prefill0", epoch=0, pages=work.pages,
-                       page_bytes=work.page_bytes, regions=regions, seed=SEED, **options)  # fmt: skip
+    started = rank.ask(
+        "start",
+        name=engine,
+        node="prefill0",
+        epoch=0,
+        pages=work.pages,
+        page_bytes=work.page_bytes,
+        regions=regions,
+        seed=SEED,
+        **options,
+    )
     assert "descriptor" in started, started
     return rank
 
@@ -92,8 +102,9 @@ def start_pair(stage: Stage, engine: str, work: Work, **options: Any) -> tuple[R
 
 
 def post(writer: Rank, work: Work, epoch: int = 0, only: int | None = None) -> int:
-    posted = writer.ask("post", peer=f"decode0#{epoch}", source=work.source[:only], target=work.target[:only],
-                        nbytes=work.page_bytes)  # fmt: skip
+    posted = writer.ask(
+        "post", peer=f"decode0#{epoch}", source=work.source[:only], target=work.target[:only], nbytes=work.page_bytes
+    )
     handle: int = posted["handle"]
     return handle
 

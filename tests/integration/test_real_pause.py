@@ -213,9 +213,16 @@ def test_without_proof_the_same_writer_overwrites_the_pages_of_another_request(
 def late_writer(folder: Path, transport: str, profile: str, **numbers: Any) -> Play:
     """Two prefill ranks that write slowly, and a decode rank with memory for two prompts."""
     play = Play(
-        folder, transport=transport, options=SLOW, profile=profile, numbers=numbers, speed=5.0, layout=BIG,
-        prefill=EngineShape(count=2, kv_pages=32, rows=32), decode=EngineShape(kv_pages=2 * PROMPT_PAGES, rows=32),
-    )  # fmt: skip
+        folder,
+        transport=transport,
+        options=SLOW,
+        profile=profile,
+        numbers=numbers,
+        speed=5.0,
+        layout=BIG,
+        prefill=EngineShape(count=2, kv_pages=32, rows=32),
+        decode=EngineShape(kv_pages=2 * PROMPT_PAGES, rows=32),
+    )
     for node in ("P0", "P1"):
         play.registered(node)
     return play

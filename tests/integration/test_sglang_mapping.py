@@ -33,9 +33,14 @@ def run(*arguments: str, questions: object = None) -> subprocess.CompletedProces
     """One process with SGLang's classes, and the questions on its standard input."""
     environment = {**os.environ, "PYTHONPATH": str(PACKAGE_ON_CPU), "PYTHONDONTWRITEBYTECODE": "1"}
     return subprocess.run(
-        [sys.executable, *arguments], env=environment, input=json.dumps(questions), capture_output=True, text=True,
-        timeout=LIMIT_S, check=False,
-    )  # fmt: skip
+        [sys.executable, *arguments],
+        env=environment,
+        input=json.dumps(questions),
+        capture_output=True,
+        text=True,
+        timeout=LIMIT_S,
+        check=False,
+    )
 
 
 def answers(script: str, questions: list[dict[str, Any]], *arguments: str) -> list[Any]:

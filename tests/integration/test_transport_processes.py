@@ -97,8 +97,11 @@ def test_another_user_is_refused_even_with_the_secret(owner: Owner) -> None:
     hello = msgspec.msgpack.encode(Hello("prefill0", 1, listener.secret))
     told = subprocess.run(
         [sys.executable, "-P", "-c", textwrap.dedent(STRANGER), listener.address.replace("\0", "@"), hello.hex()],
-        capture_output=True, text=True, timeout=60, check=True,
-    )  # fmt: skip
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=True,
+    )
     answer, files = told.stdout.split()
     assert msgspec.msgpack.decode(bytes.fromhex(answer)) == ["the process belongs to another user", 0] and files == "0"
 

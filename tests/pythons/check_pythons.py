@@ -96,7 +96,9 @@ def check(python: Path, wheel: Path, folder: Path) -> None:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("versions", nargs="*", metavar="VERSION", default=VERSIONS, help=f"default: {' '.join(VERSIONS)}")  # fmt: skip
+    parser.add_argument(
+        "versions", nargs="*", metavar="VERSION", default=VERSIONS, help=f"default: {' '.join(VERSIONS)}"
+    )
     parser.add_argument("--keep", metavar="DIR", type=Path, help="keep the environments here, for the next run")
     arguments = parser.parse_args()
     conda = next(filter(None, map(shutil.which, ("micromamba", "mamba", "conda"))), None)

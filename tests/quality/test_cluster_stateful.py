@@ -151,9 +151,13 @@ class ClusterMachine(RuleBasedStateMachine):
         violated = next(iter(self.world.watch.first.values()))
         timing = Timing(hostile_s=self.hostile_s or self.world.now)
         scenario = Scenario(
-            title=f"{violated.invariant} breaks under {self.profile}", story=violated.text, topology=TOPOLOGY, timing=timing,
-            workload=lambda rng, until_s: self.asks, faults=tuple(self.faults),
-        )  # fmt: skip
+            title=f"{violated.invariant} breaks under {self.profile}",
+            story=violated.text,
+            topology=TOPOLOGY,
+            timing=timing,
+            workload=lambda rng, until_s: self.asks,
+            faults=tuple(self.faults),
+        )
         run = Run(PROTOCOL, scenario, PROTOCOL.profile(self.profile))
         document = document_of(run) | {"expect": [expected_of(run(), violated.invariant)]}
         path = Path(tempfile.gettempdir()) / f"kvpoll-stateful-{self.profile}-{os.getpid()}.toml"

@@ -18,11 +18,23 @@ COMMITTED = json.loads(Path(matrix.__file__).with_name("matrix.json").read_text(
 
 def test_the_matrix_is_of_these_tables_and_the_reference_breaks_in_no_cell() -> None:
     protocol = load()
-    assert COMMITTED["spec"] == matrix.profile_digests(protocol), "run make matrix"
+    assert COMMITTED["spec"] == matrix.profile_digests(protocol), "the tables have changed: run make matrix"
+    assert COMMITTED["protocol"] == matrix.protocol_digest(), "the protocol's code has changed: run make matrix"
+    assert not COMMITTED["left"]
     of_reference = [each for each in COMMITTED["found"] if each["profile"] == "reference" and not each["transport"]]
     assert len(of_reference) > 10 and not any(each["broken"] for each in of_reference)
     assert not [each for each in COMMITTED["found"] if each.get("not_played")], "every counterexample replays"
     assert matrix.page(COMMITTED) == Path(matrix.__file__).with_name("matrix.md").read_text(encoding="utf-8")
+
+
+def test_the_digest_of_the_protocol_follows_its_code_and_not_its_docstrings(tmp_path: Path) -> None:
+    def digest(text: str) -> str:
+        (tmp_path / "sender.py").write_text(text, encoding="utf-8")
+        return matrix.protocol_digest([tmp_path])
+
+    plain = digest("def f(x):\n    return x > 1\n")
+    assert digest('import os\ndef f(x):\n    """Why."""\n    # because\n    return x > 1\n') == plain
+    assert digest("def f(x):\n    return x >= 1\n") != plain
 
 
 def test_no_transport_costs_safety_and_only_those_without_proof_leak_pages() -> None:

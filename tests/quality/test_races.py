@@ -210,8 +210,11 @@ def test_26912_before_the_gauge_of_later_stages_never_comes_back() -> None:
     (survey, *_) = run.of(trace.Surveyed)
     assert survey.t - last > 400  # no traffic for minutes, and still there
     assert run.outcome.causes == {"decode_abort": 5}
-    reported = {event.node: dict(event.gauges)[BOOTSTRAP_QUEUE] for event in run.of(trace.Surveyed) if event.gauges
-                and event.node in STAGES}  # fmt: skip
+    reported = {
+        event.node: dict(event.gauges)[BOOTSTRAP_QUEUE]
+        for event in run.of(trace.Surveyed)
+        if event.gauges and event.node in STAGES
+    }
     assert reported == kept
 
 

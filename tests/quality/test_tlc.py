@@ -13,7 +13,7 @@ FAULTS = ("slow_rank", "decode_abort", "bootstrap_error", "write_partial")
 
 BROKEN = {
     "reference": set(),
-    "before-sglang-24772": {"S1", "S3", "S4", "S10"},
+    "sglang-0.5.23+set-up-overwrites-failed": {"S1", "S3", "S4", "S10"},
     "before-sglang-21299": {"S1", "S3", "S4"},
 }
 

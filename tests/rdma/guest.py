@@ -113,10 +113,30 @@ def boot(command: list[str]) -> None:
     )
     output("sh", "-c", "find . | cpio --quiet -o -H newc > ../initrd", folder=initial)
     qemu = [
-        "qemu-system-x86_64", "-accel", "tcg", "-cpu", CPU, "-smp", "1", "-m", "3G", "-nodefaults", "-nic", "none",
-        "-display", "none", "-serial", "stdio", "-no-reboot", "-kernel", str(IMAGE / "kernel"),
-        "-initrd", str(IMAGE / "initrd"), "-append", BOOT_OPTIONS,
-    ]  # fmt: skip
+        "qemu-system-x86_64",
+        "-accel",
+        "tcg",
+        "-cpu",
+        CPU,
+        "-smp",
+        "1",
+        "-m",
+        "3G",
+        "-nodefaults",
+        "-nic",
+        "none",
+        "-display",
+        "none",
+        "-serial",
+        "stdio",
+        "-no-reboot",
+        "-kernel",
+        str(IMAGE / "kernel"),
+        "-initrd",
+        str(IMAGE / "initrd"),
+        "-append",
+        BOOT_OPTIONS,
+    ]
     for number, folder in enumerate(shared):
         access = "" if folder == LOGS else ",readonly=on"
         qemu += ["-virtfs", f"local,path={folder},mount_tag=share{number},security_model=none,multidevs=remap{access}"]

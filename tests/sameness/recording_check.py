@@ -24,7 +24,9 @@ def test_a_thread_of_a_forked_process_that_is_killed_is_recorded() -> None:
     measured = measure([sys.executable, "-P", "-c", PROGRAM])
     claim, finish = "room_choice.py RoomChoice.claim", "room_choice.py RoomChoice.finish"
     assert {each for each in measured.ran if each.function in (claim, finish)} == {
-        Branch(claim, CALLED), Branch(claim, "if is_first: true"),
-        Branch(finish, CALLED), Branch(finish, "if self.has_claimed(room, rid): false"),
-    }  # fmt: skip
+        Branch(claim, CALLED),
+        Branch(claim, "if is_first: true"),
+        Branch(finish, CALLED),
+        Branch(finish, "if self.has_claimed(room, rid): false"),
+    }
     assert measured.status == 0 and Branch("room_choice.py RoomChoice.offer", CALLED) not in measured.ran

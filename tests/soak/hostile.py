@@ -44,16 +44,21 @@ def whole(
         wrong_key = b"\x04\xc8\x05HELLO\x01\x00" + bytes(72) + random.Random(0).randbytes(120)
         letters = [*map(_spoken, letters), _greeting(b"CURVE") + wrong_key]
     return {
-        "control": letters, "transport": _writes(Incarnation(room, 0, decode_epoch), cookie or bytes(SECRET_BYTES)),
-        "bootstrap": _requests(epoch, token), "metrics": [_http("GET", "/metrics")],
-    }  # fmt: skip
+        "control": letters,
+        "transport": _writes(Incarnation(room, 0, decode_epoch), cookie or bytes(SECRET_BYTES)),
+        "bootstrap": _requests(epoch, token),
+        "metrics": [_http("GET", "/metrics")],
+    }
 
 
 def _letters(own: Incarnation, envelope: messages.Envelope) -> list[bytes]:
     told: list[messages.Message] = [
         messages.Metadata(own, 0, 1, own, messages.pack_pages(range(8)), 0, b"descriptor", b"layout"),
-        messages.Abort(own, 0, own, "gone"), messages.Goodbye("closed"), messages.Ping(1), messages.Missed(3),
-    ]  # fmt: skip
+        messages.Abort(own, 0, own, "gone"),
+        messages.Goodbye("closed"),
+        messages.Ping(1),
+        messages.Missed(3),
+    ]
     return [messages.encode(envelope, [message]) for message in told] + [messages.encode(envelope, told)]
 
 
@@ -81,10 +86,12 @@ def _requests(epoch: int, token: str | None) -> list[bytes]:
         life, info = 1, RANK | {"attn_tp_size": 2, "attn_tp_rank": 1}
     place = f"prefill_dp_rank=0&prefill_cp_rank=0&target_tp_rank=0&target_pp_rank=0&process_epoch={life}"
     return [
-        _http("PUT", "/route", info | {"process_epoch": life}, token), _http("DELETE", f"/route?{place}", None, token),
+        _http("PUT", "/route", info | {"process_epoch": life}, token),
+        _http("DELETE", f"/route?{place}", None, token),
         _http("POST", "/register_dp_rank", {"bootstrap_room": 1 << 60, "dp_rank": 0, "attempt": 0}, token),
-        _http("POST", "/query_dp_ranks", {"bootstrap_rooms": [1, 2], "attempts": [0, 0]}), _http("GET", f"/route?{place}"),
-    ]  # fmt: skip
+        _http("POST", "/query_dp_ranks", {"bootstrap_rooms": [1, 2], "attempts": [0, 0]}),
+        _http("GET", f"/route?{place}"),
+    ]
 
 
 def _http(method: str, path: str, body: Any = None, token: str | None = None) -> bytes:

@@ -107,13 +107,16 @@ class Soak:
         ports = [free_port() for _ in range(2)]
         self.addresses = [f"127.0.0.1:{port}" for port in ports]
         self.members = {
-            member.node: member for member in (
+            member.node: member
+            for member in (
                 *(Member(f"bootstrap{i}", "server", {"port": ports[i]}) for i in range(2)),
-                *(Member(f"prefill{i}", "prefill", {"bootstrap": self.addresses[i], "transport": transport})
-                  for i in range(2)),
+                *(
+                    Member(f"prefill{i}", "prefill", {"bootstrap": self.addresses[i], "transport": transport})
+                    for i in range(2)
+                ),
                 *(Member(f"decode{i}", "decode", {"name": f"decode{i}", "transport": transport}) for i in range(2)),
             )
-        }  # fmt: skip
+        }
         self.judge = LiveJudge(load().bounds._replace(end_s=END_S, propagate_s=PROPAGATE_S))
         self.owing: dict[tuple[int, int], set[str]] = {}
         self.unanswered: set[tuple[int, int]] = set()
@@ -249,8 +252,10 @@ class Soak:
 
     def route(self) -> None:
         """Admit as many requests as the window has room for; a twentieth reuse the number of an earlier room."""
-        up = [[each for each in self.members.values() if each.side == side and each.state in ("up", "stopped")]
-              for side in ("prefill", "decode")]  # fmt: skip
+        up = [
+            [each for each in self.members.values() if each.side == side and each.state in ("up", "stopped")]
+            for side in ("prefill", "decode")
+        ]
         while len(self.owing) < WINDOW and self.admitted < self.requests and all(up):
             self.admitted += 1
             if self._reusable and self.rng.random() < REUSED_SHARE:
@@ -433,12 +438,18 @@ def verdict(soak: Soak) -> dict[str, Any]:
         for each in soak.judge.watch.violations[:9]
     ]
     problems = [
-        *broken, *soak.problems, *(f"probe: {cause}" for cause in soak.probed if cause != "ok"),
-        *(f"{name} still has {member.left}" for name, member in soak.members.items() if not member.left or any(member.left.values())
-          if member.side != "server"),
+        *broken,
+        *soak.problems,
+        *(f"probe: {cause}" for cause in soak.probed if cause != "ok"),
+        *(
+            f"{name} still has {member.left}"
+            for name, member in soak.members.items()
+            if not member.left or any(member.left.values())
+            if member.side != "server"
+        ),
         *(text for name in steady for text in grown(soak.samples, name, is_settled)),
         *([f"{len(soak.owing)} requests never ended"] if soak.owing else []),
-    ]  # fmt: skip
+    ]
     memory = "memory flat" if is_settled else "too short to judge memory"
     said = (
         f"{len(problems)} problems, the first: {problems[0]}"
@@ -452,12 +463,21 @@ def verdict(soak: Soak) -> dict[str, Any]:
         f"{soak.outcomes['ok'] * REQUEST_BYTES / 1e6:,.0f} MB compared: {said}"
     )
     return {
-        "line": line, "holds": not problems, "problems": problems, "requests": over, "asked_for": soak.requests,
-        "seed": soak.seed, "outcomes": dict(soak.outcomes.most_common()), "told_by_router": dict(soak.told_by_router),
-        "probes": dict(soak.probed), "judged": soak.judge.judged, "late": soak.judge.late,
-        "lives": {name: member.epoch + 1 for name, member in soak.members.items()}, "strikes": soak.faults,
+        "line": line,
+        "holds": not problems,
+        "problems": problems,
+        "requests": over,
+        "asked_for": soak.requests,
+        "seed": soak.seed,
+        "outcomes": dict(soak.outcomes.most_common()),
+        "told_by_router": dict(soak.told_by_router),
+        "probes": dict(soak.probed),
+        "judged": soak.judge.judged,
+        "late": soak.judge.late,
+        "lives": {name: member.epoch + 1 for name, member in soak.members.items()},
+        "strikes": soak.faults,
         "samples": soak.samples[:: max(1, len(soak.samples) // 240)],
-    }  # fmt: skip
+    }
 
 
 def grown(samples: list[dict[str, Any]], name: str, is_settled: bool) -> list[str]:

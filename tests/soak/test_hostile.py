@@ -78,9 +78,11 @@ class Cluster:
         """Of the prefill rank's control plane, of the decode rank's transport, and both that speak HTTP."""
         transport: Any = self.decode.transport
         return {
-            "control": int(self.prefill._plane.endpoint.rpartition(":")[2]), "transport": transport._receiver.port,
-            "bootstrap": self.server.port, "metrics": self.decode.serve_metrics(0),
-        }  # fmt: skip
+            "control": int(self.prefill._plane.endpoint.rpartition(":")[2]),
+            "transport": transport._receiver.port,
+            "bootstrap": self.server.port,
+            "metrics": self.decode.serve_metrics(0),
+        }
 
     def lives(self) -> tuple[str, int, int]:
         """Whom to speak to: who they are can be known, and is no secret."""
@@ -100,10 +102,12 @@ class Cluster:
         return {
             "ranks": json.dumps(self.server.table.topology().as_json()) + str(self.server.table._rows),
             "polls": [each.poll().name for each in (*self.waiting[:2], *self.kept[:2])],
-            "rooms": [sorted(end.rank.rooms) for end in ends], "pages": [dict(end.rank.held) for end in ends],
-            "bytes": zlib.crc32(b"".join(memory)), "peers": [[(peer.name, peer.epoch, peer.address) for peer in end.rank.peers.instances()] for end in ends],
+            "rooms": [sorted(end.rank.rooms) for end in ends],
+            "pages": [dict(end.rank.held) for end in ends],
+            "bytes": zlib.crc32(b"".join(memory)),
+            "peers": [[(peer.name, peer.epoch, peer.address) for peer in end.rank.peers.instances()] for end in ends],
             "health": [end.health() for end in ends],
-        }  # fmt: skip
+        }
 
     def heard(self) -> int:
         """Control messages that the prefill rank has taken or dropped."""

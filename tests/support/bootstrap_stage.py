@@ -52,9 +52,14 @@ def server(profile: Profile = REFERENCE, **options: Any) -> BootstrapServer:
 def rank(tp: int = 0, tp_size: int = 2, **fields: Any) -> RankInfo:
     """One tensor-parallel rank of a small engine."""
     given: dict[str, Any] = {
-        "rank_ip": "127.0.0.1", "rank_port": 30000 + tp, "page_size": 16, "kv_cache_dtype": "bfloat16",
-        "attn_tp_size": tp_size, "attn_tp_rank": tp, **fields,
-    }  # fmt: skip
+        "rank_ip": "127.0.0.1",
+        "rank_port": 30000 + tp,
+        "page_size": 16,
+        "kv_cache_dtype": "bfloat16",
+        "attn_tp_size": tp_size,
+        "attn_tp_rank": tp,
+        **fields,
+    }
     return RankInfo(**given)
 
 

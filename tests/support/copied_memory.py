@@ -44,8 +44,9 @@ def expected(source: np.ndarray, copies: Copies) -> np.ndarray:
 
 
 PLACES = st.integers(0, len(SIZES) - 1)
-DRAWN = st.tuples(PLACES, PLACES, st.integers(0, 4096), st.integers(0, 40), st.sampled_from([1, 16, 64, 250, 1024]),
-                  st.booleans())  # fmt: skip
+DRAWN = st.tuples(
+    PLACES, PLACES, st.integers(0, 4096), st.integers(0, 40), st.sampled_from([1, 16, 64, 250, 1024]), st.booleans()
+)
 
 
 @st.composite

@@ -93,9 +93,13 @@ class Machine:
         self.devices, self.waits, self.contexts = [Device(number) for number in range(count)], True, set()
         self._local = threading.local()
         self.cuda = SimpleNamespace(
-            current_device=self.current, set_device=self._set, device=self._on, stream=lambda stream: stream,
-            Stream=lambda device: self.devices[device.index], Event=lambda blocking=False: Event(self),
-        )  # fmt: skip
+            current_device=self.current,
+            set_device=self._set,
+            device=self._on,
+            stream=lambda stream: stream,
+            Stream=lambda device: self.devices[device.index],
+            Event=lambda blocking=False: Event(self),
+        )
 
     def current(self):
         return getattr(self._local, "number", 0)

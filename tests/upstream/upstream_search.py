@@ -63,9 +63,10 @@ def search(numbers, seeds):
             finding, results = found.get(number), stored(number)
             wall_s, cpu_s = (finding.found_s, finding.found_cpu_s) if finding else (report.elapsed_s, report.cpu_s)
             results["searches"][str(seed)] = result = {
-                "wall_s": round(wall_s + import_s), "cpu_s": round(cpu_s + import_cpu_s),
+                "wall_s": round(wall_s + import_s),
+                "cpu_s": round(cpu_s + import_cpu_s),
                 "case": finding and msgspec.json.encode(finding.case).decode(),
-            }  # fmt: skip
+            }
             store(number, results)
             print(
                 f"#{number}, seed {seed}: {'found' if finding else 'not found'} after {result['wall_s']} s", flush=True

@@ -76,10 +76,17 @@ def observe(number, when):
     if when == "before":
         real.save(FOLDER / f"{number}.jsonl", race.backend)
     observed = invariants.judge(compared.events, protocol.bounds_of(profile), cluster.invariants).first
-    store(number, stored(number) | {when: {
-        "observed": [name for name in invariants.INVARIANTS if name in observed],
-        "cases_showing_it": sum(map(race.is_shown_by, findings)), "shown_in_real_time": race.is_shown_by(real),
-    }})  # fmt: skip
+    store(
+        number,
+        stored(number)
+        | {
+            when: {
+                "observed": [name for name in invariants.INVARIANTS if name in observed],
+                "cases_showing_it": sum(map(race.is_shown_by, findings)),
+                "shown_in_real_time": race.is_shown_by(real),
+            }
+        },
+    )
 
 
 def predicted(number, when):
@@ -93,16 +100,18 @@ def row(number, results):
     in_time = sum(each["wall_s"] <= BUDGET_S for each in found)
     times = [[each[key] for each in found] for key in ("wall_s", "cpu_s")]
     cells = [
-        f"#{number}, {race.title}", f"{race.present}, {race.absent}",
+        f"#{number}, {race.title}",
+        f"{race.present}, {race.absent}",
         *(
             " ".join(names) or "none"
-            for when in ("before", "after") for names in (predicted(number, when), results[when]["observed"])
+            for when in ("before", "after")
+            for names in (predicted(number, when), results[when]["observed"])
         ),
         "yes" if before["shown_in_real_time"] and not after["shown_in_real_time"] else "**no**",
         f"{in_time} of {len(results['searches'])}" + f", {len(found) - in_time} more later" * (len(found) > in_time),
         f"{before['cases_showing_it']}, {after['cases_showing_it']}",
         *(f"{statistics.median(each):.0f} s, {max(each)} s" if each else "-" for each in times),
-    ]  # fmt: skip
+    ]
     return f"| {' | '.join(cells)} |\n"
 
 

@@ -38,20 +38,24 @@ class DetailedDecode(HookedScheduler, DecodeScheduler):
         self.ring: dict[Incarnation, bool] = {}
         self.bad_rows: set[Incarnation] = set()
         queued, grant, publish = self.if_queued, super()._grant, super().publish
-        self.install(stage, DecodeHooks, {
-            "open": self._accept_request,
-            "finish": self._finish,
-            "preempt": lambda job: None,  # recomputing locally needs nothing from the protocol
-            "admit": queued(lambda job: grant(job, self.pages_of(job.request)), "Preallocation"),
-            "load_prefix": self._load_prefix,
-            "publish": lambda job, pages: publish(job, tuple(pages)),
-            "clear_row": super().clear_row,
-            "check_row": lambda job, row: bool(row.room and row.first_token),
-            "free_slot": self._free_slot,
-            "cached": lambda job: len(self.prefixes.get(job.pair, ())),
-            "upstream": self._upstream,
-            "row": self._row,
-        })  # fmt: skip
+        self.install(
+            stage,
+            DecodeHooks,
+            {
+                "open": self._accept_request,
+                "finish": self._finish,
+                "preempt": lambda job: None,  # recomputing locally needs nothing from the protocol
+                "admit": queued(lambda job: grant(job, self.pages_of(job.request)), "Preallocation"),
+                "load_prefix": self._load_prefix,
+                "publish": lambda job, pages: publish(job, tuple(pages)),
+                "clear_row": super().clear_row,
+                "check_row": lambda job, row: bool(row.room and row.first_token),
+                "free_slot": self._free_slot,
+                "cached": lambda job: len(self.prefixes.get(job.pair, ())),
+                "upstream": self._upstream,
+                "row": self._row,
+            },
+        )
 
     def kept(self) -> dict[str, int]:
         return super().kept() | {"staging_slots": len(self.ring), "prefixes": len(self.prefixes)}

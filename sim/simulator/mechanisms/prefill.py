@@ -26,15 +26,19 @@ class DetailedPrefill(HookedScheduler, PrefillScheduler):
         self.yielded: set[str] = set()
         self.in_forward: set[Incarnation] = set()
         queued = self.if_queued
-        self.install(stage, PrefillHooks, {
-            "preempt": queued(lambda job: self._start_over(job, "Waiting"), "Waiting"),
-            "reject": queued(self._reject),
-            "launched": lambda chunk: None,
-            "computed": self._computed,
-            "send": lambda job, pages, last: self.rank.send(job.pair, tuple(pages), last),
-            "give_way": queued(self._give_way),
-            "cached": self._cached,
-        })  # fmt: skip
+        self.install(
+            stage,
+            PrefillHooks,
+            {
+                "preempt": queued(lambda job: self._start_over(job, "Waiting"), "Waiting"),
+                "reject": queued(self._reject),
+                "launched": lambda chunk: None,
+                "computed": self._computed,
+                "send": lambda job, pages, last: self.rank.send(job.pair, tuple(pages), last),
+                "give_way": queued(self._give_way),
+                "cached": self._cached,
+            },
+        )
 
     # -- admission
 

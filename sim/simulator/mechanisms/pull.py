@@ -43,8 +43,16 @@ class Offer(NamedTuple):
 class Reads(Protocol):
     """The transport of a reader: the simulator's, or the explorer's."""
 
-    def post(self, source: Writer, own: Incarnation, destination: Destination, chunk: int, first: int,
-             source_pages: tuple[int, ...], last: bool) -> None:  # fmt: skip
+    def post(
+        self,
+        source: Writer,
+        own: Incarnation,
+        destination: Destination,
+        chunk: int,
+        first: int,
+        source_pages: tuple[int, ...],
+        last: bool,
+    ) -> None:
         """Start a read of the holder's pages, whose end is reported to ``source``."""
 
 

@@ -19,13 +19,18 @@ class RetryingRouter(Router):
     def __init__(self, stage: Stage, fleet: Fleet) -> None:
         super().__init__(stage.world, fleet)
         self.stage = stage
-        self.hooks = stage.chains.build(RouterHooks, "R", 0, {
-            "dispatch": self._dispatch,
-            "cancel": self._send_cancel,
-            "answered": super().leg_answered,
-            "connection_lost": self._start_over,
-            "abandon": self._abandon,
-        })  # fmt: skip
+        self.hooks = stage.chains.build(
+            RouterHooks,
+            "R",
+            0,
+            {
+                "dispatch": self._dispatch,
+                "cancel": self._send_cancel,
+                "answered": super().leg_answered,
+                "connection_lost": self._start_over,
+                "abandon": self._abandon,
+            },
+        )
 
     def _send(self, side: str, request: Request, message: str, command: tuple[Any, ...]) -> None:
         if message == "Request":

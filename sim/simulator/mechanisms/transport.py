@@ -106,24 +106,37 @@ class DetailedTransport(Transport):
         """The transport hooks of one process of a rank; by default, of the latest."""
         epoch = self.world.epochs[engine_of(node)] if epoch is None else epoch
         if (node, epoch) not in self._hooks:
-            self._hooks[node, epoch] = self.stage.chains.build(hooks.TransportHooks, node, epoch, {
-                "send": self._transmit,
-                "receive": lambda message: message.deliver(*message.arguments),
-                "malformed": lambda message: None,
-                "post": self._post,
-                "submit": self._submit,
-                "ended": lambda write, outcome: write.posted.part_ended(outcome),
-                "raised": self._fail_unstarted,
-                "fail": self._fail_unstarted,
-                "stop": partial(self._stop_thread, node, epoch),
-            })  # fmt: skip
+            self._hooks[node, epoch] = self.stage.chains.build(
+                hooks.TransportHooks,
+                node,
+                epoch,
+                {
+                    "send": self._transmit,
+                    "receive": lambda message: message.deliver(*message.arguments),
+                    "malformed": lambda message: None,
+                    "post": self._post,
+                    "submit": self._submit,
+                    "ended": lambda write, outcome: write.posted.part_ended(outcome),
+                    "raised": self._fail_unstarted,
+                    "fail": self._fail_unstarted,
+                    "stop": partial(self._stop_thread, node, epoch),
+                },
+            )
         return self._hooks[node, epoch]
 
     def _hooks_for(self, write: hooks.Write) -> Any:
         return self.hooks_of(write.posted.writer.node, write.posted.writer.epoch)
 
-    def post(self, source: Writer, own: Incarnation, destination: Destination, chunk: int, first: int,
-             source_pages: tuple[int, ...], last: bool) -> None:  # fmt: skip
+    def post(
+        self,
+        source: Writer,
+        own: Incarnation,
+        destination: Destination,
+        chunk: int,
+        first: int,
+        source_pages: tuple[int, ...],
+        last: bool,
+    ) -> None:
         """Hand a write to its rank's transfer thread."""
         posted = Posted(source, own, destination, chunk)
         self._take(hooks.Write(own.pair, destination.node, destination.epoch, source_pages, last, first, posted))

@@ -35,9 +35,10 @@ def add(parser: argparse.ArgumentParser) -> None:
         help="timeout for each transport, in seconds (default: 60)",
     )
     parser.add_argument(
-        "--peer", metavar="HOST:PORT",
+        "--peer",
+        metavar="HOST:PORT",
         help="from a decode host, check the prefill engine with this bootstrap server: network, secret, versions, data",
-    )  # fmt: skip
+    )
     parser.add_argument("--secret-file", metavar="FILE", type=Path, help="with --peer: the cluster's secret")
     parser.add_argument("--host", metavar="ADDRESS", help="with --peer: listen here (default: on the route to it)")
     parser.add_argument("--advertise", metavar="ADDRESS", help="with --peer: the address by which it reaches this host")
@@ -75,9 +76,12 @@ def _check_peer(arguments: argparse.Namespace, screen: Screen) -> int:
     if arguments.names:
         raise BadInput("--peer tests the transport that the prefill engine uses; leave out the transport's name")
     check = PeerCheck(
-        parse_address(arguments.peer), _secret(arguments.secret_file), arguments.host, arguments.advertise,
+        parse_address(arguments.peer),
+        _secret(arguments.secret_file),
+        arguments.host,
+        arguments.advertise,
         _options(arguments.options),
-    )  # fmt: skip
+    )
     steps = []
     with screen.status(f"checking {check.server}") as tell:
         for step in check.steps():

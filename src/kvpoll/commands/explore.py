@@ -127,13 +127,21 @@ def as_object(explored: Explored, written: dict[str, Path]) -> dict[str, Any]:
         for name, broken in _broken(explored)
     }
     return {
-        "model": explored.scenario.name, "verdict": "holds" if explored.holds else "breaks",
-        "complete": not explored.stopped, "bytes": explored.bytes,
-        "scenario": explored.scenario.name, "profile": explored.profile.name, "states": explored.states,
-        "edges": explored.edges, "depth": explored.depth, "seconds": round(explored.seconds, 3),
-        "stopped": explored.stopped or None, "broken": found, "unjudged": dict(explored.unjudged),
+        "model": explored.scenario.name,
+        "verdict": "holds" if explored.holds else "breaks",
+        "complete": not explored.stopped,
+        "bytes": explored.bytes,
+        "scenario": explored.scenario.name,
+        "profile": explored.profile.name,
+        "states": explored.states,
+        "edges": explored.edges,
+        "depth": explored.depth,
+        "seconds": round(explored.seconds, 3),
+        "stopped": explored.stopped or None,
+        "broken": found,
+        "unjudged": dict(explored.unjudged),
         "unfired": list(explored.unfired),
-    }  # fmt: skip
+    }
 
 
 STOPPED: Final = {

@@ -118,23 +118,38 @@ def entries(section: str, protocol: Protocol, profile: Profile) -> list[dict[str
     match section:
         case "scenarios":
             return [
-                {"name": each.name, "for": verb, "race": each.race, "title": each.title,
-                 "profiles": [said.profile.name for said in each.expectations]}
+                {
+                    "name": each.name,
+                    "for": verb,
+                    "race": each.race,
+                    "title": each.title,
+                    "profiles": [said.profile.name for said in each.expectations],
+                }
                 for kind, verb in MADE_FOR.items()
                 for each in (load_scenario(find(name), protocol) for name in names_available(kind))
-            ]  # fmt: skip
+            ]
         case "profiles":
             return [
-                {"name": each.name, "title": each.title, "base": each.base or None, "without": list(each.without),
-                 "upstream": each.upstream or None}
+                {
+                    "name": each.name,
+                    "title": each.title,
+                    "base": each.base or None,
+                    "without": list(each.without),
+                    "upstream": each.upstream or None,
+                }
                 for each in protocol.profiles.values()
-            ]  # fmt: skip
+            ]
         case "defects":
             return [
-                {"name": each.name, own: "has it" if each.name in {known.name for known in profile.defects} else None,
-                 "breaks": list(each.breaks), "title": each.title, "source": each.source}
+                {
+                    "name": each.name,
+                    own: "has it" if each.name in {known.name for known in profile.defects} else None,
+                    "breaks": list(each.breaks),
+                    "title": each.title,
+                    "source": each.source,
+                }
                 for each in protocol.defects.values()
-            ]  # fmt: skip
+            ]
         case "decisions":
             return [
                 {"name": name, own: profile[name], "answers": list(each.answers), "asks": each.asks}
@@ -147,12 +162,20 @@ def entries(section: str, protocol: Protocol, profile: Profile) -> list[dict[str
             ]
         case "invariants":
             return [
-                {"id": each.id, "name": each.name, "class": each.klass, "what must hold": each.sentence,
-                 "waits for": each.waits_for}
+                {
+                    "id": each.id,
+                    "name": each.name,
+                    "class": each.klass,
+                    "what must hold": each.sentence,
+                    "waits for": each.waits_for,
+                }
                 for each in INVARIANTS.values()
-            ]  # fmt: skip
+            ]
     return [
-        {"kind": kind.name, "what it does": kind.says,
-         "parameters": [f"{name}={value}" for name, value in kind.parameters.items()]}
+        {
+            "kind": kind.name,
+            "what it does": kind.says,
+            "parameters": [f"{name}={value}" for name, value in kind.parameters.items()],
+        }
         for kind in (kinds() | engine_kinds()).values()
-    ]  # fmt: skip
+    ]

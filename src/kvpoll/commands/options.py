@@ -69,9 +69,13 @@ def add_changes(parser: argparse.ArgumentParser) -> None:
     add_adapter(parser)
     add_defects(parser)
     parser.add_argument(
-        "--set", metavar="NAME=VALUE", action="append", default=[], dest="changes",
+        "--set",
+        metavar="NAME=VALUE",
+        action="append",
+        default=[],
+        dest="changes",
         help="override a decision, timeout or limit; see `kvpoll list decisions numbers` (repeatable)",
-    )  # fmt: skip
+    )
 
 
 def add_checks(parser: argparse.ArgumentParser) -> None:

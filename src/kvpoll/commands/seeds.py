@@ -56,9 +56,13 @@ def _differences(section: Record) -> str:
 
 
 def _conclude(
-    plan: Plan, arguments: argparse.Namespace, done: list[Record], earlier: list[Record], interrupted: bool,
+    plan: Plan,
+    arguments: argparse.Namespace,
+    done: list[Record],
+    earlier: list[Record],
+    interrupted: bool,
     screen: Screen,
-) -> int:  # fmt: skip
+) -> int:
     """Sum up, and give the line that repeats, goes on, or shows the first seed that broke something."""
     found = summary(done)
     status = INTERRUPTED if interrupted else DEFECT if found["crashed"] else VIOLATED if found["broken"] else HOLDS

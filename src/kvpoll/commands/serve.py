@@ -29,9 +29,11 @@ def add(parser: argparse.ArgumentParser) -> None:
     )
     who = parser.add_mutually_exclusive_group()
     who.add_argument(
-        "--token-file", metavar="FILE", type=Path,
+        "--token-file",
+        metavar="FILE",
+        type=Path,
         help="require the bearer token in this file to register (default on loopback: this user's own token)",
-    )  # fmt: skip
+    )
     who.add_argument("--open", action="store_true", help="allow unauthenticated registration, as SGLang's ranks need")
     add_profile(parser, "reference", "protocol variant to run (default: reference)")
     for name, says in LIMITS.items():

@@ -61,12 +61,22 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
     holds, repeat = _save(result, path), result.command(path)
     violated = judge.seen
     if arguments.json:
-        screen.json({
-            "invariant": violated.invariant, "t": violated.t, "node": violated.node, "text": violated.text,
-            "before": dataclasses.asdict(result.before), "after": dataclasses.asdict(result.after),
-            "ended": found.ended, "runs": found.tried, "crashed": found.crashed, "reference_holds": holds,
-            "scenario": str(path), "repeat": repeat,
-        })  # fmt: skip
+        screen.json(
+            {
+                "invariant": violated.invariant,
+                "t": violated.t,
+                "node": violated.node,
+                "text": violated.text,
+                "before": dataclasses.asdict(result.before),
+                "after": dataclasses.asdict(result.after),
+                "ended": found.ended,
+                "runs": found.tried,
+                "crashed": found.crashed,
+                "reference_holds": holds,
+                "scenario": str(path),
+                "repeat": repeat,
+            }
+        )
     else:
         if found.ended in STOPPED:
             screen.say(f"{STOPPED[found.ended]}: this is the smallest run so far", "bold")

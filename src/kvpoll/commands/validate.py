@@ -114,9 +114,15 @@ def as_object(trace: Trace | Traces, verdict: Verdict, line: str) -> dict[str, A
     ]
     return {
         "format": trace.format,
-        "trace": trace.name, "profile": verdict.profile, "verdict": "holds" if verdict.holds else "breaks",
-        "interrupted": verdict.interrupted, "lines": verdict.lines, "steps": verdict.steps,
+        "trace": trace.name,
+        "profile": verdict.profile,
+        "verdict": "holds" if verdict.holds else "breaks",
+        "interrupted": verdict.interrupted,
+        "lines": verdict.lines,
+        "steps": verdict.steps,
         "unexplained": verdict.unexplained,
         "first": None if verdict.first is None else {"line": verdict.line, **verdict.first._asdict()},
-        "violations": broken, "notes": verdict.notes, "repeat": line,
-    }  # fmt: skip
+        "violations": broken,
+        "notes": verdict.notes,
+        "repeat": line,
+    }

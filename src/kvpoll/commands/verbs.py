@@ -124,11 +124,12 @@ def _top() -> Parser:
     """The parser of ``kvpoll`` itself; ``read`` looks up the subcommand."""
     verbs = "\n".join(f"  {name:<10} {says}" for name, says in VERBS.items())
     parser = Parser(
-        prog="kvpoll", usage="kvpoll SUBCOMMAND ...",
+        prog="kvpoll",
+        usage="kvpoll SUBCOMMAND ...",
         epilog=f"subcommands:\n{verbs}\n\nRun `kvpoll SUBCOMMAND --help` for its options.\n{EPILOG}",
         description="Simulate, check and run the KV-transfer protocol of prefill/decode disaggregation.",
         formatter_class=argparse.RawDescriptionHelpFormatter,
-    )  # fmt: skip
+    )
     parser.add_argument("--version", action="version", version=f"kvpoll {__version__}")
     return parser
 

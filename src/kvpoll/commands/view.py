@@ -125,10 +125,14 @@ def _line(arguments: argparse.Namespace) -> str:
 def _report(subject: Subject, written: list[Path], line: str, as_json: bool, screen: Screen) -> None:
     if as_json:
         runs = [
-            {"profile": shown.name, "events": len(shown.timeline.events), "summary": shown.headline()[1],
-             "notices": list(shown.notices)}
+            {
+                "profile": shown.name,
+                "events": len(shown.timeline.events),
+                "summary": shown.headline()[1],
+                "notices": list(shown.notices),
+            }
             for shown in subject.runs
-        ]  # fmt: skip
+        ]
         screen.json({"written": list(map(str, written)), "runs": runs, "repeat": line})
         return
     for shown in subject.runs:

@@ -148,11 +148,14 @@ def _from_model(source: Source) -> Document:
         {"profile": f"reference+register_attempts={head['register_attempts']}"} if "register_attempts" in head else {}
     )
     return {
-        "title": head["title"], "story": head.get("story", ""), **attempts, "topology": _topology(head, len(requests)),
+        "title": head["title"],
+        "story": head.get("story", ""),
+        **attempts,
+        "topology": _topology(head, len(requests)),
         "workload": {"kind": "requests", "requests": listed},
         "timing": {"hostile_s": 20, "probes": len(requests) - len(listed)},
         "faults": dict(faults) | ({"bootstrap_late": 1} if head.get("start") == "late" else {}),
-    }  # fmt: skip
+    }
 
 
 def _topology(head: Document, requests: int) -> Document:

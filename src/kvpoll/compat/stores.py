@@ -93,12 +93,22 @@ class Database:
         """The results of this plan and simulator, those of all other campaigns, and what adds a result."""
         identity, key = prepared.identity, _key(prepared)
         name, _, digest = identity["scenario"].rpartition(" ")
-        self._insert("campaigns", {
-            "key": key, "scenario": name, "scenario_digest": digest, "spec_digest": identity["spec"],
-            "code_digest": identity["simulator"], "profile": identity["profile"], "minutes": identity["hostile_s"] / 60,
-            "rules": dict(prepared.profile.values), "swarm": identity["faults"] == SWARM,
-            "workload": identity["workload"] or "", "plan": dataclasses.asdict(prepared.plan),
-        })  # fmt: skip
+        self._insert(
+            "campaigns",
+            {
+                "key": key,
+                "scenario": name,
+                "scenario_digest": digest,
+                "spec_digest": identity["spec"],
+                "code_digest": identity["simulator"],
+                "profile": identity["profile"],
+                "minutes": identity["hostile_s"] / 60,
+                "rules": dict(prepared.profile.values),
+                "swarm": identity["faults"] == SWARM,
+                "workload": identity["workload"] or "",
+                "plan": dataclasses.asdict(prepared.plan),
+            },
+        )
         sections = {
             row["key"]: (row["id"], Section(_identity(row), {run["seed"]: record_of_row(run) for run in runs}))
             for row, runs in self.campaigns()
@@ -136,11 +146,14 @@ class Database:
 def _identity(row: Record) -> Record:
     mode = row["plan"].get("faults") or ("all" if row["scenario"] == "main" else "scenario")
     return {
-        "spec": row["spec_digest"], "simulator": row["code_digest"],
-        "scenario": f"{row['scenario']} {row['scenario_digest']}", "profile": row["profile"],
-        "hostile_s": round(row["minutes"] * 60, 9), "faults": SWARM if row["swarm"] else mode,
+        "spec": row["spec_digest"],
+        "simulator": row["code_digest"],
+        "scenario": f"{row['scenario']} {row['scenario_digest']}",
+        "profile": row["profile"],
+        "hostile_s": round(row["minutes"] * 60, 9),
+        "faults": SWARM if row["swarm"] else mode,
         "workload": row["workload"] or None,
-    }  # fmt: skip
+    }
 
 
 def record_of_row(row: Record) -> Record:
@@ -170,14 +183,19 @@ def row_of_record(record: Mapping[str, Any]) -> Record:
     first, marks = violations[0] if violations else record, record.get("marks", {})
     fired = {each["kind"]: marks.get(f"fault:{each['kind']}", 1) for each in faults if each["fired"]}
     return {
-        "seed": record["seed"], "digest": record.get("digest"), "verdict": record["verdict"],
+        "seed": record["seed"],
+        "digest": record.get("digest"),
+        "verdict": record["verdict"],
         **{key: first.get(key) for key in ("invariant", "node", "t", "text")},
         "counts": {each["invariant"]: each["times"] for each in violations},
-        "draw": record.get("draw") or ", ".join(dict.fromkeys(each["kind"] for each in faults)), "faults": faults,
-        "fired": record.get("fired", fired), "causes": record.get("failed_by_first_cause", {}),
+        "draw": record.get("draw") or ", ".join(dict.fromkeys(each["kind"] for each in faults)),
+        "faults": faults,
+        "fired": record.get("fired", fired),
+        "causes": record.get("failed_by_first_cause", {}),
         **{key: record.get(key, 0) for key in ("requests", "succeeded", "events", "simulated_s")},
-        "seconds": record.get("wall_s", 0.0), "repeat": record["repeat"],
-    }  # fmt: skip
+        "seconds": record.get("wall_s", 0.0),
+        "repeat": record["repeat"],
+    }
 
 
 def _open_folder(path: Path, key: str) -> Opened:

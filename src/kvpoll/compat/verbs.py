@@ -84,13 +84,21 @@ def _matrix(arguments: argparse.Namespace, screen: Screen) -> int:
     with screen.progress("exploring", " cells") as advance:
         found = matrix.perform_all(tasks, jobs, arguments.max_states or matrix.STATES, advance)
     rows = [
-        {"model": each["scenario"], "profile": each["profile"], "states": each["states"], "complete": each["whole"],
-         "broken": [f"{name}@{depth}" for name, depth in each["broken"].items()]}
+        {
+            "model": each["scenario"],
+            "profile": each["profile"],
+            "states": each["states"],
+            "complete": each["whole"],
+            "broken": [f"{name}@{depth}" for name, depth in each["broken"].items()],
+        }
         for each in found
-    ]  # fmt: skip
+    ]
     if folder is not None:
-        lines = [f"| {row['model']} | {row['profile']} | {row['states']:,}{'' if row['complete'] else '+'} | "
-                 f"{', '.join(row['broken'])} |" for row in rows]  # fmt: skip
+        lines = [
+            f"| {row['model']} | {row['profile']} | {row['states']:,}{'' if row['complete'] else '+'} | "
+            f"{', '.join(row['broken'])} |"
+            for row in rows
+        ]
         head = ["| scenario | profile | states (+: stopped at the limit) | violated@steps |", "|---|---|--:|---|"]
         for name, text in (("matrix.json", json.dumps({"found": found})), ("matrix.md", "\n".join([*head, *lines]))):
             with open_to_write(folder / name) as file:

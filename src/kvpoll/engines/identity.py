@@ -51,9 +51,13 @@ class _Sample(NamedTuple):
 
 
 def identify(
-    given: Mapping[str, Any], config: Mapping[str, Any], context: int, path: str, revision: str | None = None,
+    given: Mapping[str, Any],
+    config: Mapping[str, Any],
+    context: int,
+    path: str,
+    revision: str | None = None,
     cache: str | None = None,
-) -> Identity:  # fmt: skip
+) -> Identity:
     """Describe the served model. The option ``model`` replaces all of it but the RoPE settings.
 
     config: its Hugging Face configuration, with overrides. context: the longest sequence that the server accepts.

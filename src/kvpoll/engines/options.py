@@ -97,13 +97,23 @@ def settings(
     indices = {"dp": place.dp + place.replica, "pp": place.pp, "cp": place.cp, "tp": tp}
     rank = "".join(f".{label}{at}" for label, at in indices.items() if at)
     return Settings(
-        pool.layout, pool=pool, bootstrap=bootstrap, name=name + f".dp{place.replica}" * bool(name and place.replica),
+        pool.layout,
+        pool=pool,
+        bootstrap=bootstrap,
+        name=name + f".dp{place.replica}" * bool(name and place.replica),
         secret=secret.encode(errors="surrogateescape") if secret else None,
-        token=read(given, "token"), monitored=bool(given.get("monitored")),
+        token=read(given, "token"),
+        monitored=bool(given.get("monitored")),
         trace=trace and trace.with_name(f"{trace.stem}{rank}{trace.suffix}"),
-        sizes=place.sizes, dp=place.dp, pp=place.pp, tp=tp, epoch=place.epoch, follows_room=place.follows_room,
-        cp=place.cp, **more,
-    )  # fmt: skip
+        sizes=place.sizes,
+        dp=place.dp,
+        pp=place.pp,
+        tp=tp,
+        epoch=place.epoch,
+        follows_room=place.follows_room,
+        cp=place.cp,
+        **more,
+    )
 
 
 def begin(endpoints: Sequence[Endpoint], given: Mapping[str, Any], place: Place) -> Admin | None:

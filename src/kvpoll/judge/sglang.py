@@ -448,10 +448,23 @@ class SglangJudge:
         before, after = step.before.local, step.after.local
         meant = step.fact.incarnation
         own = step.after.incarnation if step.after.incarnation == meant else step.before.incarnation
-        self._emit(Stepped(
-            self._t, node.name, node.role, own, step.fact.kind, meant, step.fact.detail, before.poll, after.poll,
-            before.lease, after.lease, after.cause, names,
-        ))  # fmt: skip
+        self._emit(
+            Stepped(
+                self._t,
+                node.name,
+                node.role,
+                own,
+                step.fact.kind,
+                meant,
+                step.fact.detail,
+                before.poll,
+                after.poll,
+                before.lease,
+                after.lease,
+                after.cause,
+                names,
+            )
+        )
         if node.role == "receiver" and after.poll == "Success" != before.poll and before.lease != "Exposed":
             text = "decode reached Success although it had not published its pages"
             self._emit(Violated(self._t, node.name, "S5", own.pair, text))

@@ -70,10 +70,14 @@ class Verdict:
 
 
 def judge(
-    trace: Trace | Traces, protocol: Protocol, profile: Profile,
-    progress: Callable[[int, int], None] = lambda done, whole: None, collect: Callable[[Any], None] | None = None,
-    only: Collection[str] | None = None, findings_max: int | None = None,
-) -> Verdict:  # fmt: skip
+    trace: Trace | Traces,
+    protocol: Protocol,
+    profile: Profile,
+    progress: Callable[[int, int], None] = lambda done, whole: None,
+    collect: Callable[[Any], None] | None = None,
+    only: Collection[str] | None = None,
+    findings_max: int | None = None,
+) -> Verdict:
     """Read a trace to its end. Raises BadInput at a line that is no event; an interrupt ends it early.
 
     collect: receives every event, and each violation that is found, in order. only: the invariants to check; None is

@@ -59,11 +59,14 @@ def check(scenario: Scenario, faults: Sequence[Fault], made: type[Pair], connect
     for index, fault in enumerate(faults):
         effect, sided = fault.kind.effect, fault.parameters.get("side", "client") != "client"
         why = (
-            "--engine does not support it" if effect not in STAGEABLE | INSIDE
-            else f"the {connector} connector has no fault hooks" if effect not in STAGEABLE and not is_ours
-            else "this engine cannot abort a request on one side only" if sided and not made.CAN_ABORT
+            "--engine does not support it"
+            if effect not in STAGEABLE | INSIDE
+            else f"the {connector} connector has no fault hooks"
+            if effect not in STAGEABLE and not is_ours
+            else "this engine cannot abort a request on one side only"
+            if sided and not made.CAN_ABORT
             else None
-        )  # fmt: skip
+        )
         if why is not None:
             told = f"cannot inject fault {fault.kind.name!r}: {why}"
             raise source.error(("fault", index), f"{told}; remove it, or pass --faults none")

@@ -90,9 +90,13 @@ class PeerCheck:
 
     def _run(self, results: Connection) -> None:
         checks = (
-            self._list_ranks, self._compare_versions, self._connect, self._authenticate, self._await_answers,
+            self._list_ranks,
+            self._compare_versions,
+            self._connect,
+            self._authenticate,
+            self._await_answers,
             self._receive_pattern,
-        )  # fmt: skip
+        )
         for name, check in zip(STEPS, checks, strict=True):
             try:
                 results.send(Step(name, "ok", check()))

@@ -222,16 +222,28 @@ class Staging(Run):
         heads = max(PAGE.heads, prefill.sizes.tp, decode.sizes.tp)
         layout = replace(PAGE, heads=1, head_dim=64, kind="mla") if topology.mla else replace(PAGE, heads=heads)
         return Plan(
-            prefill=prefill, decode=decode, folder=folder, seed=str(self.scenario.seed + int(self.seed)),
+            prefill=prefill,
+            decode=decode,
+            folder=folder,
+            seed=str(self.scenario.seed + int(self.seed)),
             lengths=Lengths(
-                topology.page_tokens, topology.chunk_tokens, topology.follows_room, topology.load_balance,
-                topology.dp_attention, topology.mla, topology.prefill_first, topology.counts_attempts,
+                topology.page_tokens,
+                topology.chunk_tokens,
+                topology.follows_room,
+                topology.load_balance,
+                topology.dp_attention,
+                topology.mla,
+                topology.prefill_first,
+                topology.counts_attempts,
             ),
             layout=replace(layout, layers=tuple(range(max(len(PAGE.layers), prefill.sizes.pp)))),
-            speed=self.speed, transport=self.transport, adapter=topology.adapter, groups=topology.groups,
+            speed=self.speed,
+            transport=self.transport,
+            adapter=topology.adapter,
+            groups=topology.groups,
             awaits=tuple(dict(each.trigger) for each in self.schedule if each.trigger is not None),
             s_per_token=topology.kv_bytes_per_token / topology.link_bytes_per_s,
-        )  # fmt: skip
+        )
 
     def _judged(self, stage: Stage, arrivals: list[Arrival], began: float) -> Outcome:
         """What all processes of a closed cluster have recorded, by every invariant."""
@@ -254,12 +266,24 @@ class Staging(Run):
         watch.finish(stage.ended_s)
         router = launcher.router
         return Outcome(
-            scenario=self.scenario.name, profile=self.profile.name, seed=self.seed, line=self.line,
-            violations=dict(watch.first), counts={name: count for name, count in watch.counts.items() if count},
-            marks=marks, unfired=stage.injector.unfired, requests=router.admitted, succeeded=router.succeeded,
-            causes=dict(router.causes), ttft_s=ttft_s, events=events, simulated_s=stage.ended_s,
-            wall_s=time.perf_counter() - began, interrupted=stage.interrupted, faults=stage.injector.faults,
-        )  # fmt: skip
+            scenario=self.scenario.name,
+            profile=self.profile.name,
+            seed=self.seed,
+            line=self.line,
+            violations=dict(watch.first),
+            counts={name: count for name, count in watch.counts.items() if count},
+            marks=marks,
+            unfired=stage.injector.unfired,
+            requests=router.admitted,
+            succeeded=router.succeeded,
+            causes=dict(router.causes),
+            ttft_s=ttft_s,
+            events=events,
+            simulated_s=stage.ended_s,
+            wall_s=time.perf_counter() - began,
+            interrupted=stage.interrupted,
+            faults=stage.injector.faults,
+        )
 
     def require_stageable(self) -> None:
         """Can this be staged at all? Raises BadInput."""

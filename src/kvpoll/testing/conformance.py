@@ -209,8 +209,11 @@ class TransportConformance:
     def test_a_post_of_more_ranges_than_an_engine_queues_arrives(self) -> None:
         """Mooncake fails beyond 2048 queued ranges with part of them still being written."""
         with self.stage() as stage:
-            stage.expect_delivery(self.scattered(9216 * 128, 1.0, page_bytes=64) if stage.nbytes >= 9216 * 128
-                                  else self.scattered(stage.nbytes, 1.0, page_bytes=64))  # fmt: skip
+            stage.expect_delivery(
+                self.scattered(9216 * 128, 1.0, page_bytes=64)
+                if stage.nbytes >= 9216 * 128
+                else self.scattered(stage.nbytes, 1.0, page_bytes=64)
+            )
 
     def test_several_regions_are_one_space(self) -> None:
         page = self.page_bytes

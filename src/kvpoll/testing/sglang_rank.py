@@ -73,10 +73,14 @@ def server_arguments(side: str, port: int, folder: Path, place: Place) -> Any:
     model = Path(tempfile.mkdtemp(prefix="model-", dir=folder))
     (model / "config.json").write_text(json.dumps(MODEL), encoding="utf-8")
     options = {
-        "host": "127.0.0.1", "model_path": str(model), "device": "cpu", "disaggregation_mode": side,
-        "disaggregation_bootstrap_port": port, "load_balance_method": place.balance,
+        "host": "127.0.0.1",
+        "model_path": str(model),
+        "device": "cpu",
+        "disaggregation_mode": side,
+        "disaggregation_bootstrap_port": port,
+        "load_balance_method": place.balance,
         "tp_size": place.tp_size * place.dp_size,
-    }  # fmt: skip
+    }
     if "attn_dp_size" in getattr(ServerArgs, "__struct_fields__", ()):
         options |= {"attn_dp_size": place.dp_size}
     else:
@@ -90,9 +94,11 @@ def server_arguments(side: str, port: int, folder: Path, place: Place) -> Any:
 
 def _group(rank: int = 0, size: int = 1) -> Any:
     return SimpleNamespace(
-        world_size=size, rank_in_group=rank, cpu_group=torch.distributed.group.WORLD,
+        world_size=size,
+        rank_in_group=rank,
+        cpu_group=torch.distributed.group.WORLD,
         broadcast_object=lambda value, src=0: value,
-    )  # fmt: skip
+    )
 
 
 def _set_context(arguments: Any, place: Place) -> None:
@@ -100,10 +106,17 @@ def _set_context(arguments: Any, place: Place) -> None:
     CONTEXT.get_context().set_server_args(arguments)
     CONTEXT.get_parallel().clear_stamp()
     CONTEXT.get_parallel().override_permanently(
-        tp_rank=rank, attn_tp_rank=place.tp, dp_rank=place.dp, attn_dp_rank=place.dp, pp_rank=0, attn_cp_rank=0,
-        attn_dcp_rank=0, pp_group=_group(), attn_tp_group=_group(place.tp, place.tp_size),
+        tp_rank=rank,
+        attn_tp_rank=place.tp,
+        dp_rank=place.dp,
+        attn_dp_rank=place.dp,
+        pp_rank=0,
+        attn_cp_rank=0,
+        attn_dcp_rank=0,
+        pp_group=_group(),
+        attn_tp_group=_group(place.tp, place.tp_size),
         world_group=_group(rank, place.dp_size * place.tp_size),
-    )  # fmt: skip
+    )
     CONTEXT.get_device()._set("gpu_id", 0)
 
 
@@ -150,12 +163,22 @@ class Rank:
             {name: [] for name in lists.split()},
             **dict.fromkeys(("pp_rank", "gpu_id", "num_draft_entries"), 0),
             **dict.fromkeys(("rust_http_port", "kv_layout", "swa_kv_cache_layout", "mla_compression_ratios")),
-            kv_data_ptrs=[plane.ctypes.data for plane in self.kv], kv_data_lens=[plane.nbytes for plane in self.kv],
-            kv_item_lens=[self.kv.shape[2]] * len(self.kv), kv_data_mem_kinds=["DRAM"] * len(self.kv), page_size=1,
-            kv_cache_dtype_str="auto", kv_head_num=self.heads, total_kv_head_num=HEADS, ib_device="",
-            is_hybrid_mla_backend=False, prefill_start_layer=0, prefill_end_layer=LAYERS, state_type="none",
-            engine_rank=self.place.tp, system_dp_rank=self.place.dp,
-        )  # fmt: skip
+            kv_data_ptrs=[plane.ctypes.data for plane in self.kv],
+            kv_data_lens=[plane.nbytes for plane in self.kv],
+            kv_item_lens=[self.kv.shape[2]] * len(self.kv),
+            kv_data_mem_kinds=["DRAM"] * len(self.kv),
+            page_size=1,
+            kv_cache_dtype_str="auto",
+            kv_head_num=self.heads,
+            total_kv_head_num=HEADS,
+            ib_device="",
+            is_hybrid_mla_backend=False,
+            prefill_start_layer=0,
+            prefill_end_layer=LAYERS,
+            state_type="none",
+            engine_rank=self.place.tp,
+            system_dp_rank=self.place.dp,
+        )
         args.aux_data_ptrs, args.aux_data_lens, args.aux_item_lens = self.metadata.get_buf_infos()
         return args
 

@@ -42,23 +42,32 @@ def topologies(
 
 
 def workloads(
-    *, max_requests: int = 8, max_input_tokens: int = 20_000, max_output_tokens: int = 64,
+    *,
+    max_requests: int = 8,
+    max_input_tokens: int = 20_000,
+    max_output_tokens: int = 64,
     duration_s: float = DURATION_S,
-) -> st.SearchStrategy[Document]:  # fmt: skip
+) -> st.SearchStrategy[Document]:
     """``[workload]`` tables with at least one listed request, all before ``duration_s``."""
-    request = st.fixed_dictionaries({
-        "at_s": st.integers(0, max(int(duration_s * 1000) - 1, 0)).map(lambda ms: ms / 1000),
-        "input_tokens": st.integers(1, max_input_tokens),
-        "output_tokens": st.integers(1, max_output_tokens),
-    })  # fmt: skip
+    request = st.fixed_dictionaries(
+        {
+            "at_s": st.integers(0, max(int(duration_s * 1000) - 1, 0)).map(lambda ms: ms / 1000),
+            "input_tokens": st.integers(1, max_input_tokens),
+            "output_tokens": st.integers(1, max_output_tokens),
+        }
+    )
     requests = st.lists(request, min_size=1, max_size=max_requests)
     return requests.map(lambda drawn: {"kind": "requests", "requests": drawn})
 
 
 def faults(
-    topology: Mapping[str, Any] | None = None, *, kinds: Iterable[str] | None = None, min_faults: int = 0,
-    max_faults: int = 3, duration_s: float = DURATION_S,
-) -> st.SearchStrategy[list[Document]]:  # fmt: skip
+    topology: Mapping[str, Any] | None = None,
+    *,
+    kinds: Iterable[str] | None = None,
+    min_faults: int = 0,
+    max_faults: int = 3,
+    duration_s: float = DURATION_S,
+) -> st.SearchStrategy[list[Document]]:
     """``[[fault]]`` lists for a topology. ``kinds`` are names from `kvpoll list faults`; default: all that apply."""
     cluster = _cluster(topology or {})
     possible = {kind.name: kind for kind in drawable(cluster)}
@@ -77,10 +86,14 @@ def faults(
 
 @st.composite
 def scenarios(
-    draw: st.DrawFn, *, topology: st.SearchStrategy[Document] | None = None,
-    workload: st.SearchStrategy[Document] | None = None, kinds: Iterable[str] | None = None, max_faults: int = 3,
+    draw: st.DrawFn,
+    *,
+    topology: st.SearchStrategy[Document] | None = None,
+    workload: st.SearchStrategy[Document] | None = None,
+    kinds: Iterable[str] | None = None,
+    max_faults: int = 3,
     duration_s: float = DURATION_S,
-) -> Document:  # fmt: skip
+) -> Document:
     """Whole scenarios, for ``kvpoll.sim.run``. ``topology`` and ``workload`` replace the default strategies."""
     cluster = draw(topologies() if topology is None else topology)
     return {

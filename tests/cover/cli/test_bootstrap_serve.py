@@ -33,8 +33,10 @@ def serving(*options: str) -> Iterator[tuple[subprocess.Popen[str], str]]:
     """The running command and the first line that it printed."""
     process = subprocess.Popen(
         [sys.executable, "-P", "-c", RUN, "serve", "--port", "0", *options],
-        stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
-    )  # fmt: skip
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+    )
     try:
         assert process.stdout is not None
         yield process, process.stdout.readline()

@@ -188,13 +188,15 @@ def test_the_perfetto_export_follows_the_schema_and_joins_each_message_by_a_flow
 
 def test_pages_change_owner_one_release_at_a_time_and_a_write_in_flight_links_both_owners():
     old, new = Incarnation(1, 0, 0), Incarnation(2, 0, 0)
-    timeline = Timeline([
-        trace.Reserved(0, "D0", "kv", old, (1, 2)),
-        trace.WritePosted(0, "P0", 1, old, "D0", 0, True, (7, 8), (1, 2), None),
-        trace.Released(0, "D0", "kv", old, (2,), 1),
-        trace.Reserved(0, "D0", "kv", new, (2,)),
-        trace.WriteLanded(0, "D0", 1, old, (1, 2)),
-    ])  # fmt: skip
+    timeline = Timeline(
+        [
+            trace.Reserved(0, "D0", "kv", old, (1, 2)),
+            trace.WritePosted(0, "P0", 1, old, "D0", 0, True, (7, 8), (1, 2), None),
+            trace.Released(0, "D0", "kv", old, (2,), 1),
+            trace.Reserved(0, "D0", "kv", new, (2,)),
+            trace.WriteLanded(0, "D0", 1, old, (1, 2)),
+        ]
+    )
     holds = [(hold.pair[0], set(hold.pages), hold.begin, hold.end, hold.is_open) for hold in timeline.holds]
     assert holds == [(1, {2}, 0, 2, False), (1, {1}, 0, 4, True), (2, {2}, 3, 4, True)]
     assert [(link.pair, owner) for link, owner in timeline.trespasses] == [(old.pair, new.pair)]

@@ -443,8 +443,11 @@ def test_the_story_of_the_stuck_pipeline() -> None:
     told = story(stuck_pipeline().done())
     assert (told.begin_s, told.end_s, told.healed_s) == (1.0, 301.4, 120.0)
     assert [(e.invariant, e.node) for e in told.violations] == [
-        ("L2", "P0/pp2"), ("R1", "P0/pp2"), ("R1", "P0/pp3"), ("O1", "P0/pp3"),
-    ]  # fmt: skip
+        ("L2", "P0/pp2"),
+        ("R1", "P0/pp2"),
+        ("R1", "P0/pp3"),
+        ("O1", "P0/pp3"),
+    ]
     assert [(f.kind, f.struck, f.begin_s, f.end_s) for f in told.faults] == [
         ("delay", ("P0/pp2",), 1.3, 1.9),
         ("client_abort", ("R",), 1.35, 1.35),

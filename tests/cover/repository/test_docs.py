@@ -112,7 +112,7 @@ def test_the_headline_ratios_are_those_of_the_benchmark_page() -> None:
 
 # --- failure causes -------------------------------------------------------------------------------
 
-TAKES_A_CAUSE = {
+TAKES_A_CAUSE = {"_refuse",
     "abort", "give_up", "refuse", "move", "_fail", "_drop", "_reject", "cancel", "_cancel", "leg_answered", "Report",
     "Problem",
 }  # fmt: skip

@@ -77,7 +77,7 @@ def test_no_source_is_left_at_an_old_path() -> None:
         ),
         ("src/kvpoll/staging/a.py", "from kvpoll.commands.screen import Screen", "only the command line"),
         ("sim/a.py", "import argparse", "only commands parse"),
-        ("src/kvpoll/staging/cluster/a.py", "from kvpoll.sim import run", "load no simulator"),
+        ("src/kvpoll/staging/cluster/a.py", "from kvpoll.sim import simulator", "load no simulator"),
         ("src/kvpoll/commands/a.py", "from concurrent.futures import ProcessPoolExecutor", "commands only parse"),
         ("runtime/a.py", "from kvpoll.runtime.cluster import child", "an alias"),
     ],

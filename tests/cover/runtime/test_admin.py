@@ -39,10 +39,13 @@ def test_an_operator_sees_the_quarantine_and_ends_it_with_the_token() -> None:
         assert peer == {"engine": stage.address, "epoch": stage.prefill.epoch, "pages": 2}
         declare = partial(requests.post, f"{url}/declare_dead", timeout=LIMIT_S)
         refused = [
-            requests.get(f"{url}/health", timeout=LIMIT_S), declare(json=peer),
-            declare(json=peer, headers={"Authorization": "Bearer sésame"}), declare(json={"engine": 1}, headers=TOKEN),
-            declare(data=b"\xff", headers=TOKEN), declare(json=peer | {"epoch": 1}, headers=TOKEN),
-        ]  # fmt: skip
+            requests.get(f"{url}/health", timeout=LIMIT_S),
+            declare(json=peer),
+            declare(json=peer, headers={"Authorization": "Bearer sésame"}),
+            declare(json={"engine": 1}, headers=TOKEN),
+            declare(data=b"\xff", headers=TOKEN),
+            declare(json=peer | {"epoch": 1}, headers=TOKEN),
+        ]
         assert [each.status_code for each in refused] == [401, 401, 401, 400, 400, 404] and not target.pages_free
         assert 'kvpoll_pages_quarantined{node="D"} 2.0' in requests.get(f"{url}/metrics", timeout=LIMIT_S).text
 

@@ -22,9 +22,14 @@ class Watcher(Observer):
         self.is_refused = True
         self.asked: list[tuple[float, str, int]] = []
         super().__init__(
-            self.now, self._ping, lambda peer: self.is_refused, profile,
-            heartbeat_interval_s=2, heartbeat_max_failure=3, heartbeat_max_silent=15,
-        )  # fmt: skip
+            self.now,
+            self._ping,
+            lambda peer: self.is_refused,
+            profile,
+            heartbeat_interval_s=2,
+            heartbeat_max_failure=3,
+            heartbeat_max_silent=15,
+        )
         self.peers.meet("P0", Listing(0))
 
     def _ping(self, peer: Any, serial: int) -> None:

@@ -74,9 +74,14 @@ ANY: dict[type[msgspec.Struct], st.SearchStrategy[Any]] = {
     Missed: st.builds(Missed, COUNT),
 }
 ENVELOPES = st.builds(
-    Envelope, NAME, COUNT, st.sampled_from(["tcp://127.0.0.1:1", "tcp://[::1]:65535", "tcp://host-7.lan:80"]),
-    COUNT, NAME, st.none() | COUNT,
-)  # fmt: skip
+    Envelope,
+    NAME,
+    COUNT,
+    st.sampled_from(["tcp://127.0.0.1:1", "tcp://[::1]:65535", "tcp://host-7.lan:80"]),
+    COUNT,
+    NAME,
+    st.none() | COUNT,
+)
 
 
 def sealed(body: bytes) -> bytes:

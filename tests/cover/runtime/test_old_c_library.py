@@ -36,9 +36,13 @@ def test_a_transfer_works_without_the_newer_names(transport: str, seals: list[in
     done = python(PYTHONS / "byte_transfer.py", transport, PYTHONPATH=path)
     assert done.returncode == 0, done.stderr
     assert json.loads(done.stdout) == {
-        "same_bytes": True, "transport": transport, "writer_threads": [f"kvpoll-{transport}-to-D"], "seals": seals,
-        "inherited": False, "defects": [],
-    }  # fmt: skip
+        "same_bytes": True,
+        "transport": transport,
+        "writer_threads": [f"kvpoll-{transport}-to-D"],
+        "seals": seals,
+        "inherited": False,
+        "defects": [],
+    }
 
 
 def test_the_system_call_is_made_directly_where_the_c_library_has_no_wrapper(monkeypatch: pytest.MonkeyPatch) -> None:

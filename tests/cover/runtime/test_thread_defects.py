@@ -38,9 +38,14 @@ class Fault:
         self.fired = 0
 
     def inject(
-        self, owner: Any, name: str, thread: str, error: type[BaseException] = MemoryError, times: float = 1,
+        self,
+        owner: Any,
+        name: str,
+        thread: str,
+        error: type[BaseException] = MemoryError,
+        times: float = 1,
         when: Callable[..., bool] = lambda *arguments: True,
-    ) -> None:  # fmt: skip
+    ) -> None:
         real, self.times, self.text = getattr(owner, name), times, f"{error.__name__}: injected"
 
         def faulty(*arguments: Any, **named: Any) -> Any:
@@ -87,7 +92,9 @@ def status_of(url: str) -> int | None:
 
 
 def test_the_runtime_starts_threads_in_one_way_only() -> None:
-    other_ways = re.compile(r"threading\.(Thread|Timer)\(|from threading import|PoolExecutor|to_thread|run_in_executor|start_http_server")  # fmt: skip
+    other_ways = re.compile(
+        r"threading\.(Thread|Timer)\(|from threading import|PoolExecutor|to_thread|run_in_executor|start_http_server"
+    )
     files = sorted(Path(threads.__file__).parent.rglob("*.py"))
     assert len(files) > 30 and [path.name for path in files if other_ways.search(path.read_text())] == []
 

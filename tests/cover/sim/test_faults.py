@@ -338,16 +338,26 @@ def fields_of(hands: Hands) -> dict[str, Any]:
     """What lasting faults change in a cluster."""
     world, server = hands.stage.world, hands.cluster.servers[0]
     return {
-        "slow_s": server.slow_s, "error_share": server.error_share, "severed": list(world.network.severed),
-        "delays": list(world.network.delays), "paused": list(world.network.paused), "duplicating": list(world.network.duplicating),
-        "faults": list(hands.cluster.transport.faults), "slow": list(hands.cluster.transport.slow),
+        "slow_s": server.slow_s,
+        "error_share": server.error_share,
+        "severed": list(world.network.severed),
+        "delays": list(world.network.delays),
+        "paused": list(world.network.paused),
+        "duplicating": list(world.network.duplicating),
+        "faults": list(hands.cluster.transport.faults),
+        "slow": list(hands.cluster.transport.slow),
         "slowdowns": [list(engine.slowdowns) for engine in hands.cluster.engines()],
-        "fail_next": [list(each.kv.fail_next) for engine in hands.cluster.engines() for each in engine.workers.values()],
-        "override": hands.cluster.router.override, "hooks": list(hands.cluster.router.before_dispatch),
-        "room": hands.cluster.router.reuse_room, "survivors": dict(world.survivors),
-        "losing": list(world.network.losing), "refusing": list(world.network.refusing),
+        "fail_next": [
+            list(each.kv.fail_next) for engine in hands.cluster.engines() for each in engine.workers.values()
+        ],
+        "override": hands.cluster.router.override,
+        "hooks": list(hands.cluster.router.before_dispatch),
+        "room": hands.cluster.router.reuse_room,
+        "survivors": dict(world.survivors),
+        "losing": list(world.network.losing),
+        "refusing": list(world.network.refusing),
         "pauses": [each.pauses for engine in hands.cluster.engines() for each in engine.workers.values()],
-    }  # fmt: skip
+    }
 
 
 NOT_UNDONE = ("process_down", "jump_clock", "suspect_falsely", "drain")
@@ -533,8 +543,11 @@ def test_drawn_faults_are_what_a_scenario_could_say() -> None:
         text += '[workload]\nkind = "synthetic"\n[[fault]]\n' + "\n".join(lines) + "\n"
         (read,) = scenario(text).faults
         assert (read.kind, read.target, read.for_s, read.parameters) == (
-            fault.kind, fault.target, fault.for_s, fault.parameters,
-        )  # fmt: skip
+            fault.kind,
+            fault.target,
+            fault.for_s,
+            fault.parameters,
+        )
 
 
 def _writable(fault: Fault) -> set[str]:

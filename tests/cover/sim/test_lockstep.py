@@ -51,8 +51,10 @@ def test_a_collective_completes_when_the_last_rank_has_entered() -> None:
     assert sorted(ranks.returned) == [(3.0, index, payloads) for index in range(3)]
     entered = ranks.stage.of(CollectiveEntered)
     assert [(event.t, event.node, event.sequence) for event in entered] == [
-        (1.0, "G/tp1", 0), (2.0, "G/tp2", 0), (3.0, "G/tp0", 0),
-    ]  # fmt: skip
+        (1.0, "G/tp1", 0),
+        (2.0, "G/tp2", 0),
+        (3.0, "G/tp0", 0),
+    ]
     assert not ranks.collectives.blocked
 
 

@@ -146,8 +146,12 @@ def test_everything_that_a_file_says_is_in_the_scenario() -> None:
     assert read.timing == Timing(hostile_s=20, probes=2)
     delay, abort, partition, client = read.faults
     assert (delay.id, delay.kind.name, delay.target, delay.at_s, delay.for_s) == (
-        "message_delay-0", "message_delay", "P0/dp1", 1.5, 2,
-    )  # fmt: skip
+        "message_delay-0",
+        "message_delay",
+        "P0/dp1",
+        1.5,
+        2,
+    )
     assert (delay.parameters, delay.trigger) == ({"delay_s": 0.5}, None)
     assert abort.trigger == {"event": "Answered", "node": "D0*", "status": 200}
     assert abort.parameters == {"stage": 1, "share": 0.5, "after_s": 0.05}
@@ -155,8 +159,12 @@ def test_everything_that_a_file_says_is_in_the_scenario() -> None:
     assert partition.for_s > 1e8  # to the end of the hostile phase
     assert (client.target, client.parameters["side"]) == ("R", "client")
     assert read.expectations[1] == Expectation(
-        PROTOCOL.profile("sglang-0.5.23+dp_lookup=query,register_attempts=3"), ("S3",), ("S3", "R1"), (), ("client_left",),
-    )  # fmt: skip
+        PROTOCOL.profile("sglang-0.5.23+dp_lookup=query,register_attempts=3"),
+        ("S3",),
+        ("S3", "R1"),
+        (),
+        ("client_left",),
+    )
     assert len(read.digest) == 12 and read.digest != parse(TEXT + "\n").digest
 
 
@@ -542,9 +550,10 @@ def test_whatever_has_happened_can_be_waited_for(name: str) -> None:
         Run(PROTOCOL, read, said.profile, collect=events)()
     seen = {
         (type(event).__name__, event.node, field, value)
-        for event in events for field in type(event).__struct_fields__
+        for event in events
+        for field in type(event).__struct_fields__
         if isinstance(value := getattr(event, field), bool | int | float | str) and field != "t"
-    }  # fmt: skip
+    }
     assert len(seen) > 100
     for event, node, field, value in seen:
         check_trigger(
@@ -636,10 +645,14 @@ def test_the_page_about_scenarios_has_every_key_and_its_default() -> None:
     assert parse(small + budget).budget["total"] == 1
     shape = {*vars(read.topology.prefill), *Sizes._fields} - {"sizes"}
     for told, known in (
-        (said, scenario.KEYS.keys() - {"faults"}), (said["topology"], {*vars(plain.topology), "transport"} - {"decode"}),
-        (said["topology"]["prefill"], shape), (said["timing"], vars(plain.timing)), (said["fault"][0], scenario.FAULT),
-        (said["workload"]["requests"][0], scenario.REQUEST), (said["expect"][0], scenario.EXPECTATION),
-    ):  # fmt: skip
+        (said, scenario.KEYS.keys() - {"faults"}),
+        (said["topology"], {*vars(plain.topology), "transport"} - {"decode"}),
+        (said["topology"]["prefill"], shape),
+        (said["timing"], vars(plain.timing)),
+        (said["fault"][0], scenario.FAULT),
+        (said["workload"]["requests"][0], scenario.REQUEST),
+        (said["expect"][0], scenario.EXPECTATION),
+    ):
         assert told.keys() == set(known)
     assert all(f"`{key}`" in page for kind, keys in scenario.WORKLOADS.items() for key in (kind, *keys))
 

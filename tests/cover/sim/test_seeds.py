@@ -103,11 +103,19 @@ def test_what_breaks_is_told_with_its_draw_and_summed(tell: Any) -> None:
 
 def run_of(seed: int, drawn: dict[str, bool], broken: tuple[str, ...] = ()) -> dict[str, Any]:
     return {
-        "seed": seed, "verdict": "breaks" if broken else "holds", "failed_by_first_cause": {"left": seed},
-        "violations": [{"invariant": name, "times": 2} for name in broken], "requests": 9, "succeeded": 9 - seed,
-        "faults": [{"kind": kind, "fired": fired} for kind, fired in drawn.items()], "events": 10, "simulated_s": 1.0,
-        "ttft_s": {"p50": seed / 10, "p99": 1.0}, "wall_s": 0.5, "repeat": f"line {seed}",
-    }  # fmt: skip
+        "seed": seed,
+        "verdict": "breaks" if broken else "holds",
+        "failed_by_first_cause": {"left": seed},
+        "violations": [{"invariant": name, "times": 2} for name in broken],
+        "requests": 9,
+        "succeeded": 9 - seed,
+        "faults": [{"kind": kind, "fired": fired} for kind, fired in drawn.items()],
+        "events": 10,
+        "simulated_s": 1.0,
+        "ttft_s": {"p50": seed / 10, "p99": 1.0},
+        "wall_s": 0.5,
+        "repeat": f"line {seed}",
+    }
 
 
 def test_a_kind_of_fault_is_judged_by_the_seeds_with_and_without_it() -> None:

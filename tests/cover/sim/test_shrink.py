@@ -152,8 +152,14 @@ def runs(draw: st.DrawFn) -> Run:
     ]
     changes = draw(st.sampled_from(["", "+dp_lookup=query", "+set-up-overwrites-failed,register_attempts=3"]))
     story = "".join(letter for letter in draw(st.text(max_size=300)) if letter.isprintable() or letter in " \n\t")
-    scenario = Scenario(draw(st.text(min_size=1, max_size=40)), lambda rng, until_s: arrivals, story=story, topology=topology,
-                        timing=draw(TIMINGS), faults=faults)  # fmt: skip
+    scenario = Scenario(
+        draw(st.text(min_size=1, max_size=40)),
+        lambda rng, until_s: arrivals,
+        story=story,
+        topology=topology,
+        timing=draw(TIMINGS),
+        faults=faults,
+    )
     return Run(PROTOCOL, scenario, PROTOCOL.profile(f"sglang-0.5.23{changes}"), seed)
 
 

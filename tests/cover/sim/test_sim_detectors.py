@@ -160,8 +160,11 @@ def test_the_death_of_writers_is_proof_that_they_are_quiet() -> None:
     first, died = run.of(Stepped, node="D0", fact="PeerDied")
     assert (first.detail, first.lease_after, died.detail) == (0b01, "Draining", 0b10)
     assert (died.poll_before, died.poll_after, died.lease_before, died.lease_after) == (
-        "Failed", "Retired", "Draining", "Released",
-    )  # fmt: skip
+        "Failed",
+        "Retired",
+        "Draining",
+        "Released",
+    )
     assert died.t < 2.5 + 2.1
     assert run.outcome.violations == {}
 

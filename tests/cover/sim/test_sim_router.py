@@ -156,8 +156,11 @@ def test_requests_go_round_all_replicas_of_decode_and_all_engines() -> None:
     assert [event.prefill for event in admitted] == [("P0",), ("P1",)] * 4
     assert [event.decode for event in admitted[:4]] == [("D0/dp0",), ("D1/dp0",), ("D0/dp1",), ("D1/dp1",)]
     assert Counter(event.decode for event in admitted) == {
-        ("D0/dp0",): 2, ("D1/dp0",): 2, ("D0/dp1",): 2, ("D1/dp1",): 2,
-    }  # fmt: skip
+        ("D0/dp0",): 2,
+        ("D1/dp0",): 2,
+        ("D0/dp1",): 2,
+        ("D1/dp1",): 2,
+    }
 
 
 def test_an_admission_names_every_rank_that_must_finish_it() -> None:

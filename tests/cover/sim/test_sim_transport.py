@@ -64,8 +64,11 @@ def test_a_write_is_posted_lands_and_settles(cards: Cards) -> None:
     cards.stage.until(2)
     (posted,) = cards.stage.of(WritePosted)
     assert (posted.node, posted.target, posted.source_pages, posted.target_pages) == (
-        "P0", "D0", (0, 1, 2, 3), (12, 13, 14, 15),
-    )  # fmt: skip
+        "P0",
+        "D0",
+        (0, 1, 2, 3),
+        (12, 13, 14, 15),
+    )
     assert (posted.incarnation, posted.row, posted.last) == (A, 5, True)
     (landed,) = cards.stage.of(WriteLanded)
     (settled,) = cards.stage.of(WriteSettled)

@@ -111,10 +111,13 @@ def test_a_strength_is_a_third_of_each_range() -> None:
                 named = [fault.parameters[values[pick.kind]] for fault in faults]
                 seen.setdefault((pick.kind, pick.strength), []).extend(named)
     bounds = {
-        ("abort_storm", "weak"): (0.5, 0.65), ("abort_storm", "middling"): (0.65, 0.8),
-        ("abort_storm", "strong"): (0.8, 0.95), ("allocation_failure", "weak"): (1, 2),
-        ("allocation_failure", "middling"): (2, 3), ("allocation_failure", "strong"): (3, 4),
-    }  # fmt: skip
+        ("abort_storm", "weak"): (0.5, 0.65),
+        ("abort_storm", "middling"): (0.65, 0.8),
+        ("abort_storm", "strong"): (0.8, 0.95),
+        ("allocation_failure", "weak"): (1, 2),
+        ("allocation_failure", "middling"): (2, 3),
+        ("allocation_failure", "strong"): (3, 4),
+    }
     for key, (low, high) in bounds.items():
         assert low <= min(seen[key]) and max(seen[key]) <= high
     for strength, (low, high) in zip(STRENGTHS, ((0, 134), (133, 267), (266, 401)), strict=True):

@@ -157,8 +157,10 @@ Cleared = ["+ Failed ignored"]
     sender = protocol.profile("reference+mine").roles["sender"]
     told = [str(row) for row in sender.rows("Failed", "PeerAborted")]
     assert told == [
-        " if abort_was_asked ignored", " if not no_write_outstanding: AcknowledgeAbort(peer)", ": note_abort"
-    ]  # fmt: skip
+        " if abort_was_asked ignored",
+        " if not no_write_outstanding: AcknowledgeAbort(peer)",
+        ": note_abort",
+    ]
     assert [str(row) for row in sender.rows("Failed", "Cleared")] == [" ignored"], "what stood there is out of reach"
     assert sender.rows("Success", "PeerAborted") == REFERENCE.roles["sender"].rows("Success", "PeerAborted")
 

@@ -117,15 +117,18 @@ REPORTED = {"a": Report(FAILED, "late"), "b": Report(WAITING), "c": Report(BOOTS
 
 def test_stage_0_decides_in_the_order_of_its_queue() -> None:
     assert stage0_decisions(REPORTED, ["d", "c", "a", "b", "new"], None) == [
-        Decision("d", "admit"), Decision("a", "drop", "late"), Decision("b", "admit"),
-    ]  # fmt: skip
+        Decision("d", "admit"),
+        Decision("a", "drop", "late"),
+        Decision("b", "admit"),
+    ]
 
 
 def test_in_a_ring_stage_0_admits_what_is_agreed_and_drops_by_itself() -> None:
     """sglang#26912: the ring carries admissions; failures are nobody's business but stage 0's."""
     assert stage0_decisions(REPORTED, ["a", "b", "c", "d"], ["d", "gone"]) == [
-        Decision("a", "drop", "late"), Decision("d", "admit"),
-    ]  # fmt: skip
+        Decision("a", "drop", "late"),
+        Decision("d", "admit"),
+    ]
     assert stage0_decisions(REPORTED, ["a"], ["a"]) == [Decision("a", "admit")]
 
 
@@ -141,31 +144,38 @@ def test_by_position_a_later_stage_does_it_to_whoever_stands_there() -> None:
     profile = rules(pp_decision="rank0_by_position")
     assert stage_decisions(profile, RING, ["a", "b", "c"], {}) == list(RING.decisions)
     assert stage_decisions(profile, RING, ["b", "a"], {}) == [
-        Decision("b", "admit"), Decision("a", "drop", "late"), Decision("z", "conclude"),
-    ]  # fmt: skip
+        Decision("b", "admit"),
+        Decision("a", "drop", "late"),
+        Decision("z", "conclude"),
+    ]
     assert stage_decisions(profile, RING, ["c"], {}) == [Decision("c", "admit"), Decision("z", "conclude")]
 
 
 def test_by_consensus_a_later_stage_admits_and_keeps_what_has_failed() -> None:
     profile = rules(pp_decision="consensus_good_only")
     assert stage_decisions(profile, RING, ["c", "d", "e"], {"e": "late"}) == [
-        Decision("c", "admit"), Decision("d", "admit"),
-    ]  # fmt: skip
+        Decision("c", "admit"),
+        Decision("d", "admit"),
+    ]
 
 
 def test_by_consensus_or_failure_it_drops_what_was_agreed_and_has_failed_since() -> None:
     """sglang#27028: stage 0 has admitted d already, and computes it."""
     profile = rules(pp_decision="consensus_or_local_failed")
     assert stage_decisions(profile, RING, ["c", "d", "e"], {"d": "abort", "e": "late", "x": "not here"}) == [
-        Decision("d", "drop", "abort"), Decision("e", "drop", "late"), Decision("c", "admit"),
-    ]  # fmt: skip
+        Decision("d", "drop", "abort"),
+        Decision("e", "drop", "late"),
+        Decision("c", "admit"),
+    ]
 
 
 def test_only_consensus_rules_and_only_pipelines_use_the_ring() -> None:
     values = load().decisions["pp_decision"].answers
     assert {rule for rule in values if uses_ring(rules(pp_decision=rule), 4)} == {
-        "consensus_good_only", "consensus_and_local_failed", "consensus_or_local_failed",
-    }  # fmt: skip
+        "consensus_good_only",
+        "consensus_and_local_failed",
+        "consensus_or_local_failed",
+    }
     assert not any(uses_ring(rules(pp_decision=rule), 1) for rule in values)
 
 

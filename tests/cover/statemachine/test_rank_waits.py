@@ -29,7 +29,8 @@ def test_a_request_that_comes_after_its_metadata_is_not_forgotten(profile: str) 
 
 def two_requests(side: str, first_tokens: int, more: str = "", **values: str) -> Played:
     """One request behind another, where this side has 12 pages of 512 tokens."""
-    return Played(f"""
+    return Played(
+        f"""
 [topology.{side}]
 kv_pages = 12
 [workload]
@@ -38,7 +39,9 @@ requests = [
   {{ at_s = 1.0, input_tokens = {first_tokens}, output_tokens = 16 }},
   {{ at_s = 1.1, input_tokens = 4000, output_tokens = 16 }},
 ]
-{more}""", **values)  # fmt: skip
+{more}""",
+        **values,
+    )
 
 
 @pytest.mark.parametrize("side", ["prefill", "decode"])

@@ -38,8 +38,17 @@ class Rank:
         self.pool = np.empty(0, np.uint8)
         self.page_bytes = 1
 
-    def start(self, name: str, node: str, epoch: int, pages: int, page_bytes: int, regions: int = 1,
-              seed: int | None = None, **options: Any) -> dict[str, Any]:  # fmt: skip
+    def start(
+        self,
+        name: str,
+        node: str,
+        epoch: int,
+        pages: int,
+        page_bytes: int,
+        regions: int = 1,
+        seed: int | None = None,
+        **options: Any,
+    ) -> dict[str, Any]:
         """Make the transport and register memory: zeros, or the random pool of a seed."""
         self.page_bytes = page_bytes
         nbytes = pages * page_bytes

@@ -21,9 +21,14 @@ class Rank:
 
     def __init__(self, command: list[str], environment: dict[str, str]) -> None:
         self.process = subprocess.Popen(
-            [*command, str(HERE / "rank.py")], stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE,
-            env=environment, text=True, start_new_session=True,
-        )  # fmt: skip
+            [*command, str(HERE / "rank.py")],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            env=environment,
+            text=True,
+            start_new_session=True,
+        )
 
     def send(self, verb: str, **words: Any) -> None:
         assert self.process.stdin is not None
@@ -79,8 +84,9 @@ class Stage:
     def __enter__(self) -> Stage:
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None,
-                 trace: TracebackType | None) -> None:  # fmt: skip
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
         for rank in self.ranks:
             rank.kill()
             for pipe in (rank.process.stdin, rank.process.stdout, rank.process.stderr):

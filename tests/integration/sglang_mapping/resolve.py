@@ -62,9 +62,15 @@ def described(question: dict[str, Any]) -> Any:
 def answer(question: dict[str, Any], manager: Any) -> dict[str, Any]:
     sizes = SIZES | question["prefill"]
     info = PrefillServerInfo(
-        attn_tp_size=sizes["tp"], attn_cp_size=sizes["cp"], dp_size=sizes["dp"], pp_size=sizes["pp"], page_size=1,
-        kv_cache_dtype=None, follow_bootstrap_room=True, enable_kv_cache_sharding=False,
-    )  # fmt: skip
+        attn_tp_size=sizes["tp"],
+        attn_cp_size=sizes["cp"],
+        dp_size=sizes["dp"],
+        pp_size=sizes["pp"],
+        page_size=1,
+        kv_cache_dtype=None,
+        follow_bootstrap_room=True,
+        enable_kv_cache_sharding=False,
+    )
     try:
         CommonKVManager._resolve_rank_mapping(manager, info)
     except AssertionError:

@@ -113,12 +113,17 @@ class Manager(BaseKVManager):
         self.group = _scheduler_group()
         self.quarantine = Quarantine(self.group)
         self.stages = Stages(self.group) if parallel.pp_size > 1 else None
-        sglang_hooks.install(self.quarantine.hooks | {
-            sglang_hooks.CREATE_SENDER: self._create_sender, sglang_hooks.CREATE_RECEIVER: self._create_receiver,
-            sglang_hooks.INGEST_REQUESTS: self._begin_step, sglang_hooks.PREPARE_ABORT: self._prepare_abort,
-            sglang_hooks.RETIRE_TRANSFERS: sglang_releases.relay_failures,
-            **sglang_releases.match_prefix_hook(self._prefix_limit),
-        })  # fmt: skip
+        sglang_hooks.install(
+            self.quarantine.hooks
+            | {
+                sglang_hooks.CREATE_SENDER: self._create_sender,
+                sglang_hooks.CREATE_RECEIVER: self._create_receiver,
+                sglang_hooks.INGEST_REQUESTS: self._begin_step,
+                sglang_hooks.PREPARE_ABORT: self._prepare_abort,
+                sglang_hooks.RETIRE_TRANSFERS: sglang_releases.relay_failures,
+                **sglang_releases.match_prefix_hook(self._prefix_limit),
+            }
+        )
         epoch, machine, name, port, address = parallel.world_group.broadcast_object(_of_first_rank(given), src=0)
         options.check_node(given, machine)
         place = _place(args, epoch)
@@ -213,9 +218,14 @@ class Manager(BaseKVManager):
         return None
 
     def _prepare_abort(
-        self, prepare: Callable[..., None], req: Any, error_message: str, status_code: Any = None, *rest: Any,
+        self,
+        prepare: Callable[..., None],
+        req: Any,
+        error_message: str,
+        status_code: Any = None,
+        *rest: Any,
         **more: Any,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """SGLang reports every failed transfer as HTTP 500.
 
         In a decode pipeline it also marks an aborted request at once. A later stage would drop that request although

@@ -64,11 +64,14 @@ def adopt(args: Any, server_args: Any, given: dict[str, Any], is_mla: bool) -> t
     for layout, addresses, _ in groups:
         planes |= {(layer, layout.parts[0]): memory(at, layout.plane_bytes) for layer, at in addresses.items()}
     layout = replace(
-        groups[0].layout, more=tuple(each.layout for each in groups[1:]),
+        groups[0].layout,
+        more=tuple(each.layout for each in groups[1:]),
         rows=args.aux_data_lens[0] // args.aux_item_lens[0],
-        row_bytes=ROW_BYTES + identity.DIGEST_BYTES + sum(args.aux_item_lens), weights=weights,
-        model=f"{model.num_hidden_layers} layers, SGLang {version.__version__}", traits=traits,
-    )  # fmt: skip
+        row_bytes=ROW_BYTES + identity.DIGEST_BYTES + sum(args.aux_item_lens),
+        weights=weights,
+        model=f"{model.num_hidden_layers} layers, SGLang {version.__version__}",
+        traits=traits,
+    )
     return KVPool.adopt(layout, planes), Pages(layout, [each.source for each in groups])
 
 
@@ -183,10 +186,17 @@ def _attention(args: Any, model: Any, is_mla: bool, order: Any) -> tuple[Layout,
         heads = page_bytes // (args.page_size * head_dim * ELEMENT_BYTES[dtype]) * parallel.attn_tp_size
     layers = _in_stage(model, model.full_attention_layer_ids) if "swa" in args.state_types else _layers(args, count)
     layout = Layout(
-        tuple(args.kv_layer_ids[:count] or layers), args.kv_data_lens[0] // page_bytes,
-        args.page_size, heads, head_dim, dtype, "mla" if is_mla else "mha", order, parallel.attn_tp_rank,
+        tuple(args.kv_layer_ids[:count] or layers),
+        args.kv_data_lens[0] // page_bytes,
+        args.page_size,
+        heads,
+        head_dim,
+        dtype,
+        "mla" if is_mla else "mha",
+        order,
+        parallel.attn_tp_rank,
         parallel.attn_tp_size,
-    )  # fmt: skip
+    )
     sizes = {each.page_bytes for each in own}
     if sizes != {layout.page_bytes} or len(own) != len(layout.planes):
         raise BadInput(

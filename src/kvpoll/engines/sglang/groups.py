@@ -101,9 +101,14 @@ def _by_heads(whole: Layout, heads: Heads, page_tokens: int) -> Layout:
         told = f"pages of {whole.page_bytes} bytes do not hold {page_tokens} tokens of {heads.total} KV heads"
         raise BadInput(f"cache group {whole.name!r}: {told}: this kind of cache is not supported")
     return replace(
-        whole, page_tokens=page_tokens, heads=heads.total, head_dim=head_bytes, kind="kv",
-        order="HND" if heads.order == "hnd" else "NHD", traits=order_traits(heads.order, whole.tp_size),
-    )  # fmt: skip
+        whole,
+        page_tokens=page_tokens,
+        heads=heads.total,
+        head_dim=head_bytes,
+        kind="kv",
+        order="HND" if heads.order == "hnd" else "NHD",
+        traits=order_traits(heads.order, whole.tp_size),
+    )
 
 
 def order_traits(order: str, tp_size: int) -> tuple[tuple[str, str], ...]:
@@ -157,10 +162,12 @@ class Pages:
     def published(self, kv_indices: Any, state_indices: Any) -> list[int]:
         """Decode: the pages of all groups."""
         return [
-            page for name, source in self._groups for page in self._layout.pages_of(
+            page
+            for name, source in self._groups
+            for page in self._layout.pages_of(
                 name, numbers(kv_indices) if source.component is None else _listed(state_indices[source.component])
             )
-        ]  # fmt: skip
+        ]
 
     def sent(self, wanted: Mapping[str, int], kv_indices: Any, left: int, state_indices: Any) -> list[int]:
         """Prefill: the pages of a chunk that decode wants, which are the last ones of each group.

@@ -183,9 +183,13 @@ class Sender(Transfer, BaseKVSender):
     """A request on prefill."""
 
     def __init__(
-        self, mgr: Any, bootstrap_addr: str, bootstrap_room: int, req_has_disagg_prefill_dp_rank: bool = False,
+        self,
+        mgr: Any,
+        bootstrap_addr: str,
+        bootstrap_room: int,
+        req_has_disagg_prefill_dp_rank: bool = False,
         **unused: Any,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.pages = self.sent = 0
         self.supports_host_tensor_indices = mgr.copies is not None
         super().__init__(mgr, bootstrap_room)
@@ -195,9 +199,13 @@ class Sender(Transfer, BaseKVSender):
         self.pages, self.row = num_kv_indices, aux_index
 
     def send(
-        self, kv_indices: Any, state_indices: Any = None, num_kv_tokens: int | None = None, indices_event: Any = None,
+        self,
+        kv_indices: Any,
+        state_indices: Any = None,
+        num_kv_tokens: int | None = None,
+        indices_event: Any = None,
         **unknown: Any,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """The next pages, int32 [pages]. With ``indices_event``, their numbers are still being copied from the GPU."""
         self.was_given_pages = True
         self._fail_if_any(unknown)
@@ -255,9 +263,14 @@ class Receiver(Transfer, BaseKVReceiver):
         """No-op: the endpoint finds the rank, or was given it with the request."""
 
     def send_metadata(
-        self, kv_indices: Any, aux_index: int = -1, state_indices: Any = None,
-        decode_prefix_len: int | None = None, destination: Any = None, **unknown: Any,
-    ) -> None:  # fmt: skip
+        self,
+        kv_indices: Any,
+        aux_index: int = -1,
+        state_indices: Any = None,
+        decode_prefix_len: int | None = None,
+        destination: Any = None,
+        **unknown: Any,
+    ) -> None:
         """There is room for the pages that decode has not in its cache, int32 [pages]."""
         self.row, self.was_given_pages = aux_index, True
         self._fail_if_any(unknown)

@@ -86,11 +86,15 @@ class Caches:
         quantized = f"{kind} KV, " if is_quantized_kv_cache(kind) else ""
         count = vllm_config.model_config.get_total_num_hidden_layers()
         self._layout = replace(
-            self._parts[0].layout, more=tuple(each.layout for each in self._parts[1:]), rows=ROWS,
-            row_bytes=ROW_BYTES + identity.DIGEST_BYTES, weights=model.weights,
+            self._parts[0].layout,
+            more=tuple(each.layout for each in self._parts[1:]),
+            rows=ROWS,
+            row_bytes=ROW_BYTES + identity.DIGEST_BYTES,
+            weights=model.weights,
             model=f"{count} layers, {quantized}vLLM {vllm_releases.version()}",
-            traits=(*model.traits, *self._traits.items()), per_rank_traits=(STATE,) * (STATE in self._traits),
-        )  # fmt: skip
+            traits=(*model.traits, *self._traits.items()),
+            per_rank_traits=(STATE,) * (STATE in self._traits),
+        )
 
     def pool(self) -> KVPool:
         """vLLM's own tensors as a pool, with new aux rows."""

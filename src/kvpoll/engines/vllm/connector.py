@@ -67,11 +67,12 @@ from kvpoll.runtime.bootstrap.server import PORT
 from kvpoll.runtime.metrics_export import Snapshot, snapshot
 from kvpoll.runtime.own_host import next_epoch
 from kvpoll.spec.adapters import ADAPTERS
+from kvpoll.spec.bounded import put_newest
 from kvpoll.spec.source import BadInput
 from kvpoll.statemachine.mapping import Sizes
 from kvpoll.statemachine.pins import Pins
 from kvpoll.statemachine.ranks.receiver import DECLINED
-from kvpoll.statemachine.room_choice import RoomChoice, remember
+from kvpoll.statemachine.room_choice import KNOWN_MAX, RoomChoice
 
 vllm_dynamo.register("KvpollConnector")
 
@@ -230,7 +231,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
             return
         self.rooms[rid] = room = self.choice.offer(room, vllm_params.draw_room)
         if family is not None:
-            remember(self.families, family, room)
+            put_newest(self.families, family, room, KNOWN_MAX)
 
     def _shorten(self, request: Any) -> bool:
         """Take the tokens that are left to decode off a prompt. Returns False for a prompt that has to stay whole."""

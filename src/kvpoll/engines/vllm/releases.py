@@ -23,7 +23,9 @@ def _members(owner: str, names: str) -> dict[str, tuple[str, ...]]:
 
 
 INTERNALS: Final = Internals(
-    "vLLM", "vllm", ("0.31", "0.32", "0.33", "0.34", "0.35"),
+    "vLLM",
+    "vllm",
+    ("0.31", "0.32", "0.33", "0.34", "0.35"),
     {
         **_members(
             "v1.request:Request",
@@ -77,7 +79,7 @@ INTERNALS: Final = Internals(
             "config.kv_transfer:KVCacheAccess", "IN_PROCESS REGISTERS EXPORTS_FABRIC LEGACY_IPC"
         ),
     },
-)  # fmt: skip
+)
 
 NEWER_HOOKS: Final = frozenset(
     {"get_loaded_kv_cache_group_ids", "kv_cache_access", "unregister_kv_caches", "restore_kv_caches"}

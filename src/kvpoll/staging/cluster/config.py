@@ -72,8 +72,9 @@ class Plan:
         shape = self.prefill
         return {
             place(rank_name("P0", shape.sizes, 0, pp, tp)): self.layout_of(shape, pp, tp)
-            for pp in range(shape.sizes.pp) for tp in range(shape.sizes.tp)
-        }  # fmt: skip
+            for pp in range(shape.sizes.pp)
+            for tp in range(shape.sizes.tp)
+        }
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -146,10 +146,18 @@ def open_endpoint(config: RankConfig, observer: Observer, secret: bytes, token: 
     settings = Settings(
         plan.layout_of(shape, config.pp, config.tp, "prefill" if is_prefill else "decode"),
         config.servers[config.engine] if is_prefill else "",
-        sizes=shape.sizes, dp=config.dp, pp=config.pp, tp=config.tp, follows_room=plan.lengths.follows_room,
-        port=config.control_port, transport=plan.transport, options=plan.transport_options, epoch=config.epoch,
-        secret=secret, token=token,
-    )  # fmt: skip
+        sizes=shape.sizes,
+        dp=config.dp,
+        pp=config.pp,
+        tp=config.tp,
+        follows_room=plan.lengths.follows_room,
+        port=config.control_port,
+        transport=plan.transport,
+        options=plan.transport_options,
+        epoch=config.epoch,
+        secret=secret,
+        token=token,
+    )
     try:
         return kind(settings, config, observer)
     except BadInput as error:

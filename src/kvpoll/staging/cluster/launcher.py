@@ -71,11 +71,18 @@ class Member:
         launcher = self.launcher
         self.endpoint, self.has_begun, self.stats = None, False, {}
         return config(
-            node=self.node, epoch=self.epoch + 1, launcher=launcher.plane.endpoint, origin=launcher.origin,
-            speed=launcher.loop.speed, profile=launcher.profile.name, adapter=launcher.plan.adapter,
+            node=self.node,
+            epoch=self.epoch + 1,
+            launcher=launcher.plane.endpoint,
+            origin=launcher.origin,
+            speed=launcher.loop.speed,
+            profile=launcher.profile.name,
+            adapter=launcher.plan.adapter,
             defects=tuple(own.file for own in launcher.profile.defects if not own.is_shipped),
-            trace=launcher.new_trace(self.node, self.epoch + 1), control_port=self.control_port, **more,
-        )  # fmt: skip
+            trace=launcher.new_trace(self.node, self.epoch + 1),
+            control_port=self.control_port,
+            **more,
+        )
 
     def suffer(self, acts: dict[str, Any] | None) -> None:
         """Tell it which faults act now: ``acts``, or what a fault injector has set here."""
@@ -153,8 +160,9 @@ class Engine:
         sizes = self.shape.sizes
         groups = {
             (dp, pp): [self._rank(dp, pp, tp) for tp in range(sizes.tp)]
-            for dp in range(sizes.dp) for pp in range(sizes.pp)
-        }  # fmt: skip
+            for dp in range(sizes.dp)
+            for pp in range(sizes.pp)
+        }
         self.groups = {place: tuple(rank.node for rank in ranks) for place, ranks in groups.items()}
         self.ranks = self.workers = {rank.node: rank for ranks in groups.values() for rank in ranks}
 

@@ -153,9 +153,13 @@ class PatternPool(KVMemory):
     """
 
     def __init__(
-        self, host: Any, node: str, memory: KVPool, sources: dict[str, Layout],
+        self,
+        host: Any,
+        node: str,
+        memory: KVPool,
+        sources: dict[str, Layout],
         request_of: Callable[[Pair], Pair] = lambda pair: pair,
-    ) -> None:  # fmt: skip
+    ) -> None:
         super().__init__(host, node, memory.layout.pages)
         self.memory = memory
         self.sources = sources

@@ -103,9 +103,14 @@ def run_server(config: ProcessConfig, port: int) -> None:
     """Serve there, and do what the launcher says, until it ends this process."""
     station = Station(config)
     server = StagedServer(
-        station.protocol, station.profile, port=port, epoch=config.epoch, emit=station.trace, node=config.node,
+        station.protocol,
+        station.profile,
+        port=port,
+        epoch=config.epoch,
+        emit=station.trace,
+        node=config.node,
         now=lambda: station.loop.now,
-    )  # fmt: skip
+    )
 
     def receive() -> None:
         for envelope, message in station.plane.receive():
@@ -318,10 +323,14 @@ class Member:
     def _tell_stats(self, of_engine: dict[str, Any], defects: list[str]) -> None:
         host, rank = self.endpoint.host, self.endpoint.rank
         self._tell(
-            "stats", polls=Counter(room.local.poll for room in rank.rooms.values()), **of_engine,
-            bytes=host.writes.bytes_done, verified=self.memory.bytes_verified,
-            failed=[*defects, *host.loop.failed][-3:], quarantined=sum(map(len, rank.pages_in("Quarantined").values())),
-        )  # fmt: skip
+            "stats",
+            polls=Counter(room.local.poll for room in rank.rooms.values()),
+            **of_engine,
+            bytes=host.writes.bytes_done,
+            verified=self.memory.bytes_verified,
+            failed=[*defects, *host.loop.failed][-3:],
+            quarantined=sum(map(len, rank.pages_in("Quarantined").values())),
+        )
 
     def committed(self, entry: Entry, request: Pair) -> None:
         """Trace what the pages of a request hold."""

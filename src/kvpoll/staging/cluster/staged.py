@@ -89,7 +89,7 @@ class Faults:
                 {"fault": each.fault.id, "target": name(each.target), "share": each.share, **each.fault.parameters}
                 for each in self.faults
             ],
-        }  # fmt: skip
+        }
         self._is_known = self._is_known or any(acts.values())
         return acts if self._is_known else None
 
@@ -194,8 +194,9 @@ class Staged:
             return
         delay_s = sum(
             extra_s * (host.rng.random() if is_random else 1.0)
-            for target, extra_s, is_random in self.acts["delays"] if covers(target, node)
-        )  # fmt: skip
+            for target, extra_s, is_random in self.acts["delays"]
+            if covers(target, node)
+        )
         again = engine_of(node) != engine_of(host.node) and any(
             covers(target, node) and host.rng.random() < share for target, share in self.acts["duplicating"]
         )

@@ -15,11 +15,16 @@ from kvpoll.staging.servers.cpu_stubs import implement
 def install() -> None:
     """Give the stand-ins for ``sgl_kernel`` these bodies."""
     implement(
-        "sgl_kernel", assign_req_to_token_pool_cpu=_store_slots, assign_extend_cache_locs_cpu=_load_slots,
-        assign_draft_cache_locs_contiguous_cpu=_draft_slots, build_draft_decode_metadata_cpu=_draft_table,
-        build_tree_kernel_efficient_cpu=_build_chain, verify_tree_greedy_cpu=_verify_chain,
-        fill_bonus_tokens_cpu=_last_accepted, copy_all_layer_kv_cache_cpu=_move_nothing,
-    )  # fmt: skip
+        "sgl_kernel",
+        assign_req_to_token_pool_cpu=_store_slots,
+        assign_extend_cache_locs_cpu=_load_slots,
+        assign_draft_cache_locs_contiguous_cpu=_draft_slots,
+        build_draft_decode_metadata_cpu=_draft_table,
+        build_tree_kernel_efficient_cpu=_build_chain,
+        verify_tree_greedy_cpu=_verify_chain,
+        fill_bonus_tokens_cpu=_last_accepted,
+        copy_all_layer_kv_cache_cpu=_move_nothing,
+    )
 
 
 def _between(rows: Any, table: Any, begins: Any, ends: Any) -> tuple[Any, Any]:

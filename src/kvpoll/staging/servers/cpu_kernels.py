@@ -89,10 +89,17 @@ def _replace_allocation_kernels() -> None:
 def declare_missing_operators() -> None:
     """SGLang's linear attention and Qwen3.5 look these up when they are imported. The tiny models never call them."""
     for name in (
-        "causal_conv1d_fwd", "causal_conv1d_update", "chunk_gated_delta_rule", "fused_gdn_gating",
-        "fused_sigmoid_gating_delta_rule_update", "fused_qkvzba_split_reshape_cat", "fused_sigmoid_mul",
-        "fused_qk_gemma_rmsnorm", "fused_qk_gemma_rmsnorm_with_gate", "fused_qkvzba_split_reshape_cat_contiguous",
-    ):  # fmt: skip
+        "causal_conv1d_fwd",
+        "causal_conv1d_update",
+        "chunk_gated_delta_rule",
+        "fused_gdn_gating",
+        "fused_sigmoid_gating_delta_rule_update",
+        "fused_qkvzba_split_reshape_cat",
+        "fused_sigmoid_mul",
+        "fused_qk_gemma_rmsnorm",
+        "fused_qk_gemma_rmsnorm_with_gate",
+        "fused_qkvzba_split_reshape_cat_contiguous",
+    ):
         setattr(torch.ops.sgl_kernel, f"{name}_cpu", None)
 
 

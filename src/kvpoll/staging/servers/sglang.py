@@ -118,14 +118,27 @@ class SGLang(Server):
     LOADS: ClassVar = "/v1/loads"
 
     def __init__(
-        self, name: str, model: Path, folder: Path, more: list[str], options: Mapping[str, Any], mistake: str = "",
+        self,
+        name: str,
+        model: Path,
+        folder: Path,
+        more: list[str],
+        options: Mapping[str, Any],
+        mistake: str = "",
         variables: Mapping[str, str] | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         super().__init__(name, folder)
         arguments = [
-            "--model-path", str(model), "--port", str(self.port), *CPU, "--skip-tokenizer-init", "--skip-server-warmup",
-            *MODES[name], *more,
-        ]  # fmt: skip
+            "--model-path",
+            str(model),
+            "--port",
+            str(self.port),
+            *CPU,
+            "--skip-tokenizer-init",
+            "--skip-server-warmup",
+            *MODES[name],
+            *more,
+        ]
         node = flag(more, "--node-rank", 0)
         if flag(more, "--nnodes") > 1 and not node:
             meeting = ["--dist-init-addr", f"127.0.0.1:{free_port()}"]
@@ -159,18 +172,22 @@ class SGLangPair(Pair):
     CAN_DISTURB_BOOTSTRAP: ClassVar = True
 
     def __init__(
-        self, model: Path, folder: Path, connector: str = "kvpoll", options: Mapping[str, Any] | None = None,
-        mistake: str = "", variables: Mapping[str, str] | None = None,
-        arguments: Mapping[str, Sequence[str]] | None = None, has_single: bool = True,
-    ) -> None:  # fmt: skip
+        self,
+        model: Path,
+        folder: Path,
+        connector: str = "kvpoll",
+        options: Mapping[str, Any] | None = None,
+        mistake: str = "",
+        variables: Mapping[str, str] | None = None,
+        arguments: Mapping[str, Sequence[str]] | None = None,
+        has_single: bool = True,
+    ) -> None:
         super().__init__()
         self.variables, self.arguments, self.has_single = variables, arguments or {}, has_single
         self.model, self.folder, self.options, self.mistake = model, folder, options or {}, mistake
         port = free_port()
         self.bootstrap = f"127.0.0.1:{port}"
-        self.backend = [
-            "--disaggregation-transfer-backend", connector, "--disaggregation-bootstrap-port", str(port)
-        ]  # fmt: skip
+        self.backend = ["--disaggregation-transfer-backend", connector, "--disaggregation-bootstrap-port", str(port)]
         if has_single:
             self.third = self.start("single")
         self.prefill, self.decode = self.start("prefill"), self.start("decode")

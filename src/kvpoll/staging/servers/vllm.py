@@ -72,10 +72,24 @@ class VLLM(Server):
     def __init__(self, name: str, model: Path, folder: Path, transfer: Mapping[str, Any], more: Sequence[str]) -> None:
         super().__init__(name, folder)
         arguments = [
-            "--model", str(model),
-            "--served-model-name", "tiny", "--host", "127.0.0.1", "--port", str(self.port), "--dtype", "float32",
-            "--max-model-len", "2048", "--block-size", str(BLOCK), "--max-num-seqs", "8", *more,
-        ]  # fmt: skip
+            "--model",
+            str(model),
+            "--served-model-name",
+            "tiny",
+            "--host",
+            "127.0.0.1",
+            "--port",
+            str(self.port),
+            "--dtype",
+            "float32",
+            "--max-model-len",
+            "2048",
+            "--block-size",
+            str(BLOCK),
+            "--max-num-seqs",
+            "8",
+            *more,
+        ]
         is_pipeline, node = flag(more, "--pipeline-parallel-size") > 1, flag(more, "--node-rank", 0)
         arguments += EAGER_PIPELINE if is_pipeline else ["--enforce-eager"]
         if EXTRA in transfer:
@@ -92,9 +106,15 @@ class VLLM(Server):
     async def complete(self, prompt: Tokens, count: int, kv: Any = None, **more: Any) -> dict[str, Any]:
         """An answer of /v1/completions. Raises Refused."""
         body = {
-            "model": "tiny", "prompt": prompt, "max_tokens": count, "temperature": 0, "ignore_eos": True,
-            "return_token_ids": True, "kv_transfer_params": kv, **more,
-        }  # fmt: skip
+            "model": "tiny",
+            "prompt": prompt,
+            "max_tokens": count,
+            "temperature": 0,
+            "ignore_eos": True,
+            "return_token_ids": True,
+            "kv_transfer_params": kv,
+            **more,
+        }
         found: dict[str, Any] = await self.post("/v1/completions", body)
         return found
 
@@ -117,9 +137,15 @@ class VLLMPair(Pair):
     CAN_ABORT: ClassVar = False
 
     def __init__(
-        self, model: Path, folder: Path, connector: str = "kvpoll", options: Mapping[str, Any] | None = None,
-        policy: str = "recompute", arguments: Mapping[str, Sequence[str]] | None = None, role: str = "",
-    ) -> None:  # fmt: skip
+        self,
+        model: Path,
+        folder: Path,
+        connector: str = "kvpoll",
+        options: Mapping[str, Any] | None = None,
+        policy: str = "recompute",
+        arguments: Mapping[str, Sequence[str]] | None = None,
+        role: str = "",
+    ) -> None:
         super().__init__()
         self.model, self.folder, self.connector, self.options = model, folder, connector, options or {}
         self.policy, self.arguments, self.role = policy, arguments or {}, role
@@ -139,9 +165,11 @@ class VLLMPair(Pair):
         own = {"bootstrap": self.bootstrap} if name == "prefill" else {"name": "D0"}
         own = {} if self.role else own
         return {
-            "kv_connector": made, "kv_connector_module_path": module, **role,
+            "kv_connector": made,
+            "kv_connector_module_path": module,
+            **role,
             EXTRA: {**own, "trace": str(self.folder / f"{name}.jsonl"), **self.options},
-        }  # fmt: skip
+        }
 
     async def single(self, prompt: Tokens, count: int) -> Tokens:
         """Prefill generates by itself too. The salt keeps it from what it has cached, and others from this."""

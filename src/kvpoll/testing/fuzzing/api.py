@@ -23,9 +23,14 @@ from kvpoll.testing.fuzzing.search import Report, Search, finding_of
 
 
 def fuzz(
-    backend: Any, *, budget_s: float = 60.0, seed: int = 0, until: Callable[[Finding], bool] | None = None,
-    progress: Callable[[Report], None] | None = None, log: Path | None = None,
-) -> Report:  # fmt: skip
+    backend: Any,
+    *,
+    budget_s: float = 60.0,
+    seed: int = 0,
+    until: Callable[[Finding], bool] | None = None,
+    progress: Callable[[Report], None] | None = None,
+    log: Path | None = None,
+) -> Report:
     """Search a backend for violations of the invariants, in a network namespace of its own.
 
     backend: "mooncake", "nixl" or "kvpoll"; a ``BackendClasses``; a subclass of ``BackendConformance``; or a driver.

@@ -146,9 +146,12 @@ def install() -> None:
             for name, real in _REAL.items():
                 holder.update({key: replacements[name] for key, value in holder.items() if value is real})
     for owner, name, replacement in (
-        (threading.Condition, "wait", _wait), (selectors.EpollSelector, "select", _select), (zmq.Poller, "poll", _poll),
-        (socket.socket, "recv", _receive), (socket.socket, "recv_into", _receive),
-    ):  # fmt: skip
+        (threading.Condition, "wait", _wait),
+        (selectors.EpollSelector, "select", _select),
+        (zmq.Poller, "poll", _poll),
+        (socket.socket, "recv", _receive),
+        (socket.socket, "recv_into", _receive),
+    ):
         setattr(owner, name, replacement(getattr(owner, name)))
 
 

@@ -75,10 +75,15 @@ class Finding:
     def save(self, path: Path, backend: str = "") -> None:
         """Write the file. backend: a note for the reader; replaying never loads it."""
         header = {
-            "kvpoll_trace": 1, "kvpoll_fuzz": FORMAT, "case": msgspec.to_builtins(self.case), "backend": backend,
-            "title": "; ".join(describe(self.case)), "steps": "news", "invariants": self.invariants,
+            "kvpoll_trace": 1,
+            "kvpoll_fuzz": FORMAT,
+            "case": msgspec.to_builtins(self.case),
+            "backend": backend,
+            "title": "; ".join(describe(self.case)),
+            "steps": "news",
+            "invariants": self.invariants,
             "bounds": self.bounds._asdict(),
-        }  # fmt: skip
+        }
         lines = [json.dumps(header), *map(encode, self.events)]
         path.write_text("\n".join(lines) + "\n", encoding="utf-8")
 

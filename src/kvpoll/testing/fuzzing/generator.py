@@ -105,9 +105,14 @@ def _batch(seed: str, strategy: st.SearchStrategy[Case]) -> list[Case]:
 
     @hypothesis.seed(seed)
     @hypothesis.settings(
-        max_examples=BATCH, database=None, deadline=None, derandomize=False, phases=[hypothesis.Phase.generate],
-        suppress_health_check=list(hypothesis.HealthCheck), verbosity=hypothesis.Verbosity.quiet,
-    )  # fmt: skip
+        max_examples=BATCH,
+        database=None,
+        deadline=None,
+        derandomize=False,
+        phases=[hypothesis.Phase.generate],
+        suppress_health_check=list(hypothesis.HealthCheck),
+        verbosity=hypothesis.Verbosity.quiet,
+    )
     @hypothesis.given(strategy)
     def collect(case: Case) -> None:
         drawn.append(case)

@@ -125,10 +125,18 @@ def start_scheduler(launch: Launch) -> Callable[[], None]:
     if node.tp or node.pp or node.dp:
         _wait_until_listening(launch.meeting_port)
     call_with(
-        scheduler.run_scheduler_process, server_args=arguments, port_args=ports, gpu_id=0, pp_rank=node.pp,
-        tp_rank=node.dp * engine.tp + node.tp, dp_rank=node.dp if engine.dp > 1 else None, attn_cp_rank=0,
-        moe_dp_rank=0, moe_ep_rank=0, pipe_writer=SimpleNamespace(send=lambda _: None),
-    )  # fmt: skip
+        scheduler.run_scheduler_process,
+        server_args=arguments,
+        port_args=ports,
+        gpu_id=0,
+        pp_rank=node.pp,
+        tp_rank=node.dp * engine.tp + node.tp,
+        dp_rank=node.dp if engine.dp > 1 else None,
+        attn_cp_rank=0,
+        moe_dp_rank=0,
+        moe_ep_rank=0,
+        pipe_writer=SimpleNamespace(send=lambda _: None),
+    )
     return loops[0]
 
 
@@ -136,9 +144,18 @@ def _arguments(launch: Launch) -> Any:
     side = "decode" if launch.node.side == "decode" else "prefill"
     engine = launch.topology.engine(side)
     flags = [
-        *FLAGS, "--model-path", str(launch.folder), "--disaggregation-mode", side, "--pp-size", str(engine.pp),
-        "--tp-size", str(engine.tp * engine.dp), "--disaggregation-transfer-backend", launch.backend,
-    ]  # fmt: skip
+        *FLAGS,
+        "--model-path",
+        str(launch.folder),
+        "--disaggregation-mode",
+        side,
+        "--pp-size",
+        str(engine.pp),
+        "--tp-size",
+        str(engine.tp * engine.dp),
+        "--disaggregation-transfer-backend",
+        launch.backend,
+    ]
     if "attn_dp_size" in getattr(server_args.ServerArgs, "__struct_fields__", ()):
         flags += ["--attn-dp-size", str(engine.dp)]
     elif engine.dp > 1:

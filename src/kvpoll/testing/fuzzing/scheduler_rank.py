@@ -200,10 +200,18 @@ def _request(number: int, room: int) -> Any:
     sampling.normalize(None)
     is_array = "array" in str(inspect.signature(kind).parameters["input_ids"].annotation)
     return call_with(
-        kind, rid=_rid(number), input_ids=array("q", prompt) if is_array else prompt, sampling_params=sampling,
-        return_logprob=False, logprob_start_len=-1, top_logprobs_num=0, stream=False, bootstrap_host="127.0.0.1",
-        bootstrap_port=PORT, bootstrap_room=room,
-    )  # fmt: skip
+        kind,
+        rid=_rid(number),
+        input_ids=array("q", prompt) if is_array else prompt,
+        sampling_params=sampling,
+        return_logprob=False,
+        logprob_start_len=-1,
+        top_logprobs_num=0,
+        stream=False,
+        bootstrap_host="127.0.0.1",
+        bootstrap_port=PORT,
+        bootstrap_room=room,
+    )
 
 
 def _rid(number: int) -> str:

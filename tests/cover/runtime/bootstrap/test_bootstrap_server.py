@@ -59,12 +59,24 @@ def test_the_answers_of_sglang_field_by_field() -> None:
             answer = put(target, rank(tp, prefill_http_port=30080, load_balance_method="round_robin"))
             assert (answer.status_code, answer.text) == (200, "OK")
         assert route(target).json() == {
-            "attn_tp_size": 2, "attn_cp_size": 1, "dp_size": 1, "pp_size": 1, "page_size": 16,
-            "kv_cache_dtype": "bfloat16", "follow_bootstrap_room": False, "enable_dsa_cache_layer_split": False,
-            "decode_allocation_policy": "early", "enable_kv_cache_sharding": False, "prefill_http_port": 30080,
-            "target_tp_rank": None, "target_tp_ranks": None, "target_cp_ranks": None, "target_pp_ranks": None,
-            "required_dst_info_num": None, "required_prefill_response_num": None,
-        }  # fmt: skip
+            "attn_tp_size": 2,
+            "attn_cp_size": 1,
+            "dp_size": 1,
+            "pp_size": 1,
+            "page_size": 16,
+            "kv_cache_dtype": "bfloat16",
+            "follow_bootstrap_room": False,
+            "enable_dsa_cache_layer_split": False,
+            "decode_allocation_policy": "early",
+            "enable_kv_cache_sharding": False,
+            "prefill_http_port": 30080,
+            "target_tp_rank": None,
+            "target_tp_ranks": None,
+            "target_cp_ranks": None,
+            "target_pp_ranks": None,
+            "required_dst_info_num": None,
+            "required_prefill_response_num": None,
+        }
         assert route(target, 1).json() == {"rank_ip": "127.0.0.1", "rank_port": 30001}
         assert route(target, 2).status_code == 404
         assert ask(target, "POST", "/route").status_code == ask(target, "HEAD", "/route").status_code == 405
@@ -152,8 +164,12 @@ def test_a_newer_life_retires_the_endpoint_of_its_predecessor() -> None:
     with server() as target:
         put(target, rank(0, 1, process_epoch=1, rank_name="P0/tp0", node="host-a"))
         assert route(target, 0).json() == {
-            "rank_ip": "127.0.0.1", "rank_port": 30000, "process_epoch": 1, "rank_name": "P0/tp0", "node": "host-a",
-        }  # fmt: skip
+            "rank_ip": "127.0.0.1",
+            "rank_port": 30000,
+            "process_epoch": 1,
+            "rank_name": "P0/tp0",
+            "node": "host-a",
+        }
         assert put(target, rank(0, 1, process_epoch=2, rank_port=31000)).status_code == 200
         assert route(target, 0).json() == {"rank_ip": "127.0.0.1", "rank_port": 31000, "process_epoch": 2}
 
@@ -343,9 +359,12 @@ def test_writes_need_the_token_and_reads_do_not() -> None:
     bearer = {"Authorization": "Bearer secret-1"}
     with server(token="secret-1") as target:
         wrong: list[dict[str, str]] = [
-            {}, {"Authorization": "Bearer secret-2"}, {"Authorization": "Bearer secret-1x"},
-            {"Authorization": "Basic secret-1"}, {"Authorization": "secret-1"},
-        ]  # fmt: skip
+            {},
+            {"Authorization": "Bearer secret-2"},
+            {"Authorization": "Bearer secret-1x"},
+            {"Authorization": "Basic secret-1"},
+            {"Authorization": "secret-1"},
+        ]
         for headers in wrong:
             answer = ask(target, "PUT", "/route", json=rank(0, 1).as_json(), headers=headers)
             assert (answer.status_code, answer.headers["WWW-Authenticate"]) == (401, "Bearer")

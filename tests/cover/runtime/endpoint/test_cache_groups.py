@@ -46,11 +46,16 @@ def written(source, target):
         theirs = next((each for _, each in source.layout.groups if each.name == group.name), None)
         found[group.name] = {
             page: next(
-                (each for each in range(theirs.pages if theirs else 0)
-                 if all((source.get(*plane, each) == target.get(*plane, page)).all() for plane in group.planes)), None
+                (
+                    each
+                    for each in range(theirs.pages if theirs else 0)
+                    if all((source.get(*plane, each) == target.get(*plane, page)).all() for plane in group.planes)
+                ),
+                None,
             )
-            for page in range(group.pages) if any(target.get(*plane, page).any() for plane in group.planes)
-        }  # fmt: skip
+            for page in range(group.pages)
+            if any(target.get(*plane, page).any() for plane in group.planes)
+        }
     return found
 
 

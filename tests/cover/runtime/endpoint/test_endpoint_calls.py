@@ -69,9 +69,11 @@ def test_calls_that_cannot_mean_anything_are_refused_and_change_nothing(stage: S
     with pytest.raises(TransferError, match="is WaitingForInput; its pages are whole"):
         target.commit()
     for pages, says in (
-        ([], "no pages"), ([1, 1], "page 1 is given twice"), ([64], "page 64 is outside the pool of 64"),
+        ([], "no pages"),
+        ([1, 1], "page 1 is given twice"),
+        ([64], "page 64 is outside the pool of 64"),
         ([-1], "page -1 is outside"),
-    ):  # fmt: skip
+    ):
         with pytest.raises(TransferError, match=says):
             target.publish(pages)
     assert target.pages_free, "a refused call takes nothing"
@@ -135,10 +137,12 @@ def test_prefills_pages_are_read_by_several_transfers_at_once(stage: Stage) -> N
 def test_rooms_and_attempts(stage: Stage) -> None:
     """Whatever is wrong with a request fails that request; nothing is raised into the engine."""
     for transfer, says in (
-        (stage.prefill.admit(0), "bad_room"), (stage.prefill.admit(1, attempt=-1), "bad_room"),
+        (stage.prefill.admit(0), "bad_room"),
+        (stage.prefill.admit(1, attempt=-1), "bad_room"),
         (stage.decode.admit(1, "nowhere"), "bad_address: 'nowhere'"),
-        (stage.prefill.admit("1"), "bad_room"), (stage.decode.admit(1, None), "bad_address"),  # type: ignore[arg-type]
-    ):  # fmt: skip
+        (stage.prefill.admit("1"), "bad_room"),
+        (stage.decode.admit(1, None), "bad_address"),  # type: ignore[arg-type]
+    ):
         assert transfer.poll() == KVPoll.Failed and (transfer.failure or "").startswith(says)
         transfer.release()
         assert transfer.is_over
@@ -409,9 +413,11 @@ def test_waiting_in_a_callback_is_refused(stage: Stage) -> None:
 
     def waits(end: PrefillTransfer, poll: KVPoll) -> None:
         for call in (
-            lambda: end.wait(timeout_s=1), lambda: end.wait_pages_free(1), lambda: stage.prefill.drain(1),
+            lambda: end.wait(timeout_s=1),
+            lambda: end.wait_pages_free(1),
+            lambda: stage.prefill.drain(1),
             lambda: stage.prefill.wait_registered(1),
-        ):  # fmt: skip
+        ):
             try:
                 call()
             except TransferError as error:

@@ -69,11 +69,15 @@ def serve(address: str, prefills: list[PrefillEndpoint], decodes: list[DecodeEnd
         assert end.wait(timeout_s=LIMIT_S) == KVPoll.Success, end.failure
     assert all((said := target.aux()) is not None and said.first_token == room for target in targets)
     right = all(
-        (endpoint.pool.get(*plane, page + 2).reshape(endpoint.pool.layout.page_shape)[:, own]
-         == head(endpoint.pool.layout.first_head + own, page)).all()
-        for endpoint in decodes for plane in WHOLE.planes for page in (0, 1)
+        (
+            endpoint.pool.get(*plane, page + 2).reshape(endpoint.pool.layout.page_shape)[:, own]
+            == head(endpoint.pool.layout.first_head + own, page)
+        ).all()
+        for endpoint in decodes
+        for plane in WHOLE.planes
+        for page in (0, 1)
         for own in range(endpoint.pool.layout.local_heads)
-    )  # fmt: skip
+    )
     for end in (*targets, *sources):
         end.release()
         assert end.wait_pages_free(LIMIT_S)
@@ -263,8 +267,9 @@ def test_memory_of_an_engine_in_two_groups_is_sent_in_chunks() -> None:
     layout = replace(caches, more=(states,))
     apart = {
         plane: torch.zeros((group.pages, *group.page_shape), dtype=torch.uint8)
-        for group in (caches, states) for plane in group.planes
-    }  # fmt: skip
+        for group in (caches, states)
+        for plane in group.planes
+    }
     region = allocate(caches.pages * caches.page_bytes * 2)
     blocks = as_tensor(region).view(caches.pages, 2, *caches.page_shape)
     rest = allocate(states.kv_bytes)

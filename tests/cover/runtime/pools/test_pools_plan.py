@@ -36,9 +36,19 @@ class Model:
 
     def layout(self, layers: tuple[int, ...], tp_size: int, tp_rank: int, pages: int) -> Layout:
         return Layout(
-            layers, pages, self.page_tokens, self.heads, self.head_dim, "float32", self.kind, self.order,  # type: ignore[arg-type]
-            tp_rank, tp_size, rows=2, row_bytes=8,
-        )  # fmt: skip
+            layers,
+            pages,
+            self.page_tokens,
+            self.heads,
+            self.head_dim,
+            "float32",
+            self.kind,
+            self.order,  # type: ignore[arg-type]
+            tp_rank,
+            tp_size,
+            rows=2,
+            row_bytes=8,
+        )
 
     def prefill(self, pages: int) -> list[Layout]:
         ranks = product(self.stages, range(self.prefill_tp))
@@ -57,8 +67,10 @@ def models(draw: st.DrawFn) -> Model:
     decode_tp = draw(sizes.filter(lambda size: max(size, prefill_tp) % min(size, prefill_tp) == 0))
     kind = draw(st.sampled_from(["mha", "mla"]))
     fits = [
-        heads for heads in (1, 2, 3, 4, 6, 8, 12) if all(max(heads, tp) % min(heads, tp) == 0 for tp in (prefill_tp, decode_tp))
-    ]  # fmt: skip
+        heads
+        for heads in (1, 2, 3, 4, 6, 8, 12)
+        if all(max(heads, tp) % min(heads, tp) == 0 for tp in (prefill_tp, decode_tp))
+    ]
     layers = draw(st.lists(st.integers(0, 9), min_size=1, max_size=4, unique=True).map(sorted))
     cut = draw(st.integers(1, len(layers)))
     stages = tuple(tuple(part) for part in (layers[:cut], layers[cut:]) if part)
@@ -167,8 +179,11 @@ def test_of_mla_ranks_the_first_writes_and_the_dummies_have_no_share() -> None:
     ]
     assert Copier(ranks[1], halves[0]).copies([0], [1]).total == 0
     assert [[share(each, target) is not None for each in halves] for target in ranks] == [
-        [True, False], [True, False], [False, True], [False, True],
-    ]  # fmt: skip
+        [True, False],
+        [True, False],
+        [False, True],
+        [False, True],
+    ]
 
 
 def test_an_aux_row_is_one_range_behind_the_pages() -> None:
@@ -180,8 +195,10 @@ def test_an_aux_row_is_one_range_behind_the_pages() -> None:
     with pytest.raises(BadInput, match="aux row 4 is outside the pool of 4 rows"):
         Copier(ONE, ONE).copies([], [], (0, 4))
     assert [column.tolist()[-1] for column in Copier(ONE, ONE).copies([1], [2], (1, 3))] == [
-        ONE.kv_bytes + 64, ONE.kv_bytes + 3 * 64, 64
-    ]  # fmt: skip
+        ONE.kv_bytes + 64,
+        ONE.kv_bytes + 3 * 64,
+        64,
+    ]
     for source, target in ((ONE, replace(ONE, row_bytes=128)), (replace(ONE, row_bytes=128), ONE)):
         assert Copier(source, target).copies([], [], (0, 0)).nbytes.tolist() == [ONE.row_bytes]
 

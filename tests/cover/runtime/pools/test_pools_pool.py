@@ -201,12 +201,24 @@ def test_tensors_that_do_not_fit_are_named() -> None:
     here = (3, "v")
     bad = {
         "the tensor of layer 3, part 'v' is missing": {key: each for key, each in good.items() if key != here},
-        r"layer 3, part 'v': the tensor is torch.float32, the layout says torch.bfloat16": {**good, here: torch.zeros(20, 2, 4)},
-        r"layer 3, part 'v': the tensor has 32 bytes in .16,., the layout says 5 pages of 128": {**good, here: torch.zeros(16, dtype=torch.bfloat16)},
-        r"layer 3, part 'v': a page is not contiguous": {**good, here: torch.zeros(5, 8, 4, 2, dtype=torch.bfloat16).transpose(1, 3)},
+        r"layer 3, part 'v': the tensor is torch.float32, the layout says torch.bfloat16": {
+            **good,
+            here: torch.zeros(20, 2, 4),
+        },
+        r"layer 3, part 'v': the tensor has 32 bytes in .16,., the layout says 5 pages of 128": {
+            **good,
+            here: torch.zeros(16, dtype=torch.bfloat16),
+        },
+        r"layer 3, part 'v': a page is not contiguous": {
+            **good,
+            here: torch.zeros(5, 8, 4, 2, dtype=torch.bfloat16).transpose(1, 3),
+        },
         r"the layout has no plane \(9, 'k'\)": {**good, (9, "k"): good[here]},
-        r"tensors on cpu and meta; all must be on one device": {**good, here: torch.zeros(20, 2, 8, dtype=torch.bfloat16, device="meta")},
-    }  # fmt: skip
+        r"tensors on cpu and meta; all must be on one device": {
+            **good,
+            here: torch.zeros(20, 2, 8, dtype=torch.bfloat16, device="meta"),
+        },
+    }
     for problem, tensors in bad.items():
         with pytest.raises(BadInput, match=problem):
             KVPool.adopt(LAYOUT, tensors)  # type: ignore[arg-type]

@@ -40,9 +40,13 @@ def test_the_factory_imports_no_engine() -> None:
     heavy = ["torch", "triton", "mooncake", "nixl_cu12", "zmq"]
     source = str(Path(__file__).parents[4] / "src")
     told = subprocess.run(
-        [sys.executable, "-P", "-c", script % heavy], env={"PYTHONPATH": source}, capture_output=True, text=True,
-        timeout=LIMIT_S, check=True,
-    )  # fmt: skip
+        [sys.executable, "-P", "-c", script % heavy],
+        env={"PYTHONPATH": source},
+        capture_output=True,
+        text=True,
+        timeout=LIMIT_S,
+        check=True,
+    )
     assert told.stdout == "[]\n"
     assert set(NAMES) == {"shm", "tcp", "mooncake", "nixl", "cuda_ipc"}
 

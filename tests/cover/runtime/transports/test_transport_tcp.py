@@ -276,9 +276,15 @@ def test_a_writer_reaches_the_pages_that_were_published_to_it_and_no_others(owne
     raw.sendall(frame((0, 8), number=8, room=Incarnation(4711, 0, 1)) + b"\xdd" * 8)
     assert answer(raw) == wire.Answer(wire.REVOKED, 8), "nothing was published for this request"
     for bad in (
-        (page, 8), (2 * page - 1, 8), (3 * page, 2 * page), (5 * page, 2 * page), (7 * page, 2 * page),
-        (layout.row_offset(1) - 1, 8), (layout.row_offset(1) + 60, 8), (layout.row_offset(3), 8),
-    ):  # fmt: skip
+        (page, 8),
+        (2 * page - 1, 8),
+        (3 * page, 2 * page),
+        (5 * page, 2 * page),
+        (7 * page, 2 * page),
+        (layout.row_offset(1) - 1, 8),
+        (layout.row_offset(1) + 60, 8),
+        (layout.row_offset(3), 8),
+    ):
         with owner.greeted() as raw:
             raw.sendall(frame((2 * page, 8), bad) + b"\xdd" * (8 + bad[1]))
             assert is_closed(raw), bad
@@ -408,9 +414,8 @@ class SilentOwner:
         self.listener = socket.create_server(("127.0.0.1", 0))
         self.connections: list[socket.socket] = []
         self.descriptor = descriptors.encode(
-            "tcp",
-            wire.Descriptor("decode0", 1, "127.0.0.1", self.listener.getsockname()[1], b"A" * 32, [NBYTES]),
-        )  # fmt: skip
+            "tcp", wire.Descriptor("decode0", 1, "127.0.0.1", self.listener.getsockname()[1], b"A" * 32, [NBYTES])
+        )
         self.welcomes = threading.Semaphore(0)
         self.greeted = 0
         threading.Thread(target=self._run, daemon=True).start()
