@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import itertools
+import random
 from collections.abc import Iterator
 from typing import Any, Final
 
 import hypothesis
 from hypothesis import strategies as st
 
-from kvpoll.testing.fuzzing.case import SIDES, Abort, Case, Engine, Fault, Request, Step, Topology, Wait, ingredients
+from kvpoll.testing.fuzzing.case import SIDES, Abort, Case, Engine, Fault, Request, Step, Topology, Wait
 
 DURATIONS_S: Final = (0.5, 3.0, 8.0, 20.0, 45.0)
 """From below a heartbeat interval to above the timeouts."""
@@ -18,9 +19,10 @@ TURNS: Final = (1, 2, 3, 4, 5, 6, 10)
 """A healthy request takes about six scheduler steps."""
 
 DISTURBANCES_MAX: Final = 3
-BATCH: Final = 100
-KINDS_MAX: Final = (1, 1, 3)
-"""How many kinds of disturbance the cases of successive batches combine. Simple cases run and shrink faster."""
+BATCH, KEPT = 40, 8
+"""How many cases Hypothesis draws at a time, and how many of them are run."""
+
+MIXED_PER_ROUND: Final = 10
 
 _durations: Final = st.sampled_from(DURATIONS_S)
 _sides: Final = st.sampled_from(SIDES)
@@ -28,8 +30,9 @@ _sides: Final = st.sampled_from(SIDES)
 
 def _faults(kinds: tuple[str, ...], targets: tuple[str, ...]) -> Iterator[st.SearchStrategy[Step]]:
     for kind in kinds:
-        spared = st.sampled_from((0, 1, 1, 2) if kind.startswith("message") else (0,))
-        yield st.builds(Fault, st.just(kind), st.sampled_from(targets), _durations, st.sampled_from(range(4)), spared)
+        for spared in range(3 if kind.startswith("message") else 1):
+            target, rank = st.sampled_from(targets), st.sampled_from(range(4))
+            yield st.builds(Fault, st.just(kind), target, _durations, rank, st.just(spared))
 
 
 DISTURBANCES: Final[list[st.SearchStrategy[Any]]] = [
@@ -64,14 +67,13 @@ def topologies(draw: st.DrawFn, pipelines: bool = False) -> Topology:
 
 
 @st.composite
-def cases(draw: st.DrawFn, pipelines: bool = False, kinds_max: int = 3) -> Case:
+def cases(draw: st.DrawFn, kinds: st.SearchStrategy[list[st.SearchStrategy[Any]]], pipelines: bool = False) -> Case:
     """A case uses only a few kinds of disturbance, so that a frequent violation does not hide the others.
 
     A fault is usually followed by a request that meets it, and an abort usually has a fresh request to hit.
     """
     topology = draw(topologies(pipelines))
-    kinds = draw(st.lists(st.sampled_from(range(len(DISTURBANCES))), min_size=1, max_size=kinds_max, unique=True))
-    disturbance = st.one_of([DISTURBANCES[kind] for kind in kinds])
+    disturbance = st.one_of(draw(kinds))
     actions = [Request(room=0)] * draw(st.sampled_from((1, 0)))
     for each in draw(st.lists(disturbance, min_size=1, max_size=DISTURBANCES_MAX)):
         before = draw(st.sampled_from((1, 1, 0) if isinstance(each, Abort) else (0, 0, 1)))
@@ -90,20 +92,26 @@ def cases(draw: st.DrawFn, pipelines: bool = False, kinds_max: int = 3) -> Case:
 
 
 def generate(seed: int, pipelines: bool = False) -> Iterator[Case]:
-    """An endless stream of different cases, the same for the same seed and Hypothesis release."""
+    """An endless stream of different cases, the same for the same seed and Hypothesis release.
+
+    Each round has one case for every kind of disturbance, so that none depends on luck, and then some that mix kinds.
+    """
+    kinds = [st.just([each]) for each in DISTURBANCES]
+    random.Random(seed).shuffle(kinds)
+    single = [_stream(f"{seed}/{number}", cases(each, pipelines)) for number, each in enumerate(kinds)]
+    mixes = st.lists(st.sampled_from(DISTURBANCES), min_size=2, max_size=3, unique_by=id)
+    mixed = _stream(f"{seed}/mixed", cases(mixes, pipelines))
     seen: set[Case] = set()
-    for batch, kinds_max in enumerate(itertools.cycle(KINDS_MAX)):
-        for case in _batch(f"{seed}/{batch}", cases(pipelines, kinds_max)):
-            if case not in seen:
-                seen.add(case)
-                yield case
+    for stream in itertools.cycle([*single, *[mixed] * MIXED_PER_ROUND]):
+        if (case := next(stream)) not in seen:
+            seen.add(case)
+            yield case
 
 
-def _batch(seed: str, strategy: st.SearchStrategy[Case]) -> list[Case]:
-    """Hypothesis follows a case with several variations of it. Only one is kept for each set of disturbances."""
+def _stream(seed: str, strategy: st.SearchStrategy[Case]) -> Iterator[Case]:
+    """Hypothesis starts with the simplest cases, and follows each with variations of it. So a batch is sampled."""
     drawn: list[Case] = []
 
-    @hypothesis.seed(seed)
     @hypothesis.settings(
         max_examples=BATCH,
         database=None,
@@ -117,11 +125,7 @@ def _batch(seed: str, strategy: st.SearchStrategy[Case]) -> list[Case]:
     def collect(case: Case) -> None:
         drawn.append(case)
 
-    collect()
-    return list({_disturbances(case): case for case in drawn}.values())
-
-
-def _disturbances(case: Case) -> tuple[frozenset[str], int]:
-    """The kinds of disturbance in a case, and after how many messages its first fault strikes."""
-    spared = next((step.spared for step in case.steps if isinstance(step, Fault)), 0)
-    return ingredients(Case(Topology(Engine(dp=2)), case.steps)), spared
+    for batch in itertools.count():
+        drawn.clear()
+        hypothesis.seed(f"{seed}/{batch}")(collect)()
+        yield from random.Random(f"{seed}/{batch}").sample(drawn, min(KEPT, len(drawn)))
