@@ -48,7 +48,7 @@ help:
 	@echo 'make test-dynamo   both engines behind Dynamo, with the commands of docs/dynamo.md'
 	@echo 'make test-pythons  the wheel in Python 3.11 to 3.14 from conda-forge (needs micromamba; PYTHONS=3.14 selects)'
 	@echo 'make incidents     every incident on both engines, with kvpoll and built-in connectors (an hour)'
-	@echo 'make lint          ruff check, ruff format --check, mypy --strict'
+	@echo 'make lint          ruff check, ruff format --check, import-linter, mypy --strict'
 	@echo 'make format        apply the fixes and formatting of ruff'
 	@echo 'make bench         benchmark kvpoll against other tools (ARGS="steps" selects parts)'
 	@echo 'make attack        rerun the attacks that once broke the runtime (ARGS="d12 d21" selects)'
@@ -62,7 +62,7 @@ help:
 	@echo 'make differential  compare generated scenarios in the simulator and on real endpoints (SEEDS="0 20", ten minutes)'
 	@echo 'make figures       draw every race before and after its fix, into reports/figures (needs chromium)'
 	@echo 'make docs          generate docs/protocol.md, docs/diagrams, docs/commands.md and the tables of races, defects and hooks'
-	@echo 'make matrix        check every invariant under every profile, into reports/matrix.md (25 minutes)'
+	@echo 'make matrix        check every invariant under every profile, into reports/matrix.md (30 minutes)'
 	@echo 'make sameness      the branches of statemachine/ that only real engines execute, into reports/sameness.md (an hour)'
 	@echo 'make mutants       check that each invariant catches a deliberate mistake'
 	@echo 'make reductions    compare the verdicts of the explorer with and without its reductions (ARGS selects cases)'
@@ -301,6 +301,7 @@ define CHECKS
 failed=''; \
 echo '+ ruff check .'; $(RUN) ruff check . || failed="$$failed ruff-check"; \
 echo '+ ruff format --check .'; $(RUN) ruff format --check . || failed="$$failed ruff-format"; \
+echo '+ lint-imports'; $(VENV)/bin/lint-imports --no-cache || failed="$$failed import-linter"; \
 echo '+ mypy -p kvpoll'; $(RUN) mypy -p kvpoll || failed="$$failed mypy"
 endef
 

@@ -7,9 +7,9 @@ the simulator before it is written down.
 
 from __future__ import annotations
 
+import ast
 import functools
 import gc
-import ast
 import hashlib
 import json
 import math

@@ -13,9 +13,13 @@ import mmap
 import os
 import platform
 import socket
+import struct
 import sys
+from pathlib import Path
 from typing import Final
 
+CLONE_NEWUSER, CLONE_NEWNET = 0x1000_0000, 0x4000_0000
+SIOCSIFFLAGS, IFF_UP, IFF_LOOPBACK = 0x8914, 0x1, 0x8
 MFD_CLOEXEC: Final[int] = getattr(os, "MFD_CLOEXEC", 1)
 MFD_ALLOW_SEALING: Final[int] = getattr(os, "MFD_ALLOW_SEALING", 2)
 F_ADD_SEALS: Final[int] = getattr(fcntl, "F_ADD_SEALS", 1033)
@@ -47,3 +51,18 @@ def memfd_create(name: str, flags: int = MFD_CLOEXEC) -> int:
     if file < 0:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
     return file
+
+
+def leave_network() -> None:
+    """Move this process into a new network namespace that has only loopback. Raises OSError if that is not permitted.
+
+    Without root this needs a user namespace, which only a process with one thread can enter.
+    """
+    libc, user, group = ctypes.CDLL(None, use_errno=True), os.getuid(), os.getgid()
+    if libc.unshare(CLONE_NEWNET):
+        if libc.unshare(CLONE_NEWUSER | CLONE_NEWNET):
+            raise OSError(ctypes.get_errno(), f"cannot create a network namespace: {os.strerror(ctypes.get_errno())}")
+        for name, text in (("setgroups", "deny"), ("uid_map", f"0 {user} 1"), ("gid_map", f"0 {group} 1")):
+            Path("/proc/self", name).write_text(text, encoding="ascii")
+    with socket.socket() as control:
+        fcntl.ioctl(control, SIOCSIFFLAGS, struct.pack("16sH22x", b"lo", IFF_UP | IFF_LOOPBACK))

@@ -314,7 +314,7 @@ class RoomMachine(Machine):
 
 
 def _misfit(row: Row, fact: str, detail: Any) -> BadInput:
-    """The error for a row whose guard or update needs a detail that its fact lacks, as can happen in a user's defect."""
+    """The error for a row whose guard or update needs a detail that its fact lacks."""
     return BadInput(f"{row.place}: this row asks for what {fact} does not tell ({detail!r})")
 
 

@@ -65,7 +65,7 @@ class Queued(NamedTuple):
 
 
 class Collective(NamedTuple):
-    """One collective call: the mask of the ranks that have entered, and the kind and shape that the first one passed."""
+    """One collective call: the mask of the ranks that have entered, and the first one's kind and shape."""
 
     state: str = "Open"
     entered: int = 0

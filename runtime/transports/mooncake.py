@@ -19,7 +19,6 @@ What was measured and what is done about it:
 
 from __future__ import annotations
 
-import ctypes
 import fcntl
 import os
 import socket
@@ -30,6 +29,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from kvpoll.runtime.addresses import advertised, resolve
+from kvpoll.runtime.linux import leave_network as leave_network
 from kvpoll.runtime.transports.cuda_device import index_of
 from kvpoll.runtime.transports.engine import load_engine
 from kvpoll.runtime.transports.generations import AgentTransport
@@ -43,13 +43,9 @@ ISOLATE: Final = (
     "start the process in a namespace of its own: unshare -rn sh -c 'ip link set lo up; exec \"$@\"' - COMMAND"
 )
 
-_CLONE_NEWUSER: Final = 0x1000_0000
-_CLONE_NEWNET: Final = 0x4000_0000
 _SIOCGIFFLAGS: Final = 0x8913
-_SIOCSIFFLAGS: Final = 0x8914
 _UP: Final = 0x1
 _LOOPBACK: Final = 0x8
-_RUNNING: Final = 0x40
 _IFREQ: Final = struct.Struct("16sH22x")
 
 
@@ -63,17 +59,6 @@ def open_interfaces() -> list[str]:
         raise OSError(f"the flags of interfaces cannot be read on {sys.platform}")
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asked:
         return [name for _, name in socket.if_nameindex() if _flags(asked, name) & (_UP | _LOOPBACK) == _UP]
-
-
-def leave_network() -> None:
-    """Give this process, which may have one thread only, a network of its own with nothing but loopback. Raises OSError
-    without the right to.
-    """
-    if ctypes.CDLL(None, use_errno=True).unshare(_CLONE_NEWUSER | _CLONE_NEWNET):
-        raise OSError(ctypes.get_errno(), "cannot create a network namespace")
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asked:
-        flags = _flags(asked, "lo") | _UP | _RUNNING
-        fcntl.ioctl(asked, _SIOCSIFFLAGS, _IFREQ.pack(b"lo", flags))
 
 
 def _flags(asked: socket.socket, name: str) -> int:

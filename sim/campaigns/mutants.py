@@ -470,7 +470,7 @@ _ROWS: tuple[tuple[str, str, str, str, Callable[..., Any]], ...] = (
     ("L9", "a grant is asked for only once", "a grant is lost",
      RANKS + "sender.Sender.restored", nothing),
     ("L9", "a restarted server is not told the DP ranks", "the bootstrap server forgets a DP rank",
-     RANKS + "registration.Registrar._tell_again", nothing),
+     RANKS + "registration.Registrar._resend_all", nothing),
     ("R1", "a finished transfer keeps its source pages", "one request",
      RANKS + "sender.Sender.release_pages", nothing),
     ("R1", "a failed write keeps its aux row for ever", "writes fail",

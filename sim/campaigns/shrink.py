@@ -204,7 +204,7 @@ class _Search:
         self._leave_out("requests", r"workload\.requests\.\d+")
         self._take("moments", _sooner)
         self._lessen("numbers", r"seed|timing\.probes|topology\..*(jitter|skew)|(workload|fault)\..*")
-        self._leave_out("optional settings", r"(?!order|faults|defect|profile|workload).*[a-z_]")
+        self._leave_out("optional settings", r"(?!format|order|faults|defect|profile|workload).*[a-z_]")
         return self._weight < before
 
     def _fails(self, document: Document) -> bool:

@@ -225,7 +225,7 @@ class Host(Protocol):
         """Call ``function`` after a delay, such as a computation or the pause between two iterations."""
 
     def later(self, delay_s: float, function: Callable[..., None], *arguments: Any) -> None:
-        """Like ``after``, for retries and expiry. A host without a clock calls it only when nothing else is in flight."""
+        """Like ``after``, for retries and expiry. A host without a clock calls it when nothing else is in flight."""
 
     def timers(self, durations_s: dict[str, float], fire: Callable[[Incarnation, str], None]) -> Timers:
         """The deadlines of a rank, by name, and how long each runs."""

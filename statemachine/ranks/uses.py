@@ -123,7 +123,7 @@ class Uses:
         return addressed if addressed.attempt == mapped[use] else addressed._replace(attempt=mapped[use])
 
     def was_skipped(self, room: Room, own: Incarnation) -> bool:
-        """Did this rank give that attempt number to a request that it rejected, and does one use of decode map to it?"""
+        """Did this rank give that attempt to a request that it rejected, and does one use of decode map to it?"""
         is_skipped = room.incarnation.attempt < own.attempt <= self._last.get(own.room, -1)
         return is_skipped and [*self._mapped.get(own.room, {}).values()].count(own.attempt) == 1
 

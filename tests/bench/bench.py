@@ -23,7 +23,8 @@ from exploring import exploring
 from handshakes import costs, handshakes, watching
 from long_prompts import long_prompts
 from measured import Rounds, Row
-from peers import draw, peers
+from peers import peers
+from plots import PLOTS
 from simulation import simulation
 from steps import steps
 from transfers import transfers
@@ -112,16 +113,19 @@ def save(found: dict[str, Part]) -> None:
     lines = ",\n".join(f"{json.dumps(name)}: {json.dumps(part)}" for name, part in kept.items())
     STORE.write_text(f"{{\n{lines}\n}}\n", encoding="utf-8")
     PAGE.write_text(with_figures(PAGE.read_text(encoding="utf-8"), kept), encoding="utf-8")
-    if "peers" in found:
-        draw(found["peers"]["rows"], STORE.parent / "figures" / "peers.png")
+    for name in found.keys() & PLOTS.keys():
+        PLOTS[name].draw([Row(*row) for row in found[name]["rows"]], STORE.parent / "figures" / f"{name}.png")
 
 
 def with_figures(page: str, kept: dict[str, Part]) -> str:
-    """The page with its tables written anew."""
+    """The page with its results written anew. It leaves out the project's targets, which only the command shows."""
     before, _, rest = page.partition(BEGIN)
     tables = []
     for name in filter(kept.__contains__, PARTS):
-        rows = [Row(*row).cells for row in kept[name]["rows"]]
-        lines = [f"| {' | '.join(COLUMNS)} |", "|---|---:|---|---|", *(f"| {' | '.join(row)} |" for row in rows)]
-        tables.append(f"**{title(name, kept[name])}**\n\n" + "\n".join(lines))
+        plot, rows = PLOTS.get(name), [Row(*row) for row in kept[name]["rows"]]
+        tables.append(f"**{title(name, kept[name])}**")
+        if plot:
+            tables.append(f"![{plot.caption}](../reports/figures/{name}.png)")
+        if lines := [f"| {row.what} | {row.cells[1]} | {row.note} |" for row in rows if not (plot and plot.shows(row))]:
+            tables.append("\n".join(["| figure | measured | note |", "|---|---:|---|", *lines]))
     return f"{before}{BEGIN}\n\n" + "\n\n".join(tables) + f"\n\n{END}{rest.partition(END)[2]}"

@@ -163,24 +163,5 @@ def peers(rounds: Rounds) -> Iterator[Row]:
             yield Row(f"a request with {named}", float(f"{latency_ms:.4g}"), " ms")
 
 
-def draw(rows: list[Row], out: Path) -> None:
-    """The two curves."""
-    from kvpoll.reports import style  # not in the processes that are weighed
-
-    with style.dressed():
-        figure = style.blank(2.8, 9.0)
-        titles = ("Memory of a decode endpoint, MiB", "A request, median, ms")
-        for axes, title, curve in zip(figure.subplots(1, 2), titles, (rows[::2], rows[1::2]), strict=True):
-            values = [row.value for row in curve]
-            axes.plot(PEERS, values, "o-", color=style.BLUE, markersize=4)
-            axes.set(title=title, xlabel="prefill ranks that it has had KV from", ylim=(0, 1.3 * max(values)))
-            last = "\n".join(f"{count:,}: {row.cells[1]}" for count, row in zip(PEERS[-2:], curve[-2:], strict=True))
-            axes.annotate(
-                last, (PEERS[-1], min(values[-2:])), (4, -14), textcoords="offset points", ha="right", va="top"
-            )
-        figure.tight_layout()
-        style.save(figure, out)
-
-
 if __name__ == "__main__":
     prefill(*sys.argv[1:]) if sys.argv[1:] else decode()

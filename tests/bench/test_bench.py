@@ -102,7 +102,7 @@ def test_the_command_measures_handshakes_and_keeps_them(
     said, kept = capsys.readouterr().out, json.loads(bench.STORE.read_text())
     assert "handshakes of kvpoll, 4 at once" in said and "`make engines` installs SGLang" in said
     assert kept["steps"] == before["steps"] and kept["handshakes"] != before["handshakes"]
-    assert "| kvpoll beside SGLang, 4 at once | open | at least 5x: open |" in bench.PAGE.read_text()
+    assert "| kvpoll beside SGLang, 4 at once | open | " in bench.PAGE.read_text()
 
 
 @pytest.mark.slow

@@ -25,7 +25,7 @@ QUICK = (
     "drain", "prefill-first", "any-call", "false-suspicion", "write-unsettled",
 )  # fmt: skip
 BROKEN = (("one-room-small", "before-sglang-24772"), ("shared-room-small", "sglang-0.5.23"))
-BROKEN_GROUP = ("tp-small", "before-sglang-24772")
+BROKEN_GROUP = ("tp-small", "sglang-0.5.23+set-up-overwrites-failed")
 """Both ranks ask the bootstrap server: an order has to say whose request is answered."""
 
 STATES_MAX = {BROKEN_GROUP[0]: 6_000, "stale-resume": 1_500_000}

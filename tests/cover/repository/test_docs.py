@@ -1,6 +1,6 @@
 """The manual matches the product: links resolve, examples run, and every failure cause has a troubleshooting row.
 
-``test_house.py`` checks that linked files exist; this file checks the anchors.
+``test_conventions.py`` checks that linked files exist; this file checks the anchors.
 """
 
 from __future__ import annotations
@@ -103,11 +103,24 @@ def test_the_suggested_timeouts_are_accepted_and_every_metric_is_documented() ->
     assert {name.partition("{")[0] for name in first_column(read("docs/monitoring.md"))} == metrics | keys | alerts
 
 
-def test_the_headline_ratios_are_those_of_the_benchmark_page() -> None:
-    results = re.findall(r"^\| .* \| (.*) \|$", read("README.md").partition("## Headline")[2], re.MULTILINE)
-    ratios = {ratio for result in results for ratio in re.findall(r"\d[\d.,]*x\b", result)}
-    assert len(ratios) > 5
-    assert ratios - set(re.findall(r"\d[\d.,]*x\b", read("docs/benchmarks.md"))) == set()
+HEADLINES = (
+    "1P1D, 3,600 s, every invariant judged",
+    "every order of a pair of ranks, 4 profiles, 4 invariants",
+    "kvpoll beside SGLang, 32 at once",
+    "kvpoll beside SGLang, one at a time",
+    "tcp beside mooncake, 1 MiB",
+    "tcp beside nixl, 1 MiB",
+    "shm beside memcpy, 64 KiB",
+    "shm beside memcpy, 1 MiB",
+    "128k tokens, page 64, TP4 to TP4: beside SGLang's Mooncake classes",
+)
+"""The benchmark rows behind the README's ratios, in their order."""
+
+
+def test_each_headline_ratio_is_that_of_its_benchmark() -> None:
+    measured = {row[0]: row[1] for part in json.loads(read("reports/bench.json")).values() for row in part["rows"]}
+    ratios = re.findall(r"\d[\d.,]*x\b", read("README.md").partition("## Headline")[2])
+    assert ratios == [f"{measured[name]:.3g}x" for name in HEADLINES]
 
 
 # --- failure causes -------------------------------------------------------------------------------

@@ -288,7 +288,10 @@ def test_a_known_race_is_told_in_few_steps(name: str, label: str, invariant: str
     assert (found.ended, found.crashed) == (DONE, 0)
     size = size_of(found.document, judge)
     assert size.story <= story
-    assert (size.faults <= 1, size.departures, size.requests <= 2) == (True, 0, True)
+    if name == "sglang-26912":  # it needs a request that fills decode, an abort, and messages out of order
+        assert (size.faults, size.departures <= 3, size.requests <= 3) == (2, True, True)
+    else:
+        assert (size.faults <= 1, size.departures, size.requests <= 2) == (True, 0, True)
 
 
 # ---------------------------------------------------------------------------------------------------- the command
@@ -317,6 +320,7 @@ def test_the_written_scenario_replays_as_it_expects(tell: Any) -> None:
     assert lines[1].startswith("faults 1 -> 1, departures 0 -> 0, requests 1 -> 1, ranks 2 -> 2, steps 4 -> 4, ")
     assert lines[-1] == f"kvpoll run ./{path} --profile before-sglang-24772 --seed 0"
     assert path.read_text().startswith("# Written by `kvpoll shrink`, from\n#   kvpoll run sglang-24772 --profile")
+    assert "\nformat = 3\n" in path.read_text(), "without it the file is read as one of an earlier release"
     status, out, _ = tell(*shlex.split(lines[-1])[1:])
     assert (status, f"exactly as {path.stem} expects" in out) == (1, True)
     status, out, _ = tell("reproduce", str(path))
@@ -328,13 +332,13 @@ def test_a_line_and_a_trace_are_shrunk_like_the_run_itself(tell: Any) -> None:
     tell("run", *BEFORE, "--record", "trace.jsonl")
     found = []
     for what in (BEFORE, (line,), ("trace.jsonl",)):
-        status, out, _ = tell("shrink", *what, "--invariant", "S10", "--out", "x.toml", "--json")
+        status, out, _ = tell("shrink", *what, "--invariant", "S3", "--out", "x.toml", "--json")
         assert status == 0
         found.append((json.loads(out), Path("x.toml").read_text()))
     assert found[1:] == found[:1] * 2
     said = found[0][0]
-    assert (said["invariant"], said["ended"], said["reference_holds"]) == ("S10", "done", True)
-    assert said["after"]["story"] == 5
+    assert (said["invariant"], said["ended"], said["reference_holds"]) == ("S3", "done", True)
+    assert said["after"]["story"] == 4
 
 
 def test_what_was_set_is_kept_in_the_label(tell: Any) -> None:

@@ -5,27 +5,20 @@ Mooncake and NIXL listen on all interfaces, and a case uses fixed ports.
 
 from __future__ import annotations
 
-import ctypes
-import fcntl
 import os
 import shutil
 import signal
-import socket
-import struct
 import sys
 import tempfile
 import traceback
 from collections.abc import Callable, Generator, Iterable
 from multiprocessing.connection import Connection, Pipe
 from pathlib import Path
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, NoReturn, TypeVar
 
+from kvpoll.runtime.linux import leave_network
 from kvpoll.spec.source import BadInput
 from kvpoll.testing.fuzzing.processes import die_with_parent
-
-CLONE_NEWUSER, CLONE_NEWNET = 0x10000000, 0x40000000
-SIOCSIFFLAGS: Final = 0x8914
-UP_AND_LOOPBACK: Final = 0x1 | 0x8
 
 Item = TypeVar("Item")
 
@@ -84,15 +77,9 @@ def _produce(produce: Callable[[], Iterable[Any]], pipe: Connection, log: Path |
 
 
 def _enter() -> None:
-    libc, user, group = ctypes.CDLL(None, use_errno=True), os.getuid(), os.getgid()
     try:
-        if libc.unshare(CLONE_NEWNET):
-            if libc.unshare(CLONE_NEWUSER | CLONE_NEWNET):
-                raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
-            for name, text in (("setgroups", "deny"), ("uid_map", f"0 {user} 1"), ("gid_map", f"0 {group} 1")):
-                Path("/proc/self", name).write_text(text, encoding="ascii")
-        with socket.socket() as control:
-            fcntl.ioctl(control, SIOCSIFFLAGS, struct.pack("16sH22x", b"lo", UP_AND_LOOPBACK))
+        leave_network()
     except OSError as error:
-        problem = f"cannot create a network namespace: {error.strerror}"
-        raise BadInput(f"{problem}; allow user namespaces (`unshare -rn true` must work), or run as root") from None
+        raise BadInput(
+            f"{error.strerror}; allow user namespaces (`unshare -rn true` must work), or run as root"
+        ) from None

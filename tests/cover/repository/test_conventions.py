@@ -1,0 +1,400 @@
+"""The repository's own conventions that no linter checks: size limits, names, links, and what the wheel contains.
+
+Each rule is a function that returns a list of complaints. It is applied to the repository, which must give none, and to a
+bad example, which must give the expected one.
+"""
+
+from __future__ import annotations
+
+import ast
+import functools
+import re
+import shutil
+import subprocess
+import sys
+import zipfile
+from collections.abc import Callable, Iterator
+from graphlib import TopologicalSorter
+from pathlib import Path, PurePosixPath
+from urllib.parse import unquote
+
+import pytest
+
+ROOT = Path(__file__).resolve().parents[3]
+PACKAGES = ("spec", "statemachine", "sim", "runtime", "reports")
+FUNCTION_LINES_MAX = 70
+FILE_LINES_MAX = 700
+EMPTY_NAMES = {"utils", "util", "helpers", "helper", "common", "base"}
+
+
+# --- what the repository contains ----------------------------------------------------------------------
+
+
+def python_files(*folders: str) -> list[PurePosixPath]:
+    """Python files below these folders of the repository, as paths from its top, each under its real name only."""
+    found = (path for folder in folders for path in (ROOT / folder).rglob("*.py") if path.resolve() == path)
+    return sorted(PurePosixPath(path.relative_to(ROOT).as_posix()) for path in found)
+
+
+parse = functools.lru_cache(maxsize=None)(ast.parse)
+"""Several rules look at every file."""
+
+SOURCES = python_files(*PACKAGES, "src/kvpoll")
+TESTS = python_files("tests")
+TEST_FILES = [path for path in TESTS if path.name.startswith("test_")]
+
+
+def module_of(path: PurePosixPath) -> str:
+    """Dotted name under which a source file is imported: spec/trace.py is kvpoll.spec.trace."""
+    parts = path.parts[1:] if path.parts[0] == "src" else ("kvpoll", *path.parts)
+    return ".".join(parts).removesuffix(".py").removesuffix(".__init__")
+
+
+# --- rule: no import cycle between modules --------------------------------------------------------
+
+
+def imports(path: PurePosixPath, text: str) -> Iterator[tuple[int, str]]:
+    """(line, dotted name) of everything a file imports; relative and importlib imports are spelled out."""
+    package = module_of(path) if path.name == "__init__.py" else module_of(path).rpartition(".")[0]
+    for node in ast.walk(parse(text)):
+        match node:
+            case ast.Import(names=names):
+                yield from ((node.lineno, name.name) for name in names)
+            case ast.ImportFrom(module=module, names=names, level=level):
+                above = ".".join(package.split(".")[: len(package.split(".")) - level + 1]) if level else ""
+                source = ".".join(filter(None, (above, module)))
+                yield from ((node.lineno, f"{source}.{name.name}") for name in names)
+            case ast.Call(args=[ast.Constant(value=str(name)), *_]) if call_name(node) in (
+                "import_module",
+                "__import__",
+            ):
+                yield node.lineno, name
+
+
+def call_name(node: ast.Call) -> str:
+    """Last word of what is called: ``pytest.raises(...)`` is raises."""
+    match node.func:
+        case ast.Name(id=name) | ast.Attribute(attr=name):
+            return name
+    return ""
+
+
+# --- rules: sizes and names -----------------------------------------------------------------------
+
+
+def long_functions(path: PurePosixPath, text: str) -> list[str]:
+    """Functions longer than a screen, by name, with their length."""
+    complaints = []
+    for node in ast.walk(parse(text)):
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+            lines = (node.end_lineno or node.lineno) - node.lineno + 1
+            if lines > FUNCTION_LINES_MAX:
+                complaints.append(f"{path}:{node.lineno}: {node.name} has {lines} lines, over {FUNCTION_LINES_MAX}")
+    return complaints
+
+
+def long_file(path: PurePosixPath, text: str) -> list[str]:
+    lines = text.count("\n")
+    return [f"{path}: {lines} lines, over {FILE_LINES_MAX}"] if lines > FILE_LINES_MAX else []
+
+
+def empty_name(path: PurePosixPath, text: str) -> list[str]:
+    """A file or folder whose name says nothing about what is inside."""
+    del text
+    empty = [word for word in (*path.parts[:-1], path.stem) if word in EMPTY_NAMES]
+    return [f"{path}: the name {word} says nothing: name the idea inside" for word in empty]
+
+
+# --- rule: every test can fail --------------------------------------------------------------------
+
+CHECKING_CALLS = {"raises", "warns", "fail", "RaisesGroup"}
+
+
+def checks_something(node: ast.AST) -> bool:
+    """An assert about something that is not a constant, or a call like pytest.raises, anywhere below node."""
+    for inner in ast.walk(node):
+        if isinstance(inner, ast.Assert) and not isinstance(inner.test, ast.Constant):
+            return True
+        if isinstance(inner, ast.Call) and call_name(inner) in CHECKING_CALLS:
+            return True
+    return False
+
+
+def toothless_tests(path: PurePosixPath, text: str) -> list[str]:
+    """Test files and tests that assert nothing, themselves or through a function of the same file."""
+    tree = parse(text)
+    if not checks_something(tree):
+        return [f"{path}: asserts nothing"]
+    functions = [node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)]
+    checkers = {function.name for function in functions if checks_something(function)}
+    return [
+        f"{path}:{function.lineno}: {function.name} asserts nothing"
+        for function in functions
+        if function.name.startswith("test_")
+        and not checks_something(function)
+        and not any(isinstance(node, ast.Call) and call_name(node) in checkers for node in ast.walk(function))
+    ]
+
+
+# --- rule: one relative link per package -------------------------------------------------------------
+
+
+def bad_package_links(root: Path) -> list[str]:
+    """src/kvpoll holds one link for each package and no other, relative so that a checkout can be moved."""
+    inner = root / "src" / "kvpoll"
+    complaints = []
+    for package in PACKAGES:
+        link = inner / package
+        if not link.is_symlink():
+            complaints.append(f"src/kvpoll/{package} is not a symbolic link")
+        elif (target := str(link.readlink())) != f"../../{package}":
+            complaints.append(f"src/kvpoll/{package} points to {target}, not to ../../{package}")
+    others = sorted(path.name for path in inner.rglob("*") if path.is_symlink() and path.name not in PACKAGES)
+    return complaints + [f"src/kvpoll/{name} is a link to no package" for name in others]
+
+
+# --- rule: links in pages lead somewhere ----------------------------------------------------------
+
+FENCE = re.compile(r"^ *(```|~~~).*?^ *\1 *$", re.MULTILINE | re.DOTALL)
+CODE = re.compile(r"`[^`\n]*`")
+LINKS = (
+    re.compile(r"\]\(\s*<?([^)>\s]+)>?[^)]*\)"),  # [text](target "title") and ![alt](target)
+    re.compile(r"^ {0,3}\[[^\]]+\]:\s*<?([^>\s]+)>?", re.MULTILINE),  # [name]: target
+    re.compile(r"""\b(?:src|href|srcset)=["']([^"']+)["']"""),  # <img src="target">
+)
+
+
+def broken_links(root: Path, page: Path) -> list[str]:
+    """Links of one Markdown page to files that are not there. Web addresses and anchors are not followed."""
+    text = CODE.sub("", FENCE.sub("", page.read_text(encoding="utf-8")))
+    complaints = []
+    for target in (found for pattern in LINKS for found in pattern.findall(text)):
+        name = unquote(re.split(r"[#?]", target)[0])
+        if not name or re.match(r"[a-z][a-z0-9+.-]*:|//", target, re.IGNORECASE):
+            continue
+        start = root / name.lstrip("/") if name.startswith("/") else page.parent / name
+        if not start.exists():
+            complaints.append(f"{page.relative_to(root)}: links to {target}, which does not exist")
+    return complaints
+
+
+def pages() -> list[Path]:
+    below = [page for folder in ("docs", "tests", *PACKAGES) for page in (ROOT / folder).rglob("*.md")]
+    return sorted([*ROOT.glob("*.md"), *below])
+
+
+# --- the rules, applied to the repository --------------------------------------------------------------
+
+Rule = Callable[[PurePosixPath, str], list[str]]
+
+
+def complaints_of(rule: Rule, paths: list[PurePosixPath]) -> list[str]:
+    return [line for path in paths for line in rule(path, (ROOT / path).read_text(encoding="utf-8"))]
+
+
+def assert_none(complaints: list[str]) -> None:
+    """All complaints, one a line: a bare comparison with [] would show the first and hide the rest."""
+    assert not complaints, "\n" + "\n".join(complaints)
+
+
+def test_there_is_a_repository_to_check() -> None:
+    """Without this, a moved folder would make every rule below hold because nothing is read."""
+    assert {path.parts[0] for path in SOURCES} >= set(PACKAGES)
+    assert PurePosixPath("tests/cover/repository/test_conventions.py") in TEST_FILES
+
+
+def test_there_is_no_import_cycle() -> None:
+    """Between modules, where import-linter checks packages. Imports inside functions and for type checking count too."""
+    paths = {module_of(path): path for path in SOURCES}
+
+    def module_with(name: str) -> str:
+        return name if name in paths or not name else module_with(name.rpartition(".")[0])
+
+    graph = {
+        module: {module_with(name) for _, name in imports(path, (ROOT / path).read_text("utf-8"))} - {module, ""}
+        for module, path in paths.items()
+    }
+    assert "kvpoll.statemachine.ranks.rank" in graph["kvpoll.statemachine.ranks.sender"]
+    TopologicalSorter(graph).prepare()  # raises CycleError
+
+
+def test_functions_fit_on_a_screen() -> None:
+    assert_none(complaints_of(long_functions, SOURCES + TESTS))
+
+
+def test_files_hold_one_idea() -> None:
+    assert_none(complaints_of(long_file, SOURCES + TESTS))
+
+
+def test_names_say_what_is_inside() -> None:
+    assert_none(complaints_of(empty_name, SOURCES + TESTS))
+
+
+def test_every_test_can_fail() -> None:
+    assert_none(complaints_of(toothless_tests, TEST_FILES))
+
+
+def test_each_package_has_one_relative_link() -> None:
+    assert_none(bad_package_links(ROOT))
+
+
+def test_links_in_pages_lead_to_files() -> None:
+    assert_none([line for page in pages() for line in broken_links(ROOT, page)])
+
+
+# --- the rules, seen to fail ----------------------------------------------------------------------
+
+
+def test_a_long_function_is_named_with_its_length() -> None:
+    text = "class Rank:\n    async def drain(self):\n" + "        pass\n" * 70
+    assert long_functions(PurePosixPath("sim/a.py"), text) == ["sim/a.py:2: drain has 71 lines, over 70"]
+    assert long_functions(PurePosixPath("sim/a.py"), "def f():\n" + "    pass\n" * 69) == []
+
+
+def test_a_long_file_is_named_with_its_length() -> None:
+    assert long_file(PurePosixPath("sim/a.py"), "pass\n" * 701) == ["sim/a.py: 701 lines, over 700"]
+    assert long_file(PurePosixPath("sim/a.py"), "pass\n" * 700) == []
+
+
+@pytest.mark.parametrize("path", ["sim/utils.py", "runtime/common/tcp.py", "tests/cover/helpers.py", "spec/base.py"])
+def test_an_empty_name_is_named(path: str) -> None:
+    assert len(empty_name(PurePosixPath(path), "")) == 1
+    assert empty_name(PurePosixPath("sim/baseline.py"), "") == []
+
+
+@pytest.mark.parametrize(
+    ("text", "complaint"),
+    [
+        ("def test_a():\n    run()\n", "a.py: asserts nothing"),
+        ("def test_a():\n    assert True\n", "a.py: asserts nothing"),
+        ("def test_a():\n    assert f()\ndef test_b():\n    f()\n", "a.py:3: test_b asserts nothing"),
+        (
+            "class TestA:\n    async def test_a(self):\n        with open(x):\n            f()\nassert x\n",
+            "a.py:2: test_a asserts nothing",
+        ),
+    ],
+)
+def test_a_toothless_test_is_named(text: str, complaint: str) -> None:
+    assert toothless_tests(PurePosixPath("a.py"), text) == [complaint]
+
+
+@pytest.mark.parametrize(
+    "body", ["assert f() == 1", "with pytest.raises(ValueError):\n        f()", "pytest.fail('no')", "judge(f())"]
+)
+def test_a_test_with_teeth_is_left_alone(body: str) -> None:
+    text = f"def judge(x):\n    assert x == 1\n\ndef test_a():\n    {body}\n"
+    assert toothless_tests(PurePosixPath("a.py"), text) == []
+
+
+def test_a_bad_package_link_is_named(tmp_path: Path) -> None:
+    inner = tmp_path / "src" / "kvpoll"
+    inner.mkdir(parents=True)
+    for package in PACKAGES:
+        (tmp_path / package).mkdir()
+        (inner / package).symlink_to(f"../../{package}")
+    assert bad_package_links(tmp_path) == []
+
+    (inner / "sim").unlink()
+    (inner / "sim").mkdir()
+    (inner / "spec").unlink()
+    (inner / "spec").symlink_to(tmp_path / "spec")
+    (inner / "cellar").symlink_to("../../sim")
+    assert bad_package_links(tmp_path) == [
+        f"src/kvpoll/spec points to {tmp_path}/spec, not to ../../spec",
+        "src/kvpoll/sim is not a symbolic link",
+        "src/kvpoll/cellar is a link to no package",
+    ]
+
+
+def test_a_broken_link_is_named(tmp_path: Path) -> None:
+    (tmp_path / "docs").mkdir()
+    (tmp_path / "docs" / "two words.md").touch()
+    page = tmp_path / "docs" / "page.md"
+    good = '[a](two%20words.md#x "title") [b](#here) [c](https://example.org/x) [d](/docs/page.md) `[e](gone)`\n'
+    page.write_text(good + "```\n[f](gone)\n```\n", encoding="utf-8")
+    assert broken_links(tmp_path, page) == []
+
+    bad = '[a](gone.md#x)\n![b](<gone.png>)\n<img src="../gone.svg">\n\n[c]: gone.txt\n'
+    page.write_text(bad, encoding="utf-8")
+    gone = ["gone.md#x", "gone.png", "gone.txt", "../gone.svg"]
+    assert broken_links(tmp_path, page) == [f"docs/page.md: links to {x}, which does not exist" for x in gone]
+
+
+# --- the wheel ------------------------------------------------------------------------------------
+
+
+BUILD = """
+import sys, tarfile
+from os import chdir
+from setuptools import build_meta
+_, out, by = sys.argv
+if by == "sdist":
+    with tarfile.open(f"{out}/{build_meta.build_sdist(out)}") as archive:
+        archive.extractall(out)
+        chdir(f"{out}/{archive.getnames()[0]}")
+build_meta.build_wheel(out)
+"""
+
+
+@pytest.fixture(scope="module")
+def wheel_names(tmp_path_factory: pytest.TempPathFactory) -> set[str]:
+    """Files of a wheel."""
+    return built(tmp_path_factory, "wheel", has_links=True)
+
+
+def built(tmp_path_factory: pytest.TempPathFactory, by: str, has_links: bool) -> set[str]:
+    """Files of a wheel built from a copy: building in place leaves build/, whose old files hide new gaps.
+
+    by: "wheel", or "sdist" for one that is built from a source distribution. has_links: whether git could make symbolic
+    links there; else it has written where they lead to.
+    """
+    copy, out = tmp_path_factory.mktemp("checkout") / "kvpoll", tmp_path_factory.mktemp("wheel")
+    copy.mkdir()
+    for name in ("pyproject.toml", "setup.py", "README.md", "LICENSE"):
+        shutil.copy(ROOT / name, copy)
+    leave = shutil.ignore_patterns("__pycache__", "*.egg-info", "*.so")
+    for folder in (*PACKAGES, "src"):
+        shutil.copytree(ROOT / folder, copy / folder, symlinks=True, ignore=leave)
+    for package in PACKAGES if not has_links else ():
+        link = copy / "src" / "kvpoll" / package
+        link.unlink()
+        link.write_text(f"../../{package}", encoding="utf-8")
+    command = [sys.executable, "-P", "-c", BUILD, str(out), by]
+    told = subprocess.run(command, cwd=copy, capture_output=True, text=True, check=False)
+    assert told.returncode == 0, told.stdout + told.stderr
+    [wheel] = out.glob("kvpoll-*.whl")
+    return set(zipfile.ZipFile(wheel).namelist())
+
+
+def packaged(path: Path) -> str:
+    """Where a file of the repository lies in the wheel."""
+    inside = path.relative_to(ROOT)
+    return (inside.relative_to("src") if inside.parts[0] == "src" else Path("kvpoll") / inside).as_posix()
+
+
+def test_the_wheel_holds_every_module(wheel_names: set[str]) -> None:
+    """setuptools must follow the package links, and every folder with code needs an __init__.py."""
+    assert {packaged(ROOT / path) for path in SOURCES} - wheel_names == set()
+    assert "kvpoll/statemachine/__init__.py" in wheel_names
+    assert "kvpoll/py.typed" in wheel_names
+
+
+@pytest.mark.parametrize("package", ["spec", "sim"])
+def test_the_wheel_holds_every_data_file(wheel_names: set[str], package: str) -> None:
+    """The table, the scenarios and the workloads are read from beside the code that reads them."""
+    suffixes = {".toml", ".tla", ".cfg"}
+    data = {packaged(path) for path in (ROOT / package).rglob("*") if path.suffix in suffixes}
+    assert data - wheel_names == set()
+
+
+def test_a_source_distribution_of_a_checkout_without_symbolic_links_builds_the_same_wheel(
+    wheel_names: set[str], tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    """It had 37 of 282 files, and nobody was told."""
+    assert built(tmp_path_factory, "sdist", has_links=False) == wheel_names
+
+
+def test_the_wheel_holds_nothing_else(wheel_names: set[str]) -> None:
+    others = {name for name in wheel_names if not name.startswith(("kvpoll/", "kvpoll-"))}
+    assert others == set()
+    assert any(name.endswith("/licenses/LICENSE") for name in wheel_names)
