@@ -16,7 +16,6 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from kvpoll import __version__
 from kvpoll.runtime import transports
 from kvpoll.runtime.addresses import Address, advertised, is_loopback, listening_host, parse_host, resolve
 from kvpoll.runtime.bootstrap.client import BootstrapClient, ask
@@ -29,6 +28,7 @@ from kvpoll.runtime.probes import LIMIT_S as WRITE_LIMIT_S
 from kvpoll.runtime.probes import PROBE_ROOM
 from kvpoll.runtime.transports.interface import TransportError
 from kvpoll.runtime.transports.shm_memory import allocate, as_array
+from kvpoll.spec import RELEASE
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
 from kvpoll.staging.cluster.child import Child
@@ -174,7 +174,7 @@ class PeerCheck:
             )
         self._transport = self._probe(self._ranks[0], b"", STEP_LIMIT_S)
         release = ", ".join(self._releases) or "0.1.0"
-        return f"every rank reaches {self._advertised}; prefill runs kvpoll {release}, this is {__version__}"
+        return f"every rank reaches {self._advertised}; prefill runs kvpoll {release}, this is {RELEASE}"
 
     def _receive_pattern(self) -> str:
         name = self._transport

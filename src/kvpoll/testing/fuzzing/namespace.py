@@ -80,6 +80,4 @@ def _enter() -> None:
     try:
         leave_network()
     except OSError as error:
-        raise BadInput(
-            f"{error.strerror}; allow user namespaces (`unshare -rn true` must work), or run as root"
-        ) from None
+        raise BadInput(f"{error.strerror}; run as root, or make `unshare -rn true` work") from None
