@@ -21,6 +21,7 @@ next(filter(is_shown_by, fuzz("mooncake", budget_s=600, seed=4, until=is_shown_b
 
 
 def python(release, *words):
+    """A release that is not unpacked means the installed one."""
     path = os.pathsep.join([str(RELEASES / release), os.path.dirname(__file__)])  # noqa: PTH120
     return subprocess.run(
         [sys.executable, "-P", *words],
@@ -44,3 +45,12 @@ def test_the_late_bootstrap_server_of_sglang_25125_is_found_and_is_fixed_in_the_
 
 def test_the_table_shows_the_stored_results():
     assert PAGE.read_text() == page()
+
+
+@pytest.mark.engines
+@pytest.mark.parametrize("name", ["dp-conflict", "same-room"])
+def test_what_the_fuzzer_found_in_kvpoll_stays_fixed(name):
+    """One side rejected the request, and the other waited for its timeout (L2)."""
+    path = PAGE.with_name("fuzz") / f"kvpoll-{name}.jsonl"
+    replayed = python("installed", "-m", "kvpoll", "fuzz", "kvpoll", "--replay", path)
+    assert replayed.returncode == 0 and "every invariant holds" in replayed.stdout, replayed.stdout + replayed.stderr

@@ -60,24 +60,23 @@ SCHEDULERS = "kvpoll.testing.fuzzing.scheduler_driver:SchedulerCluster"
 RACES = {
     "24772": Race(
         "failed set-up overwritten", "0.5.11", "0.5.12", "mooncake", "sglang-24772", overwrites_failed,
-        "The profile predicts more than 0.5.11 does. There, the status table goes from Failed back to WaitingForInput, but\n"
-        "`poll` still returns Failed, which the receiver has stored. So the scheduler does not crash (S10), and nothing that\n"
-        "follows from the crash happens. L1 and L2 in both releases are prefill waiting for its timeout.",
+        "The status table goes from Failed back to WaitingForInput, but `poll` still returns Failed, which the receiver has\n"
+        "stored, so the scheduler does not crash. L1 and L2 in both releases are another defect of the profile: prefill is\n"
+        "not notified and waits for its timeout. In the simulator's scenario prefill has crashed, so it cannot show there.",
     ),
     "25125": Race("late bootstrap server", "0.5.11", "0.5.12", "mooncake", "sglang-25125", never_registers),
-    "22901": Race("DP rank conflict", "0.5.10", "0.5.11", "mooncake", "sglang-22901", waits_for_the_wrong_rank),
+    "22901": Race(
+        "DP rank conflict", "0.5.10", "0.5.11", "mooncake", "sglang-22901", waits_for_the_wrong_rank,
+        "R1 in 0.5.11 is another defect of the profile, `early-metadata-opens-the-room`: the other rank keeps the room if decode\n"
+        "has published before the router cancels it. In the simulator's scenario the router is faster.",
+    ),
     "21299": Race(
         "DP balancing hang", "0.5.10rc0", "0.5.10", SCHEDULERS, "sglang-21299", decode_ranks_diverge,
-        "This runs SGLang's schedulers. The lookup that has the race was added after 0.5.9, so only the pre-release has it.\n"
-        "The stored search is not a fair sample: its seed was chosen because it draws the needed topology early.",
+        "This runs SGLang's schedulers. The lookup that has the race was added after 0.5.9, so only the pre-release has it.",
     ),
     "27028": Race(
         "PP abort orphans", "0.5.12", "0.5.13", SCHEDULERS, "sglang-26912", later_stage_keeps_a_request,
-        "This runs SGLang's schedulers. In 0.5.12 a request is orphaned when stage 0 drops it before a later stage has\n"
-        "seen it fail, as with their separate bootstrap timeouts. An abort on prefill reaches the stages in step and\n"
-        "orphans nothing. The profile predicts more than that: there, later stages keep every failed request.\n"
-        "The stored search used an earlier revision of the generator, and ran out of time before shrinking.\n"
-        "On the real clock, this case does not leave the stages' timeouts far enough apart. A pause of stage 1 as the\n"
-        "request arrives does, and the request is then orphaned in 0.5.12 without clock control.",
+        "This runs SGLang's schedulers. A request is orphaned when stage 0 drops it before a later stage has seen it fail.\n"
+        "An abort on prefill reaches the stages in step and orphans nothing, but each stage has its own bootstrap timeout.",
     ),
 }  # fmt: skip
