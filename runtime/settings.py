@@ -7,11 +7,11 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 
-from kvpoll.compat.runtime import profile_with_rules
 from kvpoll.runtime.addresses import WILDCARDS, advertised, is_loopback, listening_host, parse_address
 from kvpoll.runtime.pools.aux_row import ROW_BYTES
 from kvpoll.runtime.pools.layout import Layout
 from kvpoll.runtime.pools.pool import KVPool
+from kvpoll.spec.protocol import labelled
 from kvpoll.spec.source import BadInput
 from kvpoll.statemachine.mapping import Sizes
 
@@ -78,7 +78,8 @@ class Settings:
 
     def __post_init__(self) -> None:
         if self.rules:
-            object.__setattr__(self, "profile", profile_with_rules(self.profile, self.rules))
+            changes = [f"{name}={value}" for name, value in self.rules.items()]
+            object.__setattr__(self, "profile", labelled(self.profile, changes))
 
 
 def resolved(settings: Settings) -> Settings:

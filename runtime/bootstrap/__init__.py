@@ -1,8 +1,22 @@
-"""The rendezvous of prefill and decode: SGLang's bootstrap API with the ranks' process epochs added, and its client.
+"""How decode finds prefill: SGLang's bootstrap API, extended by the process epoch of each rank.
 
-``server.BootstrapServer`` is embedded in a prefill engine or run alone (``kvpoll serve``). ``client.BootstrapClient``
-speaks to it and to SGLang's own server; ``client.Caller`` lets a scheduler use the client without ever waiting for
-HTTP. An engine that only calls a server does not load one.
+``server.BootstrapServer`` runs inside a prefill engine or alone (``kvpoll serve``). ``client.BootstrapClient`` calls it
+or SGLang's own server, and ``client.Caller`` makes those calls without blocking a scheduler. The names are imported on
+first use, so that a process that only calls a server does not load one.
 """
 
-from kvpoll.compat.runtime import bootstrap_name as __getattr__  # noqa: F401
+from typing import Any
+
+from kvpoll.lazy import import_lazily
+
+_HOMES = {
+    **dict.fromkeys(("BootstrapServer", "Limits"), "server"),
+    **dict.fromkeys(("BootstrapClient", "Caller", "Reply"), "client"),
+    **dict.fromkeys(("Coordinate", "Endpoint", "RankInfo", "Topology"), "rows"),
+}
+
+
+def __getattr__(name: str) -> Any:
+    if name not in _HOMES:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return getattr(import_lazily(f"{__name__}.{_HOMES[name]}"), name)

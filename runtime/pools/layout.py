@@ -23,7 +23,6 @@ from typing import Any, Final, Literal, NamedTuple
 
 import msgspec
 
-from kvpoll.compat.runtime import ReleasedLayout
 from kvpoll.spec.source import BadInput, nearest
 from kvpoll.statemachine.groups import Group, partners, unmatched
 
@@ -61,7 +60,7 @@ class Plane(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Layout(ReleasedLayout):
+class Layout:
     """The KV memory of one rank.
 
     layers: global ids of the layers that this PP stage holds, ascending. pages: pages of each plane. page_tokens:
@@ -174,6 +173,11 @@ class Layout(ReleasedLayout):
     def plane_bytes(self) -> int:
         return self.pages * self.page_stride
 
+    @property
+    def layer_bytes(self) -> int:
+        """The size of all planes of one layer."""
+        return self.plane_bytes * len(self.parts)
+
     @functools.cached_property
     def starts(self) -> tuple[int, ...]:
         """Where each plane begins."""
@@ -235,6 +239,13 @@ class Layout(ReleasedLayout):
     @functools.cached_property
     def total_bytes(self) -> int:
         return self.kv_bytes + self.aux_bytes
+
+    def page_offset(self, layer: int, part: str, page: int) -> int:
+        """The byte offset of a page of one plane. Raises BadInput if this rank has no such page."""
+        plane = Plane(layer, part)
+        if plane not in self.plane_index or not 0 <= page < self.pages:
+            raise BadInput(f"KV layout: this rank has no page {page} in plane {part!r} of layer {layer}")
+        return int(self.starts[self.plane_index[plane]] + page * self.page_stride)
 
     def row_offset(self, row: int) -> int:
         """Where an aux row begins. Raises BadInput when there is no such row."""

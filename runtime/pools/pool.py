@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
-from kvpoll.compat.runtime import ReleasedPool
 from kvpoll.runtime.pools.layout import Layout, Plane
 from kvpoll.runtime.transports.interface import Region
 from kvpoll.runtime.transports.shm_memory import allocate, as_array
@@ -27,7 +26,7 @@ ALIGNMENT: Final = 64
 """Bytes. Enough for every dtype, a cache line, and the vector loads of a copy kernel."""
 
 
-class KVPool(ReleasedPool):
+class KVPool:
     """All KV pages and aux rows of one rank, in these regions. Built by ``on_host`` or ``adopt``.
 
     kind: "host" or "cuda". ``get`` and ``put``, ``get_row`` and ``put_row`` move one page of one plane (counted from 0
@@ -78,6 +77,16 @@ class KVPool(ReleasedPool):
         if region.address % ALIGNMENT:
             raise BadInput(f"KV pool: address {region.address:#x} is not aligned to {ALIGNMENT} bytes")
         return cls(layout, (region,))
+
+    @classmethod
+    def on_cuda(cls, layout: Layout, device: int = 0) -> KVPool:
+        """Allocate a zeroed pool on a CUDA device. Raises BadInput if there is no such device."""
+        torch = _torch()
+        if device >= torch.cuda.device_count():
+            raise BadInput(f"KV pool: torch {torch.__version__} sees no CUDA device {device}; use host memory")
+        shape, dtype = (len(layout.planes), layout.pages, *layout.page_shape), getattr(torch, layout.dtype)
+        planes = torch.zeros(shape, dtype=dtype, device=f"cuda:{device}")
+        return cls.adopt(layout, dict(zip(layout.planes, planes, strict=True)))
 
     @classmethod
     def adopt(
@@ -139,6 +148,17 @@ class KVPool(ReleasedPool):
         """Overwrite one page of one plane."""
         self._page(layer, part, page)[:] = self._like(data)
 
+    def page_view(self, layer: int, part: str, page: int) -> Bytes:
+        """A writable view of one page of one plane, uint8 [page_bytes]. Raises BadInput on CUDA."""
+        if self.kind != "host":
+            raise BadInput("KV pool: page_view needs host memory; use get and put")
+        return self.get(layer, part, page)
+
+    def clear_page(self, page: int) -> None:
+        """Zero one page in every plane of the first group."""
+        for plane in self.layout.planes:
+            self._page(*plane, page)[:] = 0
+
     def copy(self, other: KVPool, pages: Sequence[int]) -> None:
         """Overwrite these pages, numbered through all groups, with those of another pool of this layout."""
         first = 0
@@ -169,6 +189,12 @@ class KVPool(ReleasedPool):
         else:
             self._row(row)[:] = self._like(np.frombuffer(padded, dtype=np.uint8))
             self._finish_copies()
+
+    def row_view(self, row: int) -> Bytes:
+        """A writable view of one aux row, uint8 [row_bytes]. Raises BadInput on CUDA."""
+        if self.kind != "host":
+            raise BadInput("KV pool: row_view needs host memory; use get_row and put_row")
+        return np.frombuffer(self._row(row), np.uint8)
 
     def tensors(self) -> dict[Plane, torch.Tensor]:
         """Every plane as a torch tensor [pages, *layout.page_shape] of the layout's dtype, sharing the memory.

@@ -6,12 +6,13 @@ not installed costs nothing.
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Iterable
 from importlib import import_module
 from typing import Any, Final
 
-from kvpoll.compat.runtime import TUNING, memory_transport
 from kvpoll.runtime.transports.interface import Death, Region, Transport, Wake
+from kvpoll.runtime.transports.retired import RETIRED_OPTIONS
 from kvpoll.spec.source import BadInput, nearest
 
 _CLASSES: Final = {
@@ -41,7 +42,7 @@ def checked(kind: str | type, options: Iterable[str]) -> Any:
     made = _class(kind)
     known = _options(made)
     for option in options:
-        if option not in known and option not in TUNING.get(made.name, ()):
+        if option not in known and option not in RETIRED_OPTIONS.get(made.name, ()):
             raise BadInput(f"the transport {made.name} has no option {option!r}{nearest(option, known)}")
     return made
 
@@ -63,8 +64,10 @@ def _class(kind: str | type) -> Any:
     """The class of a transport. Raises BadInput for a name that there is none of."""
     if not isinstance(kind, str):
         return kind
-    if kind == "memory":  # a test double, which release 324105f listed here
-        return memory_transport()
+    if kind == "memory":  # a test double, so it is not in NAMES
+        from kvpoll.runtime.transports.memory import MemoryTransport
+
+        return MemoryTransport
     if kind not in _CLASSES:
         raise BadInput(f"unknown transport {kind!r}{nearest(kind, NAMES)}")
     return getattr(import_module(f"kvpoll.runtime.transports.{kind}"), _CLASSES[kind])
@@ -72,5 +75,5 @@ def _class(kind: str | type) -> Any:
 
 def _options(made: type) -> list[str]:
     """Names of the options that a transport's class takes, after the four that all have."""
-    code = made.__init__.__code__  # type: ignore[misc]
+    code = inspect.unwrap(made.__init__).__code__  # type: ignore[misc]
     return list(code.co_varnames[5 : code.co_argcount + code.co_kwonlyargcount])

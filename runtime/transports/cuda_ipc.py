@@ -23,6 +23,7 @@ from kvpoll.runtime.transports.interface import Caps, Copies, Death, Region, Wak
 from kvpoll.runtime.transports.payload import Payload
 from kvpoll.runtime.transports.posting import Hello, one_line
 from kvpoll.runtime.transports.ranges import Integers, Plan, Planned, Space, cut, plan_of
+from kvpoll.runtime.transports.retired import accepts_retired_options
 from kvpoll.runtime.transports.tcp import TcpPeer, TcpTransport
 from kvpoll.runtime.transports.tcp_owner import REVOKED, Descriptor, Frame, Lane, Receiver, pack
 from kvpoll.spec.vocabulary import Incarnation
@@ -78,6 +79,7 @@ class CudaIpcTransport(TcpTransport):
 
     name = "cuda_ipc"
 
+    @accepts_retired_options
     def __init__(self, node: str, epoch: int, wake: Wake, on_death: Death, *, device: Any = None) -> None:
         super().__init__(node, epoch, wake, on_death)
         self.device: CudaDevice = CudaDevice(device) if device is None or isinstance(device, int) else device

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import contextlib
 import time
+from abc import abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -273,9 +274,9 @@ class AgentTransport(EngineTransport):
 
     # -- what an adapter provides
 
+    @abstractmethod
     def _make_agent(self) -> Agent:
         """A new agent without memory. Raises TransportError."""
-        raise TypeError(f"{type(self).__name__} does not implement making an agent")
 
     def _fence_holds(self, regions: Sequence[Region]) -> bool:
         """Does destroying an agent end all writes to this memory, on every path that the agent may choose?"""

@@ -21,7 +21,6 @@ from typing import Any, Final, Literal, NamedTuple, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from kvpoll.compat.runtime import caps_fields
 from kvpoll.spec.vocabulary import Incarnation
 
 Offsets = NDArray[np.int64]
@@ -115,7 +114,8 @@ class Caps(_Caps):
         cancel: str = "",
         copies_max: int | None = None,
     ) -> Caps:
-        return super().__new__(cls, *caps_fields(one_sided, proves_death, memory, released))
+        fields: tuple[Any, ...] = (one_sided, memory, released[1]) if released else (one_sided, proves_death, memory)
+        return super().__new__(cls, *fields)
 
 
 Allows = Callable[[Offsets, Offsets], bool]

@@ -37,6 +37,7 @@ from kvpoll.runtime.transports.interface import Caps, Death, Region, TransportEr
 from kvpoll.runtime.transports.open_files import diverted
 from kvpoll.runtime.transports.posting import Body, Places, one_line
 from kvpoll.runtime.transports.ranges import Plan
+from kvpoll.runtime.transports.retired import accepts_retired_options
 from kvpoll.runtime.transports.writer_thread import Broken
 
 ISOLATE: Final = (
@@ -170,6 +171,7 @@ class MooncakeTransport(AgentTransport):
     form = Descriptor
     part_ranges = BATCH_RANGES
 
+    @accepts_retired_options
     def __init__(
         self,
         node: str,

@@ -39,6 +39,7 @@ from kvpoll.runtime.transports.generations import GATHERED, SCRATCH, AgentTransp
 from kvpoll.runtime.transports.interface import Caps, Death, Region, TransportError, Wake
 from kvpoll.runtime.transports.posting import Body, Places, one_line
 from kvpoll.runtime.transports.ranges import Plan
+from kvpoll.runtime.transports.retired import accepts_retired_options
 from kvpoll.runtime.transports.writer_thread import Broken, Refused
 
 Kind = Literal["host", "cuda"]
@@ -214,6 +215,7 @@ class NixlTransport(AgentTransport):
     part_ranges = 4096
     depth = 2
 
+    @accepts_retired_options
     def __init__(
         self,
         node: str,

@@ -53,6 +53,7 @@ from kvpoll.runtime.transports.posting import (
     refusal_of,
 )
 from kvpoll.runtime.transports.ranges import BadRange, Plan, Planned, Space, cut
+from kvpoll.runtime.transports.retired import accepts_retired_options
 from kvpoll.runtime.transports.shm_memory import Mapping, allocate, as_array, as_tensor, seal
 from kvpoll.runtime.transports.whole import WholePlan
 from kvpoll.runtime.transports.writer_thread import Peer, PostingTransport, Refused, accept
@@ -430,6 +431,7 @@ class ShmTransport(PostingTransport[ShmPeer]):
     form = Descriptor
     allocate = staticmethod(allocate)
 
+    @accepts_retired_options
     def __init__(self, node: str, epoch: int, wake: Wake, on_death: Death) -> None:
         super().__init__(node, epoch, wake)
         self._on_death = on_death

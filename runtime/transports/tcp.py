@@ -33,6 +33,7 @@ from kvpoll.runtime.transports.interface import Allows, Caps, Death, Region, Tag
 from kvpoll.runtime.transports.payload import Payload
 from kvpoll.runtime.transports.posting import Hello, PostedWrites, Write, encode
 from kvpoll.runtime.transports.ranges import Plan, Planned, Space, cut
+from kvpoll.runtime.transports.retired import accepts_retired_options
 from kvpoll.runtime.transports.whole import WholePlan
 from kvpoll.runtime.transports.writer_thread import Peer, PostingTransport, Refused
 from kvpoll.spec.source import BadInput
@@ -349,6 +350,7 @@ class TcpTransport(PostingTransport[TcpPeer]):
     caps = Caps(one_sided=False, proves_death=False, memory=frozenset({"host", "cuda"}))
     form = wire.Descriptor
 
+    @accepts_retired_options
     def __init__(
         self,
         node: str,

@@ -20,6 +20,7 @@ import select
 import socket
 import threading
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Annotated, Final
@@ -246,7 +247,7 @@ class Receiver:
         self._listener.close()
 
 
-class Lane:
+class Lane(ABC):
     """One connection of one writer, with its thread. node, memory: what the writer has said, once it was let in."""
 
     def __init__(self, receiver: Receiver, connection: socket.socket) -> None:
@@ -333,11 +334,11 @@ class Lane:
         self._arriving = None
         self._answer(refusal, frame.number)
 
+    @abstractmethod
     def _place(self, ranges: Copies, regions: Integers, room: Incarnation | None) -> str | None:
         """Place the bytes of a frame behind the gate, while their incarnation ``_may_place``; without one, nothing.
         Returns why not all of them were placed, or None.
         """
-        raise TypeError(f"{type(self).__name__} does not implement placing bytes")
 
     def _may_place(self, room: Incarnation) -> bool:
         """Is it still accepted? Asked behind the gate."""

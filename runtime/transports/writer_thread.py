@@ -17,11 +17,11 @@ import select
 import socket
 import threading
 import time
+from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, ClassVar, Final, Generic, NamedTuple, TypeVar
 
-from kvpoll.compat.runtime import AcceptsReleasedOptions
 from kvpoll.runtime import threads
 from kvpoll.runtime.forks import keep_from_children
 from kvpoll.runtime.transports.compact import CompactCopies
@@ -79,7 +79,7 @@ class _Flight(NamedTuple):
     begun_s: float
 
 
-class Peer:
+class Peer(ABC):
     """An owner as its writers see it: its offset space, the writes to it in the order posted, and the thread that gives
     them, part by part, to what moves the bytes: memmove, a connection, or an engine. A subclass says how, in ``begin``,
     ``landed`` and ``close``. The thread begins with the first write and ends once ``_gone`` says why no further one is
@@ -120,9 +120,9 @@ class Peer:
 
     # --- what a subclass says; called by the thread only. What it raises, ``Refused`` excepted, counts as ``Broken``.
 
+    @abstractmethod
     def begin(self, part: Any, tag: Tag) -> Any:
         """Give one part, and return its ticket. May block. The first one connects."""
-        raise TypeError(f"{type(self).__name__} does not implement moving bytes")
 
     def landed(self, ticket: Any) -> bool:
         """Is the part placed, every byte, for certain? Does not block. True where ``begin`` has waited for it."""
@@ -132,12 +132,12 @@ class Peer:
         """Stop all parts after an unexpected exception, if that is possible. True proves that none moves any more."""
         return False
 
-    def close(self) -> None:
+    def close(self) -> None:  # noqa: B027  # optional
         """After the last part, and only if every part has landed: an engine must not lose what it still works on."""
 
     # -----------------------------------------------------------------------------------------------
 
-    def check(self, plan: Planned) -> None:
+    def check(self, plan: Planned) -> None:  # noqa: B027  # optional
         """Raises BadRange for a write that this owner cannot take, though it is inside its regions."""
 
     def submit(self, write: Write) -> None:
@@ -348,7 +348,7 @@ class Peer:
 P = TypeVar("P", bound=Peer)
 
 
-class PostingTransport(Generic[P], metaclass=AcceptsReleasedOptions):
+class PostingTransport(ABC, Generic[P]):
     """One side of the data path of one process: see ``interface.Transport``.
 
     form: what its descriptors hold.
@@ -372,13 +372,13 @@ class PostingTransport(Generic[P], metaclass=AcceptsReleasedOptions):
 
     # -- what a transport says of itself
 
+    @abstractmethod
     def _export(self, regions: Sequence[Region]) -> Body:
         """Make memory known; the body of the descriptor. Raises TransportError."""
-        raise TypeError(f"{type(self).__name__} does not implement registering memory")
 
+    @abstractmethod
     def _reach(self, body: Any) -> P:
         """The owner that this descriptor is of. Does not wait for it."""
-        raise TypeError(f"{type(self).__name__} does not implement connecting to an owner")
 
     def _decode(self, descriptor: bytes, node: str, epoch: int) -> Body:
         return decode(self.name, descriptor, self.form, node, epoch)
@@ -395,9 +395,9 @@ class PostingTransport(Generic[P], metaclass=AcceptsReleasedOptions):
             peer.submit(write)
         return write.handle
 
+    @abstractmethod
     def _close(self) -> None:
         """End threads, sockets and mappings."""
-        raise TypeError(f"{type(self).__name__} does not implement closing")
 
     def _plan(self, copies: Copies | CompactCopies, peer: P) -> Planned:
         plan = planned(copies, self.space, peer.space)

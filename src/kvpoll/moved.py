@@ -50,7 +50,7 @@ MODULES: Final = {
         for name in names.split()
     },
     "kvpoll.engines.dynamo_sglang": "kvpoll.engines.sglang.dynamo",
-    "kvpoll.runtime.transports.memory": "kvpoll.compat.memory_transport",
+    "kvpoll.compat.memory_transport": "kvpoll.runtime.transports.memory",
     "kvpoll.commands.incident": "kvpoll.staging.incident",
     "kvpoll.statemachine.ranks.lockstep": "kvpoll.sim.schedulers.lockstep",
     **{f"{old}.{name}": f"{new}.{name}" for old, (new, names) in PACKAGES.items() for name in names.split()},

@@ -80,6 +80,9 @@ class Scripted(EngineTransport):
         super().__init__("P0", 0, wake, lambda node, epoch: None)
         self.engine, self.depth = engine, depth
 
+    def _export(self, regions: Any) -> Any:
+        raise AssertionError("these tests register no memory")
+
     def _cut(self, ranges: Any) -> Iterator[Any]:
         return iter(ranges)
 

@@ -287,8 +287,11 @@ class MemoryTransport(PostingTransport[Any]):
         """Leave the fabric. A second call does nothing."""
         if not self._closed:
             self._closed = True
-            self.fabric.leave(self)
-            self.writes.fail_all("the transport is closed", drained=True)
+            self._close()
+
+    def _close(self) -> None:
+        self.fabric.leave(self)
+        self.writes.fail_all("the transport is closed", drained=True)
 
 
 def _rows(plan: Plan, owner: Space) -> Iterator[tuple[int, int, int, int]]:
