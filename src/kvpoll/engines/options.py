@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import socket
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -12,6 +12,7 @@ from kvpoll.runtime import BootstrapServer, KVPool, Settings
 from kvpoll.runtime.addresses import Address, is_loopback, parse_host
 from kvpoll.runtime.admin import Admin
 from kvpoll.runtime.endpoint import Endpoint
+from kvpoll.runtime.host import Host
 from kvpoll.spec.protocol import REFERENCE, load
 from kvpoll.spec.source import BadInput, nearest
 from kvpoll.statemachine.mapping import Sizes
@@ -29,6 +30,11 @@ HOSTS: Final = ("host", "advertise", "metrics_host")
 SWITCH_S: Final = 0.0005
 """After so long a scheduler that does not rest lets the endpoint's thread go on. By default Python takes ten times as
 long, and a hand-over needs several turns on either side.
+"""
+
+stage_hook: Callable[[Host, str], None] | None = None
+"""Implements the option ``stage``: called in each endpoint's thread with its host and the option's value. The launcher
+of test servers sets it, so that production code need not import fault injection.
 """
 
 
@@ -120,10 +126,10 @@ def begin(endpoints: Sequence[Endpoint], given: Mapping[str, Any], place: Place)
     """Start what runs beside the endpoints of a rank: the operator's HTTP interface, and injected faults."""
     sys.setswitchinterval(min(SWITCH_S, sys.getswitchinterval()))
     if "stage" in given:
-        from kvpoll.staging.cluster.staged import join
-
+        if stage_hook is None:
+            raise BadInput("the option stage works only in servers that `kvpoll run --engine` starts; remove it")
         for endpoint in endpoints:
-            endpoint.do(join, endpoint.host, given["stage"])
+            endpoint.do(stage_hook, endpoint.host, given["stage"])
     if "metrics_port" not in given:
         return None
     stage = (place.dp + place.replica) * place.sizes.pp + place.pp

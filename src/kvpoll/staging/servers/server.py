@@ -71,7 +71,17 @@ def _run(main: Callable[..., None], log: Path, arguments: list[str], environment
     os.dup2(out, 2)
     os.environ.update(environment, **{DELAY: str(log.with_suffix(".delay"))})
     sys.argv = ["server", *arguments]
+    enable_fault_injection()
     main(arguments, *more)
+
+
+def enable_fault_injection() -> None:
+    """Make the engine option ``stage`` work in this process and in the workers that are forked from it."""
+    # Imported here, so that the engine is loaded before the libraries that it configures, such as prometheus_client.
+    from kvpoll.engines import options
+    from kvpoll.staging.cluster.staged import join
+
+    options.stage_hook = join
 
 
 def delayed(step: Callable[..., Any]) -> Callable[..., Any]:
