@@ -51,8 +51,10 @@ from kvpoll.runtime.addresses import is_loopback, parse_address
 from kvpoll.runtime.bootstrap.client import BootstrapClient, ask, checked_address
 from kvpoll.runtime.bootstrap.rows import Coordinate, RankInfo, Topology
 from kvpoll.runtime.control.plane import ControlPlane
-from kvpoll.runtime.host import Host, Memory, rank_info
+from kvpoll.runtime.host import Host
+from kvpoll.runtime.lookups import rank_info
 from kvpoll.runtime.loop import Loop
+from kvpoll.runtime.memory import Memory
 from kvpoll.runtime.metrics import EndpointMetrics, serve
 from kvpoll.runtime.own_host import begin_life, next_epoch, own_secret, own_token
 from kvpoll.runtime.page_trace import PageTrace
@@ -533,7 +535,7 @@ class DecodeEndpoint(Endpoint):
                 transfer.absent_layers = self._absent_layers(entry.engine)
             self.host.bring(self.rank.held.get(pair, ()))
         elif entry is not None and cause is not None and cause.startswith(("topology_", "route_")):
-            return poll, f"{cause}: {self.host.misfits.get(entry.engine)}"
+            return poll, f"{cause}: {self.host.lookups.misfits.get(entry.engine)}"
         return (poll, None) if cause is None else super()._prepare(transfer, poll, cause)
 
     def _absent_layers(self, engine: str) -> frozenset[int]:
@@ -543,7 +545,7 @@ class DecodeEndpoint(Endpoint):
         return frozenset(self.rank.config.layers).difference(required_layers(self.rank.config.groups, stages))
 
     def _admit(self, pair: Pair, bootstrap: str, prefill_dp: int | None) -> None:
-        self.host.watch_server(bootstrap)
+        self.host.lookups.watch_server(bootstrap)
         self.rank.admit(pair, bootstrap, prefill_dp)
 
     def admit(

@@ -6,51 +6,34 @@ rank orders and reports what it observes; the rank and its peer table decide wha
 
 from __future__ import annotations
 
-import logging
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from contextlib import ExitStack
-from functools import partial
 from operator import attrgetter
 from random import Random
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final
-from zlib import crc32
 
-from kvpoll.runtime.bootstrap.client import Act, BootstrapClient, Caller
-from kvpoll.runtime.bootstrap.client import Reply as HttpReply
-from kvpoll.runtime.bootstrap.rows import Coordinate, Endpoint, RankInfo, Topology
+from kvpoll.runtime.bootstrap.rows import RankInfo, Topology
+from kvpoll.runtime.codec import Codec, FailureReasons
 from kvpoll.runtime.control import messages as wire
-from kvpoll.runtime.control.heartbeat import Heartbeats
-from kvpoll.runtime.control.messages import Envelope, Message, pack_pages, shortened, unpack_pages
+from kvpoll.runtime.control.messages import Envelope
 from kvpoll.runtime.control.plane import ControlPlane
 from kvpoll.runtime.guard import Guard
+from kvpoll.runtime.lookups import Lookups
+from kvpoll.runtime.lookups import server_name as server_name
 from kvpoll.runtime.loop import Loop
 from kvpoll.runtime.memory import Memory as Memory
 from kvpoll.runtime.memory import open_memory
 from kvpoll.runtime.own_host import has_ended
-from kvpoll.runtime.pools.layout import Layout
-from kvpoll.runtime.pools.published import Published
+from kvpoll.runtime.peer_watch import PeerWatch
 from kvpoll.runtime.probes import Probes
-from kvpoll.runtime.writes import Reach, Writes
+from kvpoll.runtime.writes import Writes
 from kvpoll.spec.bounded import put_newest
 from kvpoll.spec.protocol import Profile, Protocol
-from kvpoll.spec.trace import Answered, Delivered, Lost, Marked, Pair, Requested, Sent, Stream
+from kvpoll.spec.trace import Answered, Delivered, Lost, Marked, Requested, Sent, Stream
 from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.statemachine.decisions import MISMATCH, probes_ranks, watches_server
-from kvpoll.statemachine.mapping import Sizes
-from kvpoll.statemachine.ranks.host import (
-    Destination,
-    Lengths,
-    Listing,
-    PeerInstance,
-    Plan,
-    Problem,
-    Reply,
-    Writer,
-    engine_of,
-)
-from kvpoll.statemachine.ranks.probes import QuickRetries, ServerWatch
+from kvpoll.statemachine.ranks.host import Destination, Lengths, Listing, PeerInstance, Plan, Reply, Writer
 from kvpoll.statemachine.ranks.rank import Rank
 from kvpoll.statemachine.ranks.sender import Sender
 from kvpoll.statemachine.ranks.timers import Timers
@@ -69,57 +52,13 @@ PLACED_S: Final = 5.0
 EXIT_GRACE_S: Final = 0.1
 """Between a transport's report that a peer has closed and its effect: the peer's last messages take another socket."""
 
-LINGER_S: Final = 2.0
-"""How long a channel stays open that was made for a single message to a process that has ended."""
-
 SHARED_FRAME_BYTES: Final = 4096
 """A message with a longer page list ends its frame, so that a burst of long prompts stays below the frame limit."""
 
-REASONS_MAX: Final = 4096
+ENDED_MAX: Final = 4096
 
 ASKS: Final = (wire.Metadata, wire.Abort, wire.KeepAlive)
 """The messages by which a decode rank becomes a peer. Anyone else is never answered, so need not be remembered."""
-
-OWNED: Final[dict[str, Any]] = {each.__name__: each for each in (wire.KeepAlive, wire.WriteRequest, wire.WriteGrant)}
-"""The hints that carry the sender's own incarnation."""
-
-_log = logging.getLogger("kvpoll.runtime")
-
-
-def rank_info(
-    plane: ControlPlane,
-    layout: Layout,
-    sizes: Sizes,
-    place: Coordinate,
-    follows_room: bool,
-    dp_attention: bool,
-    http_port: int | None = None,
-) -> RankInfo:
-    """What the prefill rank at this place of its engine registers as."""
-    ip, _, port = plane.endpoint.removeprefix("tcp://").rpartition(":")
-    kind = "attn_dp" if dp_attention else "system_dp"
-    dp: dict[str, Any] = {f"{kind}_size": sizes.dp, f"{kind}_rank": place.dp}
-    return RankInfo(
-        rank_ip=ip,
-        rank_port=int(port),
-        page_size=layout.page_tokens,
-        kv_cache_dtype=layout.dtype,
-        attn_tp_size=sizes.tp,
-        attn_tp_rank=place.tp,
-        attn_cp_size=sizes.cp,
-        attn_cp_rank=place.cp,
-        pp_size=sizes.pp,
-        pp_rank=place.pp,
-        **dp,
-        load_balance_method="follow_bootstrap_room" if follows_room else "total_requests",
-        process_epoch=plane.epoch,
-        rank_name=plane.node,
-        node=plane.node,
-        layers=layout.all_layers,
-        wire_version=wire.VERSION,
-        features=wire.FEATURES,
-        prefill_http_port=http_port,
-    )
 
 
 class Host:
@@ -130,8 +69,6 @@ class Host:
     serve this rank, or None. moment: told of what an operator wants to know. on_command: hears whoever stages faults.
     stream, watch: who hears what happens here, and judges it. Raises BadInput without a transport.
     """
-
-    _own_server: ServerWatch | None = None
 
     def __init__(
         self,
@@ -169,22 +106,12 @@ class Host:
         self.marks: dict[str, int] = {}
         self.presumed: PresumedWrites | None = None
         self.on_command = on_command
-        self._reasons: dict[tuple[int, int], str] = {}
-        self.misfits: dict[str, str] = {}
-        self._fits = fits
+        reasons = FailureReasons()
+        self.why, self.explain = reasons.why, reasons.explain
         self._watch = watch
-        self.last_answer: str | None = None
         self.log = moment
         self.dropped = plane.drop
-        timely = profile.with_values({"http_timeout_s": profile.number("http_timeout_s") / loop.speed})
-        self._servers = servers
-        self._server_watches: dict[str, ServerWatch] = {}
-        self._plans: dict[str, Plan] = {}
-        self._features: dict[tuple[str, int], tuple[str, ...]] = {}  # what each prefill instance has registered
-        self._releases: dict[tuple[str, int], str] = {}  # the kvpoll release of each process that has sent Hello
         self._ended: dict[tuple[str, int], float] = {}
-        self._unsent: set[PeerInstance] = set()  # to whom something was dropped; without a channel no gap tells of it
-        self._heartbeats = Heartbeats(profile.number("heartbeat_interval_s"), loop.now, self._ping, self._missed)
         with ExitStack() as undo, loop.defects.collecting():
             self.transport, self.pool, self._behind, probe_at = open_memory(
                 memory,
@@ -198,47 +125,22 @@ class Host:
             self._probes = Probes(loop, self.transport, probe_at)
             self._guard = Guard(loop, self.transport)
             self.write_guard = self._guard.kind
-            self._layout = self.pool.layout.to_bytes()
             self.writes: Writes = Writes(self, self.pool, self.transport, info is not None and info.pp_size == 1)
             self.problem = self.writes.problem
             self.rank = make_rank(self)
-            self._retries = QuickRetries(self.rank, lambda peer: plane.is_refused(peer.address), self._missed)
             if isinstance(self.rank, Sender):
                 self.writes.rank = self.rank
-            self._caller = Caller(loop.post, lambda address: BootstrapClient(address, timely, token))
+            self.peer_watch = PeerWatch(self.rank, profile, loop, is_decode=info is None)
+            self.lookups = Lookups(self.rank, profile, loop, self.pool.layout, servers, token, info, fits)
+            self._codec = Codec(self.rank, self.writes, self.write_guard, reasons, self.lookups.features, self.presumed)
             undo.pop_all()
 
     def start(self) -> None:
         """Begin to speak to others: register, and probe."""
-        self.plane.on_hang_up = self._connection_closed
+        self.plane.on_hang_up = self.peer_watch.connection_closed
         self._guard.serve(self.rank)
         self._tick()
-        if isinstance(self.rank, Sender):
-            self.rank.registrar.register("Started")
-            if watches_server(self.profile):
-                self._own_server = ServerWatch(self.rank, self.rank.config.engine)
-                self._check_server(self._own_server)
-        else:
-            for engine in self._servers:
-                self.watch_server(engine)
-
-    @property
-    def is_bootstrap_down(self) -> bool:
-        """Has this prefill rank's bootstrap server stopped answering? Any thread."""
-        return self._own_server is not None and self._own_server.is_down
-
-    def watch_server(self, engine: str) -> None:
-        """Decode has to do with this prefill engine: where ranks are not probed, its bootstrap server is."""
-        if not probes_ranks(self.profile) and engine not in self._server_watches:
-            self._server_watches[engine] = ServerWatch(self.rank, engine)
-            self._check_server(self._server_watches[engine])
-
-    def _check_server(self, watch: ServerWatch) -> None:
-        def answered(reply: HttpReply) -> None:
-            watch.answered(reply.status, reply.body if isinstance(reply.body, int) else None)
-
-        self.after(self.profile.number("heartbeat_interval_s"), self._check_server, watch)
-        self.call(watch.engine, lambda client: client.health(self.info), answered)
+        self.lookups.start()
 
     def fetch(self, pages: tuple[int, ...]) -> None:
         """The engine has filled these pages, and the transport will read them."""
@@ -250,7 +152,7 @@ class Host:
         if self._behind is not None:
             self._behind.copy(self.pool, pages)
 
-    # -- telling
+    # -- tracing
 
     now = property(attrgetter("loop.now"), doc="Seconds since the start of the trace.")
 
@@ -261,7 +163,7 @@ class Host:
         for listener in tuple(self.stream.observers[type(event)]):
             try:
                 listener(event)
-            except Exception as error:  # who tells of the protocol may not break it
+            except Exception as error:  # a faulty observer must not break the protocol
                 self.loop.note(error)
 
     def mark(self, node: str, mark: str) -> None:
@@ -280,20 +182,20 @@ class Host:
         """``delay_s`` times a factor between two."""
         return delay_s * self.rng.uniform(low, high)
 
-    # -- messages to others
+    # -- outgoing messages
 
     def send(self, node: str, to: str, message: str, incarnation: Incarnation, *arguments: Any) -> None:
         """Send a control message to the instance of a rank whose epoch the incarnation names."""
         peer, is_sent = self.rank.peers.find(to, incarnation[2]), False
         if peer is not None and (not peer.has_ended or peer.answers_again):
-            written = self._written(peer, message.partition(" ")[0], incarnation, arguments)
-            is_long = isinstance(written, wire.Metadata) and len(written.pages) > SHARED_FRAME_BYTES
-            may_wait = not (self.stream.recording or is_long)  # a trace says of each message whether it was sent
-            is_sent = self.plane.send(peer.address, peer.own_name, None, written, may_wait)
+            encoded = self._codec.encode(peer, message.partition(" ")[0], incarnation, arguments)
+            is_long = isinstance(encoded, wire.Metadata) and len(encoded.pages) > SHARED_FRAME_BYTES
+            may_wait = not (self.stream.recording or is_long)  # a trace records whether each message was sent
+            is_sent = self.plane.send(peer.address, peer.own_name, None, encoded, may_wait)
             if peer.has_ended:
-                self.after(LINGER_S, self._hang_up, peer.address)
+                self.peer_watch.hang_up_later(peer.address)
             elif not is_sent:
-                self._unsent.add(peer)
+                self.peer_watch.unsent.add(peer)
         if self.stream.recording:
             self.trace_sent(to, None if peer is None else peer.address, message, incarnation, is_sent)
 
@@ -304,56 +206,7 @@ class Host:
         if not is_sent:
             self.emit(Lost(self.now, to, self.node, message, incarnation, serial))
 
-    def _written(self, peer: PeerInstance, kind: str, incarnation: Incarnation, arguments: tuple[Any, ...]) -> Message:
-        if kind == "Metadata":
-            (destination,) = arguments
-            pages = pack_pages(destination.pages)
-            generation = (destination.generation,) if self.write_guard == "generations" else ()
-            descriptor = self.transport.invite(peer.own_name, destination.incarnation, *generation)
-            if destination.row is not None and not self.transport.caps.one_sided:
-                # The first rank that is told of the pages fills the row; the others write to the same pages.
-                allows = Published(self.pool.layout, destination.pages, destination.row)
-                self.transport.accept(destination.incarnation, allows)
-            row = -1 if destination.row is None else destination.row
-            numbers, own = (destination.bit, destination.siblings), destination.incarnation
-            form = wire.AskingMetadata if destination.asks_first else wire.Metadata
-            return form(incarnation, *numbers, own, pages, row, descriptor, self._layout)
-        if kind == "Status":
-            index, outcome, cause = arguments
-            return wire.Status(incarnation, index, outcome, cause and shortened(cause))
-        if kind == "Abort":
-            index, _, own, cause = arguments
-            return wire.Abort(incarnation, index, own, cause and self.why(own.pair, cause))
-        if kind == "AbortAck":
-            return wire.AbortAck(incarnation, arguments[0])
-        if kind == "KeepAlive" and arguments[2] and wire.SEES_STALLS in self._features.get((peer.name, peer.epoch), ()):
-            return wire.as_command(wire.PublishedKeepAlive(incarnation, arguments[1]))
-        if kind in OWNED:
-            return wire.as_command(OWNED[kind](incarnation, arguments[1]))
-        if kind == "KeepAliveAck":
-            return wire.as_command(wire.KeepAliveAck(incarnation))
-        return wire.Goodbye("closed") if kind == "Goodbye" else wire.as_command(wire.Leaving(incarnation))
-
-    def why(self, pair: Pair, cause: str) -> str:
-        """A failure cause, followed by the reason that was given for it."""
-        reason = self._reasons.get(pair)
-        return shortened(cause if reason is None else f"{cause}: {reason}")
-
-    def explain(self, own: Incarnation, reason: str) -> None:
-        """Keep the first reason that is given for a room's failure; "" forgets it, as does a full table."""
-        if not reason:
-            self._reasons.pop(own[:2], None)
-        elif own.pair not in self._reasons:
-            put_newest(self._reasons, own.pair, reason, REASONS_MAX)
-
-    def _cause_in(self, own: Incarnation, told: str | None) -> str | None:
-        """The cause that a peer names. The reason behind its colon is kept for people."""
-        cause, _, reason = (told or "").partition(": ")
-        if reason:
-            self.explain(own, reason)
-        return cause or None
-
-    # -- messages from others
+    # -- incoming messages
 
     def receive(self) -> None:
         """Take what the control plane has, and hand it to the rank. What the engine had asked for before a peer sent a
@@ -375,7 +228,7 @@ class Host:
                 self._probes.answer(envelope, hint)
                 return
             if type(hint) is wire.Hello:
-                put_newest(self._releases, (envelope.node, envelope.epoch), hint.release, REASONS_MAX)
+                self.peer_watch.note_release(envelope, hint.release)
                 return
             message = hint
         kind, peers, epoch = type(message), self.rank.peers, envelope.epoch
@@ -392,7 +245,7 @@ class Host:
         for name in names:
             peer = peers.heard(name, epoch, envelope.endpoint, kind is wire.Pong or kind is wire.Metadata)
             if peer is not None:
-                self._heartbeats.heard(peer)
+                self.peer_watch.heartbeats.heard(peer)
             elif kind in ASKS and kind.__name__ in self.rank.MESSAGES:
                 peers.meet(name, Listing(epoch, envelope.endpoint))
             if kind is wire.Missed:
@@ -400,7 +253,10 @@ class Host:
             elif kind is wire.Goodbye or (kind is wire.Leaving and "Leaving" in self.rank.MESSAGES):
                 self.rank.receive(kind.__name__, Incarnation(0, 0, self.epoch), name, epoch)
         if kind is not wire.Goodbye and kind is not wire.Leaving and kind.__name__ in self.rank.MESSAGES:
-            self._for_room(message.incarnation[0], self._hand, names[-1], envelope, kind.__name__, message)
+            if self.stream.recording:
+                label = f"Status {message.outcome}" if kind is wire.Status else kind.__name__
+                self.emit(Delivered(self.now, self.node, names[-1], label, message.incarnation, envelope.serial))
+            self._for_room(message.incarnation[0], self._codec.deliver, names[-1], envelope, kind.__name__, message)
 
     def _for_room(self, room: int, function: Callable[..., None], *arguments: Any) -> None:
         """Handle a message or a deadline. If that raises, fail the room's requests, which would wait for it in vain."""
@@ -411,48 +267,12 @@ class Host:
                 self.loop.contain(self.rank.abort, pair, "internal_error")
             raise
 
-    def _hand(self, node: str, envelope: Envelope, kind: str, message: Any) -> None:
-        """Pass a message about a room to the rank."""
-        incarnation = message.incarnation
-        if self.stream.recording:
-            name = f"{kind} {message.outcome}" if kind == "Status" else kind
-            self.emit(Delivered(self.now, self.node, node, name, incarnation, envelope.serial))
-        if kind == "Metadata":
-            # More pages than this rank has cannot be sent; one more is enough to see that.
-            groups = self.writes.groups_in(message.layout)
-            pages = unpack_pages(message.pages[: 4 * (self.writes.most_pages(groups) + 1)])
-            memory = Reach(message.descriptor, message.layout, envelope.epoch)
-            is_listed = type(pages) is tuple or groups or self.rank.config.groups
-            nbytes = (40 if is_listed else 4) * len(pages) + len(message.descriptor) + len(message.layout)
-            place = (message.index, pages, None if message.row < 0 else message.row, message.required)
-            asks = type(message) is wire.AskingMetadata
-            destination = Destination(node, _of(message, envelope), *place, memory, nbytes, 0, asks, groups)
-            self.rank.receive(kind, incarnation, destination)
-        elif kind == "Status":
-            if self.presumed is not None and message.outcome == "Success":
-                self.presumed.quiet(incarnation, message.index)
-            cause = message.cause and self._cause_in(incarnation, message.cause)
-            self.rank.receive(kind, incarnation, message.index, message.outcome, cause)
-        elif kind == "Abort":
-            cause, _, reason = message.cause.partition(": ") if message.cause else (None, "", "")
-            self.rank.receive(kind, incarnation, message.index, node, _of(message, envelope), cause, reason)
-        elif kind == "AbortAck":
-            if self.presumed is not None:
-                self.presumed.quiet(incarnation, message.index, envelope.epoch)
-            self.rank.receive(kind, incarnation, message.index, envelope.epoch)
-        elif kind == "KeepAlive":
-            self.rank.receive(kind, incarnation, node, _of(message, envelope), type(message) is not wire.KeepAlive)
-        elif kind in OWNED:
-            self.rank.receive(kind, incarnation, node, _of(message, envelope))
-        else:
-            self.rank.receive(kind, incarnation)
-
     # -- observing peers
 
     def _tick(self) -> None:
         due = self.now + TICK_S * self.loop.speed
         try:
-            wanted = self._heartbeats.tick(self.now)
+            wanted = self.peer_watch.heartbeats.tick(self.now)
             if self._watch is None:
                 due = wanted
             else:
@@ -461,75 +281,30 @@ class Host:
             self.after(max(0.0, due - self.now), self._tick)
 
     def watch_peer(self, node: str, peer: PeerInstance) -> None:
-        """Start to send heartbeats to a peer, and report this rank's release to it."""
-        self._heartbeats.watch(peer)
-        if peer.problem is None:
-            self.plane.send(peer.address, peer.own_name, None, wire.HELLO)
-
-    def peer_releases(self) -> dict[str, str | None]:
-        """The kvpoll release of each watched peer, or None if it has reported none. Any thread."""
-        peers = [peer for instances in list(self.rank.peers.watched.values()) for peer in list(instances.values())]
-        return {peer.name: self._releases.get((peer.own_name, peer.epoch)) for peer in peers}
+        """Start to send heartbeats to a peer."""
+        self.peer_watch.watch(peer)
 
     def unwatch_peer(self, node: str, peer: PeerInstance) -> None:
-        """Release what a peer costs."""
-        self._heartbeats.unwatch(peer)
-        self._unsent.discard(peer)
-        self._hang_up(peer.address)
+        """Release the heartbeats, the channel and the transport's connection of a peer."""
+        self.peer_watch.unwatch(peer)
         if peer.has_ended and self.presumed is not None:
             self.presumed.peer_ended()
         self.writes.forget(peer.name, peer.epoch)
 
-    def _hang_up(self, address: str) -> None:
-        if all(peer.address != address for peer in self.rank.peers.instances()):
-            self.plane.retire(address)
-
     def probe_peer(self, node: str, peer: PeerInstance) -> None:
         """Send one heartbeat to the address of a peer that has ended."""
-        self.plane.send(peer.address, peer.own_name, None, wire.Ping(0))
-        self.after(LINGER_S, self._hang_up, peer.address)
-
-    def _ping(self, peer: PeerInstance, serial: int) -> None:
-        """The probe names no epoch, so that a successor at the same address answers with its own."""
-        if self.plane.send(peer.address, peer.own_name, None, wire.Ping(serial)) and peer in self._unsent:
-            self._unsent.remove(peer)
-            self.rank.peers.restored(peer.name)
-
-    def _connection_closed(self, address: str) -> None:
-        """A peer has closed its connection. If it lives, its answer to a probe reveals what was lost with it."""
-        for peer in self.rank.peers.instances():
-            if peer.address == address:
-                self._ping(peer, 0)
-                if self._retries.closed(peer):
-                    self.plane.is_refused(address)  # starts to observe the channel
-                    self.plane.wake()  # the loop chose how long to sleep before this timer existed
-
-    def _missed(self, peer: PeerInstance) -> None:
-        """Report a missed heartbeat."""
-        is_refused = self.plane.is_refused(peer.address)
-        if self.info is None and not self._heartbeats.has_answered(peer):
-            self._explain_silence(peer)
-        self.rank.missed(peer, is_refused)
-
-    def _explain_silence(self, peer: PeerInstance) -> None:
-        """A prefill rank has never answered, which points to the configuration."""
-        if self.plane.is_rejected(peer.address):
-            told = f"{peer.name} rejects this rank's secret; give both sides the same one"
-            self.rank.refuse_peer(peer, Problem(told, "wrong_secret"))
-        elif peer.state.misses + 1 == self.profile.number("heartbeat_max_silent"):
-            told = "%s: %s has never answered; run `kvpoll doctor --peer %s` on this host"
-            _log.warning(told, self.node, peer.name, engine_of(peer.name))
+        self.peer_watch.probe(peer)
 
     def has_exited(self, peer: PeerInstance, fence: bool) -> bool:
         """Has the peer's process ended on this host, long enough ago for its bytes to have landed? Or, where the writer
         itself places the bytes, has the transport locked it out?
         """
-        life = peer.own_name, peer.epoch
-        if fence and self.info is None and self.transport.caps.one_sided and self.transport.fence(*life):
+        instance = peer.own_name, peer.epoch
+        if fence and self.info is None and self.transport.caps.one_sided and self.transport.fence(*instance):
             return True
-        if life not in self._ended and has_ended(*life):
-            put_newest(self._ended, life, monotonic(), REASONS_MAX)
-        return monotonic() > self._ended.get(life, math.inf) + PLACED_S
+        if instance not in self._ended and has_ended(*instance):
+            put_newest(self._ended, instance, monotonic(), ENDED_MAX)
+        return monotonic() > self._ended.get(instance, math.inf) + PLACED_S
 
     def _saw_close(self, own_name: str, epoch: int) -> None:
         for name in self.rank.peers.names_of(own_name):
@@ -556,52 +331,16 @@ class Host:
             self.emit(Answered(self.now, node, name, route, status))
             reply(status, body)
 
-        heard = partial(self._answered, engine, route, detail, answered)
-        if not self.call(engine, partial(self._act, route, detail), heard):
-            self.loop.soon(answered, "timeout", None)
+        self.lookups.request(engine, route, detail, answered)
 
-    def call(self, engine: str, act: Act, then: Callable[[HttpReply], None]) -> bool:
-        """Have a thread call the bootstrap server of an engine. False when too many calls wait for it."""
-        return self._caller.submit(self._servers.get(engine, engine), act, then)
-
-    def _act(self, route: str, detail: Any, client: BootstrapClient) -> Awaitable[HttpReply]:
-        """Runs in the thread of the caller."""
-        if route == "PUT /route":
-            assert self.info is not None
-            return client.register(self.info)
-        if route == "DELETE /route":
-            assert self.info is not None
-            return client.unregister(self.info.coordinate, self.info.process_epoch)
-        if route == "GET /route":
-            return client.topology() if detail is None else client.endpoint(*coordinate(detail))
-        if route == "POST /register_dp_rank":
-            return client.register_dp_rank(*detail)
-        keys, (engine, dp, epoch) = detail
-        is_alone = self.rank.config.sizes[1:] == (1, 1, 1)  # the ranks of a group share only their epoch, not a name
-        return client.query_dp_ranks(keys, (epoch + dp) ^ (crc32(engine.encode()) if is_alone else 0))
-
-    def _answered(self, engine: str, route: str, detail: Any, answered: Reply, reply: HttpReply) -> None:
-        status: int | str = reply.status
-        body = reply.body
-        self.last_answer = f"{route} {status}" + (f": {body}" if isinstance(body, str) else "")
-        if status == 200 and isinstance(body, Topology):
-            self._plans[engine] = plan_of(body, all(group.kind == "mla" for _, group in self.pool.layout.groups))
-            problem = self._fits(body)
-            if problem is not None:
-                _log.error("%s: prefill engine %s cannot be used: %s", self.node, engine, problem)
-                put_newest(self.misfits, engine, problem, REASONS_MAX)
-                status = MISMATCH
-        elif status == 200 and route == "GET /route":
-            put_newest(self._features, (detail, body.process_epoch or 0), tuple(body.features or ()), REASONS_MAX)
-            body = {detail: listing_of(body)}
-        elif route == "GET /route":
-            told = f"GET {engine}/route: {status}; is this the address of prefill's bootstrap server?"
-            put_newest(self.misfits, engine, told, REASONS_MAX)
-        answered(status, body)
+    @property
+    def last_answer(self) -> str | None:
+        """The route and status of the latest response of a bootstrap server."""
+        return self.lookups.last_answer
 
     def plan(self, engine: str) -> Plan:
         """A prefill engine whose topology has been learned."""
-        return self._plans[engine]
+        return self.lookups.plans[engine]
 
     # -- writes
 
@@ -633,7 +372,7 @@ class Host:
 
     def can_ask(self, peer: str, epoch: int) -> bool:
         """Has this instance registered the feature?"""
-        return wire.ASKS in self._features.get((peer, epoch), ())
+        return wire.ASKS in self.lookups.features.get((peer, epoch), ())
 
     def open_generation(self, node: str, generation: int, then: Callable[[bool], None]) -> None:
         """Start another agent of the transport."""
@@ -647,34 +386,4 @@ class Host:
     def close(self) -> None:
         """End all HTTP calls, and their thread."""
         self._guard.join(1.0)
-        self._caller.close()
-
-
-def _of(message: wire.Metadata | wire.Abort | wire.KeepAlive, envelope: Envelope) -> Incarnation:
-    """The sender's own incarnation in a message. Its epoch is the envelope's, by which the sender is known."""
-    return message.owner if message.owner[2] == envelope.epoch else message.owner._replace(epoch=envelope.epoch)
-
-
-def listing_of(listed: Endpoint) -> Listing:
-    """A bootstrap server's answer about one rank, as the peer table takes it."""
-    address = f"tcp://{listed.rank_ip}:{listed.rank_port}"
-    problem = wire.version_problem(str(listed.rank_name), listed.wire_version)
-    unusable = None if problem is None else Problem(problem, "wrong_version")
-    return Listing(listed.process_epoch or 0, address, listed.rank_name, listed.layers or (), unusable)
-
-
-def server_name(engine: str) -> str:
-    """The bootstrap server of an engine, as traces name it: ``B0`` of ``P0``."""
-    return "B" + engine[1:] if engine[:1] == "P" and engine[1:].isdigit() else f"B:{engine}"
-
-
-def coordinate(node: str) -> Coordinate:
-    """Which rank of its engine a node is, from its name."""
-    given = {part[:2]: int(part[2:]) for part in node.split("/")[1:]}
-    return Coordinate(*(given.get(label, 0) for label in ("dp", "cp", "tp", "pp")))
-
-
-def plan_of(topology: Topology, mla: bool) -> Plan:
-    """What decode computes its mapping from. Whether the model uses MLA it knows itself; no server says so."""
-    sizes = Sizes(topology.dp_size, topology.pp_size, topology.attn_tp_size, topology.attn_cp_size)
-    return Plan(sizes, topology.follow_bootstrap_room, mla)
+        self.lookups.caller.close()

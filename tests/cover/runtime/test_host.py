@@ -16,8 +16,9 @@ from support.memory_transport import Fabric, MemoryTransport
 
 from kvpoll.runtime.control import messages as wire
 from kvpoll.runtime.control.messages import Envelope
-from kvpoll.runtime.host import Host, Memory
+from kvpoll.runtime.host import Host
 from kvpoll.runtime.loop import Loop
+from kvpoll.runtime.memory import Memory
 from kvpoll.runtime.trace_file import TraceFile
 from kvpoll.runtime.transports.interface import Progress
 from kvpoll.runtime.writes import Reach
@@ -124,6 +125,14 @@ def turn(host: Any, forward_s: float = 0.0) -> None:
     host.loop.turn(host.receive, wait_s=0)
 
 
+def pinged(host: Any) -> list[str]:
+    """The peers that get a heartbeat during the next three intervals."""
+    before = len(host.plane.sent)
+    for _ in range(4):
+        turn(host, 0.15)
+    return sorted({node for node, message in host.plane.sent[before:] if isinstance(message, wire.Ping)})
+
+
 def test_a_message_that_raises_leaves_the_rest_of_the_inbox(host: Any) -> None:
     host.plane.hear("P0", *(wire.AbortAck(Incarnation(room, 0, 1), 0) for room in (12, 13, 14)))
     turn(host)
@@ -148,9 +157,8 @@ def test_a_listener_that_raises_is_counted_and_the_others_hear_the_event(host: A
 
 def test_the_rank_that_fills_the_aux_row_may_do_so_though_the_others_are_told_of_none(host: Any) -> None:
     allowed: dict[Incarnation, Any] = {}
-    host.transport = SimpleNamespace(
-        caps=SimpleNamespace(one_sided=False), accept=allowed.__setitem__, invite=lambda node, own: b""
-    )
+    host.transport.caps = host.transport.caps._replace(one_sided=False)
+    host.transport.accept = allowed.__setitem__
     own, page = Incarnation(1, 0, 1), LAYOUT.page_bytes
     for node, row in (("P0/tp0", 1), ("P0/tp1", None)):
         host.rank.peers.meet(node, Listing(1))
@@ -188,11 +196,11 @@ def test_a_silent_peer_is_forgotten_once_no_room_waits_for_it(host: Any) -> None
     for _ in range(12):
         turn(host, 0.15)
     assert host.rank.told == ["busy is suspected", "idle is suspected"]
-    assert list(host.rank.peers.watched) == [peer.name for peer in host._heartbeats._watched] == ["busy"]
+    assert list(host.rank.peers.watched) == pinged(host) == ["busy"]
     assert ("tcp://127.0.0.1:1414", "retired") in host.plane.sent
     host.plane.hear("busy", wire.Goodbye())
     turn(host)
-    assert not host.rank.peers.watched and not host._heartbeats._watched
+    assert not host.rank.peers.watched and not pinged(host)
 
 
 def test_what_was_dropped_for_want_of_a_channel_is_said_again_when_there_is_one(host: Any) -> None:

@@ -308,7 +308,7 @@ def test_the_http_thread_survives_an_exception(fault: Fault, name: str, error: t
 
 def test_the_event_loop_of_the_http_thread_survives_an_exception(fault: Fault) -> None:
     with Stage(transport="tcp") as stage:
-        loop = stage.decode.host._caller._loop
+        loop = stage.decode.host.lookups.caller._loop
         fault.inject(loop, "_run_once", "kvpoll http")
         loop.call_soon_threadsafe(int)
         fault.assert_survived(stage.decode)

@@ -8,7 +8,7 @@ import kvpoll
 from kvpoll.cli import main
 from kvpoll.runtime import KVPoll, endpoint
 from kvpoll.runtime.control.messages import VERSION
-from kvpoll.runtime.host import rank_info
+from kvpoll.runtime.lookups import rank_info
 
 
 def doctor(capsys, stage, *options):

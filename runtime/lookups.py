@@ -1,0 +1,207 @@
+"""A rank's HTTP calls to bootstrap servers (registration, routes, health checks), and what it has learned from them."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+from zlib import crc32
+
+from kvpoll.runtime.bootstrap.client import Act, BootstrapClient, Caller
+from kvpoll.runtime.bootstrap.client import Reply as HttpReply
+from kvpoll.runtime.bootstrap.rows import Coordinate, Endpoint, RankInfo, Topology
+from kvpoll.runtime.control import messages as wire
+from kvpoll.runtime.control.plane import ControlPlane
+from kvpoll.runtime.loop import Loop
+from kvpoll.runtime.pools.layout import Layout
+from kvpoll.spec.bounded import put_newest
+from kvpoll.spec.protocol import Profile
+from kvpoll.statemachine.decisions import MISMATCH, probes_ranks, watches_server
+from kvpoll.statemachine.mapping import Sizes
+from kvpoll.statemachine.ranks.host import Listing, Plan, Problem, Reply
+from kvpoll.statemachine.ranks.probes import ServerWatch
+from kvpoll.statemachine.ranks.rank import Rank
+from kvpoll.statemachine.ranks.sender import Sender
+
+if TYPE_CHECKING:
+    pass
+
+ENTRIES_MAX: Final = 4096
+"""The limit of the tables of features and misfits; the oldest entry is evicted."""
+
+_log = logging.getLogger("kvpoll.runtime")
+
+
+def rank_info(
+    plane: ControlPlane,
+    layout: Layout,
+    sizes: Sizes,
+    place: Coordinate,
+    follows_room: bool,
+    dp_attention: bool,
+    http_port: int | None = None,
+) -> RankInfo:
+    """What the prefill rank at this place of its engine registers as."""
+    ip, _, port = plane.endpoint.removeprefix("tcp://").rpartition(":")
+    kind = "attn_dp" if dp_attention else "system_dp"
+    dp: dict[str, Any] = {f"{kind}_size": sizes.dp, f"{kind}_rank": place.dp}
+    return RankInfo(
+        rank_ip=ip,
+        rank_port=int(port),
+        page_size=layout.page_tokens,
+        kv_cache_dtype=layout.dtype,
+        attn_tp_size=sizes.tp,
+        attn_tp_rank=place.tp,
+        attn_cp_size=sizes.cp,
+        attn_cp_rank=place.cp,
+        pp_size=sizes.pp,
+        pp_rank=place.pp,
+        **dp,
+        load_balance_method="follow_bootstrap_room" if follows_room else "total_requests",
+        process_epoch=plane.epoch,
+        rank_name=plane.node,
+        node=plane.node,
+        layers=layout.all_layers,
+        wire_version=wire.VERSION,
+        features=wire.FEATURES,
+        prefill_http_port=http_port,
+    )
+
+
+class Lookups:
+    """The bootstrap calls of one rank. Only for the loop's thread; the calls themselves wait in another thread.
+
+    servers: engine name -> bootstrap address, where the two differ. info: the registration of a prefill rank.
+    fits: returns why a prefill topology cannot serve this rank, or None.
+
+    plans: each prefill engine's topology. features: what each prefill instance has registered, by (name, epoch).
+    misfits: why an engine cannot be used. last_answer: the route and status of the latest response.
+    """
+
+    def __init__(
+        self,
+        rank: Rank,
+        profile: Profile,
+        loop: Loop,
+        layout: Layout,
+        servers: dict[str, str],
+        token: str | None,
+        info: RankInfo | None,
+        fits: Callable[[Topology], str | None],
+    ) -> None:
+        self.plans: dict[str, Plan] = {}
+        self.features: dict[tuple[str, int], tuple[str, ...]] = {}
+        self.misfits: dict[str, str] = {}
+        self.last_answer: str | None = None
+        self._rank, self._loop, self._layout = rank, loop, layout
+        self._servers, self._info, self._fits = servers, info, fits
+        self._own_server: ServerWatch | None = None
+        self._server_watches: dict[str, ServerWatch] = {}
+        self._profile = profile
+        wall_profile = profile.with_values({"http_timeout_s": profile.number("http_timeout_s") / loop.speed})
+        self.caller = Caller(loop.post, lambda address: BootstrapClient(address, wall_profile, token))
+
+    def start(self) -> None:
+        """Register a prefill rank, and start the health checks of the bootstrap servers that are known."""
+        if isinstance(self._rank, Sender):
+            self._rank.registrar.register("Started")
+            if watches_server(self._profile):
+                self._own_server = ServerWatch(self._rank, self._rank.config.engine)
+                self._check_server(self._own_server)
+        else:
+            for engine in self._servers:
+                self.watch_server(engine)
+
+    # -- health checks
+
+    @property
+    def is_bootstrap_down(self) -> bool:
+        """Has this prefill rank's bootstrap server stopped answering? Any thread."""
+        return self._own_server is not None and self._own_server.is_down
+
+    def watch_server(self, engine: str) -> None:
+        """Decode has to do with this prefill engine: where ranks are not probed, its bootstrap server is."""
+        if not probes_ranks(self._profile) and engine not in self._server_watches:
+            self._server_watches[engine] = ServerWatch(self._rank, engine)
+            self._check_server(self._server_watches[engine])
+
+    def _check_server(self, watch: ServerWatch) -> None:
+        def answered(reply: HttpReply) -> None:
+            watch.answered(reply.status, reply.body if isinstance(reply.body, int) else None)
+
+        self._loop.after(self._profile.number("heartbeat_interval_s"), self._check_server, watch)
+        self._call(watch.engine, lambda client: client.health(self._info), answered)
+
+    # -- the rank's requests
+
+    def request(self, engine: str, route: str, detail: Any, reply: Reply) -> None:
+        """Send a request to an engine's bootstrap server. ``reply(status, body)`` is called later, in this thread."""
+        if not self._call(
+            engine, partial(self._act, route, detail), partial(self._answered, engine, route, detail, reply)
+        ):
+            self._loop.soon(reply, "timeout", None)
+
+    def _call(self, engine: str, act: Act, then: Callable[[HttpReply], None]) -> bool:
+        """Have a thread call the bootstrap server of an engine. False when too many calls wait for it."""
+        return self.caller.submit(self._servers.get(engine, engine), act, then)
+
+    def _act(self, route: str, detail: Any, client: BootstrapClient) -> Awaitable[HttpReply]:
+        """Runs in the thread of the caller."""
+        if route == "PUT /route":
+            assert self._info is not None
+            return client.register(self._info)
+        if route == "DELETE /route":
+            assert self._info is not None
+            return client.unregister(self._info.coordinate, self._info.process_epoch)
+        if route == "GET /route":
+            return client.topology() if detail is None else client.endpoint(*coordinate(detail))
+        if route == "POST /register_dp_rank":
+            return client.register_dp_rank(*detail)
+        keys, (engine, dp, epoch) = detail
+        is_alone = self._rank.config.sizes[1:] == (1, 1, 1)  # the ranks of a group share only their epoch, not a name
+        return client.query_dp_ranks(keys, (epoch + dp) ^ (crc32(engine.encode()) if is_alone else 0))
+
+    def _answered(self, engine: str, route: str, detail: Any, answered: Reply, reply: HttpReply) -> None:
+        status: int | str = reply.status
+        body = reply.body
+        self.last_answer = f"{route} {status}" + (f": {body}" if isinstance(body, str) else "")
+        if status == 200 and isinstance(body, Topology):
+            self.plans[engine] = plan_of(body, all(group.kind == "mla" for _, group in self._layout.groups))
+            problem = self._fits(body)
+            if problem is not None:
+                _log.error("%s: prefill engine %s cannot be used: %s", self._loop.plane.node, engine, problem)
+                put_newest(self.misfits, engine, problem, ENTRIES_MAX)
+                status = MISMATCH
+        elif status == 200 and route == "GET /route":
+            put_newest(self.features, (detail, body.process_epoch or 0), tuple(body.features or ()), ENTRIES_MAX)
+            body = {detail: listing_of(body)}
+        elif route == "GET /route":
+            problem = f"GET {engine}/route: {status}; is this the address of prefill's bootstrap server?"
+            put_newest(self.misfits, engine, problem, ENTRIES_MAX)
+        answered(status, body)
+
+
+def listing_of(listed: Endpoint) -> Listing:
+    """A bootstrap server's answer about one rank, as the peer table takes it."""
+    address = f"tcp://{listed.rank_ip}:{listed.rank_port}"
+    problem = wire.version_problem(str(listed.rank_name), listed.wire_version)
+    unusable = None if problem is None else Problem(problem, "wrong_version")
+    return Listing(listed.process_epoch or 0, address, listed.rank_name, listed.layers or (), unusable)
+
+
+def server_name(engine: str) -> str:
+    """The bootstrap server of an engine, as traces name it: ``B0`` of ``P0``."""
+    return "B" + engine[1:] if engine[:1] == "P" and engine[1:].isdigit() else f"B:{engine}"
+
+
+def coordinate(node: str) -> Coordinate:
+    """Which rank of its engine a node is, from its name."""
+    given = {part[:2]: int(part[2:]) for part in node.split("/")[1:]}
+    return Coordinate(*(given.get(label, 0) for label in ("dp", "cp", "tp", "pp")))
+
+
+def plan_of(topology: Topology, mla: bool) -> Plan:
+    """What decode computes its mapping from. Whether the model uses MLA it knows itself; no server says so."""
+    sizes = Sizes(topology.dp_size, topology.pp_size, topology.attn_tp_size, topology.attn_cp_size)
+    return Plan(sizes, topology.follow_bootstrap_room, mla)

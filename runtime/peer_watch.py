@@ -1,0 +1,106 @@
+"""Watches a rank's peers through heartbeats and closed connections. The rank's peer table decides what a miss means."""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING, Final
+
+from kvpoll.runtime.control import messages as wire
+from kvpoll.runtime.control.heartbeat import Heartbeats
+from kvpoll.runtime.control.messages import Envelope
+from kvpoll.runtime.loop import Loop
+from kvpoll.spec.bounded import put_newest
+from kvpoll.spec.protocol import Profile
+from kvpoll.statemachine.ranks.host import PeerInstance, Problem, engine_of
+from kvpoll.statemachine.ranks.probes import QuickRetries
+from kvpoll.statemachine.ranks.rank import Rank
+
+if TYPE_CHECKING:
+    pass
+
+LINGER_S: Final = 2.0
+"""How long a channel stays open that was opened for a single message to a process that has ended."""
+
+RELEASES_MAX: Final = 4096
+
+_log = logging.getLogger("kvpoll.runtime")
+
+
+class PeerWatch:
+    """The heartbeats of one rank. Only for the loop's thread, except ``peer_releases``.
+
+    unsent: the peers to which a message was dropped. Without a channel, no gap in the serial numbers reveals that.
+    """
+
+    def __init__(self, rank: Rank, profile: Profile, loop: Loop, is_decode: bool) -> None:
+        self._rank, self._profile, self._loop, self._plane = rank, profile, loop, loop.plane
+        self._is_decode = is_decode
+        self._releases: dict[tuple[str, int], str] = {}
+        self.unsent: set[PeerInstance] = set()
+        self.heartbeats = Heartbeats(profile.number("heartbeat_interval_s"), loop.now, self._ping, self._missed)
+        self._retries = QuickRetries(rank, lambda peer: self._plane.is_refused(peer.address), self._missed)
+
+    def note_release(self, envelope: Envelope, release: str) -> None:
+        """Remember the kvpoll release that a process has reported in its Hello."""
+        put_newest(self._releases, (envelope.node, envelope.epoch), release, RELEASES_MAX)
+
+    def watch(self, peer: PeerInstance) -> None:
+        """Start to send heartbeats to a peer, and report this rank's release to it."""
+        self.heartbeats.watch(peer)
+        if peer.problem is None:
+            self._plane.send(peer.address, peer.own_name, None, wire.HELLO)
+
+    def peer_releases(self) -> dict[str, str | None]:
+        """The kvpoll release of each watched peer, or None if it has reported none. Any thread."""
+        peers = [peer for instances in list(self._rank.peers.watched.values()) for peer in list(instances.values())]
+        return {peer.name: self._releases.get((peer.own_name, peer.epoch)) for peer in peers}
+
+    def unwatch(self, peer: PeerInstance) -> None:
+        """Release what a peer costs."""
+        self.heartbeats.unwatch(peer)
+        self.unsent.discard(peer)
+        self._hang_up(peer.address)
+
+    def hang_up_later(self, address: str) -> None:
+        """Close the channel to an address after ``LINGER_S``, unless a watched peer uses it then."""
+        self._loop.after(LINGER_S, self._hang_up, address)
+
+    def _hang_up(self, address: str) -> None:
+        if all(peer.address != address for peer in self._rank.peers.instances()):
+            self._plane.retire(address)
+
+    def probe(self, peer: PeerInstance) -> None:
+        """Send one heartbeat to the address of a peer that has ended."""
+        self._plane.send(peer.address, peer.own_name, None, wire.Ping(0))
+        self.hang_up_later(peer.address)
+
+    def _ping(self, peer: PeerInstance, serial: int) -> None:
+        """The probe names no epoch, so that a successor at the same address answers with its own."""
+        if self._plane.send(peer.address, peer.own_name, None, wire.Ping(serial)) and peer in self.unsent:
+            self.unsent.remove(peer)
+            self._rank.peers.restored(peer.name)
+
+    def connection_closed(self, address: str) -> None:
+        """A peer has closed its connection. If it lives, its answer to a probe reveals what was lost with it."""
+        for peer in self._rank.peers.instances():
+            if peer.address == address:
+                self._ping(peer, 0)
+                if self._retries.closed(peer):
+                    self._plane.is_refused(address)  # starts to observe the channel
+                    self._plane.wake()  # the loop chose how long to sleep before this timer existed
+
+    def _missed(self, peer: PeerInstance) -> None:
+        """Report a missed heartbeat."""
+        is_refused = self._plane.is_refused(peer.address)
+        if self._is_decode and not self.heartbeats.has_answered(peer):
+            self._explain_silence(peer)
+        self._rank.missed(peer, is_refused)
+
+    def _explain_silence(self, peer: PeerInstance) -> None:
+        """A prefill rank has never answered, which points to the configuration."""
+        if self._plane.is_rejected(peer.address):
+            text = f"{peer.name} rejects this rank's secret; give both sides the same one"
+            self._rank.refuse_peer(peer, Problem(text, "wrong_secret"))
+        elif peer.state.misses + 1 == self._profile.number("heartbeat_max_silent"):
+            text = "%s: %s has never answered; run `kvpoll doctor --peer %s` on this host"
+            _log.warning(text, self._plane.node, peer.name, engine_of(peer.name))
