@@ -1,10 +1,10 @@
-"""The same machine over real processes, sockets and memory.
+"""The protocol on real processes, sockets and memory.
 
 ``bootstrap`` is the rendezvous server and its client, ``control`` carries the messages between ranks, ``transports``
-move the bytes, ``pools`` hold them. Nothing here decides anything of the protocol: what to do comes from the step
-functions of ``statemachine``, which the simulator and the explorer call too.
+move the bytes, ``pools`` hold them. Protocol decisions are made in ``statemachine``, which the simulator and the
+explorer run too.
 
-What a serving engine embeds is below, imported when it is first asked for::
+A serving engine uses the names below, which are imported on first use::
 
     from kvpoll.runtime import DecodeEndpoint, KVPoll, Layout, PrefillEndpoint, Settings
 """

@@ -58,7 +58,7 @@ def parse_address(text: str, lowest_port: int = 1) -> Address:
 
 
 def is_loopback(host: str) -> bool:
-    """Can nobody but this host reach this address?"""
+    """Whether only this machine can reach the host."""
     try:
         return ipaddress.ip_address(host.strip("[]")).is_loopback
     except ValueError:
@@ -66,7 +66,7 @@ def is_loopback(host: str) -> bool:
 
 
 def resolve(host: str) -> str:
-    """The IP address of a host; IPv4 if it has both, as peers that try only one do. Blocks. Raises BadInput."""
+    """Return a host's IP address; IPv4 if it has both, like peers that try only one. Blocks. Raises BadInput."""
     return resolve_all(host)[0]
 
 

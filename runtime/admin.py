@@ -1,4 +1,4 @@
-"""An HTTP interface for whoever operates an endpoint inside a serving engine: health, metrics and ``declare_dead``."""
+"""The operator's HTTP interface to the endpoints inside a serving engine: health, metrics and ``declare_dead``."""
 
 from __future__ import annotations
 
@@ -29,8 +29,10 @@ class _Death(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class Admin(Collector):
-    """Serves the endpoints of one process. ``/health`` and ``/declare_dead`` need ``Authorization: Bearer <token>``;
-    without a token they are refused. port: the real one, where 0 asked for any. Raises BadInput if it cannot listen.
+    """Serves the endpoints of one process from a background thread, until ``close()``.
+
+    ``/health`` and ``/declare_dead`` need ``Authorization: Bearer <token>``, and are refused if there is no token. Port
+    0 picks a free one; the attribute ``port`` has the result. Raises BadInput if it cannot listen.
     """
 
     def __init__(self, endpoints: Sequence[Endpoint], token: str | None, port: int, host: str = "127.0.0.1") -> None:

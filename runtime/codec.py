@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 REASONS_MAX: Final = 4096
 
 OWNED: Final[dict[str, Any]] = {each.__name__: each for each in (wire.KeepAlive, wire.WriteRequest, wire.WriteGrant)}
-"""The hints that carry the sender's own incarnation."""
+"""The hints that carry the sender's own incarnation, by name."""
 
 
 class FailureReasons:
@@ -31,19 +31,19 @@ class FailureReasons:
         self._reasons: dict[Pair, str] = {}
 
     def why(self, pair: Pair, cause: str) -> str:
-        """A failure cause, followed by the reason that was given for it."""
+        """Return "cause: reason", or just the cause if no reason is known."""
         reason = self._reasons.get(pair)
         return shortened(cause if reason is None else f"{cause}: {reason}")
 
     def explain(self, own: Incarnation, reason: str) -> None:
-        """Keep the first reason that is given for a room's failure; "" forgets it, as does a full table."""
+        """Keep the first reason given for a room's failure. "" forgets it, and a full table evicts the oldest."""
         if not reason:
             self._reasons.pop(own[:2], None)
         elif own.pair not in self._reasons:
             put_newest(self._reasons, own.pair, reason, REASONS_MAX)
 
     def cause_in(self, own: Incarnation, text: str | None) -> str | None:
-        """The cause that a peer names. The reason behind its colon is kept for people."""
+        """Return the cause in a peer's "cause: reason", and keep the reason."""
         cause, _, reason = (text or "").partition(": ")
         if reason:
             self.explain(own, reason)
@@ -77,6 +77,7 @@ class Codec:
         self._presumed = presumed
 
     def encode(self, peer: PeerInstance, kind: str, incarnation: Incarnation, arguments: tuple[Any, ...]) -> Message:
+        """Build the wire message. For Metadata, also let the transport accept that peer's writes."""
         if kind == "Metadata":
             (destination,) = arguments
             pages = pack_pages(destination.pages)
@@ -107,7 +108,7 @@ class Codec:
         return wire.Goodbye("closed") if kind == "Goodbye" else wire.as_command(wire.Leaving(incarnation))
 
     def deliver(self, node: str, envelope: Envelope, kind: str, message: Any) -> None:
-        """Pass a message about a room to the rank."""
+        """Unpack a message about a room, and pass it to the rank."""
         incarnation = message.incarnation
         if kind == "Metadata":
             # More pages than this rank has cannot be sent; one more is enough to see that.

@@ -1,4 +1,4 @@
-"""What a serving engine embeds: the two ends of a KV transfer.
+"""The API that a serving engine embeds: the two ends of a KV transfer.
 
     prefill = PrefillEndpoint(Settings(layout, bootstrap="127.0.0.1:8998"))
     transfer = prefill.admit(room=4711)                    # Bootstrapping
@@ -19,13 +19,12 @@ One endpoint is one rank: it adds a thread and I/O to a ``Sender`` or ``Receiver
 call of the engine may come from any thread, and is a message to the endpoint's thread (``runtime.rank_client``). Only
 ``wait*``, ``drain``, ``close`` and ``check`` wait for more than that thread's answer.
 
-What happens is learned by ``poll``, by a callback, or by awaiting. Polls are of this rank alone:
-ranks of a group merge theirs by minimum, as ``statemachine.agreement`` does it, and reuse pages only when they are free
-on every rank (``free_in_group``).
+Follow a transfer by ``poll``, by a callback, or by awaiting. Its state covers this rank only: the ranks of a group take
+the minimum (``statemachine.agreement``), and reuse pages only when they are free on every rank (``free_in_group``).
 
-The engine owns the pages and says which ones a transfer uses. It gets them back by ``pages_free``, and not before: a
-transfer that has failed keeps its pages until every writer is proven quiet (S1), however long that takes. What waits
-for that proof is counted as quarantined. A transfer that is given pages which another one still holds fails.
+The engine allocates the pages and lends them to a transfer until ``pages_free``. A failed transfer keeps its pages
+until every writer has provably stopped (S1), however long that takes. Such pages are *quarantined*. A transfer fails if
+it is given pages that another one still holds.
 """
 
 from __future__ import annotations
@@ -80,17 +79,26 @@ if TYPE_CHECKING:
     from kvpoll.runtime.live_watch import LiveWatch
 
 __all__ = [
-    "CLOSE_LIMIT_S", "DecodeEndpoint", "DecodeTransfer", "Endpoint", "KVPoll", "Layout", "PrefillEndpoint",
-    "PrefillTransfer", "Settings", "Transfer", "TransferError",
-]  # fmt: skip
+    "CLOSE_LIMIT_S",
+    "DecodeEndpoint",
+    "DecodeTransfer",
+    "Endpoint",
+    "KVPoll",
+    "Layout",
+    "PrefillEndpoint",
+    "PrefillTransfer",
+    "Settings",
+    "Transfer",
+    "TransferError",
+]
 
 _log = logging.getLogger("kvpoll.runtime")
 
 CLOSE_LIMIT_S: Final = 5.0
-"""``close`` returns within this time, and the two seconds that a transport may take."""
+"""``close`` returns within this time, plus the two seconds that a transport may take."""
 
 SETTLE_LIMIT_S: Final = 1.0
-"""So long ``close`` waits for writes that were given up to become quiet, and for the bootstrap server's answer."""
+"""How long ``close`` waits for aborted writes to stop, and for the bootstrap server's response."""
 
 NAME_CHARS: Final = 96
 """The longest name of a prefill engine, which leaves room for the indices of its ranks."""
@@ -105,12 +113,19 @@ _numbers = itertools.count()
 
 
 class Endpoint(RankClient, ABC):
-    """What both ends share: the thread, the memory, the transport. Use ``PrefillEndpoint`` or ``DecodeEndpoint``.
+    """The base of ``PrefillEndpoint`` and ``DecodeEndpoint``: one rank with its thread, KV memory and transport.
 
-    node: this rank's name. epoch: this life of it. pool: its memory (``KVPool``). violations: what monitored mode
-    has found. callback_errors: callbacks of the engine that raised.
+    The constructor opens the sockets and starts the thread; ``close`` or a ``with`` block ends them. If it cannot
+    start, it raises BadInput with the cause and the fix, and leaves no thread or socket behind. Any thread may call the
+    public methods, but a callback must not call one that blocks. Create endpoints after a fork, not before.
 
-    Raises BadInput, one line with the mend, when it cannot start; then nothing is left of it: no thread, no socket.
+    * settings: the settings, with addresses and defaults resolved.
+    * name, node: the name of the engine, and of this rank.
+    * epoch: identifies this process instance.
+    * pool: the ``KVPool`` that the transport reads or writes.
+    * metrics: the Prometheus collector.
+    * violations: the invariant violations that monitored mode has found.
+    * callback_errors: how many of the engine's callbacks have raised.
     """
 
     side = ""
@@ -126,7 +141,7 @@ class Endpoint(RankClient, ABC):
         super().__init__(node, settings.epoch if settings.epoch is not None else next_epoch())
         self.violations: list[Violated] = []
         self._progress_due_s = 0.0
-        self._closing = threading.Lock()  # taken once, and never waited for: a signal handler may be who closes
+        self._closing = threading.Lock()  # taken once, and never waited for: a signal handler may call close
         self._trace: TraceFile | None = None
         self._metrics_closes: list[Callable[[], None]] = []
         with selected(settings.pool.regions() if settings.pool else ()), ExitStack() as undo:
@@ -153,7 +168,7 @@ class Endpoint(RankClient, ABC):
     def _make_rank(self, host: Host, config: RankConfig, watch: LiveWatch | None) -> Sender | Receiver:
         """Create the rank."""
 
-    # -- being built
+    # -- construction
 
     def _load_profile(self) -> tuple[Protocol, Profile]:
         protocol, settings = load(), self.settings
@@ -235,11 +250,11 @@ class Endpoint(RankClient, ABC):
         self.host.start()
 
     def _info(self) -> RankInfo | None:
-        """What this rank registers as, if it does."""
+        """This rank's registration, or None on decode."""
         return None
 
     def _token(self) -> str | None:
-        """What the bootstrap server wants to see; the user's own is shown to servers of this host only."""
+        """The bootstrap server's bearer token. The user's default token is sent only to servers on this host."""
         if self.settings.token is None and is_loopback(self.settings.bootstrap.rpartition(":")[0]):
             return own_token()
         return self.settings.token
@@ -271,8 +286,9 @@ class Endpoint(RankClient, ABC):
             self.do(self.rank.progressed)
 
     def status(self) -> health.Status:
-        """Ask the endpoint's thread how the rank stands, after all calls so far. If that thread has ended, or does not
-        answer within STATUS_LIMIT_S, the rank's part is from its last answer.
+        """Return the rank's status after all calls so far. Blocks for at most ``STATUS_LIMIT_S``.
+
+        If the endpoint's thread has ended or does not answer in time, the rank's fields are from its last answer.
         """
         if threading.current_thread() is self._thread:
             self._measure()
@@ -291,27 +307,30 @@ class Endpoint(RankClient, ABC):
         self.host.loop.soon(self._measure)
 
     def health(self) -> dict[str, Any]:
-        """Whether a request can finish here (``ok``), and why. Any thread. ``runtime.health`` describes the keys."""
+        """Return whether a request can finish here (``ok``), and why. ``runtime.health.report`` describes the keys."""
         return health.report(self.status())
 
     def waiting_for_rows(self) -> int:
-        """How many transfers wait for an aux row of this rank. Any thread."""
+        """Return how many transfers wait for an aux row of this rank."""
         return self.status().waiting_writes
 
     def serve_metrics(self, port: int, host: str = "127.0.0.1") -> int:
-        """Serve ``metrics.text()`` at /metrics over HTTP until ``close``; port 0 is any. Returns the port.
+        """Serve Prometheus metrics at ``/metrics`` until ``close``. Returns the port; 0 picks a free one.
 
-        Raises BadInput when the address is taken or is none of this machine.
+        Raises BadInput if the address is in use or does not belong to this machine.
         """
         found, close = serve(self.metrics.registry, port, host, defects=self.host.loop.defects)
         self._metrics_closes.append(close)
         return found
 
     def declare_dead(self, engine: str, epoch: int) -> None:
-        """Whoever runs the processes (Kubernetes, systemd) has seen all ranks of an engine of the other side end: pages
-        that were kept for them come back. Never to be said of one that may only be stopped: it could still write (S1).
+        """Report that all ranks of a peer engine have exited, which frees the pages quarantined for them.
 
-        engine: a bootstrap address, as ``admit`` was given it, or a decode engine's name. epoch: which life of it.
+        For a supervisor (Kubernetes, systemd) that has seen the exit. Never call it for an engine that may only be
+        paused or unreachable: it could still write to the pages (S1).
+
+        * engine: prefill's bootstrap address as given to ``admit``, or a decode engine's name.
+        * epoch: the instance that has exited. ``health()["waiting_for"]`` lists both values.
         """
         if self.side == "decode":
             with suppress(BadInput):  # the name of one rank is no address
@@ -319,9 +338,11 @@ class Endpoint(RankClient, ABC):
         self.do(self.host.saw_end, engine, epoch)
 
     def drain(self, timeout_s: float) -> bool:
-        """Planned scale-down: reject new requests, and wait until the admitted ones are released and their pages free.
-        None of them fails because of it: prefill stays registered until decode has published for each. Returns True
-        when nothing is left; only then does ``close`` lose nothing. Raises TransferError in a callback.
+        """Reject new requests, and block until the admitted ones are released and their pages are free.
+
+        For a planned scale-down. No admitted request fails because of it: prefill stays registered until decode has
+        published for each. Returns False if some remain after ``timeout_s`` seconds; ``close`` would then abort them.
+        Raises TransferError in a callback.
         """
         self.refuse_own_thread("drain")
         if not self.is_draining:
@@ -335,13 +356,14 @@ class Endpoint(RankClient, ABC):
         return True
 
     def close(self) -> None:
-        """Give up what is not over, tell the peers, and end the thread, the sockets and the transport; within
-        CLOSE_LIMIT_S and two seconds. From any thread, also in a signal handler, also while others admit and send. A
-        second close does nothing. In a callback it returns at once, and another thread does the rest.
+        """Abort the unfinished transfers, notify the peers, and end the thread, the sockets and the transport.
 
-        Peers are told Goodbye when no write of this rank is under way any more; their quarantined pages come back with
-        it. Else they will find out by themselves, since nothing may be promised to them. Pages of this rank that are
-        not free by then will never be: the process must keep the memory, or end.
+        Blocks for at most ``CLOSE_LIMIT_S`` plus two seconds. Idempotent, and safe in a signal handler and while other
+        threads admit and send. In a callback it returns at once, and another thread does the work.
+
+        Peers get a Goodbye, which frees their quarantined pages, only if no write of this rank is still in flight.
+        Otherwise they must detect the exit themselves. Pages of this rank that are not free by then never will be: the
+        process must keep that memory allocated, or exit.
         """
         if os.getpid() != self._process or not self._closing.acquire(blocking=False):
             return
@@ -377,7 +399,7 @@ class Endpoint(RankClient, ABC):
     # -- in the endpoint's thread
 
     def _run(self) -> None:
-        with ExitStack() as last:  # all of it, whatever one of them raises; the last one first
+        with ExitStack() as last:  # all run, in reverse order, even if one raises
             last.callback(self._fail_all)
             last.callback(self._measure)
             last.callback(self._plane.close, linger_s=0.2)
@@ -408,7 +430,7 @@ class Endpoint(RankClient, ABC):
         self.log("violated", event.pair, invariant=event.invariant, text=event.text)
 
     def _problem(self, topology: Topology) -> str | None:
-        """Why a prefill engine cannot serve this rank: one line with the mend, or None."""
+        """Return why a prefill engine cannot serve this rank, and the fix; or None."""
         own = replace(self.settings.layout, more=(), offsets=(), stride=0, segments=())
         theirs: dict[str, Any] = {"page_tokens": topology.page_size or 0, "dtype": topology.kv_cache_dtype or own.dtype}
         if own.name:  # the server reports prefill's first group, which may be another one
@@ -424,7 +446,10 @@ class Endpoint(RankClient, ABC):
 
 
 class PrefillEndpoint(Endpoint):
-    """The prefill end of one rank. It registers by itself, and again when the bootstrap server was restarted."""
+    """The sending end of one prefill rank. ``Settings.bootstrap`` is required; see ``Endpoint`` for the rest.
+
+    It registers with the bootstrap server in the background, and again after a restart of that server.
+    """
 
     side = "prefill"
     rank: Sender
@@ -449,8 +474,8 @@ class PrefillEndpoint(Endpoint):
         where = (settings.sizes, place, settings.follows_room, self._has_dp_attention)
         info = rank_info(self._plane, settings.layout, *where, settings.http_port)
         if is_loopback(info.rank_ip) and not is_loopback(settings.bootstrap.rpartition(":")[0]):
-            told = "%s: others will look for this rank at %s, where only this host finds it; give host, or advertise"
-            _log.warning(told, self.node, info.rank_ip)
+            text = "%s: others will look for this rank at %s, where only this host finds it; give host, or advertise"
+            _log.warning(text, self.node, info.rank_ip)
         return info
 
     def _make_rank(self, host: Host, config: RankConfig, watch: LiveWatch | None) -> Sender:
@@ -479,22 +504,29 @@ class PrefillEndpoint(Endpoint):
         computing: bool = False,
         prefill_dp: int | None = None,
     ) -> PrefillTransfer:
-        """A request was routed here. room: the number both sides were given, from 1 to 2^64 - 1. It may come again once
-        this use of it is over; an engine that counts the uses may say which one this is (attempt), on both sides. The
-        callbacks are those of ``Transfer``. computing: decode gets the request only after the prompt is computed, as
-        in vLLM; the wait for decode then starts with ``transfer.computed()``. prefill_dp: the DP rank that the
-        router has named to both sides; the request fails ("dp_conflict") if this is another one.
+        """Open the transfer of a request that was routed here. Returns at once, at Bootstrapping.
 
-        Never raises: a transfer that cannot begin is Failed, and ``failure`` says why ("room_in_use", "bad_room",
-        "endpoint_draining", "endpoint_closed").
+        * room: the bootstrap room that both sides were given, from 1 to 2^64 - 1. It may be reused once this transfer
+          is over.
+        * attempt: which use of the room this is, from 0 to 2^31 - 1, if the engine counts them on both sides.
+        * rid: the request id, for logs.
+        * on_poll, on_pages_free: callbacks; see ``Transfer``.
+        * computing: decode gets the request only after the prompt is computed, as in vLLM. The wait for decode then
+          starts at ``transfer.computed()``.
+        * prefill_dp: the DP rank that the router has named to both sides. If this is another one, the transfer fails
+          with "dp_conflict".
+
+        Raises nothing, except in a forked process. A transfer that cannot start is Failed, with the cause
+        "room_in_use", "bad_room", "endpoint_draining" or "endpoint_closed".
         """
         transfer = PrefillTransfer(self, self.rank, rid, room, attempt, on_poll, on_pages_free)
         return self._open(transfer, self.rank.admit, computing, prefill_dp)
 
     def wait_registered(self, timeout_s: float) -> None:
-        """Block until the bootstrap server lists this rank. Raises BadInput, naming the server, when it does not in
-        time, and at once when the server refuses this rank for good (a wrong token, or a conflict with another
-        process).
+        """Block until the bootstrap server lists this rank, for at most ``timeout_s`` seconds.
+
+        Raises BadInput on a timeout, and at once if the server refuses the rank for good (a wrong token, or a conflict
+        with another process). Raises TransferError in a callback.
         """
         self.refuse_own_thread("wait_registered")
         address, end_s = self.settings.bootstrap, time.monotonic() + timeout_s
@@ -513,7 +545,10 @@ class PrefillEndpoint(Endpoint):
 
 
 class DecodeEndpoint(Endpoint):
-    """The decode end of one rank."""
+    """The receiving end of one decode rank; see ``Endpoint``.
+
+    It can receive from any number of prefill engines, since each request names its own in ``admit``.
+    """
 
     side = "decode"
     rank: Receiver
@@ -559,12 +594,14 @@ class DecodeEndpoint(Endpoint):
         *,
         prefill_dp: int | None = None,
     ) -> DecodeTransfer:
-        """A request was routed here, and its prefill to the engine whose bootstrap server this is ("host:port").
+        """Open the transfer of a request that was routed here. Returns at once, at Bootstrapping.
 
-        prefill_dp: the prefill DP rank, if the router has named it to both sides. Otherwise it is derived from the
-        room, or asked of the bootstrap server.
+        * bootstrap: "host:port" of the bootstrap server of the request's prefill engine.
+        * prefill_dp: the prefill DP rank, if the router has named it to both sides. Otherwise it is derived from the
+          room, or looked up at the bootstrap server.
 
-        Never raises, as ``PrefillEndpoint.admit``; an address that is none is "bad_address".
+        The other arguments and the failures are those of ``PrefillEndpoint.admit``. An invalid address fails the
+        transfer with "bad_address".
         """
         transfer = DecodeTransfer(self, self.rank, rid, room, attempt, on_poll, on_pages_free)
         return self._open_towards(transfer, partial(self._admit, prefill_dp=prefill_dp), str(bootstrap))
@@ -578,20 +615,24 @@ class DecodeEndpoint(Endpoint):
         return self._open(transfer, begin, bootstrap)
 
     def decline(self, room: int, bootstrap: str, attempt: int | None = None) -> None:
-        """This engine will not serve a request whose prefill may wait: prefill is told, and counts no failure."""
+        """Notify prefill that this engine will not serve a request, so that it stops waiting and counts no failure.
+
+        The arguments are those of ``admit``. Returns at once.
+        """
         transfer = DecodeTransfer(self, self.rank, None, room, attempt)
         transfer.given_up_as = DECLINED
         self._open_towards(transfer, self.rank.decline, str(bootstrap)).release()
 
     def check(self, bootstrap: str) -> None:
-        """Ask a prefill engine's bootstrap server whether the two fit. Raises BadInput: unreachable, not ready, or a
-        page size, dtype or topology that differs, with the mend. Waits for the answer, at most http_timeout_s.
+        """Check that the prefill engine at this bootstrap address can serve this rank. Blocks up to ``http_timeout_s``.
+
+        Raises BadInput if its server is unreachable or not ready, or if page size, dtype or topology do not match.
         """
         status, body = ask(BootstrapClient(bootstrap, self.profile), BootstrapClient.topology)
         if status != 200:
-            told = f": {body}" if body else ""
+            text = f": {body}" if body else ""
             raise BadInput(
-                f"{bootstrap}: no topology ({status}{told}); is the prefill engine up and all of it registered?"
+                f"{bootstrap}: no topology ({status}{text}); is the prefill engine up and all of it registered?"
             )
         problem = self._problem(body)
         if problem is not None:

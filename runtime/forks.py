@@ -1,5 +1,7 @@
-"""A forked child has none of kvpoll's threads, and gives up at once its listeners, what they have accepted, and the
-sockets of transports. Else a port would stay taken after its parent's end, and peers would not see that end.
+"""Closes kvpoll's listeners, their accepted connections and the transports' sockets in a forked child.
+
+The child has none of kvpoll's threads. If it kept the sockets, a port would stay in use after the parent's exit, and
+peers would not notice that exit.
 """
 
 from __future__ import annotations
@@ -20,20 +22,20 @@ _addresses: Final[dict[object, tuple[str, int]]] = {}
 
 
 def keep_from_children(connection: socket.socket) -> socket.socket:
-    """A forked child closes its copy of this socket. Returns the socket."""
+    """Make forked children close their copy of this socket. Returns the socket."""
     _sockets.add(connection)
     return connection
 
 
 def keep_port_from_children(ip: str, port: int) -> Callable[[], Any]:
-    """The same for a library's TCP listener and all that it has accepted. Returns what to call when it is closed."""
+    """Make forked children close a library's TCP listener and its connections. Returns a function to undo that."""
     key = object()
     _addresses[key] = ip, port
     return lambda: _addresses.pop(key, None)
 
 
 def _is_ours(file: int) -> bool:
-    """Raises OSError for what is no socket."""
+    """Whether a file descriptor is a TCP socket on a registered port. Raises OSError if it is not a socket."""
     found = socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=file)  # so its mode is not touched
     try:
         if found.getsockopt(socket.SOL_SOCKET, linux.SO_PROTOCOL) != socket.IPPROTO_TCP:

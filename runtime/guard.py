@@ -20,7 +20,10 @@ _log = logging.getLogger("kvpoll.runtime")
 
 
 class Guard:
-    """kind: ``Host.write_guard``. closed_below: all generations below this one are closed."""
+    """Opens and closes the generations of a transport in a background thread.
+
+    kind: the value of ``Host.write_guard``. closed_below: all generations below this one are closed.
+    """
 
     def __init__(self, loop: Loop, transport: Transport) -> None:
         self._loop = loop
@@ -31,7 +34,7 @@ class Guard:
         self._thread: Thread | None = None
 
     def serve(self, rank: Rank) -> None:
-        """Let prefill replace its own agent, and tell decode when its agent misses a link."""
+        """Let prefill replace its own agent, and let decode replace an agent that lacks a restored link."""
         transport, number = self._transport, rank.host.profile.number
         if not isinstance(transport, AgentTransport):
             return
@@ -41,11 +44,11 @@ class Guard:
             transport.on_link_restored = partial(self._loop.post, rank.generations.replace)
 
     def open(self, generation: int, then: Callable[[bool], None]) -> None:
-        """``Host.open_generation``."""
+        """Open a generation. ``then(succeeded)`` is called in the loop's thread."""
         self._run(self._transport.open_generation, generation, then)
 
     def close(self, generation: int, then: Callable[[bool], None]) -> None:
-        """``Host.close_generation``."""
+        """Close a generation. ``then(succeeded)`` is called in the loop's thread."""
         self._run(self._close, generation, then)
 
     def join(self, limit_s: float) -> None:

@@ -1,7 +1,9 @@
-"""The host of a rank in a real process: clock, messages, HTTP, writes, heartbeats and trace.
+"""The host of a rank in a real process: it connects the rank to the clock, the control plane, the transport and the
+trace.
 
-It implements ``statemachine.ranks.host.Host``, as ``sim.world.World`` does in virtual time. It carries out what the
-rank orders and reports what it observes; the rank and its peer table decide what that means.
+It implements ``statemachine.ranks.host.Host``, as the simulator does in virtual time. It carries out the rank's actions
+and reports what it observes; the rank and its peer table decide what that means. Four parts do the detailed work:
+``codec`` (control messages), ``lookups`` (HTTP), ``peer_watch`` (heartbeats) and ``writes`` (KV transfers).
 """
 
 from __future__ import annotations
@@ -21,6 +23,7 @@ from kvpoll.runtime.control.messages import Envelope
 from kvpoll.runtime.control.plane import ControlPlane
 from kvpoll.runtime.guard import Guard
 from kvpoll.runtime.lookups import Lookups
+from kvpoll.runtime.lookups import rank_info as rank_info
 from kvpoll.runtime.lookups import server_name as server_name
 from kvpoll.runtime.loop import Loop
 from kvpoll.runtime.memory import Memory as Memory
@@ -44,13 +47,13 @@ if TYPE_CHECKING:
     from kvpoll.spec.invariants import Watch
 
 TICK_S: Final = 0.05
-"""So often monitors look whether something is overdue."""
+"""How often the invariant monitors check for overdue events."""
 
 PLACED_S: Final = 5.0
-"""NIXL placed bytes up to 80 ms after the end of the process that had sent them: they lay in sockets of this host."""
+"""How long after a writer's exit its bytes may still land. With NIXL, bytes buffered in sockets landed 80 ms late."""
 
 EXIT_GRACE_S: Final = 0.1
-"""Between a transport's report that a peer has closed and its effect: the peer's last messages take another socket."""
+"""The delay before a transport's report of a closed peer takes effect: its last messages use another socket."""
 
 SHARED_FRAME_BYTES: Final = 4096
 """A message with a longer page list ends its frame, so that a burst of long prompts stays below the frame limit."""
@@ -58,16 +61,22 @@ SHARED_FRAME_BYTES: Final = 4096
 ENDED_MAX: Final = 4096
 
 ASKS: Final = (wire.Metadata, wire.Abort, wire.KeepAlive)
-"""The messages by which a decode rank becomes a peer. Anyone else is never answered, so need not be remembered."""
+"""The messages that make a decode rank a peer. Other senders are never answered, so they are not remembered."""
 
 
 class Host:
-    """The outside of one rank. All methods but ``loop.post`` belong to the loop's thread.
+    """The environment of one rank. Only for the loop's thread; other threads use ``loop.post``.
 
-    make_rank: given this host, makes the rank that it runs. info: what this rank registers as, for a prefill rank.
-    servers: addresses of bootstrap servers, of engines that are not named by them. fits: why a prefill engine cannot
-    serve this rank, or None. moment: told of what an operator wants to know. on_command: hears whoever stages faults.
-    stream, watch: who hears what happens here, and judges it. Raises BadInput without a transport.
+    * lengths: tokens per page and per chunk.
+    * servers: engine name -> bootstrap address, for the engines that are known from the start.
+    * make_rank: creates the rank, given this host.
+    * token, info: the bootstrap server's bearer token, and the registration of a prefill rank.
+    * fits: returns why a prefill topology cannot serve this rank, or None.
+    * moment: logs an event for operators.
+    * on_command: receives the commands of a test launcher.
+    * stream, watch: the trace events, and the invariant monitors that check them.
+
+    Raises BadInput if the transport cannot start.
     """
 
     def __init__(
@@ -136,19 +145,19 @@ class Host:
             undo.pop_all()
 
     def start(self) -> None:
-        """Begin to speak to others: register, and probe."""
+        """Start registration, heartbeats and health checks."""
         self.plane.on_hang_up = self.peer_watch.connection_closed
         self._guard.serve(self.rank)
         self._tick()
         self.lookups.start()
 
     def fetch(self, pages: tuple[int, ...]) -> None:
-        """The engine has filled these pages, and the transport will read them."""
+        """Copy pages that the engine has filled to the transport's mirror of the pool, if there is one."""
         if self._behind is not None:
             self.pool.copy(self._behind, pages)
 
     def bring(self, pages: tuple[int, ...]) -> None:
-        """The transport has filled these pages, and the engine will read them."""
+        """Copy pages that the transport has filled from its mirror to the engine's pool, if there is a mirror."""
         if self._behind is not None:
             self._behind.copy(self.pool, pages)
 
@@ -157,7 +166,7 @@ class Host:
     now = property(attrgetter("loop.now"), doc="Seconds since the start of the trace.")
 
     def emit(self, event: Any) -> None:
-        """Tell recorder, monitors and gauges what happened here."""
+        """Pass a trace event to the recorder, the monitors and the gauges."""
         if self._watch is not None and event.t > self._watch.due:
             self.loop.contain(self._watch.advance, event.t)
         for listener in tuple(self.stream.observers[type(event)]):
@@ -167,7 +176,7 @@ class Host:
                 self.loop.note(error)
 
     def mark(self, node: str, mark: str) -> None:
-        """Witness something that a scenario waits for."""
+        """Count a coverage mark, and trace its first occurrence."""
         self.marks[mark] = self.marks.get(mark, 0) + 1
         if self.marks[mark] == 1:
             self.emit(Marked(self.now, node, mark))
@@ -175,11 +184,11 @@ class Host:
     # -- time
 
     def timers(self, durations_s: dict[str, float], fire: Callable[[Incarnation, str], None]) -> Timers:
-        """The deadlines of a rank."""
+        """Create the deadlines of a rank."""
         return Timers(self, durations_s, lambda own, timer: self._for_room(own[0], fire, own, timer))
 
     def jitter(self, node: str, delay_s: float, low: float, high: float) -> float:
-        """``delay_s`` times a factor between two."""
+        """Return ``delay_s`` times a random factor between ``low`` and ``high``."""
         return delay_s * self.rng.uniform(low, high)
 
     # -- outgoing messages
@@ -209,8 +218,10 @@ class Host:
     # -- incoming messages
 
     def receive(self) -> None:
-        """Take what the control plane has, and hand it to the rank. What the engine had asked for before a peer sent a
-        message is done first: decode publishes for a room number that comes back as soon as prefill was asked for it.
+        """Handle the messages that have arrived.
+
+        The engine's earlier calls run first. Decode may publish for a reused room as soon as prefill's engine has
+        admitted it, so the message must not overtake that ``admit``.
         """
         inbox = self.plane.receive()
         self.loop.call_posted()
@@ -218,7 +229,7 @@ class Host:
             self.loop.contain(self.take, envelope, message)
 
     def take(self, envelope: Envelope, message: Any) -> None:
-        """Handle one message. Any message is a sign of life, under each name by which its sender is known."""
+        """Handle one message. Any message counts as a heartbeat, under each name by which its sender is known."""
         if type(message) is wire.Command:
             hint = wire.hint_in(message)
             if hint is None:
@@ -296,8 +307,8 @@ class Host:
         self.peer_watch.probe(peer)
 
     def has_exited(self, peer: PeerInstance, fence: bool) -> bool:
-        """Has the peer's process ended on this host, long enough ago for its bytes to have landed? Or, where the writer
-        itself places the bytes, has the transport locked it out?
+        """Whether the peer's process has exited on this host at least ``PLACED_S`` ago. With ``fence`` and a one-sided
+        transport, also whether the transport has locked it out.
         """
         instance = peer.own_name, peer.epoch
         if fence and self.info is None and self.transport.caps.one_sided and self.transport.fence(*instance):
@@ -312,12 +323,12 @@ class Host:
         self.after(EXIT_GRACE_S * self.loop.speed, self.saw_end, own_name, epoch)
 
     def saw_end(self, name: str, epoch: int) -> None:
-        """The transport, or whoever runs the processes, has seen an instance of a rank or of an engine end."""
+        """Report that the transport or a supervisor has seen an instance of a rank or of an engine exit."""
         for each in self.rank.peers.names_of(name):
             self.rank.peers.ended(each, epoch)
 
     def true_epoch(self, engine: str) -> int:
-        """The best this process knows; whoever merges the traces of all processes knows better."""
+        """The newest epoch of an engine that this process knows. A merged trace may know a newer one."""
         return max((peer.epoch for peer in self.rank.peers.instances(engine)), default=0)
 
     # -- HTTP
@@ -339,7 +350,7 @@ class Host:
         return self.lookups.last_answer
 
     def plan(self, engine: str) -> Plan:
-        """A prefill engine whose topology has been learned."""
+        """The topology of a prefill engine, once it has been looked up."""
         return self.lookups.plans[engine]
 
     # -- writes
@@ -355,7 +366,7 @@ class Host:
         last: bool,
         aux: Any = None,
     ) -> None:
-        """Write pages of a prompt to decode's."""
+        """Start to write pages of a prompt to a decode rank."""
         self.writes.post(rank, own, destination, chunk, first, pages, last, aux)
 
     def settle_writes(self, node: str, peer: PeerInstance) -> None:
@@ -363,15 +374,15 @@ class Host:
         self.writes.settle(peer.name, peer.epoch)
 
     def abandon(self, own: Incarnation) -> None:
-        """Ask for the end of a failed room's writes."""
+        """Ask the transport to stop the writes of a failed room."""
         self.writes.abort(own.pair)
 
     def refuse(self, node: str, own: Incarnation) -> bool:
-        """Place no byte any more that comes for a room, where this process itself places what comes (tcp)."""
+        """Reject all further bytes for a room. Returns False unless this process places the bytes itself (tcp)."""
         return not self.transport.caps.one_sided and self.transport.revoke(own)
 
     def can_ask(self, peer: str, epoch: int) -> bool:
-        """Has this instance registered the feature?"""
+        """Whether this prefill instance supports asking before it writes (``wire.ASKS``)."""
         return wire.ASKS in self.lookups.features.get((peer, epoch), ())
 
     def open_generation(self, node: str, generation: int, then: Callable[[bool], None]) -> None:
@@ -384,6 +395,6 @@ class Host:
         self._guard.close(generation, then)
 
     def close(self) -> None:
-        """End all HTTP calls, and their thread."""
+        """Wait briefly for a fence in progress, and end the HTTP calls and their thread."""
         self._guard.join(1.0)
         self.lookups.caller.close()

@@ -1,13 +1,12 @@
-"""Monitored mode of an endpoint: the invariants that can be judged from what one rank sees alone, as it happens.
+"""Monitored mode: checks at run time the invariants that one rank can check from its own events.
 
-Most invariants speak of one rank, or of what it hears: those are judged. The rest compare both sides of a request
-(L2, L7 of prefill), follow a request from the router's admission to its answer (L1, L4, S6, S9), or a group (S7): one
-rank cannot know, so they are left to ``kvpoll validate`` and a merged trace, instead of being guessed.
+The others compare both sides of a request (L2, L7 of prefill), follow a request from the router's admission to its
+answer (L1, L4, S6, S9), or concern a group (S7). They are left to ``kvpoll validate`` on a merged trace.
 
-S1 is the one that matters most, and decode does not see the writes to its pages. So it presumes them: a prefill rank
-that was told an address may write there from then on, until it has said that its last write is complete, has
-acknowledged the abort, its process is proven to be over, or its bytes are refused (tcp). That is judged from messages
-alone, not from what the room machine makes of them, so a defect that lets go of pages too early is seen.
+S1 matters most, but decode does not see the writes to its pages, so it presumes them. A prefill rank that was sent an
+address may write there until it reports its last write complete, acknowledges the abort, has provably exited, or has
+its bytes refused (tcp). This is derived from the messages alone, not from the room's state machine, so it catches a
+defect that frees pages too early.
 """
 
 from __future__ import annotations
@@ -24,26 +23,26 @@ JUDGED: Final = ("S1", "S2", "S3", "S4", "S5", "S8", "S10", "S11", "S12", "L6", 
 
 
 class LiveWatch(Watch):
-    """Monitors at work on one rank's events. Belongs to the loop's thread; its host tells it the time."""
+    """The monitors of one rank's events. Only for the loop's thread; the host advances their clock."""
 
     def __init__(self, stream: Stream, bounds: Bounds, violated: Callable[[Violated], None]) -> None:
         super().__init__(stream, bounds, JUDGED)
         stream.subscribe(Violated, violated)
 
     def presumed(self, rank: Receiver) -> PresumedWrites:
-        """What prefill may be writing to a decode rank."""
+        """Start to track the writes that prefill may have in flight to a decode rank."""
         return PresumedWrites(rank, self.monitors["S1"])
 
 
 class PresumedWrites:
-    """What prefill ranks may be writing into one decode rank's pages, for its monitor of S1."""
+    """The writes that prefill ranks may have in flight to one decode rank's pages, for the monitor of S1."""
 
     def __init__(self, rank: Receiver, monitor: Any) -> None:
         self.rank = rank
         self._monitor = monitor
         self._serial = 0
         self._open: dict[Incarnation, dict[int, tuple[int, str, int]]] = {}
-        self._told: dict[Incarnation, set[int]] = {}
+        self._addressed_bits: dict[Incarnation, set[int]] = {}
         rank.host.stream.subscribe(Addressed, self._addressed)
         rank.host.stream.subscribe(Released, self._released)
         rank.host.stream.subscribe(Fenced, self._fenced)
@@ -53,14 +52,14 @@ class PresumedWrites:
         return sum(map(len, self._open.values()))
 
     def _addressed(self, event: Addressed) -> None:
-        """A prefill rank is about to learn where to write. What it is told again begins no second write."""
+        """Presume a write when a prefill rank is sent its destination. A repeated message adds none."""
         rank, own = self.rank, event.incarnation
         entry = rank.entries.get(own.pair)
         peer = next((each for each in rank.routes.get(rank.key(own), ()) if each.node == event.peer), None)
-        told = self._told.setdefault(own, set())
-        if entry is None or peer is None or peer.dummy or peer.bit in told:
+        addressed = self._addressed_bits.setdefault(own, set())
+        if entry is None or peer is None or peer.dummy or peer.bit in addressed:
             return
-        told.add(peer.bit)
+        addressed.add(peer.bit)
         self._serial += 1
         self._open.setdefault(own, {})[peer.bit] = (self._serial, peer.node, peer.epoch)
         pages, row = entry.pages, entry.row
@@ -68,22 +67,24 @@ class PresumedWrites:
         self._monitor.on_write_posted(posted)
 
     def _released(self, event: Released) -> None:
-        self._told.pop(event.incarnation, None)
+        self._addressed_bits.pop(event.incarnation, None)
         self._settle_ended(event.incarnation)
 
     def _fenced(self, event: Fenced) -> None:
-        """This rank itself places nothing any more of what comes for the room."""
+        """Settle a room's writes, since this rank now rejects its bytes."""
         for bit in list(self._open.get(event.incarnation, ())):
             self._settle(event.incarnation, bit)
 
     def quiet(self, own: Incarnation, bit: int, epoch: int | None = None) -> None:
-        """A prefill rank says, in this life, that nothing of its writes is under way; None: in that which wrote."""
-        _, _, life = self._open.get(own, {}).get(bit, (0, "", None))
-        if life is not None and epoch in (None, life):
+        """Settle the writes of a prefill rank that reports none in flight. The report must come from the instance that
+        wrote; ``epoch=None`` assumes so.
+        """
+        _, _, writer_epoch = self._open.get(own, {}).get(bit, (0, "", None))
+        if writer_epoch is not None and epoch in (None, writer_epoch):
             self._settle(own, bit)
 
     def peer_ended(self) -> None:
-        """The end of a prefill process is proven."""
+        """Settle the writes of the prefill processes that have provably exited."""
         for own in list(self._open):
             self._settle_ended(own)
 

@@ -1,26 +1,26 @@
-"""Structured logs of the runtime: one JSON object a line, through Python's own ``logging``, off unless asked for.
+"""Structured logs of the runtime: one JSON object per line, through Python's ``logging``. Off by default.
 
     handler = to_json()                      # to standard error, INFO and above
     handler = to_json(Path("kvpoll.jsonl"))  # or to a file
     stop(handler)
 
 The logger is "kvpoll.runtime"; an engine that has its own handlers may use ``JsonLines`` with them, or read the fields
-from ``record.kvpoll``. Every line has ``time`` (UTC), ``level``, ``event``, ``node``, ``epoch``; what concerns a
-request has ``room``, ``attempt``, ``rid``; what has failed has ``cause``, the first one. Events:
+from ``record.kvpoll``. Every line has ``time`` (UTC), ``level``, ``event``, ``node``, ``epoch``; a line about a
+request has ``room``, ``attempt``, ``rid``; a failure has its first ``cause``. Events:
 
     registering, registered, exhausted,    a prefill rank at its bootstrap server
     leaving, left
-    admitted, succeeded, failed            a transfer (succeeded at DEBUG: it is the rule)
-    quarantined, released                  pages that were kept after a failure, and that they came back (``pages``)
+    admitted, succeeded, failed            a transfer (succeeded is logged at DEBUG)
+    quarantined, released                  pages are held after a failure, or are free again (``pages``)
     peer_suspected, link_restored          a peer does not answer, or answers again (``peer``)
-    peer_left, peer_died                   it said goodbye; every life of it before ``before_epoch`` is over
-    messages_dropped                       control messages (``reason``, ``count``, the ``last`` one); seldom
-    write_discarded                        decode did not place a write (``peer``, ``reason``, ``count``); seldom
+    peer_left, peer_died                   it sent Goodbye; its instances before ``before_epoch`` have exited
+    messages_dropped                       control messages (``reason``, ``count``, the ``last`` one); rate-limited
+    write_discarded                        decode did not place a write (``peer``, ``reason``, ``count``); rate-limited
     violated                               an invariant (``invariant``, ``text``), in monitored mode
     closed                                 the endpoint has ended
     note                                   anything else that is logged below this logger (``text``)
 
-What others can cause as often as they like is said seldom: one line of a kind, and the next one after ``AGAIN_S``.
+Events that a remote client can trigger at will are rate-limited to one line of each kind per ``AGAIN_S``.
 Metrics have the counts.
 """
 
@@ -58,12 +58,14 @@ _log = logging.getLogger(NAME)
 _log.addHandler(logging.NullHandler())  # so that nothing is printed where nobody has configured logging
 
 
-def is_due(told: dict[str, float], kind: str) -> bool:
-    """Is it time for a line of this kind? ``told``: when each kind was said last, kept by who asks."""
+def is_due(logged: dict[str, float], kind: str) -> bool:
+    """Rate limit: whether a line of this kind may be logged now. ``logged`` is the caller's record of
+    the last times.
+    """
     now = time.monotonic()
-    due = now - told.get(kind, -AGAIN_S) >= AGAIN_S
+    due = now - logged.get(kind, -AGAIN_S) >= AGAIN_S
     if due:
-        told[kind] = now
+        logged[kind] = now
     return due
 
 
@@ -71,7 +73,7 @@ class JsonLines(logging.Formatter):
     """A record as one line of JSON. Records of other modules below the logger become ``note``."""
 
     def format(self, record: logging.LogRecord) -> str:
-        """The line, without its end."""
+        """Return the JSON line, without a newline."""
         at = datetime.fromtimestamp(record.created, UTC).replace(tzinfo=None)
         line: dict[str, Any] = {"time": f"{at.isoformat(timespec='milliseconds')}Z", "level": record.levelname.lower()}
         fields = getattr(record, "kvpoll", None)
@@ -82,15 +84,15 @@ class JsonLines(logging.Formatter):
 
 
 class Moments:
-    """Tells what happens to one endpoint. Costs one comparison where the logger is off."""
+    """Logs the events of one endpoint. Costs one comparison if the logger is off."""
 
     def __init__(self, node: str, epoch: int) -> None:
         self._who = {"node": node, "epoch": epoch}
         self._held: list[tuple[int, dict[str, Any]]] | None = None
 
     def __call__(self, event: str, pair: tuple[int, int] | None = None, level: int = 0, **more: Any) -> None:
-        """``pair``: (room, attempt), where it concerns one. ``more``: what else is known; None is left out.
-        ``level``: instead of the one in ``LEVELS``.
+        """Log an event. pair: the request's (room, attempt). level: overrides ``LEVELS``. more: further fields, of
+        which those that are None are omitted.
         """
         is_declined = "cause" in more and _is_declined(more["cause"])
         level = level or (logging.INFO if is_declined else LEVELS.get(event, logging.INFO))
@@ -107,8 +109,8 @@ class Moments:
 
     @contextmanager
     def held(self) -> Iterator[None]:
-        """Say afterwards what happens meanwhile in other threads, which this one waits for. A signal handler may have
-        interrupted a log call, whose lock the others would wait for.
+        """Defer the events of other threads while this one waits for them. A signal handler may have interrupted a log
+        call, whose lock they would otherwise wait for.
         """
         held: list[tuple[int, dict[str, Any]]] = []
         self._held = held
@@ -129,7 +131,7 @@ def _say(level: int, fields: dict[str, Any]) -> None:
 
 
 def to_json(where: IO[str] | Path | None = None, level: int = logging.INFO) -> logging.Handler:
-    """Write the runtime's log as JSON lines to a stream or file (None: standard error). Returns what ``stop`` takes."""
+    """Write the runtime's log as JSON lines to a stream or file (None: standard error). Returns the handler."""
     if isinstance(where, Path):
         handler: logging.Handler = logging.FileHandler(where, encoding="utf-8")
     else:
@@ -142,7 +144,7 @@ def to_json(where: IO[str] | Path | None = None, level: int = logging.INFO) -> l
 
 
 def stop(handler: logging.Handler) -> None:
-    """End what ``to_json`` began, and close its file."""
+    """Remove a handler that ``to_json`` returned, and close its file."""
     _log.removeHandler(handler)
     if all(isinstance(each, logging.NullHandler) for each in _log.handlers):
         _log.setLevel(logging.NOTSET)

@@ -42,7 +42,7 @@ def rank_info(
     dp_attention: bool,
     http_port: int | None = None,
 ) -> RankInfo:
-    """What the prefill rank at this place of its engine registers as."""
+    """Build the registration of the prefill rank at ``place``."""
     ip, _, port = plane.endpoint.removeprefix("tcp://").rpartition(":")
     kind = "attn_dp" if dp_attention else "system_dp"
     dp: dict[str, Any] = {f"{kind}_size": sizes.dp, f"{kind}_rank": place.dp}
@@ -117,11 +117,11 @@ class Lookups:
 
     @property
     def is_bootstrap_down(self) -> bool:
-        """Has this prefill rank's bootstrap server stopped answering? Any thread."""
+        """Whether this prefill rank's bootstrap server has stopped answering. Any thread."""
         return self._own_server is not None and self._own_server.is_down
 
     def watch_server(self, engine: str) -> None:
-        """Decode has to do with this prefill engine: where ranks are not probed, its bootstrap server is."""
+        """Start health checks of a prefill engine's bootstrap server, if the profile does not probe its ranks."""
         if not probes_ranks(self._profile) and engine not in self._server_watches:
             self._server_watches[engine] = ServerWatch(self._rank, engine)
             self._check_server(self._server_watches[engine])
@@ -143,11 +143,11 @@ class Lookups:
             self._loop.soon(reply, "timeout", None)
 
     def _call(self, engine: str, act: Act, then: Callable[[HttpReply], None]) -> bool:
-        """Have a thread call the bootstrap server of an engine. False when too many calls wait for it."""
+        """Queue a call to an engine's bootstrap server. Returns False if too many calls are queued for it."""
         return self.caller.submit(self._servers.get(engine, engine), act, then)
 
     def _act(self, route: str, detail: Any, client: BootstrapClient) -> Awaitable[HttpReply]:
-        """Runs in the thread of the caller."""
+        """Make the HTTP call for a route. Runs in the ``Caller``'s thread."""
         if route == "PUT /route":
             assert self._info is not None
             return client.register(self._info)
@@ -183,7 +183,7 @@ class Lookups:
 
 
 def listing_of(listed: Endpoint) -> Listing:
-    """A bootstrap server's answer about one rank, as the peer table takes it."""
+    """Convert a bootstrap server's response about one rank for the peer table."""
     address = f"tcp://{listed.rank_ip}:{listed.rank_port}"
     problem = wire.version_problem(str(listed.rank_name), listed.wire_version)
     unusable = None if problem is None else Problem(problem, "wrong_version")
@@ -196,12 +196,12 @@ def server_name(engine: str) -> str:
 
 
 def coordinate(node: str) -> Coordinate:
-    """Which rank of its engine a node is, from its name."""
+    """Parse a rank's position in its engine from its name."""
     given = {part[:2]: int(part[2:]) for part in node.split("/")[1:]}
     return Coordinate(*(given.get(label, 0) for label in ("dp", "cp", "tp", "pp")))
 
 
 def plan_of(topology: Topology, mla: bool) -> Plan:
-    """What decode computes its mapping from. Whether the model uses MLA it knows itself; no server says so."""
+    """The input of decode's rank mapping. ``mla`` comes from decode's own layout, since no server reports it."""
     sizes = Sizes(topology.dp_size, topology.pp_size, topology.attn_tp_size, topology.attn_cp_size)
     return Plan(sizes, topology.follow_bootstrap_room, mla)

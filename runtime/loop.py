@@ -1,9 +1,8 @@
-"""The loop of one process: time, timers, and what other threads hand in. One thread runs it.
+"""The event loop of one rank: clock, timers, and calls posted by other threads. One thread runs it.
 
-It is the real sibling of SimPy's environment: ``after`` means the same here and there.
-Time is the monotonic clock, in seconds since an origin that all processes of a cluster share. ``speed`` makes it run
-faster than the wall: a scenario whose deadlines are minutes is staged in seconds, while messages and bytes take the
-time that they take.
+``after`` means the same here as in the simulator. Time is the monotonic clock, in seconds since an origin that all
+processes of a cluster share. ``speed`` makes it run faster than wall time, so that a scenario with deadlines of minutes
+runs in seconds, while messages and bytes take their real time.
 """
 
 from __future__ import annotations
@@ -20,16 +19,16 @@ from kvpoll.runtime.control.plane import ControlPlane
 from kvpoll.runtime.threads import Defects, repeat
 
 WAIT_MAX_S: Final = 1.0
-"""The longest sleep in wall seconds; nothing needs it, a missed wake would cost no more."""
+"""The longest sleep, in wall seconds. It only bounds the cost of a missed wake-up."""
 
 
 class Loop:
     """Timers and posted calls of one process, around its control plane."""
 
     def __init__(self, plane: ControlPlane, origin: float | None = None, speed: float = 1.0) -> None:
-        """origin: monotonic seconds of the trace's start (now, where it is None). speed: see above."""
+        """origin: the monotonic time of the trace's start; by default now. speed: loop seconds per wall second."""
         self.plane = plane
-        self.clock = (time.monotonic() if origin is None else origin, speed)  # read by other threads, in one look
+        self.clock = (time.monotonic() if origin is None else origin, speed)  # other threads read it atomically
         self.stopped = False
         self.defects = Defects(plane.node)
         self.failed = self.defects.counts
@@ -60,8 +59,8 @@ class Loop:
         return self.clock[1]
 
     def change_speed(self, at: float, speed: float) -> None:
-        """From monotonic second ``at`` on, time runs at this speed; it does not jump there. Processes that are told
-        the same agree again, however late each hears of it, as long as ``at`` is past and ``speed`` does not fall.
+        """Change the speed from monotonic time ``at`` on, without a jump. Processes that get the same arguments agree
+        again, however late each gets them, provided that ``at`` is in the past and the speed does not fall.
         """
         origin, former = self.clock
         self.clock = (at - (at - origin) * former / speed, speed)
@@ -92,16 +91,18 @@ class Loop:
     # -- turning
 
     def run(self, receive: Callable[[], None]) -> None:
-        """Turn until ``stop``. ``receive`` takes what the control plane has."""
+        """Run turns until ``stop``. ``receive`` handles the control plane's messages."""
         with self.defects.collecting():
             repeat(lambda: self.turn(receive), lambda: not self.stopped)
 
     def has_reached(self, t: float) -> bool:
-        """Is it this time, and has all happened that was due by then? A process that had to wait for a core is late."""
+        """Whether time ``t`` has come and all timers due by then have run. They are late in a process
+        starved of CPU.
+        """
         return self.now >= t and not (self._due and self._due[0][0] <= t)
 
     def turn(self, receive: Callable[[], None], wait_s: float = WAIT_MAX_S) -> None:
-        """One turn: what has arrived, what was posted, what is due; then sleep until something more comes.
+        """Handle messages, posted calls and due timers, then sleep until there is more to do.
 
         ``wait_s`` bounds the sleep, in wall seconds; 0 never sleeps.
         """
@@ -122,11 +123,11 @@ class Loop:
         self._thread = None
 
     def call_posted(self) -> None:
-        """What other threads have handed in so far."""
+        """Run the calls that have been posted so far."""
         self._call(self._posted)
 
     def _call(self, queue: deque[tuple[Callable[..., Any], tuple[Any, ...]]]) -> None:
-        """All that is in a queue now; what is added meanwhile waits for the next turn."""
+        """Run the calls that are in a queue now. Those added meanwhile wait for the next turn."""
         for _ in range(len(queue)):
             function, arguments = queue.popleft()
             try:  # as ``contain``, without the call
@@ -135,12 +136,12 @@ class Loop:
                 self.note(error)
 
     def contain(self, function: Callable[..., Any], *arguments: Any) -> None:
-        """Call it now. What it raises is counted, and harms neither the loop nor another request (S10)."""
+        """Call a function now. An exception is counted, and affects neither the loop nor another request (S10)."""
         try:
             function(*arguments)
-        except BaseException as error:  # also sys.exit() of a callback, and the cancelled future that it asked
+        except BaseException as error:  # including a callback's SystemExit or CancelledError
             self.note(error)
 
     def note(self, error: BaseException) -> None:
-        """Count a defect, and log it seldom: one that comes with each event fills no disk."""
+        """Count an unexpected exception, and log it at a limited rate."""
         self.defects.note(error)

@@ -19,7 +19,7 @@ from kvpoll.runtime.transports.writer_thread import PostingTransport
 from kvpoll.spec.source import BadInput
 
 PROBE: Final = bytes(range(251)) * 256
-"""What a prefill rank writes to ``kvpoll doctor --peer``. It lies behind the pool, so no KV is given away."""
+"""The test pattern that a prefill rank writes to ``kvpoll doctor --peer``. It lies outside the pool, so no KV leaks."""
 
 _log = logging.getLogger("kvpoll.runtime")
 
@@ -71,11 +71,11 @@ def open_memory(memory: Memory, node: str, epoch: int, writes: bool, wake: Wake,
     except (TransportError, OSError) as error:
         raise BadInput(f"{kind}: {error}") from None
     if kind == "tcp" and pool.kind == "cuda" and (unused := nics.present()):
-        told = (
+        text = (
             "%s: tcp moves GPU memory through the host, although this machine has RDMA (%s); "
             'to use it, set the option "transport": "nixl" or "mooncake" on both sides'
         )
-        _log.warning(told, node, ", ".join(unused))
+        _log.warning(text, node, ", ".join(unused))
     return opened
 
 
@@ -89,8 +89,8 @@ def _register(transport: Transport, kind: str | type, pool: KVPool, node: str, w
     if pool.kind not in transport.caps.memory or (is_mapped and not _is_shareable(pool)):
         mirrored, nbytes = pool, sum(region.nbytes for region in pool.regions())
         pool = KVPool(pool.layout, [allocate(kind, nbytes) or zeros(nbytes)])
-        told = "%s: %s does not reach this %s memory: KV goes through a copy of it on the host, %d MiB"
-        _log.warning(told, node, kind, mirrored.kind, nbytes >> 20)
+        text = "%s: %s does not reach this %s memory: KV goes through a copy of it on the host, %d MiB"
+        _log.warning(text, node, kind, mirrored.kind, nbytes >> 20)
     elif "host" not in transport.caps.memory:
         pool = pool.all_on_device()
     regions = list(pool.regions())

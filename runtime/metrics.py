@@ -1,7 +1,7 @@
-"""What an operator sees of an endpoint, in Prometheus' text format: under SGLang's names where it has one.
+"""The Prometheus metrics of an endpoint, under SGLang's names where SGLang has one.
 
-SGLang measures a transfer on prefill, in four phases; so does this. What SGLang has no name for (leases, quarantine,
-what the control plane dropped) bears the prefix of the product. Every series has one label, ``node``.
+Like SGLang, it measures a transfer by phase. Metrics that SGLang lacks (leases, quarantine, dropped control messages)
+have the prefix ``kvpoll_``. Every series has the label ``node``.
 """
 
 from __future__ import annotations
@@ -36,9 +36,9 @@ MILLISECONDS: Final = (1, 2, 5, 10, 25, 50, 100, 250, 500, 1000, 2500, 5000, 30_
 CAUSES_MAX: Final = 64
 """Different causes that are counted by name; the rest is "other", since an engine may give any text as its cause."""
 
-OWN_CAUSES: Final = frozenset({
-    DECLINED, OTHER_PROMPT.partition(":")[0], "client_left", "internal_error", "not_computed", "recompute_failed",
-})  # fmt: skip
+OWN_CAUSES: Final = frozenset(
+    {DECLINED, OTHER_PROMPT.partition(":")[0], "client_left", "internal_error", "not_computed", "recompute_failed"}
+)
 """Causes that kvpoll and its adapters give to ``abort``. Any other text of an engine is counted as "aborted"."""
 
 LATENCIES_MAX: Final = 4096
@@ -46,12 +46,13 @@ PORT_MAX: Final = 65_535
 
 
 class Measured(Owner, Protocol):
-    """The endpoint that is measured (``runtime.endpoint.Endpoint``, which describes these)."""
+    """What the metrics need from their endpoint (``runtime.endpoint.Endpoint``)."""
 
     host: Host
     violations: list[Violated]
 
-    def status(self) -> health.Status: ...
+    def status(self) -> health.Status:
+        """The current status of the rank."""
 
 
 class _Histogram:
@@ -65,8 +66,8 @@ class _Histogram:
         self.counts[bisect_left(MILLISECONDS, took_ms)] += 1
         self.total_ms += took_ms
 
-    def family(self, name: str, says: str, node: str) -> Metric:
-        family = HistogramMetricFamily(name, says, labels=["node"])
+    def family(self, name: str, help_text: str, node: str) -> Metric:
+        family = HistogramMetricFamily(name, help_text, labels=["node"])
         bounds = [*(str(float(each)) for each in MILLISECONDS), "+Inf"]
         family.add_metric([node], list(zip(bounds, accumulate(self.counts[:]), strict=True)), self.total_ms)
         return family
@@ -102,27 +103,27 @@ class EndpointMetrics(Collector):
             ("bootstrap", "before", self._bootstrap_failed),
             ("transfer", "after", self._transfer_failed),
         ):
-            says = f"Requests that failed {when} pages were assigned."
-            failed = CounterMetricFamily(f"sglang:num_{name}_failed_reqs", says, labels=["node"])
+            help_text = f"Requests that failed {when} pages were assigned."
+            failed = CounterMetricFamily(f"sglang:num_{name}_failed_reqs", help_text, labels=["node"])
             failed.add_metric([node], count)
             yield failed
         yield self._bootstrap_ms.family("sglang:kv_transfer_bootstrap_ms", "From admission to WaitingForInput.", node)
         yield self._latency_ms.family("sglang:kv_transfer_latency_ms", "From WaitingForInput to Success.", node)
-        says = "Transfers that ended, by first cause ('ok' for Success)."
-        outcomes = CounterMetricFamily("kvpoll_transfers", says, labels=["node", "cause"])
+        help_text = "Transfers that ended, by first cause ('ok' for Success)."
+        outcomes = CounterMetricFamily("kvpoll_transfers", help_text, labels=["node", "cause"])
         for cause, count in list(self._outcomes.items()):
             outcomes.add_metric([node, cause], count)
         yield outcomes
-        for name, says, value in self._gauges(status):
-            gauge = GaugeMetricFamily(name, says, labels=["node"])
+        for name, help_text, value in self._gauges(status):
+            gauge = GaugeMetricFamily(name, help_text, labels=["node"])
             gauge.add_metric([node], value)
             yield gauge
         dropped = GaugeMetricFamily("kvpoll_messages_dropped", "Control messages dropped.", labels=["node", "reason"])
         for reason, count in list(self._endpoint.host.plane.dropped.items()):
             dropped.add_metric([node, reason], count)
         yield dropped
-        says, transport = "Writes that this rank received and did not place.", self._endpoint.host.transport
-        discarded = GaugeMetricFamily("kvpoll_writes_discarded", says, labels=["node", "reason"])
+        help_text, transport = "Writes that this rank received and did not place.", self._endpoint.host.transport
+        discarded = GaugeMetricFamily("kvpoll_writes_discarded", help_text, labels=["node", "reason"])
         for reason, count in transport.discards.counts.items() if isinstance(transport, PostingTransport) else ():
             discarded.add_metric([node, reason], count)
         yield discarded
@@ -143,7 +144,7 @@ class EndpointMetrics(Collector):
         yield "kvpoll_healthy", "1 while a request can finish here.", float(health.report(status)["ok"])
 
     def moved(self, transfer: Transfer, poll: KVPoll, cause: str | None) -> None:
-        """A transfer has another poll. From the endpoint's thread."""
+        """Record a transfer's new poll state. Only for the endpoint's thread."""
         if poll is KVPoll.WaitingForInput:
             now = time.monotonic()
             self._bootstrap_ms.observe(1000 * (now - transfer.admitted_s))
@@ -180,10 +181,10 @@ class EndpointMetrics(Collector):
 def serve(
     registry: CollectorRegistry, port: int, host: str, app: Any = None, *, defects: Defects | None = None
 ) -> tuple[int, Callable[[], None]]:
-    """Serve ``/metrics`` from a thread. Returns the port (0 asks for any) and what ends it.
+    """Serve ``/metrics`` from a thread. Returns the port (0 picks a free one) and a function that stops the server.
 
-    app: a WSGI application that answers instead. defects: where the server's exceptions are recorded. Raises BadInput
-    when the address cannot be listened on.
+    app: a WSGI application to serve instead. defects: where the server's exceptions are recorded. Raises BadInput if it
+    cannot listen on the address.
     """
     if not 0 <= port <= PORT_MAX:
         raise BadInput(f"metrics: port {port} does not exist; choose one up to {PORT_MAX}, or 0 for any")

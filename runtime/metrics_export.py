@@ -15,8 +15,10 @@ from kvpoll.runtime.metrics import MILLISECONDS, EndpointMetrics
 LATENCY: Final = "kvpoll_transfer_latency_ms"
 
 ARGUMENTS: Final[Mapping[str, Mapping[str, Any]]] = {
-    "counter": {}, "gauge": {"multiprocess_mode": "mostrecent"}, "histogram": {"buckets": MILLISECONDS}
-}  # fmt: skip
+    "counter": {},
+    "gauge": {"multiprocess_mode": "mostrecent"},
+    "histogram": {"buckets": MILLISECONDS},
+}
 
 Snapshot = list[tuple[str, str, str, dict[str, str], float]]
 """Plain data: the type, name, help text, labels and value of each sample. A histogram's are single observations."""
@@ -30,8 +32,10 @@ def snapshot(metrics: EndpointMetrics, node: str) -> Snapshot:
         if family.name.startswith("kvpoll_")
         for sample in family.samples
     ]
-    says, latencies = "From WaitingForInput to Success.", metrics.latencies_ms
-    return found + [("histogram", LATENCY, says, {"node": node}, latencies.popleft()) for _ in range(len(latencies))]
+    help_text, latencies = "From WaitingForInput to Success.", metrics.latencies_ms
+    return found + [
+        ("histogram", LATENCY, help_text, {"node": node}, latencies.popleft()) for _ in range(len(latencies))
+    ]
 
 
 class Exporter:
@@ -47,9 +51,9 @@ class Exporter:
 
     def apply(self, samples: Snapshot) -> None:
         """Bring the engine's metrics up to date."""
-        for kind, name, says, labels, value in samples:
+        for kind, name, help_text, labels, value in samples:
             if name not in self._metrics:
-                self._metrics[name] = self._create(kind, name, says, list(labels))
+                self._metrics[name] = self._create(kind, name, help_text, list(labels))
             series = self._metrics[name].labels(*labels.values())
             if kind == "counter":
                 key = (name, *labels.values())
@@ -60,6 +64,6 @@ class Exporter:
             else:
                 series.observe(value)
 
-    def _create(self, kind: str, name: str, says: str, labels: list[str]) -> Any:
+    def _create(self, kind: str, name: str, help_text: str, labels: list[str]) -> Any:
         made = getattr(prometheus_client, kind.capitalize())
-        return self._classes.get(made, made)(name=name, documentation=says, labelnames=labels, **ARGUMENTS[kind])
+        return self._classes.get(made, made)(name=name, documentation=help_text, labelnames=labels, **ARGUMENTS[kind])

@@ -1,8 +1,7 @@
-"""What the kvpoll processes of one user on one host share without being told: a secret, how far epochs have come, and
-which lives are over.
+"""State that the kvpoll processes of one user on one host share: a secret, the latest epoch, and who has exited.
 
-As Jupyter does it: small files that only this user can read. Whoever can read them can do anything to the user's
-processes anyway; everybody else is a stranger. Between hosts nothing is shared by itself, so there the secret is given.
+As in Jupyter, it is kept in small files that only this user can read. Anyone who can read them already controls the
+user's processes. Nothing is shared between hosts, so there the secret must be configured.
 """
 
 from __future__ import annotations
@@ -24,13 +23,13 @@ from kvpoll.spec.source import BadInput
 
 SECRET_BYTES: Final = 32
 LIVES_MAX: Final = 1024
-"""So many files of lives are kept, the newest, and those of all that go on."""
+"""How many of the newest lock files are kept, besides those of running instances."""
 
 _log = logging.getLogger("kvpoll.runtime")
 
 
 def own_secret() -> bytes:
-    """The secret of this user on this host; made when it is first asked for. Raises BadInput when there can be none."""
+    """Return this user's secret on this host, which is created on first use. Raises BadInput if it cannot be stored."""
     try:
         return _kept("secret", lambda known: known or secrets.token_bytes(SECRET_BYTES))
     except OSError as error:
@@ -38,13 +37,14 @@ def own_secret() -> bytes:
 
 
 def own_token() -> str:
-    """What the user's ranks show to the user's bootstrap servers."""
+    """Return the default bearer token of this user's bootstrap servers, derived from ``own_secret``."""
     return hashlib.blake2b(own_secret(), digest_size=32, person=b"kvpoll token").hexdigest()
 
 
 def next_epoch() -> int:
-    """A number for the life of a process that begins: larger than all that were given here before, also when the clock
-    was set back. Microseconds of the wall clock where that is more; below 2**53, exact in any JSON.
+    """Return an epoch for a new process instance, larger than all earlier ones here even if the clock was set back.
+
+    It is at least the wall clock in microseconds, and below 2**53, so any JSON parser keeps it exact.
     """
     now = time.time_ns() // 1000
     try:
@@ -55,12 +55,13 @@ def next_epoch() -> int:
 
 
 _lives: Final[set[IO[bytes]]] = set()
-os.register_at_fork(after_in_child=lambda: [file.close() for file in _lives])  # else it keeps them from ending
+os.register_at_fork(after_in_child=lambda: [file.close() for file in _lives])  # else the child holds the locks
 
 
 def begin_life(node: str, epoch: int) -> Callable[[], None]:
-    """Lock a file, which the kernel unlocks when this process has ended: by that others see it (``has_ended``). Returns
-    what ends this life sooner. Where no file can be kept, nobody sees anything.
+    """Lock a file that the kernel unlocks when this process exits, which ``has_ended`` detects in other processes.
+
+    Returns a function that unlocks it sooner. If the file cannot be created, the exit is not detectable.
     """
     try:
         path = _life(node, epoch)
@@ -77,8 +78,8 @@ def begin_life(node: str, epoch: int) -> Callable[[], None]:
 
 
 def has_ended(node: str, epoch: int) -> bool:
-    """Is this life over? False also where nobody can know: its file is not here, since it ran on another host, or in a
-    container with files of its own.
+    """Whether this instance has provably exited. False if its lock file is not here, as when it ran on another host or
+    in a container with its own files.
     """
     try:
         return _is_unlocked(_life(node, epoch))
@@ -97,7 +98,7 @@ def _is_unlocked(path: Path) -> bool:
 
 @lru_cache(LIVES_MAX)
 def _life(node: str, epoch: int) -> Path:
-    """The file of a life under this very kernel: of others a lock says nothing, and hosts may share a home."""
+    """The lock file of an instance. Its name covers the boot id: locks are per kernel, and hosts may share a home."""
     folder = _folder() / "lives"
     folder.mkdir(mode=0o700, exist_ok=True)
     boot = Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii")
@@ -105,7 +106,7 @@ def _life(node: str, epoch: int) -> Path:
 
 
 def _kept(name: str, change: Callable[[bytes], bytes]) -> bytes:
-    """What a file holds after this change, which no other process comes between."""
+    """Update a file's contents under an exclusive lock, and return the new contents."""
     path = _folder() / name
     with os.fdopen(os.open(path, os.O_RDWR | os.O_CREAT, 0o600), "r+b") as file:
         _require_own(path)

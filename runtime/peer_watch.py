@@ -56,7 +56,7 @@ class PeerWatch:
         return {peer.name: self._releases.get((peer.own_name, peer.epoch)) for peer in peers}
 
     def unwatch(self, peer: PeerInstance) -> None:
-        """Release what a peer costs."""
+        """Stop the heartbeats to a peer, and close its channel unless another peer has the same address."""
         self.heartbeats.unwatch(peer)
         self.unsent.discard(peer)
         self._hang_up(peer.address)
@@ -81,7 +81,7 @@ class PeerWatch:
             self._rank.peers.restored(peer.name)
 
     def connection_closed(self, address: str) -> None:
-        """A peer has closed its connection. If it lives, its answer to a probe reveals what was lost with it."""
+        """Probe a peer that has closed its connection. If it is alive, its answer reveals which messages were lost."""
         for peer in self._rank.peers.instances():
             if peer.address == address:
                 self._ping(peer, 0)
@@ -97,7 +97,7 @@ class PeerWatch:
         self._rank.missed(peer, is_refused)
 
     def _explain_silence(self, peer: PeerInstance) -> None:
-        """A prefill rank has never answered, which points to the configuration."""
+        """Diagnose a prefill rank that has never answered, which points to a configuration error."""
         if self._plane.is_rejected(peer.address):
             text = f"{peer.name} rejects this rank's secret; give both sides the same one"
             self._rank.refuse_peer(peer, Problem(text, "wrong_secret"))

@@ -29,7 +29,7 @@ from kvpoll.statemachine.ranks.sender import Sender
 ATTEMPT_MAX: Final = 2**31 - 1
 
 STUCK_S: Final = 10.0
-"""After so long without an answer, the endpoint's thread counts as broken in ``health``."""
+"""``health`` reports the endpoint's thread as broken after this long without an answer."""
 
 POLLS: Final = {poll.name: poll for poll in KVPoll}
 ENDED: Final = (KVPoll.Failed, KVPoll.Success)
@@ -77,8 +77,8 @@ class RankClient:
         return self._admitted.copy()
 
     def do(self, function: Callable[..., Any], *arguments: Any) -> None:
-        """Have the endpoint's thread call a function; of a closed endpoint, nothing. Raises TransferError in a process
-        that was forked from the endpoint's, where there is no such thread.
+        """Run a function in the endpoint's thread; a no-op once the endpoint is closed. Raises TransferError in a
+        process that was forked from the endpoint's, which has no such thread.
         """
         if os.getpid() != self._process:
             raise TransferError(f"{self.node} belongs to process {self._process}; make endpoints after the fork")
@@ -185,7 +185,7 @@ class RankClient:
                 if pending.poll not in ENDED:
                     self._move(transfer, KVPoll.Failed, "internal_error")
                     self.note_failure("internal_error", pair, transfer.rid)
-                # What was given and never came as far as the rank.
+                # Return the pages that never reached the rank.
                 self._give_back(pair, transfer.pages_out - len(self.rank.held.get(pair, ())))
             raise
 
@@ -197,7 +197,7 @@ class RankClient:
             self._change(transfer).pending.is_finished = True
 
     def _fail_all(self) -> None:
-        """The thread's last act: nothing will change a transfer any more, or answer a thread that waits."""
+        """Fail all unfinished transfers and wake all waiters, just before the endpoint's thread ends."""
         self._has_ended = True
         unopened = [transfer for transfer in self._arriving.copy() if self._arriving.pop(transfer, False)]
         for transfer in (*unopened, *self._transfers.copy().values()):
@@ -243,7 +243,7 @@ class RankClient:
         if poll not in POLLS or pair not in self._transfers:  # nobody polls Announced or Retired
             return
         found, transfer = POLLS[poll], self._transfers[pair]
-        if found is transfer.pending.poll:  # that a room was opened is no news
+        if found is transfer.pending.poll:  # a transfer starts at Bootstrapping
             return
         if cause == "endpoint_draining" and self.is_closed:  # it was admitted just as ``close`` began
             cause = "endpoint_closed"
@@ -285,7 +285,7 @@ class RankClient:
         self.pool.put_row(row, bytes(self.pool.layout.row_bytes))
 
     def committed(self, entry: Entry) -> None:
-        """Trace the commit, with what the aux row says. Where the layout has no rows, none can be another's."""
+        """Trace the commit, with the request that the aux row names. Without aux rows, that is this request."""
         rank, own = self.rank, entry.incarnation
         if self.host.wants(Committed) and isinstance(rank, Receiver):
             routes = rank.routes.get(rank.key(own), ())

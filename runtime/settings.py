@@ -1,4 +1,4 @@
-"""What an endpoint is told, and what is wrong with it: everything that can be known before a socket is opened."""
+"""The configuration of an endpoint, and the checks that need no socket."""
 
 from __future__ import annotations
 
@@ -17,37 +17,53 @@ from kvpoll.statemachine.mapping import Sizes
 
 
 class _Default(str):
-    """A default that equals its text, and can be told from the same text given on purpose."""
+    """A default that equals its text, but is distinguishable from the same text passed explicitly."""
 
 
 DEFAULT_TRANSPORT: Final = _Default("shm")
-"""shm on loopback, and tcp where ``host`` can be reached from other machines."""
+"""shm on loopback, and tcp if ``host`` is reachable from other machines."""
 
 
 @dataclass(frozen=True)
 class Settings:
-    """What an endpoint is told.
+    """The configuration of one rank's endpoint. Immutable. The endpoint validates it, and raises BadInput.
 
-    layout: this rank's memory. bootstrap: "host:port" of the prefill engine's bootstrap server; prefill only.
-    name: of a decode engine, the same in every life of it, so that peers see a restart as one (by default one that
-    nobody else has); a prefill engine is named by its bootstrap address. sizes: parallel sizes of this engine (dp, pp,
-    tp, cp), and dp, pp, tp, cp this rank's place. follows_room: requests find their DP rank by room number (SGLang's
-    load balancing "follow_bootstrap_room"). pool: the engine's own memory; made here where it is None.
+    The rank and its memory:
+    * layout: the layout of this rank's KV cache.
+    * pool: the engine's own KV memory. If None, the endpoint allocates host memory.
+    * sizes: the engine's parallel sizes.
+    * dp, pp, tp, cp: this rank's index in each dimension, from 0.
+    * follows_room: a request runs on DP rank ``room % sizes.dp`` (SGLang's "follow_bootstrap_room").
 
-    profile: of the protocol; reference unless there is a reason. numbers: those of it that are set otherwise, such as
-    waiting_timeout_s (`kvpoll list numbers`). host, port: where the control plane and the transport listen; 0 is any
-    free port. advertise: the address or name by which peers reach this rank; by default ``host``, or for 0.0.0.0 and ::
-    this machine's address on the default route. Hosts and addresses may have any form of ``runtime.addresses``.
-    transport, options: a name (``kvpoll doctor`` shows which work here) or a class that follows
-    ``transports.interface``, and what it takes; by default shm on loopback, otherwise tcp. epoch: this life of the
-    engine, larger after every restart, and the same for all its ranks; an engine of one rank may leave it out. secret:
-    1 to 64 bytes that every rank of both sides has; nobody else is heard, or hears them. token: bearer token of the
-    bootstrap server. Both may be left out on loopback, where this user's processes share them in a file (``own_host``).
-    monitored: check the invariants on what this rank does, as it does it. trace: what happens is written here, or to
-    another file beside it where one is. http_port: the port of the prefill engine's own API, which the bootstrap
-    server lists as ``prefill_http_port``.
+    Identity:
+    * bootstrap: prefill only. "host:port" of the engine's bootstrap server, which is also the engine's name.
+    * name: decode only. Keep it across restarts, so that peers recognize a restart. The default is unique to the
+      endpoint.
+    * epoch: identifies this instance of the engine. It must be the same on all its ranks and grow with each restart.
+      Optional for an engine with one rank.
+    * http_port: the port of prefill's own API, which the bootstrap server lists as ``prefill_http_port``.
 
-    From release 324105f: rules become part of ``profile``. destinations has no effect, since decode reports it.
+    Network (hosts and addresses may have any form that ``runtime.addresses`` accepts):
+    * host, port: where the rank listens. The transport uses the same host. Port 0 picks a free one.
+    * advertise: the address or name that peers connect to. The default is ``host``; for 0.0.0.0 and :: it is this
+      machine's address on the route to the bootstrap server, or on the default route.
+    * transport: a name (``kvpoll doctor`` lists the usable ones), or a class that implements
+      ``transports.interface.Transport``. The default is shm on loopback, otherwise tcp.
+    * options: keyword arguments for the transport.
+    * secret: 1 to 64 bytes, the same on all ranks of both sides. It authenticates and encrypts control messages.
+    * token: the bearer token of the bootstrap server. On loopback, secret and token default to values that this user's
+      processes share through a file (``own_host``).
+
+    Protocol and diagnostics:
+    * profile: the protocol variant. Keep "reference" unless you have a reason.
+    * numbers: overrides of timeouts and limits by name (``kvpoll list numbers``). Names that end in ``_s`` are in
+      seconds.
+    * monitored: check the protocol's invariants on this rank at run time; see ``Endpoint.violations``.
+    * trace: a JSON Lines file for this rank's events. If it exists, a numbered file beside it is used.
+
+    Kept for programs written against the first release:
+    * rules: protocol rules, which are appended to ``profile``.
+    * destinations: ignored, since decode reports it.
     """
 
     layout: Layout
@@ -83,9 +99,9 @@ class Settings:
 
 
 def resolved(settings: Settings) -> Settings:
-    """The settings with addresses in one form, a host that can be bound, and the transport chosen. Raises BadInput.
+    """Normalize the addresses, pick a host that can be bound, and choose the default transport. Raises BadInput.
 
-    Names are resolved here, once: ZeroMQ cannot bind to a name, and would look one up for every connection.
+    Names are resolved once, here: ZeroMQ cannot bind to a name, and would look one up for every connection.
     """
     server = parse_address(settings.bootstrap) if settings.bootstrap else None
     host = listening_host(settings.host, settings.advertise)
@@ -95,7 +111,7 @@ def resolved(settings: Settings) -> Settings:
             f"secrets.token_bytes(32) and give the same to every rank of both sides"
         )
     own = advertised(host, settings.advertise, server and server.host)
-    if server is not None and server.host in WILDCARDS:  # the address that it listens on: it runs on this machine
+    if server is not None and server.host in WILDCARDS:  # a listening address, so the server is on this machine
         server = server._replace(host=own)
     is_far = settings.transport is DEFAULT_TRANSPORT and not is_loopback(host)
     bootstrap = str(server or "")
@@ -110,8 +126,8 @@ def resolved(settings: Settings) -> Settings:
 
 
 def check(settings: Settings, side: str) -> None:
-    """Raises BadInput for the first thing that cannot be: a place outside the sizes, a layout of another rank or of
-    another pool. ``side`` is "prefill" or "decode".
+    """Raise BadInput for the first inconsistency, such as a rank index outside the sizes, or a layout that belongs to
+    another rank or pool. ``side`` is "prefill" or "decode".
     """
     problem = _place(settings) or _memory(settings) or _name(settings, side)
     if problem is not None:

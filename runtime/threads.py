@@ -161,6 +161,7 @@ class Thread(threading.Thread):
         self._prepare: Callable[[], None] | None = getattr(_local, "prepare", None)
 
     def run(self) -> None:
+        """Do the work, and record any exception."""
         recover, self._recover = self._recover, None  # like the target, it must not keep its object alive
         with self._defects.collecting(), starting_with(self._prepare):
             try:

@@ -1,13 +1,12 @@
-"""One request's transfer on one rank, as the engine holds it: poll, pages, failure, callbacks.
+"""The engine's handle for one request's transfer on one rank: poll state, pages, failure cause and callbacks.
 
-The engine reads one immutable ``_Shown``, which the endpoint's thread replaces between two steps of the rank.
+The engine reads one immutable ``_Shown``, which the endpoint's thread replaces between two steps of the rank. Every
+call except ``wait*`` returns at once, and the endpoint's thread carries it out.
 
-Every call but ``wait*`` returns at once; the endpoint's thread does what was ordered. A call that cannot mean anything
-raises TransferError where that can be told without asking the thread: it depends only on what this engine did before
-(sent after the last pages, released) or on a poll that never goes back (nothing was published while the poll is
-Bootstrapping). Whatever else is wrong fails this transfer, with its cause, and raises nothing: a room or a page that is
-in use, a peer that does not fit. A transfer may fail between the engine's look at ``poll`` and its call, so ``send``
-and ``publish`` of a failed transfer take nothing and return False.
+A call raises TransferError only for a misuse that is evident without asking that thread: it follows from the engine's
+own earlier calls, or from a poll state that never returns. Any other problem, such as a room or page in use or an
+incompatible peer, fails the transfer with a cause. A transfer can fail between the engine's ``poll`` and its next call,
+so ``send`` and ``publish`` on a failed transfer take no pages and return False.
 """
 
 from __future__ import annotations
@@ -36,7 +35,14 @@ _log = logging.getLogger("kvpoll.runtime")
 
 
 class KVPoll(IntEnum):
-    """How a transfer stands on this rank. Ranks merge by minimum."""
+    """The state of a transfer on this rank, with SGLang's values. A group's state is the minimum over its ranks.
+
+    * Bootstrapping: the two sides are finding each other.
+    * WaitingForInput: decode may ``publish``, and prefill may ``send``.
+    * Transferring: KV is on its way.
+    * Success: this rank's part is complete.
+    * Failed: see ``Transfer.failure``. The pages stay in use until ``Transfer.pages_free``.
+    """
 
     Failed = 0
     Bootstrapping = 1
@@ -46,11 +52,15 @@ class KVPoll(IntEnum):
 
 
 class TransferError(Exception):
-    """A call came at a moment when it cannot mean anything. One line: cause, mend."""
+    """The engine has misused the API, for example by sending after the last pages or by blocking in a callback.
+
+    The call has changed nothing. The message is one line with the cause and the fix. Network and peer failures never
+    raise: they make ``Transfer.poll`` return Failed.
+    """
 
 
 class Owner(Protocol):
-    """The endpoint of a transfer (``runtime.endpoint.Endpoint``, which describes these)."""
+    """What a transfer needs from its endpoint (``runtime.endpoint.Endpoint``)."""
 
     node: str
     settings: Settings
@@ -58,11 +68,20 @@ class Owner(Protocol):
     is_closed: bool
     callback_errors: int
 
-    def do(self, function: Callable[..., Any], *arguments: Any) -> None: ...
-    def contained(self, transfer: Transfer, function: Callable[..., Any], arguments: tuple[Any, ...]) -> None: ...
-    def refuse_own_thread(self, what: str) -> None: ...
-    def finish(self, pair: tuple[int, int]) -> None: ...
-    def note_failure(self, cause: str, pair: tuple[int, int] | None = None, rid: str | None = None) -> None: ...
+    def do(self, function: Callable[..., Any], *arguments: Any) -> None:
+        """Run a function in the endpoint's thread."""
+
+    def contained(self, transfer: Transfer, function: Callable[..., Any], arguments: tuple[Any, ...]) -> None:
+        """Call a function for a transfer, and fail only that transfer if it raises."""
+
+    def refuse_own_thread(self, what: str) -> None:
+        """Raise TransferError in the endpoint's thread."""
+
+    def finish(self, pair: tuple[int, int]) -> None:
+        """Carry out the engine's ``release``."""
+
+    def note_failure(self, cause: str, pair: tuple[int, int] | None = None, rid: str | None = None) -> None:
+        """Log and count a request that the rank never saw."""
 
 
 class _Shown(NamedTuple):
@@ -81,11 +100,14 @@ _ADMITTED: Final = _Shown()
 
 @dataclass(slots=True)
 class Pending:
-    """A transfer as the endpoint's thread knows it, which may be in the middle of a step.
+    """The state of a transfer in the endpoint's thread, which may be in the middle of a step.
 
-    wanted: on prefill, the pages that decode has published for each group. row: the aux row, on decode. returned: pages
-    that the rank has given back. is_finished: the rank has carried out the release. is_refused: the rank never got the
-    request. news: the callbacks that are due, each as its poll, or as None for ``on_pages_free``.
+    * wanted: on prefill, how many pages decode has published for each group.
+    * row: on decode, the index of the aux row.
+    * returned: how many pages the rank has given back.
+    * is_finished: the rank has carried out the release.
+    * is_refused: the request never reached the rank.
+    * news: the callbacks that are due: a poll state for ``on_poll``, None for ``on_pages_free``.
     """
 
     pair: tuple[int, int]
@@ -100,14 +122,20 @@ class Pending:
 
 
 class Transfer:
-    """One request's transfer on this rank. Made by ``admit``; any thread may use it.
+    """One request's transfer on this rank. ``admit`` creates it, and the engine must ``release`` it in every case.
 
-    room: its number. is_counted: the engine gave an attempt number. pair: (room, attempt); ``admit`` sets it, and it
-    never changes. It is the rank's own (``pending.pair``) unless ``admit`` got no attempt number and coincided with a
-    message about the room, or with its expiry.
-    ``on_poll(transfer, poll)`` and ``on_pages_free(transfer)`` are called from the endpoint's thread and must not wait
-    for anything; what they raise is logged and counted (``endpoint.callback_errors``) and harms nobody. Give them to
-    ``admit``, so that none is missed. ``on_poll`` gets every poll in order; ``poll()`` may already be a later one.
+    Any thread may call any method. Only ``wait`` and ``wait_pages_free`` block. In a process forked from the
+    endpoint's, calls that need the endpoint's thread raise TransferError.
+
+    * room: the bootstrap room.
+    * is_counted: the engine gave an attempt number.
+    * pair: (room, attempt), fixed by ``admit``. It equals the rank's own (``pending.pair``) unless ``admit`` got no
+      attempt number and raced with a message about the room, or with the room's expiry.
+    * on_poll(transfer, poll): called for every poll state, in order. ``poll()`` may already return a later one.
+    * on_pages_free(transfer): called when all pages have been returned.
+
+    Callbacks run in the endpoint's thread and must not block. Pass them to ``admit``, so that no event is missed. Their
+    exceptions are logged and counted in ``endpoint.callback_errors``, and fail no request.
     """
 
     def __init__(
@@ -144,53 +172,53 @@ class Transfer:
 
     @property
     def rid(self) -> str:
-        """The engine's name of the request; by default "room/attempt"."""
+        """The engine's request id, for logs; by default "room/attempt"."""
         return self._rid or f"{self.room}/{self.pair[1]}"
 
     @rid.setter
     def rid(self, rid: str) -> None:
         self._rid = rid
 
-    # -- how it stands
+    # -- state
 
     def poll(self) -> KVPoll:
-        """How it stands now. Never waits."""
+        """Return the current state. Never blocks."""
         return self._shown.poll
 
     @property
     def failure(self) -> str | None:
-        """Why it failed: the first cause, and what the peer said of it. None unless Failed."""
+        """The first failure cause, as "cause" or "cause: details". None unless the state is Failed."""
         return self._shown.cause
 
     def pages_held(self) -> int:
-        """How many pages belong to it."""
+        """Return how many pages the transfer was given and has not returned."""
         returned = self._shown.returned  # first: both only grow
         return self._given - returned
 
     @property
     def pages_free(self) -> bool:
-        """May the pages be used again? True also before any were given."""
+        """Whether the engine may reuse all pages that it gave to this transfer. True if it gave none."""
         return self._shown.returned == self._given
 
     @property
     def is_finished(self) -> bool:
-        """Has the rank carried out its release?"""
+        """Whether the endpoint's thread has carried out ``release``."""
         return self._shown.is_finished
 
     @property
     def is_released(self) -> bool:
-        """Is the engine done with it?"""
+        """Whether the engine has called ``release``, or ``admit`` has refused the transfer."""
         return self._is_released
 
     @property
     def is_over(self) -> bool:
-        """Released, with nothing held: the endpoint has forgotten it."""
+        """Whether the transfer is finished and holds no pages, so that the endpoint has forgotten it."""
         return self.is_finished and self.pages_free
 
     def wait(self, *polls: KVPoll, timeout_s: float) -> KVPoll:
-        """Block until the poll is one of these, Failed, or Success, or the time is over; returns the poll.
+        """Block until the state is one of ``polls``, Failed or Success, for at most ``timeout_s`` seconds.
 
-        Raises TransferError in a callback, where it would wait for itself.
+        Returns the current state, also on a timeout. Raises TransferError in a callback, where it would deadlock.
         """
         self.endpoint.refuse_own_thread("wait")
         wanted = {*polls, KVPoll.Failed, KVPoll.Success}
@@ -198,15 +226,18 @@ class Transfer:
         return self._shown.poll
 
     def wait_pages_free(self, timeout_s: float) -> bool:
-        """Block until the pages may be used again, or the time is over. Raises TransferError in a callback."""
+        """Block until ``pages_free``, for at most ``timeout_s`` seconds.
+
+        Returns False on a timeout. Raises TransferError in a callback, where it would deadlock.
+        """
         self.endpoint.refuse_own_thread("wait_pages_free")
         return self._wait_for(lambda: self.pages_free, timeout_s)
 
     def _wait_for(self, holds: Callable[[], bool], timeout_s: float) -> bool:
-        """Block until it holds, or the time is over; does it hold?"""
+        """Block until ``holds()``. Returns False on a timeout."""
         end_s = time.monotonic() + timeout_s
         changed = threading.Event()
-        self._waiters.append(changed.set)  # first: what changes after the look below is told
+        self._waiters.append(changed.set)  # before the check below, so that no change is missed
         try:
             while not holds():
                 left_s = end_s - time.monotonic()
@@ -218,13 +249,13 @@ class Transfer:
             self._waiters.remove(changed.set)
 
     async def reached(self, *polls: KVPoll) -> KVPoll:
-        """Await one of these polls, Failed or Success. Bound it with ``asyncio.timeout`` where that is wanted."""
+        """Await one of ``polls``, Failed or Success, and return the state. Use ``asyncio.timeout`` for a limit."""
         wanted = {*polls, KVPoll.Failed, KVPoll.Success}
         await self._until(lambda: self._shown.poll in wanted)
         return self._shown.poll
 
     async def pages_returned(self) -> None:
-        """Await the moment when the pages may be used again; it may never come (``asyncio.timeout``)."""
+        """Await ``pages_free``. A quarantine can last indefinitely, so use ``asyncio.timeout``."""
         await self._until(lambda: self.pages_free)
 
     async def _until(self, holds: Callable[[], bool]) -> None:
@@ -242,11 +273,12 @@ class Transfer:
         finally:
             self._waiters.remove(wake)
 
-    # -- what the engine orders
+    # -- the engine's calls
 
     def abort(self, cause: str = "aborted") -> None:
-        """Give up. The peer is told at once; ``release`` is still to be called. Of what has failed or succeeded it
-        changes nothing, but that a Success which was not committed cannot be any more.
+        """Fail the transfer with ``cause``, and notify the peer at once. The engine must still call ``release``.
+
+        A transfer that has already failed or succeeded keeps its state, but can no longer be committed.
         """
         with self._ending():
             if self._is_released:
@@ -256,9 +288,9 @@ class Transfer:
         self._order(self._rank.abort, cause)
 
     def release(self) -> None:
-        """The engine is done with this transfer, and on decode with its pages. Gives up what is not over yet.
+        """Declare that the engine is done with this transfer, and on decode with its pages. Idempotent.
 
-        The pages come back as ever: when they are proven quiet. A second release does nothing.
+        An unfinished transfer is aborted. Its pages return only once no write can touch them: see ``pages_free``.
         """
         with self._ending():
             if self._is_released:
@@ -267,14 +299,14 @@ class Transfer:
         self._order(self.endpoint.finish)
 
     def _ending(self) -> contextlib.AbstractContextManager[Any]:
-        """The lock, unless the endpoint closes: the signal handler that closes it may have interrupted its holder."""
+        """The lock, unless the endpoint is closing: a signal handler that closes it may have interrupted the holder."""
         return contextlib.nullcontext() if self.endpoint.is_closed else self._giving
 
     def _order(self, function: Callable[..., Any], *arguments: Any) -> None:
         self.endpoint.do(self.endpoint.contained, self, function, arguments)
 
     def _may_give(self, what: str, pages: Sequence[int]) -> bool:
-        """May these pages be given now? False: it has failed. Raises TransferError when they never could."""
+        """Check that pages may be handed over. Returns False if the transfer has failed; raises TransferError."""
         if self._is_released and not self._was_refused:
             raise TransferError(f"{what}: {self.rid} was released; admit another transfer")
         if self._shown.poll == KVPoll.Bootstrapping:
@@ -292,7 +324,7 @@ class Transfer:
     # -- from the endpoint
 
     def refuse(self, cause: str) -> None:
-        """It could not even begin; nobody else knows it. The callback is called where there is a thread for it."""
+        """Fail a transfer that never reached the rank. ``on_poll`` is called if the endpoint's thread still runs."""
         self._is_released = self._was_refused = self.pending.is_refused = True
         self.pending.poll, self.pending.cause, self.pending.is_finished = KVPoll.Failed, cause, True
         self.show()
@@ -308,24 +340,24 @@ class Transfer:
         return self._given - self.pending.returned
 
     def give_back(self, count: int) -> None:
-        """So many pages are free again."""
+        """Record that ``count`` pages are free again."""
         self.pending.returned += count
         if self.pending.returned == self._given:
             self.pending.news.append(None)
 
     def move(self, poll: KVPoll, cause: str | None) -> None:
-        """The room has another poll."""
+        """Record a new poll state, which the engine sees after ``show``."""
         pending = self.pending
         pending.poll, pending.cause = poll, cause if poll is KVPoll.Failed else None
         pending.news.append(poll)
 
     def show(self) -> None:
-        """Let the engine see all that is pending, by one assignment."""
+        """Make all pending changes visible to the engine, in one atomic assignment."""
         now = self.pending
         self._shown = tuple.__new__(_Shown, (now.poll, now.cause, now.wanted, now.row, now.returned, now.is_finished))
 
     def call_back(self) -> None:
-        """Wake who waits, and call the engine's callbacks for what was shown."""
+        """Wake the waiters, and run the engine's callbacks for the changes that were shown."""
         if self._waiters:
             for wake in list(self._waiters):
                 wake()
@@ -341,16 +373,16 @@ class Transfer:
             return
         try:
             callback(*arguments)
-        except BaseException:  # the engine's mistake; neither this request's machine nor another request may feel it
+        except BaseException:  # the engine's bug must affect neither this request nor another
             self.endpoint.callback_errors += 1
             _log.exception("%s: a callback of %s failed", self.endpoint.node, self.rid)
 
 
 class PrefillTransfer(Transfer):
-    """Prefill's end: the source.
+    """The sending side of a transfer. See ``Transfer`` for the thread rules.
 
-    wanted: how many pages decode asks for, None before WaitingForInput. Decode may have a part of the prompt in its
-    cache; prefill sends the last ``wanted`` pages then. 0 on a rank of which decode needs nothing (MLA).
+    At WaitingForInput, ``send`` the last ``wanted`` pages of the prompt; decode may have the others in its prefix
+    cache. Then wait for Success or Failed, ``release``, and reuse the pages once ``pages_free``.
     """
 
     _rank: Sender
@@ -358,13 +390,16 @@ class PrefillTransfer(Transfer):
 
     @property
     def wanted(self) -> int | None:
-        """None while the poll is Bootstrapping, so an engine that sees a number may ``send``."""
+        """How many pages decode has asked for; 0 if it needs nothing from this rank (MLA).
+
+        None before WaitingForInput, so an engine that sees a number may ``send``.
+        """
         wanted = self._shown.wanted
         return None if wanted is None else sum(wanted)
 
     @property
     def wanted_by_group(self) -> dict[str, int] | None:
-        """``wanted`` by the names of this rank's groups; 0 for a group that decode lacks. Unnamed ones count as one."""
+        """``wanted`` by cache group name; 0 for a group that decode lacks. Unnamed groups are summed under ""."""
         wanted, found = self._shown.wanted, dict[str, int]()
         if wanted is None:
             return None
@@ -384,20 +419,25 @@ class PrefillTransfer(Transfer):
         after: Any = None,
         optional_payload: bytes = b"",
     ) -> bool:
-        """Send the prompt's next pages; ``last`` with the final ones, which may be none.
+        """Send the next pages of the prompt. Returns False, and takes no pages, if the transfer has failed.
 
-        pages: page numbers of this rank's pool, a list or an array, in prompt order, following those of earlier sends;
-        each decode rank gets the layers and heads that it needs of them. They may not change until ``pages_free``;
-        several transfers may send the same ones. after: what must have happened before they are read, where their KV is
-        still being computed: an event with ``query()`` (``torch.Event``) or a function, asked until it says True.
-        first_token, prompt_tokens, cached_tokens, payload: what decode reads in ``aux()``, with the last pages only;
-        payload is the engine's own, and may be as long as ``row_bytes`` of the layout is beyond 64. Say them on every
-        rank of the last pipeline stage: each decode rank hears one of them. A payload that is too long for decode's
-        row fails the transfer; optional_payload follows it only where decode's row has room for both.
-        Returns False, and takes nothing, when the transfer has failed.
+        * pages: page numbers in this rank's pool (list or array), in prompt order, continuing earlier sends. Each
+          decode rank gets the layers and heads that it needs. Their contents must not change until ``pages_free``.
+          Several transfers may send the same pages.
+        * last: these are the final pages. Only then may ``pages`` be empty.
+        * after: for KV that is still being computed, an event with ``query()`` (``torch.Event``) or a function. The
+          pages are read once it returns True.
 
-        Raises TransferError: before WaitingForInput, after the last pages, after release; no pages; a page outside the
-        pool; a number outside its field; a payload that is too long, or anything to say where the layout has no rows.
+        The other arguments are what decode reads with ``aux()``. They need ``last``. Pass them on every rank of the
+        last pipeline stage, since each decode rank gets them from only one.
+        * first_token: the id of the token that prefill sampled.
+        * prompt_tokens, cached_tokens: the prompt's length and its cached prefix, in tokens.
+        * payload: the engine's own data, at most ``layout.row_bytes - 64`` bytes. If decode's row is too small for it,
+          the transfer fails.
+        * optional_payload: appended to ``payload`` only if decode's row has room for both.
+
+        Raises TransferError before WaitingForInput, after the last pages and after ``release``; for no pages or a page
+        outside the pool; and for aux data that does not fit its field or row, or a layout without rows.
         """
         given = numbers(pages)
         row = None
@@ -409,7 +449,7 @@ class PrefillTransfer(Transfer):
             row = aux_row.AuxRow(
                 *self.pending.pair, first_token, prompt_tokens, cached_tokens, 0, payload=bytes(payload)
             )
-            try:  # refused here, at its author
+            try:  # validate now, so that the caller gets the error
                 whole = row._replace(payload=row.payload + optional_payload) if optional_payload else row
                 aux_row.pack(whole, self.endpoint.settings.layout.row_bytes)
             except BadInput as error:
@@ -428,14 +468,17 @@ class PrefillTransfer(Transfer):
         return True
 
     def computed(self) -> None:
-        """End the computation of a request that was admitted with ``computing=True``: the wait for decode starts."""
+        """Report that a request admitted with ``computing=True`` is computed. The wait for decode starts now."""
         self._order(self._rank.computed)
 
 
 class DecodeTransfer(Transfer):
-    """Decode's end: the destination.
+    """The receiving side of a transfer. See ``Transfer`` for the thread rules.
 
-    absent_layers: from Success on, the optional layers that prefill lacks. Their pages keep what they held before.
+    At WaitingForInput, ``publish`` the destination pages. At Success, ``commit`` and decode from them. ``release`` when
+    the request has ended or failed, and reuse the pages once ``pages_free``.
+
+    absent_layers: from Success on, the optional layers that prefill lacks. Their pages keep their old contents.
     """
 
     absent_layers: frozenset[int] = frozenset()
@@ -445,17 +488,16 @@ class DecodeTransfer(Transfer):
     _expected = b""
 
     def publish(self, pages: Sequence[int], row: int | None = None, *, expect: bytes = b"") -> bool:
-        """Tell prefill where to write: once, when WaitingForInput.
+        """Send prefill the destination pages. Call it once, at WaitingForInput.
 
-        pages: page numbers of this rank's pool, in prompt order, for the whole of what prefill is to send. They belong
-        to the transfer until ``pages_free``, and to no other: one that is given a page that is still held fails
-        ("page_in_use"). Returns False, and takes nothing, when the transfer has failed.
-        expect: how prefill's payload must begin, such as a digest of the prompt. Otherwise the transfer fails
-        ("prefill has computed another prompt") instead of succeeding.
-        row: has no effect; the endpoint allocates the aux row, which the engine did in release 324105f.
+        * pages: page numbers in this rank's pool, in prompt order, for everything that prefill is to send. The transfer
+          owns them until ``pages_free``. It fails with "page_in_use" if another transfer still holds one.
+        * row: ignored; the endpoint allocates the aux row.
+        * expect: a prefix that prefill's payload must have, such as a digest of the prompt. Otherwise the transfer
+          fails with "prefill has computed another prompt".
 
-        Raises TransferError: before WaitingForInput, a second time, after release; no pages; a page twice, or outside
-        the pool.
+        Returns False, and takes no pages, if the transfer has failed. Raises TransferError before WaitingForInput, on a
+        second call and after ``release``; and for no pages, a duplicate page, or a page outside the pool.
         """
         given = numbers(pages)
         if not given:
@@ -474,10 +516,10 @@ class DecodeTransfer(Transfer):
         return True
 
     def commit(self) -> None:
-        """After Success: the engine decodes from the pages. Nothing can fail this transfer any more; ``release`` gives
-        the pages back when the request has ended. A second commit does nothing.
+        """Declare that the engine decodes from the pages. Nothing can fail the transfer afterwards. Idempotent.
 
-        Raises TransferError unless Success, or when this engine has aborted or released it before.
+        Call ``release`` when the request has ended. Raises TransferError unless the state is Success, and after
+        ``abort`` or ``release``.
         """
         with self._giving:
             if self._is_committed:
@@ -490,19 +532,20 @@ class DecodeTransfer(Transfer):
         self._order(self._rank.commit)
 
     def abort(self, cause: str = "aborted") -> None:
-        """Give up, unless it is committed. See ``Transfer.abort``."""
+        """As ``Transfer.abort``, but a no-op after ``commit``."""
         if not self._is_committed:
             super().abort(cause)
 
     def aux(self) -> aux_row.AuxRow | None:
-        """What prefill said with its last pages, from Success until ``release``; None when the row is not this
-        request's (S5), and where the layout has none.
+        """Return the aux data that prefill sent with its last pages. Valid from Success until ``release``.
+
+        Returns None at other times, if the layout has no aux rows, or if the row belongs to another request (S5).
         """
         shown = self._shown
         return self._read_row(shown.row) if shown.poll == KVPoll.Success and not shown.returned else None
 
     def has_expected_payload(self, index: int) -> bool:
-        """Does prefill's payload begin as ``publish`` expected? index: of the aux row, which has just been filled."""
+        """Whether the payload in aux row ``index``, which was just filled, starts as ``publish`` expected."""
         row = self._read_row(index) if self._expected else None
         return (b"" if row is None else row.payload).startswith(self._expected)
 
@@ -514,7 +557,7 @@ class DecodeTransfer(Transfer):
 
 
 def _whole(number: Any) -> int:
-    """As Python's own, whoever made it; what is no whole number is -1, which none may be."""
+    """Convert any integer type to int. Anything else becomes -1, which is invalid as a room and as an attempt."""
     try:
         return index(number)
     except TypeError:
@@ -522,5 +565,5 @@ def _whole(number: Any) -> int:
 
 
 def numbers(pages: Any) -> tuple[int, ...]:
-    """Page numbers as Python's own, from a list or an array. Raises TypeError for what are no whole numbers."""
+    """Convert a list or an array of page numbers to a tuple of ints. Raises TypeError for a list of non-integers."""
     return tuple(pages.tolist() if hasattr(pages, "tolist") else map(index, pages))

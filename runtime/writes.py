@@ -1,9 +1,8 @@
-"""The writes of one prefill rank: from an order to write pages, through a transport, to what became of it.
+"""The writes of one prefill rank: posts them to the transport, and reports their outcome to the rank.
 
-A transport says three things of a write (``transports.interface``), and this hands them on one by one: "completed";
-or "failed", and perhaps much later "settled", when it is proven that no byte moves any more. A write whose agent was
-destroyed is "dropped" instead. Any other stays here, and with it the source memory. The rank decides which write gets
-an aux row (``statemachine.ranks.aux_rows``).
+A write is reported as "completed"; or as "failed" and, perhaps much later, as "settled" once no byte can move any more
+(``transports.interface``). A write whose agent was destroyed is "dropped" instead. Until then it is kept here, and its
+source pages stay in use. The rank decides which write gets an aux row (``statemachine.ranks.aux_rows``).
 """
 
 from __future__ import annotations
@@ -31,9 +30,9 @@ from kvpoll.statemachine.ranks.sender import Sender
 
 Pair = tuple[int, int]
 PEERS_KEPT: Final = 1024
-"""Layouts, and judgements of peers' memory, that are remembered."""
+"""The size of the caches of peers' layouts, and of the checks of their memory."""
 
-_NOTHING_SAID: Final = AuxRow(0, 0, None, 0, 0, 0)
+_EMPTY_ROW: Final = AuxRow(0, 0, None, 0, 0, 0)
 _log = logging.getLogger("kvpoll.runtime")
 
 
@@ -45,7 +44,7 @@ class WriteHost(Host, Protocol):
 
 
 class Reach(NamedTuple):
-    """What a decode rank says of its memory (``Destination.memory``), and its life."""
+    """How to reach a decode rank's memory (``Destination.memory``): transport descriptor, encoded layout, epoch."""
 
     descriptor: bytes
     layout: bytes
@@ -82,7 +81,7 @@ class Writes:
         self._unsettled: dict[int, _Write] = {}
         self._copier = lru_cache(PEERS_KEPT)(lambda encoded: Copier(pool.layout, Layout.from_bytes(encoded)))
         self.groups_in = lru_cache(PEERS_KEPT)(_groups_in)
-        self._judged = lru_cache(PEERS_KEPT)(self._judge)
+        self._checked_memory = lru_cache(PEERS_KEPT)(self._check_memory)
         self._given_up: set[int] = set()
         self._is_polling = False
 
@@ -100,13 +99,13 @@ class Writes:
         reach: Reach = destination.memory
         if len(destination.pages) > self.most_pages(destination.groups):
             return f"decode published more pages than the {self.pool.layout.page_count} of this prefill rank"
-        return self._judged(destination.node, reach.descriptor, reach.layout, reach.epoch)
+        return self._checked_memory(destination.node, reach.descriptor, reach.layout, reach.epoch)
 
     def most_pages(self, theirs: tuple[Group, ...]) -> int:
         """How many pages a decode rank with these groups may publish. It may have groups that this rank lacks."""
         return self.pool.layout.page_count * (1 + sum(bool(each.name) for each in theirs))
 
-    def _judge(self, node: str, descriptor: bytes, layout: bytes, epoch: int) -> str | None:
+    def _check_memory(self, node: str, descriptor: bytes, layout: bytes, epoch: int) -> str | None:
         try:
             ours, theirs = self.pool.layout, Layout.from_bytes(layout)
             found = mismatch(ours, theirs)
@@ -118,7 +117,9 @@ class Writes:
         return found
 
     def abort(self, pair: Pair) -> None:
-        """A request has failed: ask for the end of its writes. When they are quiet is heard as ever."""
+        """Ask the transport to stop the writes of a failed request. They are reported as usual when they
+        have stopped.
+        """
         for handle, write in self._pending.items():
             if write.own.pair == pair:
                 self._given_up.add(handle)
@@ -136,7 +137,7 @@ class Writes:
             self.transport.generations_closed(node, epoch, below)
 
     def forget(self, node: str, epoch: int) -> None:
-        """Nothing concerns this instance any more. What it may still be reading or placing stays, with its memory."""
+        """Disconnect from an instance that no room involves any more, unless a write to it has not settled."""
         self._poll()
         writes = (*self._pending.values(), *self._unsettled.values())
         busy = {write.destination.epoch for write in writes if write.destination.node == node}
@@ -208,18 +209,18 @@ class Writes:
         peer = self.transport.connect(reach.descriptor, destination.node, reach.epoch)
         if row is None or destination.row is None:
             return peer, plan(pages, targets)
-        (room, attempt, _), told = destination.incarnation, aux or _NOTHING_SAID
-        if isinstance(told, Offer):
-            told = told.fitted(known.row_bytes)
-        tokens = told.first_token, told.prompt_tokens, told.cached_tokens
-        whole = AuxRow(room, attempt, *tokens, sent, self.rank.unique_index, told.payload)
+        (room, attempt, _), data = destination.incarnation, aux or _EMPTY_ROW
+        if isinstance(data, Offer):
+            data = data.fitted(known.row_bytes)
+        tokens = data.first_token, data.prompt_tokens, data.cached_tokens
+        whole = AuxRow(room, attempt, *tokens, sent, self.rank.unique_index, data.payload)
         self.pool.put_row(row, pack(whole, known.row_bytes))
         return peer, plan(pages, targets, (row, destination.row))
 
-    # -- what became of them
+    # -- outcomes
 
     def wake(self) -> None:
-        """Something may have changed; the loop looks soon. From any thread."""
+        """Make the loop poll the writes soon. Any thread."""
         if not self._is_polling:
             self._is_polling = True
             self.host.loop.post(self._poll)
@@ -246,7 +247,7 @@ class Writes:
     def _ended(self, handle: int, write: _Write, progress: Progress) -> None:
         """A write is no longer pending."""
         if self._pending.pop(handle, None) is None:
-            return  # this was heard before
+            return  # already reported
         if progress.state == "done":
             self._completed(handle, write)
         else:

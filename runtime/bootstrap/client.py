@@ -1,7 +1,7 @@
-"""The client of a bootstrap server, SGLang's or ours: one call, one answer, and a thread for a loop that must not wait.
+"""The client of a bootstrap server (SGLang's or kvpoll's), and a thread that makes its calls for a non-blocking loop.
 
-No call raises for anything that a network or a server does; the answer says what it was. Whether and when to try
-again is decided by the machines of the registration and the resolution, not here.
+Network and server errors never raise; the ``Reply`` reports them. The state machines of registration and resolution
+decide whether and when to retry.
 """
 
 from __future__ import annotations
@@ -26,24 +26,24 @@ from kvpoll.spec.protocol import Profile
 
 ANSWER_BYTES_MAX: Final = 4 << 20
 NOT_AN_ANSWER: Final = 502
-"""Status of an answer that cannot be one of a bootstrap server; no server sends it."""
+"""The status for a response that cannot come from a bootstrap server. No such server sends it."""
 
 CALLS_MAX: Final = 256
-"""Calls that wait for one server."""
+"""How many calls may be queued for one server."""
 
 SERVERS_MAX: Final = 128
-"""Servers that are called at once; each takes a file."""
+"""How many servers are called at once. Each takes a file descriptor."""
 
 CLOSE_LIMIT_S: Final = 3.0
 
 Key = int | tuple[int, int]
-"""Of a request: (room, attempt), or the bare room, as ``decisions.entry_key`` has it."""
+"""Identifies a request: (room, attempt), or the bare room (``decisions.entry_key``)."""
 
 
 class Reply(NamedTuple):
-    """How a call ended: status code, "refused" or "timeout", and what came with it.
+    """The result of a call. status: the HTTP status, "refused" or "timeout".
 
-    body with 200 is what the method promises; with another code the server's reason, one line; else None.
+    body: with 200, what the method describes; with another HTTP status, the server's one-line reason; otherwise None.
     """
 
     status: int | Literal["refused", "timeout"]
@@ -51,10 +51,10 @@ class Reply(NamedTuple):
 
 
 class BootstrapClient:
-    """Calls to one bootstrap server, inside ``async with``. ``Caller`` and ``ask`` make them for blocking code.
+    """Calls one bootstrap server, inside ``async with``. Synchronous code uses it through ``Caller`` or ``ask``.
 
-    address: "host:port". token: sent with writes. A call takes at most the profile's http_timeout_s. Raises BadInput
-    for an address that is none.
+    address: "host:port". token: the bearer token, sent with all requests but GET. A call takes at most the profile's
+    ``http_timeout_s``. Raises BadInput for an invalid address.
     """
 
     def __init__(self, address: str, profile: Profile, token: str | None = None) -> None:
@@ -82,11 +82,11 @@ class BootstrapClient:
         return await self._ask("GET", "/health", query=query)
 
     async def register(self, info: RankInfo) -> Reply:
-        """PUT /route: this rank is here. body: the server's epoch, None from SGLang's."""
+        """PUT /route: register a rank. body: the server's epoch, or None from SGLang's server."""
         return await self._ask("PUT", "/route", payload=info.as_json())
 
     async def unregister(self, place: Coordinate, epoch: int | None = None) -> Reply:
-        """DELETE /route: this life of a rank leaves on purpose. SGLang's server knows no such call and answers 405."""
+        """DELETE /route: remove this instance of a rank. SGLang's server lacks this route, and answers 405."""
         return await self._ask("DELETE", "/route", query={**_query(place), "process_epoch": epoch})
 
     async def topology(self) -> Reply:
@@ -153,7 +153,7 @@ Act = Callable[[BootstrapClient], Awaitable[Reply]]
 
 
 def ask(client: BootstrapClient, act: Act) -> Reply:
-    """Make one call and wait for its reply. From any thread, also one that runs an event loop."""
+    """Make one call and block until its reply. Works in any thread, even one that runs an event loop."""
     reply: Future[Reply] = Future()
     try:
         caller = Caller(lambda then: then(), lambda address: client)
@@ -165,8 +165,8 @@ def ask(client: BootstrapClient, act: Act) -> Reply:
 
 
 class _EventLoop(asyncio.SelectorEventLoop):
-    """Looks each name up in a thread of its own, for which nobody waits at the end. In asyncio's pool one name that
-    hangs takes all threads, and none is looked up once the main thread has ended.
+    """Resolves each name in a daemon thread of its own. In asyncio's pool, one name that hangs would take all threads,
+    and nothing is resolved once the main thread has ended.
     """
 
     def __init__(self) -> None:
@@ -196,10 +196,10 @@ class _EventLoop(asyncio.SelectorEventLoop):
 
 
 class Caller:
-    """Makes calls for a loop that must not wait, one at a time to each server: one that hangs delays nobody else,
-    unless ``SERVERS_MAX`` do. One thread waits for all of them.
+    """Makes HTTP calls in one background thread, one at a time to each server.
 
-    post: hands a function to the loop, from any thread. connect: makes the client of a server, by its address.
+    A server that hangs delays no other, unless ``SERVERS_MAX`` of them hang. post: runs a function in the user's loop,
+    and must be thread-safe. connect: creates the client for a server's address.
     """
 
     def __init__(self, post: Callable[[Callable[[], None]], object], connect: Callable[[str], BootstrapClient]) -> None:
@@ -234,7 +234,7 @@ class Caller:
             return True
 
     def close(self) -> None:
-        """Drop what waits, cancel what is under way, and end the thread. A second close does nothing."""
+        """Drop the queued calls, cancel the running ones, and end the thread. Idempotent."""
         with self._changing:
             if self._is_open:
                 self._is_open = False
@@ -294,7 +294,7 @@ class Caller:
 
 
 def checked_address(address: str) -> str:
-    """HOST:PORT as it is connected to. Raises BadInput for what is no address."""
+    """Normalize an address to HOST:PORT. Raises BadInput if it is invalid."""
     return str(parse_address(address))
 
 
@@ -319,7 +319,7 @@ def _key(text: str) -> Key:
 
 
 def _reason(body: bytes) -> str:
-    """What a server said of an error: our JSON, or SGLang's plain text."""
+    """Extract the reason from an error response: kvpoll's JSON, or SGLang's plain text."""
     try:
         return one_line(msgspec.json.decode(body, type=dict[str, str])["error"])
     except (msgspec.MsgspecError, KeyError, ValueError):

@@ -1,9 +1,9 @@
-"""What a rank says of itself when it registers, and what a decode rank is told: the fields of SGLang's bootstrap API.
+"""The request and response bodies of SGLang's bootstrap API.
 
-Names and meanings are SGLang 0.5.23's, so that either side may be SGLang's. Ours are ``process_epoch``, ``rank_name``,
-``node``, ``layers``, ``wire_version`` and ``features`` of a rank, and the server's ``server_epoch``; all of them may be
-missing. What a stranger sent is read completely before anything is changed: it is of known forms within known bounds,
-or refused. (SGLang's server indexes the parsed body, so that any mistake is a 500 with half of it stored.)
+Names and meanings are those of SGLang 0.5.23, so either side may be SGLang's. kvpoll adds the optional fields
+``process_epoch``, ``rank_name``, ``node``, ``layers``, ``wire_version`` and ``features`` of a rank, and the server's
+``server_epoch``. A request is validated completely, types and bounds, before anything changes. (SGLang's server indexes
+the parsed body, so a mistake there is a 500 with half of the request stored.)
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from msgspec import Meta, Struct
 from kvpoll.spec.vocabulary import ROOM_MAX
 
 EPOCH_HEADER: Final = "X-Kvpoll-Epoch"
-"""Header of every answer of our server: the life of the server."""
+"""The header in which every response of kvpoll's server carries the server's epoch."""
 
 Size = Annotated[int, Meta(ge=1, le=65_536)]
 Index = Annotated[int, Meta(ge=0, le=65_535)]
@@ -43,7 +43,7 @@ class Refused(Exception):
 
 
 class Coordinate(NamedTuple):
-    """Where a prefill rank stands in its engine. ``dp`` is the replica, or the attention-DP rank."""
+    """The position of a prefill rank in its engine. ``dp`` is the replica, or the attention-DP rank."""
 
     dp: int
     cp: int
@@ -52,7 +52,7 @@ class Coordinate(NamedTuple):
 
     @property
     def name(self) -> str:
-        """``dp0/pp0/cp0/tp1``: how the machine of the registry and the metrics call the rank."""
+        """The rank's name in the registry's state machine and in metrics, such as ``dp0/pp0/cp0/tp1``."""
         return f"dp{self.dp}/pp{self.pp}/cp{self.cp}/tp{self.tp}"
 
 
@@ -61,11 +61,13 @@ TOPOLOGY: Final = Coordinate(-1, -1, -1, -1)
 
 
 class Topology(Struct, frozen=True):
-    """Sizes and layout of a prefill engine; the ranks of a decode engine compute from it whom to contact.
+    """The sizes and layout of a prefill engine, from which decode ranks compute whom to contact.
 
-    page_size: tokens in a page. kv_cache_dtype, kv_layout: as the engine calls them, None where it did not say.
-    follow_bootstrap_room: requests run on DP rank ``room mod dp_size``. prefill_http_port: the engine's own API.
-    server_epoch: life of the bootstrap server that answered, None from SGLang's.
+    * page_size: tokens in a page.
+    * kv_cache_dtype, kv_layout: the engine's names for them, or None if it gave none.
+    * follow_bootstrap_room: a request runs on DP rank ``room % dp_size``.
+    * prefill_http_port: the port of the engine's own API.
+    * server_epoch: the epoch of the bootstrap server that answered; None from SGLang's.
     """
 
     attn_tp_size: Size
@@ -94,7 +96,7 @@ class Topology(Struct, frozen=True):
         SGLang's client passes the answer to a constructor: one unknown field and it would never learn the topology. The
         mapping it computes itself; those fields are null on the wire.
         """
-        told = msgspec.to_builtins(self) | dict.fromkeys(
+        fields = msgspec.to_builtins(self) | dict.fromkeys(
             (
                 "target_tp_rank",
                 "target_tp_ranks",
@@ -104,13 +106,13 @@ class Topology(Struct, frozen=True):
                 "required_prefill_response_num",
             )
         )
-        left_out = {"server_epoch", *(name for name in ("dsv41_spec_layout", "kv_layout") if told[name] is None)}
-        return {name: value for name, value in told.items() if name not in left_out}
+        left_out = {"server_epoch", *(name for name in ("dsv41_spec_layout", "kv_layout") if fields[name] is None)}
+        return {name: value for name, value in fields.items() if name not in left_out}
 
 
 class Endpoint(Struct, frozen=True, omit_defaults=True):
-    """Where a prefill rank listens for metadata, and which life of it that is (None: it did not say). SGLang's client
-    keeps the answer as a dictionary, and knows the first two fields.
+    """The control address of a prefill rank, and its epoch if it registered one. SGLang's client keeps the response as
+    a dictionary, and uses only the first two fields.
     """
 
     rank_ip: str
@@ -124,12 +126,13 @@ class Endpoint(Struct, frozen=True, omit_defaults=True):
 
 
 class RankInfo(Struct, frozen=True, kw_only=True):
-    """Body of ``PUT /route``. Sizes count ranks, ranks count from 0.
+    """The body of ``PUT /route``. Sizes count ranks, and ranks count from 0.
 
-    attn_dp: data parallelism inside attention; system_dp: plain replicas. The engine has one of the two; a rank's
-    ``dp`` is its replica where there are several, else its attention-DP rank. page_size: tokens. process_epoch:
-    life of this rank's process, larger after every restart; None as from SGLang, which always replaces.
-    layers: the ids of the layers that the rank holds, from which decode checks that each of its own has a writer.
+    * attn_dp_*, system_dp_*: data parallelism inside attention, and plain replicas. An engine has one of the two. A
+      rank's ``dp`` is its replica if there are several, otherwise its attention-DP rank.
+    * page_size: tokens in a page.
+    * process_epoch: grows with each restart. SGLang sends none, and such a registration always replaces the last.
+    * layers: the ids of the rank's layers, from which decode checks that each of its own has a writer.
     """
 
     rank_ip: Host
@@ -161,7 +164,7 @@ class RankInfo(Struct, frozen=True, kw_only=True):
     features: Features | None = None
 
     def __post_init__(self) -> None:
-        """Raises ValueError for a rank that its engine has not."""
+        """Raises ValueError for a rank index that is not below its size."""
         for kind in ("attn_tp", "attn_cp", "attn_dp", "pp", "system_dp"):
             if getattr(self, f"{kind}_rank") >= getattr(self, f"{kind}_size"):
                 raise ValueError(f"{kind}_rank is not below {kind}_size")
@@ -195,8 +198,8 @@ class RankInfo(Struct, frozen=True, kw_only=True):
     def as_json(self) -> dict[str, Any]:
         """The body of the PUT; fields that SGLang does not know are sent only where they are set."""
         own = Endpoint.__struct_fields__[2:]
-        told = msgspec.to_builtins(self)
-        return {name: value for name, value in told.items() if value is not None or name not in own}
+        fields = msgspec.to_builtins(self)
+        return {name: value for name, value in fields.items() if value is not None or name not in own}
 
 
 class Registration(RankInfo, frozen=True, kw_only=True):
@@ -220,7 +223,7 @@ def _require_rooms(field: str, rooms: list[int]) -> None:
 
 
 class RoomEntry(Struct, frozen=True):
-    """Body of ``POST /register_dp_rank``: this request runs there. SGLang tells no attempt."""
+    """The body of ``POST /register_dp_rank``: the DP rank that runs a request. SGLang sends no attempt."""
 
     bootstrap_room: Room
     dp_rank: Index
@@ -231,7 +234,7 @@ class RoomEntry(Struct, frozen=True):
 
 
 class RoomQuery(Struct, frozen=True):
-    """Body of ``POST /query_dp_ranks``. epoch: decode's life; with the attempt it names a use of a room by decode."""
+    """The body of ``POST /query_dp_ranks``. epoch: decode's; with the attempt, it identifies decode's use of a room."""
 
     bootstrap_rooms: list[Room]
     attempts: list[Number] | None = None
@@ -252,7 +255,7 @@ class RoomQuery(Struct, frozen=True):
 
 
 class Place(Struct, frozen=True):
-    """What a query string says of a rank."""
+    """The query string that names a rank."""
 
     prefill_dp_rank: Annotated[int, Meta(ge=-1, le=65_535)]
     prefill_cp_rank: Annotated[int, Meta(ge=-1, le=65_535)]
@@ -270,7 +273,7 @@ S = TypeVar("S")
 
 
 def read(form: type[S], data: Any) -> S:
-    """What a stranger sent, the bytes of a body or a query string. Raises Refused, naming the field."""
+    """Parse and validate an untrusted body (bytes) or query string. Raises Refused, which names the field."""
     try:
         if isinstance(data, bytes):
             return msgspec.json.decode(data, type=form)
@@ -279,6 +282,6 @@ def read(form: type[S], data: Any) -> S:
         raise Refused(400, "malformed", one_line(error)) from None
 
 
-def one_line(said: object) -> str:
-    """What a stranger or an error says, for a log or an answer."""
-    return " ".join(str(said).split())[:300]
+def one_line(text: object) -> str:
+    """Shorten untrusted text or an error to one line, for a log or a response."""
+    return " ".join(str(text).split())[:300]

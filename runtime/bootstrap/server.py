@@ -1,11 +1,11 @@
-"""The bootstrap server: SGLang's HTTP API over the machines of the protocol, for prefill engines and by itself.
+"""The bootstrap server: SGLang's HTTP API on top of the protocol's state machines, embedded in prefill or standalone.
 
-Every answer comes from ``table.RankTable`` or ``entries.DpEntries``, which ask the machines; this file reads and
-writes HTTP. What SGLang's server answers with 200, 404 and 503 is answered so here, field by field. What
-it answers with a 500 after half a change is a 4xx with ``{"error": reason}`` here, and changes nothing.
+This module only handles HTTP; ``table.RankTable`` and ``table.DpEntries`` hold the state. Responses with 200, 404 and
+503 match SGLang's field by field. Where SGLang's server answers 500 after a partial change, this one answers 4xx with
+``{"error": reason}`` and changes nothing.
 
-Every answer has the header ``X-Kvpoll-Epoch``, the life of this server. The topology carries it as ``server_epoch``
-only for those who ask with ``&server_epoch=1``: SGLang's client cannot read a topology with a field it does not know.
+Every response has the server's epoch in the header ``X-Kvpoll-Epoch``. The topology includes it as ``server_epoch``
+only on request (``&server_epoch=1``), since SGLang's client cannot read a topology with an unknown field.
 """
 
 from __future__ import annotations
@@ -53,18 +53,16 @@ from kvpoll.statemachine.roles import Machines
 PORT: Final = 8998
 """SGLang's default (--disaggregation-bootstrap-port)."""
 MISSING_NAMED: Final = 64
-"""So many missing ranks are named by ``GET /ready``; all are counted."""
+"""How many missing ranks ``GET /ready`` names. All are counted."""
 RANKS_MAX: Final = 4096
-"""Of one engine."""
+"""The most ranks that one engine may have."""
 ENTRIES_MAX: Final = 262_144
-"""Rooms on file at a time."""
+"""The most rooms whose DP rank is stored at a time."""
 BODY_BYTES_MAX: Final = 1 << 20
 START_LIMIT_S: Final = 10.0
 CLOSE_LIMIT_S: Final = 5.0
 IDLE_MAX: Final = 192
-"""Connections on which nothing is asked now. The one that has been quiet longest makes room: its client, if it is one
-of ours, connects again.
-"""
+"""The most idle connections. Beyond it the one that has been idle longest is closed; kvpoll's client reconnects."""
 HANDLERS_LIMIT_S: Final = 1.0
 """How long requests in progress may take to end when the server is closed."""
 
@@ -83,7 +81,7 @@ class Limits(NamedTuple):
 
 
 class _Seldom(logging.Filter):
-    """aiohttp logs whatever is no HTTP as an error with its traceback. Anybody can send that: one line, and seldom."""
+    """Reduces aiohttp's tracebacks for malformed HTTP, which anyone can send, to one rate-limited line."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -103,8 +101,8 @@ _http.addFilter(_Seldom())
 
 
 def _note(loop: asyncio.AbstractEventLoop, about: dict[str, Any]) -> None:
-    """What has gone wrong in the loop. Without files for a connection it tries again by itself, once a second, and
-    would write a hundred tracebacks each time; and as many where it finds the listener closed by then.
+    """Handle an event loop error. Out of file descriptors, asyncio retries each second and would log a hundred
+    tracebacks each time, and as many if the listener has been closed meanwhile.
     """
     error = about.get("exception")
     if isinstance(error, OSError) and error.errno in (errno.EMFILE, errno.ENFILE):
@@ -116,15 +114,21 @@ def _note(loop: asyncio.AbstractEventLoop, about: dict[str, Any]) -> None:
 
 
 class BootstrapServer:
-    """One bootstrap server for one prefill engine, in a thread of its own: ``server.start()``, later
-    ``server.close()``, or ``with BootstrapServer(...) as server``. ``port`` is the real port then (0 asks for any).
+    """The bootstrap server of one prefill engine, in its own thread. Use ``start`` and ``close``, or a ``with`` block.
 
-    token: writes (PUT and DELETE /route, POST /register_dp_rank) need ``Authorization: Bearer <token>``. On loopback it
-    may be left out, and ranks of the same user show theirs by themselves. is_open: writes need none. SGLang's ranks
-    send none, so they can only register at an open server; decode may be SGLang's always. epoch: life of this server,
-    another one than that of every earlier one at the address. emit: hears the trace events NodeStarted and NodeStopped,
-    from the server's thread, with ``now()`` as their time. Raises BadInput for an address, port or token that cannot be
-    used; nothing has been started then.
+    * protocol, profile: usually ``load()`` and its profile "reference".
+    * host, port: where to listen. Port 0 picks a free one, which the attribute ``port`` has after ``start``.
+    * token: writes (PUT and DELETE /route, POST /register_dp_rank) need ``Authorization: Bearer <token>``. On loopback
+      it defaults to a token that the same user's ranks send automatically.
+    * is_open: writes need no token. SGLang's prefill ranks send none, so they can register only at an open server.
+      SGLang's decode always works.
+    * epoch: must differ from that of every earlier server at this address; generated by default.
+    * clock: seconds, for the expiry of DP entries.
+    * emit, now, node: ``emit`` receives the trace events NodeStarted and NodeStopped in the server's thread, with
+      ``now()`` as their time and ``node`` as their name.
+    * limits: see ``Limits``.
+
+    Raises BadInput for an unusable host, port or token, before anything is started.
     """
 
     def __init__(
@@ -181,19 +185,21 @@ class BootstrapServer:
         self._idle: dict[Any, None] = {}  # connections, in the order in which they fell silent
         self._watch_tables()
 
-    # -- life
+    # -- start and close
 
     @property
     def address(self) -> str:
-        """``host:port``, as clients are told it."""
+        """The server's ``host:port``, for clients."""
         return str(Address(self.host, self.port))
 
     def listen(self) -> None:
-        """Take the port before ``start``; who connects by then is answered afterwards. Raises BadInput."""
+        """Bind the port before ``start``. Clients that connect meanwhile are served afterwards. Raises BadInput."""
         self._listener = self._listener or self._bind()
 
     def start(self) -> BootstrapServer:
-        """Listen, served by a thread of its own. Raises BadInput; then no thread and no socket is left."""
+        """Start to serve, and return the server. Raises BadInput if it cannot listen, and leaves no thread or socket
+        then. Raises RuntimeError on a second call, or if the thread fails to start.
+        """
         if self._thread is not None:
             raise RuntimeError("this server was already started; create a new one")
         self.listen()
@@ -225,7 +231,7 @@ class BootstrapServer:
             threads.repeat(serve, lambda: not self._is_closing and self._failure is None)
 
     def close(self) -> None:
-        """Stop listening and end the thread, within CLOSE_LIMIT_S. From any thread; twice does no harm."""
+        """Stop listening and end the thread, within ``CLOSE_LIMIT_S``. Any thread. Idempotent."""
         self._is_closing = self._thread is not None
         loop, stop, thread = self._loop, self._stop, self._thread
         if loop is not None and stop is not None:
@@ -248,10 +254,10 @@ class BootstrapServer:
             raise BadInput(f"{self.host!r}: is not an address or name of this machine; try 127.0.0.1") from None
         except OSError as error:
             cause = os.strerror(error.errno) if error.errno is not None else str(error)
-            mend = "choose another port, or stop the process that uses it"
+            fix = "choose another port, or stop the process that uses it"
             if error.errno != errno.EADDRINUSE:
-                mend = "choose an address of this machine and a port that you may use"
-            raise BadInput(f"{self.address}: cannot listen: {cause}; {mend}") from None
+                fix = "choose an address of this machine and a port that you may use"
+            raise BadInput(f"{self.address}: cannot listen: {cause}; {fix}") from None
         self.port = listener.getsockname()[1]
         return listener
 
@@ -293,8 +299,8 @@ class BootstrapServer:
         self._tell(NodeStopped(self._now(), self.node, epoch))
 
     def _accept(self, server: web.Server) -> Any:
-        """What speaks HTTP on a new connection. aiohttp waits for a request for ever, or for an hour, and whoever opens
-        connections and says nothing would take all files that this process may have.
+        """Create the HTTP handler of a new connection, and bound the idle ones. aiohttp waits an hour or more for a
+        request, so silent clients could use up the process's file descriptors.
         """
         connection = server()
         self._idle[connection] = None
@@ -305,15 +311,15 @@ class BootstrapServer:
         return connection
 
     def _tell(self, event: Any) -> None:
-        """Who listens to the trace cannot disturb the server."""
+        """Emit a trace event. An observer's exception must not affect the server."""
         try:
             self._emit(event)
         except Exception:
             logger.exception("the listener of the bootstrap server's trace raised at %s", event)
 
     def _watch_tables(self) -> None:
-        def watch(name: str, says: str, read: Callable[[], float]) -> None:
-            Gauge(f"kvpoll_bootstrap_{name}", says, registry=self.metrics).set_function(read)
+        def watch(name: str, help_text: str, read: Callable[[], float]) -> None:
+            Gauge(f"kvpoll_bootstrap_{name}", help_text, registry=self.metrics).set_function(read)
 
         watch("ranks_registered", "Distinct ranks in the table.", lambda: len(self.table))
         watch("ranks_expected", "Ranks of the engine; 0 before the first registered.", lambda: self.table.expected or 0)
@@ -326,7 +332,7 @@ class BootstrapServer:
 
     @web.middleware
     async def _guard(self, request: web.Request, handler: _Handler) -> web.StreamResponse:
-        """Whatever happens becomes an answer with the server's epoch, and is counted."""
+        """Turn every outcome into a response with the server's epoch, and count it."""
         self._idle.pop(request.protocol, None)
         try:
             self.entries.expire()  # also those that nobody asks for any more
@@ -373,7 +379,7 @@ class BootstrapServer:
     # -- routes
 
     async def _health(self, request: web.Request) -> web.Response:
-        """The process answers (SGLang's heartbeat). A rank that names itself hears whether that life is listed."""
+        """SGLang's heartbeat. A rank that names itself in the query gets 404 unless that instance is registered."""
         if request.query:
             asked = read(Place, request.query)
             if not self.table.lists(asked.coordinate, asked.process_epoch):
@@ -381,7 +387,7 @@ class BootstrapServer:
         return web.Response(text="OK")
 
     async def _ready(self, request: web.Request) -> web.Response:
-        """Can a decode engine meet every rank? What the count of PUTs says does not matter here."""
+        """Report whether every distinct rank is registered, regardless of the number of PUTs."""
         is_complete = self._is_complete()
         answer = {
             "ready": is_complete,
@@ -421,8 +427,8 @@ class BootstrapServer:
 
     async def _register_dp_rank(self, request: web.Request) -> web.Response:
         self._require_token(request)
-        told = await self._read(request, RoomEntry)
-        self.entries.register((told.bootstrap_room, told.attempt), told.dp_rank)
+        entry = await self._read(request, RoomEntry)
+        self.entries.register((entry.bootstrap_room, entry.attempt), entry.dp_rank)
         return web.Response(text="OK")
 
     async def _query_dp_ranks(self, request: web.Request) -> web.Response:

@@ -20,8 +20,9 @@ from kvpoll.statemachine.machine import Machine
 from kvpoll.statemachine.roles import Machines, Registry
 
 STEPS_REMEMBERED: Final = 256
-"""A machine remembers the steps it took. States of this table are as long as it and rarely come back, and what is
-asked for is chosen by strangers, so the memory is thrown away before it is worth naming."""
+"""How many steps the state machine may cache. Its states are as large as the table and rarely recur, and clients choose
+the queries, so the cache is dropped before it grows large.
+"""
 
 _SHARED: Final = tuple(name for name in Topology.__struct_fields__ if name not in ("prefill_http_port", "server_epoch"))
 """Fields in which all ranks of one engine agree; one that a rank left empty agrees with everything."""
@@ -46,12 +47,12 @@ class RankTable:
 
     @property
     def is_ready(self) -> bool:
-        """Does the machine say that the engine is complete?"""
+        """Whether the registry's state machine considers the engine complete."""
         return self.registry.state == "Ready"
 
     @property
     def _topology(self) -> Topology | None:
-        """The engine as its ranks see it together; of what not all know, the first is believed, as in SGLang."""
+        """The merged topology of all ranks. For a field that only some give, the first wins, as in SGLang."""
         if self._engine is None and self._rows:
             self._engine = reduce(_joined, self._engines.values())
         return self._engine
@@ -65,22 +66,22 @@ class RankTable:
         return len(self._rows)
 
     def lists(self, place: Coordinate, epoch: int | None) -> bool:
-        """Is this life of a rank registered?"""
+        """Whether this instance of a rank is registered."""
         known = self._rows.get(place)
         return known is not None and known.process_epoch == epoch
 
     def register(self, info: RankInfo) -> None:
-        """Enter a rank, retiring the endpoint of its predecessor.
+        """Register a rank, replacing the endpoint of its predecessor.
 
-        Raises Refused, and then nothing changed: 409 for an older life of the rank, for another process that claims
-        the same life, and for a rank of another engine (400 for the two contradictions that SGLang names so).
+        Raises Refused, and changes nothing: 409 for an older epoch, for another process that claims the same epoch, and
+        for a rank of another engine (400 for the two contradictions that SGLang detects).
         """
         place = info.coordinate
         known = self._rows.get(place)
         self._require_agreement(info)
         listed = dict(self.registry.ranks).get(place.name, 0)
         epoch = info.process_epoch
-        if epoch is None:  # SGLang's ranks have no epoch: who comes later replaces
+        if epoch is None:  # SGLang's ranks have no epoch: the later registration wins
             epoch = listed
         elif known is not None and known.process_epoch == epoch and _address(known) != _address(info):
             raise Refused(
@@ -102,7 +103,7 @@ class RankTable:
         self._rows[place], self._engines[place], self._engine = info, info.topology, None
 
     def unregister(self, place: Coordinate, epoch: int | None) -> None:
-        """Take a rank out that leaves on purpose. Raises Refused: 404 unknown, 409 for another life than the listed.
+        """Remove a rank. Raises Refused: 404 if it is unknown, 409 if another instance is registered.
 
         ``epoch`` is None for a rank that registered without one, and only for such a rank.
         """
@@ -146,8 +147,8 @@ class RankTable:
         _, orders = self._step(self.registry, "RouteRequested", rank)
         answer = orders[0][0]
         if answer == "AnswerNotReady":
-            told = f"Prefill server not fully registered yet ({len(self._rows)} workers registered)."
-            raise Refused(503, "not_ready", told)
+            text = f"Prefill server not fully registered yet ({len(self._rows)} workers registered)."
+            raise Refused(503, "not_ready", text)
         if answer == "AnswerUnknownRank":
             raise Refused(404, "unknown_rank", f"Bootstrap info not found for {what}")
 
@@ -213,14 +214,14 @@ class DpEntries:
         return len(self._filed)
 
     def register(self, asked: Asked, rank: int) -> None:
-        """File an entry. Raises Refused when the table is full of entries that have not expired."""
+        """Store a request's DP rank. Raises Refused if the table is full of entries that have not expired."""
         if len(self) >= self._entries_max and self._table.key(asked) not in self._filed:
-            told = f"{len(self._filed)} DP ranks are registered, which is this server's limit"
-            raise Refused(503, "entries_full", told)
+            text = f"{len(self._filed)} DP ranks are registered, which is this server's limit"
+            raise Refused(503, "entries_full", text)
         self._table.register(asked, rank, self._clock())
 
     def rank(self, asked: Asked, epoch: int | None = None) -> int | None:
-        """The DP rank on file, or None."""
+        """The stored DP rank of a request, or None."""
         return self._table.rank(asked, epoch, self._clock())
 
     def expire(self) -> None:

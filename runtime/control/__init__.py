@@ -1,1 +1,1 @@
-"""Messages between ranks: what they say (messages), how they travel (plane), who is believed alive (heartbeat)."""
+"""Control messages between ranks: their format (messages), their delivery (plane), and liveness probes (heartbeat)."""

@@ -70,7 +70,7 @@ class Heartbeats(Generic[P]):
     def tick(self, now: float) -> float:
         """Report the missed probes, send the next ones, and return when the next tick is wanted.
 
-        Callbacks may watch and unwatch. A clock that goes backwards is treated as standing still.
+        Callbacks may watch and unwatch. A clock that goes backwards is treated as stopped.
         """
         now = max(now, self._ticked)
         slept = now - self._ticked > self._interval_s

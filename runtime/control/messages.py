@@ -1,17 +1,17 @@
-"""What ranks say to each other, and the one way to write and read it.
+"""The control messages between ranks, and their wire format.
 
 Messages travel in one ZeroMQ frame, so that they arrive whole or not at all:
 
     KVP | version, 1 byte | MessagePack of [envelope, [message, ...]]
 
-The *envelope* says who speaks, in which life, where it can be answered, and for whose ears this is; a *message* is one
-of the classes below, told apart by the number of its tag. Both are arrays without field names. Every field has a type,
-and ``decode`` takes nothing that does not fit: it raises ``MalformedMessage``, never anything else. Who may speak at
-all is decided below, by the sockets of ``plane``.
+The *envelope* names the sender, its epoch, its reply address and the receiver. A *message* is an instance of one
+of the classes below, identified by the number of its tag. Both are arrays without field names. Every field has a type,
+and ``decode`` takes nothing that does not fit: it raises ``MalformedMessage``, never anything else. Senders are
+authenticated by the sockets of ``plane``.
 
-A tag number is never given to another class, and a class never changes under its number: a message that must say
-more gets a new class and number, or all get the next ``VERSION``. The exception is a *hint*: a message that a peer may
-ignore without harm. It travels inside a ``Command``, which endpoints of every release skip if they do not know its
+A tag number is never given to another class, and a class never changes under its number: a message that needs more
+fields gets a new class and number, or all get the next ``VERSION``. The exception is a *hint*: a message that a peer
+may ignore without harm. It travels inside a ``Command``, which endpoints of every release skip if they do not know its
 kind, so that releases can be mixed during an upgrade.
 """
 
@@ -56,7 +56,7 @@ Side = Literal["prefill", "decode"]
 
 _PORT: Final = "[1-9][0-9]{0,3}|[1-5][0-9]{4}|6[0-4][0-9]{3}|65[0-4][0-9]{2}|655[0-2][0-9]|6553[0-5]"
 ENDPOINT: Final = rf"^tcp://(?:\[[0-9A-Fa-f:.%]+\]|[A-Za-z0-9_.-]+):(?:{_PORT})\Z"
-"""A sender's word for where to answer is connected to, so it may not name a file, a device or another scheme."""
+"""A reply address. The receiver connects to it, so it must not name a file, a device or another scheme."""
 Endpoint = Annotated[str, Meta(max_length=270, pattern=ENDPOINT)]
 
 
@@ -73,11 +73,11 @@ class _Array(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unkn
 
 
 class Envelope(_Array, frozen=True):
-    """Who speaks to whom. ``serial`` rises by one with each message of a channel, so a gap is a loss; of several in a
-    frame it is the first one's.
+    """The sender and the receiver of a frame.
 
-    node, epoch, endpoint: the sender, its life, and where its PULL socket listens. target, target_epoch: the
-    receiver, and its life as the sender knows it, or None where the sender does not know (a probe asks for it).
+    * node, epoch, endpoint: the sender's name, its epoch, and the address of its PULL socket.
+    * serial: that of the frame's first message. It rises by one with each message of a channel, so a gap is a loss.
+    * target, target_epoch: the receiver, and its epoch as the sender knows it. None matches any epoch, as in a probe.
     """
 
     node: Name
@@ -100,7 +100,7 @@ class Metadata(_OfRoom, frozen=True, tag=1):
     index: decode's bit. required: how many destinations the prefill rank must wait for. owner:
     decode's own incarnation of the room. pages: int32 little-endian page numbers in prompt order, see
     ``pack_pages``; empty for a dummy. row: aux row, -1 for none. descriptor: of the owner's memory, as its transport
-    wrote it. layout: how that memory is laid out, as the pools wrote it. Page numbers are a peer's word until they
+    wrote it. layout: how that memory is laid out, as the pools wrote it. Page numbers are untrusted until they
     have been compared with the size of the pool that ``layout`` states.
     """
 
@@ -140,19 +140,19 @@ class AbortAck(_OfRoom, frozen=True, tag=4):
 
 
 class Ping(_Array, frozen=True, tag=5):
-    """Are you there, and in which life? ``serial`` numbers the question."""
+    """A heartbeat, which also asks for the receiver's epoch. ``serial`` numbers the probe."""
 
     serial: Count
 
 
 class Pong(_Array, frozen=True, tag=6):
-    """The answer to the Ping of this serial; the envelope says in which life it was given."""
+    """The answer to the Ping with this serial. The envelope has the epoch of the instance that answered."""
 
     serial: Count
 
 
 class Goodbye(_Array, frozen=True, tag=7):
-    """The sender leaves as planned (scale-down): nothing of it is lost, and nothing more will come."""
+    """The sender shuts down as planned (scale-down): nothing that it sent is lost, and nothing more will come."""
 
     reason: Cause = None
 
@@ -173,7 +173,7 @@ class Reply(_Array, frozen=True, tag=9):
 
 
 class Missed(_Array, frozen=True, tag=10):
-    """This many messages between the two never arrived: whoever hears it says again what matters (LinkRestored)."""
+    """This many messages between the two were lost. The receiver resends what still matters (LinkRestored)."""
 
     count: Count
 
@@ -253,7 +253,7 @@ _decode: Final = msgspec.msgpack.Decoder(tuple[Envelope, _Messages]).decode
 
 
 def encode(envelope: Envelope, messages: Sequence[Message]) -> bytes:
-    """The frame of these messages. Raises ValueError where one is too long, or holds what MessagePack cannot say."""
+    """Build the frame of these messages. Raises ValueError if it is too long, or MessagePack cannot encode a field."""
     try:
         frame = _OURS + _encode((envelope, messages))
     except (TypeError, OverflowError) as error:
@@ -302,7 +302,7 @@ def version_problem(rank: str, version: int | None) -> str | None:
 
 
 def shortened(cause: str) -> str:
-    """A cause as it can be sent: losing the end of a text is better than losing the notice."""
+    """Truncate a failure cause so that it can always be sent. Losing the end of a text beats losing the notice."""
     return cause[:CAUSE_CHARS_MAX].encode("utf-8", "replace").decode()
 
 

@@ -1,25 +1,25 @@
-"""The control plane of one rank: one ZeroMQ PULL that everyone writes to, one PUSH for each peer.
+"""The control plane of one rank: one ZeroMQ PULL socket that all peers send to, and one PUSH socket for each peer.
 
-A plane belongs to one thread, the rank's loop; only ``wake`` may be called from others (two threads on one socket mix
-their frames, so another thread gets a RuntimeError at once). Nothing here waits for a peer: ``send`` hands a message to
-ZeroMQ's queue or drops it, ``receive`` takes what has arrived, and only ``wait`` sleeps. A peer that hangs, is stopped,
-or was never there costs its own queue and nothing else.
+A plane belongs to one thread, the rank's loop. Other threads may call only ``wake``, and get a RuntimeError otherwise,
+since two threads on one socket mix their frames. Nothing here waits for a peer: ``send`` queues a message or drops it,
+``receive`` takes what has arrived, and only ``wait`` sleeps. A peer that hangs, is paused or never existed costs only
+its own queue.
 
-What cannot be read, is meant for someone else or came before is dropped and counted under one
-of ``DROPPED``. The epoch of an *incarnation* is not looked at: whether a message is late is the machine's to say.
+A message that is malformed, misaddressed or a duplicate is dropped and counted under one of ``DROPPED``. The epoch of
+an *incarnation* is not checked: the state machine decides whether a message is late.
 
-Messages that may wait travel together, up to ``FRAME_MESSAGES`` in a frame: what a message costs is then shared when
-there is much to say, and nobody waits longer than to the end of a loop's turn.
+Messages that may wait are batched, up to ``FRAME_MESSAGES`` in a frame. That shares their cost under load, and delays
+none beyond the end of the loop's turn.
 
-A channel keeps its order: serials rise, and a message that was overtaken, which can happen when a connection is made
-anew, is dropped like a duplicate. What was lost is noticed by both ends: a gap in the serials
-(``statemachine/serials.py``) puts a ``Missed`` before the message that revealed it, and sends one to the peer.
+A channel keeps its order. Serials rise, and a message that was overtaken, as can happen on a reconnect, is dropped like
+a duplicate. Both ends notice a loss: a gap in the serials (``statemachine/serials.py``) inserts a ``Missed`` before the
+message that revealed it, and sends one to the peer.
 
-All tables are bounded, and so are ZeroMQ's queues for each connection. Strangers are kept out before their first
-frame: the key pair of every plane follows from the cluster's secret, and who cannot make it does not get through the
-handshake (CurveZMQ), in either direction. A plane without a secret hears anyone, under any name. Host names are
-resolved by ZeroMQ's one I/O thread, where a slow name server delays every channel: advertise addresses. A name is tried
-in both address families (``channel.FamilySearch``).
+All tables are bounded, and so are ZeroMQ's queues for each connection. Every plane derives its key pair from the
+cluster's secret, so a process without it fails the handshake (CurveZMQ) in either direction, before its first frame. A
+plane without a secret accepts anyone, under any name. ZeroMQ resolves host names in its one I/O thread, where a slow
+name server delays every channel, so prefer to advertise IP addresses. A name is tried in both address families
+(``channel.FamilySearch``).
 """
 
 from __future__ import annotations
@@ -75,8 +75,9 @@ QUEUE_MESSAGES: Final = 4096
 certain to be free when everything has been sent."""
 
 FILES_A_PEER: Final = 4
-"""A channel takes two files of the process, the peer's own one, and others are needed for other things: there are as
-many channels as files allow (``ulimit -n``)."""
+"""File descriptors budgeted for each peer: two for the channel, one for the peer's connection, and one spare. So
+``ulimit -n`` bounds the number of channels.
+"""
 
 CHANNEL_BUSY_S: Final = 10.0
 CONNECT_LIMIT_MS: Final = 2_000
@@ -86,16 +87,15 @@ RECONNECT_MAX_MS: Final = 1_000
 SENDERS_MAX: Final = 4096
 
 SILENT_MAX: Final = 256
-"""Connections on which nothing has been said yet. The oldest makes room: if it is one of ours, it comes again."""
+"""The most connections that have sent nothing yet. Beyond it the oldest is closed; a real peer reconnects."""
 
 CONNECTIONS_AT_ONCE: Final = 1024
 
 RECEIVE_LIMIT: Final = 32
-"""Frames that a loop takes in one turn. ZeroMQ hands out one of each connection after the other, so nobody who speaks
-without end keeps the others waiting for longer than that."""
+"""Frames taken in one turn. ZeroMQ serves connections round-robin, so a flood delays the others by at most this."""
 
 RECEIVE_BYTES: Final = 1 << 20
-"""A turn takes no further frame after so many bytes: of those that are long, one."""
+"""A turn takes no further frame after this many bytes, so at most one long frame."""
 
 FRAME_MESSAGES: Final = 8
 """Fewer would cost more system calls, more would keep the peer idle until its turn comes."""
@@ -103,13 +103,19 @@ FRAME_MESSAGES: Final = 8
 SECRET_BYTES_MAX: Final = 64
 
 RECEIVED_DROPS: Final = (*REASONS, "stranger", "wrong_target", "stale_sender", "duplicate", "too_many_rooms")
-"""Of what arrives. stranger: a connection of somebody who does not know the secret. wrong_target: for another node, or
-for another life of this one. stale_sender: from a process that another one has followed at the same address. duplicate:
-its serial has come before, or it was overtaken. too_many_rooms: of a peer that has announced more rooms than it may."""
+"""Why a received message is dropped.
+
+* stranger: a connection without the secret.
+* wrong_target: for another node, or another epoch of this one.
+* stale_sender: from a process that has a successor at the same address.
+* duplicate: its serial was seen before, or it was overtaken.
+* too_many_rooms: the peer has announced more rooms than it may.
+"""
 
 SENT_DROPS: Final = ("queue_full", "too_many_peers", "unusable_endpoint", "unencodable", "closed")
-"""Of what is sent. queue_full: the peer does not read. too_many_peers: there are files for no other one, and all were
-heard in the last ``CHANNEL_BUSY_S``."""
+"""Why a message is not sent. queue_full: the peer does not read. too_many_peers: no file descriptors are left, and
+every peer has sent something in the last ``CHANNEL_BUSY_S``.
+"""
 
 DROPPED: Final = (*RECEIVED_DROPS, *SENT_DROPS)
 BOUNDS: Final = ("too_many_rooms", "queue_full", "too_many_peers")
@@ -119,8 +125,8 @@ _is_endpoint = re.compile(ENDPOINT).match
 
 
 class _WakeFile(int):
-    """An eventfd that is closed when nobody refers to it any more. A lock around it would not do: a signal handler may
-    interrupt who holds it, and wait for the plane's end.
+    """An eventfd that is closed with its last reference. A lock would not work: a signal handler may interrupt its
+    holder, and then wait for the plane to close.
     """
 
     def __del__(self) -> None:
@@ -128,7 +134,7 @@ class _WakeFile(int):
 
 
 class ControlPlane:
-    """Sends and receives control messages as ``node`` in its life ``epoch``.
+    """Sends and receives control messages as the instance ``epoch`` of ``node``.
 
     ``endpoint`` is the address that peers send to; it travels in every envelope. ``sent`` and ``received`` count
     messages, ``dropped`` counts by reason, ``missed`` counts what never arrived. ``wait`` calls ``on_hang_up``
@@ -149,11 +155,12 @@ class ControlPlane:
         senders_max: int = SENDERS_MAX,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """Bind ``host``:``port`` (0: any free port) and listen. Raises BadInput when that cannot be.
+        """Listen on ``host``:``port`` (0 picks a free port). Raises BadInput if that fails.
 
-        advertise: host name that peers reach this one by; needed where ``host`` is every interface. secret: of the
-        cluster, 1 to 64 bytes; nobody is heard who does not have it, and nobody else hears this one. channels_max: as
-        many as files allow, where it is None. clock: seconds.
+        * advertise: the host that peers connect to. Required if ``host`` is a wildcard.
+        * secret: the cluster's, 1 to 64 bytes. Only processes that have it can send to this one or read its messages.
+        * channels_max: by default as many as the limit of file descriptors allows.
+        * clock: returns seconds.
         """
         _check(node, epoch, secret, host, port, advertise)
         self.node = node
@@ -165,7 +172,7 @@ class ControlPlane:
         self._dropped: dict[str, float] = {}  # when last
         self._keys = None if secret is None else _key_pair(secret)
         self._say = Moments(node, epoch)
-        self._told: dict[str, float] = {}
+        self._logged: dict[str, float] = {}
         self._queue_messages = queue_messages
         self._channels_max = channels_max
         self._clock = clock
@@ -178,7 +185,7 @@ class ControlPlane:
         self._serial_floor = 0
         self._monitors = itertools.count()
         self._silent: dict[int, None] = {}  # files of connections, the oldest first
-        self._callers: dict[int, str] = {}  # files of the other connections, and who speaks on each
+        self._callers: dict[int, str] = {}  # files of the other connections, and each one's sender
         self.on_hang_up: Callable[[str], None] = lambda endpoint: None
         self._owner: int | None = None
         self._closed = False
@@ -218,13 +225,13 @@ class ControlPlane:
         except zmq.ZMQError as error:
             pull.close(linger=0)
             cause = zmq.strerror(error.errno or 0)
-            mend = "choose another port, or 0 for any" if port else "give a host address of this machine"
-            raise BadInput(f"{_endpoint(host, port)}: cannot listen here: {cause}; {mend}") from None
+            fix = "choose another port, or 0 for any" if port else "give a host address of this machine"
+            raise BadInput(f"{_endpoint(host, port)}: cannot listen here: {cause}; {fix}") from None
         return pull
 
     def _watch_strangers(self) -> zmq.Socket[bytes]:
-        """Where ZeroMQ tells of connections that come and go. Its I/O thread would wait for a full queue: it has no
-        bound.
+        """Monitor the incoming connections. The queue is unbounded, since a full one would block
+        ZeroMQ's I/O thread.
         """
         self._pull.monitor("inproc://strangers", FAILED | zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED)
         strangers = self._context.socket(zmq.PAIR)
@@ -293,8 +300,8 @@ class ControlPlane:
             channel.move_to(*opened)
 
     def _evict(self) -> bool:
-        """Close the channel whose peer has been silent for longest, if that is ``CHANNEL_BUSY_S`` at all. What was sent
-        to it says nothing: the dead are asked whether they live, too.
+        """Close the channel whose peer has been silent longest, if for ``CHANNEL_BUSY_S`` or more. Outgoing messages do
+        not count as activity, since dead peers get heartbeats too.
         """
         idle = {endpoint: channel.heard for endpoint, channel in self._channels.items() if not channel.waiting}
         silent = min(idle, key=idle.__getitem__, default=None)
@@ -351,11 +358,10 @@ class ControlPlane:
     # -- sending
 
     def send(self, endpoint: str, node: str, epoch: int | None, message: Message, may_wait: bool = False) -> bool:
-        """Hand a message for ``node``, in its life ``epoch`` (None: any), to the queue of its channel.
+        """Queue a message for the instance ``epoch`` of ``node`` (None: any). Never blocks.
 
-        may_wait: it may stay here until others join it, at the longest until ``flush``; a loop calls that before it
-        sleeps. Returns at once. False says that it was dropped and counted; True promises nothing but order: only an
-        answer proves that it arrived.
+        may_wait: it may be batched with later ones until ``flush``, which the loop calls before it sleeps. Returns
+        False if it was dropped and counted. True guarantees only order; only an answer proves delivery.
         """
         self._own()
         channel = "closed" if self._closed else self._channel(endpoint)
@@ -374,7 +380,7 @@ class ControlPlane:
         return self._flush(endpoint, channel)
 
     def flush(self) -> None:
-        """Send what waits."""
+        """Send the batched messages."""
         while self._waiting:
             self._flush(*self._waiting.popitem())
 
@@ -398,21 +404,20 @@ class ControlPlane:
         return True
 
     def drop(self, reason: str, detail: str) -> bool:
-        """Count it, and log it seldom: a flood fills no disk."""
+        """Count a dropped message, and log it at a limited rate. Returns False."""
         self._dropped[reason] = self._clock()
         count = self.dropped[reason] = self.dropped[reason] + 1
-        if is_due(self._told, reason):
+        if is_due(self._logged, reason):
             self._say("messages_dropped", reason=reason, count=count, last=detail[:300])
         return False
 
     # -- receiving
 
     def receive(self, limit: int = RECEIVE_LIMIT) -> list[tuple[Envelope, Message]]:
-        """What has arrived, in order of each channel, looking at no more than ``limit`` frames, and at no further one
-        after so many messages or RECEIVE_BYTES. Never waits.
+        """Return the messages that have arrived, in each channel's order. Never blocks.
 
-        Pings are answered here, because whoever calls this is alive; they are returned too, since any message from
-        a peer is a sign of life.
+        It stops after ``limit`` frames, ``limit`` messages or ``RECEIVE_BYTES``. Pings are answered here, since the
+        caller is evidently alive. They are returned too, because any message from a peer counts as a heartbeat.
         """
         self._own()
         inbox: list[tuple[Envelope, Message]] = []
@@ -459,13 +464,13 @@ class ControlPlane:
         return frame.bytes, file
 
     def _gap(self, envelope: Envelope, count: int) -> int | None:
-        """How many messages are missing before these; None when they are not for us, or from a life that is over, or
-        not the next in their channel.
+        """How many messages are missing before these. None if they are misaddressed, from a replaced instance, or not
+        new in their channel.
         """
         name, epoch, serial = envelope.node, envelope.epoch, envelope.serial
         if envelope.target != self.node or envelope.target_epoch not in (None, self.epoch):
-            life = f"{envelope.target} epoch {envelope.target_epoch}"
-            self.drop("wrong_target", f"for {life}, this is {self.node} epoch {self.epoch}")
+            target = f"{envelope.target} epoch {envelope.target_epoch}"
+            self.drop("wrong_target", f"for {target}, this is {self.node} epoch {self.epoch}")
             return None
         now = self._clock()
         gap = self._serials.accept((name, envelope.endpoint), epoch, serial, count, now)
@@ -481,7 +486,7 @@ class ControlPlane:
         return gap
 
     def _look_at_connections(self) -> None:
-        """Note who has come and has left, and who was sent away; and keep down the number of those who say nothing."""
+        """Handle accepted, closed and rejected connections, and bound the number of silent ones."""
         for _ in range(CONNECTIONS_AT_ONCE):
             if not self._strangers.poll(0):
                 break
@@ -499,7 +504,7 @@ class ControlPlane:
                 self.on_hang_up(self._callers.pop(file))
 
     def _cut(self, file: int) -> None:
-        """End a connection. ZeroMQ may have closed it and given its number away, but not that of a copy."""
+        """Shut a connection down. It uses a duplicate descriptor, since ZeroMQ may close the number and reuse it."""
         del self._silent[file]
         with contextlib.suppress(OSError), fromfd(file, AF_INET, SOCK_STREAM) as connection:
             if connection.getsockname()[1:2] == (self._port,):
@@ -508,7 +513,7 @@ class ControlPlane:
     # -- waiting
 
     def wait_for(self, plane: ControlPlane) -> None:
-        """``wait`` for what comes to this one too, which belongs to the same thread."""
+        """Make ``wait`` return for another plane's messages too. Both must belong to the same thread."""
         self._waits_for.append(plane)
         self._poller.register(plane._pull, zmq.POLLIN)
         self._poller.register(plane._strangers, zmq.POLLIN)
@@ -533,17 +538,17 @@ class ControlPlane:
         return bool(ready)
 
     def clear_wake(self) -> None:
-        """Take back what ``wake`` wrote."""
+        """Consume a pending ``wake``."""
         if self._wake is not None:
             with contextlib.suppress(BlockingIOError):
                 os.eventfd_read(self._wake)
-        # Only now: who finds it set relies on a look at what it has handed in, and that look is still to come.
+        # Only now: a thread that finds the flag set relies on a later check of its posted call.
         self._is_woken = False
 
     def wake(self) -> None:
         """End the ``wait`` that runs, or the next one. May be called from any thread, also after ``close``.
 
-        A system call only once between two waits: each gives the interpreter's lock away.
+        A system call only once between two waits: each releases the GIL.
         """
         if self._is_woken:
             return
@@ -594,14 +599,14 @@ def _channels_for_files() -> int:
 
 
 def _key_pair(secret: bytes) -> tuple[bytes, bytes]:
-    """The public and the private key that only those can make who know the secret; neither is ever told."""
+    """Derive the public and the private key from the secret. Neither is ever disclosed."""
     private = z85.encode(hashlib.blake2b(secret, digest_size=32, person=b"kvpoll control").digest())
     return zmq.curve_public(private), private
 
 
 def _settle(socket: zmq.Socket[bytes], keys: tuple[bytes, bytes] | None) -> None:
-    """What both ends have in common: the keys of the cluster, no lingering, and a peer that is silent at the level of
-    TCP or ZMTP is found. Longer than any detector waits: this only frees connections of the dead.
+    """Set the options of both socket types: the cluster's keys, no lingering, and TCP and ZMTP keep-alives. The
+    keep-alives are slower than any failure detector; they only free the connections of dead peers.
     """
     if keys is not None:
         socket.setsockopt(zmq.CURVE_PUBLICKEY, keys[0])

@@ -6,7 +6,7 @@
     6       2      the prefill rank that wrote the row (its unique rank)
     8       8      room
     16      8      attempt
-    24      8      first token id; -1: none was told
+    24      8      first token id; -1: none
     32      8      prompt tokens
     40      8      of them, tokens whose KV decode had already (its cached prefix)
     48      8      pages that prefill wrote
@@ -14,8 +14,8 @@
     60      4      CRC-32 of the 60 bytes before it and of the payload
     64             payload: bytes of the engine's own
 
-All little-endian. 64 bytes are the least that RDMA likes (SGLang's MetadataBuffers says so). The row
-names its request, so that decode can tell a row of its own from one that an older request left or overwrote
+All little-endian. 64 bytes is the smallest efficient RDMA write, according to SGLang's MetadataBuffers.
+The row names its request, so decode can tell its own row from one that an older request left or overwrote
 (SGLang stores its room number in the metadata for the same reason), and the checksum tells a torn row from a whole one.
 """
 
@@ -42,9 +42,14 @@ _CHECKSUM: Final = struct.Struct("<I")
 
 
 class AuxRow(NamedTuple):
-    """What prefill tells about one request. first_token: the token that prefill sampled, None where it told none.
-    writer: unique rank of the prefill rank that filled the row, which is of the last pipeline stage. payload: what the
-    engine itself has to say.
+    """The data that prefill sends beside the KV of one request.
+
+    * room, attempt: the request that the row belongs to.
+    * first_token: the id of the token that prefill sampled, or None.
+    * prompt_tokens, cached_tokens: the prompt's length and its cached prefix, in tokens.
+    * pages: how many pages prefill wrote.
+    * writer: the unique rank of the prefill rank that filled the row, which is in the last pipeline stage.
+    * payload: the engine's own data.
     """
 
     room: int
@@ -58,7 +63,7 @@ class AuxRow(NamedTuple):
 
     @property
     def pair(self) -> tuple[int, int]:
-        """Whose row it is, as the invariants want it (``Committed.row_pair``)."""
+        """The (room, attempt) that the row belongs to (``Committed.row_pair``)."""
         return self.room, self.attempt
 
 
@@ -93,7 +98,7 @@ def pack(row: AuxRow, row_bytes: int = ROW_BYTES) -> bytes:
 
 
 def unpack(data: bytes | bytearray | memoryview) -> AuxRow | None:
-    """What ``pack`` made, or None: nobody wrote this row, or it is torn, or it is of another version."""
+    """Decode the result of ``pack``. Returns None for a row that is unwritten, torn, or of another version."""
     if len(data) < ROW_BYTES:
         return None
     magic, version, writer, room, attempt, token, *counts, length = _FIELDS.unpack_from(data)

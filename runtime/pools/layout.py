@@ -61,26 +61,36 @@ class Plane(NamedTuple):
 
 @dataclass(frozen=True)
 class Layout:
-    """The KV memory of one rank.
+    """The layout of one rank's KV cache. Immutable. Raises BadInput if the fields contradict each other.
 
-    layers: global ids of the layers that this PP stage holds, ascending. pages: pages of each plane. page_tokens:
-    tokens of a page. heads: KV heads of the model over all TP ranks; 1 for "mla". head_dim: elements of one head of
-    one token; for "kv" those of key and value together, for "mla" the latent vector with its rope part. dtype: a name
-    of ELEMENT_BYTES. tp_rank, tp_size: which slice of the heads this rank keeps; when tp_size exceeds heads,
-    neighbouring ranks keep copies of one head. rows, row_bytes: aux rows, one for each request under way, or
-    none where nothing is told beside the KV; beyond 64 bytes there is room for a payload of the engine. offsets,
-    stride, rows_at: see above; ``KVPool.adopt`` finds them. model, weights: what else must be the same where KV is
-    computed and where it is used, in words for people; compared where both sides say it. traits: more
-    such settings, as (name, value); each is compared where both sides name it.
+    Shape:
+    * layers: the global ids of this PP stage's layers, ascending.
+    * pages, page_tokens: pages in each plane, and tokens in each page.
+    * heads: the model's KV heads over all TP ranks; 1 for "mla".
+    * head_dim: elements of one head of one token. For "kv", key and value together; for "mla", the latent vector with
+      its RoPE part.
+    * dtype: a key of ``ELEMENT_BYTES``.
+    * kind: "mha" (a key and a value plane for each layer), "kv" (both in one plane) or "mla" (one latent plane).
+    * order: "NHD" for pages of [tokens, heads, head_dim], "HND" for [heads, tokens, head_dim].
+    * tp_rank, tp_size: this rank's slice of the heads. If tp_size exceeds heads, neighboring ranks replicate a head.
+    * rows, row_bytes: the number and size of the aux rows. Each request in flight needs one; use 0 rows if only KV is
+      sent. Bytes beyond the first 64 hold the engine's payload.
+    * offsets, stride, rows_at: in bytes, the start of each plane, the distance between pages, and the start of the aux
+      rows. ``KVPool.adopt`` fills them in.
 
-    name: by which this group is matched with the other side's; groups without one are matched by position. optional:
-    the other side may lack this group, which is then not transferred. segments: for a state that is not made of heads,
-    the sizes in bytes of the pieces at the start of a page. Each is this rank's even share of a tensor that is split
-    over the TP ranks, and the rest of the page is padding. Such a group has kind "kv" and ``heads = tp_size``.
-    optional_layers: layers that the other side may lack, such as a draft model's that share the target's pages.
-    per_rank_traits: the names of the traits that describe one TP rank, which are compared only at equal TP sizes.
+    Settings that must match between prefill and decode, each compared only if both sides give it:
+    * model, weights: human-readable descriptions.
+    * traits: further settings, as (name, value).
+    * per_rank_traits: the names of the traits that describe one TP rank. They are compared only at equal TP sizes.
 
-    Raises BadInput when the numbers contradict each other.
+    Cache groups:
+    * more: the layouts of the further groups.
+    * name: matches this group with the other side's. Unnamed groups are matched by position.
+    * optional: the other side may lack this group, which is then not transferred.
+    * optional_layers: layers that the other side may lack, such as a draft model's that share the target's pages.
+    * segments: for a state that is not made of heads, the sizes in bytes of the pieces at the start of a page. Each is
+      this rank's even share of a tensor that is split over the TP ranks, and the rest of the page is padding. Such a
+      group has kind "kv" and ``heads = tp_size``.
     """
 
     layers: tuple[int, ...]
@@ -122,22 +132,22 @@ class Layout:
 
     @functools.cached_property
     def planes(self) -> tuple[Plane, ...]:
-        """All planes, in the order in which they lie."""
+        """All planes, in memory order."""
         return tuple(Plane(layer, part) for layer in self.layers for part in self.parts)
 
     @functools.cached_property
     def plane_index(self) -> dict[Plane, int]:
-        """Where each plane stands in ``planes``."""
+        """The index of each plane in ``planes``."""
         return {plane: index for index, plane in enumerate(self.planes)}
 
     @functools.cached_property
     def local_heads(self) -> int:
-        """Heads that this rank keeps."""
+        """How many heads this rank holds."""
         return 1 if self.kind == "mla" else max(1, self.heads // self.tp_size)
 
     @property
     def first_head(self) -> int:
-        """Global number of the first of them."""
+        """The global index of this rank's first head."""
         return self.first_head_of(self.tp_rank)
 
     def first_head_of(self, tp_rank: int) -> int:
@@ -146,16 +156,17 @@ class Layout:
 
     @functools.cached_property
     def element_bytes(self) -> int:
+        """The size of one element of ``dtype``."""
         return ELEMENT_BYTES[self.dtype]
 
     @functools.cached_property
     def head_bytes(self) -> int:
-        """One head of one token of one plane."""
+        """The size of one head of one token in one plane."""
         return self.head_dim * self.element_bytes
 
     @functools.cached_property
     def page_bytes(self) -> int:
-        """One page of one plane."""
+        """The size of one page of one plane."""
         return self.page_tokens * self.local_heads * self.head_bytes
 
     @property
@@ -166,11 +177,12 @@ class Layout:
 
     @functools.cached_property
     def page_stride(self) -> int:
-        """From the beginning of a page of a plane to that of the next one."""
+        """The distance in bytes between the starts of consecutive pages of a plane."""
         return self.stride or self.page_bytes
 
     @functools.cached_property
     def plane_bytes(self) -> int:
+        """The span of one plane, including gaps between its pages."""
         return self.pages * self.page_stride
 
     @property
@@ -180,12 +192,12 @@ class Layout:
 
     @functools.cached_property
     def starts(self) -> tuple[int, ...]:
-        """Where each plane begins."""
+        """The byte offset of each plane."""
         return self.offsets or tuple(index * self.plane_bytes for index in range(len(self.planes)))
 
     @functools.cached_property
     def groups(self) -> tuple[tuple[int, Layout], ...]:
-        """This layout and the further ones: the number of the first page of each, and the layout with its places."""
+        """For each group, this one first: its first page number, and its layout with the offsets filled in."""
         found, page, at = [(0, replace(self, more=()))], self.pages, self.plane_bytes * len(self.planes)
         for each in self.more:
             placed = each.offsets or tuple(at + start for start in each.starts)
@@ -203,7 +215,7 @@ class Layout:
 
     @property
     def rank_groups(self) -> tuple[Group, ...]:
-        """The same, or nothing for a single group without a name or optional layers."""
+        """``outline``, or () for a single group without a name or optional layers."""
         return self.outline if self.more or self.name or self.optional_layers else ()
 
     def pages_of(self, name: str, indices: Iterable[int]) -> list[int]:
@@ -229,15 +241,17 @@ class Layout:
 
     @functools.cached_property
     def kv_bytes(self) -> int:
-        """All planes of all groups, where they lie end to end; then the aux rows begin there."""
+        """The size of all planes of all groups. If they lie end to end, the aux rows start here."""
         return self.plane_bytes * len(self.planes) + sum(each.kv_bytes for each in self.more)
 
     @functools.cached_property
     def aux_bytes(self) -> int:
+        """The size of all aux rows."""
         return self.rows * self.row_bytes
 
     @functools.cached_property
     def total_bytes(self) -> int:
+        """The size of a pool with this layout: planes and aux rows."""
         return self.kv_bytes + self.aux_bytes
 
     def page_offset(self, layer: int, part: str, page: int) -> int:
@@ -248,7 +262,7 @@ class Layout:
         return int(self.starts[self.plane_index[plane]] + page * self.page_stride)
 
     def row_offset(self, row: int) -> int:
-        """Where an aux row begins. Raises BadInput when there is no such row."""
+        """The byte offset of an aux row. Raises BadInput if there is no such row."""
         if not 0 <= row < self.rows:
             raise BadInput(f"KV layout: aux row {row} is outside the pool of {self.rows} rows")
         return (self.rows_at if self.offsets else self.kv_bytes) + row * self.row_bytes
@@ -259,7 +273,7 @@ class Layout:
 
     @classmethod
     def from_bytes(cls, data: bytes) -> Layout:
-        """What ``to_bytes`` encoded. Raises BadInput for anything else, whatever it is."""
+        """Decode the result of ``to_bytes``. Raises BadInput for any other input."""
         if data[:3] != MAGIC or len(data) < 5:
             raise BadInput("KV layout of a peer: not a kvpoll layout; is the peer a kvpoll rank?")
         if data[3] != VERSION:
@@ -348,9 +362,9 @@ _MUST_AGREE: Final = (
 
 
 def mismatch(prefill: Layout, decode: Layout) -> str | None:
-    """Why pages of this prefill rank cannot be copied to this decode rank: one line with the mend, or None.
+    """Return why this prefill rank's pages cannot be copied to this decode rank, and the fix; or None.
 
-    Dtypes are compared by name, as SGLang compares them: of equal size is not enough.
+    Dtypes are compared by name, as in SGLang: an equal size is not enough.
     """
     if (problem := _differing_trait(prefill, decode) or unmatched(prefill.outline, decode.outline, False)) is not None:
         return problem
@@ -388,14 +402,14 @@ def _group_mismatch(prefill: Layout, decode: Layout) -> str | None:
     if (problem := _differing_trait(prefill, decode)) is not None:
         return problem
     per_rank = ("heads", "head_dim") if is_resharded(prefill, decode) else ()
-    for name, what, mend in _MUST_AGREE:
+    for name, what, fix in _MUST_AGREE:
         ours, theirs = getattr(prefill, name), getattr(decode, name)
         if ours != theirs and "" not in (ours, theirs) and name not in per_rank:
-            return f"{what} differs: prefill has {ours}, decode has {theirs}; {mend}"
+            return f"{what} differs: prefill has {ours}, decode has {theirs}; {fix}"
     ours, theirs = ([size * each.tp_size for size in each.segments] for each in (prefill, decode))
     if ours and theirs and ours != theirs:
-        told = f"state segments differ: over all TP ranks prefill has {ours} bytes, decode has {theirs}"
-        return f"{told}; serve the same model with the same TP size on both sides"
+        text = f"state segments differ: over all TP ranks prefill has {ours} bytes, decode has {theirs}"
+        return f"{text}; serve the same model with the same TP size on both sides"
     few, many = sorted((prefill.tp_size, decode.tp_size))
     if many % few:
         return f"TP size differs: prefill has {prefill.tp_size}, decode has {decode.tp_size}; one must divide the other"

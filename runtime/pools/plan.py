@@ -1,7 +1,7 @@
-"""Which bytes of a prefill rank go where on a decode rank: the copies of a set of pages.
+"""Plans the copies for a set of pages: which bytes of a prefill rank go where on a decode rank.
 
-A plan for a few pages lists its ranges, computed by a loop that has ended before numpy has begun. A longer one is
-compact (``transports/compact.py``): it costs a few milliseconds per 100,000 pages, whatever the number of layers.
+A plan for a few pages lists its ranges, computed by a plain loop to avoid numpy's overhead. A longer one is compact
+(``transports/compact.py``): it costs a few milliseconds per 100,000 pages, whatever the number of layers.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ from kvpoll.spec.source import BadInput
 Pages = Sequence[int] | NDArray[np.integer]
 
 FEW_RANGES: Final = 64
-"""Up to so many ranges a loop is quicker than arrays."""
+"""Up to this many ranges, a loop is faster than numpy."""
 
 LISTED_RANGES: Final = 2048
-"""Up to so many ranges are listed, so that shm can place a small write without waking a thread."""
+"""Up to this many ranges are listed, so that shm can place a small write without waking a thread."""
 
 
 class Copier:
@@ -50,7 +50,7 @@ class Copier:
 
     def copies(self, source_pages: Pages, target_pages: Pages, rows: tuple[int, int] | None = None) -> Copies:
         """The ranges that fill ``target_pages`` of the decode rank from ``source_pages`` of the prefill rank, and the
-        one that carries aux row ``rows[0]`` to ``rows[1]``. Who of several sends it, the caller decides.
+        one that carries aux row ``rows[0]`` to ``rows[1]``. The caller decides which rank sends the row.
 
         Offsets are those of the two layouts. Ranges do not overlap in the target and never cross from one page into the
         next. Without pages when ``source`` has no share. Pages are paired within each group; those of a group that only

@@ -1,7 +1,7 @@
-"""The memory behind a Layout: made here, given as a region, or an engine's own tensors as they lie.
+"""The memory behind a Layout: newly allocated, a given region, or an engine's own tensors in place.
 
-Host memory needs numpy only; torch is imported when tensors or CUDA memory are asked for. The pool hands out views of
-its memory and counts nothing: which pages are free, reserved or in quarantine is the driver's business.
+Host memory needs only numpy; torch is imported for tensors and CUDA memory. The pool gives access to the memory, but
+does not track which pages are free, reserved or quarantined.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ ALIGNMENT: Final = 64
 
 
 class KVPool:
-    """All KV pages and aux rows of one rank, in these regions. Built by ``on_host`` or ``adopt``.
+    """All KV pages and aux rows of one rank. Create it with ``on_host``, ``on_cuda`` or ``adopt``.
 
-    kind: "host" or "cuda". ``get`` and ``put``, ``get_row`` and ``put_row`` move one page of one plane (counted from 0
-    in its group) or one row.
+    layout: the layout, with the real offsets. kind: "host" or "cuda". Methods that take a layer and a part count pages
+    from 0 within that layer's group, and raise BadInput for a plane or page that does not exist. The pool has no lock.
     """
 
     def __init__(self, layout: Layout, regions: Sequence[Region]) -> None:
@@ -92,13 +92,16 @@ class KVPool:
     def adopt(
         cls, layout: Layout, tensors: Mapping[tuple[int, str], torch.Tensor], within: Sequence[Region] = ()
     ) -> KVPool:
-        """A pool of an engine's own tensors, where they lie; its ``layout`` says how that is.
+        """Wrap an engine's own tensors without copying. Pass the pool's ``layout`` to ``Settings``: it has their
+        offsets.
 
-        tensors: for each (layer, part) of all groups one of the layout's dtype. Either contiguous, of just that size
-        (SGLang's are [tokens, heads, head_dim]), or [pages, ...] with whole pages, however far apart they are: vLLM's,
-        in physical order. within: the memory in which the engine has placed them, where it can be shared by file
-        (``transports.shm.allocate``); left out, it is that of the tensors' own storages. The aux rows get host memory
-        of their own. Raises BadInput naming the first tensor that does not fit.
+        * tensors: one of the layout's dtype for each (layer, part) of all groups. Either contiguous and of exactly the
+          plane's size (SGLang's [tokens, heads, head_dim]), or [pages, ...] with contiguous pages at any distance
+          (vLLM's, in physical order).
+        * within: the shareable memory that holds the tensors (``transports.shm.allocate``). By default their own
+          storages are registered.
+
+        The aux rows get separate host memory. Raises BadInput, which names the first tensor that does not fit.
         """
         groups = [group for _, group in layout.groups]
         planes = {plane: group for group in groups for plane in group.planes}
@@ -222,7 +225,7 @@ class KVPool:
         return self._rows[row * self.layout.row_bytes : (row + 1) * self.layout.row_bytes]
 
     def _like(self, data: Bytes) -> Any:
-        """The bytes as what a pool of this kind takes."""
+        """Convert bytes to the array type of this pool."""
         return data if self.kind == "host" else _torch().from_numpy(np.array(data))
 
 
@@ -235,7 +238,7 @@ def _torch() -> Any:
 
 
 def zeros(nbytes: int) -> Region:
-    """Zeroed host memory. Raises BadInput when the machine has not that much."""
+    """Allocate zeroed host memory. Raises BadInput if there is not enough."""
     try:
         block = np.zeros(nbytes + ALIGNMENT, dtype=np.uint8)
     except MemoryError:

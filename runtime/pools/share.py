@@ -4,7 +4,7 @@ A prefill rank's *share* of a decode rank's page is what both of them keep: the 
 that both TP ranks have, and all tokens. The shares of the prefill ranks that a decode rank contacts
 (statemachine/mapping.py) tile its pages: every byte has exactly one writer, so a wrong byte names its writer.
 
-Two cases need saying. MLA: TP ranks hold the same latent vectors; the first contacted one writes, the others have no
+Two cases are special. MLA: TP ranks hold the same latent vectors; the first contacted one writes, the others have no
 share. Replicated heads (TP beyond the number of KV heads): contacted ranks with the same head divide the tokens of the
 page between them, where SGLang 0.5.23 lets each of them write all of it.
 """

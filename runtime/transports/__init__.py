@@ -1,7 +1,7 @@
-"""Ways to move KV bytes between processes, all behind the one interface of ``interface.py``.
+"""The transports, which move KV bytes between processes. All implement ``interface.Transport``.
 
-``make`` builds one, by name or from a class of the user's own. Each is imported when it is asked for: an engine that is
-not installed costs nothing.
+``make`` builds one, by name or from a custom class. Each is imported on first use, so a library that is not installed
+costs nothing.
 """
 
 from __future__ import annotations
@@ -28,17 +28,22 @@ NAMES: Final = tuple(_CLASSES)
 
 
 def make(kind: str | type, node: str, epoch: int, wake: Wake, on_death: Death, **options: Any) -> Transport:
-    """One side of the data path of this process. ``options`` are those of the transport's class.
+    """Create this process's transport.
 
-    Raises BadInput for a name that there is none of, an option that the transport does not have, and an engine that is
-    not installed or cannot be imported; TransportError when it cannot start.
+    * kind: one of ``NAMES``, or a class.
+    * node, epoch: the name and the instance of this rank.
+    * wake, on_death: callbacks, which any thread may call; see ``interface``.
+    * options: the keyword arguments of the transport's class.
+
+    Raises BadInput for an unknown name or option, or a library that cannot be imported; TransportError if the transport
+    cannot start.
     """
     transport: Transport = checked(kind, options)(node, epoch, wake, on_death, **options)
     return transport
 
 
 def checked(kind: str | type, options: Iterable[str]) -> Any:
-    """The class of a transport. Raises BadInput for an unknown name, and for an option that it does not have."""
+    """Return the class of a transport. Raises BadInput for an unknown name or option."""
     made = _class(kind)
     known = _options(made)
     for option in options:
@@ -48,20 +53,20 @@ def checked(kind: str | type, options: Iterable[str]) -> Any:
 
 
 def allocate(kind: str | type, nbytes: int) -> Region | None:
-    """Memory that this transport can share with other processes; None where any memory will do."""
+    """Allocate ``nbytes`` that this transport can share with other processes. Returns None if any memory will do."""
     made = getattr(_class(kind), "allocate", None)
     region: Region | None = made(nbytes) if made is not None else None
     return region
 
 
 def listens(kind: str | type, host: str, advertise: str | None) -> dict[str, str | None]:
-    """The options that tell this transport where to listen and what to tell peers, as far as it has them."""
+    """The options ``host`` and ``advertise``, as far as this transport has them."""
     known = _options(_class(kind))
     return {option: value for option, value in (("host", host), ("advertise", advertise)) if option in known}
 
 
 def _class(kind: str | type) -> Any:
-    """The class of a transport. Raises BadInput for a name that there is none of."""
+    """Return the class of a transport. Raises BadInput for an unknown name."""
     if not isinstance(kind, str):
         return kind
     if kind == "memory":  # a test double, so it is not in NAMES

@@ -44,7 +44,7 @@ class Bounces:
 
     @contextmanager
     def borrowed(self) -> Iterator[Bounce]:
-        """A buffer for a moment. Waits until one is free."""
+        """Borrow a buffer for a ``with`` block. Waits until one is free."""
         self._slots.acquire()
         bounce = self._next()
         try:
@@ -89,7 +89,7 @@ class Bounce:
             self.region = Region(self._staged.scratch.data_ptr(), BOUNCE_BYTES, "cuda", self._staged.scratch)
 
     def give_back(self) -> None:
-        """It is free again."""
+        """Return the buffer to its owner."""
         self._owner.give_back(self)
 
     def gather(self, addresses: Integers, nbytes: Integers, regions: Integers) -> Integers:

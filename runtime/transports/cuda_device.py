@@ -1,4 +1,4 @@
-"""What transports ask of a GPU, through torch: share memory, and copy on a stream of their own until it is done."""
+"""The GPU operations of transports, through torch: sharing memory, and copies on the transport's own stream."""
 
 from __future__ import annotations
 
@@ -223,10 +223,10 @@ def device_of(regions: Sequence[Region]) -> CudaDevice | None:
 
 
 ROWS_MAX: Final = 64
-"""Into so many rows a range may be cut on average."""
+"""The most rows that a range may be cut into, on average."""
 
 GATHERED_BYTES: Final = 8 << 20
-"""So much GPU memory a copy may need for itself."""
+"""The most temporary GPU memory that a copy may use."""
 
 
 def copy_ranges(ranges: Plan, sources: Sequence[Any], targets: Sequence[Any]) -> None:

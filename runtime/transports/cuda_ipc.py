@@ -29,7 +29,7 @@ from kvpoll.runtime.transports.tcp_owner import REVOKED, Descriptor, Frame, Lane
 from kvpoll.spec.vocabulary import Incarnation
 
 RANGES_MAX: Final = 1 << 15
-"""Of a frame, which is one copy."""
+"""The most ranges in a frame, which is one copy."""
 
 
 class CopyingLane(Lane):
@@ -62,7 +62,7 @@ class CopyingLane(Lane):
 
 
 class CudaIpcPeer(TcpPeer):
-    """An owner that is told where the bytes are."""
+    """An owner that is sent the offsets of the bytes, and copies them itself."""
 
     def frames(self, plan: Planned) -> Iterator[Plan]:
         return cut(plan, RANGES_MAX, plan.total)
@@ -75,7 +75,7 @@ class CudaIpcPeer(TcpPeer):
 
 
 class CudaIpcTransport(TcpTransport):
-    """One process's side. device: number of the GPU, None for that of the memory, or a ``CudaDevice``."""
+    """The CUDA IPC transport. device: the GPU's index or a ``CudaDevice``; by default the GPU of the memory."""
 
     name = "cuda_ipc"
 

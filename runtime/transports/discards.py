@@ -10,9 +10,15 @@ from kvpoll.runtime.logs import Moments, is_due
 from kvpoll.spec.vocabulary import Incarnation
 
 REASONS: Final = (
-    "revoked", "unpublished_pages", "wrong_writer", "bad_range", "malformed", "interrupted", "copy_failed",
+    "revoked",
+    "unpublished_pages",
+    "wrong_writer",
+    "bad_range",
+    "malformed",
+    "interrupted",
+    "copy_failed",
     "not_admitted",
-)  # fmt: skip
+)
 """docs/transports.md explains each. Only "revoked" is normal: a write that arrives after its request has ended."""
 
 

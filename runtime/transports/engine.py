@@ -1,13 +1,12 @@
-"""What the transports over an engine (Mooncake, NIXL) have in common.
+"""The base of the transports that use a transfer library (Mooncake, NIXL), called the *engine* here.
 
-An adapter says how memory becomes known (``_export``), how to speak to one peer (``peer``), and how the engine ends
-(``_shut``). Each peer has a thread that gives the engine its writes in parts, so that a stuck peer delays no other.
+A subclass registers memory (``_export``), writes to one owner (``peer``) and shuts the engine down (``_shut``). Each
+peer has a thread that gives the engine its writes in parts, so a stuck peer delays no other.
 
-An engine's own account of a write is not enough: ``rc != 0``, an exception, a time-out and a cancel all mean "failed,
-and bytes may still land". So a write is held by each part that the engine was given and has not finished; one that the
-engine broke off holds its write until the owner has fenced it (``generations.py``). How long a write may take, the
-protocol says: engines have floors (5 s), defaults (30 s) or no limit at all, so an abort counts at once, also while an
-engine holds the thread.
+The engine's own status is not enough: ``rc != 0``, an exception, a timeout and a cancel all mean "failed, and bytes may
+still land". So each unfinished part holds its write, and a part that the engine broke off holds it until the owner has
+fenced it (``generations.py``). The protocol decides how long a write may take, since engines have floors (5 s),
+defaults (30 s) or no limit at all. An abort therefore fails the write at once, even while the engine blocks the thread.
 """
 
 from __future__ import annotations
@@ -60,12 +59,12 @@ def cause_and_mend(error: Exception, module: str, extra: str) -> str:
     top = module.partition(".")[0]
     if isinstance(error, ModuleNotFoundError) and error.name in (top, module):
         return f"{top} is not installed; {INSTALL[extra]}"
-    said = " ".join(str(error).split())
-    found = _SONAME.search(said)
+    text = " ".join(str(error).split())
+    found = _SONAME.search(text)
     if found is None:
-        return f"{module} cannot be imported: {said}; reinstall the package that it comes with"
-    mend = MENDS.get(found[1], f"install the system package that provides {found[1]}")
-    return f"the shared library {found[1]} is missing; {mend}"
+        return f"{module} cannot be imported: {text}; reinstall the package that it comes with"
+    fix = MENDS.get(found[1], f"install the system package that provides {found[1]}")
+    return f"the shared library {found[1]} is missing; {fix}"
 
 
 CLOSING_S: Final = 1.0
@@ -88,10 +87,11 @@ class EnginePeer(Peer):
 
 
 class EngineTransport(PostingTransport[EnginePeer]):
-    """One side of the data path of one process, over an engine that moves the bytes.
+    """A transport over an engine that moves the bytes.
 
-    part_ranges, part_bytes: the engine is given a write in parts of at most so much, and an abort takes effect between
-    them. depth: parts that the engine may hold at once for one peer. peer: how it speaks to one.
+    * part_ranges, part_bytes: the limits of one part. An abort takes effect between parts.
+    * depth: how many parts the engine may hold at once for one peer.
+    * peer: the class that writes to one owner.
     """
 
     peer: type[EnginePeer]
@@ -104,15 +104,15 @@ class EngineTransport(PostingTransport[EnginePeer]):
         del on_death  # no engine proves the end of a process
         super().__init__(node, epoch, wake)
 
-    # --- what an adapter says of its engine -------------------------------------------------------
+    # -- for subclasses
 
     def _shut(self) -> None:
-        """End the engine; nothing is with it any more."""
+        """Shut the engine down. It has no part in flight any more."""
 
     def _cut(self, ranges: Planned) -> Iterator[Any]:
         return cut(ranges, self.part_ranges, self.part_bytes)
 
-    # --- what every transport says of itself ------------------------------------------------------
+    # -- the hooks of PostingTransport
 
     def _reach(self, body: Any) -> EnginePeer:
         space = Space([size for _, size in body.regions], [at for at, _ in body.regions])
@@ -124,5 +124,5 @@ class EngineTransport(PostingTransport[EnginePeer]):
         if not self._end_peers(0, CLOSING_S):
             _LEFT_BEHIND.append(self)
             return
-        with contextlib.suppress(Exception):  # the engine is on its way out; nothing depends on its last word
+        with contextlib.suppress(Exception):  # nothing depends on a clean shutdown
             self._shut()

@@ -356,7 +356,7 @@ class AgentTransport(EngineTransport):
     # -- the writer
 
     def write_only(self, delay_s: float) -> None:
-        """Nobody writes to this process, so it may replace its agent when a write has been broken for this long."""
+        """Declare that this process only writes, so it may replace its agent once a write is broken for ``delay_s``."""
         self.renewal = Renewal(self.node, self._agents.pop(0), self._next_writer, delay_s)
         self.on_link_restored = self.renewal.replace_now
 

@@ -1,16 +1,15 @@
-"""What every transport offers, and the three facts that it keeps apart: outcome, drained, and whose life it was.
+"""The interface of all transports.
 
-A *writer* (prefill) posts copies from its own memory into the memory that an *owner* (decode) has registered and
-described. A transport that has failed, timed out or been cancelled may still be placing bytes: measured on real
-engines, thousands of pages of a released request were overwritten after the writer had been told of its failure. So
-``Progress`` says two things, ``state`` and ``drained``, and the second comes from proof only.
+A *writer* (prefill) posts copies from its own memory into the memory that an *owner* (decode) has registered. A write
+that has failed, timed out or been cancelled may still be placing bytes: with real transfer libraries, thousands of
+pages of a released request were overwritten after the writer had seen the failure. So ``Progress`` has two separate
+facts, ``state`` and ``drained``, and ``drained`` needs proof.
 
-Memory is addressed by offset: the regions that a process registers are laid end to end in one offset space, in the
-order in which they were given, and a copy never crosses the border between two regions. Offsets are bytes.
+Memory is addressed by byte offset. The regions that a process registers form one offset space, end to end in the order
+given, and a copy never crosses from one region into the next.
 
-All calls return at once; the work is done by threads of the transport's own, or by the engine behind it. When
-something may have changed (a copy ended, an owner learned of a death), the transport calls ``wake``, from any
-thread, and its user polls again.
+Calls return at once; the transport's threads or its library do the work. When something may have changed (a copy has
+ended, a peer has died), the transport calls ``wake`` from any thread, and its user polls again.
 """
 
 from __future__ import annotations
@@ -27,14 +26,17 @@ Offsets = NDArray[np.int64]
 
 
 class TransportError(Exception):
-    """A transport cannot be set up or reach its peer. The message is one line: cause and mend."""
+    """A transport cannot start, register memory or reach its peer. The message is one line with cause and fix."""
 
 
 class Region(NamedTuple):
-    """One contiguous piece of memory: ``address`` and ``nbytes``, "host" or "cuda", and what must stay alive.
+    """One contiguous piece of memory.
 
-    ``keep`` holds the object whose memory this is (a tensor, an mmap). ``file`` is the file descriptor that the
-    memory is a mapping of, from its first byte, or None: only such memory can be shared by passing the descriptor.
+    * address, nbytes: its start and its size.
+    * kind: "host" or "cuda".
+    * keep: the object that owns the memory (a tensor, an mmap), to keep it alive.
+    * file: the file descriptor that the memory maps from its first byte, or None. Only such memory can be shared by
+      passing the descriptor.
     """
 
     address: int
@@ -62,19 +64,20 @@ class Copies(NamedTuple):
 
 
 class Tag(NamedTuple):
-    """Whose pages a write goes to: the owner's incarnation of the room, and the writer's number of this write."""
+    """Identifies a write: the owner's incarnation of the room, and the writer's serial number of the write."""
 
     incarnation: Incarnation
     write: int
 
 
 class Progress(NamedTuple):
-    """How a posted write stands.
+    """The state of a posted write.
 
-    state: "pending"; "done", every byte is placed and none will be placed any more; or "failed". drained: the writer
-    reads and sends no byte any more, and this is proven. What it has sent may still arrive: an owner that places it
-    itself (``Caps.one_sided`` False) revokes the incarnation before it uses the pages again. "failed" may come long
-    before drained, and drained may never come. reason: why it failed, else None.
+    * state: "pending", "done" (all bytes are placed, and no more will be) or "failed".
+    * drained: the writer provably reads and sends no more bytes. This may come long after "failed", or never. Bytes
+      already sent may still arrive, so an owner that places them itself (``Caps.one_sided`` is False) revokes the
+      incarnation before it reuses the pages.
+    * reason: why it failed, or None.
     """
 
     state: Literal["pending", "done", "failed"]
@@ -93,14 +96,15 @@ class _Caps(NamedTuple):
 
 
 class Caps(_Caps):
-    """What a transport can do.
+    """What a transport can do. A post may have any number of ranges in every transport.
 
-    one_sided: the writer itself puts the bytes into the owner's memory, so only its word or its proven death tells
-    that it is quiet. Else the owner's process places them, and can refuse at once (``revoke`` returns True).
-    proves_death: ``on_death`` reports a writer's end as the operating system saw it, and its ``close``. memory:
-    kinds of region it takes. A post may have any number of ranges: the transport cuts long ones itself.
+    * one_sided: the writer itself puts the bytes into the owner's memory, so only its report or its proven exit shows
+      that it has stopped. Otherwise the owner places them, and can reject them at once (``revoke`` returns True).
+    * proves_death: ``on_death`` reports a writer's exit, as seen by the operating system, and its ``close``.
+    * memory: the kinds of region that it accepts.
 
-    The further arguments are those of release 324105f, and have no effect.
+    The first release's form ``Caps(one_sided, cancel, proves_death, copies_max, memory)`` still works; ``cancel`` and
+    ``copies_max`` are ignored.
     """
 
     __slots__ = ()
@@ -123,81 +127,83 @@ Allows = Callable[[Offsets, Offsets], bool]
 
 Wake = Callable[[], None]
 Death = Callable[[str, int], None]
-"""``on_death(node, epoch)``: that life of that node is over, and with it every write that it had posted.
+"""``on_death(node, epoch)``: that instance of a writer has ended, and with it every write that it posted.
 
-Called once for a writer that this owner has admitted, when its process has ended or its transport was closed; either
-way nothing of it will be placed any more. A writer that closes while it cannot prove that is reported when its process
-ends. A writer that has only turned to a newer life of this owner is not over.
+Called once for a writer that this owner has admitted, when its process has exited or its transport was closed. None of
+its bytes is placed afterwards. A writer that cannot prove this when it closes is reported when its process exits. A
+writer that has only switched to a newer instance of this owner is not reported.
 """
 
 
 class Transport(Protocol):
-    """One side of the data path of one process. Built by ``transports.make``; safe to call from one thread.
+    """One process's end of the data path, as writer, owner or both. Call it from one thread at a time.
 
-    A process may be writer, owner, or both. ``node`` and ``epoch`` name it to its peers.
+    ``transports.make`` creates it as ``cls(node, epoch, wake, on_death, **options)``. ``kvpoll.testing`` has a
+    conformance suite for custom transports.
     """
 
     name: str
     caps: Caps
 
     def register(self, regions: Sequence[Region]) -> bytes:
-        """Make this process's memory known; called once. Returns the descriptor that peers ``connect`` to.
+        """Register this process's memory, once. Returns the descriptor that peers pass to ``connect``.
 
-        Raises TransportError when the memory cannot be used (kind, or not shareable).
+        Raises TransportError for memory of the wrong kind, or memory that cannot be shared.
         """
 
     def connect(self, descriptor: bytes, node: str, epoch: int) -> Any:
-        """The peer whose ``register`` returned this descriptor, as a handle for ``post``. Does not wait for it:
-        a peer that cannot be reached fails the writes that are posted to it. The same descriptor gives the same peer.
-        Several epochs of one ``node`` may be in use at once: one drains while its successor serves.
-        Raises TransportError when the descriptor is not one of this transport.
+        """Return a peer for ``post``, given the descriptor that its ``register`` returned. Never blocks.
+
+        An unreachable peer fails the writes that are posted to it. The same descriptor gives the same peer. Several
+        epochs of one ``node`` may be in use at once: one drains while its successor serves. Raises TransportError for a
+        descriptor of another transport.
         """
 
     def let_go(self, node: str) -> None:
-        """Let go of what the connection to an owner costs: it has gone, or nothing concerns it. It may be connected
-        again. A transport may also have ``disconnect(node, epoch)``, which does this for one instance.
+        """Release the connections to an owner that is gone or no longer needed. It may be connected again.
+
+        A transport may also have ``disconnect(node, epoch)``, which does this for one instance.
         """
 
     def post(self, peer: Any, copies: Copies, tag: Tag) -> int:
-        """Start a write and return its handle. Copies of length 0 are done at once, and small ones may be: whoever
-        posts polls once, since ``wake`` need not be called for what has ended when this returns. A small write may be
-        done into the memory of an owner that has just died and is not known to; it is gone with its owner.
+        """Start a write, and return its handle. Poll it once right away: a write that is empty, or small, may have
+        ended already, without a call of ``wake``. A small write may even succeed into an owner that has just died.
 
-        Never raises for a dead peer or a bad range: a write with a range outside the registered regions of either side,
-        across the border of two of them, or of no bytes, is a write that has failed and drained, with nothing placed.
+        Never raises for a dead peer or a bad range. A range that is empty, outside the registered regions of either
+        side or across two of them fails the write, drained and with nothing placed.
         """
 
     def poll(self, handle: int) -> Progress:
-        """How a write stands. Never blocks, never raises for a known handle."""
+        """Return the state of a write. Never blocks, and never raises for a known handle."""
 
     def abort(self, handle: int) -> None:
-        """Ask for the end of a write. A request, never a proof: ``drained`` still comes through ``poll``."""
+        """Ask a write to stop. This proves nothing: ``poll`` reports when it has drained."""
 
     def forget(self, handle: int) -> None:
-        """The user will not poll this handle again; what is kept of it is freed once it has drained."""
+        """Declare that a handle will not be polled again. Its state is freed once the write has drained."""
 
     def accept(self, incarnation: Incarnation, allows: Allows) -> None:
-        """As owner: this incarnation's writes may place bytes where ``allows`` says so, until ``revoke``. Means nothing
-        where the writer itself places them (``Caps.one_sided``).
+        """Owner: let this incarnation's writes place bytes where ``allows`` permits, until ``revoke``. A no-op in a
+        one-sided transport.
         """
 
     def invite(self, node: str, incarnation: Incarnation) -> bytes:
-        """As owner: the descriptor for this writer, who writes to this incarnation. Where the owner places the bytes,
-        no other writer may.
+        """Owner: return the descriptor with which ``node`` writes to this incarnation. Unless the transport is
+        one-sided, writers that were not invited are rejected.
         """
 
     def revoke(self, incarnation: Incarnation) -> bool:
-        """As owner: this incarnation's pages are given up. True proves that no byte of its writes will be placed any
-        more; False means that writers were told, at most, and their word must be awaited.
+        """Owner: withdraw this incarnation's pages. True proves that none of its bytes will be placed any more. After
+        False, the owner must wait for the writers' reports.
         """
 
     def fence(self, node: str, epoch: int) -> bool:
-        """As owner: let this life of a writer in no more; it has a successor. True proves that it places nothing here
-        any more. False when it is still connected, and ``on_death`` will tell its end, or when nobody can see that.
+        """Owner: lock out an instance of a writer that has a successor. True proves that it places no more bytes here.
+        False means that it is still connected, so ``on_death`` will report its end, or that this cannot be known.
         """
 
     def close(self) -> None:
-        """End all threads, sockets and mappings, within two seconds. Writes that are pending fail.
+        """End all threads, sockets and mappings, within two seconds. Pending writes fail.
 
-        Owners that were written to learn of it by their ``on_death``, if the transport proves death at all.
+        If the transport proves death, the owners that were written to get ``on_death``.
         """

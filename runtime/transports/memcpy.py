@@ -1,8 +1,8 @@
-"""Many ranges of host memory copied, sent or received in one call (docs/decisions/0014-one-call-copies.md).
+"""Copies, sends or receives many ranges of host memory in one call (docs/decisions/0014-one-call-copies.md).
 
-Who gives the interpreter's lock away waits 5 ms for it where another thread computes, as an engine's scheduler does. So
-a short copy keeps the lock, and a long one gives it away once. That takes ``_memcpy.c``; where pip had no compiler for
-it, all copies keep the lock, and a socket takes it back after each system call.
+A thread that releases the GIL waits 5 ms to get it back while another thread computes, as an engine's scheduler does.
+So a short copy keeps the GIL, and a long one releases it once. That needs ``_memcpy.c``. If it was not compiled, all
+copies keep the GIL, and socket I/O reacquires it after each system call.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""memory: one process, deterministic, and able to suffer every fault that a real engine shows.
+"""memory: a deterministic in-process transport for tests, which can reproduce every fault of a real one.
 
-All endpoints are joined to one ``Fabric``. Nothing moves until ``fabric.step()`` is called: a step places one range
-(or lets one fault strike), so a test decides between which two ranges something happens. There are no threads, no
-clock and no chance; whoever wants interleavings passes ``choose``. Bytes are really copied, late ones too: a write that
-was reported failed overwrites, when told to, the pages that its room no longer owns.
+All endpoints join one ``Fabric``. Nothing moves until ``fabric.step()``, which places one range or applies one fault,
+so a test decides between which two ranges something happens. There are no threads, no clock and no randomness; pass
+``choose`` for other interleavings. Bytes are really copied, late ones too: on ``land``, a write that was reported as
+failed overwrites pages that its room no longer owns.
 """
 
 from __future__ import annotations
@@ -24,12 +24,16 @@ Choose = Callable[[int], int]
 
 
 class Fault(NamedTuple):
-    """What befalls one write, after ``ranges`` of its ranges have been placed.
+    """A fault that hits one write after ``ranges`` of its ranges are placed. Its kind is one of:
 
-    delay: nothing moves for ``steps`` steps. partial: it fails, and has drained. late: it fails and has not drained;
-    the rest lands when ``Fabric.land`` is called, whatever became of the pages. drop_completion: everything is placed,
-    and the writer is never told. duplicate_completion: the writer is told, and told again ``steps`` steps later.
-    owner_death, writer_death: that process ends. node, nth: only writes of this writer, only its nth (from 0) write.
+    * delay: nothing moves for ``steps`` steps.
+    * partial: the write fails, and has drained.
+    * late: it fails without draining. The rest lands at ``Fabric.land``, whoever owns the pages then.
+    * drop_completion: everything is placed, but the writer is never notified.
+    * duplicate_completion: the writer is notified, and again ``steps`` steps later.
+    * owner_death, writer_death: that process exits.
+
+    node, nth: restrict it to this writer, and to its nth write (from 0).
     """
 
     kind: Kind
@@ -46,7 +50,7 @@ class Descriptor(Body):
 
 
 class Peer(NamedTuple):
-    """One owner's life as its writer sees it."""
+    """A writer's view of one instance of an owner."""
 
     node: str
     epoch: int
@@ -64,8 +68,8 @@ class Move:
         self.faults = faults
         self.placed = 0
         self.wait = 0
-        self.held = False  # a late write: it lands when told
-        self.told = 0
+        self.held = False  # a late write, which waits for ``Fabric.land``
+        self.repeat_in = 0  # steps until a completion is reported again
         self._rows = _rows(plan, peer.space)
         self._next = next(self._rows, None)
 
@@ -86,7 +90,7 @@ class Move:
 
 
 class Fabric:
-    """Joins the endpoints of one process by name and moves their bytes when told to."""
+    """Connects the endpoints of one process by name, and moves their bytes in ``step``."""
 
     def __init__(self, choose: Choose | None = None) -> None:
         self.faults: list[Fault] = []
@@ -106,7 +110,7 @@ class Fabric:
         self.faults += faults
 
     def step(self) -> bool:
-        """Let the oldest write (or the one that ``choose(count)`` names) do one thing. False when all is still."""
+        """Advance the oldest write, or the one that ``choose(count)`` picks. Returns False if none can move."""
         ready = [move for move in self._moves if not move.held]
         if not ready:
             return False
@@ -115,7 +119,7 @@ class Fabric:
         return True
 
     def run(self, steps_max: int = 1_000_000) -> int:
-        """Step until all is still; the number of steps. RuntimeError when that takes more than ``steps_max``."""
+        """Step until nothing moves, and return the number of steps. Raises RuntimeError after ``steps_max``."""
         for count in range(steps_max):
             if not self.step():
                 return count
@@ -137,18 +141,18 @@ class Fabric:
         dead = self._lives.pop(node, None)
         if dead is None:
             return
-        told = {move.peer.node for move in self._moves if move.writer is dead} | dead.connected
+        owners = {move.peer.node for move in self._moves if move.writer is dead} | dead.connected
         self._moves = [move for move in self._moves if move.writer is not dead]
         for move in [move for move in self._moves if move.peer[:2] == (node, dead.epoch)]:
             self._end(move, f"{move.peer} has ended", drained=True)
-        for name in sorted(told):
+        for name in sorted(owners):
             if (owner := self._lives.get(name)) is not None:
                 owner.on_death(node, dead.epoch)
 
     # --- called by endpoints -----------------------------------------------------------------------
 
     def join(self, transport: MemoryTransport) -> None:
-        """A life begins; it replaces the former life of the node."""
+        """Add an instance of a node, which replaces its predecessor."""
         former = self._lives.get(transport.node)
         if former is not None and former is not transport:
             self.kill(transport.node)
@@ -160,9 +164,9 @@ class Fabric:
             self.kill(transport.node)
 
     def lives_at(self, peer: Peer) -> bool:
-        """Whether this life of the node is there."""
-        life = self._lives.get(peer.node)
-        return life is not None and life.epoch == peer.epoch
+        """Whether this instance of the node is running."""
+        instance = self._lives.get(peer.node)
+        return instance is not None and instance.epoch == peer.epoch
 
     def add(self, writer: MemoryTransport, peer: Peer, write: Write, plan: Plan) -> None:
         """Queue a write, with the faults that fit it."""
@@ -182,9 +186,9 @@ class Fabric:
             writes.begin(write)
         if move.wait:
             move.wait -= 1
-        elif move.told:
-            move.told -= 1
-            if not move.told:
+        elif move.repeat_in:
+            move.repeat_in -= 1
+            if not move.repeat_in:
                 move.writer.wake()  # the same completion, once more
                 self._moves.remove(move)
         elif owner is None or owner.epoch != move.peer.epoch:
@@ -225,7 +229,7 @@ class Fabric:
             self._moves.remove(move)
         else:
             move.writer.writes.release(move.write)
-            move.told = max(1, fault.steps)
+            move.repeat_in = max(1, fault.steps)
 
     def _end(self, move: Move, reason: str | None, *, drained: bool) -> None:
         move.writer.writes.fail(move.write, reason or "failed", drained=drained)
@@ -253,16 +257,16 @@ class MemoryTransport(PostingTransport[Any]):
         return Descriptor(self.node, self.epoch, [region.nbytes for region in regions])
 
     def _reach(self, body: Descriptor) -> Peer:
-        """Writes to a life that is over fail when their turn comes."""
+        """Create the peer. Writes to an instance that has ended fail when their turn comes."""
         self.connected.add(body.node)
         return Peer(body.node, body.epoch, Space(body.sizes))
 
     def abort(self, handle: int) -> None:
-        """It has no thread to wake."""
+        """Ask a write to stop. There is no thread to wake."""
         self.writes.abort(handle)
 
     def _retire(self, peer: Peer, reason: str) -> None:
-        """It has no thread to end."""
+        """No-op: there is no thread to end."""
 
     def _plan(self, copies: Copies | CompactCopies, peer: Peer) -> Plan:
         """Ranges stay as they were posted: a test decides between which two of them something happens."""

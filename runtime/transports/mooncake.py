@@ -9,8 +9,8 @@ What was measured and what is done about it:
   ``batch_transfer_sync_write`` submits a failed batch again and returns 0 for the copy, so it is not used.
 - It has no cancel: an abort takes effect between batches, and the write is drained when the running one returns 0.
 - It takes a local address that is not registered: ranges are checked here.
-- Its handshake and data ports are open on every interface, whatever it is told, and the data port takes writes into
-  registered memory from whoever connects. So beside a network it starts only with ``allow_all_interfaces``.
+- Its handshake and data ports are open on every interface, in any configuration, and the data port takes writes into
+  registered memory from any client. So on a networked host it starts only with ``allow_all_interfaces``.
 - Destroying the engine stops a write in flight, which is its fence. Its destructor frees the RDMA queues before it
   stops the thread that answers handshakes, and a writer that reconnects then crashes the process. So that port is taken
   away first.
@@ -113,8 +113,8 @@ class MooncakeAgent:
             status = self._engine.register_memory(region.address, region.nbytes)
             if status != 0:
                 advice = "; GPU memory needs a CUDA build of Mooncake" if region.kind == "cuda" else ""
-                told = f"mooncake does not register region {place} ({region.nbytes} bytes): {status}"
-                raise TransportError(told + advice)
+                text = f"mooncake does not register region {place} ({region.nbytes} bytes): {status}"
+                raise TransportError(text + advice)
             self._registered.append(region.address)
 
     def describe(self, regions: Sequence[Region], **common: Any) -> Descriptor:

@@ -48,9 +48,12 @@ MODULES: Final = ("nixl", "nixl_cu13", "nixl_cu12")
 """The package that engines import, which picks the build for their CUDA; then the builds themselves."""
 
 BYPASSES: Final = {
-    "cma": ("sm", "shm"), "knem": ("sm", "shm"), "xpmem": ("sm", "shm", "mm"), "cuda_ipc": ("cuda",),
+    "cma": ("sm", "shm"),
+    "knem": ("sm", "shm"),
+    "xpmem": ("sm", "shm", "mm"),
+    "cuda_ipc": ("cuda",),
     "rocm_ipc": ("rocm",),
-}  # fmt: skip
+}
 """UCX transports by which a writer reaches memory without the owner's agent, and the aliases that include each."""
 
 PROGRESS_PAUSE_US: Final = 1000
@@ -261,8 +264,8 @@ class NixlTransport(AgentTransport):
         try:
             return NixlAgent(self._api, name, self._backend, self._parameters, self._device, has_thread)
         except Exception as error:  # NIXL's exceptions share no class
-            told = f"nixl does not start with its backend {self._backend}: {one_line(error)}"
-            raise TransportError(f"{told}; check UCX_TLS and UCX_NET_DEVICES") from None
+            text = f"nixl does not start with its backend {self._backend}: {one_line(error)}"
+            raise TransportError(f"{text}; check UCX_TLS and UCX_NET_DEVICES") from None
 
     def _fence_holds(self, regions: Sequence[Region]) -> bool:
         if self._fence is not None or self._backend != "UCX":

@@ -53,7 +53,7 @@ class Payload:
 
     @classmethod
     def begun(cls, addresses: Integers, nbytes: Integers, done: int) -> Payload:
-        """Ranges of host memory, of which so many bytes have been moved."""
+        """Ranges of host memory, of which ``done`` bytes have been moved."""
         made = cls(addresses, nbytes, nbytes[:0], None)
         made.done = done
         return made

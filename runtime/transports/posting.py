@@ -1,8 +1,8 @@
-"""What the two sides of all transports tell each other first, and posted writes and how they end.
+"""What all transports share: descriptors, the writer's hello, and the table of posted writes.
 
-A descriptor is the bytes by which a process tells its peers how to reach its memory: one line of text,
-``kvpoll-transport/3 tcp {json}``, so that it can be read in a log, and one of another transport is recognised. It holds
-the secret that admits a writer, so it is as confidential as the memory itself.
+A descriptor tells peers how to reach a process's memory. It is one line of text, ``kvpoll-transport/3 tcp {json}``, so
+it is readable, and that of another transport is recognized. It contains the secret that admits a writer, so it is as
+confidential as the memory itself.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ from kvpoll.runtime.transports.interface import DONE, PENDING, Progress, Tag, Tr
 from kvpoll.runtime.transports.ranges import Planned
 
 VERSION: Final = 3
-"""Of all that is said between two transports."""
+"""The version of descriptors and of the handshake between transports."""
 _BYTES_MAX: Final = 1 << 20
 
 
 def one_line(error: BaseException) -> str:
-    """What an error says, and its kind where it is not one of ours."""
-    said = " ".join(str(error).split())
+    """An error's message on one line, with its type unless it is one of kvpoll's."""
+    text = " ".join(str(error).split())
     is_ours = type(error).__module__.startswith("kvpoll.")
-    return said if is_ours and said else f"{type(error).__name__}: {said}".rstrip(": ")
+    return text if is_ours and text else f"{type(error).__name__}: {text}".rstrip(": ")
 
 
 # -- descriptors
@@ -44,7 +44,7 @@ Places = list[tuple[Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)], Size]]
 
 
 class Body(msgspec.Struct):
-    """What every descriptor says: whose memory it is. Fields of bytes travel as base64."""
+    """The fields of every descriptor: whose memory it is. Fields of bytes travel as base64."""
 
     node: str
     epoch: int
@@ -59,9 +59,9 @@ def encode(transport: str, body: Body) -> bytes:
 
 
 def decode(transport: str, descriptor: bytes, form: type[Form], node: str, epoch: int) -> Form:
-    """The body of a descriptor of ``transport`` and of this life of this node.
+    """Parse a descriptor, which must be of this transport and of this instance of ``node``.
 
-    Raises TransportError for any other bytes, naming what they are, and for another life, naming both.
+    Raises TransportError otherwise, naming what was found and what was expected.
     """
     mark = _mark(transport)
     if len(descriptor) > _BYTES_MAX or not descriptor.startswith(mark):
@@ -98,13 +98,17 @@ SECRET_BYTES: Final = 32
 NODE_BYTES_MAX: Final = 255
 
 Secret = Annotated[bytes, msgspec.Meta(min_length=SECRET_BYTES, max_length=SECRET_BYTES)]
-"""What admits a writer; another one in each life of an owner."""
+"""Admits a writer. Each instance of an owner has a new one."""
 
 
 class Hello(msgspec.Struct, array_like=True, frozen=True):
-    """Who wants to write: node and epoch of the writer, and the secret of the owner's descriptor. memory: how the owner
-    reaches the writer's, where it fetches the bytes itself. writer: nobody else's, whatever node and epoch he claims.
-    connection: which of his two this is.
+    """A writer's first message to an owner.
+
+    * node, epoch: the writer.
+    * secret: from the owner's descriptor.
+    * memory: how to reach the writer's memory, if the owner fetches the bytes.
+    * writer: a random id, which distinguishes two writers that claim the same node and epoch.
+    * connection: which of the writer's two connections this is.
     """
 
     node: Annotated[str, msgspec.Meta(min_length=1, max_length=NODE_BYTES_MAX)]
@@ -130,7 +134,7 @@ M = TypeVar("M", bound=msgspec.Struct)
 
 
 def heard(message: bytes, kind: type[M]) -> M | None:
-    """The message of this kind, or None for anything else."""
+    """Decode a message of this type. Returns None for anything else."""
     try:
         return msgspec.msgpack.decode(message, type=kind)
     except (msgspec.MsgspecError, ValueError):
@@ -197,7 +201,7 @@ class PostedWrites:
         return write
 
     def add_ended(self, tag: Tag, refusal: str | None = None, tells: bool = True) -> int:
-        """Enter a write that is over as it is posted: refused, or done. Its handle. ``tells``: call ``wake``, too."""
+        """Add a write that has already ended, refused or done, and return its handle. ``tells``: also call ``wake``."""
         write = Write(tag)
         write.progress = DONE if refusal is None else Progress("failed", True, refusal)
         self.add(write)
@@ -206,7 +210,7 @@ class PostedWrites:
         return write.handle
 
     def poll(self, handle: int) -> Progress:
-        """How the write stands. KeyError for a handle that was never given or is forgotten."""
+        """Return the state of a write. Raises KeyError for an unknown or forgotten handle."""
         return self._writes[handle].progress
 
     def is_dropped(self, handle: int) -> bool:
@@ -216,10 +220,9 @@ class PostedWrites:
             return 0 < write.holds == write.dropped
 
     def abort(self, handle: int) -> bool:
-        """Ask for the end; True when whoever performs the write has to be told.
+        """Fail a write. Returns True if its thread must be woken.
 
-        A write that nobody holds is over at once. One that is held fails at once too, but drains only by the word of
-        those who hold it.
+        A write without holds has drained at once. Any other drains when its holds are released.
         """
         with self.lock:
             write = self._writes.get(handle)
@@ -230,27 +233,27 @@ class PostedWrites:
         return write.holds > 0
 
     def forget(self, handle: int) -> None:
-        """Nobody polls this handle again. Whoever performs the write keeps what it needs of it."""
+        """Remove a handle. The thread that performs the write keeps its own reference."""
         with self.lock:
             write = self._writes.pop(handle, None)
             if write is not None:
                 write.forgotten = True
 
-    # -- called by whoever performs it
+    # -- called by the thread that performs the write
 
     def begin(self, write: Write) -> bool:
-        """A thread takes the write up; False when it has ended in the meantime."""
+        """Take the first hold of a write. Returns False if it has already ended."""
         with self.lock:
             write.holds += write.is_pending
             return write.is_pending
 
     def hold(self, write: Write) -> None:
-        """One part more that may be placing bytes."""
+        """Add a hold, for a part that may be placing bytes."""
         with self.lock:
             write.holds += 1
 
     def release(self, write: Write) -> None:
-        """One less. Without any, a pending write is done and a failed one has drained."""
+        """Remove a hold. With the last one, a pending write is done and a failed one has drained."""
         with self.lock:
             write.holds -= 1
             changed = write.holds == 0 and self._changed(write, DONE)
@@ -264,11 +267,11 @@ class PostedWrites:
         self.tell()
 
     def fail(self, write: Write, reason: str, *, drained: bool = False) -> None:
-        """It failed for this reason, unless it had ended before. drained: nobody holds it any more."""
+        """Fail a write, unless it has ended before. drained: also drop all its holds."""
         self.fail_each([write], reason, drained=drained)
 
     def fail_each(self, writes: Iterable[Write], reason: str, *, drained: bool = False) -> None:
-        """The same for several writes, with one call of ``wake``."""
+        """``fail`` for several writes, with one call of ``wake``."""
         changed = False
         with self.lock:
             for write in writes:

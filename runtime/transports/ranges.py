@@ -1,10 +1,9 @@
-"""Where bytes lie and which are copied where: regions laid end to end, and the ranges of a write, checked, merged and
-cut.
+"""Offset spaces of registered regions, and the byte ranges of a write: checking, merging and cutting them.
 
-The protocol speaks of offsets (``interface.py``); engines and kernels want addresses. Everything here is arithmetic on
-whole arrays, without a loop over pages: a plan of 8192 of them costs well under a millisecond. Every range is checked
-against the regions that were registered, because not every engine does: Mooncake over tcp accepts a local address that
-nobody registered, and sends whatever lies there.
+The protocol uses offsets (``interface.py``); libraries and kernels need addresses. Everything here is array arithmetic
+without a loop over pages, so a plan of 8192 pages costs well under a millisecond. Every range is checked against the
+registered regions, because not every library does: Mooncake over tcp accepts an unregistered local address, and sends
+whatever is there.
 """
 
 from __future__ import annotations
@@ -44,7 +43,7 @@ class Space:
         return int(self.sizes.sum())
 
     def regions_of(self, side: str, offsets: Offsets, nbytes: Integers) -> Integers:
-        """Place of the region of each range, int64[n]. Raises BadRange for one that no region holds whole."""
+        """The index of each range's region, int64[n]. Raises BadRange for a range that is not within one region."""
         if len(self.sizes) == 0:
             raise BadRange(f"the {side} has registered no memory")
         empty = nbytes <= 0
@@ -67,7 +66,7 @@ class Space:
         return offsets + (self.addresses - self.starts)[regions]
 
     def offsets_of(self, addresses: Integers, regions: Integers) -> Offsets:
-        """The other way round."""
+        """The inverse of ``addresses_of``."""
         return addresses - (self.addresses - self.starts)[regions]
 
 
@@ -80,18 +79,18 @@ class Planned(Protocol):
 
     @property
     def target_region(self) -> Integers:
-        """The places of the regions that are written to, with repeats."""
+        """The indices of the regions that are written to, with repeats."""
 
     def pieces(self) -> Iterator[Plan]:
         """All ranges, in pieces that are not empty."""
 
 
 class Plan(NamedTuple):
-    """Ranges at addresses: five int64 arrays of one length n.
+    """Byte ranges at addresses: five int64 arrays of one length.
 
-    source, target: addresses of the first byte, as the two spaces say (``Space``: offsets may stand for them). nbytes:
-    lengths, above 0. source_region, target_region: places of the regions, in the order in which each side registered
-    them; no range leaves its region.
+    * source, target: the address of each range's first byte. For another process's memory, ``Space`` may use offsets.
+    * nbytes: the lengths, above 0.
+    * source_region, target_region: the indices of the regions, in order of registration. No range leaves its region.
     """
 
     source: Integers

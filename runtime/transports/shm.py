@@ -1,19 +1,19 @@
-"""shm: the default on one host. The owner's pool is a shared file that the writer maps and copies into.
+"""shm, the default transport on one host: the owner's pool is a shared file, which the writer maps and copies into.
 
-Nearly as fast as memcpy, it is the fastest path between two processes on one host that needs no privilege. It is
-one-sided: the owner cannot refuse a byte, so its pages are quiet only by the writer's word (``drained``) or by the
-writer's end, which the owner learns from the operating system (``on_death``). An owner's regions come from
-``allocate``; a process that only writes may register any host memory.
+It is nearly as fast as memcpy, and the fastest unprivileged path between two processes. It is one-sided: the owner
+cannot reject a byte, so its pages are safe only after the writer's report (``drained``) or the writer's exit, which the
+operating system reports (``on_death``). An owner's regions must come from ``allocate``; a process that only writes may
+register any host memory.
 
-The two speak over a Unix socket that keeps message borders (SOCK_SEQPACKET). The writer sends one hello; the owner
-answers with a status and, when it welcomes, the file descriptors of its shareable regions. After that the connection is
-silent: its end is the message. The kernel closes a process's sockets after its last thread has stopped, so the end
-proves that this life writes no more; a paused writer's socket stays open. ``BYE`` before the end says that the writer
-has unmapped the pool and lives on.
+The two are connected by a Unix socket (SOCK_SEQPACKET). The writer sends one hello. The owner answers with a status
+and, if it admits the writer, the file descriptors of its shareable regions. After that, only the end of the connection
+matters. The kernel closes a process's sockets after its last thread has stopped, so the end proves that this instance
+writes no more; a paused writer's socket stays open. ``BYE`` before the end means that the writer has unmapped the pool
+and is still running.
 
-A short write is copied by the thread that posts it; a long one by a thread for that owner, in one native call
-(``whole.py``). Between two pieces of a few MiB it looks whether the write was aborted or this transport has ended,
-and less often whether the owner has. So a write that was told to stop is quiet one piece later.
+A short write is copied by the thread that posts it; a long one by the thread for that owner, in one native call
+(``whole.py``). Between pieces of a few MiB it checks whether the write was aborted or the transport closed, and less
+often whether the owner has exited. So an aborted write stops within one piece.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ class Descriptor(Body):
     shared: list[bool]
 
     def __post_init__(self) -> None:
-        """Raises ValueError for what no owner says; msgspec makes a ValidationError of it."""
+        """Raises ValueError for inconsistent fields, which msgspec turns into a ValidationError."""
         if len(self.shared) != len(self.sizes):
             raise ValueError("shared and sizes differ in length")
         if len(self.path.encode()) > PATH_BYTES_MAX:
@@ -83,7 +83,7 @@ class Descriptor(Body):
 
 
 class Answer(msgspec.Struct, array_like=True, frozen=True):
-    """It is welcome, or why not; and how many descriptors go with it."""
+    """The owner's answer to a hello: why the writer is refused, or None; and how many file descriptors it carries."""
 
     refusal: str | None
     files: int
@@ -92,16 +92,16 @@ class Answer(msgspec.Struct, array_like=True, frozen=True):
 # -- the owner
 
 _STRANGERS_MAX: Final = 64
-"""Connections that have not greeted yet. The oldest of them makes room: a writer greets at once."""
+"""The most connections without a hello. Beyond it the oldest is closed; a real writer sends its hello at once."""
 
 
 class _Client:
-    """One accepted connection: unknown until its hello, then one life of one writer."""
+    """One accepted connection. ``instance`` is the writer's (node, epoch), once it is admitted."""
 
     def __init__(self, connection: socket.socket) -> None:
         self.connection = connection
-        self.life: tuple[str, int] | None = None
-        self.said_bye = False
+        self.instance: tuple[str, int] | None = None
+        self.sent_bye = False
 
 
 class Listener:
@@ -163,9 +163,9 @@ class Listener:
         if (connection := accept(self._socket)) is None:
             return
         try:
-            strangers = [client for client in self._clients if client.life is None]
-            if len(strangers) >= _STRANGERS_MAX:
-                self._let_go(selector, strangers[0])
+            unidentified = [client for client in self._clients if client.instance is None]
+            if len(unidentified) >= _STRANGERS_MAX:
+                self._let_go(selector, unidentified[0])
             connection.setblocking(False)
             client = _Client(connection)
             selector.register(connection, selectors.EVENT_READ, client)
@@ -183,10 +183,10 @@ class Listener:
             message = b""
         if not message:
             self._let_go(selector, client)
-        elif client.life is None:
+        elif client.instance is None:
             self._admit(selector, client, message)
         elif message == BYE:
-            client.said_bye = True
+            client.sent_bye = True
 
     def _admit(self, selector: selectors.BaseSelector, client: _Client, message: bytes) -> None:
         is_welcome = False
@@ -194,7 +194,7 @@ class Listener:
             is_welcome = self._answer(client, heard(message, Hello))
         finally:
             if not is_welcome:  # it has not been given the memory
-                client.life = None
+                client.instance = None
                 self._let_go(selector, client)
 
     def _answer(self, client: _Client, hello: Hello | None) -> bool:
@@ -202,7 +202,7 @@ class Listener:
         with self._admitting:  # before it is given the memory, ``fence`` knows of it
             refusal = self._refusal_of(client.connection, hello)
             if refusal is None and hello is not None:
-                client.life = (hello.node, hello.epoch)
+                client.instance = (hello.node, hello.epoch)
         if refusal is not None and hello is not None:
             self._discards.add("not_admitted", hello.node, None, refusal)
         files = self._files if refusal is None else []
@@ -217,10 +217,10 @@ class Listener:
         return refusal is None
 
     def fence(self, node: str, epoch: int) -> bool:
-        """Let this life of a writer in no more; has it none of this memory? From any thread."""
+        """Lock out an instance of a writer. Returns True if it is not connected, so it has no mapping. Any thread."""
         with self._admitting:
             self._fenced.add((node, epoch))
-            return all(client.life != (node, epoch) for client in list(self._clients))
+            return all(client.instance != (node, epoch) for client in list(self._clients))
 
     def _refusal_of(self, connection: socket.socket, hello: Hello | None) -> str | None:
         if hello is None:
@@ -236,13 +236,13 @@ class Listener:
         selector.unregister(client.connection)
         client.connection.close()
         self._clients.pop(client, None)
-        if client.life is None or self._stopping:
+        if client.instance is None or self._stopping:
             return
-        if client.said_bye and client.life not in self._fenced:
+        if client.sent_bye and client.instance not in self._fenced:
             return  # it may come again; one that was fenced may not, and this is the end that ``fence`` had waited for
-        if any(other.life == client.life for other in self._clients):
+        if any(other.instance == client.instance for other in self._clients):
             return  # it connected again before its old connection was seen to end
-        threads.contain(self._on_death, *client.life)
+        threads.contain(self._on_death, *client.instance)
 
 
 # -- the writer
@@ -251,14 +251,14 @@ PIECE_BYTES: Final = 64 << 20
 PIECE_RANGES: Final = 1 << 15
 AT_ONCE_BYTES: Final = 2 << 20
 AT_ONCE_RANGES: Final = 2048
-"""A write of at most so much is placed by the thread that posts it, in half a millisecond or so: nobody is woken."""
+"""A write within both limits is copied by the thread that posts it, in about half a millisecond."""
 
 _ANSWER_LIMIT_S: Final = 30.0
 """An owner that is paused answers late. Its loss is detected by heartbeats, which then abort the write."""
 
 
 def pieces(plan: Planned) -> Iterator[Plan | WholePlan]:
-    """What is copied in one call."""
+    """Cut a plan into the pieces that are copied in one call each."""
     return plan.until_taken() if isinstance(plan, WholePlan) else cut(plan, PIECE_RANGES, PIECE_BYTES)
 
 
@@ -292,7 +292,7 @@ class _Pool:
         for mapping in self.mappings:
             mapping.close()
         if bye:
-            # An owner that is gone is nobody who could mistake this end for a death.
+            # If this fails the owner is gone, and cannot mistake the close for an exit.
             with contextlib.suppress(OSError):
                 self.connection.send(BYE, socket.MSG_DONTWAIT)
         self.connection.close()
@@ -302,8 +302,8 @@ class ShmPeer(Peer):
     """One owner as its writer sees it, and the mapping of its pool while there is one. source: what is copied from."""
 
     def __init__(self, owner: Descriptor, source: Space, writes: PostedWrites, node: str, epoch: int) -> None:
-        name, life = f"kvpoll-shm-to-{owner.node}", f"{owner.node} epoch {owner.epoch}"
-        super().__init__(name, life, writes, Space(owner.sizes), pieces, 1)
+        name, instance = f"kvpoll-shm-to-{owner.node}", f"{owner.node} epoch {owner.epoch}"
+        super().__init__(name, instance, writes, Space(owner.sizes), pieces, 1)
         self.descriptor, self._source = owner, source
         self._hello = msgspec.msgpack.encode(Hello(node, epoch, owner.secret))
         self._pool: _Pool | None = None
@@ -315,8 +315,9 @@ class ShmPeer(Peer):
             raise BadRange(f"a region of {owner} is not shared memory: its owner allocates it with shm.allocate")
 
     def place_at_once(self, copies: Copies | CompactCopies) -> bool:
-        """Place a small write that has nobody before it here and now, because to wake the thread takes longer than to
-        copy it. False, and nothing is placed, when it is not small, has to wait, or there is a reason not to write it.
+        """Copy a small write in the calling thread, which is faster than waking the peer's thread.
+
+        Returns False, with nothing placed, if the write is too large, must queue behind another, or cannot be made.
         """
         if isinstance(copies, CompactCopies) or len(copies.nbytes) > AT_ONCE_RANGES or self._queue or self._current:
             return False
@@ -331,7 +332,7 @@ class ShmPeer(Peer):
     # --- the thread --------------------------------------------------------------------------------
 
     def begin(self, part: Plan | WholePlan, tag: Tag) -> None:
-        """Copy it. The first one connects; if it cannot, that of the next write may."""
+        """Copy one part. It connects first if necessary; after a failure the next write tries again."""
         try:
             pool = self._pool = self._pool or self._connect()
         except (TransportError, OSError) as error:
@@ -361,11 +362,11 @@ class ShmPeer(Peer):
         """Let go of the owner's memory."""
         with self._placing:
             if self._pool:
-                self._pool.close(bye=math.isinf(self._until_s))  # else this transport ends, which its end is to say
+                self._pool.close(bye=math.isinf(self._until_s))  # without BYE, it reports this transport's end
                 self._pool = None
 
     def _rest(self) -> None:
-        """Until there is a write, or the owner ends."""
+        """Sleep until there is a write, or the owner exits."""
         if self._wait(self._pool.connection if self._pool else None, select.POLLIN, None):
             self._take_no_more(f"{self._owner} has ended")
 
@@ -383,7 +384,7 @@ class ShmPeer(Peer):
             self._check(message, files)
             return _Pool(connection, self.descriptor, files)
         except BaseException as error:
-            # It may have welcomed us, and would take an end without a word for the end of this process.
+            # The owner may have admitted us, and would take a close without BYE for this process's exit.
             with contextlib.suppress(OSError):
                 connection.send(BYE, socket.MSG_DONTWAIT)
             connection.close()
@@ -424,7 +425,7 @@ _CLOSE_LIMIT_S: Final = 2.0
 
 
 class ShmTransport(PostingTransport[ShmPeer]):
-    """One process's side of shm, as writer, owner, or both."""
+    """The shared-memory transport, as writer, owner or both. It has no options."""
 
     name = "shm"
     caps = Caps(one_sided=True, proves_death=True, memory=frozenset({"host"}))
@@ -438,7 +439,7 @@ class ShmTransport(PostingTransport[ShmPeer]):
         self._listener: Listener | None = None
 
     def _export(self, regions: Sequence[Region]) -> Descriptor:
-        """Open a pool for writers: those of the regions that lie in a file. Others can only be written from."""
+        """Open the file-backed regions to writers. The others can only be sources."""
         files = [region.file for region in regions if region.file is not None]
         if len(files) > FILES_MAX:
             raise TransportError(
@@ -462,7 +463,7 @@ class ShmTransport(PostingTransport[ShmPeer]):
         return super().post(peer, copies, tag)
 
     def fence(self, node: str, epoch: int) -> bool:
-        """Whether this life of a writer has none of this memory; see ``Listener.fence``."""
+        """Lock out an instance of a writer; see ``Listener.fence``."""
         return self._listener is None or self._listener.fence(node, epoch)
 
     def _close(self) -> None:

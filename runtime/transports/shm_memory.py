@@ -1,7 +1,7 @@
 """Memory that another process can map: memfd pools, and mappings of a peer's pool.
 
 A pool is an anonymous file (``memfd_create``): it has no name to clean up, goes with its last mapping, and its size
-is sealed, so that a peer cannot shrink it and kill whoever touches the missing part (SIGBUS).
+is sealed, so that a peer cannot shrink it and crash a process that touches the missing part (SIGBUS).
 """
 
 from __future__ import annotations
@@ -28,9 +28,7 @@ _FAILED: Final = ctypes.c_void_p(-1).value
 
 _libc = ctypes.CDLL(None, use_errno=True)
 _libc.mmap.restype = ctypes.c_void_p
-_libc.mmap.argtypes = [
-    ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_int, ctypes.c_int, ctypes.c_long,
-]  # fmt: skip
+_libc.mmap.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_int, ctypes.c_int, ctypes.c_long]
 _libc.munmap.argtypes = [ctypes.c_void_p, ctypes.c_size_t]
 _libc.madvise.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int]
 

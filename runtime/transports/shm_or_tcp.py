@@ -42,7 +42,7 @@ class GatheringPeer(shm.ShmPeer):
 
 
 class ShmOrTcpWriter(PostingTransport[Peer]):
-    """name: the transport that was asked for, "shm" or "tcp"."""
+    """Writes over shm or tcp, as each owner's descriptor requires. name: the configured transport, "shm" or "tcp"."""
 
     def __init__(self, name: str, node: str, epoch: int, wake: Wake) -> None:
         self.name, self.caps = name, FOLLOWED[name].caps._replace(memory=frozenset({"host", "cuda"}))

@@ -1,12 +1,13 @@
-"""tcp: the default across hosts. The writer sends frames and the owner's own threads place them (``tcp_owner.py``).
+"""tcp, the default transport across hosts: the writer sends frames, and the owner's threads place them
+(``tcp_owner.py``).
 
-Because the owner places every byte, it can refuse at once: ``revoke`` fences, whatever the writer does or does not
-do. The payload is neither encrypted nor signed; the cookie of the descriptor keeps strangers out, not eavesdroppers.
-Listens on loopback unless told otherwise. GPU memory passes through bounce buffers (``payload.py``).
+Because the owner places every byte, ``revoke`` fences at once, whatever the writer does. The payload is neither
+encrypted nor signed: the descriptor's cookie stops unauthenticated clients, not eavesdroppers. It listens on loopback
+by default. GPU memory passes through bounce buffers (``payload.py``).
 
-A write is done by the owner's answer. When a connection ends without it, its writes have failed, and have drained:
-this process reads and sends nothing of them any more. What the network, a proxy or the owner's kernel still holds is no
-concern of the writer. No end of a connection tells that, so the owner refuses it before it uses the pages again.
+A write is done when the owner has answered. If a connection ends before that, its writes have failed and drained: this
+process reads and sends no more of them. The network, a proxy or the owner's kernel may still hold bytes, and no close
+of a connection rules that out, so the owner revokes the pages before it reuses them.
 """
 
 from __future__ import annotations
@@ -46,14 +47,14 @@ _CONNECT_LIMIT_S: Final = wire.STALL_S
 _ADDRESS_LIMIT_S: Final = 2.0
 """How long one address of a name may take to accept a connection before the next one is tried."""
 _ABORT_LIMIT_S: Final = 1.0
-"""So long an owner that stands still may take to answer when all that is under way to it was aborted."""
+"""How long an unresponsive owner may take to answer once all writes in flight to it are aborted."""
 _TICK_S: Final = 0.5
 FRAMES_MAX: Final = 1024
-"""That wait for an answer."""
+"""The most parts that may await an answer on one connection."""
 _UNHEARD_MAX: Final = 4
-"""After so many frames of one write its answers are read, so that a refusal is noticed."""
+"""After this many frames of one write, its answers are read, so that a refusal is noticed."""
 _NEVER: Final = bytearray(1)
-"""A frame that was begun is sent to its end, or the connection is lost."""
+"""A stop flag that is never set: a frame that was begun is sent to its end, or the connection is lost."""
 
 
 def _frame_limits(plan: Planned) -> tuple[int, int]:
@@ -80,7 +81,7 @@ class _Lost(Exception):
 
 
 class _Silent(_Lost):
-    """Nothing came from the owner in time."""
+    """The owner has not answered in time."""
 
 
 class TcpPeer(Peer):
@@ -97,7 +98,7 @@ class TcpPeer(Peer):
         self._lost = (0, "")
         """Up to which frame no answer can come any more, and why."""
         self._answers: dict[int, wire.Answer | None] = {}
-        """To each frame that is under way."""
+        """The answer to each frame in flight, or None."""
         self._heard = bytearray()
         self._progress_s = 0.0
 
@@ -184,7 +185,7 @@ class TcpPeer(Peer):
         return True
 
     def close(self) -> None:
-        """Nothing is under way."""
+        """Close the connection, which has nothing in flight."""
         self._lose("the connection was closed")
 
     def _work(self) -> None:
@@ -227,7 +228,7 @@ class TcpPeer(Peer):
             out.clear()
 
     def _hear(self, connection: socket.socket) -> list[wire.Answer]:
-        """What the owner has said."""
+        """Receive the owner's answers."""
         data = connection.recv(1 << 14)
         if not data:
             raise _Lost("it was ended")
@@ -286,12 +287,12 @@ class TcpPeer(Peer):
             if failed:
                 raise _Lost(os.strerror(failed))
             connection.send(wire.pack(self._hello))
-            said: list[wire.Answer] = []
-            while not said:
+            answers: list[wire.Answer] = []
+            while not answers:
                 self._await(connection, select.POLLIN, until_s)
-                said = self._hear(connection)
-            if said[0].refusal is not None:
-                raise _Lost(said[0].refusal)
+                answers = self._hear(connection)
+            if answers[0].refusal is not None:
+                raise _Lost(answers[0].refusal)
         except BaseException:
             connection.close()
             raise
@@ -336,14 +337,14 @@ class TwoConnections(TcpPeer):
 CLOSE_LIMIT_S: Final = 1.5
 _LINGER_S: Final = 1.0
 _INVITED_MAX: Final = 4096
-"""So many descriptors are kept; those of others are made anew."""
+"""How many writers' descriptors are cached."""
 
 
 class TcpTransport(PostingTransport[TcpPeer]):
-    """One process's side of tcp, as writer, owner, or both.
+    """The TCP transport, as writer, owner or both.
 
-    host, port: where the owner listens; port 0 lets the system choose. advertise: the address that peers are told,
-    required when ``host`` means every interface.
+    host, port: where the owner listens; port 0 picks a free one. advertise: the address that peers connect to, required
+    if ``host`` is a wildcard.
     """
 
     name = "tcp"
@@ -396,7 +397,7 @@ class TcpTransport(PostingTransport[TcpPeer]):
         return TwoConnections(body, hello, self._source, self.writes)
 
     def accept(self, incarnation: Incarnation, allows: Allows) -> None:
-        """Place what comes for this incarnation, where it may be, until ``revoke``. Nothing else is placed."""
+        """Place this incarnation's bytes where ``allows`` permits, until ``revoke``. All other bytes are discarded."""
         if self._receiver is not None:
             self._receiver.accepted[incarnation] = allows
 

@@ -53,7 +53,7 @@ from kvpoll.spec.vocabulary import Incarnation
 
 MESSAGE_BYTES_MAX: Final = 1 << 20
 STALL_S: Final = 30.0
-"""A connection on which nothing moves for so long is given up."""
+"""A connection that makes no progress for this long is closed."""
 
 REVOKED: Final = "revoked by its owner"
 
@@ -84,26 +84,26 @@ class Frame(msgspec.Struct, array_like=True, frozen=True):
     source: bytes = b""
 
     def __post_init__(self) -> None:
-        """Raises ValueError for what are no ranges."""
+        """Raises ValueError unless the columns are int64 arrays of equal length."""
         if len(self.target) != len(self.nbytes) or len(self.target) % 8:
             raise ValueError("target and nbytes differ in length")
 
 
 class Answer(msgspec.Struct, array_like=True, frozen=True):
-    """Owner to writer: it is welcome, or all of this frame was placed; else why not."""
+    """Owner to writer, for a hello or for frame ``number``: why it was refused, or None if it succeeded."""
 
     refusal: str | None
     number: int = 0
 
 
 def pack(message: Hello | Frame | Answer) -> bytes:
-    """How long it is, and the message."""
+    """Encode a message, with its length in front."""
     body = msgspec.msgpack.encode(message)
     return len(body).to_bytes(4, "little") + body
 
 
 def answers(buffer: bytearray) -> Iterator[Answer]:
-    """The whole answers with which a buffer begins; they are taken out. Raises ValueError for what is none."""
+    """Remove and yield the complete answers at the start of a buffer. Raises ValueError for other bytes."""
     while len(buffer) >= 4:
         end = 4 + int.from_bytes(buffer[:4], "little")
         if end <= len(buffer) and (answer := heard(bytes(buffer[4:end]), Answer)) is not None:
@@ -116,7 +116,7 @@ def answers(buffer: bytearray) -> Iterator[Answer]:
 
 
 def tune(connection: socket.socket) -> None:
-    """Options of both ends: no call waits, no delay of small frames, and the kernel's watch over a silent peer."""
+    """Set the socket options of both ends: non-blocking, no delay of small frames, and keep-alives."""
     connection.setblocking(False)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
@@ -129,13 +129,13 @@ def tune(connection: socket.socket) -> None:
 _HELLO_LIMIT_S: Final = 5.0
 _RETIRE_LIMIT_S: Final = 2.0
 _STRANGERS_MAX: Final = 64
-"""Connections that have not greeted yet. The oldest of them makes room: one of ours greets at once."""
+"""The most connections without a hello. Beyond it the oldest is closed; a real writer sends its hello at once."""
 _BIN: Final = memoryview(bytearray(1 << 20))
-"""What is thrown away is received into this, by all threads; nobody reads it."""
+"""All threads receive discarded bytes into this buffer, which is never read."""
 
 
 class _Invalid(Exception):
-    """What a writer has sent ends its connection. reason: one of ``discards.REASONS``."""
+    """A writer has sent something invalid, which ends its connection. reason: one of ``discards.REASONS``."""
 
     def __init__(self, reason: str, detail: object) -> None:
         super().__init__(str(detail))
@@ -184,31 +184,40 @@ class Receiver:
             undo.callback(self.left, lane)
             with self._lock:
                 self._open[lane] = None
-                strangers = [other for other in self._open if not other.node]
-            if len(strangers) > _STRANGERS_MAX:
-                strangers[0].end(_RETIRE_LIMIT_S)
+                unidentified = [other for other in self._open if not other.node]
+            if len(unidentified) > _STRANGERS_MAX:
+                unidentified[0].end(_RETIRE_LIMIT_S)
             lane.thread.start()
             undo.pop_all()
 
     # --- called by lanes ---------------------------------------------------------------------------
 
     def admit(self, lane: Lane, hello: Hello) -> str | None:
-        """Why this writer is not let in, or None. Its older connection is ended first: a welcome proves it quiet."""
+        """Admit a writer, or return why not. Its older connection is ended first, so admission proves
+        that one quiet.
+        """
         with self._lock:
             refusal = refusal_of(hello, (self.secret_of(hello.node), self.cookie))
             if refusal is not None:
                 return refusal
-            his = {other: said for other, said in self._lanes.items() if said.node == hello.node}
-            if any(said.epoch == hello.epoch and said.writer != hello.writer for said in his.values()):
+            same_node = {
+                other: other_hello for other, other_hello in self._lanes.items() if other_hello.node == hello.node
+            }
+            if any(
+                other_hello.epoch == hello.epoch and other_hello.writer != hello.writer
+                for other_hello in same_node.values()
+            ):
                 return "another engine of this name and epoch is writing: give each a name, or an epoch, of its own"
             self._lanes[lane] = hello
         place = (hello.epoch, hello.connection)
-        older = [other for other, said in his.items() if (said.epoch, said.connection) == place]
+        older = [
+            other for other, other_hello in same_node.items() if (other_hello.epoch, other_hello.connection) == place
+        ]
         is_quiet = not self.closing and all(other.end(_RETIRE_LIMIT_S) for other in older)
         return None if is_quiet else "the owner is closing, or this writer's last connection"
 
     def secret_of(self, node: str) -> bytes:
-        """What admits this writer, and under no other name."""
+        """The secret that admits a writer under this name only."""
         return hmac.digest(self.cookie, node.encode(), "sha256")[:SECRET_BYTES]
 
     def left(self, lane: Lane) -> None:
@@ -232,7 +241,7 @@ class Receiver:
             lane.stop_placing(incarnation)
 
     def close(self, limit_s: float) -> None:
-        """End all connections, and only then the listener: whoever is refused knows that nothing is placed any more."""
+        """End all connections, and only then the listener, so a refused connection proves that nothing is placed."""
         self.closing = True
         until_s = time.monotonic() + limit_s
         with self._lock:
@@ -248,7 +257,7 @@ class Receiver:
 
 
 class Lane(ABC):
-    """One connection of one writer, with its thread. node, memory: what the writer has said, once it was let in."""
+    """One connection of one writer, and its thread. node, memory: from the writer's hello, once it is admitted."""
 
     def __init__(self, receiver: Receiver, connection: socket.socket) -> None:
         self._receiver = receiver
@@ -336,16 +345,17 @@ class Lane(ABC):
 
     @abstractmethod
     def _place(self, ranges: Copies, regions: Integers, room: Incarnation | None) -> str | None:
-        """Place the bytes of a frame behind the gate, while their incarnation ``_may_place``; without one, nothing.
+        """Place a frame's bytes while holding the gate, as long as ``_may_place(room)``; none if ``room`` is None.
+
         Returns why not all of them were placed, or None.
         """
 
     def _may_place(self, room: Incarnation) -> bool:
-        """Is it still accepted? Asked behind the gate."""
+        """Whether the incarnation is still accepted. Call it while holding the gate."""
         return room in self._receiver.accepted and not self._ending
 
     def _hear(self, form: type[M], limit_s: float | None) -> M:
-        """The next message. Raises _Invalid for what is none of this form."""
+        """Receive the next message. Raises _Invalid unless it has this type."""
         length = int.from_bytes(self._take(4, limit_s), "little")
         message = heard(self._take(length, STALL_S), form) if length <= MESSAGE_BYTES_MAX else None
         if message is None:
@@ -353,7 +363,7 @@ class Lane(ABC):
         return message
 
     def _take(self, nbytes: int, limit_s: float | None) -> bytes:
-        """Exactly so many bytes; the wait for the first of them has no limit when ``limit_s`` is None."""
+        """Receive exactly ``nbytes``. With ``limit_s=None``, the wait for the first byte has no limit."""
         buffer = bytearray(nbytes)
         got = 0
         while got < nbytes:
@@ -366,8 +376,8 @@ class Lane(ABC):
         return got
 
     def _received(self, views: list[memoryview]) -> int | None:
-        """How many bytes have come into these; None when none were there. Tried before any wait: each system call
-        gives the interpreter's lock away, and beside a busy engine that costs milliseconds.
+        """Receive into these buffers without waiting; None if no bytes are there. It is tried before any wait, since
+        each system call releases the GIL, which costs milliseconds beside a busy engine.
         """
         try:
             got = 0 if self._ending else self._connection.recvmsg_into(views)[0]
@@ -399,7 +409,7 @@ class ReceivingLane(Lane):
         payload = Payload(addresses, ranges.nbytes, regions, self._bounces)
         while payload.left:
             with self._gate:
-                self._stop[0] = 0  # before the look: whoever revokes sets it afterwards
+                self._stop[0] = 0  # before the check: ``revoke`` sets it after withdrawing the room
                 if room is None or not self._may_place(room):
                     break
                 payload.move(self._connection, False, self._stop)

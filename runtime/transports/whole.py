@@ -106,7 +106,7 @@ def planned(copies: Copies | CompactCopies, source: Space, target: Space) -> Pla
         checked = memcpy.compiled.check_plan(*packed, source.table, target.table)
         if checked is not None:
             return WholePlan(checked[0], checked[1], packed, source, target)
-    return _in_python(copies, source, target)  # which also says what is wrong
+    return _in_python(copies, source, target)  # which also raises the precise error
 
 
 def _in_python(copies: Copies | CompactCopies, source: Space, target: Space) -> Planned:

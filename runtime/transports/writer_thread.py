@@ -1,9 +1,9 @@
-"""What all transports have in common: a thread for each owner that performs the writes to it in the order posted, what
-may be registered and posted, and the lives of those written to.
+"""The base of the built-in transports: registration, posting, and one thread per owner that performs its writes in
+order.
 
-A transport says how its memory becomes known (``_export``), how an owner is reached (``_reach``), and how it ends. The
-thread sleeps on an eventfd beside what it has to hear, so that a submit, an abort or the end of the transport
-is noticed at once and costs nothing meanwhile.
+A subclass registers memory (``_export``), connects to an owner (``_reach``) and shuts down (``_close``). The thread
+sleeps on an eventfd together with its connection, so it notices a submit, an abort or a close at once, and costs
+nothing while idle.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ _ONE: Final = ctypes.c_uint64(1)
 
 
 def accept(listener: socket.socket) -> socket.socket | None:
-    """The next connection, kept from children; None when there is none to have now."""
+    """Accept a connection that forked children will not keep. Returns None if none is available now."""
     try:
         return keep_from_children(listener.accept()[0])
     except OSError as error:
@@ -49,30 +49,32 @@ def accept(listener: socket.socket) -> socket.socket | None:
 
 
 def pause_s(begun_s: float) -> float:
-    """How long to wait before the next look at what was begun then: a share of the time that it has taken so far, so
-    that the end is seen soon, and never a busy loop: on few cores that starves an engine's own threads.
+    """The pause before the next poll of work that began at ``begun_s``: a fraction of its duration so far. The end is
+    noticed soon, but without a busy loop, which would starve the engine's threads on few cores.
     """
     return min(0.002, max(0.00002, (time.monotonic() - begun_s) / 16))
 
 
 QUEUE_MAX: Final = 4096
-"""Writes that wait for one thread; more are refused."""
+"""How many writes may be queued for one owner. Further ones fail."""
 
 
 PAUSE_LOST_S: Final = 0.1
-"""Between two looks at what is in flight where all of it belongs to writes that have failed."""
+"""The polling interval while all parts in flight belong to failed writes."""
 
 
 class Refused(Exception):
-    """The engine was given nothing of this part, or it is proven to be at rest. One line: why."""
+    """A part has failed, and provably moves no bytes: it was never started, or has stopped. The message
+    is the reason.
+    """
 
 
 class Broken(Exception):
-    """The engine gave up a part and may still be placing bytes of it. One line: what it said."""
+    """The transfer library has failed a part, and may still be placing its bytes. The message is its error."""
 
 
 class _Flight(NamedTuple):
-    """A part that the engine holds, and since when."""
+    """A part in flight, and when it began."""
 
     write: Write
     ticket: Any
@@ -80,17 +82,19 @@ class _Flight(NamedTuple):
 
 
 class Peer(ABC):
-    """An owner as its writers see it: its offset space, the writes to it in the order posted, and the thread that gives
-    them, part by part, to what moves the bytes: memmove, a connection, or an engine. A subclass says how, in ``begin``,
-    ``landed`` and ``close``. The thread begins with the first write and ends once ``_gone`` says why no further one is
-    taken.
+    """A writer's view of one owner: its offset space, its queue of writes, and the thread that performs them part by
+    part.
 
-    owner: how reasons name it. parts: cuts a write's plan into what is given at once. depth: so many parts may be under
-    way.
+    A subclass moves the bytes, in ``begin``, ``landed`` and ``close``. The thread starts with the first write, and ends
+    once ``_gone`` holds the reason why no further write is taken.
+
+    * name, owner: the thread's name, and the owner's name in failure reasons.
+    * parts: cuts a write's plan into parts.
+    * depth: how many parts may be in flight at once.
     """
 
     generation = 0
-    """Which of the owner's ways into its memory this is (``generations.py``)."""
+    """The generation of the owner's agent that this peer writes to (``generations.py``)."""
 
     def __init__(
         self,
@@ -118,14 +122,14 @@ class Peer(ABC):
         self._broken: list[Write] = []
         self._is_written_off = False
 
-    # --- what a subclass says; called by the thread only. What it raises, ``Refused`` excepted, counts as ``Broken``.
+    # --- for subclasses; only the thread calls these. Any exception but ``Refused`` counts as ``Broken``.
 
     @abstractmethod
     def begin(self, part: Any, tag: Tag) -> Any:
-        """Give one part, and return its ticket. May block. The first one connects."""
+        """Start one part, and return its ticket. May block. The first call connects."""
 
     def landed(self, ticket: Any) -> bool:
-        """Is the part placed, every byte, for certain? Does not block. True where ``begin`` has waited for it."""
+        """Whether every byte of the part is certainly placed. Never blocks. True if ``begin`` has waited for it."""
         return True
 
     def interrupt(self, reason: str) -> bool:
@@ -133,12 +137,12 @@ class Peer(ABC):
         return False
 
     def close(self) -> None:  # noqa: B027  # optional
-        """After the last part, and only if every part has landed: an engine must not lose what it still works on."""
+        """Release the connection. Called only once every part has landed, so the library loses nothing that it uses."""
 
     # -----------------------------------------------------------------------------------------------
 
     def check(self, plan: Planned) -> None:  # noqa: B027  # optional
-        """Raises BadRange for a write that this owner cannot take, though it is inside its regions."""
+        """Raise BadRange for a write that this owner cannot take, although it is inside its regions."""
 
     def submit(self, write: Write) -> None:
         """Queue a write; it fails at once when the owner is known to be gone or the queue is full."""
@@ -154,14 +158,14 @@ class Peer(ABC):
             self._writes.fail(write, reason)
 
     def nudge(self) -> None:
-        """Something that the thread looks at has changed."""
+        """Wake the thread, because a write's state has changed."""
         with self._lock:
             if self._wake >= 0:
                 _WITH_GIL.eventfd_write(self._wake, _ONE)
 
     def end(self, reason: str, linger_s: float = math.inf) -> None:
-        """No further write is taken. What is in flight fails now, and is watched until it lands, or so long. Does not
-        wait (``join``).
+        """Take no more writes. Those in flight fail now, and are polled until they land, for at most ``linger_s``. Does
+        not wait; see ``join``.
         """
         self._until_s = time.monotonic() + linger_s
         self._take_no_more(reason)
@@ -169,7 +173,7 @@ class Peer(ABC):
         self._fail_all()
 
     def write_off(self, reason: str) -> None:
-        """The owner has closed this way into its memory. No write can place a byte, so all of them have drained."""
+        """Fail all writes as drained: the owner has closed this generation, so none can place a byte."""
         self._is_written_off = True
         self.end(reason, 0)
         if self._thread is not None and not self._thread.is_alive():
@@ -187,13 +191,13 @@ class Peer(ABC):
         return (self._thread is None or not self._thread.is_alive()) and self.holds <= self._dropped
 
     def _fail_all(self) -> None:
-        """Said by whoever ends it, too: an engine may be holding the thread."""
+        """Fail all writes. ``end`` calls this too, since the thread may be blocked in the library."""
         current = [] if self._current is None else [self._current]
         writes = [*self._queue, *current, *(flight.write for flight in self._flying), *self._broken]
         self._writes.fail_each(writes, str(self._gone), drained=self._is_written_off)
 
     def _begin(self) -> str | None:
-        """See that there is a thread. Why there can be none now, or None."""
+        """Start the thread if necessary. Returns why that failed, or None."""
         if self._wake >= 0:
             return None
         thread = threads.Thread(self._name, self._run)
@@ -258,8 +262,8 @@ class Peer(ABC):
             self._wait(None, 0, PAUSE_LOST_S if self._flying else None)
 
     def _begin_next(self) -> bool:
-        """Give the engine the next part, if it may hold one more. What a failed write left in flight does not count: it
-        must not keep later ones waiting.
+        """Start the next part, if ``depth`` allows. Parts of failed writes do not count, so they block
+        no later write.
         """
         write = self._current
         if write is None:
@@ -295,7 +299,7 @@ class Peer(ABC):
             return None
 
     def _look(self) -> bool:
-        """Which parts have landed? True if any is over."""
+        """Poll the parts in flight. Returns True if any has ended."""
         count, left, still = len(self._flying), deque(self._flying), []
         try:
             while left:
@@ -349,10 +353,7 @@ P = TypeVar("P", bound=Peer)
 
 
 class PostingTransport(ABC, Generic[P]):
-    """One side of the data path of one process: see ``interface.Transport``.
-
-    form: what its descriptors hold.
-    """
+    """The base of the built-in transports; see ``interface.Transport``. form: the type of its descriptors' body."""
 
     name: str
     caps: Caps
@@ -370,26 +371,26 @@ class PostingTransport(ABC, Generic[P]):
         self._closed = False
         self._select_device: Callable[[], None] | None = None
 
-    # -- what a transport says of itself
+    # -- for subclasses
 
     @abstractmethod
     def _export(self, regions: Sequence[Region]) -> Body:
-        """Make memory known; the body of the descriptor. Raises TransportError."""
+        """Register the memory, and return the body of the descriptor. Raises TransportError."""
 
     @abstractmethod
     def _reach(self, body: Any) -> P:
-        """The owner that this descriptor is of. Does not wait for it."""
+        """Create the peer for an owner's descriptor, without waiting for a connection."""
 
     def _decode(self, descriptor: bytes, node: str, epoch: int) -> Body:
         return decode(self.name, descriptor, self.form, node, epoch)
 
     def _retire(self, peer: P, reason: str) -> None:
-        """That life is over: nothing more is begun for it, and what waits fails."""
+        """Stop writing to a peer, and fail its queued writes."""
         peer.end(reason)
         self._ended = [other for other in [*self._ended, peer] if not other.join(0)]
 
     def _start(self, peer: P, tag: Tag, plan: Planned) -> int:
-        """Begin a write of at least one range, all of them checked; its handle."""
+        """Start a write of one or more checked ranges, and return its handle."""
         write = self.writes.add(Write(tag, plan))
         with threads.starting_with(self._select_device):
             peer.submit(write)
@@ -407,7 +408,7 @@ class PostingTransport(ABC, Generic[P]):
     # -- the interface of transports
 
     def register(self, regions: Sequence[Region]) -> bytes:
-        """Make this process's memory known; once. Raises TransportError."""
+        """Register this process's memory, once, and return its descriptor. Raises TransportError."""
         if self._closed:
             raise TransportError(f"{self.name}: the transport is closed: create a new one")
         if self.regions:
@@ -434,7 +435,7 @@ class PostingTransport(ABC, Generic[P]):
         return self.descriptor
 
     def invite(self, node: str, incarnation: Incarnation) -> bytes:
-        """Whoever has the descriptor can write to all that is registered."""
+        """Return the one descriptor, which gives access to all registered memory."""
         return self.descriptor
 
     def connect(self, descriptor: bytes, node: str, epoch: int) -> P:
@@ -449,18 +450,20 @@ class PostingTransport(ABC, Generic[P]):
 
     @property
     def peers(self) -> list[P]:
-        """All that may be written to."""
+        """All connected peers."""
         return [peer for peers in self._instances.values() for peer in peers.values()]
 
     def accept(self, incarnation: Incarnation, allows: Allows) -> None:
-        """Nothing: whoever has the owner's descriptor can write to all of its memory."""
+        """No-op: the descriptor gives access to all of the owner's memory."""
 
     def revoke(self, incarnation: Incarnation) -> bool:
-        """False: who has been given an owner's memory cannot be kept out."""
+        """Return False: a one-sided writer cannot be kept out of memory that it was given."""
         return False
 
     def fence(self, node: str, epoch: int) -> bool:
-        """Who places the bytes itself need not know: it refuses them. Nobody sees the end of another who does."""
+        """True if the owner places the bytes, since it can reject them. The end of a one-sided writer is
+        not visible.
+        """
         return not self.caps.one_sided
 
     def let_go(self, node: str) -> None:
@@ -488,11 +491,11 @@ class PostingTransport(ABC, Generic[P]):
         return self._start(peer, tag, plan)
 
     def poll(self, handle: int) -> Progress:
-        """How a write stands. KeyError for a handle that is not known."""
+        """Return the state of a write. Raises KeyError for an unknown handle."""
         return self.writes.poll(handle)
 
     def abort(self, handle: int) -> None:
-        """Ask for the end of a write: a request, never a proof."""
+        """Ask a write to stop. This does not prove that it has."""
         if self.writes.abort(handle):
             for peer in self.peers:
                 peer.nudge()
