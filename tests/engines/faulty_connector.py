@@ -9,9 +9,8 @@ import os
 from pathlib import Path
 
 from kvpoll.engines import identity
-from kvpoll.engines.vllm import caches as vllm_caches
+from kvpoll.engines.vllm import caches, params
 from kvpoll.engines.vllm import connector as vllm
-from kvpoll.engines.vllm import params as vllm_params
 from kvpoll.engines.vllm.connector import KvpollConnector
 from kvpoll.runtime import DecodeEndpoint, DecodeTransfer, PrefillEndpoint, PrefillTransfer
 from kvpoll.runtime.metrics_export import Exporter
@@ -20,8 +19,8 @@ from kvpoll.staging.servers.server import DELAY
 __all__ = ["KvpollConnector"]
 
 TARGETS = [
-    (vllm_params, "read"), (vllm_params, "for_decode"), (KvpollConnector, "_awaits_blocks"), (identity, "digest"),
-    (vllm_caches.Caches, "pages"), (PrefillEndpoint, "admit"), (DecodeEndpoint, "admit"), (PrefillTransfer, "computed"),
+    (params, "read"), (params, "for_decode"), (KvpollConnector, "_awaits_blocks"), (identity, "digest"),
+    (caches.Caches, "pages"), (PrefillEndpoint, "admit"), (DecodeEndpoint, "admit"), (PrefillTransfer, "computed"),
     (PrefillTransfer, "send"), (PrefillTransfer, "release"), (DecodeTransfer, "publish"), (DecodeTransfer, "commit"),
     (DecodeEndpoint, "progressed"), (vllm, "snapshot"), (Exporter, "apply"),
 ]  # fmt: skip

@@ -16,11 +16,7 @@ import multiprocess_metrics  # noqa: F401
 from sglang.srt.runtime_context import get_disagg, get_parallel
 
 from kvpoll.engines.sglang import backend as sglang
-from kvpoll.engines.sglang import caches as sglang_caches
-from kvpoll.engines.sglang import quarantine as sglang_quarantine
-from kvpoll.engines.sglang import recompute as sglang_recompute
-from kvpoll.engines.sglang import releases as sglang_releases
-from kvpoll.engines.sglang import stages as sglang_stages
+from kvpoll.engines.sglang import caches, quarantine, recompute, releases, stages
 from kvpoll.runtime import DecodeEndpoint, PrefillEndpoint
 from kvpoll.runtime.endpoint import Endpoint
 from kvpoll.runtime.transfer import DecodeTransfer, PrefillTransfer, Transfer
@@ -45,7 +41,7 @@ def raising(name: str, function: Any) -> Any:
     return call
 
 
-def raising_store(parallel: Any, make: Any = sglang_releases.stage_store) -> Any:
+def raising_store(parallel: Any, make: Any = releases.stage_store) -> Any:
     store = make(parallel)
     store.get, store.collect = raising("report", store.get), raising("collect", store.collect)
     return store
@@ -58,16 +54,16 @@ for owner, names in (
     (PrefillEndpoint, "admit"),
     (DecodeEndpoint, "admit"),
     (Endpoint, "progressed"),
-    (sglang_caches.Rows, "read write"),
+    (caches.Rows, "read write"),
     (sglang, "prompt_digest snapshot"),
     (sglang.Sender, "_total_bytes"),
-    (sglang_quarantine.Quarantine, "watch"),
-    (sglang_quarantine, "free_in_group"),
-    (sglang_recompute, "_post"),
-    (sglang_stages.Verdicts, "merge"),
+    (quarantine.Quarantine, "watch"),
+    (quarantine, "free_in_group"),
+    (recompute, "_post"),
+    (stages.Verdicts, "merge"),
 ):
     for each in names.split():
         setattr(owner, each, raising(each, getattr(owner, each)))
 Transfer.pages_free = property(raising("pages_free", Transfer.pages_free.fget))
-sglang_quarantine.copy = SimpleNamespace(copy=raising("copy", sglang_quarantine.copy.copy))
-sglang_releases.stage_store = raising_store
+quarantine.copy = SimpleNamespace(copy=raising("copy", quarantine.copy.copy))
+releases.stage_store = raising_store

@@ -3,7 +3,7 @@
 import probed_sender  # noqa: F401
 from sglang.srt.model_executor import model_runner
 
-from kvpoll.engines.sglang import caches as sglang_caches
+from kvpoll.engines.sglang import caches
 
 model_runner.adjust_config_with_unaligned_cpu_tp = lambda config, *_: config
-sglang_caches.PADDING_DEVICES = ()
+caches.PADDING_DEVICES = ()

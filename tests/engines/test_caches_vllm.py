@@ -13,7 +13,7 @@ import threading
 from collections.abc import Callable, Iterator
 from importlib.util import find_spec
 from pathlib import Path
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
 from unittest import mock
 
@@ -30,7 +30,7 @@ from vllm_without_model import UNWRITTEN, Engine, Pair
 
 from kvpoll.engines import identity
 from kvpoll.engines.vllm import caches as vllm_caches
-from kvpoll.engines.vllm import internals as vllm_internals
+from kvpoll.engines.vllm import internals
 from kvpoll.runtime import Layout
 from kvpoll.runtime.metrics_export import Exporter
 from kvpoll.runtime.pools.layout import mismatch
@@ -238,7 +238,7 @@ def test_a_transport_that_registers_memory_is_opened_again_after_sleep(
     start: Start, transport: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The hooks are called as vLLM's GPU worker calls them. tcp stands in for such a transport where NIXL is missing."""
-    monkeypatch.setattr(vllm_internals, "IN_PROCESS", ())
+    monkeypatch.setattr(internals, "IN_PROCESS", ())
     pair, counter = start(CASES["dsa-mtp-tp2-to-tp1"], transport=transport), mock.MagicMock()
     exporter = Exporter()
     monkeypatch.setattr(exporter, "_create", lambda *about: counter)
@@ -278,8 +278,9 @@ def released(path: str, monkeypatch: pytest.MonkeyPatch) -> Any:
 @pytest.mark.parametrize("name", ["dsa-mtp-tp2-to-tp1", "minimax-m3-eagle-tp2-to-tp1", "kimi-k3-tp2-to-tp1"])
 def test_the_layouts_fit_those_of_release_64d13b9(start: Start, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each release reads the other's layout from bytes, as prefill does, and both have the same page numbers."""
+    monkeypatch.setitem(sys.modules, "kvpoll.compat.runtime", SimpleNamespace(ReleasedLayout=object))  # a mere mixin
     old, old_caches = (
-        released(each, monkeypatch) for each in ("runtime/pools/layout.py", "src/kvpoll/engines/vllm/caches.py")
+        released(each, monkeypatch) for each in ("runtime/pools/layout.py", "src/kvpoll/engines/vllm_caches.py")
     )
     rank = start(CASES[name]._replace(tp=(2, 2))).prefill.ranks[0]
     arguments = rank.tensors, rank.config, rank.connector._kv_cache_config, identity.Identity("", ()), (0, 2)

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from kvpoll.engines.sglang import dynamo as dynamo_sglang
+from kvpoll.engines.sglang import dynamo
 from kvpoll.spec.source import BadInput
 
 
@@ -31,7 +31,7 @@ def test_dynamo_publishes_a_host_on_which_kvpoll_listens(
     given: dict[str, Any], variable: str | None, published: str | None
 ) -> None:
     os.environ.update({"SGLANG_HOST_IP": variable} if variable else {})
-    dynamo_sglang.publish_host(given, None)
+    dynamo.publish_host(given, None)
     assert os.environ.get("SGLANG_HOST_IP") == published
 
 
@@ -40,10 +40,10 @@ def test_another_host_is_refused_with_the_remedy(source: str) -> None:
     os.environ.update({source: "192.0.2.1"} if "HOST_IP" in source else {})
     says = rf"to 192\.0\.2\.1 \({source}\), but kvpoll listens on 127\.0\.0\.1; .* secret_file and token_file"
     with pytest.raises(BadInput, match=says):
-        dynamo_sglang.publish_host({}, None if "HOST_IP" in source else "192.0.2.1:5000")
+        dynamo.publish_host({}, None if "HOST_IP" in source else "192.0.2.1:5000")
 
 
 def test_without_dynamo_the_launcher_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(dynamo_sglang, "find_spec", lambda name: None)
+    monkeypatch.setattr(dynamo, "find_spec", lambda name: None)
     with pytest.raises(SystemExit, match=r"pip install 'ai-dynamo\[sglang\]'"):
-        dynamo_sglang.main()
+        dynamo.main()

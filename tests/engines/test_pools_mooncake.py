@@ -28,9 +28,8 @@ from sglang.srt.mem_cache.memory_pool import HybridLinearKVPool, MambaPool
 
 from kvpoll.engines import identity
 from kvpoll.engines.sglang import backend as sglang
-from kvpoll.engines.sglang import caches as sglang_caches
+from kvpoll.engines.sglang import caches, plugin
 from kvpoll.engines.sglang import groups as sglang_groups
-from kvpoll.engines.sglang import plugin as sglang_plugin
 from kvpoll.runtime.pools.layout import mismatch
 from kvpoll.runtime.pools.plan import Copier
 from kvpoll.testing import BackendClasses, BackendConformance, sglang_rank
@@ -122,7 +121,7 @@ def memories(args):
     names = ["kv", *(f"{kind.value} {at}" for at, kind in enumerate(args.state_types))]
     lists = zip([args.kv_data_ptrs, *args.state_data_ptrs], [args.kv_data_lens, *args.state_data_lens], strict=True)
     return {
-        name: [sglang_caches.memory(*each, "cpu").numpy() for each in zip(*columns, strict=True)]
+        name: [caches.memory(*each, "cpu").numpy() for each in zip(*columns, strict=True)]
         for name, columns in zip(names, lists, strict=True)
     }
 
@@ -148,7 +147,7 @@ class Pools(BackendConformance):
         for buffer in itertools.chain(*memories(args).values()):
             buffer[:] = rng.integers(1, 256, len(buffer), np.uint8) * (mode.value == "prefill")
         if self.backend == "kvpoll":
-            sglang_plugin.register()
+            plugin.register()
             import_module("sglang.srt.plugins.hook_registry").HookRegistry.apply_hooks()
             import_module("sglang_probe").lose(lambda: self.lost)
         else:
@@ -156,7 +155,7 @@ class Pools(BackendConformance):
             engine = import_module("sglang.srt.distributed.device_communicators.mooncake_transfer_engine")
             engine.init_mooncake_transfer_engine("127.0.0.1", 0, None)
         manager = self.classes().manager(args, mode, server_args, bool(args.mla_compression_ratios))
-        manager.rows = sglang_caches.Rows(args, "cpu")
+        manager.rows = caches.Rows(args, "cpu")
         return manager
 
 

@@ -39,12 +39,12 @@ def test_another_release_is_checked_before_the_connector_is_imported() -> None:
     code = """
 import sys, vllm, vllm.v1.request, vllm.distributed.parallel_state as state
 vllm.__version__ = "0.99.0"
-from kvpoll.engines.vllm import releases as vllm_releases
-vllm_releases.check()
+from kvpoll.engines.vllm import releases
+releases.check()
 del state.get_pp_group, vllm.v1.request.RequestStatus._member_map_["FINISHED_STOPPED"]
 type.__delattr__(vllm.v1.request.RequestStatus, "FINISHED_STOPPED")
 sys.modules["vllm.v1.core.sched.interface"] = None
-import kvpoll.engines.vllm
+from kvpoll.engines.vllm import KvpollConnector
 """
     environment = os.environ | {"VLLM_LOGGING_LEVEL": "WARNING"}
     done = subprocess.run([sys.executable, "-P", "-c", code], env=environment, capture_output=True, text=True)

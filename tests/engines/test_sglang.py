@@ -304,13 +304,13 @@ def test_a_hook_that_sglang_skips_is_refused(monkeypatch: pytest.MonkeyPatch) ->
     """SGLang's registry silently skips a function that it has already hooked for another plugin."""
     from sglang.srt.plugins.hook_registry import HookRegistry
 
-    from kvpoll.engines.sglang import hooks as sglang_hooks
+    from kvpoll.engines.sglang import hooks
     from kvpoll.spec.source import BadInput
 
     monkeypatch.setattr(HookRegistry, "_hooks", defaultdict(list))
-    monkeypatch.setattr(HookRegistry, "_patched", {f"sglang.srt.{sglang_hooks.RELEASE_KV}"})
+    monkeypatch.setattr(HookRegistry, "_patched", {f"sglang.srt.{hooks.RELEASE_KV}"})
     with pytest.raises(BadInput, match=r"did not apply kvpoll's hooks to mem_cache\.common\.release_kv_cache"):
-        sglang_hooks.install({sglang_hooks.RELEASE_KV: print})
+        hooks.install({hooks.RELEASE_KV: print})
 
 
 def test_a_defect_of_kvpoll_costs_one_request_and_no_server() -> None:
@@ -356,8 +356,7 @@ def test_sglang_is_as_the_adapter_knows_it() -> None:
     from sglang.srt.disaggregation.base import conn
     from sglang.srt.managers import disagg_service, scheduler
 
-    from kvpoll.engines.sglang import hooks as sglang_hooks
-    from kvpoll.engines.sglang import releases as sglang_releases
+    from kvpoll.engines.sglang import hooks, releases
     from kvpoll.engines.sglang.backend import CLASSES
     from kvpoll.runtime import KVPoll
 
@@ -368,7 +367,7 @@ def test_sglang_is_as_the_adapter_knows_it() -> None:
     assert list(inspect.signature(utils.get_kv_class).parameters) == ["transfer_backend", "class_type"]
     assert "kv_bootstrap_server_class(\n            host=" in inspect.getsource(disagg_service)
     bases = (conn.BaseKVManager, conn.BaseKVSender, conn.BaseKVReceiver, conn.BaseKVBootstrapServer)
-    sglang_releases.check()
+    releases.check()
     for loop in ("normal", "overlap"):  # the quarantine is checked there, once per step
         for side in ("prefill", "decode"):
             step = inspect.getsource(getattr(scheduler.Scheduler, f"event_loop_{loop}_disagg_{side}"))
@@ -382,4 +381,4 @@ def test_sglang_is_as_the_adapter_knows_it() -> None:
     asked = set(re.findall(r"\b(?:disagg_kv_sender|kv_receiver|kv_manager|kv_mgr|sender)\.(?=(\w+))", modules))
     own = "".join(inspect.getsource(inspect.getmodule(CLASSES[each])) for each in ("manager", "sender"))
     has = {name for name in asked if f"self.{name}" in own or any(hasattr(each, name) for each in CLASSES.values())}
-    assert asked - has - {*sglang_hooks.WAIT_EVENTS} == NOT_ASKED_OF_US ^ DIFFERING.get(version.__version__, set())
+    assert asked - has - {*hooks.WAIT_EVENTS} == NOT_ASKED_OF_US ^ DIFFERING.get(version.__version__, set())

@@ -199,15 +199,15 @@ def test_an_argument_of_a_newer_sglang_fails_the_request_by_name() -> None:
 
 def test_a_quarantined_release_that_raises_spares_the_others_and_sglangs_leak_check() -> None:
     """An idle scheduler that misses pages exits."""
-    from kvpoll.engines.sglang import hooks as sglang_hooks
+    from kvpoll.engines.sglang import hooks
     from kvpoll.engines.sglang.quarantine import Quarantine
 
     quarantine, release = Quarantine(None), mock.Mock(side_effect=[RuntimeError("injected"), None])
     for _ in range(2):
         quarantine.watch(req := mock.Mock(), SimpleNamespace(needs_quarantine=True, pages_free=True))
-        quarantine.hooks[sglang_hooks.RELEASE_KV](release, req, mock.Mock(claim_kv_row=lambda req: False))
+        quarantine.hooks[hooks.RELEASE_KV](release, req, mock.Mock(claim_kv_row=lambda req: False))
     with mock.patch("torch.distributed.get_world_size", return_value=1):
         quarantine.release_free()
         quarantine.release_free()
     assert release.call_count == 2
-    assert not quarantine.hooks[sglang_hooks.IS_FULLY_IDLE](lambda *_: True, None)
+    assert not quarantine.hooks[hooks.IS_FULLY_IDLE](lambda *_: True, None)

@@ -20,8 +20,7 @@ import pytest
 if find_spec("sglang") is None:
     pytest.skip("needs SGLang: make test-sglang", allow_module_level=True)
 
-from kvpoll.engines.sglang import plugin as sglang_plugin
-from kvpoll.engines.sglang import releases as sglang_releases
+from kvpoll.engines.sglang import plugin, releases
 from kvpoll.spec.source import BadInput
 from kvpoll.staging.cluster.launcher import free_port
 from kvpoll.staging.servers.server import prompt
@@ -30,8 +29,8 @@ from kvpoll.staging.servers.sglang import SGLang
 
 def manager_class() -> Any:
     """Ask the plugin for its manager, as the scheduler of a new process does."""
-    sglang_plugin._classes.cache_clear()
-    return sglang_plugin.kv_class(print, SimpleNamespace(value="kvpoll"), SimpleNamespace(value="manager"))
+    plugin._classes.cache_clear()
+    return plugin.kv_class(print, SimpleNamespace(value="kvpoll"), SimpleNamespace(value="manager"))
 
 
 def own_log(caplog: pytest.LogCaptureFixture) -> list[str]:
@@ -49,7 +48,7 @@ def test_only_an_untested_release_gets_a_warning(
     caplog.set_level(logging.WARNING)
     assert manager_class().__name__ == "Manager" and own_log(caplog) == []
     monkeypatch.setattr("sglang.__version__", "0.5.22")
-    sglang_releases.check_plugin()
+    releases.check_plugin()
     assert own_log(caplog) == [], "a server with another backend"
     assert manager_class().__name__ == "Manager"
     (warning,) = own_log(caplog)
@@ -61,8 +60,8 @@ def test_missing_internals_are_refused_by_name_before_the_adapter_is_imported(mo
     from sglang.srt.managers.scheduler import Scheduler
     from sglang.srt.mem_cache import common
 
-    for name in ("sglang", "sglang_transfers"):
-        monkeypatch.delitem(sys.modules, f"kvpoll.engines.{name}", raising=False)
+    for name in ("backend", "transfers"):
+        monkeypatch.delitem(sys.modules, f"kvpoll.engines.sglang.{name}", raising=False)
     monkeypatch.delattr(conn, "BaseKVManager")
     monkeypatch.delattr(Scheduler, "ingest_requests")
     monkeypatch.setattr(common, "release_kv_cache", lambda tree_cache, req: None)
@@ -89,7 +88,7 @@ def test_a_renamed_attribute_is_refused(monkeypatch: pytest.MonkeyPatch, old: st
     source = inspect.getsource
     monkeypatch.setattr(inspect, "getsource", lambda each: source(each).replace(old, new))
     with pytest.raises(BadInput, match=says):
-        sglang_releases.check()
+        releases.check()
 
 
 class BackendWithMethod(Enum):
@@ -112,7 +111,7 @@ def test_a_plugin_that_cannot_run_logs_why_and_hooks_nothing(
         monkeypatch.delattr(choices, "add_disagg_transfer_backend_choices")
     else:
         monkeypatch.setattr(utils, "TransferBackend", BackendWithMethod)
-    sglang_plugin.register()
+    plugin.register()
     (error,) = own_log(caplog)
     assert ("backend_choices is missing" if change == "missing import" else "not a plain Enum") in error
     assert HookRegistry._hooks == {}
@@ -130,9 +129,9 @@ def test_the_hooks_of_the_plugin_only_pass_on_the_calls_of_another_backend(monke
         SimpleNamespace(owner=1),
         SimpleNamespace(parallel_sample_num=2),
     )
-    assert sglang_plugin.kv_class(original, nixl, None, new=1) == ((nixl, None), {"new": 1})
-    assert sglang_plugin.note_pool(original, None, storage=pool) == ((None,), {"storage": pool})
-    assert sglang_plugin.refuse_samples(original, samples) == ((samples,), {})
+    assert plugin.kv_class(original, nixl, None, new=1) == ((nixl, None), {"new": 1})
+    assert plugin.note_pool(original, None, storage=pool) == ((None,), {"storage": pool})
+    assert plugin.refuse_samples(original, samples) == ((samples,), {})
 
 
 def test_a_real_server_of_an_unfit_release_refuses_kvpoll_and_serves_without_it(model: Path, tmp_path: Path) -> None:

@@ -130,11 +130,11 @@ def test_prefill_fails_at_once_a_request_that_decode_has_already_aborted(pair: S
 
 def numbers_with(monkeypatch: pytest.MonkeyPatch, variables: dict[str, str], given: dict[str, Any]) -> dict[str, Any]:
     """The adapter's numbers, which must keep the limits of the protocol."""
-    from kvpoll.engines.sglang import timeouts as sglang_timeouts
+    from kvpoll.engines.sglang import timeouts
 
     for name, value in variables.items():
         monkeypatch.setenv(PREFIX + name, value)
-    found = sglang_timeouts.numbers(given)
+    found = timeouts.numbers(given)
     load().sound(load().changed(load().profile(REFERENCE), values=found))
     return found
 

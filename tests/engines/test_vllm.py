@@ -66,11 +66,11 @@ def test_the_interface_is_as_the_connector_knows_it() -> None:
     from vllm.distributed.kv_transfer.kv_connector.v1 import base
 
     from kvpoll.engines.vllm import connector as vllm
-    from kvpoll.engines.vllm import releases as vllm_releases
+    from kvpoll.engines.vllm import releases
 
     ours = hooks_in(inspect.getsource(vllm.KvpollConnector).replace("KvpollConnector", "SupportsHMA"))
     theirs = hooks_in(inspect.getsource(base))
-    needed = ours.keys() - (vllm_releases.NEWER_HOOKS - theirs.keys())
+    needed = ours.keys() - (releases.NEWER_HOOKS - theirs.keys())
     assert {name: theirs.get(name) for name in needed} == {name: ours[name] for name in needed}
     assert theirs.keys() - ours.keys() <= NOT_NEEDED
 
@@ -79,12 +79,12 @@ def test_a_hook_that_has_moved_is_refused_at_start(monkeypatch: pytest.MonkeyPat
     from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1
 
     from kvpoll.engines.vllm import connector as vllm
-    from kvpoll.engines.vllm import internals as vllm_internals
+    from kvpoll.engines.vllm import internals
 
     monkeypatch.delattr(KVConnectorBase_V1, "on_new_request")
     monkeypatch.setattr(KVConnectorBase_V1, "get_finished", lambda self: None)
     with pytest.raises(BadInput, match=r"on_new_request is missing; the hook get_finished takes \(self\)"):
-        vllm_internals.check_hooks(vllm.KvpollConnector)
+        internals.check_hooks(vllm.KvpollConnector)
 
 
 def test_what_is_not_supported_is_refused_by_name(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -21,7 +21,7 @@ from kvpoll.runtime.pools.layout import MODEL_CHARS_MAX
 logger = logging.getLogger("kvpoll.runtime")
 
 SAMPLED, SAMPLE_BYTES = 256, 4096
-"""Of so many tensors so much is read to tell weights apart."""
+"""How many tensors are sampled to tell weights apart, and how many bytes of each."""
 
 OTHER_WEIGHTS: Final = ("pytorch_model*.bin", "adapter_model.bin", "*.pt", "*.pth", "*.gguf")
 ATTENTION_TENSOR: Final = re.compile(r"attn|attention|mixer")

@@ -50,8 +50,8 @@ class Internals:
         if found := [*found, *problems]:
             raise self.refusal(version, found)
         if not any(re.match(rf"{re.escape(each)}(?!\d)", version) for each in self.tested):
-            told = "kvpoll has not been tested with %s %s, but found every internal that it needs; tested: %s"
-            log.warning(told, self.engine, version, ", ".join(self.tested))
+            text = "kvpoll has not been tested with %s %s, but found every internal that it needs; tested: %s"
+            log.warning(text, self.engine, version, ", ".join(self.tested))
 
     def refusal(self, version: str, problems: Iterable[str]) -> BadInput:
         """The error for a release that kvpoll cannot run in."""

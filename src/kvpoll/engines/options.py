@@ -1,4 +1,4 @@
-"""What a person can set of kvpoll inside a serving engine: the same names in every engine, and what they mean."""
+"""kvpoll's options inside a serving engine, which are the same in every engine (``docs/engine-options.md``)."""
 
 from __future__ import annotations
 
@@ -18,18 +18,26 @@ from kvpoll.spec.source import BadInput, nearest
 from kvpoll.statemachine.mapping import Sizes
 
 AS_THEY_ARE: Final = ("transport", "options", "numbers", "host", "advertise")
-"""Those that ``Settings`` knows by the same name."""
+"""The options that are passed to ``Settings`` under the same name."""
 
 OPTIONS: Final = (
-    *AS_THEY_ARE, "name", "model", "secret_file", "token_file", "monitored", "trace", "metrics_port",
-    "metrics_host", "stage",
-)  # fmt: skip
+    *AS_THEY_ARE,
+    "name",
+    "model",
+    "secret_file",
+    "token_file",
+    "monitored",
+    "trace",
+    "metrics_port",
+    "metrics_host",
+    "stage",
+)
 
 HOSTS: Final = ("host", "advertise", "metrics_host")
 
 SWITCH_S: Final = 0.0005
-"""After so long a scheduler that does not rest lets the endpoint's thread go on. By default Python takes ten times as
-long, and a hand-over needs several turns on either side.
+"""The interpreter's switch interval: how long a busy scheduler keeps the GIL from the endpoint's thread. Python's
+default is ten times as long, and a transfer needs several turns on each side.
 """
 
 stage_hook: Callable[[Host, str], None] | None = None
@@ -39,9 +47,9 @@ of test servers sets it, so that production code need not import fault injection
 
 
 class Place(NamedTuple):
-    """Where a rank stands in its server; its TP rank is in its layout.
+    """The position of a rank in its server. Its TP rank is in its layout.
 
-    epoch: the same on all ranks of the engine. replica: the DP rank, where each one is an engine of its own (vLLM).
+    epoch: the same on all ranks of the engine. replica: the DP rank, if each one is an engine of its own (vLLM).
     """
 
     sizes: Sizes
@@ -54,7 +62,9 @@ class Place(NamedTuple):
 
 
 def check(given: Mapping[str, Any], where: str, *more: str) -> None:
-    """Raises BadInput for an unknown or malformed option. where: it was given. more: options of this engine alone."""
+    """Raise BadInput for an unknown or malformed option. where: their source, for messages. more: this
+    engine's extras.
+    """
     if not isinstance(given.get("numbers", {}), dict):
         raise BadInput(f'{where}: numbers is {given["numbers"]!r}; write {{"waiting_timeout_s": 30}}')
     if type(given.get("metrics_port", 0)) is not int:
@@ -68,7 +78,7 @@ def check(given: Mapping[str, Any], where: str, *more: str) -> None:
 
 
 def host(given: Mapping[str, Any], option: str = "host") -> str:
-    """Where kvpoll listens. Not the engine's ``--host``: clients of its API have no business here."""
+    """The host that kvpoll listens on. It is independent of the engine's ``--host``, which API clients can reach."""
     return parse_host(str(given.get(option) or "127.0.0.1"), option)
 
 
@@ -94,7 +104,7 @@ def start_bootstrap(given: Mapping[str, Any], address: Address, option: str) -> 
 def settings(
     given: Mapping[str, Any], pool: KVPool, bootstrap: str = "", name: str = "", place: Place | None = None
 ) -> Settings:
-    """The settings of one endpoint. bootstrap: prefill's own server. name: of decode, where the options give none."""
+    """Build the settings of one endpoint. bootstrap: prefill's own server. name: decode's default name."""
     secret, tp = read(given, "secret"), pool.layout.tp_rank
     place = place or Place(Sizes())
     more = {option: given[option] for option in AS_THEY_ARE if option in given}
@@ -123,7 +133,10 @@ def settings(
 
 
 def begin(endpoints: Sequence[Endpoint], given: Mapping[str, Any], place: Place) -> Admin | None:
-    """Start what runs beside the endpoints of a rank: the operator's HTTP interface, and injected faults."""
+    """Start what runs beside a rank's endpoints: fault injection, and the operator's HTTP interface, which is returned.
+
+    It also lowers the switch interval to ``SWITCH_S``. Raises BadInput.
+    """
     sys.setswitchinterval(min(SWITCH_S, sys.getswitchinterval()))
     if "stage" in given:
         if stage_hook is None:

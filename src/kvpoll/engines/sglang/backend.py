@@ -1,18 +1,18 @@
 """kvpoll as a KV-transfer backend of SGLang, which needs no change for it (``docs/sglang.md``).
 
 SGLang's scheduler makes one manager, which owns the endpoint, and for each request a sender on prefill or a receiver on
-decode (``sglang_transfers``). The protocol's decisions are made in ``statemachine``.
+decode (``transfers``). The protocol's decisions are made in ``statemachine``.
 
 Rules that no signature of SGLang shows:
 
 * its scheduler calls all of this between two steps, so nothing may wait; and whatever is raised ends the server, but
   for ``failure_exception``, which has to raise;
-* when any rank polls Failed, it answers the client and frees the request's pages on all ranks; ``sglang_quarantine``
+* when any rank polls Failed, it answers the client and frees the request's pages on all ranks; ``quarantine``
   postpones the second part until every rank has finished with them;
 * after Success it decodes from the pages and frees them itself; ``clear`` comes long before;
-* it says nothing of a request's prompt to a sender or receiver: a hook does, where it makes them;
+* it does not pass a request's prompt to the sender or receiver, so a hook on their creation does;
 * prefill's metadata row, a piece of each of several buffers, is written when the last pages are sent, and decode reads
-  its own as soon as it hears Success.
+  its own as soon as it polls Success.
 """
 
 from __future__ import annotations
@@ -48,12 +48,7 @@ from sglang.srt.runtime_context import (
 
 from kvpoll.engines import identity, options
 from kvpoll.engines.containment import logged
-from kvpoll.engines.sglang import caches as sglang_caches
-from kvpoll.engines.sglang import dynamo as dynamo_sglang
-from kvpoll.engines.sglang import hooks as sglang_hooks
-from kvpoll.engines.sglang import recompute as sglang_recompute
-from kvpoll.engines.sglang import releases as sglang_releases
-from kvpoll.engines.sglang import timeouts as sglang_timeouts
+from kvpoll.engines.sglang import caches, dynamo, hooks, recompute, releases, timeouts
 from kvpoll.engines.sglang.groups import STATES
 from kvpoll.engines.sglang.quarantine import Quarantine
 from kvpoll.engines.sglang.stages import Stages
@@ -69,7 +64,7 @@ from kvpoll.statemachine.mapping import Sizes
 logger = logging.getLogger(__name__)
 
 VARIABLE: Final = "KVPOLL_OPTIONS"
-"""Names the environment variable with the options, as JSON: SGLang has no place for those of a backend."""
+"""The environment variable that holds the options as JSON. SGLang has no setting for a backend's options."""
 
 EXPORT_S: Final = 1.0
 """The interval at which metrics are copied to SGLang's."""
@@ -91,7 +86,7 @@ class Manager(BaseKVManager):
     deferred_bootstrap = None
     enable_all_cp_ranks_for_transfer = False
     kv_shard_size = 1
-    rows: sglang_caches.Rows
+    rows: caches.Rows
 
     def __init__(
         self, args: Any, disaggregation_mode: Any, server_args: Any, is_mla_backend: bool | None = False
@@ -105,23 +100,23 @@ class Manager(BaseKVManager):
         self._has_prefix_cache = get_disagg().disaggregation_decode_enable_radix_cache
         given, parallel = read_options(), get_parallel()
         is_mla = bool(is_mla_backend or args.is_hybrid_mla_backend)
-        pool, self.pages = sglang_caches.adopt(args, server_args, given, is_mla)
+        pool, self.pages = caches.adopt(args, server_args, given, is_mla)
         self.is_dummy_cp_rank = parallel.attn_cp_rank > 0  # it has the same cache as the first one, which sends
         on_cpu = get_device().device == "cpu"
         self.copies = None if on_cpu else ThreadPoolExecutor(1, "kvpoll page numbers", selector(pool.regions()))
-        self.recomputes = ThreadPoolExecutor(sglang_recompute.AT_ONCE, "kvpoll recompute")
+        self.recomputes = ThreadPoolExecutor(recompute.AT_ONCE, "kvpoll recompute")
         self.group = _scheduler_group()
         self.quarantine = Quarantine(self.group)
         self.stages = Stages(self.group) if parallel.pp_size > 1 else None
-        sglang_hooks.install(
+        hooks.install(
             self.quarantine.hooks
             | {
-                sglang_hooks.CREATE_SENDER: self._create_sender,
-                sglang_hooks.CREATE_RECEIVER: self._create_receiver,
-                sglang_hooks.INGEST_REQUESTS: self._begin_step,
-                sglang_hooks.PREPARE_ABORT: self._prepare_abort,
-                sglang_hooks.RETIRE_TRANSFERS: sglang_releases.relay_failures,
-                **sglang_releases.match_prefix_hook(self._prefix_limit),
+                hooks.CREATE_SENDER: self._create_sender,
+                hooks.CREATE_RECEIVER: self._create_receiver,
+                hooks.INGEST_REQUESTS: self._begin_step,
+                hooks.PREPARE_ABORT: self._prepare_abort,
+                hooks.RETIRE_TRANSFERS: releases.relay_failures,
+                **releases.match_prefix_hook(self._prefix_limit),
             }
         )
         epoch, machine, name, port, address = parallel.world_group.broadcast_object(_of_first_rank(given), src=0)
@@ -140,17 +135,17 @@ class Manager(BaseKVManager):
         logger.info("%s moves KV: %d pages of %d tokens", self.endpoint.node, pool.layout.pages, args.page_size)
 
     def register_to_bootstrap(self) -> None:
-        """The endpoint does it by itself, and again when the server was restarted."""
+        """No-op: the endpoint registers by itself, and again after a restart of the server."""
 
     def should_verify_kv_checksum(self, bootstrap_addr: str) -> bool:
-        """Prefill's checksum is one of the whole prompt, decode's of what it had not in its cache."""
+        """Checksums cannot be compared: prefill's covers the whole prompt, decode's only what it had not cached."""
         return not self._has_prefix_cache
 
     def submit_prefill_recompute(self, kv_receiver: Receiver, payload: dict[str, Any]) -> None:
         """Have prefill compute a retracted request again. Every rank is called, and the first one asks for all."""
         if isinstance(kv_receiver, Receiver) and not self.endpoint.settings.tp and not self.endpoint.settings.pp:
             with kv_receiver.failing_on_error():
-                self.recomputes.submit(sglang_recompute.recompute, kv_receiver, payload, self.endpoint.host.profile)
+                self.recomputes.submit(recompute.recompute, kv_receiver, payload, self.endpoint.host.profile)
 
     def shared_cause(self, own: str | None) -> str | None:
         """A request's cause of failure on this rank, or else on the first of its group that has one. A collective."""
@@ -191,7 +186,7 @@ class Manager(BaseKVManager):
             self.quarantine.watch(req, transfer)
             if not hasattr(self, "rows"):
                 hidden = queue.metadata_buffers.output_hidden_states
-                self.rows = sglang_caches.Rows(self.kv_args, hidden.device.type, hidden.data_ptr())
+                self.rows = caches.Rows(self.kv_args, hidden.device.type, hidden.data_ptr())
             transfer.prompt = prompt_digest(req, queue.scheduler)
 
     def _begin_step(self, ingest: Callable[..., Any], scheduler: Any, *rest: Any, **more: Any) -> Any:
@@ -202,7 +197,7 @@ class Manager(BaseKVManager):
             self.quarantine.release_free()
         received = ingest(scheduler, *rest, **more)
         with logged("reporting the scheduler's progress"):
-            if not sglang_releases.is_paused(scheduler):
+            if not releases.is_paused(scheduler):
                 self.endpoint.progressed()
         if self.stages is not None:
             with logged("merging the pipeline stages"):
@@ -247,20 +242,23 @@ class _AnyPrefill:
 
 
 class Server(BaseKVBootstrapServer):
-    """Where decode finds prefill; in the main process of prefill's first node."""
+    """The bootstrap server, which runs in the main process of prefill's first node."""
 
     def __init__(self, host: str, port: int) -> None:
         given = read_options()
-        if dynamo_sglang.worker_id():
-            dynamo_sglang.publish_host(given, get_parallel().dist_init_addr)
+        if dynamo.worker_id():
+            dynamo.publish_host(given, get_parallel().dist_init_addr)
         address = Address(options.host(given), port)
         self.server = options.start_bootstrap(given, address, "--disaggregation-bootstrap-port")
 
 
 CLASSES: Final[dict[str, Any]] = {
-    "manager": Manager, "sender": Sender, "receiver": Receiver, "bootstrap_server": Server
-}  # fmt: skip
-"""By the values of SGLang's ``KVClassType``."""
+    "manager": Manager,
+    "sender": Sender,
+    "receiver": Receiver,
+    "bootstrap_server": Server,
+}
+"""The backend's classes, by the values of SGLang's ``KVClassType``."""
 
 
 def read_options() -> dict[str, Any]:
@@ -272,7 +270,7 @@ def read_options() -> dict[str, Any]:
     if not isinstance(given, dict):
         raise BadInput(f'{VARIABLE} is no JSON object; give {{"NAME": VALUE, ...}}')
     options.check(given, VARIABLE)
-    numbers = sglang_timeouts.numbers(given.get("numbers", {}))
+    numbers = timeouts.numbers(given.get("numbers", {}))
     return {"transport": ADAPTERS["sglang"].transport, **given, "numbers": numbers}
 
 
@@ -298,13 +296,13 @@ def _of_first_rank(given: dict[str, Any]) -> tuple[int, str, str, int | None, st
     """
     host = advertised(options.host(given), given.get("advertise"))
     address = Address(host, get_disagg().disaggregation_bootstrap_port)
-    machine, worker = socket.gethostname(), dynamo_sglang.worker_id()
+    machine, worker = socket.gethostname(), dynamo.worker_id()
     port = None if worker else get_serving().port
     return _parent_start_us(), machine, f"{machine}:{worker or port}", port, str(address)
 
 
 def _parent_start_us() -> int:
-    """When the process began that started this scheduler. Plain DP replicas share no process group, but this parent."""
+    """The start time of this scheduler's parent process. Plain DP replicas share that parent, but no process group."""
     ticks = int(Path(f"/proc/{os.getppid()}/stat").read_text(encoding="utf-8").rpartition(")")[2].split()[19])
     booted = next(line for line in Path("/proc/stat").read_text(encoding="ascii").splitlines() if line[:5] == "btime")
     return int(booted.split()[1]) * 10**6 + ticks * 10**6 // os.sysconf("SC_CLK_TCK")
@@ -312,7 +310,7 @@ def _parent_start_us() -> int:
 
 def _place(args: Any, epoch: int) -> options.Place:
     parallel = get_parallel()
-    sizes = Sizes(sglang_releases.dp_size(parallel), parallel.pp_size, parallel.attn_tp_size, parallel.attn_cp_size)
+    sizes = Sizes(releases.dp_size(parallel), parallel.pp_size, parallel.attn_tp_size, parallel.attn_cp_size)
     dp = parallel.attn_dp_rank if parallel.attn_dp_size > 1 else args.system_dp_rank or 0
     follows_room = parallel.load_balance_method == "follow_bootstrap_room"
     is_queried = envs.SGLANG_DISAGGREGATION_FORCE_QUERY_PREFILL_DP_RANK.get()
@@ -335,7 +333,7 @@ def _scheduler_group() -> Any:
 def _check(args: Any) -> None:
     """Raises BadInput, at start, naming everything that is not supported, and what to do instead."""
     if not hasattr(args, "kvpoll_pool"):
-        raise sglang_hooks.not_applied([sglang_hooks.SETUP_STATE])
+        raise hooks.not_applied([hooks.SETUP_STATE])
     parallel, disagg = get_parallel(), get_disagg()
     states = [each.value for each in args.state_types]
     has_both = len(args.kv_data_ptrs) > args.num_draft_entries and all(args.state_data_ptrs)
@@ -351,7 +349,7 @@ def _check(args: Any) -> None:
         "--enable-hisparse": get_memory().enable_hisparse,
         "--enable-memory-saver": get_exec().features.enable_memory_saver,
         "--enable-pd-role-switch": disagg.enable_pd_role_switch,
-        **sglang_releases.unsupported(parallel, disagg),
+        **releases.unsupported(parallel, disagg),
     }
     if found := [name for name, is_used in refused.items() if is_used]:
         raise BadInput(f"--disaggregation-transfer-backend kvpoll does not support: {', '.join(found)}")

@@ -248,8 +248,8 @@ class Rows:
         """Why prefill's row does not fit this one, or None."""
         if len(data) in (self._plain_bytes, sum(self._sizes)):
             return None
-        told = f"metadata row size differs: prefill has {len(data)} bytes, decode has {sum(self._sizes)}"
-        return f"{told}; run the same version with the same options on both sides"
+        text = f"metadata row size differs: prefill has {len(data)} bytes, decode has {sum(self._sizes)}"
+        return f"{text}; run the same version with the same options on both sides"
 
     def write(self, row: int, data: bytes) -> None:
         """Store what ``read`` has returned on prefill. What a prefill without a draft model lacks becomes zero."""

@@ -39,7 +39,7 @@ STATES: Final = {
     "c128_state": State("compressor", "copies", is_tail=False),
     "mamba": State("mamba", "segments", is_tail=False),
 }
-"""By the values of SGLang's ``StateType``."""
+"""The supported state components, by the values of SGLang's ``StateType``."""
 
 
 class Buffer(NamedTuple):
@@ -76,8 +76,8 @@ class Group(NamedTuple):
 def buffers(layers: Sequence[int], *columns: Sequence[int]) -> list[Buffer]:
     """Buffers from SGLang's three lists. Those of length 0, of layers that share another's, are left out."""
     if len(layers) != len(columns[0]):
-        told = f"SGLang lists {len(columns[0])} buffers where {len(layers)} are expected"
-        raise BadInput(f"{told}: this kind of cache is not supported; for windows, try --disable-hybrid-swa-memory")
+        text = f"SGLang lists {len(columns[0])} buffers where {len(layers)} are expected"
+        raise BadInput(f"{text}: this kind of cache is not supported; for windows, try --disable-hybrid-swa-memory")
     return [each for each in map(Buffer._make, zip(layers, *columns, strict=True)) if each.page_bytes]
 
 
@@ -98,8 +98,8 @@ def paged(
 def _by_heads(whole: Layout, heads: Heads, page_tokens: int) -> Layout:
     head_bytes, rest = divmod(whole.page_bytes, page_tokens * max(1, heads.total // whole.tp_size))
     if rest:
-        told = f"pages of {whole.page_bytes} bytes do not hold {page_tokens} tokens of {heads.total} KV heads"
-        raise BadInput(f"cache group {whole.name!r}: {told}: this kind of cache is not supported")
+        text = f"pages of {whole.page_bytes} bytes do not hold {page_tokens} tokens of {heads.total} KV heads"
+        raise BadInput(f"cache group {whole.name!r}: {text}: this kind of cache is not supported")
     return replace(
         whole,
         page_tokens=page_tokens,
@@ -185,7 +185,7 @@ class Pages:
         return found
 
     def total_bytes(self, wanted: Mapping[str, int]) -> int:
-        """The size of so many pages of each group."""
+        """The total size, given a number of pages for each group."""
         return sum(wanted[group.name] * group.page_bytes * len(group.planes) for _, group in self._layout.groups)
 
 

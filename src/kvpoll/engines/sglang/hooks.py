@@ -1,7 +1,7 @@
 """Installs the adapter's hooks in SGLang's scheduler.
 
 SGLang's hook registry only logs a hook that it cannot apply. A server without these hooks would start and then reuse
-pages too early, so every target is checked before it is hooked (``sglang_releases``), and again afterwards.
+pages too early, so every target is checked before it is hooked (``releases``), and again afterwards.
 """
 
 from __future__ import annotations

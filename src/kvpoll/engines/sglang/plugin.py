@@ -1,7 +1,7 @@
 """Makes ``--disaggregation-transfer-backend kvpoll`` known to SGLang, through SGLang's own way for plugins.
 
 SGLang calls ``register`` early in each of its processes, whatever backend is asked for, so nothing of kvpoll's runtime
-is imported here, and for another backend every hook only calls the original. ``sglang_releases`` checks SGLang's
+is imported here, and for another backend every hook only calls the original. ``releases`` checks SGLang's
 internals in two parts: those of the plugin in ``register``, and those of the backend before it is imported.
 """
 
@@ -14,7 +14,7 @@ from functools import cache
 from typing import Any, Final
 
 from kvpoll.engines.containment import logged
-from kvpoll.engines.sglang import releases as sglang_releases
+from kvpoll.engines.sglang import releases
 from kvpoll.spec.source import BadInput
 
 logger = logging.getLogger(__name__)
@@ -27,7 +27,7 @@ NORMALIZE: Final = "sglang.srt.managers.io_struct.GenerateReqInput.normalize_bat
 def register() -> None:
     """The entry point of the group ``sglang.srt.plugins``. It changes nothing in a release that it cannot run in."""
     try:
-        sglang_releases.check_plugin()
+        releases.check_plugin()
     except BadInput as error:
         logger.error("--disaggregation-transfer-backend kvpoll is not available: %s", error)
         return
@@ -53,18 +53,18 @@ def kv_class(original: Callable[..., Any], transfer_backend: Any, class_type: An
 
 @cache
 def _classes() -> dict[str, Any]:
-    sglang_releases.check()
+    releases.check()
     from kvpoll.engines.sglang.backend import CLASSES
 
     return CLASSES
 
 
 def note_pool(original: Callable[..., Any], *arguments: Any, **more: Any) -> Any:
-    """Let the backend see the KV pools: the addresses that it is given do not say how a page is laid out."""
+    """Let the backend see the KV pools, since the addresses that it gets do not show how a page is laid out."""
     if _is_selected():
         kv_args, pool, *_ = *arguments, *more.values()
         kv_args.kvpoll_draft_pool = arguments[2] if len(arguments) > 2 else more.get("draft_token_to_kv_pool")
-        kv_args.kvpoll_pool = sglang_releases.kv_pool(pool)
+        kv_args.kvpoll_pool = releases.kv_pool(pool)
     return original(*arguments, **more)
 
 

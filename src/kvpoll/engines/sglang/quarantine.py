@@ -23,8 +23,7 @@ import torch
 import torch.distributed as dist
 
 from kvpoll.engines.containment import logged
-from kvpoll.engines.sglang import hooks as sglang_hooks
-from kvpoll.engines.sglang import releases as sglang_releases
+from kvpoll.engines.sglang import hooks, releases
 from kvpoll.spec.protocol import REFERENCE, load
 from kvpoll.statemachine.agreement import free_in_group
 
@@ -61,8 +60,8 @@ class Quarantine:
 
     @property
     def hooks(self) -> dict[str, Callable[..., Any]]:
-        """The hooks that connect the quarantine to the scheduler, for ``sglang_hooks.install``."""
-        return {sglang_hooks.RELEASE_KV: self._release_or_hold, sglang_hooks.IS_FULLY_IDLE: self._is_fully_idle}
+        """The hooks that connect the quarantine to the scheduler, for ``hooks.install``."""
+        return {hooks.RELEASE_KV: self._release_or_hold, hooks.IS_FULLY_IDLE: self._is_fully_idle}
 
     def watch(self, req: Any, user: PageUser) -> None:
         """Record which sender or receiver will use the pages of an SGLang request."""
@@ -91,7 +90,7 @@ class Quarantine:
             duplicate = copy.copy(req)
             duplicate.kv, duplicate.session = req.detach_kv(), None
             owner = duplicate
-            sglang_releases.drop_cache_lock(req)
+            releases.drop_cache_lock(req)
         self._held.append(_Held(user, owner, lambda owner: release(owner, tree_cache, *rest, **how)))
 
     def release_free(self) -> None:

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from kvpoll.engines.containment import logged
 from kvpoll.engines.internals import Internals
-from kvpoll.engines.sglang import hooks as sglang_hooks
+from kvpoll.engines.sglang import hooks
 
 logger = logging.getLogger(__name__)
 
@@ -42,7 +42,7 @@ PLUGIN_MEMBERS: Final = {
     "arg_groups.choices.add_disagg_transfer_backend_choices": (),
     "disaggregation.utils.TransferBackend": (),
     "disaggregation.utils.get_kv_class": ("transfer_backend", "class_type"),
-    sglang_hooks.SETUP_STATE: ("kv_args",),
+    hooks.SETUP_STATE: ("kv_args",),
     "managers.io_struct.GenerateReqInput.normalize_batch_and_arguments": ("self",),
     "managers.io_struct.GenerateReqInput.parallel_sample_num": (),
     "plugins.hook_registry.HookRegistry.register": ("target", "hook", "hook_type"),
@@ -74,13 +74,13 @@ ATTRIBUTES: Final = {
 """The attributes of SGLang's classes that the adapter reads, sets or overrides."""
 
 MEMBERS: Final = {
-    sglang_hooks.CREATE_SENDER: ("self", "req"),
-    sglang_hooks.CREATE_RECEIVER: ("self", "req"),
-    sglang_hooks.RELEASE_KV: ("req", "tree_cache"),
-    sglang_hooks.INGEST_REQUESTS: ("self",),
-    sglang_hooks.IS_FULLY_IDLE: ("self", "for_health_check"),
-    sglang_hooks.RETIRE_TRANSFERS: ("self", "release_rids"),
-    sglang_hooks.PREPARE_ABORT: ("req", "error_message", "status_code"),
+    hooks.CREATE_SENDER: ("self", "req"),
+    hooks.CREATE_RECEIVER: ("self", "req"),
+    hooks.RELEASE_KV: ("req", "tree_cache"),
+    hooks.INGEST_REQUESTS: ("self",),
+    hooks.IS_FULLY_IDLE: ("self", "for_health_check"),
+    hooks.RETIRE_TRANSFERS: ("self", "release_rids"),
+    hooks.PREPARE_ABORT: ("req", "error_message", "status_code"),
     "configs.model_config.ModelConfig.from_server_args": ("server_args",),
     "configs.model_config.ModelConfig.get_total_num_kv_heads": ("self",),
     "managers.schedule_batch.Req.build_rebootstrap_payload": ("self",),
@@ -145,7 +145,7 @@ def _event_problems() -> list[str]:
         source = "".join(inspect.getsource(import_module(name)) for name in SENDING_MODULES)
     except (ImportError, OSError):
         return [f"the source of {' or '.join(SENDING_MODULES)} is missing"]
-    assigned, known = set(re.findall(r"sender\.(\w+) = ", source)), sglang_hooks.WAIT_EVENTS
+    assigned, known = set(re.findall(r"sender\.(\w+) = ", source)), hooks.WAIT_EVENTS
     unknown = [f"the scheduler sets an unknown sender.{name}" for name in sorted(assigned - {*known})]
     return unknown if assigned else [f"the scheduler does not set sender.{known[-1]}"]
 

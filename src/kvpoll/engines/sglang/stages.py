@@ -18,7 +18,7 @@ from sglang.srt.managers.io_struct import AbortReq
 from sglang.srt.runtime_context import get_parallel
 
 from kvpoll.engines.containment import logged
-from kvpoll.engines.sglang import releases as sglang_releases
+from kvpoll.engines.sglang import releases
 from kvpoll.runtime import KVPoll
 from kvpoll.spec.protocol import REFERENCE, load
 from kvpoll.statemachine.verdicts import Staged, Verdict, Verdicts
@@ -31,7 +31,7 @@ class Stage(Staged, Protocol):
     """A sender or receiver, as the stages see it."""
 
     def own_verdict(self) -> Verdict:
-        """How it stands on this rank."""
+        """The transfer's verdict on this rank alone."""
 
     def failing_on_error(self) -> AbstractContextManager[None]:
         """Fail the request if the block raises, and continue after the block."""
@@ -43,7 +43,7 @@ class Stages:
     def __init__(self, group: dist.ProcessGroup) -> None:
         parallel = get_parallel()
         self._is_first, self._group = parallel.pp_rank == 0, group
-        self._store = sglang_releases.stage_store(parallel)
+        self._store = releases.stage_store(parallel)
         self._numbers = count()
         self._profile = load().profile(REFERENCE)
         self._verdicts: Verdicts[int, Stage] = Verdicts()

@@ -14,7 +14,7 @@ from sglang.srt.disaggregation.common.conn import KVTransferError
 
 from kvpoll.engines import identity
 from kvpoll.engines.containment import cause_of, logged
-from kvpoll.engines.sglang import hooks as sglang_hooks
+from kvpoll.engines.sglang import hooks
 from kvpoll.runtime import KVPoll
 from kvpoll.statemachine.agreement import needs_quarantine
 from kvpoll.statemachine.ranks.receiver import OTHER_PROMPT
@@ -100,7 +100,7 @@ class Transfer:
         return cause_of(error)
 
     def give_up(self, cause: str) -> None:
-        """The request has failed, whatever the other side says; unless it had failed before, for this cause."""
+        """Fail the request with this cause, whatever the other side reports. An earlier cause is kept."""
         with self._ending:
             is_first, self.cause = self.cause is None, self.cause or cause
             try:
@@ -137,7 +137,7 @@ class Transfer:
             return int(KVPoll.Failed)
 
     def poll(self) -> int:
-        """One of the five numbers, which SGLang counts as kvpoll does."""
+        """The state as one of SGLang's five ``KVPoll`` numbers, which equal kvpoll's."""
         if self.verdict is None:
             return self._own_poll()
         return int(KVPoll.Failed) if self.was_dropped else self.verdict.poll
@@ -145,7 +145,7 @@ class Transfer:
     poll_pp_consensus = poll_pp_release = poll
 
     def own_verdict(self) -> Verdict:
-        """How it stands on this rank."""
+        """The transfer's verdict on this rank alone."""
         poll, is_given_up = self._own_poll(), self.cause is not None
         return own_verdict(poll, is_given_up, is_given_up and self._is_quiet())
 
@@ -167,7 +167,7 @@ class Transfer:
         raise KVTransferError(self.room, str(self.cause) + (SAME_ROOM if self.cause == "room_in_use" else ""))
 
     def abort(self) -> None:
-        """The client has left, or SGLang will not serve the request."""
+        """Abort the transfer: the client has disconnected, or SGLang will not serve the request."""
         self.was_dropped = True
         self.give_up("aborted")
 
@@ -195,7 +195,7 @@ class Sender(Transfer, BaseKVSender):
         super().__init__(mgr, bootstrap_room)
 
     def init(self, num_kv_indices: int, aux_index: int = -1) -> None:
-        """So many pages will come, and this will be the metadata row."""
+        """Record the number of pages that will be sent, and the request's metadata row."""
         self.pages, self.row = num_kv_indices, aux_index
 
     def send(
@@ -206,7 +206,9 @@ class Sender(Transfer, BaseKVSender):
         indices_event: Any = None,
         **unknown: Any,
     ) -> None:
-        """The next pages, int32 [pages]. With ``indices_event``, their numbers are still being copied from the GPU."""
+        """Send the next pages, int32 [pages]. With ``indices_event``, their numbers are still being copied from the
+        GPU.
+        """
         self.was_given_pages = True
         self._fail_if_any(unknown)
         self.contained(partial(self._order, kv_indices, state_indices, indices_event))
@@ -215,7 +217,7 @@ class Sender(Transfer, BaseKVSender):
         """Take what the scheduler may change after this call: the metadata row, and the event of the forward pass."""
         first, self.sent = self.sent, self.sent + len(pages)
         row = self.kv_mgr.rows.read(self.row) if self.sent == self.pages else None
-        after = next(filter(None, [self.__dict__.pop(name, None) for name in sglang_hooks.WAIT_EVENTS]), None)
+        after = next(filter(None, [self.__dict__.pop(name, None) for name in hooks.WAIT_EVENTS]), None)
         send = partial(self._send, first, pages, state_indices, row, after)
         if self.kv_mgr.copies is None:
             send()
@@ -256,7 +258,7 @@ class Receiver(Transfer, BaseKVReceiver):
     """A request on decode."""
 
     def __init__(self, mgr: Any, bootstrap_addr: str, bootstrap_room: int | None = None) -> None:
-        self.is_told, self.bootstrap_addr = False, bootstrap_addr
+        self.has_reported_success, self.bootstrap_addr = False, bootstrap_addr
         super().__init__(mgr, bootstrap_room or 0, bootstrap_addr)
 
     def init(self, prefill_dp_rank: int) -> None:
@@ -271,7 +273,7 @@ class Receiver(Transfer, BaseKVReceiver):
         destination: Any = None,
         **unknown: Any,
     ) -> None:
-        """There is room for the pages that decode has not in its cache, int32 [pages]."""
+        """Publish the pages, int32 [pages], that decode has allocated for the uncached part of the prompt."""
         self.row, self.was_given_pages = aux_index, True
         self._fail_if_any(unknown)
         self.contained(partial(self._publish, kv_indices, state_indices))
@@ -280,16 +282,16 @@ class Receiver(Transfer, BaseKVReceiver):
         self.transfer.publish(self.kv_mgr.pages.published(kv_indices, state_indices), expect=self.prompt)
 
     def recompute_failed(self, problem: str | Exception) -> None:
-        """Give the request up, unless the scheduler has been told that its KV is here. From any thread."""
+        """Fail the request, unless the scheduler has already polled Success. Any thread."""
         defect = self.report(problem) if isinstance(problem, Exception) else None
         with self._ending:
-            if not self.is_told:
+            if not self.has_reported_success:
                 self.give_up(defect if defect else f"recompute_failed: {problem}")
 
     def _own_poll(self) -> int:
         poll = super()._own_poll()
-        if poll == KVPoll.Success and not self.is_told:
-            self.is_told = True
+        if poll == KVPoll.Success and not self.has_reported_success:
+            self.has_reported_success = True
             self.contained(self._tell)
             return super()._own_poll()
         return poll

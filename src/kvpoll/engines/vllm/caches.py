@@ -19,8 +19,7 @@ from vllm.model_executor.models.utils import extract_layer_index
 from vllm.v1.kv_cache_interface import is_quantized_kv_cache
 
 from kvpoll.engines import identity
-from kvpoll.engines.vllm import kinds as vllm_kinds
-from kvpoll.engines.vllm import releases as vllm_releases
+from kvpoll.engines.vllm import kinds, releases
 from kvpoll.engines.vllm.kinds import Block, Kind
 from kvpoll.runtime import KVPool, Layout
 from kvpoll.runtime.pools.aux_row import ROW_BYTES
@@ -28,7 +27,7 @@ from kvpoll.runtime.pools.layout import LAYERS_MAX
 from kvpoll.spec.source import BadInput
 
 ROWS: Final = 1024
-"""Requests of a worker that can be under way at once."""
+"""The number of aux rows, which limits a worker's transfers in flight."""
 
 DRAFT: Final = "draft_model."
 """How the layer names of a separate draft model begin. It counts its layers from 0 again."""
@@ -68,7 +67,7 @@ class Caches:
         self, tensors: Mapping[str, Any], vllm_config: Any, config: Any, model: identity.Identity, tp: tuple[int, int]
     ) -> None:
         self._tp, self._config = tp, vllm_config
-        self._groups = vllm_releases.groups(config, vllm_config)
+        self._groups = releases.groups(config, vllm_config)
         self._parts: list[_Part] = []
         self._planes: dict[tuple[int, str], Any] = {}
         self._traits = self._settings()
@@ -91,7 +90,7 @@ class Caches:
             rows=ROWS,
             row_bytes=ROW_BYTES + identity.DIGEST_BYTES,
             weights=model.weights,
-            model=f"{count} layers, {quantized}vLLM {vllm_releases.version()}",
+            model=f"{count} layers, {quantized}vLLM {releases.version()}",
             traits=(*model.traits, *self._traits.items()),
             per_rank_traits=(STATE,) * (STATE in self._traits),
         )
@@ -101,7 +100,9 @@ class Caches:
         return KVPool.adopt(self._layout, self._planes)
 
     def pages(self, blocks: Sequence[Block], wanted: Mapping[str, int] | None = None) -> list[int]:
-        """The pages of these blocks. wanted: only the last so many of each group; decode has the others cached."""
+        """The pages of these blocks. wanted: how many of each group's last pages to keep; decode has the
+        others cached.
+        """
         found = []
         for part in self._parts:
             own = part.pages(blocks)
@@ -123,7 +124,7 @@ class Caches:
         found = {
             "block size (--block-size)": str(config.cache_config.block_size),
             "--decode-context-parallel-size": f"{shards}{runs}",
-            "tokens left to decode (--speculative-config)": str(vllm_kinds.held_back(config, self._groups)),
+            "tokens left to decode (--speculative-config)": str(kinds.held_back(config, self._groups)),
         }
         if parallel.pipeline_parallel_size == 1:
             counts = [sum(not is_draft(name, config) for name in group.specs) for group in self._groups]
@@ -138,7 +139,7 @@ class Caches:
             names = [name for name in group.specs if name in tensors]
             for name in {tensors[name].data_ptr(): name for name in reversed(names)}.values():
                 spec = group.specs[name]
-                shape, view = self._describe(name, tensors[name], spec, vllm_kinds.BY_NAME[group.kind_of(spec)])
+                shape, view = self._describe(name, tensors[name], spec, kinds.BY_NAME[group.kind_of(spec)])
                 alike.setdefault(_Alike(at, shape), {})[name] = view
         return alike
 
@@ -150,7 +151,7 @@ class Caches:
         found = {}
         for key in sorted(alike, key=lambda key: (key.group, min(number for _, number in layers[key]))):
             place = sum(other.group == key.group and layers[other] < layers[key] for other in alike)
-            kind = "draft" if layers[key][0][0] else vllm_kinds.keeps(self._groups[key.group])
+            kind = "draft" if layers[key][0][0] else kinds.keeps(self._groups[key.group])
             found[key] = f"{kind} {key.group}.{place}" if max(len(alike), len(self._groups)) > 1 else ""
         return found
 
@@ -173,7 +174,7 @@ class Caches:
             tokens = self._config.num_speculative_tokens
             self._traits["number of speculative tokens (they widen Mamba's state)"] = str(tokens)
             self._traits[STATE] = identity.described({"shapes": spec.shapes, "dtypes": spec.dtypes})
-            return self._whole(view, order, STATE, vllm_kinds.segments(spec, is_dim_first))
+            return self._whole(view, order, STATE, kinds.segments(spec, is_dim_first))
         if spec.dcp_sharded and self._config.parallel_config.decode_context_parallel_size > 1:
             return self._whole(view, order, "context-parallel KV")
         if kind.split == "latent" and heads == 1:
@@ -200,7 +201,7 @@ class Caches:
 
 def is_draft(name: str, vllm_config: Any) -> bool:
     """Is this a layer of the draft model? EAGLE and most MTP modules continue the target's layer numbers."""
-    if not vllm_releases.has_draft_layers(vllm_config.speculative_config):
+    if not releases.has_draft_layers(vllm_config.speculative_config):
         return False
     number, count = re.search(r"\.(\d+)\.", name), vllm_config.model_config.get_total_num_hidden_layers()
     return name.startswith(DRAFT) or "mtp" in name or (number is not None and int(number[1]) >= count)

@@ -1,7 +1,7 @@
 """kvpoll as a KV connector of vLLM, which needs no change for it (``docs/vllm.md``).
 
 vLLM makes two objects of ``KvpollConnector``, in two processes. The one beside the scheduler writes down orders; the
-one in the worker owns the endpoints (``vllm_workers``). An order travels with the metadata of the next step, and what
+one in the worker owns the endpoints (``workers``). An order travels with the metadata of the next step, and what
 became of it comes back through ``get_transfer_results``, ``get_block_ids_with_load_errors`` and ``Quarantine``.
 
 No timeout runs out while a request is healthy. Prefill admits it as computing, so its wait for decode starts when the
@@ -12,7 +12,7 @@ Rules that no signature of vLLM shows:
 * whatever a hook raises ends the engine, so after start-up every hook is ``contained`` and costs one request at most;
 * a request is reported as sent or received once, and only if that was promised; vLLM reuses its blocks when every TP
   rank has reported it, so they must be free by then, or pinned (``Quarantine``);
-* ``get_finished`` is told of every request that has ended, aborted ones too; for a client that hangs up vLLM makes a
+* ``get_finished`` gets every request that has ended, aborted ones too; for a client that hangs up vLLM makes a
   second request with the same ``kv_transfer_params``, which it aborts at once.
 """
 
@@ -20,9 +20,9 @@ Rules that no signature of vLLM shows:
 
 from __future__ import annotations
 
-from kvpoll.engines.vllm import releases as vllm_releases
+from kvpoll.engines.vllm import releases
 
-vllm_releases.check()
+releases.check()
 
 import logging
 import os
@@ -52,11 +52,8 @@ from vllm.v1.request import RequestStatus
 from kvpoll.engines import identity, options
 from kvpoll.engines.containment import contained
 from kvpoll.engines.vllm import caches as vllm_caches
-from kvpoll.engines.vllm import dynamo as vllm_dynamo
-from kvpoll.engines.vllm import internals as vllm_internals
-from kvpoll.engines.vllm import kinds as vllm_kinds
+from kvpoll.engines.vllm import dynamo, internals, kinds, timeouts
 from kvpoll.engines.vllm import params as vllm_params
-from kvpoll.engines.vllm import timeouts as vllm_timeouts
 from kvpoll.engines.vllm.metrics import PromMetrics, Stats
 from kvpoll.engines.vllm.params import Params
 from kvpoll.engines.vllm.workers import DecodeWorker, Orders, PrefillWorker, Quarantine, logger
@@ -74,7 +71,7 @@ from kvpoll.statemachine.pins import Pins
 from kvpoll.statemachine.ranks.receiver import DECLINED
 from kvpoll.statemachine.room_choice import KNOWN_MAX, RoomChoice
 
-vllm_dynamo.register("KvpollConnector")
+dynamo.register("KvpollConnector")
 
 STATS_S: Final = 1.0
 """Metrics go out in every step in which a transfer ends, and otherwise at this interval."""
@@ -86,10 +83,10 @@ of ``kv_transfer_params``, so blocks that were kept for these would never be fet
 """
 
 IDLE_S: Final = 0.002
-"""While blocks wait for a hand-over vLLM steps without work; such a step waits so long for news instead of spinning."""
+"""vLLM steps without work while blocks await a transfer. Such a step waits this long for news instead of spinning."""
 
 DONE: Final = (RequestStatus.FINISHED_LENGTH_CAPPED, RequestStatus.FINISHED_STOPPED)
-"""How a request ends on prefill when its KV is whole."""
+"""The statuses with which a request ends on prefill when its KV is complete."""
 
 
 @dataclass
@@ -100,27 +97,28 @@ class Bootstrap(KVConnectorHandshakeMetadata):
 
 
 class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
-    """What vLLM calls; see ``KVConnectorBase_V1`` for when. Every public method is one of its hooks.
+    """The connector. Every public method is a hook of vLLM; ``KVConnectorBase_V1`` documents when each is called.
 
-    rooms: of the requests that prefill computes. families: the room of the first sample of each request with ``n`` > 1.
-    choice, pins: which rooms may be used, and which blocks must stay allocated; ``statemachine`` decides both.
+    * rooms: the room of each request that prefill computes.
+    * families: the room of the first sample of each request with ``n`` > 1.
+    * choice, pins: which rooms may be used, and which blocks must stay allocated. ``statemachine`` decides both.
     """
 
-    _cache_hit_source = vllm_releases.cache_hit_source()
+    _cache_hit_source = releases.cache_hit_source()
 
     def __init__(self, vllm_config: Any, role: KVConnectorRole, kv_cache_config: Any) -> None:
         super().__init__(vllm_config, role, kv_cache_config)
-        for handler in logging.getLogger("vllm").handlers:  # vLLM shows what its own loggers say, and nobody else's
+        for handler in logging.getLogger("vllm").handlers:  # vLLM prints only the loggers below its own
             logging.getLogger("kvpoll").addHandler(handler)
         logging.getLogger(logs.NAME).setLevel(logging.WARNING)
         self.extra = {"transport": ADAPTERS["vllm"].transport, **self._kv_transfer_config.kv_connector_extra_config}
         self.kv_role = self._kv_transfer_config.kv_role
-        vllm_internals.check_hooks(KvpollConnector)
+        internals.check_hooks(KvpollConnector)
         options.check(self.extra, "kv_connector_extra_config", "bootstrap")
-        vllm_internals.check_settings(vllm_config, kv_cache_config, self.extra["transport"])
-        self.extra["numbers"] = vllm_timeouts.numbers(self.extra.get("numbers", {}))
-        self.groups = vllm_releases.groups(kv_cache_config, vllm_config)
-        self.held_back = vllm_kinds.held_back(vllm_config, self.groups)
+        internals.check_settings(vllm_config, kv_cache_config, self.extra["transport"])
+        self.extra["numbers"] = timeouts.numbers(self.extra.get("numbers", {}))
+        self.groups = releases.groups(kv_cache_config, vllm_config)
+        self.held_back = kinds.held_back(vllm_config, self.groups)
         self.bootstrap = "" if self.kv_role == "kv_consumer" else self._reachable(self._listens_at().port)
         self.orders = Orders()
         self.rooms: dict[str, int] = {}
@@ -152,7 +150,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         from vllm.config.kv_transfer import KVCacheAccess
 
         transport = kv_transfer_config.kv_connector_extra_config.get("transport", ADAPTERS["vllm"].transport)
-        if transport in vllm_internals.IN_PROCESS:
+        if transport in internals.IN_PROCESS:
             return KVCacheAccess.IN_PROCESS
         if transport == "nixl":
             return KVCacheAccess.REGISTERS | KVCacheAccess.EXPORTS_FABRIC
@@ -239,9 +237,9 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         if self.held_back:
             media = [each.mm_position for each in request.mm_features]
             media_end = max((each.offset + each.length for each in media), default=1)
-            if tokens < media_end or request.prompt_embeds is not None or vllm_releases.skips_loads(request):
+            if tokens < media_end or request.prompt_embeds is not None or releases.skips_loads(request):
                 return False
-            vllm_releases.truncate(request, tokens, self._vllm_config, self._kv_cache_config)
+            releases.truncate(request, tokens, self._vllm_config, self._kv_cache_config)
             request.max_tokens = 1
         return True
 
@@ -281,14 +279,14 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
             self.orders.give_up[rid] = params.room, DECLINED
         request.kv_transfer_params["do_remote_prefill"] = False  # this is called again when the KV is there
 
-    def _prompt(self, request: Any, lists: Any, tokens: int) -> tuple[list[vllm_kinds.Block], bytes]:
+    def _prompt(self, request: Any, lists: Any, tokens: int) -> tuple[list[kinds.Block], bytes]:
         """The blocks of the first tokens of a request, and a digest of everything that their contents depend on."""
         more: list[str | bytes] = [each.mm_hash or each.identifier for each in request.mm_features]
         if (lora := request.lora_request) is not None:
             more.append(identity.adapter(lora.lora_name, lora.lora_path, lora.lora_int_id))
         if request.prompt_embeds is not None:
             more.append(request.prompt_embeds[:tokens].contiguous().view(torch.uint8).numpy().tobytes())
-        blocks = vllm_kinds.prompt_blocks(self.groups, lists, tokens)
+        blocks = kinds.prompt_blocks(self.groups, lists, tokens)
         return blocks, identity.digest((request.prompt_token_ids or ())[:tokens], more)
 
     def build_connector_meta(self, scheduler_output: Any) -> Orders:
@@ -314,7 +312,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         own = self.rooms.pop(rid, None)
         named = own or self.families.get(_family(request) or "")
         if named is None or request.status not in DONE:
-            return False, None  # the worker hears of it by ``get_finished``
+            return False, None  # the worker learns of it from ``get_finished``
         if own is not None:
             null = self.block_pool.null_block.block_id
             kept = [[None if number == null else number for number in group] for group in block_ids]
@@ -385,7 +383,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
 
         An endpoint registers its memory once, so one whose transport holds on to that memory is closed.
         """
-        if self.extra["transport"] not in vllm_internals.IN_PROCESS and self.workers and not self._is_asleep:
+        if self.extra["transport"] not in internals.IN_PROCESS and self.workers and not self._is_asleep:
             last = self._samples()
             self._last_samples = last + [(*each[:4], 0.0) for each in last if each[0] == "counter"]
             self._close_workers()
@@ -423,7 +421,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         everything = backends(layers)
         more = {"attention backend" + " with the draft model" * (everything != target): everything}
         more["attention backend of the target model"] = target
-        if vllm_releases.has_draft_layers(speculation):
+        if releases.has_draft_layers(speculation):
             draft = f"{speculation.method} {identify(speculation.draft_model_config).weights}"
             more["draft model (--speculative-config)"] = draft[:200]
         return identity.Identity(weights, (*traits, *more.items()))
@@ -450,13 +448,13 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
             worker.give_up(rid, room, cause)
 
     def wait_for_layer_load(self, layer_name: str) -> None:
-        """Loads are over before a request is scheduled."""
+        """No-op: a load is complete before its request is scheduled."""
 
     def save_kv_layer(self, layer_name: str, kv_layer: Any, attn_metadata: Any, **kwargs: Any) -> None:
-        """Blocks are sent when the request has ended."""
+        """No-op: blocks are sent when the request has ended."""
 
     def wait_for_save(self) -> None:
-        """vLLM keeps the blocks until they are sent."""
+        """No-op: vLLM keeps the blocks until they are sent."""
 
     @contained(lambda *arguments, **more: (None, None))
     def get_finished(self, finished_req_ids: set[str]) -> tuple[set[str] | None, set[str] | None]:

@@ -15,5 +15,5 @@ def register(name: str) -> None:
         protocols = import_module("dynamo.vllm.kv_connector_protocols")
         protocols.KV_CONNECTOR_PROTOCOLS.setdefault(name, protocols.NixlConnectorProtocol)
     except (ImportError, AttributeError) as error:
-        told = "kvpoll could not register with this release of Dynamo, which may reject its requests: %s"
-        logging.getLogger("vllm.kvpoll").warning(told, error)
+        text = "kvpoll could not register with this release of Dynamo, which may reject its requests: %s"
+        logging.getLogger("vllm.kvpoll").warning(text, error)

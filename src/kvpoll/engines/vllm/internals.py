@@ -10,8 +10,7 @@ from typing import Any, Final
 
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1, SupportsHMA
 
-from kvpoll.engines.vllm import kinds as vllm_kinds
-from kvpoll.engines.vllm import releases as vllm_releases
+from kvpoll.engines.vllm import kinds, releases
 from kvpoll.spec.source import BadInput
 
 IN_PROCESS: Final = ("tcp", "shm")
@@ -24,13 +23,13 @@ def check_hooks(connector: type) -> None:
     for name in (name for name in vars(connector) if name[0] != "_"):
         theirs = getattr(KVConnectorBase_V1, name, None) or getattr(SupportsHMA, name, None)
         if theirs is None:
-            problems += [f"the hook {name} is missing"] * (name not in vllm_releases.NEWER_HOOKS)
+            problems += [f"the hook {name} is missing"] * (name not in releases.NEWER_HOOKS)
             continue
         found, expected = (list(inspect.signature(each).parameters) for each in (theirs, getattr(connector, name)))
         if found != expected:
             problems.append(f"the hook {name} takes ({', '.join(found)}), not ({', '.join(expected)})")
     if problems:
-        raise vllm_releases.INTERNALS.refusal(vllm_releases.version(), problems)
+        raise releases.INTERNALS.refusal(releases.version(), problems)
 
 
 def check_settings(vllm_config: Any, kv_cache_config: Any, transport: str) -> None:
@@ -42,7 +41,7 @@ def check_settings(vllm_config: Any, kv_cache_config: Any, transport: str) -> No
     if parallel.pipeline_parallel_size > 1:
         if vllm_config.kv_transfer_config.kv_role == "kv_consumer":
             found.append("--pipeline-parallel-size on decode (use tensor or data parallelism)")
-        if vllm_releases.has_draft_layers(speculation):
+        if releases.has_draft_layers(speculation):
             found.append("--pipeline-parallel-size together with a draft model (give the draft model to decode only)")
     reports_sleep = hasattr(KVConnectorBase_V1, "unregister_kv_caches")
     if vllm_config.model_config.enable_sleep_mode and transport not in IN_PROCESS and not reports_sleep:
@@ -50,8 +49,8 @@ def check_settings(vllm_config: Any, kv_cache_config: Any, transport: str) -> No
             f"--enable-sleep-mode with the transport {transport} before vLLM 0.33 (use tcp, or "
             "--enable-cumem-allocator if the server never sleeps)"
         )
-    groups = vllm_releases.groups(kv_cache_config, vllm_config)
-    found += vllm_kinds.unsupported(groups)
+    groups = releases.groups(kv_cache_config, vllm_config)
+    found += kinds.unsupported(groups)
     if not hasattr(KVConnectorBase_V1, "get_loaded_kv_cache_group_ids"):  # vLLM then loads such a cache only in part
         uncached = {type(spec).__name__ for group in groups for spec in group.distinct if not spec.prefix_cacheable}
         found += [f"a {name} without a prefix cache before vLLM 0.32" for name in sorted(uncached)]

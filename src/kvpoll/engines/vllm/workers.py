@@ -77,8 +77,8 @@ class Worker(ABC):
         """Is a transfer open?"""
         return bool(self.live)
 
-    def heard(self, *of: Any) -> None:
-        """Something has changed. In the endpoint's thread."""
+    def notify(self, *of: Any) -> None:
+        """Signal that a transfer has changed. Runs in the endpoint's thread."""
         self.news.set()
 
     @contained()
@@ -106,12 +106,12 @@ class Worker(ABC):
 
     @contained(_open_failed)
     def _open(self, rid: str, room: int, *where: str, **more: bool) -> None:
-        callbacks = {"on_poll": self._polled, "on_pages_free": self.heard}
+        callbacks = {"on_poll": self._polled, "on_pages_free": self.notify}
         self.live[rid] = self.endpoint.admit(room, *where, rid=rid, **callbacks, **more)
 
     def _polled(self, transfer: Any, poll: KVPoll) -> None:
         self._hand_over(transfer.rid)
-        self.heard()
+        self.notify()
 
     @contained(_abort)
     def _hand_over(self, rid: str) -> None:

@@ -53,7 +53,7 @@ class Remote:
 
 
 class Controlled:
-    """Runs a bootstrap server as the file says, in a thread."""
+    """Runs a bootstrap server in a thread, and stops, starts or slows it as the control file requires."""
 
     def __init__(self, folder: Path, host: str, port: int) -> None:
         self._address, self._file = (host, port), folder / FILE

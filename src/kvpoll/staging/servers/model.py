@@ -13,14 +13,29 @@ from transformers.utils.logging import disable_progress_bar
 from kvpoll.staging.servers.server import WORDS, Tokens
 
 SIZES: Final = {
-    "vocab_size": WORDS, "hidden_size": 256, "intermediate_size": 512, "num_hidden_layers": 4, "num_attention_heads": 4,
-    "num_key_value_heads": 2, "head_dim": 64, "max_position_embeddings": 16384, "bos_token_id": 1, "eos_token_id": 2,
-    "pad_token_id": 0, "tie_word_embeddings": False, "initializer_range": 0.08, "dtype": "float32",
-}  # fmt: skip
+    "vocab_size": WORDS,
+    "hidden_size": 256,
+    "intermediate_size": 512,
+    "num_hidden_layers": 4,
+    "num_attention_heads": 4,
+    "num_key_value_heads": 2,
+    "head_dim": 64,
+    "max_position_embeddings": 16384,
+    "bos_token_id": 1,
+    "eos_token_id": 2,
+    "pad_token_id": 0,
+    "tie_word_embeddings": False,
+    "initializer_range": 0.08,
+    "dtype": "float32",
+}
 
 STRONGER: Final = {
-    "q_proj.weight": 2, "k_proj.weight": 2, "v_proj.weight": 3, "q_norm.weight": 6, "conv.conv.weight": 6
-}  # fmt: skip
+    "q_proj.weight": 2,
+    "k_proj.weight": 2,
+    "v_proj.weight": 3,
+    "q_norm.weight": 6,
+    "conv.conv.weight": 6,
+}
 """With the usual weights a random model soon repeats one token, and a small mistake in its KV would go unseen."""
 
 ROUNDING: Final = 1e-3
@@ -36,9 +51,9 @@ def shortfall(folder: Path, prompt: Tokens, answer: Tokens) -> float:
 
 
 def make(folder: Path, seed: int = 11, kind: str = "llama", **settings: Any) -> None:
-    """Write it there; by default 4 layers, 4 heads, 2 KV heads of 64, 2.9 million weights.
+    """Write a model to a folder; by default 4 layers, 4 heads, 2 KV heads of 64, and 2.9 million weights.
 
-    kind: a ``model_type`` of transformers. settings: of its configuration.
+    kind: a ``model_type`` of transformers. settings: overrides of its configuration.
     """
     disable_progress_bar()
     torch.manual_seed(seed)

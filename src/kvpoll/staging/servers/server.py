@@ -1,8 +1,8 @@
-"""What pairs of real servers have in common, whatever the engine: one server with its processes, and a client.
+"""The engine-independent part of real test servers: one server with its processes, a pair of servers, and a client.
 
-A server is two or three processes that each import all of its engine, which takes minutes on a laptop. Here one process
-does it once, and every server is forked from it, within seconds. The engines themselves want "spawn": this is no way to
-serve people.
+A server is two or three processes that each import the whole engine, which takes minutes on a laptop. Here one process
+imports it once, and every server is forked from that process within seconds. The engines themselves require "spawn", so
+this is only for tests.
 """
 
 from __future__ import annotations
@@ -31,40 +31,40 @@ from kvpoll.statemachine.mapping import Sizes
 
 START_S: Final = 600.0
 ANSWER_S: Final = 120.0
-"""So long a client waits for an answer."""
+"""How long a client waits for a response."""
 
 WORDS: Final = 1000
-"""How many words the model has; the first four mean something."""
+"""The size of the model's vocabulary. The first four tokens are special."""
 
 DELAY: Final = "STAGED_STEP_DELAY_FILE"
 
 IMPORTER: Final = multiprocessing.get_context("forkserver")
-"""Where servers are forked. Its process begins with the first of them and ends with this one."""
+"""The fork server. Its process starts with the first server, and ends with this process."""
 
 Tokens = list[int]
 Tell = Callable[[str], None]
 
 
 class Refused(Exception):
-    """What a client was told instead of an answer, or that it was told nothing."""
+    """A request has ended with an error response, or without any."""
 
 
 class Rejected(Refused):
-    """The server says that the request is wrong (HTTP 400)."""
+    """The server has rejected the request as invalid (HTTP 400)."""
 
 
 class Unreached(Refused):
-    """Nobody listens there."""
+    """The connection to the server has failed."""
 
 
 def prompt(length: int, seed: int | str = 0, begin: Tokens | None = None) -> Tokens:
-    """So many words, the same for the same seed, behind this beginning."""
+    """Return ``begin`` followed by ``length`` random tokens, which depend only on the seed and the length."""
     draw = random.Random(f"{seed}/{length}")
     return [*(begin or []), *(draw.randrange(4, WORDS) for _ in range(length))]
 
 
 def _run(main: Callable[..., None], log: Path, arguments: list[str], environment: Mapping[str, str], more: Any) -> None:
-    """The main process of a server. Its others are forked from it."""
+    """The main process of a server, from which its other processes are forked."""
     os.setsid()
     out = os.open(log, os.O_CREAT | os.O_WRONLY | os.O_APPEND, 0o644)
     os.dup2(out, 1)
@@ -85,7 +85,7 @@ def enable_fault_injection() -> None:
 
 
 def delayed(step: Callable[..., Any]) -> Callable[..., Any]:
-    """An engine's forward pass, which takes as much longer as ``Server.slow_down`` has asked for."""
+    """Wrap an engine's forward pass, so that it takes the extra time that ``Server.slow_down`` sets."""
 
     @functools.wraps(step)
     def slow_step(*arguments: Any, **more: Any) -> Any:
@@ -97,9 +97,9 @@ def delayed(step: Callable[..., Any]) -> Callable[..., Any]:
 
 
 class Server(ABC):
-    """One server with all its processes, which are a session of their own. LOADS: where it says what it holds.
+    """One server, whose processes form a session of their own.
 
-    nodes: the further nodes of an engine that has several.
+    LOADS: the route that reports its KV cache usage. nodes: the further nodes of a multi-node engine.
     """
 
     LOADS: ClassVar[str]
@@ -121,11 +121,11 @@ class Server(ABC):
         self.pid = self.process.pid or 0
 
     def has_ended(self) -> bool:
-        """Is its main process gone?"""
+        """Whether the main process has exited."""
         return self.process.exitcode is not None
 
     def held(self) -> int | None:
-        """How many tokens of its KV cache requests hold. None: it does not answer."""
+        """How many tokens of the KV cache are held by requests, or None if the server does not answer."""
         try:
             answer = requests.get(self.url + self.LOADS, timeout=5)
         except requests.RequestException:
@@ -142,10 +142,10 @@ class Server(ABC):
 
     @abstractmethod
     def read_held(self, text: str) -> int:
-        """How many tokens of its KV cache requests hold, from what LOADS answers."""
+        """Parse the number of held tokens from the response of ``LOADS``."""
 
     def wait_ready(self, tell: Tell = lambda text: None) -> None:
-        """Until it answers. Raises RuntimeError with the end of its log when it ends, or does not in time."""
+        """Block until the server is healthy. Raises RuntimeError with the end of its log if it exits or times out."""
         begun = time.monotonic()
         while not self.is_ready():
             taken_s = time.monotonic() - begun
@@ -156,14 +156,14 @@ class Server(ABC):
             time.sleep(0.5)
 
     def is_ready(self) -> bool:
-        """Does it answer?"""
+        """Whether ``/health`` succeeds."""
         try:
             return requests.get(f"{self.url}/health", timeout=5).ok
         except requests.RequestException:
             return False
 
     async def post(self, route: str, body: Mapping[str, Any]) -> Any:
-        """What it answers, as JSON. Whoever cancels this hangs up. Raises Refused."""
+        """POST a JSON body, and return the JSON response. Cancelling closes the connection. Raises Refused."""
         limit = aiohttp.ClientTimeout(total=ANSWER_S)
         try:
             async with aiohttp.request("POST", f"{self.url}{route}", json=body, timeout=limit) as answer:
@@ -184,14 +184,14 @@ class Server(ABC):
         self.log.with_suffix(".delay").write_text(str(step_s), encoding="ascii")
 
     def signal(self, number: int) -> None:
-        """All of its processes get a signal, if there are any."""
+        """Send a signal to all of the server's processes that still exist."""
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self.pid, number)
         for node in self.nodes:
             node.signal(number)
 
     def close(self) -> None:
-        """End it, at once."""
+        """Kill the server, and wait for its exit."""
         if not self._is_closed:  # also if its main process has ended: that may have left workers behind
             self.signal(signal.SIGKILL)
         self._is_closed = True
@@ -210,12 +210,14 @@ def on_node(options: Mapping[str, Any], node: int) -> dict[str, Any]:
 
 
 class Pair(ABC):
-    """Prefill and decode, with a connector between them, and a client that does what the engine's own proxies do.
+    """A prefill and a decode server, and a client that behaves like the engine's own proxies.
 
-    CONNECTORS: what can be between them, kvpoll first; ROOMLESS: those to which a request brings no room number.
-    LONGEST: tokens of a prompt. CAN_ABORT: can a request be aborted on one side alone? bootstrap: address of prefill's
-    bootstrap server, where it has one. folder: of logs, and of kvpoll's traces. before_decode: called when prefill has
-    answered, where decode is asked after it.
+    * CONNECTORS: the supported connectors, kvpoll first. ROOMLESS: those whose requests carry no room.
+    * LONGEST: the most tokens in a prompt.
+    * CAN_ABORT: whether a request can be aborted on one side alone.
+    * bootstrap: the address of prefill's bootstrap server, if it has one.
+    * folder: holds the logs and kvpoll's traces.
+    * before_decode: called after prefill's response, if decode is asked only then.
     """
 
     CONNECTORS: ClassVar[tuple[str, ...]]
@@ -235,7 +237,7 @@ class Pair(ABC):
 
     @property
     def servers(self) -> list[Server]:
-        """All of them."""
+        """All servers."""
         return [self.prefill, self.decode]
 
     @classmethod
@@ -247,15 +249,15 @@ class Pair(ABC):
 
     @abstractmethod
     def start(self, name: str, *more: str) -> Server:
-        """Start "prefill" or "decode", or its next life at the same address. more: arguments of the engine."""
+        """Start "prefill" or "decode", or restart it with the same bootstrap address. more: arguments of the engine."""
 
     @abstractmethod
     async def single(self, prompt: Tokens, count: int) -> Tokens:
-        """What a single server generates."""
+        """Generate ``count`` tokens without disaggregation, as a reference."""
 
     @abstractmethod
     async def answer(self, prompt: Tokens, count: int, room: int | None = None, **more: Any) -> dict[str, Any]:
-        """A request through both. Whoever cancels this hangs up. Raises Refused."""
+        """Send a request through prefill and decode. Cancelling closes the connections. Raises Refused."""
 
     async def abort(self, name: str, rid: str) -> None:
         """Abort a request on one side alone, where that is possible."""
@@ -263,15 +265,15 @@ class Pair(ABC):
 
     @abstractmethod
     def tokens(self, answer: dict[str, Any]) -> Tokens:
-        """What an answer says."""
+        """Extract the generated tokens from a response."""
 
     def wait_ready(self, tell: Tell = lambda text: None) -> None:
-        """Until all answer."""
+        """Block until all servers are healthy."""
         for server in self.servers:
             server.wait_ready(tell)
 
     def close(self) -> None:
-        """End all, also when somebody interrupts this."""
+        """Kill all servers, even if this call is interrupted."""
         with contextlib.ExitStack() as stack:
             for server in self.servers:
                 stack.callback(server.close)

@@ -35,18 +35,30 @@ from kvpoll.staging.servers.server import (
 from kvpoll.statemachine.mapping import Sizes
 
 IMPORTED: Final = [
-    "kvpoll.staging.servers.cpu_stubs", "sglang.srt.entrypoints.http_server", "sglang.srt.managers.scheduler",
-    "sglang.srt.models.llama", "sglang.srt.disaggregation.decode", "sglang.srt.managers.detokenizer_manager",
+    "kvpoll.staging.servers.cpu_stubs",
+    "sglang.srt.entrypoints.http_server",
+    "sglang.srt.managers.scheduler",
+    "sglang.srt.models.llama",
+    "sglang.srt.disaggregation.decode",
+    "sglang.srt.managers.detokenizer_manager",
     "kvpoll.engines.sglang.backend",
-]  # fmt: skip
-"""In this order, once."""
+]
+"""The modules that the fork server imports, in this order."""
 
 QUIET: Final = {
-    "SGLANG_USE_CPU_ENGINE": "1", "SGLANG_HOST_IP": "127.0.0.1", "GLOO_SOCKET_IFNAME": "lo", "HF_HUB_OFFLINE": "1",
-    "OMP_NUM_THREADS": "1", "MKL_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": "", "PYTHONWARNINGS": "ignore",
-    "MC_FORCE_TCP": "1", "MC_LOG_LEVEL": "ERROR", "TORCHDYNAMO_DISABLE": "1",
-}  # fmt: skip
-"""One thread for each server, and no word to anybody outside."""
+    "SGLANG_USE_CPU_ENGINE": "1",
+    "SGLANG_HOST_IP": "127.0.0.1",
+    "GLOO_SOCKET_IFNAME": "lo",
+    "HF_HUB_OFFLINE": "1",
+    "OMP_NUM_THREADS": "1",
+    "MKL_NUM_THREADS": "1",
+    "CUDA_VISIBLE_DEVICES": "",
+    "PYTHONWARNINGS": "ignore",
+    "MC_FORCE_TCP": "1",
+    "MC_LOG_LEVEL": "ERROR",
+    "TORCHDYNAMO_DISABLE": "1",
+}
+"""The environment: one thread for each server, and no outside network access."""
 
 PAGE_TOKENS: Final = 16
 CPU: Final = [
@@ -62,13 +74,22 @@ MODES: Final = {
     "prefill": ["--disaggregation-mode", "prefill", "--chunked-prefill-size", "128"],
     "decode": ["--disaggregation-mode", "decode", "--disaggregation-decode-retraction-backup", "cpu_tensor"],
 }
-"""What decode would do else with requests that it takes back needs a GPU."""
+"""The flags of each mode. Decode's default backup of retracted requests needs a GPU."""
 
 MODELS: Final = Path(getattr(find_spec("sglang"), "origin", "")).parent / "srt" / "models"
 USED: Final = {
-    "llama", "llama_eagle", "qwen3", "deepseek_v2", "deepseek_nextn", "lfm2", "gemma2", "gpt_oss", "registry", "utils",
+    "llama",
+    "llama_eagle",
+    "qwen3",
+    "deepseek_v2",
+    "deepseek_nextn",
+    "lfm2",
+    "gemma2",
+    "gpt_oss",
+    "registry",
+    "utils",
     "__init__",
-}  # fmt: skip
+}
 UNUSED: Final = sorted({each.stem for each in MODELS.glob("*.py")} - USED)
 os.environ.update(QUIET, SGLANG_DISABLED_MODEL_ARCHS=",".join(UNUSED))  # before SGLang is imported
 
@@ -76,7 +97,7 @@ IMPORTER.set_forkserver_preload(IMPORTED)
 
 
 def serve(arguments: list[str], mistake: str) -> None:
-    """The main process of a server. mistake: a module that makes one in what it imports."""
+    """The main process of a server. mistake: the name of a module that injects a defect when it is imported."""
     ranks = math.prod(flag(arguments, f"--{name}-size") for name in ("tp", "pp", "dp"))
     if ranks > 1:  # else there may be no more ranks than sockets
         os.environ["SGLANG_CPU_OMP_THREADS_BIND"] = "|".join(["0-1"] * ranks)
@@ -100,13 +121,13 @@ def serve(arguments: list[str], mistake: str) -> None:
     multiprocessing.set_start_method("fork", force=True)
     multiprocessing.set_start_method = lambda *_, **__: None
     load_plugins()
-    if "mooncake" in arguments:  # it copies page numbers through pinned memory, which a CPU has not
+    if "mooncake" in arguments:  # it copies page numbers through pinned memory, which needs a GPU
         from sglang.srt.disaggregation.mooncake.conn import MooncakeKVSender
 
         MooncakeKVSender.supports_host_tensor_indices = False
     try:
         run_server(prepare_server_args(arguments))
-    finally:  # as SGLang's own main does; an error would wait for the end of the others, and never be told
+    finally:  # as SGLang's own main does; otherwise an error would wait for the children, and never be printed
         kill_process_tree(os.getpid(), include_parent=False)
 
 
@@ -154,16 +175,21 @@ class SGLang(Server):
         return sum(int(each["num_used_tokens"]) for each in json.loads(text)["loads"])
 
     async def complete(self, prompt: Tokens, count: int, **more: Any) -> dict[str, Any]:
-        """What /generate answers. Raises Refused."""
+        """POST to ``/generate``, and return the response. Raises Refused."""
         sampling = {"temperature": 0, "max_new_tokens": count, "ignore_eos": True}
         found: dict[str, Any] = await self.post("/generate", {"input_ids": prompt, "sampling_params": sampling, **more})
         return found
 
 
 class SGLangPair(Pair):
-    """connector: one of CONNECTORS. options: of kvpoll. mistake: a module that all import. variables: added to the
-    environment of every server. arguments: more for the engine, by "prefill", "decode" and "single". has_single:
-    whether to start the server that answers alone.
+    """A pair of SGLang servers.
+
+    * connector: one of ``CONNECTORS``.
+    * options: kvpoll's options.
+    * mistake: a module that every server imports, to inject a defect.
+    * variables: added to the environment of every server.
+    * arguments: further engine arguments for "prefill", "decode" and "single".
+    * has_single: whether to start the reference server without disaggregation.
     """
 
     CONNECTORS: ClassVar = ("kvpoll", "mooncake", "nixl")
@@ -209,7 +235,7 @@ class SGLangPair(Pair):
         return [self.third, *super().servers] if self.has_single else super().servers
 
     def start(self, name: str, *more: str) -> SGLang:
-        """more: arguments of SGLang."""
+        """Start one server. more: further arguments of SGLang."""
         own = {"name": "D0"} if name == "decode" else {}
         options = {**own, "trace": str(self.folder / f"{name}.jsonl"), **self.options}
         arguments = [*self.backend, *self.arguments.get(name, ()), *more]
@@ -219,20 +245,20 @@ class SGLangPair(Pair):
         return self.tokens(await self.third.complete(prompt, count))
 
     def meeting(self, room: int | None = None) -> dict[str, Any]:
-        """What a request tells both sides, so that they find each other."""
+        """The bootstrap fields of a request, by which its two sides find each other."""
         host, _, port = self.bootstrap.partition(":")
         number = random.getrandbits(62) if room is None else room
         return {"bootstrap_host": host, "bootstrap_port": int(port), "bootstrap_room": number}
 
     async def answer(self, prompt: Tokens, count: int, room: int | None = None, **more: Any) -> dict[str, Any]:
-        """Decode answers; what prefill says is not waited for. If prefill was not reached, or rejects the request,
-        nobody waits for decode. ``routed_dp_rank`` goes to prefill alone.
+        """Return decode's response, without waiting for prefill's. If prefill is unreachable or rejects the request,
+        raise at once. ``routed_dp_rank`` goes only to prefill.
         """
         assert isinstance(self.prefill, SGLang) and isinstance(self.decode, SGLang)
         more |= self.meeting(room)
         sides = (self.prefill, more), (self.decode, more | {"routed_dp_rank": None})
         other, answer = (asyncio.create_task(side.complete(prompt, count, **fields)) for side, fields in sides)
-        self._others.add(other)  # nobody else keeps it
+        self._others.add(other)  # the event loop keeps only a weak reference
         other.add_done_callback(self._forget)
         try:
             await asyncio.wait((other, answer), return_when=asyncio.FIRST_COMPLETED)
@@ -248,7 +274,7 @@ class SGLangPair(Pair):
             raise
 
     def _forget(self, other: asyncio.Task[Any]) -> None:
-        """Whatever prefill has said."""
+        """Drop a finished request to prefill, and ignore its outcome."""
         self._others.discard(other)
         if not other.cancelled():
             other.exception()

@@ -20,20 +20,31 @@ from kvpoll.staging.servers import vllm_on_cpu
 from kvpoll.staging.servers.server import IMPORTER, Pair, Server, Tokens, delayed, flag, on_node
 
 QUIET: Final = {
-    "OMP_NUM_THREADS": "1", "MKL_NUM_THREADS": "1", "VLLM_CPU_OMP_THREADS_BIND": "nobind",
-    "VLLM_CPU_KVCACHE_SPACE": "1", "VLLM_NO_USAGE_STATS": "1", "HF_HUB_OFFLINE": "1", "VLLM_HOST_IP": "127.0.0.1",
-    "VLLM_NIXL_SIDE_CHANNEL_HOST": "127.0.0.1", "VLLM_LOGGING_LEVEL": "WARNING", "PYTHONWARNINGS": "ignore",
-}  # fmt: skip
-"""One thread for each server, one GiB for its KV cache, and no word to anybody outside."""
+    "OMP_NUM_THREADS": "1",
+    "MKL_NUM_THREADS": "1",
+    "VLLM_CPU_OMP_THREADS_BIND": "nobind",
+    "VLLM_CPU_KVCACHE_SPACE": "1",
+    "VLLM_NO_USAGE_STATS": "1",
+    "HF_HUB_OFFLINE": "1",
+    "VLLM_HOST_IP": "127.0.0.1",
+    "VLLM_NIXL_SIDE_CHANNEL_HOST": "127.0.0.1",
+    "VLLM_LOGGING_LEVEL": "WARNING",
+    "PYTHONWARNINGS": "ignore",
+}
+"""The environment: one thread and one GiB of KV cache for each server, and no outside network access."""
 
 IMPORTED: Final = [
-    __name__, "vllm.entrypoints.launchers.api_server.entry", "vllm.v1.engine.core", "vllm.v1.worker.cpu_worker",
-    "vllm.model_executor.models.llama", "kvpoll.engines.vllm.connector",
-]  # fmt: skip
-"""In this order, once."""
+    __name__,
+    "vllm.entrypoints.launchers.api_server.entry",
+    "vllm.v1.engine.core",
+    "vllm.v1.worker.cpu_worker",
+    "vllm.model_executor.models.llama",
+    "kvpoll.engines.vllm.connector",
+]
+"""The modules that the fork server imports, in this order."""
 
 os.environ.update(QUIET)  # before vLLM is imported
-logging.getLogger("vllm").addHandler(logging.NullHandler())  # what it says while it is imported is for nobody
+logging.getLogger("vllm").addHandler(logging.NullHandler())  # silence its import-time logs
 IMPORTER.set_forkserver_preload(IMPORTED)
 
 ROLES: Final = {"prefill": "kv_producer", "decode": "kv_consumer"}
@@ -104,7 +115,7 @@ class VLLM(Server):
         self.start(serve, arguments, {"VLLM_NIXL_SIDE_CHANNEL_PORT": str(free_port())})
 
     async def complete(self, prompt: Tokens, count: int, kv: Any = None, **more: Any) -> dict[str, Any]:
-        """An answer of /v1/completions. Raises Refused."""
+        """POST to ``/v1/completions``, and return the response. Raises Refused."""
         body = {
             "model": "tiny",
             "prompt": prompt,
@@ -126,9 +137,13 @@ class VLLM(Server):
 
 
 class VLLMPair(Pair):
-    """connector: one of CONNECTORS, or "module:class". options: of kvpoll's connector, on both sides. policy:
-    vLLM's ``kv_load_failure_policy``. arguments: more for the engine, by "prefill" and "decode". role: the
-    ``kv_role`` of both, instead of producer and consumer.
+    """A pair of vLLM servers.
+
+    * connector: one of ``CONNECTORS``, or "module:class".
+    * options: kvpoll's options, on both sides.
+    * policy: vLLM's ``kv_load_failure_policy``.
+    * arguments: further engine arguments for "prefill" and "decode".
+    * role: the ``kv_role`` of both, instead of producer and consumer.
     """
 
     CONNECTORS: ClassVar = ("kvpoll", "nixl")
@@ -172,23 +187,23 @@ class VLLMPair(Pair):
         }
 
     async def single(self, prompt: Tokens, count: int) -> Tokens:
-        """Prefill generates by itself too. The salt keeps it from what it has cached, and others from this."""
+        """Generate on prefill alone. A fresh cache salt keeps this request from sharing a prefix with any other."""
         assert isinstance(self.prefill, VLLM)
         return self.tokens(await self.prefill.complete(prompt, count, cache_salt=str(time.monotonic_ns())))
 
     async def first(self, prompt: Tokens, room: int | None = None) -> dict[str, Any]:
-        """Prefill's half: what decode has to be told."""
+        """Run prefill's half of a request, and return the ``kv_transfer_params`` for decode."""
         assert isinstance(self.prefill, VLLM)
         asked = dict.fromkeys(("remote_engine_id", "remote_block_ids", "remote_host", "remote_port"))
         asked |= {"do_remote_decode": True, "do_remote_prefill": False, "room": room}
-        told: dict[str, Any] = (await self.prefill.complete(prompt, 1, asked))["kv_transfer_params"]
-        return told
+        params: dict[str, Any] = (await self.prefill.complete(prompt, 1, asked))["kv_transfer_params"]
+        return params
 
     async def answer(self, prompt: Tokens, count: int, room: int | None = None, **more: Any) -> dict[str, Any]:
         assert isinstance(self.decode, VLLM)
-        told = await self.first(prompt, room)
+        params = await self.first(prompt, room)
         self.before_decode()
-        return await self.decode.complete(prompt, count, told, **more)
+        return await self.decode.complete(prompt, count, params, **more)
 
     def tokens(self, answer: dict[str, Any]) -> Tokens:
         return list(answer["choices"][0]["token_ids"])
