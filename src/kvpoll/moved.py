@@ -69,6 +69,7 @@ SPLIT: Final = {
     "kvpoll.commands.seeds": ("kvpoll.sim.campaigns.campaign", "kvpoll.sim.campaigns.seed_file"),
     "kvpoll.commands.staging": ("kvpoll.staging.real_run", "kvpoll.commands.real"),
     "kvpoll.commands.verdict": ("kvpoll.sim.outcomes.results",),
+    "kvpoll.compat.runtime": ("kvpoll.runtime.transports.retired",),
     "kvpoll.runtime.embedded": (f"{RANKS}.sender", f"{RANKS}.receiver", f"{RANKS}.backlog"),
     f"{RANKS}.prefill": (f"{RANKS}.sender", f"{RANKS}.backlog", "kvpoll.sim.schedulers.prefill"),
     f"{RANKS}.decode": (f"{RANKS}.receiver", "kvpoll.sim.schedulers.decode"),
@@ -76,10 +77,14 @@ SPLIT: Final = {
 """Old module -> the modules that now hold some or all of its names."""
 
 RENAMED: Final = {
-    "SenderRank": "Sender", "ReceiverRank": "Receiver", "EmbeddedRank": "Rank", "PrefillRank": "PrefillScheduler",
+    "SenderRank": "Sender",
+    "ReceiverRank": "Receiver",
+    "EmbeddedRank": "Rank",
+    "PrefillRank": "PrefillScheduler",
     "DecodeRank": "DecodeScheduler",
-}  # fmt: skip
-"""Old class -> the class that does its job now."""
+    "TUNING": "RETIRED_OPTIONS",
+}
+"""Old name -> the name that does its job now."""
 
 
 def forward(old: str) -> Callable[[str], Any]:

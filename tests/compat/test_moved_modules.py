@@ -14,8 +14,14 @@ import pytest
 from kvpoll.moved import MODULES
 
 LINES = (Path(__file__).with_name("released") / "module-names.txt").read_text(encoding="utf-8").splitlines()
-RELEASED = {module: names for module, *names in map(str.split, LINES)}
-"""Released module -> the public names that it defined."""
+RELEASED_PATHS = {line.split()[0] for line in LINES} | {"kvpoll.compat.runtime", *MODULES}
+
+PUBLIC_NAMES = {
+    "kvpoll.engines.sglang_plugin": ("register",),
+    "kvpoll.runtime.bootstrap": ("BootstrapClient", "BootstrapServer", "Limits", "RankInfo", "Topology"),
+    "kvpoll.runtime.transports.memory": ("Fabric", "Fault", "MemoryTransport"),
+}
+"""The public names of modules that have moved or load lazily. Other names may change (docs/compatibility.md)."""
 
 NEED_AN_ENGINE = {f"kvpoll.engines.servers.{name}" for name in ("cpu_stubs", "model", "sglang", "vllm")}
 NEED_AN_ENGINE |= {
@@ -24,10 +30,10 @@ NEED_AN_ENGINE |= {
 NEED_AN_ENGINE |= {f"kvpoll.engines.vllm_{name}" for name in ("caches", "internals", "metrics", "workers")}
 
 
-@pytest.mark.parametrize("old", sorted(RELEASED.keys() - NEED_AN_ENGINE))
-def test_a_released_module_has_its_released_names(old: str) -> None:
+@pytest.mark.parametrize("old", sorted((RELEASED_PATHS | PUBLIC_NAMES.keys()) - NEED_AN_ENGINE))
+def test_a_released_path_imports_and_has_its_public_names(old: str) -> None:
     module = import_module(old)
-    assert [name for name in RELEASED[old] if not hasattr(module, name)] == []
+    assert [name for name in PUBLIC_NAMES.get(old, ()) if not hasattr(module, name)] == []
     assert not hasattr(module, "no_such_name")
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from kvpoll.engines import identity, options
-from kvpoll.engines.vllm import timeouts as vllm_timeouts
+from kvpoll.engines.vllm import timeouts
 from kvpoll.runtime import KVPool, Layout
 from kvpoll.runtime.pools.layout import mismatch
 from kvpoll.spec.adapters import ADAPTERS
@@ -29,7 +29,7 @@ def test_what_is_given_becomes_settings_and_the_rest_has_its_default(tmp_path: P
     (tmp_path / "secret").write_text("abc\n")
     pool = KVPool.on_host(Layout((0,), 4, 16, 1, 8))
     given = {"secret_file": str(tmp_path / "secret"), "numbers": {"waiting_timeout_s": 30}, "trace": "here.jsonl"}
-    given |= {"transport": "tcp", "numbers": vllm_timeouts.numbers(given["numbers"])}
+    given |= {"transport": "tcp", "numbers": timeouts.numbers(given["numbers"])}
     decode = options.settings(given, pool, name="host:30000")
     assert (decode.name, decode.bootstrap, decode.transport) == ("host:30000", "", "tcp")
     assert (decode.secret, decode.token, decode.trace) == (b"abc", None, Path("here.jsonl"))
@@ -40,7 +40,7 @@ def test_what_is_given_becomes_settings_and_the_rest_has_its_default(tmp_path: P
 
 @pytest.mark.parametrize("chosen", ["heartbeat_interval_s", "heartbeat_max_failure", "heartbeat_retry_s"])
 def test_quick_retries_do_not_shorten_a_wait_that_the_operator_has_chosen(chosen: str) -> None:
-    numbers = vllm_timeouts.numbers({chosen: 15})
+    numbers = timeouts.numbers({chosen: 15})
     assert {name: value for name, value in numbers.items() if name.startswith("heartbeat")} == {chosen: 15}
 
 

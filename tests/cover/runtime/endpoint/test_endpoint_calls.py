@@ -516,14 +516,14 @@ def test_a_defect_in_one_request_fails_that_request_only(stage: Stage, monkeypat
     """The plan of one request raises; the requests behind it in the queue are served."""
     writes = stage.prefill.host.writes
     assert writes is not None
-    whole = writes._ranges
+    post = writes.transport.post
 
-    def broken(own: Any, *arguments: Any) -> Any:
-        if own.room == 401:
+    def broken(peer: Any, copies: Any, tag: Any) -> int:
+        if tag.incarnation.room == 401:
             raise IndexError("a plan that cannot be made")
-        return whole(own, *arguments)
+        return post(peer, copies, tag)
 
-    monkeypatch.setattr(writes, "_ranges", broken)
+    monkeypatch.setattr(writes.transport, "post", broken)
     for room in (400, 401, 402):
         source, target = stage.ready(room=room)
         source.send([0, 1], last=True)

@@ -297,7 +297,7 @@ def test_a_seed_repeats_its_switches_and_they_reach_the_calls_and_callbacks() ->
     histories = [[Run(seed).switcher.history for seed in range(8)] for _ in range(2)]
     assert histories[0] == histories[1] and histories[0][0] != histories[0][1]
     functions = {function for history in histories[0] for _, function, _ in history}
-    assert not {"_open", "_begin", "polled", "_publish", "call_back", "called_back", "send", "status"} - functions
+    assert not {"admit", "contained", "polled", "show", "call_back", "called_back", "send", "status"} - functions
 
 
 def first_run_with(symptom: str) -> Run:
