@@ -22,6 +22,7 @@ import psutil
 from asking import alone, answered, is_free
 from sglang_legs import leg, slow_down, until
 
+from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.protocol import REFERENCE, load
 from kvpoll.spec.source import BadInput
 from kvpoll.staging.servers.server import prompt
@@ -153,7 +154,8 @@ def test_timeouts_come_from_the_options_then_from_sglang(
     monkeypatch: pytest.MonkeyPatch, variables: dict[str, str], given: dict[str, Any], expected: tuple[int, ...]
 ) -> None:
     names = [f"{name}_timeout_s" for name in ("bootstrap", "admission", "waiting", "announced")]
-    assert numbers_with(monkeypatch, variables, given) == pytest.approx(dict(zip(names, expected, strict=True)))
+    timeouts = dict(zip(names, expected, strict=True))
+    assert numbers_with(monkeypatch, variables, given) == pytest.approx({**ADAPTERS["sglang"].numbers, **timeouts})
 
 
 @pytest.mark.parametrize(
