@@ -1,7 +1,7 @@
-"""The memory behind a Layout: made here, given as a region, or an engine's own tensors as they lie.
+"""The memory behind a Layout: newly allocated, a given region, or an engine's own tensors in place.
 
-Host memory needs numpy only; torch is imported when tensors or CUDA memory are asked for. The pool hands out views of
-its memory and counts nothing: which pages are free, reserved or in quarantine is the driver's business.
+Host memory needs only numpy; torch is imported for tensors and CUDA memory. The pool gives access to the memory, but
+does not track which pages are free, reserved or quarantined.
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
-from kvpoll.compat.runtime import ReleasedPool
 from kvpoll.runtime.pools.layout import Layout, Plane
 from kvpoll.runtime.transports.interface import Region
 from kvpoll.runtime.transports.shm_memory import allocate, as_array
@@ -27,11 +26,11 @@ ALIGNMENT: Final = 64
 """Bytes. Enough for every dtype, a cache line, and the vector loads of a copy kernel."""
 
 
-class KVPool(ReleasedPool):
-    """All KV pages and aux rows of one rank, in these regions. Built by ``on_host`` or ``adopt``.
+class KVPool:
+    """All KV pages and aux rows of one rank. Create it with ``on_host``, ``on_cuda`` or ``adopt``.
 
-    kind: "host" or "cuda". ``get`` and ``put``, ``get_row`` and ``put_row`` move one page of one plane (counted from 0
-    in its group) or one row.
+    layout: the layout, with the real offsets. kind: "host" or "cuda". Methods that take a layer and a part count pages
+    from 0 within that layer's group, and raise BadInput for a plane or page that does not exist. The pool has no lock.
     """
 
     def __init__(self, layout: Layout, regions: Sequence[Region]) -> None:
@@ -80,16 +79,29 @@ class KVPool(ReleasedPool):
         return cls(layout, (region,))
 
     @classmethod
+    def on_cuda(cls, layout: Layout, device: int = 0) -> KVPool:
+        """Allocate a zeroed pool on a CUDA device. Raises BadInput if there is no such device."""
+        torch = _torch()
+        if device >= torch.cuda.device_count():
+            raise BadInput(f"KV pool: torch {torch.__version__} sees no CUDA device {device}; use host memory")
+        shape, dtype = (len(layout.planes), layout.pages, *layout.page_shape), getattr(torch, layout.dtype)
+        planes = torch.zeros(shape, dtype=dtype, device=f"cuda:{device}")
+        return cls.adopt(layout, dict(zip(layout.planes, planes, strict=True)))
+
+    @classmethod
     def adopt(
         cls, layout: Layout, tensors: Mapping[tuple[int, str], torch.Tensor], within: Sequence[Region] = ()
     ) -> KVPool:
-        """A pool of an engine's own tensors, where they lie; its ``layout`` says how that is.
+        """Wrap an engine's own tensors without copying. Pass the pool's ``layout`` to ``Settings``: it has their
+        offsets.
 
-        tensors: for each (layer, part) of all groups one of the layout's dtype. Either contiguous, of just that size
-        (SGLang's are [tokens, heads, head_dim]), or [pages, ...] with whole pages, however far apart they are: vLLM's,
-        in physical order. within: the memory in which the engine has placed them, where it can be shared by file
-        (``transports.shm.allocate``); left out, it is that of the tensors' own storages. The aux rows get host memory
-        of their own. Raises BadInput naming the first tensor that does not fit.
+        * tensors: one of the layout's dtype for each (layer, part) of all groups. Either contiguous and of exactly the
+          plane's size (SGLang's [tokens, heads, head_dim]), or [pages, ...] with contiguous pages at any distance
+          (vLLM's, in physical order).
+        * within: the shareable memory that holds the tensors (``transports.shm.allocate``). By default their own
+          storages are registered.
+
+        The aux rows get separate host memory. Raises BadInput, which names the first tensor that does not fit.
         """
         groups = [group for _, group in layout.groups]
         planes = {plane: group for group in groups for plane in group.planes}
@@ -139,6 +151,17 @@ class KVPool(ReleasedPool):
         """Overwrite one page of one plane."""
         self._page(layer, part, page)[:] = self._like(data)
 
+    def page_view(self, layer: int, part: str, page: int) -> Bytes:
+        """A writable view of one page of one plane, uint8 [page_bytes]. Raises BadInput on CUDA."""
+        if self.kind != "host":
+            raise BadInput("KV pool: page_view needs host memory; use get and put")
+        return self.get(layer, part, page)
+
+    def clear_page(self, page: int) -> None:
+        """Zero one page in every plane of the first group."""
+        for plane in self.layout.planes:
+            self._page(*plane, page)[:] = 0
+
     def copy(self, other: KVPool, pages: Sequence[int]) -> None:
         """Overwrite these pages, numbered through all groups, with those of another pool of this layout."""
         first = 0
@@ -170,6 +193,12 @@ class KVPool(ReleasedPool):
             self._row(row)[:] = self._like(np.frombuffer(padded, dtype=np.uint8))
             self._finish_copies()
 
+    def row_view(self, row: int) -> Bytes:
+        """A writable view of one aux row, uint8 [row_bytes]. Raises BadInput on CUDA."""
+        if self.kind != "host":
+            raise BadInput("KV pool: row_view needs host memory; use get_row and put_row")
+        return np.frombuffer(self._row(row), np.uint8)
+
     def tensors(self) -> dict[Plane, torch.Tensor]:
         """Every plane as a torch tensor [pages, *layout.page_shape] of the layout's dtype, sharing the memory.
 
@@ -196,7 +225,7 @@ class KVPool(ReleasedPool):
         return self._rows[row * self.layout.row_bytes : (row + 1) * self.layout.row_bytes]
 
     def _like(self, data: Bytes) -> Any:
-        """The bytes as what a pool of this kind takes."""
+        """Convert bytes to the array type of this pool."""
         return data if self.kind == "host" else _torch().from_numpy(np.array(data))
 
 
@@ -209,7 +238,7 @@ def _torch() -> Any:
 
 
 def zeros(nbytes: int) -> Region:
-    """Zeroed host memory. Raises BadInput when the machine has not that much."""
+    """Allocate zeroed host memory. Raises BadInput if there is not enough."""
     try:
         block = np.zeros(nbytes + ALIGNMENT, dtype=np.uint8)
     except MemoryError:

@@ -23,12 +23,13 @@ from kvpoll.runtime.transports.interface import Caps, Copies, Death, Region, Wak
 from kvpoll.runtime.transports.payload import Payload
 from kvpoll.runtime.transports.posting import Hello, one_line
 from kvpoll.runtime.transports.ranges import Integers, Plan, Planned, Space, cut, plan_of
+from kvpoll.runtime.transports.retired import accepts_retired_options
 from kvpoll.runtime.transports.tcp import TcpPeer, TcpTransport
 from kvpoll.runtime.transports.tcp_owner import REVOKED, Descriptor, Frame, Lane, Receiver, pack
 from kvpoll.spec.vocabulary import Incarnation
 
 RANGES_MAX: Final = 1 << 15
-"""Of a frame, which is one copy."""
+"""The most ranges in a frame, which is one copy."""
 
 
 class CopyingLane(Lane):
@@ -61,7 +62,7 @@ class CopyingLane(Lane):
 
 
 class CudaIpcPeer(TcpPeer):
-    """An owner that is told where the bytes are."""
+    """An owner that is sent the offsets of the bytes, and copies them itself."""
 
     def frames(self, plan: Planned) -> Iterator[Plan]:
         return cut(plan, RANGES_MAX, plan.total)
@@ -74,10 +75,11 @@ class CudaIpcPeer(TcpPeer):
 
 
 class CudaIpcTransport(TcpTransport):
-    """One process's side. device: number of the GPU, None for that of the memory, or a ``CudaDevice``."""
+    """The CUDA IPC transport. device: the GPU's index or a ``CudaDevice``; by default the GPU of the memory."""
 
     name = "cuda_ipc"
 
+    @accepts_retired_options
     def __init__(self, node: str, epoch: int, wake: Wake, on_death: Death, *, device: Any = None) -> None:
         super().__init__(node, epoch, wake, on_death)
         self.device: CudaDevice = CudaDevice(device) if device is None or isinstance(device, int) else device

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import contextlib
 import time
+from abc import abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -273,9 +274,9 @@ class AgentTransport(EngineTransport):
 
     # -- what an adapter provides
 
+    @abstractmethod
     def _make_agent(self) -> Agent:
         """A new agent without memory. Raises TransportError."""
-        raise TypeError(f"{type(self).__name__} does not implement making an agent")
 
     def _fence_holds(self, regions: Sequence[Region]) -> bool:
         """Does destroying an agent end all writes to this memory, on every path that the agent may choose?"""
@@ -355,7 +356,7 @@ class AgentTransport(EngineTransport):
     # -- the writer
 
     def write_only(self, delay_s: float) -> None:
-        """Nobody writes to this process, so it may replace its agent when a write has been broken for this long."""
+        """Declare that this process only writes, so it may replace its agent once a write is broken for ``delay_s``."""
         self.renewal = Renewal(self.node, self._agents.pop(0), self._next_writer, delay_s)
         self.on_link_restored = self.renewal.replace_now
 

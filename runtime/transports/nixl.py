@@ -39,6 +39,7 @@ from kvpoll.runtime.transports.generations import GATHERED, SCRATCH, AgentTransp
 from kvpoll.runtime.transports.interface import Caps, Death, Region, TransportError, Wake
 from kvpoll.runtime.transports.posting import Body, Places, one_line
 from kvpoll.runtime.transports.ranges import Plan
+from kvpoll.runtime.transports.retired import accepts_retired_options
 from kvpoll.runtime.transports.writer_thread import Broken, Refused
 
 Kind = Literal["host", "cuda"]
@@ -47,9 +48,12 @@ MODULES: Final = ("nixl", "nixl_cu13", "nixl_cu12")
 """The package that engines import, which picks the build for their CUDA; then the builds themselves."""
 
 BYPASSES: Final = {
-    "cma": ("sm", "shm"), "knem": ("sm", "shm"), "xpmem": ("sm", "shm", "mm"), "cuda_ipc": ("cuda",),
+    "cma": ("sm", "shm"),
+    "knem": ("sm", "shm"),
+    "xpmem": ("sm", "shm", "mm"),
+    "cuda_ipc": ("cuda",),
     "rocm_ipc": ("rocm",),
-}  # fmt: skip
+}
 """UCX transports by which a writer reaches memory without the owner's agent, and the aliases that include each."""
 
 PROGRESS_PAUSE_US: Final = 1000
@@ -214,6 +218,7 @@ class NixlTransport(AgentTransport):
     part_ranges = 4096
     depth = 2
 
+    @accepts_retired_options
     def __init__(
         self,
         node: str,
@@ -259,8 +264,8 @@ class NixlTransport(AgentTransport):
         try:
             return NixlAgent(self._api, name, self._backend, self._parameters, self._device, has_thread)
         except Exception as error:  # NIXL's exceptions share no class
-            told = f"nixl does not start with its backend {self._backend}: {one_line(error)}"
-            raise TransportError(f"{told}; check UCX_TLS and UCX_NET_DEVICES") from None
+            text = f"nixl does not start with its backend {self._backend}: {one_line(error)}"
+            raise TransportError(f"{text}; check UCX_TLS and UCX_NET_DEVICES") from None
 
     def _fence_holds(self, regions: Sequence[Region]) -> bool:
         if self._fence is not None or self._backend != "UCX":
