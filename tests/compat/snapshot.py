@@ -301,9 +301,8 @@ def integration() -> Json:
 
     package = Path(kvpoll.__file__).parent
     project = tomllib.loads((package.parents[1] / "pyproject.toml").read_text(encoding="utf-8"))["project"]
-    vllm = ast.parse(
-        (package / "engines" / "vllm.py").read_text(encoding="utf-8")
-    )  # it cannot be imported without vLLM
+    source = next(each for each in (package / "engines/vllm.py", package / "engines/vllm/connector.py") if each.exists())
+    vllm = ast.parse(source.read_text(encoding="utf-8"))  # it cannot be imported without vLLM
     bound = (node for node in ast.walk(vllm) if isinstance(node, ast.ClassDef | ast.alias))
     return {
         "engine options": sorted(options.OPTIONS),
