@@ -1,7 +1,7 @@
-"""What people look at: figures drawn from traces, and from nothing else.
+"""Figures and pages that are made from traces.
 
-A figure is drawn from the events of ``kvpoll.spec.trace``, so a simulation, an exhaustive search and a
-production log give the same picture::
+A figure is drawn from the events of ``kvpoll.spec.trace``, so a simulation, an exhaustive search and a production log
+give the same picture::
 
     from pathlib import Path
     from kvpoll.reports import Panel, draw, gauge_row
@@ -12,13 +12,12 @@ production log give the same picture::
     draw([Panel("Before", "profile before-sglang-27028", before)], Path("race.png"), "sglang#26912",
          extra=[gauge_row("num_prefill_bootstrap_queue_reqs")])
 
-spacetime: one request on every rank that took part, with its violations.
-reading: the same request as values, without a picture.
-gauges: queue lengths as an operator sees them, and success rates with intervals.
-style: paper, ink and time axis, and files that are byte-identical when nothing has changed.
+spacetime: draws one request on every rank that took part, with its violations.
+reading: extracts the same request as data.
+gauges: plots queue lengths, and success rates with confidence intervals.
+style: colors, the time axis, and reproducible output files.
 
-Names are imported when they are first asked for: matplotlib is an extra, and half a second that a command
-which draws nothing should not pay.
+Names are imported on first use, because matplotlib is optional and takes half a second to import.
 """
 
 from typing import TYPE_CHECKING, Any

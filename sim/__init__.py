@@ -5,6 +5,16 @@
     result = sim.run("sglang-24772", profile="before-sglang-24772")
     print(result.holds, result.violations, result.repeat)
 
+Each package has one job:
+
+``inputs`` reads and writes what a run is made from.
+``schedulers`` models the engines that call the protocol.
+``hooks`` lets users change the steps of those engines.
+``simulator`` executes one run in virtual time.
+``explorer`` searches every interleaving of a small scenario.
+``campaigns`` plans and repeats runs.
+``outcomes`` presents what runs have found.
+
 Names are imported on first use, because real rank processes import ``kvpoll.sim.schedulers`` and need no simulator.
 """
 

@@ -27,9 +27,9 @@ class Adapter:
     numbers: Mapping[str, float]
 
     def defaults(self, given: Iterable[str]) -> dict[str, float]:
-        """The numbers that apply beside those that an operator has ``given``.
+        """The adapter's timeouts and limits that still apply when an operator has set those named in ``given``.
 
-        Some only make sense together, so a choice of one leaves its relatives to the reference protocol.
+        Some only make sense together, so setting one resets its relatives to the reference protocol's values.
         """
         names = list(given)
         dropped = [group for chosen, group in RELATED if any(name.startswith(chosen) for name in names)]
@@ -41,7 +41,7 @@ RELATED: Final = (
     (("heartbeat_interval_s", "heartbeat_max_failure"), ("heartbeat_retry_s",)),
     (("http_", "topology_", "register_"), ("topology_attempts", "register_backoff_max_s", "register_slow_retry_s")),
 )
-"""Prefixes of numbers that an operator may choose, and the adapter's numbers that then no longer apply."""
+"""Name prefixes of settings that an operator may choose, and the adapter's defaults that then no longer apply."""
 
 ADAPTERS: Final = {
     name: Adapter(name, **entry)

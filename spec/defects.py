@@ -6,10 +6,10 @@
     [receiver]
     SetupFinished = ["+ Failed -> WaitingForInput"]
 
-A row with ``-`` must stand in the tables and is taken out. A row with ``+`` stands where the row before it was taken
-out, else before all others of its cell; one without guards replaces what the protocol says there. ``decisions`` and
-``numbers`` are chosen otherwise; ``states`` and ``leases`` of a role are those that only the defect knows, and so
-are the failure causes in ``causes``. ``hooks`` names Python classes (``sim/hooks``), which only the user can load.
+A row with ``-`` must exist in the tables and is removed. A row with ``+`` replaces the row that was removed just before
+it, or else goes first in its cell; without guards it overrides the whole cell. ``decisions`` and ``numbers`` override
+the reference's values. A role's ``states`` and ``leases``, and the top-level ``causes``, declare states and failure
+causes that only this defect has. ``hooks`` names Python classes (``sim/hooks``), which only the user can load.
 """
 
 from __future__ import annotations
@@ -33,10 +33,14 @@ _KEYS = {"title": str, "source": str, "breaks": list, "causes": list, "decisions
 
 @dataclass(frozen=True)
 class Defect:
-    """What one file says. lines: per role, what each row answers, and the row. more: per role, states and leases.
+    """One parsed defect.
 
-    values: decisions and numbers. places: where they, each role and the title stand. entry: the file as it was read.
-    file: its path, and "#NAME" if it holds more.
+    lines: per role, its rows, each with the fact that it handles.
+    more: per role, the states and leases that it adds.
+    values: the decisions, timeouts and limits that it overrides.
+    places: "file:line" of each value, each role and the title.
+    entry: the raw TOML table.
+    file: its path, with "#NAME" if the file holds several defects.
     """
 
     name: str
@@ -52,24 +56,24 @@ class Defect:
 
     @property
     def hooks(self) -> tuple[str, ...]:
-        """The names of its classes of hooks."""
+        """The names of the hook classes that the defect needs."""
         return tuple(self.entry.get("hooks", ()))
 
     @property
     def has_only_hooks(self) -> bool:
-        """Does it consist of hooks, and leave the tables, decisions and numbers alone?"""
+        """Whether the defect consists only of hooks, and changes no table, decision, timeout or limit."""
         return bool(self.hooks) and not self.more and not self.values
 
     @property
     def is_shipped(self) -> bool:
-        """Does it come with kvpoll?"""
+        """Whether the defect is bundled with kvpoll."""
         return Path(self.file).parent == SHIPPED
 
 
 def read_defect(source: Source, place: Place, roles: Mapping[str, Role], actions: Iterable[str]) -> Defect:
-    """The defect that stands at ``place`` of a file; () is the whole file, which then has its name.
+    """Parse the defect at ``place`` in a file. With ``()`` the whole file is the defect, named after the file.
 
-    Its decisions and numbers are still to be read. Raises BadInput.
+    ``values`` is left empty; ``Protocol.read_defect`` fills it. Raises BadInput.
     """
     entry = source.table(place)
     name = str(place[-1]) if place else Path(source.name).stem
@@ -86,12 +90,12 @@ def read_defect(source: Source, place: Place, roles: Mapping[str, Role], actions
         source.require_forms((*place, role), table, forms)
         more[role] = tuple(table.get("states", ())), tuple(table.get("leases", ()))
         states, leases = (*roles[role].states, *more[role][0]), (*roles[role].leases, *more[role][1])
-        for heard in (heard for heard in table if heard not in ("states", "leases")):
-            for line in read_lines(source, (*place, role, heard), table[heard], name):
+        for fact in (fact for fact in table if fact not in ("states", "leases")):
+            for line in read_lines(source, (*place, role, fact), table[fact], name):
                 if not line.sign:
                     raise source.error(line.place, "a defect row must begin with + or -")
-                check_line(source, line, heard, states, leases, actions)
-                lines.setdefault(role, []).append((heard, line))
+                check_line(source, line, fact, states, leases, actions)
+                lines.setdefault(role, []).append((fact, line))
     breaks = tuple(entry.get("breaks", ()))
     file = f"{source.name}#{name}" if place else source.name
     inner = ((section, key) for section in ("decisions", "numbers") for key in entry.get(section, ()))
@@ -102,16 +106,16 @@ def read_defect(source: Source, place: Place, roles: Mapping[str, Role], actions
 
 
 def patched(role: Role, defect: Defect, before: Sequence[Defect]) -> Role:
-    """The tables of a role with one more defect in them. Raises BadInput where it contradicts one that is there."""
+    """The tables of a role with ``defect`` applied. Raises BadInput if it contradicts one of ``before``."""
     cells, places = dict(role.cells), dict[Key, int]()
-    for heard, line in defect.lines.get(role.name, ()):
-        for key in keys_of(line, heard):
+    for trigger, line in defect.lines.get(role.name, ()):
+        for key in keys_of(line, trigger):
             rows = list(cells.get(key, ()))
             if line.sign == "-":
                 index = next((index for index, row in enumerate(rows) if row.does(line.row)), None)
                 if index is None:
                     raise BadInput(
-                        f"{line.row.place}: {key[0]} has no such row on {heard}{_other(role, key, line.row, before)}"
+                        f"{line.row.place}: {key[0]} has no such row on {trigger}{_other(role, key, line.row, before)}"
                     )
                 del rows[index]
             else:
@@ -136,9 +140,9 @@ def patched(role: Role, defect: Defect, before: Sequence[Defect]) -> Role:
 
 
 def _other(role: Role, key: Key, row: Row, before: Sequence[Defect]) -> str:
-    """Which defect has taken the row out already."""
+    """The end of an error message that names the earlier defect which removed this row, or ""."""
     for defect in before:
-        for heard, line in defect.lines.get(role.name, ()):
-            if line.sign == "-" and line.row.does(row) and key in keys_of(line, heard):
+        for fact, line in defect.lines.get(role.name, ()):
+            if line.sign == "-" and line.row.does(row) and key in keys_of(line, fact):
                 return f" any more: contradicts defect {defect.name!r} ({line.row.place})"
     return ""

@@ -1,9 +1,9 @@
-"""The reference protocol, the defects that engines shipped, and the profiles made of both.
+"""The reference protocol, the defects that engines shipped, and the profiles that combine them.
 
-``load()`` returns the one `Protocol` that everything else works from. ``profile(label)`` gives the tables, decisions
-and numbers that hold under a profile; a label is the name of a profile and what is changed in it, for example
-"sglang-0.5.23+set-up-overwrites-failed,waiting_timeout_s=30". Everything is checked when it is read; an error names
-file, line, cause and the nearest valid name.
+``load()`` returns the ``Protocol``. ``Protocol.profile(label)`` returns the tables, decisions, timeouts and limits of
+one variant. A label is a profile name with optional changes, for example
+"sglang-0.5.23+set-up-overwrites-failed,waiting_timeout_s=30". Identifiers and files call timeouts and limits "numbers".
+All input is validated when it is read; an error gives file, line, cause and the nearest valid name.
 """
 
 from __future__ import annotations
@@ -46,7 +46,13 @@ _PROFILE: Final = {
 
 @dataclass(frozen=True)
 class Decision:
-    """A question that code answers and no table. answers: name -> meaning, the reference's first."""
+    """A policy that is implemented in code, outside the tables.
+
+    asks: the question that it settles.
+    env: SGLang's environment variable for it, or "".
+    answers: option -> meaning; the reference's option comes first.
+    place: "file:line" of its definition.
+    """
 
     asks: str
     env: str
@@ -56,7 +62,7 @@ class Decision:
 
 @dataclass(frozen=True)
 class Number:
-    """A number of the protocol, in the unit that its name ends with. env: SGLang's variable for it."""
+    """A timeout or limit, in the unit that its name ends with. says: its description. env: SGLang's variable for it."""
 
     value: float
     says: str = ""
@@ -65,10 +71,14 @@ class Number:
 
 @dataclass(frozen=True)
 class Profile:
-    """The protocol as one engine plays it.
+    """One variant of the protocol: the reference with some defects and settings. ``profile[name]`` returns a value.
 
-    defects: those that are in it. chosen: decisions and numbers that are neither the reference's nor a defect's.
-    values: all of them. roles: the tables that hold. without: defects of ``base`` that it lacks, and why.
+    name: its label, which ``Protocol.profile`` accepts.
+    chosen: the decisions, timeouts and limits that were set explicitly, not by the reference or a defect.
+    values: every decision, timeout and limit in effect.
+    roles: the transition tables in effect, by role.
+    upstream: the upstream release or report that it models.
+    without: the defects of the profile ``base`` that this one lacks, each with the reason.
     engine: the reference's values of ``engine.toml``, which only the simulator reads.
     """
 
@@ -85,23 +95,23 @@ class Profile:
 
     @property
     def engine_changes(self) -> list[str]:
-        """The decisions and numbers of ``engine.toml`` in which this profile differs from the reference."""
+        """The names of the settings of ``engine.toml`` in which this profile differs from the reference."""
         return [name for name, value in self.engine.items() if self.values[name] != value]
 
     @property
     def hooks(self) -> list[str]:
-        """The names of the classes of hooks that its defects list."""
+        """The names of the hook classes that this profile's defects need."""
         return list(dict.fromkeys(name for defect in self.defects for name in defect.hooks))
 
     def __getitem__(self, decision: str) -> Value:
         return self.values[decision]
 
     def number(self, name: str) -> float:
-        """A number of the protocol, in the unit that its name ends with."""
+        """A timeout or limit, in the unit that its name ends with (``_s``: seconds). Raises KeyError if unknown."""
         return float(self.values[name])
 
     def with_values(self, values: Mapping[str, Value]) -> Profile:
-        """This profile with decisions or numbers chosen otherwise. Names must have been checked."""
+        """A copy with these decisions, timeouts or limits. It does not validate them; ``Protocol.changed`` does."""
         if not values:
             return self
         assert values.keys() <= self.values.keys(), values
@@ -109,9 +119,10 @@ class Profile:
         return dataclasses.replace(self, name=name, chosen={**self.chosen, **values}, values={**self.values, **values})
 
     def with_adapter(self, name: str, given: Iterable[str] = ()) -> Profile:
-        """This profile with the numbers of an adapter, except those that it has chosen itself. "" is no adapter.
+        """A copy with the default timeouts and limits of an adapter, except those that the profile sets itself.
 
-        given: numbers that are about to be chosen too.
+        name: "vllm", "sglang", or "" for no adapter. Raises BadInput for any other.
+        given: the names of further settings that the caller is about to override.
         """
         own = {*self.chosen, *(key for defect in self.defects for key in defect.values)}
         defaults = adapter_named(name).defaults([*own, *given]) if name else {}
@@ -119,15 +130,15 @@ class Profile:
         return dataclasses.replace(self, values={**self.values, **changed}) if changed else self
 
     def with_defects(self, defects: Iterable[Defect]) -> Profile:
-        """This profile with more defects in it. Raises BadInput where two contradict each other, naming both."""
+        """A copy with these defects added. Raises BadInput, naming both, if two defects contradict each other."""
         profile = self
         for defect in defects:
             before, roles = profile.defects, dict(profile.roles)
             for other in before:
                 for key, value in other.values.items():
                     if defect.values.get(key, value) != value:
-                        told = f"{key} contradicts defect {other.name!r} ({other.places[key]})"
-                        raise BadInput(f"{defect.places[key]}: {told}")
+                        problem = f"{key} contradicts defect {other.name!r} ({other.places[key]})"
+                        raise BadInput(f"{defect.places[key]}: {problem}")
             for name in defect.more:
                 roles[name] = patched(roles[name], defect, before)
             chosen = {key: value for key, value in profile.chosen.items() if key not in defect.values}
@@ -139,17 +150,17 @@ class Profile:
 
     @property
     def timeouts_s(self) -> float:
-        """The longest that a request takes if none of its timeouts is renewed."""
+        """The longest that a request can take, in seconds, if none of its timeouts is renewed."""
         return sum(self.number(f"{name}_timeout_s") for name in ("bootstrap", "admission", "waiting"))
 
     @property
     def limit_s(self) -> float:
-        """The overall limit of a request. It never cuts short a timeout that was configured."""
+        """The overall time limit of a request, in seconds. It is never shorter than ``timeouts_s``."""
         return max(self.number("request_timeout_s"), self.timeouts_s)
 
     @functools.cached_property
     def digest(self) -> str:
-        """Identifies all that decides a step. No comment changes it, and no defect that is not in the profile."""
+        """A hash of the tables and values in effect. Comments and defects outside the profile do not change it."""
         rows = [
             (role.name, *key, *(row[:6] for row in cell))
             for role in self.roles.values()
@@ -162,10 +173,14 @@ class Profile:
 
 @dataclass(frozen=True)
 class Protocol:
-    """Everything that ``protocol.toml``, ``defects/`` and ``profiles.toml`` say.
+    """The parsed contents of ``protocol.toml``, ``defects/`` and ``profiles.toml``. It is immutable; see ``load``.
 
-    limits: invariant -> what must hold between numbers, or it breaks. invariants: those that runs check.
-    hooks: the classes of hooks that the user has loaded, by name.
+    actions: action name -> description.
+    numbers: the timeouts and limits, with the reference's values.
+    limits: invariant id -> an inequality between timeouts that the invariant depends on.
+    bounds: the time bounds of the invariants.
+    invariants: the invariants that runs check, by id.
+    hooks: the hook classes that the user has loaded, by name.
     """
 
     actions: Mapping[str, str]
@@ -184,7 +199,11 @@ class Protocol:
         return self.profiles[REFERENCE].roles
 
     def profile(self, label: str, adapter: str = "") -> Profile:
-        """The profile of that name, with an adapter's numbers and the changes that the label adds. Raises BadInput."""
+        """The profile for a label such as "reference" or "reference+DEFECT,NAME=VALUE".
+
+        ``adapter`` ("vllm" or "sglang") adds that adapter's default timeouts and limits. Raises BadInput for an unknown
+        name, an invalid value or contradicting defects.
+        """
         name = label.partition("+")[0]
         if name not in self.profiles:
             raise BadInput(f"unknown profile {name!r}{nearest(name, self.profiles)}")
@@ -196,7 +215,9 @@ class Protocol:
     def changed(
         self, profile: Profile, defects: Iterable[str] = (), values: Mapping[str, object] | None = None
     ) -> Profile:
-        """A profile with more defects in it, and with other decisions and numbers. Raises BadInput."""
+        """A copy of ``profile`` with more defects, by name, and other decisions, timeouts or limits.
+        Raises BadInput.
+        """
         known = {defect.name for defect in profile.defects}
         profile = profile.with_defects(self.defect(name) for name in defects if name not in known)
         rules = rules_among(values or {})
@@ -206,7 +227,7 @@ class Protocol:
         return profile.with_values({key: value for key, value in read.items() if profile.values[key] != value})
 
     def _with_rule(self, profile: Profile, rule: str, value: str) -> Profile:
-        """A profile with a rule of release 324105f set, which adds one defect or takes one out. Raises BadInput."""
+        """Apply a rule of release 324105f to a profile, which adds or removes one defect. Raises BadInput."""
         if value not in RULES[rule]:
             raise BadInput(f"{rule} cannot be {value!r}{nearest(value, RULES[rule])}")
         wanted = RULES[rule][value]
@@ -219,7 +240,7 @@ class Protocol:
         return dataclasses.replace(profile, name=labelled(profile.name, [f"{rule}={value}"]), **parts)
 
     def bounds_of(self, profile: Profile) -> Bounds:
-        """The bounds of the invariants for a run: longer by as much as it has raised the timeouts of its profile."""
+        """The invariants' time bounds for a run, extended by as much as its label raises the profile's timeouts."""
         named = self.profiles.get(profile.name.partition("+")[0], profile)
         announced_s = profile.number("announced_timeout_s") - named.number("announced_timeout_s")
         return self.bounds._replace(
@@ -238,16 +259,16 @@ class Protocol:
         return self.defects[name]
 
     def with_defects(self, defects: Iterable[Defect]) -> Protocol:
-        """This protocol with further defects known by name. Raises BadInput for a name that is taken."""
+        """A copy in which these defects can be used by name. Raises BadInput if a name is already taken."""
         known = dict(self.defects)
         for defect in defects:
             if known.setdefault(defect.name, defect).file != defect.file:
-                told = f"defect {defect.name!r} is already defined ({known[defect.name].file})"
-                raise BadInput(f"{defect.places['title']}: {told}")
+                problem = f"defect {defect.name!r} is already defined ({known[defect.name].file})"
+                raise BadInput(f"{defect.places['title']}: {problem}")
         return dataclasses.replace(self, defects=known)
 
     def with_invariants(self, invariants: Iterable[Invariant]) -> Protocol:
-        """This protocol with further invariants for runs to check. Raises BadInput for an id that is taken."""
+        """A copy whose runs also check these invariants. Raises BadInput if an id is already taken."""
         known = dict(self.invariants)
         for invariant in invariants:
             if known.setdefault(invariant.id, invariant) is not invariant:
@@ -255,27 +276,30 @@ class Protocol:
         return dataclasses.replace(self, invariants=known)
 
     def with_files(self, files: Iterable[str]) -> Protocol:
-        """This protocol with the defects of these files, "FILE#NAME" where a file holds more. Raises BadInput."""
+        """A copy that also has the defects in these files; "FILE#NAME" picks one of several. Raises BadInput."""
         parts = [file.partition("#") for file in files]
         return self.with_defects(
             [self.read_defect(Source(Path(path)), ("defect", name) if name else ()) for path, _, name in parts]
         )
 
     def read_defect(self, source: Source, place: Place = ()) -> Defect:
-        """The defect of a file, or the one that stands at ``place`` in it. Raises BadInput."""
+        """Parse and validate the defect at ``place`` in a file, by default the whole file. Raises BadInput."""
         defect = read_defect(source, place, self.profiles[REFERENCE].roles, self.actions)
         if not defect.is_shipped:
             self._check_words(source, defect)
         return dataclasses.replace(defect, values=self.read_values(source, place))
 
     def words_of(self, role: str, kind: str) -> set[str]:
-        """The guards, updates, actions or causes that the rows of a role use, in the reference or in a known defect."""
+        """The words that a role's rows use, in the reference or in any known defect.
+
+        kind: "guard", "update", "action" or "cause".
+        """
         rows = [row for cell in self.roles[role].cells.values() for row in cell]
         rows += [line.row for defect in self.defects.values() for _, line in defect.lines.get(role, ())]
         return {word for row in rows for word in WORDS[kind](row)}
 
     def _check_words(self, source: Source, defect: Defect) -> None:
-        """What no row of a role says that comes with kvpoll, no code can carry out there. Raises BadInput."""
+        """Raise BadInput if a user's defect uses a word that no known row of the role uses: no code implements it."""
         for role, lines in defect.lines.items():
             for kind, words in WORDS.items():
                 known = self.words_of(role, kind) | set(defect.entry.get("causes", ()) if kind == "cause" else ())
@@ -283,7 +307,7 @@ class Protocol:
                     source.require_known(line.place, words(line.row), known, f"{kind} of a {role}")
 
     def read_values(self, source: Source, place: Place) -> dict[str, Value]:
-        """What the tables ``decisions`` and ``numbers`` at a place of a file choose. Raises BadInput."""
+        """The validated entries of the tables ``decisions`` and ``numbers`` at ``place`` in a file. Raises BadInput."""
         values = {}
         for section in ("decisions", "numbers"):
             for key, given in source.table(place).get(section, {}).items():
@@ -292,7 +316,7 @@ class Protocol:
         return values
 
     def value(self, name: str, given: object) -> Value:
-        """What is given for a decision or a number, as the protocol keeps it. Raises BadInput."""
+        """Validate and convert the value of a decision, timeout or limit. Raises BadInput for a bad name or value."""
         if name in self.decisions:
             answers = self.decisions[name].answers
             if given not in answers:
@@ -310,43 +334,43 @@ class Protocol:
         return int(number) if number.is_integer() else number
 
     def sound(self, profile: Profile) -> Profile:
-        """The profile, if its numbers stand to each other as they must. Raises BadInput.
+        """Return ``profile`` if its timeouts satisfy the inequalities in ``limits``. Raises BadInput otherwise.
 
-        A limit guards an invariant; where a defect of the profile breaks that anyway, it does not count.
+        Each inequality protects an invariant, and is skipped if a defect of the profile breaks that invariant anyway.
         """
         broken = {name for defect in profile.defects for name in defect.breaks}
         for invariant, limit in self.limits.items():
             less, more = limit.split(" < ")
             if invariant not in broken and not _amount(less, profile) < _amount(more, profile):
-                told = f"{limit} is {_amount(less, profile):g} < {_amount(more, profile):g}"
+                problem = f"{limit} is {_amount(less, profile):g} < {_amount(more, profile):g}"
                 places = {name: each.places[name] for each in profile.defects for name in each.values}
                 blamed = next((f"{places[word]}: " for word in limit.split() if word in places), "")
-                raise BadInput(f"{blamed}{told}, so {invariant} breaks: {INVARIANTS[invariant].sentence}")
+                raise BadInput(f"{blamed}{problem}, so {invariant} breaks: {INVARIANTS[invariant].sentence}")
         return profile
 
 
 def _amount(text: str, profile: Profile) -> float:
-    """The value of "a + b * c", each a number of the protocol."""
+    """Evaluate "a + b * c", where each name is a timeout or limit of the profile."""
     return sum(math.prod(profile.number(name) for name in part.split(" * ")) for part in text.split(" + "))
 
 
 def changes_of(label: str) -> list[str]:
-    """What a label adds to its profile, separated by "," or "+". The sign in a number (1e+3) separates nothing."""
+    """The changes in a label, which "," or "+" separates. The sign in a number (1e+3) is not a separator."""
     return re.findall(r"[^,+=]+=\+?[\d.]+[eE]\+\d+|[^,+=]+=\+[^,+]*|[^,+]+", label.partition("+")[2])
 
 
 def labelled(name: str, changes: Iterable[str]) -> str:
-    """The label of a profile with more changes: defects first, each decision and number once."""
+    """Add changes to a label. Defects come first, and the last value of each setting wins."""
     base = name.partition("+")[0]
-    told = {change.partition("=")[0]: change for change in (*changes_of(name), *changes) if change}
-    defects = [change for name, change in told.items() if name == change]
-    values = sorted(change for name, change in told.items() if name != change)
-    return f"{base}+{','.join(defects + values)}" if told else base
+    by_name = {change.partition("=")[0]: change for change in (*changes_of(name), *changes) if change}
+    defects = [change for name, change in by_name.items() if name == change]
+    values = sorted(change for name, change in by_name.items() if name != change)
+    return f"{base}+{','.join(defects + values)}" if by_name else base
 
 
 @functools.cache
 def load() -> Protocol:
-    """The protocol that comes with kvpoll, with its defects and profiles."""
+    """The bundled protocol with all its defects and profiles. It is parsed once per process."""
     protocol = _with_engine(parse(Source(SPEC / "protocol.toml")), Source(SPEC / "engine.toml"))
     files = sorted(SHIPPED.glob("*.toml"))
     protocol = protocol.with_defects(protocol.read_defect(Source(file)) for file in files)
@@ -354,7 +378,7 @@ def load() -> Protocol:
 
 
 def parse(source: Source) -> Protocol:
-    """The reference protocol of a file, with no defect and no other profile. Raises BadInput."""
+    """Parse a protocol file. The result has only the reference profile and no defects. Raises BadInput."""
     data = source.data
     source.require_forms((), data, _TOP, _TOP, "a protocol")
     if data["poll"] != POLL_NUMBERS:
@@ -385,7 +409,7 @@ def parse(source: Source) -> Protocol:
 
 
 def _with_engine(protocol: Protocol, source: Source) -> Protocol:
-    """The protocol with the decisions and numbers of the simulated engines."""
+    """Add the decisions, timeouts and limits of the simulated engines to the protocol."""
     decisions = {name: _decision(source, ("decision", name)) for name in source.data["decision"]}
     numbers = {name: _number(source, ("numbers", name)) for name in source.data["numbers"]}
     engine, reference = _first_answers(decisions, numbers), protocol.profiles[REFERENCE]
@@ -412,7 +436,7 @@ def _number(source: Source, place: Place) -> Number:
 
 
 def with_profiles(protocol: Protocol, source: Source) -> Protocol:
-    """The protocol with the profiles of a file. Raises BadInput."""
+    """A copy of the protocol that also has the profiles of a file. Raises BadInput."""
     for name, entry in source.data.items():
         place = (name,)
         source.require_forms(place, entry, _PROFILE, ("title",), f"profile {name!r}")

@@ -1,11 +1,11 @@
-"""One row of a table, as people write it and as a machine takes it.
+"""The syntax of one row of a transition table, and its parser. For example:
 
     Failed if not has_routes -> Retired because found_late: note_routes, NotifyPrefill(Abort)  # why
 
-Read it as: in these states, if all guards hold, go there (without an arrow: stay), remember this first cause of a
-failure, keep these books (snake_case: ``statemachine/words.py``) and order these actions (CamelCase). ``ignored`` and
-``illegal`` end a row that does nothing. ``Failed with Exposed -> Draining`` is a row of a pair of states, poll and
-lease. An element of a list that begins with a space goes on with the row before it.
+In these states, if all guards hold, go to that state (without an arrow: stay), record the cause unless the room already
+has one, apply the updates (snake_case, see ``statemachine/words.py``) and emit the actions (CamelCase). A row that does
+nothing ends with ``ignored`` or ``illegal``. ``Failed with Exposed -> Draining`` matches a pair of states, poll and
+lease. A list element that begins with a space continues the previous row.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 from kvpoll.spec.source import Place, Source
 
 Actions = tuple[tuple[str, tuple[str, ...]], ...]
-"""Names of actions, each with the words in its brackets."""
+"""Action names, each with its arguments."""
 
 IGNORED: Final = "ignored"
 ILLEGAL: Final = "illegal"
@@ -34,10 +34,14 @@ _ROW: Final = re.compile(
 
 
 class Row(NamedTuple):
-    """What is done in a cell of a table if the guards hold.
+    """One transition, which is taken if its guards hold.
 
-    to: "" stays. end: "", IGNORED or ILLEGAL. cause: what the room remembers as its first failure cause ("detail":
-    taken from the fact). place: file and line. defect: which one brought the row; "" is the protocol itself.
+    to: the next state, or "" to stay.
+    end: "", IGNORED or ILLEGAL.
+    cause: what the room records as its first failure cause; "detail" takes it from the fact.
+    why: the row's comment.
+    place: "file:line".
+    defect: the defect that added the row, or "" for the reference.
     """
 
     guards: tuple[str, ...]
@@ -51,7 +55,7 @@ class Row(NamedTuple):
     defect: str = ""
 
     def does(self, other: Row) -> bool:
-        """Do both rows say the same?"""
+        """Whether both rows have the same guards and effects."""
         return self[:6] == other[:6]
 
     def __str__(self) -> str:
@@ -71,11 +75,11 @@ WORDS: Final[dict[str, Callable[[Row], Iterable[str]]]] = {
     "action": lambda row: map(written, row.actions),
     "cause": lambda row: [row.cause] if row.cause else [],
 }
-"""What a row says that code has to understand, by kind."""
+"""Kind of word -> the words of that kind in a row. Code must implement each of them."""
 
 
 class Line(NamedTuple):
-    """A row with the states in which it stands, and the sign before it: "+", "-" or "". leases: of a row of pairs."""
+    """A parsed row with the states that it applies to. sign: "+", "-" or "". leases: only in a row for pairs."""
 
     sign: str
     states: tuple[str, ...]
@@ -85,13 +89,13 @@ class Line(NamedTuple):
 
 
 def written(action: tuple[str, tuple[str, ...]]) -> str:
-    """An action as in a file."""
+    """Format an action as it is written in a file."""
     name, arguments = action
     return f"{name}({', '.join(arguments)})" if arguments else name
 
 
 def read_lines(source: Source, place: Place, texts: list[str], defect: str = "") -> Iterator[Line]:
-    """The rows of a list. Raises BadInput for what is no row."""
+    """Parse a list of rows. Raises BadInput for a syntax error."""
     rows: list[tuple[Place, str, str]] = []
     for index, text in enumerate(texts):
         body, _, why = (part.strip() for part in text.partition("#"))

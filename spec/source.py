@@ -1,4 +1,4 @@
-"""TOML files whose mistakes can be named: file, line, cause, nearest valid name."""
+"""Reads and validates TOML files, with errors that give file, line, cause and the nearest valid name."""
 
 from __future__ import annotations
 
@@ -18,7 +18,11 @@ from typing import Any, Final
 
 
 class BadInput(ValueError):
-    """Something that the user gave cannot be used. The message is one line: place, cause, fix."""
+    """A file, name or value from the user is invalid.
+
+    The message is one line: where the problem is (such as "file:line"), what is wrong and, if known, how to fix it. The
+    command line prints it without a traceback.
+    """
 
 
 def nearest(name: object, valid: Iterable[str]) -> str:
@@ -34,7 +38,7 @@ def nearest(name: object, valid: Iterable[str]) -> str:
 
 
 Place = tuple[str | int, ...]
-"""Where an entry stands in a file: keys and list indices such as ("role", "sender", "Cleared", "rows", 3)."""
+"""The path of an entry in a file: keys and list indices such as ("role", "sender", "Cleared", "rows", 3)."""
 
 _FORMS: Final[dict[type, tuple[tuple[type, ...], str]]] = {
     str: ((str,), "text"),
@@ -46,16 +50,16 @@ _FORMS: Final[dict[type, tuple[tuple[type, ...], str]]] = {
     bool: ((bool,), "true or false"),
     tuple: ((list,), "a list of tables ([[...]])"),
 }
-"""What the values of a key can be, and how that is called. complex: a number with a sign. tuple: of tables."""
+"""Form -> the types that it accepts, and its name in errors. complex: a signed number. tuple: a list of tables."""
 
 
 _LITERAL: Final = re.compile(r"-?\d+(\.\d+)?|true|false")
 
 
 class Source:
-    """One parsed TOML file that remembers on which line each key stands.
+    """A parsed TOML file that knows the line of each key. ``data`` is its content.
 
-    ``data`` is the parsed content.
+    If ``text`` is given, ``path`` is only the name in errors. Raises BadInput for an unreadable file or invalid TOML.
     """
 
     def __init__(self, path: Path | str, text: str | None = None) -> None:
@@ -73,20 +77,20 @@ class Source:
         self._lines = _index(text)
 
     def table(self, place: Place) -> dict[str, Any]:
-        """The table at ``place``. Raises BadInput where something else stands."""
+        """The table at ``place``. Raises BadInput if the entry is not a table."""
         entry: Any = functools.reduce(operator.getitem, place, self.data)  # type: ignore[arg-type]
         if not isinstance(entry, dict):
             raise self.error(place, f"a table was expected here, got {entry!r}")
         return entry
 
     def texts(self, place: Place, needed: Iterable[str] = (), what: str = "") -> dict[str, str]:
-        """The table at ``place``, which holds texts only."""
+        """The table at ``place``. Raises BadInput unless all its values are strings and it has the ``needed`` keys."""
         entry = self.table(place)
         self.require_forms(place, entry, dict.fromkeys(entry, str), needed, what)
         return entry
 
     def line_of(self, place: Place) -> int:
-        """Line of the entry at ``place``: of itself, of the first thing in it, or of what it stands in."""
+        """The line of the entry at ``place``, or else of its first child, or else of its parent."""
         while place:
             below = [line for known, line in self._lines.items() if known[: len(place)] == place]
             if below:
@@ -104,14 +108,14 @@ class Source:
 
     @contextlib.contextmanager
     def blames(self, place: Place) -> Iterator[None]:
-        """What is wrong in here is wrong with the entry at ``place``."""
+        """Prefix any BadInput raised in this context with the file and line of ``place``."""
         try:
             yield
         except BadInput as error:
             raise self.error(place, str(error)) from None
 
     def require_known(self, place: Place, given: Iterable[str], valid: Iterable[str], what: str) -> None:
-        """Every given name is valid; the first that is not is reported with its nearest valid name."""
+        """Raise BadInput, with the nearest valid name, for the first name in ``given`` that is not in ``valid``."""
         names = set(valid)
         for index, name in enumerate(given):
             if name not in names:
@@ -121,8 +125,11 @@ class Source:
     def require_forms(
         self, place: Place, entry: object, forms: Mapping[str, type], needed: Iterable[str] = (), what: str = ""
     ) -> None:
-        """``entry`` is a table with no key but those of ``forms``, each value has its form, and what is ``needed`` of
-        ``what`` it is stands there.
+        """Raise BadInput unless ``entry`` is a table whose keys and values match ``forms``.
+
+        forms: key -> type, as in ``_FORMS``.
+        needed: the required keys.
+        what: the name of the entry in the error for a missing key.
         """
         if not isinstance(entry, dict):
             raise self.error(place, f"a table was expected here, got {entry!r}")
@@ -187,11 +194,11 @@ def _index(text: str) -> dict[Place, int]:
     table: Place = ()
     array: Place | None = None
     for number, line in enumerate(text.split("\n"), start=1):
-        said = line.partition("#")[0].strip()
+        code = line.partition("#")[0].strip()
         if array is not None:
-            if said.startswith("]"):
+            if code.startswith("]"):
                 array = None
-            elif said:
+            elif code:
                 lines[(*array, counts[array])] = number
                 counts[array] += 1
         elif header := _HEADER.match(line):
@@ -199,14 +206,14 @@ def _index(text: str) -> dict[Place, int]:
             for depth, name in enumerate(names, start=1):
                 table = (*table, name)
                 counts[table] += header[1] == "[[" and depth == len(names)
-                if counts[table]:  # what stands in an array of tables belongs to its last one
+                if counts[table]:  # an entry in an array of tables belongs to the last table
                     table = (*table, counts[table] - 1)
             lines.setdefault(table, number)
         elif key := _KEY.match(line):
             path = table + _split(key[1])
             for place in (path, *((*path, inner) for inner in _INLINE_KEY.findall(line))):
                 lines.setdefault(place, number)
-            array = path if said.endswith("[") else None
+            array = path if code.endswith("[") else None
     return lines
 
 

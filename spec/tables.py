@@ -1,7 +1,7 @@
-"""The tables of one role, read from text: for each state and each fact the rows that are tried, in order.
+"""The transition tables of one role: for each state and fact, the rows that are tried in order.
 
-A role that holds pages is two machines side by side, poll and lease. Their states have different names, so one mapping
-of cells holds both, and the rows of pairs too: (poll, fact), (lease, fact) and (poll, lease).
+A role that holds pages has two machines, poll and lease. Their states have distinct names, so one mapping holds all
+cells: (poll, fact), (lease, fact) and, for the rows of pairs, (poll, lease).
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ Key = tuple[str, str]
 Cells = Mapping[Key, tuple[Row, ...]]
 
 PAIRS: Final = "pairs"
-"""Where the rows stand that a pair of states triggers by itself, after every step."""
+"""The key of the rows that a (poll, lease) pair triggers without a fact, after every step."""
 
 _ROLE = {"title": str, "states": list, "terminal": list, "leases": list, PAIRS: list}
 _FACT = {"says": str, "rows": list, "stale": str, "otherwise": str}
@@ -29,9 +29,11 @@ _FACT = {"says": str, "rows": list, "stale": str, "otherwise": str}
 class Role:
     """One role of the protocol under one profile.
 
-    states, leases: the first of each is where a machine begins; no leases where no pages are held. facts: what each
-    means. stale: what is answered to a fact that was meant for an incarnation that is over. optional: facts that are
-    ignored wherever no row matches, also in states that a defect adds; a defect written before the fact existed loads.
+    states, leases: the first of each is the initial state. A role that holds no pages has no leases.
+    facts: fact name -> description.
+    stale: fact name -> the reply if the fact is addressed to an incarnation that has ended.
+    optional: facts that are ignored wherever no row matches, even in states that a defect adds, so that a defect
+        written before the fact existed still loads.
     """
 
     name: str
@@ -45,57 +47,57 @@ class Role:
     optional: tuple[str, ...] = ()
 
     def rows(self, state: str, heard: str) -> tuple[Row, ...]:
-        """The rows of a cell that can be taken: none below one without guards."""
+        """The reachable rows of a cell: up to and including the first one without guards."""
         rows = self.cells.get((state, heard), ())
         ends = [number for number, row in enumerate(rows, start=1) if not row.guards]
         return rows[: ends[0]] if ends else rows
 
     def lines(self) -> Iterator[tuple[str, tuple[str, ...], Row]]:
-        """Every row once: the fact (or lease) that it answers, the states in which it does, and the row."""
+        """Every distinct row, as (the fact or lease that triggers it, the states that have it, the row)."""
         found: dict[tuple[str, Row], list[str]] = {}
-        for state, heard in self.cells:
-            for row in self.rows(state, heard):
-                found.setdefault((heard, row), []).append(state)
-        yield from ((heard, tuple(states), row) for (heard, row), states in found.items())
+        for state, trigger in self.cells:
+            for row in self.rows(state, trigger):
+                found.setdefault((trigger, row), []).append(state)
+        yield from ((trigger, tuple(states), row) for (trigger, row), states in found.items())
 
 
 def keys_of(line: Line, heard: str) -> Iterable[Key]:
-    """The cells in which a line stands."""
+    """The cells that a line belongs to."""
     return itertools.product(line.states, line.leases or (heard,))
 
 
 def read_role(source: Source, name: str, actions: Mapping[str, str]) -> Role:
-    """One [role.*] section, complete and without contradiction. Raises BadInput."""
+    """Parse one [role.*] section. Raises BadInput if it is incomplete or contradictory."""
     place = ("role", name)
     entry = source.table(place)
-    facts = {fact: told for fact, told in entry.items() if fact[:1].isupper()}
+    facts = {fact: table for fact, table in entry.items() if fact[:1].isupper()}
     source.require_forms(place, entry, _ROLE | dict.fromkeys(facts, dict), ("title", "states"), f"role {name!r}")
-    for fact, told in facts.items():
-        source.require_forms((*place, fact), told, _FACT, ("says", "rows"), f"fact {fact!r}")
+    for fact, table in facts.items():
+        source.require_forms((*place, fact), table, _FACT, ("says", "rows"), f"fact {fact!r}")
     states, leases = tuple(entry["states"]), tuple(entry.get("leases", ()))
     source.require_known((*place, "terminal"), entry.get("terminal", ()), states, "state")
     cells: dict[Key, tuple[Row, ...]] = {}
     written: dict[str, tuple[Place, list[str]]] = {
-        fact: ((*place, fact, "rows"), told["rows"]) for fact, told in facts.items()
+        fact: ((*place, fact, "rows"), table["rows"]) for fact, table in facts.items()
     }
     written[PAIRS] = ((*place, PAIRS), entry.get(PAIRS, []))
-    for heard, (where, texts) in written.items():
+    for trigger, (where, texts) in written.items():
         for line in read_lines(source, where, texts):
-            check_line(source, line, heard, states, leases, actions)
-            for key in keys_of(line, heard):
+            check_line(source, line, trigger, states, leases, actions)
+            for key in keys_of(line, trigger):
                 if closed(cells.get(key, ())):
                     raise source.error(line.place, f"unreachable in {key[0]}: a row above it has no guards")
                 cells[key] = (*cells.get(key, ()), line.row)
-    stale = {fact: read_effects(told["stale"])[1] for fact, told in facts.items() if "stale" in told}
+    stale = {fact: read_effects(table["stale"])[1] for fact, table in facts.items() if "stale" in table}
     for fact, answers in stale.items():
         source.require_known((*place, fact, "stale"), (action for action, _ in answers), actions, "action")
-    says = {fact: told["says"] for fact, told in facts.items()}
+    descriptions = {fact: table["says"] for fact, table in facts.items()}
     terminal = tuple(entry.get("terminal", ()))
-    optional = tuple(fact for fact, told in facts.items() if "otherwise" in told)
+    optional = tuple(fact for fact, table in facts.items() if "otherwise" in table)
     for fact in optional:
         source.require_known((*place, fact, "otherwise"), [facts[fact]["otherwise"]], (IGNORED,), "default")
         cells |= ignoring(cells, states, fact, source.where((*place, fact, "otherwise")))
-    role = Role(name, entry["title"], states, leases, terminal, says, stale, cells, optional)
+    role = Role(name, entry["title"], states, leases, terminal, descriptions, stale, cells, optional)
     _check_ways(source, role)
     return role
 
@@ -108,14 +110,14 @@ def ignoring(cells: Cells, states: Iterable[str], fact: str, place: str) -> Cell
 
 
 def closed(rows: tuple[Row, ...]) -> bool:
-    """Is one of the rows taken whatever the guards say?"""
+    """Whether one of the rows has no guards, so that the cell always matches."""
     return any(not row.guards for row in rows)
 
 
 def check_line(
     source: Source, line: Line, heard: str, states: tuple[str, ...], leases: tuple[str, ...], actions: Iterable[str]
 ) -> None:
-    """Every name in the line is declared, and the row leads to a state of its own machine. Raises BadInput."""
+    """Raise BadInput unless every name in the line is declared and the row leads to a state of its own machine."""
     own = leases if line.states[0] in leases and heard != PAIRS else states
     source.require_known(line.place, line.states, own, "state")
     if (heard == PAIRS) != bool(line.leases):
@@ -129,8 +131,8 @@ def check_line(
 
 
 def unsaid(role: Role) -> str | None:
-    """The first cell of which nothing is said when no guard holds; None: every fact has an answer in every state."""
-    in_lease = {heard for state, heard in role.cells if state in role.leases}
+    """Describe the first cell in which no row matches if no guard holds. None if every cell is complete."""
+    in_lease = {trigger for state, trigger in role.cells if state in role.leases}
     for fact in role.facts:
         for state in (*role.states, *(role.leases if fact in in_lease else ())):
             rows = role.cells.get((state, fact), ())
@@ -140,7 +142,7 @@ def unsaid(role: Role) -> str | None:
 
 
 def _check_ways(source: Source, role: Role) -> None:
-    """Nothing is left unsaid, no state is out of reach, and nothing leads on from a terminal state."""
+    """Raise BadInput for an incomplete cell, an unreachable state, or an exit from a terminal state."""
     place: Place = ("role", role.name)
     if gap := unsaid(role):
         raise source.error(place, f"{gap}; add a row, or mark it ignored or illegal")

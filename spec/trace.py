@@ -1,13 +1,13 @@
-"""What happened, one event at a time: the format that explorer, simulator, runtime and validator share.
+"""The trace format: the events that explorer, simulator, runtime and validator share.
 
-A trace is JSON lines. The first line is a header object (``{"kvpoll_trace": 1, ...}``: spec, scenario and
-profile identity, seed, topology); each later line is one event, ``{"event": "Stepped", "t": seconds, ...}``.
-Times are seconds since the start of the trace. Nodes are named by what they are: ``R`` the router, ``B0`` the
-bootstrap server of prefill engine 0, ``P0/dp1/pp0/tp1`` a prefill rank, ``D0/dp0/tp1`` a decode rank
-(dimensions of size one are left out, so a lone rank is ``P0``).
+A trace is JSON lines. The first line is a header object (``{"kvpoll_trace": 1, ...}``: spec, scenario and profile
+identity, seed, topology); each later line is one event, ``{"event": "Stepped", "t": seconds, ...}``. Times are seconds
+since the start of the trace. Nodes are named by what they are: ``R`` the router, ``B0`` the bootstrap server of prefill
+engine 0, ``P0/dp1/pp0/tp1`` a prefill rank, ``D0/dp0/tp1`` a decode rank (dimensions of size one are left out, so a
+lone rank is ``P0``).
 
-Invariants (``spec/invariants/``) read these events and nothing else, which is why one set of them can judge a
-simulation, an exhaustive search and a production log alike.
+Invariants (``spec/invariants/``) read these events and nothing else, so the same invariants check a simulation, an
+exhaustive search and a production log alike.
 """
 
 from __future__ import annotations
@@ -32,10 +32,10 @@ VERSIONS: Final = (1, WITH_ASSIGNED)
 """The values of ``kvpoll_trace``. The third format adds ``Assigned``; a trace that cannot have that event keeps 1."""
 
 Pair = tuple[int, int]
-"""(room, attempt): what both sides of one request have in common."""
+"""(room, attempt): identifies one request on both the prefill and the decode side."""
 
 Detail = int | float | str | bool | None | tuple[int | float | str | bool | None, ...]
-"""What a fact can say besides."""
+"""The payload of a fact."""
 
 
 @functools.lru_cache(maxsize=4096)
@@ -45,17 +45,20 @@ def engine_of(node: str) -> str:
 
 
 def is_of(node: str, name: str) -> bool:
-    """Is this node the process of that name, or a rank of the engine of that name?"""
+    """Whether ``node`` is the process ``name``, or a rank of the engine ``name``."""
     return node == name or node.startswith(name + "/")
 
 
 def covers(target: str, node: str) -> bool:
-    """Does a fault's target name this node? "*" is everyone, "P0" is engine P0 with all its ranks."""
+    """Whether a fault's target includes this node. "*" is every node; "P0" is engine P0 with all its ranks."""
     return target == "*" or is_of(node, target)
 
 
 class Event(msgspec.Struct, frozen=True, gc=False, tag_field="event", tag=True, forbid_unknown_fields=True):
-    """What all events have. Its name in a trace is that of its class."""
+    """The base class of all events. An event's name in a trace is the name of its class.
+
+    t: seconds since the start of the trace. node: the process on which it happened.
+    """
 
     SHARED: ClassVar = True
     """The explorer holds events by reference."""
@@ -64,15 +67,18 @@ class Event(msgspec.Struct, frozen=True, gc=False, tag_field="event", tag=True, 
     node: str
 
     def _replace(self, **changes: Any) -> Self:
-        """The same event with other values."""
+        """A copy of the event with other field values."""
         return msgspec.structs.replace(self, **changes)
 
     def fits(self, pattern: Mapping[str, Any]) -> bool:
-        """Is it the ``event`` of a pattern, with the values that it names? A text that ends with * is a beginning."""
+        """Whether the event has every field value in ``pattern``.
+
+        The key "event" matches the class name. A string that ends with * matches as a prefix.
+        """
         for name, wanted in pattern.items():
             value = type(self).__name__ if name == "event" else getattr(self, name, None)
-            is_beginning = isinstance(wanted, str) and wanted.endswith("*")
-            if not (str(value).startswith(wanted[:-1]) if is_beginning else value == wanted):
+            is_prefix = isinstance(wanted, str) and wanted.endswith("*")
+            if not (str(value).startswith(wanted[:-1]) if is_prefix else value == wanted):
                 return False
         return True
 
@@ -80,9 +86,10 @@ class Event(msgspec.Struct, frozen=True, gc=False, tag_field="event", tag=True, 
 class Admitted(Event, frozen=True):
     """The router accepted a request and dispatched it to these ranks (node names), which must all finish it.
 
-    writers: for each decode rank the prefill ranks that have to write to it, first the one that also fills its aux
-    row; () where the trace does not say. share: how much it takes of what these ranks can serve at once, as the
-    topology states it (1.0: all); 0.0 where the trace does not say.
+    rid: the request id.
+    writers: for each decode rank, the prefill ranks that must write to it; the first also fills its aux row. () if
+        unknown.
+    share: the fraction of these ranks' capacity that the request takes, according to the topology. 0.0 if unknown.
     """
 
     rid: str
@@ -104,11 +111,13 @@ class Assigned(Event, frozen=True):
 
 
 class Stepped(Event, frozen=True):
-    """A room machine took a step that changed something or ordered something.
+    """A room's state machine took a step that changed its state or emitted an action.
 
-    role: "sender" (prefill) or "receiver" (decode). incarnation: the room's own, before the step (after it, if
-    the step opened the room). fact_incarnation: the one the fact was meant for; they differ when the fact is
-    stale. poll/lease: machine states by name; cause: first failure cause once Failed, else None.
+    role: "sender" (prefill) or "receiver" (decode).
+    incarnation: the room's own, before the step (after it, if the step opened the room).
+    fact_incarnation: the one that the fact was addressed to; the two differ if the fact is stale.
+    cause: the room's first failure cause once it has failed, else None.
+    actions: the names of the emitted actions, in order.
     """
 
     role: Literal["sender", "receiver"]
@@ -125,7 +134,7 @@ class Stepped(Event, frozen=True):
 
 
 class IllegalFactRaised(Event, frozen=True):
-    """A machine was offered a fact that its table declares illegal in that state; nothing moved."""
+    """A machine received a fact that its table declares illegal in ``state``. Its state did not change."""
 
     role: str
     incarnation: Incarnation
@@ -134,7 +143,7 @@ class IllegalFactRaised(Event, frozen=True):
 
 
 class LoopStopped(Event, frozen=True):
-    """A scheduler or listener loop ended although its process lives (``cause`` says what stopped it)."""
+    """A scheduler or listener loop ended because of ``cause``, although its process is still running."""
 
     loop: str
     cause: str
@@ -176,7 +185,7 @@ class Requested(Event, frozen=True):
 
 
 class Answered(Event, frozen=True):
-    """The HTTP request of ``node`` ended: status code, or "refused", or "timeout"."""
+    """An HTTP request of ``node`` ended. status: the status code, "refused" or "timeout"."""
 
     server: str
     route: str
@@ -184,7 +193,7 @@ class Answered(Event, frozen=True):
 
 
 class Reserved(Event, frozen=True):
-    """Pages of ``pool`` ("kv" or "aux") on ``node`` were handed to an incarnation."""
+    """Pages of ``pool`` ("kv" or "aux") on ``node`` were allocated to an incarnation."""
 
     pool: str
     incarnation: Incarnation
@@ -192,7 +201,7 @@ class Reserved(Event, frozen=True):
 
 
 class Released(Event, frozen=True):
-    """Pages went back to the free list of ``pool`` on ``node``; ``free`` is the pool's own count after it."""
+    """Pages went back to the free list of ``pool`` on ``node``. free: the pool's count of free pages afterwards."""
 
     pool: str
     incarnation: Incarnation
@@ -201,7 +210,7 @@ class Released(Event, frozen=True):
 
 
 class Computed(Event, frozen=True):
-    """The forward pass that fills ``chunk`` of the incarnation's KV, these pages of prefill rank ``node``, is over."""
+    """Prefill rank ``node`` finished the forward pass that fills ``pages`` with ``chunk`` of the request's KV cache."""
 
     incarnation: Incarnation
     chunk: int
@@ -241,8 +250,9 @@ class WriteSettled(Event, frozen=True):
 
 
 class Fenced(Event, frozen=True):
-    """``node`` places what arrives itself, and refuses from now on what comes for its incarnation: no byte of a write
-    to it will be placed any more, whether that write has settled or not.
+    """``node``, which copies incoming data into its pages itself, now rejects all writes to this incarnation.
+
+    No further byte of such a write is placed, whether or not the write has settled.
     """
 
     incarnation: Incarnation
@@ -251,7 +261,7 @@ class Fenced(Event, frozen=True):
 class Addressed(Event, frozen=True):
     """Decode rank ``node`` published its pages to prefill rank ``peer``.
 
-    peer_epoch: process epoch of the peer as the decode rank knew it; current_epoch: as it really was.
+    peer_epoch: the peer's process epoch as decode knew it. current_epoch: the peer's actual epoch.
     """
 
     incarnation: Incarnation
@@ -261,8 +271,12 @@ class Addressed(Event, frozen=True):
 
 
 class PageTag(NamedTuple):
-    """What a page holds, as data: who wrote it, for whom, and which page of the prompt it is (``part``). Of ``length``
-    pages in a row it is the first.
+    """Identifies the contents of ``length`` consecutive pages.
+
+    pair: the request that they were written for.
+    source: the prefill rank that wrote them.
+    part: the index of the first of them in the prompt.
+    chunk: the prefill chunk that they belong to.
     """
 
     pair: Pair
@@ -273,15 +287,15 @@ class PageTag(NamedTuple):
 
 
 Contents = dict[str, tuple[PageTag | None, ...]]
-"""For each prefill rank, what pages hold of it, in order."""
+"""Prefill rank -> the tags of what it wrote to a request's pages, in page order."""
 
 
 class Committed(Event, frozen=True):
     """Decode rank ``node`` started decoding from its pages.
 
-    components: the prefill ranks that it expected to fill their share of every page.
-    contents: for each of them, what every page of the prompt really holds of it, in order; None: nobody has looked.
-    row_pair, row_source: for whom the aux row was filled, and by which prefill rank, as its content says.
+    components: the prefill ranks that were expected to fill their share of every page.
+    contents: what the pages actually hold from each of them, or None if that was not inspected.
+    row_pair, row_source: the request and the prefill rank that the content of the aux row names.
     """
 
     incarnation: Incarnation
@@ -292,9 +306,10 @@ class Committed(Event, frozen=True):
 
 
 class CollectiveEntered(Event, frozen=True):
-    """Rank ``node`` entered a collective of ``group``; all its ``ranks`` must agree on kind and shape.
+    """Rank ``node`` entered a collective of ``group``. All ranks of the group must agree on ``kind`` and ``shape``.
 
-    sequence: the how many-th of the group it is; where ranks do not count (the forward passes of a pipeline), a name.
+    sequence: the collective's number in the group, or a name where ranks keep no count (a pipeline's forward passes).
+    ranks: the size of the group.
     """
 
     group: str
@@ -313,26 +328,26 @@ class Decided(Event, frozen=True):
 
 
 class Queued(Event, frozen=True):
-    """A request went from one scheduler queue to another; names are SGLang's metrics, "" is outside of all."""
+    """A request moved between scheduler queues, which have the names of SGLang's metrics. "" is no queue."""
 
     rid: str
     left: str
     entered: str
 
     def delta(self, queue: str) -> int:
-        """By how much a queue is longer now."""
+        """The change in the length of ``queue``: -1, 0 or 1."""
         return (self.entered == queue) - (self.left == queue)
 
 
 class Stalled(Event, frozen=True):
-    """A scheduler step of ``node`` waited ``blocked_s`` seconds for a peer (``on`` says for what)."""
+    """A scheduler step of ``node`` was blocked on a peer for ``blocked_s`` seconds. on: what it waited for."""
 
     blocked_s: float
     on: str
 
 
 class Waited(Event, frozen=True):
-    """A request waits on ``node`` for a resource, until one of ``holders`` moves on. No holders: the wait is over."""
+    """A request waits on ``node`` for a resource that ``holders`` have. No holders means that the wait has ended."""
 
     pair: Pair
     resource: str
@@ -340,14 +355,14 @@ class Waited(Event, frozen=True):
 
 
 class GivenUp(Event, frozen=True):
-    """Somebody outside gave the request up: its client left, or one side was told to abort it."""
+    """A request was abandoned from outside the protocol: its client disconnected, or an engine aborted it."""
 
     pair: Pair
     cause: str
 
 
 class Resulted(Event, frozen=True):
-    """The client got its answer. cause: what it was told when not ok. ttft_s: seconds to the first token."""
+    """The client received its response. cause: the error, if not ``ok``. ttft_s: seconds to the first token."""
 
     rid: str
     pair: Pair
@@ -357,7 +372,7 @@ class Resulted(Event, frozen=True):
 
 
 class FaultBegan(Event, frozen=True):
-    """An injected fault took effect on ``node``. ``severs`` names what it cuts off meanwhile (``covers``)."""
+    """An injected fault took effect on ``node``. severs: the targets that it makes unreachable (see ``covers``)."""
 
     fault: str
     kind: str
@@ -372,38 +387,39 @@ class FaultEnded(Event, frozen=True):
 
 
 class Marked(Event, frozen=True):
-    """Something that a scenario wants to have witnessed (a `sometimes` mark)."""
+    """A named situation occurred. Scenarios list the marks that they expect, to prove that a run reached them."""
 
     mark: str
 
 
 class NodeStopped(Event, frozen=True):
-    """A process died; nothing is expected from it any more."""
+    """The process instance ``epoch`` of ``node`` died. The invariants expect nothing further from it."""
 
     epoch: int
 
 
 class NodeStarted(Event, frozen=True):
-    """A process began a life; ``epoch`` counts its lives from 0."""
+    """A process started or restarted. ``epoch`` counts its instances from 0."""
 
     epoch: int
 
 
 class HealthReported(Event, frozen=True):
-    """What the health endpoint of an engine says from now on."""
+    """The health endpoint of an engine reports ``healthy`` from now on."""
 
     healthy: bool
 
 
 class Healed(Event, frozen=True):
-    """The hostile phase is over: faults have stopped, restarts are done. Liveness must now come true."""
+    """The fault phase has ended and every process is up again. From here on the liveness invariants must hold."""
 
 
 class Surveyed(Event, frozen=True):
-    """The state of an idle node at the end of the healed phase.
+    """A snapshot of an idle node at the end of the recovery phase, for the leak checks.
 
-    tables: (name, entries) of every per-room table, queue, pool in use. gauges: (metric name, reported value).
-    overdue: entries whose expiry time has passed although nobody removed them.
+    tables: (name, number of entries) of every per-room table, queue and pool.
+    gauges: (metric name, reported value).
+    overdue: the number of entries that have expired but were not removed.
     """
 
     tables: tuple[tuple[str, int], ...]
@@ -412,7 +428,7 @@ class Surveyed(Event, frozen=True):
 
 
 class Violated(Event, frozen=True):
-    """An invariant does not hold: ``invariant`` is its id, ``text`` says what was seen."""
+    """An invariant was violated. invariant: its id. pair: the request concerned, if any. text: what was observed."""
 
     invariant: str
     pair: Pair | None
@@ -424,20 +440,20 @@ EVENTS: Final[dict[str, type[Any]]] = {kind.__name__: kind for kind in Event.__s
 
 _ENCODER: Final = msgspec.json.Encoder()
 DECODER: Final = msgspec.json.Decoder(Union[tuple(EVENTS.values())])  # noqa: UP007  (built at run time)
-"""Makes an event of its JSON. Raises ValueError for what is none, or has a field of another type."""
+"""Decodes one event from JSON. Raises ValueError for an unknown event or a field of the wrong type."""
 
 
 class Stream:
-    """Hands each event to those who asked for its type: invariant monitors, gauges, a recorder.
+    """Dispatches each event to the subscribers of its type: invariant monitors, gauges, a recorder.
 
-    An event type that nobody asked for costs its producer one look (``wants``), so a run that is not recorded
-    does not pay for its trace.
+    A producer can ask ``wants(event_type)`` before it builds an event, so a run that is not recorded does not pay for
+    its trace.
     """
 
     def __init__(self) -> None:
         self.observers: dict[type[Any], list[Callable[[Any], None]]] = {cls: [] for cls in EVENTS.values()}
         self.recording = False
-        self.wants: Callable[[type[Any]], object] = self.observers.__getitem__  # true if anybody listens for this type
+        self.wants: Callable[[type[Any]], object] = self.observers.__getitem__  # true if the type has a subscriber
 
     def subscribe(self, event_type: type[Any], observer: Callable[[Any], None]) -> None:
         """Call ``observer`` with every later event of this type, in order of subscription."""
@@ -461,7 +477,7 @@ def encode(event: Event) -> str:
 
 
 def decode(line: str | bytes, where: str = "trace") -> Any:
-    """The event that one JSON line holds. Raises BadInput naming ``where`` when it is not one."""
+    """Decode one JSON line of the current format. Raises BadInput, prefixed with ``where``, if it is not an event."""
     try:
         return DECODER.decode(line)
     except (ValueError, RecursionError) as error:
@@ -469,7 +485,7 @@ def decode(line: str | bytes, where: str = "trace") -> Any:
 
 
 def read_header(line: str, where: str = "trace") -> dict[str, Any]:
-    """The header object of a trace. Raises BadInput when the line is not one."""
+    """Decode the first line of a trace. Raises BadInput, prefixed with ``where``, if it is not a header."""
     try:
         header = json.loads(line)
     except json.JSONDecodeError:
@@ -480,12 +496,19 @@ def read_header(line: str, where: str = "trace") -> dict[str, Any]:
 
 
 def read_trace(file: IO[str], name: str) -> tuple[dict[str, Any], Iterator[Any]]:
-    """Header and events of an open trace file, streaming. Errors name ``name`` and the line."""
+    """The header of an open trace file of any release, and a lazy iterator over its events.
+
+    Raises BadInput with ``name`` and the line number for a bad header and, during iteration, for a line that is not an
+    event or is out of time order.
+    """
     return read_header(file.readline(), f"{name}:1"), _events(file, name)
 
 
 def decoder() -> Callable[[Any], list[Any]]:
-    """A function from the next line of one trace, of any release, to its events. It may raise ValueError."""
+    """Make a function that decodes the lines of one trace of any release, in order, each into a list of events.
+
+    The function raises ValueError for a line that is not an event.
+    """
     upgraded = Upgrader()
 
     def events_of(line: Any) -> list[Any]:

@@ -1,8 +1,7 @@
-"""The words that every room shares: poll numbers, incarnations, facts and actions.
+"""The types and constants that all packages share: poll values, incarnations, facts and actions.
 
-Nothing here decides anything. A *fact* is an input to a machine, named in the past tense; an *action* is an
-output, named as an order. Both carry the *incarnation* they concern, because a room number alone is reused in
-practice and therefore identifies nothing.
+A *fact* is an input to a state machine, named in the past tense. An *action* is an output, named in the imperative.
+Both carry the *incarnation* that they concern, because room numbers are reused and so do not identify a request.
 """
 
 from __future__ import annotations
@@ -17,20 +16,20 @@ POLL_NUMBERS: Final[dict[str, int]] = {
     "Transferring": 3,
     "Success": 4,
 }
-"""The five KVPoll values. Ranks are merged by minimum, so Failed dominates and Success needs everyone."""
+"""The five KVPoll values. Ranks are merged by minimum, so one Failed wins and Success needs every rank."""
 
 TERMINAL_POLLS: Final[frozenset[str]] = frozenset({"Success", "Failed"})
 
 UNPOLLED: Final[frozenset[str]] = frozenset({"Absent", "Announced", "Retired"})
-"""Room states without a poll number: no owner has opened the room (yet), or its owner has cleared it.
+"""Room states without a poll value: the engine has not opened the room yet, or has cleared it.
 
-Absent: nothing is known. Announced: the peer spoke first. Retired: a tombstone that remembers the outcome.
+Absent: nothing is known. Announced: the peer's message arrived first. Retired: a tombstone that keeps the outcome.
 """
 
 ROOMLESS_CAUSES: Final[frozenset[str]] = frozenset(
     {"engine_crashed", "connection_refused", "client_left", "room_in_use"}
 )
-"""Failures that no room reports: the router sees them for itself, or a rank refused to open a room."""
+"""Failure causes that no room reports: the router detects them itself, or a rank refused to open the room."""
 
 MESSAGES: Final = (
     "Request", "Cancel", "FirstToken", "Error", "Metadata", "Abort", "AbortAck", "Status Success", "Status Failed",
@@ -44,16 +43,16 @@ ROOM_MAX: Final = 2**64 - 1
 """The largest room number. Routers draw up to 64 unsigned bits; 0 stands for no room."""
 
 ROUTES: Final = ("GET /route", "PUT /route", "DELETE /route", "POST /register_dp_rank", "POST /query_dp_ranks")
-"""What is asked of a bootstrap server, as traces name it."""
+"""The routes of the bootstrap server, as traces name them."""
 
 
 class Incarnation(NamedTuple):
-    """The identity of one try at one room, as one process holds it.
+    """Identifies one use of a bootstrap room in one process.
 
-    room: pairing number drawn by the router (1 to ``ROOM_MAX``); reused in practice.
-    attempt: how often this room number has been used before, counted by the router.
-    epoch: incarnation of the process that keeps the state (0 for its first life). A message carries the epoch
-        of its *receiver* as the sender knew it, so that a restarted process recognises mail for its predecessor.
+    room: the bootstrap room, drawn by the router (1 to ``ROOM_MAX``). Room numbers are reused in practice.
+    attempt: how many times this room number has been used before, counted by the router.
+    epoch: the instance of the process that holds the state, from 0. A message carries the epoch of its *receiver* as
+        the sender knew it, so that a restarted process recognizes messages for its predecessor.
     """
 
     room: int
@@ -62,7 +61,7 @@ class Incarnation(NamedTuple):
 
     @property
     def pair(self) -> tuple[int, int]:
-        """What the prefill and the decode side have in common: (room, attempt)."""
+        """(room, attempt), which is the same on the prefill and the decode side."""
         return self[:2]
 
 
@@ -70,11 +69,11 @@ class Incarnation(NamedTuple):
 setattr(Incarnation, "pair", property(itemgetter(slice(2)), doc=Incarnation.pair.__doc__))  # noqa: B010
 
 NOBODY: Final = Incarnation(0, 0, 0)
-"""Whom a message concerns that is of no room."""
+"""The incarnation of a message that concerns no room."""
 
 
 class Fact(NamedTuple):
-    """Something that happened, offered to a machine: kind, whom it concerns, and a small detail (or None)."""
+    """An input to a state machine. kind: its name in ``protocol.toml``. detail: a small payload, or None."""
 
     kind: str
     incarnation: Incarnation
@@ -82,7 +81,7 @@ class Fact(NamedTuple):
 
 
 class Action(NamedTuple):
-    """Something a machine orders its driver to do: kind, whom it concerns, and a small detail (or None)."""
+    """An output of a state machine, for its caller to execute. kind and detail are as in ``Fact``."""
 
     kind: str
     incarnation: Incarnation

@@ -1,4 +1,4 @@
-"""What a fault can wait for: the words that trace events use, so that a trigger which can never match is refused."""
+"""Validates the trigger of a fault against the values that events can have, to reject one that can never match."""
 
 from __future__ import annotations
 
@@ -47,8 +47,8 @@ def check_trigger(
         if trigger.get("role", role) == role and str(trigger.get("node", side))[:1] in (side, "*")
     ]
     if not roles and "role" in EVENTS[event].__struct_fields__:
-        told = f"a {trigger['role']}'s rooms" if "role" in trigger else "rooms"
-        raise source.error(path, f"{trigger['node']} never has {told}: a prefill rank is a sender, decode a receiver")
+        owned = f"a {trigger['role']}'s rooms" if "role" in trigger else "rooms"
+        raise source.error(path, f"{trigger['node']} never has {owned}: a prefill rank is a sender, decode a receiver")
     forms, words = typing.get_type_hints(EVENTS[event]), _words(protocol, topology, roles)
     sender = str(trigger.get("node" if event == "Sent" else "sender", ""))
     words["message"] = [each for each in MESSAGES if each.partition(" ")[0] not in UNSENT.get(sender[:1], ())]
@@ -65,8 +65,8 @@ def _check_value(
     kinds = (str,) if typing.get_origin(form) is typing.Literal else kinds
     if form is not Any and not any(isinstance(kind, type) and isinstance(value, kind) for kind in kinds):
         wanted = " or ".join(KIND_NAMES[kind] for kind in kinds if kind in KIND_NAMES)
-        told = f"must be {wanted}, got {value!r}" if wanted else "is not a scalar, so a trigger cannot match on it"
-        raise source.error(path, f"{name} {told}")
+        problem = f"must be {wanted}, got {value!r}" if wanted else "is not a scalar, so a trigger cannot match on it"
+        raise source.error(path, f"{name} {problem}")
     if (
         words
         and isinstance(value, str)

@@ -10,12 +10,12 @@ from kvpoll.spec.protocol import Profile
 
 ON_PREFILL: Final = ("optimistic_prefill", "chunked_reservation", "cached_tokens", "min_batch")
 ON_DECODE: Final = ("cached_tokens", "min_batch", "staging_slots", "async_steps")
-"""Switches whose decisions one rank takes alone, so that its replica may have no other."""
+"""Switches that one rank decides on its own, so they need a replica of a single rank."""
 
 PULL_SETTINGS: Final = (
     "transfer", "lease_renewal", "lease_check", "lease_reaper", "early_release", "rejection_notice", "kv_lease_s",
 )  # fmt: skip
-"""The decisions and numbers of ``spec/engine.toml`` that belong to the pull protocol."""
+"""The settings of ``spec/engine.toml`` that belong to the pull protocol."""
 
 
 @dataclass(frozen=True)

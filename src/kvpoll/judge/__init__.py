@@ -1,9 +1,10 @@
-"""The judge: can a profile explain what a trace says happened, and does an invariant break in it?
+"""The trace validator: does a profile explain every recorded step, and does the trace violate an invariant?
 
-Two questions: a profile with the defects of an engine explains a trace that breaks half the invariants. Nothing of the
-protocol is decided here a second time; every answer is a step of the profile's own machine, or of a monitor.
+The two questions are independent: a profile with an engine's defects explains traces that violate many invariants. The
+validator does not reimplement the protocol; it runs the profile's own state machines and the invariants' monitors.
 
-Read in this order: trace (what lies on disk), merged (several, as one), rooms (whose steps are taken again), verdict.
+``trace`` reads one trace, ``merged`` merges several, ``rooms`` replays the steps, and ``verdict`` has the entry point
+``judge``. The ``sglang`` modules do the same for traces of an instrumented SGLang.
 """
 
 import sys

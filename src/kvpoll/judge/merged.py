@@ -1,9 +1,9 @@
-"""The traces that several processes write, as one: while they grow, and all of them in the end.
+"""Merges the traces of several processes on one machine, while they are being written or afterwards.
 
-All clocks are the machine's monotonic one, so the lines are merged by time. Three things only the whole can say are put
-right on the way: the process epoch that a peer really had when metadata was addressed to it, one serial for each
-message, which its sender and its receiver numbered by channel, and one number for each write, of which every life of
-every writer has its own first (S1 would take the second for a repeat of the first, and settle it).
+All processes use the machine's monotonic clock, so events are merged by time. Three fields that no single process can
+know are corrected on the way: the actual epoch of the peer that metadata was addressed to; the serial of a message,
+which processes count per channel; and the number of a write, which each process instance counts from its own start (S1
+would take two writes with the same number for one, and settle it).
 """
 
 from __future__ import annotations
@@ -35,17 +35,17 @@ from kvpoll.statemachine.ranks.host import engine_of
 
 
 class Tail:
-    """One trace that grows. A line that is not complete yet is left for the next look, or was cut by SIGKILL."""
+    """Follows a growing trace file. An incomplete last line is left for the next read; SIGKILL may have cut it."""
 
     def __init__(self, path: Path, origin: float = 0.0) -> None:
-        """origin: what is added to every time of this trace."""
+        """origin: seconds to add to every time in this trace."""
         self.path = path
         self._origin = origin
         self._read = 0
         self._last = float("-inf")
 
     def news(self) -> Iterator[Any]:
-        """Events whose lines are complete; the header is passed over. Raises BadInput for a line that is none."""
+        """The events appended since the last call, without the header. Raises BadInput for an invalid line."""
         if self.path.stat().st_size == self._read:
             return
         with self.path.open("rb") as file:
@@ -61,7 +61,7 @@ class Tail:
 
 
 class Whole:
-    """What only the whole can say, put right event by event: ``numbered`` as each trace is read, ``right`` in order."""
+    """Corrects the fields that need all traces: apply ``numbered`` to each trace, then ``right`` in time order."""
 
     def __init__(self) -> None:
         self._lives: dict[str, int] = {}
@@ -69,7 +69,7 @@ class Whole:
         self._writes: dict[tuple[Path, int], int] = {}
 
     def numbered(self, path: Path, events: Iterable[Any]) -> Iterator[Any]:
-        """Events of one life of one process, whose writes get numbers that no other life has used."""
+        """The events of one process instance, with write numbers that are unique across all traces."""
         for event in events:
             if isinstance(event, WritePosted | WriteLanded | WriteSettled):
                 number = self._writes.setdefault((path, event.write), len(self._writes) + 1)
@@ -77,7 +77,7 @@ class Whole:
             yield event
 
     def right(self, event: Any) -> Any:
-        """The next event of all."""
+        """The next event of the merged trace, with its peer epoch or message serial corrected."""
         if isinstance(event, NodeStarted):
             self._lives[engine_of(event.node)] = event.epoch
         elif isinstance(event, Addressed):
@@ -89,16 +89,17 @@ class Whole:
 
 
 def merged(paths: Iterable[Path]) -> Iterator[Any]:
-    """The events of traces that are over, in order of time."""
+    """The events of finished traces, in time order."""
     whole = Whole()
     traces = (whole.numbered(path, Tail(path).news()) for path in paths)
     return map(whole.right, heapq.merge(*traces, key=lambda event: event.t))
 
 
 class Traces:
-    """Finished traces of several processes of one machine, read as one ``Trace``. Raises BadInput where they cannot be.
+    """Finished traces of several processes on one machine, merged by time and read like one ``Trace``.
 
-    name, line: where the latest event stands.
+    Raises BadInput if a trace has no start time or was recorded with another clock. ``name`` and ``line`` give the
+    position of the latest event.
     """
 
     def __init__(self, traces: Sequence[Trace]) -> None:
@@ -128,7 +129,7 @@ class Traces:
             yield whole.right(event)
 
     def _of(self, trace: Trace, whole: Whole, began: float) -> Iterator[tuple[Any, str, int]]:
-        """A process that writes nothing more has ended, or has nothing to say: nothing is expected of it."""
+        """The events of one trace with their positions, and a final NodeStopped so that nothing more is expected."""
         later_s, last = trace.header["origin"] - began, 0.0
         for event in whole.numbered(Path(trace.name), trace):
             last = event.t + later_s
@@ -137,8 +138,10 @@ class Traces:
 
 
 class LiveJudge:
-    """The invariants' monitors on traces that grow. Events are judged a while after their time, when those of the other
-    processes have come too; ``late`` counts lines that came later still, and were judged as they came.
+    """Checks the invariants on traces that are still being written.
+
+    Events are checked after a delay, so that those of the other processes have arrived. ``late`` counts the events that
+    missed that delay and were checked on arrival; ``judged`` counts all checked events.
     """
 
     def __init__(self, bounds: Bounds) -> None:
@@ -152,16 +155,16 @@ class LiveJudge:
         self._now = float("-inf")
 
     def follow(self, path: Path, origin: float = 0.0) -> None:
-        """Read this trace too."""
+        """Add a trace file. origin: seconds to add to its times."""
         self._tails.setdefault(path, Tail(path, origin))
 
     def add(self, event: Any) -> None:
-        """An event that stands in no trace."""
+        """Queue an event for checking. It need not come from a trace file."""
         self.late += event.t < self._now
         heapq.heappush(self._waiting, (max(event.t, self._now), next(self._order), event))
 
     def look(self, until: float) -> list[Violated]:
-        """Read what is new, judge what happened before ``until``, and return what was found by that."""
+        """Read new lines, check the events before the time ``until``, and return the new violations."""
         known = len(self.watch.violations)
         for tail in self._tails.values():
             for event in self._whole.numbered(tail.path, tail.news()):

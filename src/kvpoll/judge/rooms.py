@@ -1,11 +1,11 @@
-"""Takes every recorded step again, and says what a profile does not explain.
+"""Replays every recorded step on a profile's state machines, and reports the steps that differ.
 
-For each node the judge keeps the rooms that the profile's machine would have now. A Stepped event is explained when
-the machine, from the room that the judge holds, does exactly what the trace says: the same poll and lease before
-and after, the same first cause, the same actions in the same order, for the same incarnation.
+The checker keeps, for each node, the rooms that the profile's machine would have. A Stepped event is explained if the
+machine does exactly what was recorded: the same poll and lease before and after, the same first cause, and the same
+actions in the same order, for the same incarnation.
 
-A room that has departed from the profile is believed from there on, until it is gone: one departure is told once. So is
-a room that is older than the trace; ``older`` counts them.
+A room that has diverged is not checked again until it is gone, so each divergence is reported once. A room that is
+older than the trace is not checked either; ``older`` counts those.
 """
 
 from __future__ import annotations
@@ -20,22 +20,25 @@ from kvpoll.spec.vocabulary import Fact, Incarnation
 from kvpoll.statemachine.machine import IllegalFact, Local, Room, RoomMachine
 
 BITS_MAX: Final = 4096
-"""Largest index of a peer rank; a trace that names a higher one is not worth the memory of its mask."""
+"""The largest accepted index of a peer rank, which bounds the memory of a rank mask."""
 
 INDEXED: Final = frozenset({"DestinationRegistered", "StatusReceived", "PeerAborted", "AbortAcknowledged"})
-"""Facts whose detail begins with the index of a peer rank; a mask, or a count, begins the others."""
+"""Facts whose detail begins with the index of a peer rank. The others begin with a mask or a count."""
 
 UNFIT: Final = (TypeError, ValueError, IndexError, AttributeError, OverflowError)
-"""What a guard or an update raises when a trace gives a fact a detail that it cannot have."""
+"""What a guard or an update raises when a recorded fact has an invalid detail."""
 
 KIND: Final = operator.itemgetter(0)
 
 
 class Finding(NamedTuple):
-    """One event that the profile does not explain.
+    """An event that the profile does not explain.
 
-    event: what happened, in one line. before: poll, lease and first cause of the room before it. why: one sentence.
-    allowed: what the profile has instead. explained_by: profiles that would explain it.
+    event: the event, in one line.
+    before: the room's poll, lease and first failure cause before it.
+    why: the reason, in one sentence.
+    allowed: what the profile would do instead.
+    explained_by: the names of the profiles that do explain it.
     """
 
     event: str
@@ -46,7 +49,7 @@ class Finding(NamedTuple):
 
 
 class RoomJudge:
-    """Judges the steps of all nodes of one trace. Memory is bounded by the rooms that live at once."""
+    """Checks the steps of all nodes of one trace. Its memory is bounded by the number of concurrent rooms."""
 
     def __init__(
         self, protocol: Protocol, profile: Profile, machine: Callable[[str, Profile], RoomMachine] = RoomMachine
@@ -61,18 +64,18 @@ class RoomJudge:
         self._started: set[str] = set()
 
     def __call__(self, event: Any) -> Finding | None:
-        """Judge one event. None: the profile explains it."""
+        """Check one event. Returns None if the profile explains it."""
         kind = event.__class__.__name__
         if kind == "Stepped":
             return self._stepped(event)
-        if kind in ("NodeStarted", "NodeStopped"):  # with a process, all its rooms are gone
+        if kind in ("NodeStarted", "NodeStopped"):  # a process loses all its rooms
             self._rooms.pop(event.node, None)
             self._started.add(event.node)
             self._epochs[event.node] = event.epoch
         return None
 
     def _stepped(self, event: Any) -> Finding | None:
-        """Take the step again."""
+        """Replay one step."""
         self.steps += 1
         node, number = event.node, event.fact_incarnation[0]
         rooms = self._rooms.setdefault(node, {})
@@ -112,7 +115,7 @@ class RoomJudge:
 
 @functools.lru_cache(maxsize=4096)
 def is_fit(fact: str, detail: Any) -> bool:
-    """May a detail that somebody else wrote be offered to guards and updates? They count bits, and trust numbers."""
+    """Whether a recorded detail is safe to pass to guards and updates, which use numbers as bit indices unchecked."""
     numbers = [part for part in (detail if isinstance(detail, tuple) else (detail,)) if isinstance(part, int)]
     if not numbers:
         return not isinstance(detail, float)
@@ -121,7 +124,7 @@ def is_fit(fact: str, detail: Any) -> bool:
 
 
 def replayed(machine: RoomMachine, room: Room, event: Any) -> Room | None:
-    """The room after the step, if the machine does exactly what the event says."""
+    """The room after the step if the machine does exactly what the event records, else None."""
     own, before = room
     if before.poll != event.poll_before or before.lease != event.lease_before or not is_fit(event.fact, event.detail):
         return None
@@ -141,13 +144,13 @@ def replayed(machine: RoomMachine, room: Room, event: Any) -> Room | None:
 
 
 def said(event: Any) -> str:
-    """A Stepped event in one line."""
+    """Describe a Stepped event in one line."""
     detail = "" if event.detail is None else f" {event.detail!r}"
     room, meant = tuple(event.incarnation), tuple(event.fact_incarnation)
     whose = f"room {room[0]} (attempt {room[1]})" + ("" if room == meant else f", meant for attempt {meant[1]}")
     states = f"{event.poll_before}/{event.lease_before} -> {event.poll_after}/{event.lease_after}"
-    orders = f" [{', '.join(event.actions)}]" if event.actions else ""
-    return f"{event.node} {event.fact}{detail}, {whose}: {states}{orders}"
+    actions = f" [{', '.join(event.actions)}]" if event.actions else ""
+    return f"{event.node} {event.fact}{detail}, {whose}: {states}{actions}"
 
 
 def state_of(local: Local) -> str:
@@ -156,7 +159,7 @@ def state_of(local: Local) -> str:
 
 
 def answer(machine: RoomMachine, room: Room, fact: Fact) -> str:
-    """What a machine makes of a fact: one line."""
+    """Describe in one line how the machine handles a fact."""
     try:
         after, actions = machine.step_room(room, fact)
     except IllegalFact:
@@ -165,12 +168,12 @@ def answer(machine: RoomMachine, room: Room, fact: Fact) -> str:
         return f"{fact.kind} cannot have the detail {fact.detail!r}"
     if after == room and not actions:
         return f"{fact.kind} is ignored in {state_of(room.local)}"
-    orders = f" [{', '.join(action.kind for action in actions)}]" if actions else ""
-    return f"{fact.kind} -> {state_of(after.local)}{orders}"
+    emitted = f" [{', '.join(action.kind for action in actions)}]" if actions else ""
+    return f"{fact.kind} -> {state_of(after.local)}{emitted}"
 
 
 def ways_on(machine: RoomMachine, local: Local) -> Iterator[str]:
-    """Every row that leads out of this poll under the machine's profile."""
+    """Describe every row that leaves this poll state under the machine's profile."""
     for fact in machine.role.facts:
         for row in machine.role.rows(local.poll, fact):
             if row.to and row.to != local.poll:

@@ -1,19 +1,19 @@
-"""Traces of an instrumented SGLang: which facts of a profile's machine explain what its status table shows?
+"""Checks a trace of an instrumented SGLang by inferring the facts behind each change of its status table.
 
-The recorder (``sglang_trace``) shows the table of every rank, the messages that ranks receive and some calls.
-For each value that is put into the table the judge looks for facts that the trace gives evidence of and that lead the
-profile's machine from the room that it holds to that value (``sglang_rooms``). The first that do are taken; where
-none do, the profile does not explain the event. What the relation leaves open, because SGLang does:
+The trace (``sglang_trace``) has every rank's status table, the messages that ranks receive, and some method calls. For
+each value that is stored in the table (a "put"), the checker looks for facts that have evidence in the trace and that
+take the profile's machine to that value (``sglang_rooms``). It applies the first sequence that does. If there is none,
+the profile does not explain the event. The check tolerates the following, because SGLang does it:
 
 * Transferring may be missing (Mooncake never stores it), and a value may be stored again.
 * Success may turn Failed before the room is cleared, if the profile has such a row.
 * A prefill rank's room may begin as WaitingForInput, by the metadata that comes before its scheduler opens it.
 * A decode rank's table forgets a room while its memory is still held for a drain.
-* Which prefill ranks a decode rank waits for is not in the trace; as many as had answered when it believed it.
+* Which prefill ranks a decode rank waits for is not in the trace; as many as had answered when it succeeded.
 
-What the trace does not show is not judged: pages, timers, the queues, the orders of a step except the acknowledgement
-of an abort. A message names a room number only, so a profile whose facts carry incarnations (``identity``) departs
-at the first message that acts on a room.
+Pages, timers, queues and all actions except the acknowledgement of an abort are not in the trace, and are not checked.
+SGLang's messages carry only a room number, so a profile whose facts carry incarnations (``identity``) diverges at the
+first message that acts on a room.
 
 Attempts are counted by openings: the n-th time that a rank's scheduler opens a room number. A message belongs to the
 attempt of the decode rank that sent it, as far as the trace shows one.
@@ -52,7 +52,7 @@ REMEMBERED_ROOMS: Final = 4096
 
 
 class Step(NamedTuple):
-    """One fact that was taken: the room before and after it, and what it ordered."""
+    """One applied fact, with the room before and after it and the emitted actions."""
 
     before: Room
     fact: Fact
@@ -61,19 +61,19 @@ class Step(NamedTuple):
 
 
 class Way(NamedTuple):
-    """What explains a put: the steps, and whether a pending message was among them."""
+    """The steps that explain a put, and whether they consumed the pending message."""
 
     steps: tuple[Step, ...]
     used_pending: bool
 
 
 class SglangJudge:
-    """Judges one trace of an instrumented SGLang, event by event.
+    """Checks one trace of an instrumented SGLang, event by event. Times are seconds since the first event.
 
-    emit: receives the steps that explain the trace, as Stepped events for the invariants, and a Violated of S5 where
-    decode succeeds without having published, since this format has no events for pages.
-    Times are seconds since the first event.
-    missing: events that gaps in ``seq`` betray. trusting: which evidence the trace does not hold at all.
+    emit: receives the inferred steps as Stepped events, for the invariants. This format has no events for pages, so it
+        also receives a Violated for S5 if decode succeeds without having published its pages.
+    missing: the number of events that are missing, going by the gaps in ``seq``.
+    trusting: the kinds of evidence that the trace lacks entirely, and that were assumed.
     """
 
     def __init__(self, protocol: Protocol, profile: Profile, emit: Callable[[Any], None]) -> None:
@@ -93,7 +93,7 @@ class SglangJudge:
         self._t = 0.0
 
     def offer(self, line: int, event: SglangEvent) -> list[Finding]:
-        """Judge one event; the events come in order of ``seq``. Empty: the profile explains it."""
+        """Check the next event, in ``seq`` order. Returns no findings if the profile explains it."""
         if self._begin is None:
             self._begin = event.t
         if self._seq is not None:
@@ -116,7 +116,7 @@ class SglangJudge:
         return self._t
 
     def left_open(self) -> list[tuple[str, int, str]]:
-        """(node, room, poll) of what the table still shows; a trace may end before its rooms do."""
+        """(node, room, poll) of every entry that is still in a table. A trace may end before its rooms do."""
         return [
             (node.name, number, entry.shown)
             for node in self._nodes.values()
@@ -151,20 +151,20 @@ class SglangJudge:
         return found
 
     def _status_heard(self, entry: Entry, event: Heard, message: Message) -> Finding | None:
-        """A prefill rank stores its outcome before it tells decode."""
+        """Check a status message: a prefill rank stores its outcome before it sends it to decode."""
         rank, outcome, number = message.number or 0, str(message.outcome), message.room or 0
         if len(entry.frames) < REPORTS_MAX:
             entry.frames.append((rank, outcome))
         pairing, why = self._pairings.of(number), None
         if f"{outcome} of {rank}" in entry.trusted:
             why = "it was applied before it was received"
-        elif pairing.held and outcome in TERMINAL_POLLS and not any(told == outcome for _, told in pairing.ended):
+        elif pairing.held and outcome in TERMINAL_POLLS and not any(ended == outcome for _, ended in pairing.ended):
             why = "no prefill rank of this trace has ended the room so"
         text = f"{event.node} received {outcome} of prefill rank {rank} for room {number}"
         return None if why is None else self._plain(event, number, text, why)
 
     def _take_message(self, node: Node, pairing: Pairing, event: Heard, number: int, offer: Offer) -> None:
-        """Keep what a message says until the table shows what came of it; an unknown room shows nothing."""
+        """Keep a message pending until the table shows its effect. A message for an unknown room may have none."""
         entry = node.entries.get(number)
         attempt = pairing.attempt
         if attempt is None:
@@ -181,7 +181,7 @@ class SglangJudge:
             self._flush(node, number, entry)
 
     def _flush(self, node: Node, number: int, entry: Entry) -> None:
-        """A pending message has shown nothing: let it be taken as the profile takes it, if that shows nothing."""
+        """Apply a pending message that had no visible effect, provided that it has none under the profile either."""
         pending, entry.pending = entry.pending, None
         if pending is not None:
             steps = _run(self._machines[node.role], entry.room, [pending.offer])
@@ -191,7 +191,7 @@ class SglangJudge:
             node.entries.pop(number, None)
 
     def _has_no_incarnation(self, event: Heard, message: Message) -> Finding | None:
-        """Under `identity = "incarnation"` a message must say which use of the room number it means."""
+        """Under ``identity = "incarnation"``, report a message that does not name its attempt."""
         if self.profile["identity"] != "incarnation":
             return None
         text = f"{event.node} received {message.kind} of room {message.room}"
@@ -200,7 +200,7 @@ class SglangJudge:
         return found._replace(explained_by=tuple(others))
 
     def _unsent(self, event: Heard, message: Message) -> Finding | None:
-        """Metadata that comes after its effect, or that no decode rank of the trace can have sent."""
+        """Report metadata that arrives after its effect, or that no decode rank in the trace can have sent."""
         holders = [
             node.entries[message.room]
             for node in self._nodes.values()
@@ -243,7 +243,7 @@ class SglangJudge:
         return []
 
     def _hands_over(self, entry: Entry, event: Called, number: int) -> Finding | None:
-        """A scheduler hands a chunk to the transfer workers. One that comes after a failure is dropped by SGLang."""
+        """Check a chunk that the scheduler passes to the transfer workers. SGLang drops one that follows a failure."""
         why = None
         if entry.shown == "Success":
             why = "the room has ended with Success, and a chunk of it is handed over only now"
@@ -258,7 +258,7 @@ class SglangJudge:
         return None if why is None else self._plain(event, number, text, why)
 
     def _concludes(self, entry: Entry, event: Called, number: int) -> Finding | None:
-        """A worker announces how a transfer has ended, and tells decode: Failed, if a failure is on record."""
+        """Check the outcome that a transfer worker sends to decode, which is Failed if a failure was recorded."""
         entry.concluded, why = str(event.arguments.get("status")), None
         pairing = self._pairings.of(number)
         if entry.concluded == "Failed" or entry.shown == "Failed" or event.node in pairing.recorded:
@@ -273,7 +273,7 @@ class SglangJudge:
         return None if why is None else self._plain(event, number, text, why)
 
     def _reports(self, node: Node, entry: Entry, event: Called, number: int) -> Finding | None:
-        """A decode rank applies what a prefill rank has reported: was it told so, and by whom?"""
+        """Check that a status which decode applies was received, and that a prefill rank has sent it."""
         rank, outcome = int(event.arguments.get("prefill_rank", 0)), str(event.arguments.get("status"))
         text = f"{node.name} apply_prefill_status {outcome} of prefill rank {rank} for room {number}"
         why = None
@@ -288,14 +288,14 @@ class SglangJudge:
         pairing = self._pairings.of(number)
         meant = entry.room.incarnation
         if why is None and pairing.held and outcome in TERMINAL_POLLS:
-            told = len(pairing.ended.get((meant.attempt, outcome), ()))
+            senders = len(pairing.ended.get((meant.attempt, outcome), ()))
             ranks = {report[0] for report in entry.reports if report[1] == outcome} | {rank}
-            if len(ranks) > told:
+            if len(ranks) > senders:
                 earlier = [attempt for attempt, ended in pairing.ended if ended == outcome and attempt < meant.attempt]
                 if earlier:
                     meant = meant._replace(attempt=max(earlier))
                 else:
-                    why = f"{told or 'no'} prefill rank of this trace has ended the room so, and {len(ranks)} report it"
+                    why = f"{senders or 'no'} prefill rank of this trace has ended the room so, and {len(ranks)} report it"
         if len(entry.reports) < REPORTS_MAX:
             entry.reports.append((rank, outcome, meant))
         return None if why is None else self._plain(event, number, text, why)
@@ -313,7 +313,7 @@ class SglangJudge:
         return None if why is None else self._plain(event, number, text, why)
 
     def _acknowledges(self, node: Node, event: Called, number: int) -> Finding | None:
-        """A prefill rank tells decode that it is quiet: has an abort come, and may every write be over?"""
+        """Check an abort acknowledgement from prefill: an abort must have arrived, and every write may have settled."""
         pairing, entry = self._pairings.of(number), node.entries.get(number)
         pairing.sent += 1
         if entry is not None:
@@ -352,7 +352,7 @@ class SglangJudge:
         return [finding]
 
     def _identity(self, node: Node, pairing: Pairing, entry: Entry | None, put: Put) -> Incarnation:
-        """Whose the room is that a put opens: an owner's opening is another attempt."""
+        """The incarnation that a put belongs to. Each time the scheduler opens the room, a new attempt begins."""
         by_message = put.after == "WaitingForInput" and entry is not None and entry.pending is not None
         if put.before is None and put.after is not None and not by_message:
             holders = [
@@ -362,14 +362,14 @@ class SglangJudge:
             ]
             own = Incarnation(put.room, pairing.open(node, max(holders, default=0)), 0)
             if entry is not None and entry.pending is not None and entry.pending.offer.meant_for != own:
-                entry.pending = None  # it has shown nothing before its room was cleared, so it did nothing
+                entry.pending = None  # it had no visible effect before its room was cleared
             return own
         return entry.room.incarnation if entry is not None else Incarnation(put.room, 0, 0)
 
     def _way(
         self, machine: RoomMachine, node: Node, pairing: Pairing, entry: Entry, put: Put, own: Incarnation
     ) -> Way | None:
-        """The first way to the value that the machine can go, and the trace gives evidence of."""
+        """The first sequence of facts with evidence in the trace that takes the machine to the stored value."""
         start = entry.room
         if node.role == "sender":
             ways = sender_ways(node, entry, put, own, pairing.recorded.get(node.name))
@@ -394,7 +394,7 @@ class SglangJudge:
     def _departs(
         self, node: Node, pairing: Pairing, entry: Entry, put: Put, own: Incarnation
     ) -> tuple[Finding, Way | None]:
-        """The profile has no way to the value. Which other profiles have one, and what is the first of those?"""
+        """Report a put that the profile cannot reach. Also return the steps of the first other profile that can."""
         ways = {}
         for name, profile in self.protocol.profiles.items():
             if (name, node.role) not in self._others:
@@ -428,7 +428,7 @@ class SglangJudge:
         self._follow(node, entry, way.steps)
 
     def _follow(self, node: Node, entry: Entry, steps: tuple[Step, ...]) -> None:
-        """Go on from where the steps lead, and tell the invariants of each."""
+        """Apply the steps to the entry, and emit each to the invariants."""
         for step in steps:
             entry.room = step.after
             number = step.after.incarnation.room
@@ -470,7 +470,7 @@ class SglangJudge:
             self._emit(Violated(self._t, node.name, "S5", own.pair, text))
 
     def _adopt(self, node: Node, entry: Entry, put: Put) -> None:
-        """Nothing explains the put: believe it, so that what follows can be judged, and tell the invariants."""
+        """Accept an unexplained put as it is and emit it to the invariants, so that later events can be checked."""
         before = entry.room
         poll = put.after or "Absent"
         after = Room(
@@ -485,18 +485,18 @@ class SglangJudge:
             self._tell(node, step, ())
 
     def _show(self, line: int, node: Node, entry: Entry, put: Put) -> None:
-        """The table shows the value from now on."""
+        """Record the table's new value."""
         entry.shown, entry.line = put.after, line
         entry.used()
         if put.after == "Success" or put.after is None:
             entry.chunks, entry.last = 0, False
         if put.after is None and entry.pending is not None:
-            self._may_come_to_nothing(node, put.room)  # its thread may still act on the room, now that it is gone
+            self._may_come_to_nothing(node, put.room)  # the message's thread may still act on the cleared room
         elif put.after is None and entry.room.local.poll != "Announced":
             node.entries.pop(put.room, None)
 
     def _may_come_to_nothing(self, node: Node, number: int) -> None:
-        """Keep an entry that the table does not show for a while: a message is under way that may make it show."""
+        """Keep an entry that is not in the table for a while, because a pending message may still add it."""
         self._late.append((node, number))
         if len(self._late) > REMEMBERED_ROOMS:
             other, old = self._late.popleft()
@@ -504,7 +504,7 @@ class SglangJudge:
             if entry is not None and entry.shown is None:
                 del other.entries[old]
 
-    # -- what there is to say
+    # -- findings
 
     def _unexplained(self, node: Node, entry: Entry, put: Put, why: str) -> Finding:
         local = entry.room.local
@@ -516,7 +516,7 @@ class SglangJudge:
 
 
 def _run(machine: RoomMachine, room: Room, offers: list[Offer]) -> tuple[Step, ...] | None:
-    """The steps that these facts make, or None when one of them is illegal."""
+    """The steps that these facts cause, or None if one of them is illegal."""
     steps = []
     for offer in offers:
         fact = Fact(offer.kind, offer.meant_for or room.incarnation, offer.detail)
@@ -530,7 +530,7 @@ def _run(machine: RoomMachine, room: Room, offers: list[Offer]) -> tuple[Step, .
 
 
 def _needing(room: Room, ranks: int) -> Room:
-    """The room as it is when so many more prefill ranks were all that it waited for."""
+    """The room with its expected count set so that exactly ``ranks`` more prefill ranks must answer."""
     local: Local = room.local
     return room._replace(local=local._replace(expected=local.arrived.bit_count() + ranks))
 

@@ -1,9 +1,9 @@
-"""What the judge knows of one room of an instrumented SGLang, and which facts may lead to its next table value.
+"""The checker's state for one room of an instrumented SGLang, and the facts that can explain its next table value.
 
-The status table says what a room's poll became, not why. The *ways* to a value are the facts that SGLang's code
-would have had to see, each offered only where the trace holds its evidence: a message that
-was received, a method that was called, the thread that wrote. Where a recorder does not see a kind of evidence (so
-far it has shown none of that kind for the node), it is taken on trust; if it turns up afterwards, it came too late.
+The status table shows a room's new poll but not the reason. A *way* to a value is a sequence of facts that SGLang's
+code must have seen. A way is offered only if the trace has evidence for it: a received message, a method call, or the
+thread that stored the value. A kind of evidence that the node's recorder has not shown so far is assumed; if it appears
+afterwards, it is reported as out of order.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from kvpoll.spec.vocabulary import TERMINAL_POLLS, Incarnation
 from kvpoll.statemachine.machine import Local, Room
 
 UNKNOWN: Final = 64
-"""Responses that a decode rank waits for, as long as the trace has not shown how many it needed."""
+"""A placeholder for the number of responses that a decode rank waits for, until the trace shows it."""
 
 REPORTS_MAX: Final = 4096
-"""Reports of one room that are kept until the table shows what came of them."""
+"""The most status reports that are kept for one room until the table shows their effect."""
 
 
 class Offer(NamedTuple):
-    """A fact to be offered: kind, detail, and whom it was meant for (None: the room itself)."""
+    """A candidate fact. meant_for: the incarnation that it addresses, or None for the room's own."""
 
     kind: str
     detail: Any = None
@@ -32,20 +32,22 @@ class Offer(NamedTuple):
 
 
 class Pending(NamedTuple):
-    """A message that was received; what came of it shows in the table when its thread has gone on."""
+    """A received message whose effect the table will show once its thread continues."""
 
     thread: str
     offer: Offer
 
 
 class Entry:
-    """One room on one node: the machine's room, what the table shows of it, and evidence not used yet.
+    """One room on one node: the machine's state, the table's value, and the evidence that is not yet consumed.
 
-    shown: the table's value; line: where it was put. chunks: handed over and not yet written. last: the last chunk
-    is among those handed over. concluded: outcome of the transfer that a worker has announced. reports: (prefill
-    rank, outcome) applied since the last put. frames: status messages heard and not applied. failure: the recorded
-    reason. trusted: kinds of evidence that this room was believed without. attempt of the room:
-    ``room.incarnation.attempt``.
+    shown, line: the table's value, and the trace line that stored it.
+    chunks, last: how many chunks were submitted but not yet written, and whether the last one is among them.
+    concluded: the transfer outcome that a worker has announced.
+    reports: (prefill rank, outcome, incarnation) of each status applied since the last put.
+    frames: status messages that were received but not yet applied.
+    failure: the recorded failure reason.
+    trusted: the kinds of evidence that were assumed for this room.
     """
 
     __slots__ = (
@@ -68,13 +70,13 @@ class Entry:
         self.trusted: set[str] = set()
 
     def used(self) -> None:
-        """A put has shown what the evidence led to."""
+        """Discard the evidence that a put has consumed."""
         self.concluded = self.failure = None
         self.reports.clear()
 
 
 class Node:
-    """One rank: its entries, and which kinds of evidence its recorder can see."""
+    """One rank: its entries, and whether its recorder has shown messages (``hears``) and method calls (``calls``)."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -87,14 +89,17 @@ class Node:
 
 
 class Pairing:
-    """What both sides of one room number have shown each other.
+    """What the prefill and decode ranks of one room number have exchanged.
 
-    attempt: of the latest opening on a decode rank (None: no decode rank of the trace has opened it). senders: who
-    has published pages for that attempt, in order; an entry's index is its bit. published: decode node -> sender.
-    ended: (attempt, outcome) -> prefill ranks that have told decode so. held: prefill ranks that ever held the room.
-    acks: prefill rank -> acknowledgements that the machine has ordered and the trace has not shown. sent: those shown.
-    recorded: prefill rank -> attempt of its first failure on record. SGLang keys that record by the room number and
-    keeps it when the room is cleared, so it may fail a later attempt.
+    attempt: that of the latest opening on a decode rank, or None if there was none.
+    senders: those that published pages for that attempt, in order; a sender's index is its bit.
+    published: decode node -> sender.
+    ended: (attempt, outcome) -> the prefill ranks that sent that outcome to decode.
+    held: the prefill ranks that ever held the room.
+    acks: prefill rank -> acknowledgements that the machine has emitted and the trace has not shown yet.
+    sent: the number of acknowledgements that the trace has shown.
+    recorded: prefill rank -> the attempt of its first recorded failure. SGLang keys that record by room number and
+        keeps it when the room is cleared, so it can fail a later attempt.
     """
 
     __slots__ = ("acks", "attempt", "ended", "held", "opened", "published", "recorded", "senders", "sent")
@@ -111,7 +116,7 @@ class Pairing:
         self.recorded: dict[str, int] = {}
 
     def open(self, node: Node, at_least: int) -> int:
-        """Another opening of the room on a node: its attempt, counted from 0, ``at_least`` that of who holds it."""
+        """Count an opening of the room on a node, and return its attempt: from 0, and no less than ``at_least``."""
         attempt = self.opened[node.name] = max(self.opened.get(node.name, -1) + 1, at_least)
         if node.role == "receiver" and attempt != self.attempt:
             self.attempt = attempt
@@ -119,13 +124,13 @@ class Pairing:
         return attempt
 
     def bit_of(self, sender: str) -> int:
-        """The index of who published pages, in order of first appearance."""
+        """The index of a sender of metadata, in order of first appearance."""
         if sender not in self.senders:
             self.senders.append(sender)
         return self.senders.index(sender)
 
     def has_published(self, node: str) -> bool:
-        """May this decode rank have published its pages? Binds it to a sender that no other rank has claimed."""
+        """Whether this decode rank may have published its pages. Binds it to a sender that no other rank has."""
         if node in self.published:
             return True
         free = [sender for sender in self.senders if sender not in self.published.values()]
@@ -135,12 +140,12 @@ class Pairing:
 
 
 class Pairings(OrderedDict[int, Pairing]):
-    """Pairings by room number; the oldest are forgotten."""
+    """Pairings by room number. Beyond ``LIMIT`` the oldest is evicted."""
 
     LIMIT: Final = 16_384
 
     def of(self, room: int) -> Pairing:
-        """The pairing of a room number, made when it is new."""
+        """The pairing of a room number, created on first use."""
         pairing = self.get(room)
         if pairing is None:
             if len(self) >= self.LIMIT:
@@ -150,10 +155,10 @@ class Pairings(OrderedDict[int, Pairing]):
 
 
 def fits(local: Local, shown: str | None) -> bool:
-    """May the table show this for a room in that state?
+    """Whether the table may hold ``shown`` for a room in this state.
 
-    An entry is gone when the machine knows nothing, has only heard of the room, or was told that its owner is done
-    with it and waits for its memory. Mooncake never stores Transferring, so it is optional.
+    The table has no entry if the room is absent, only announced by the peer, or cleared but still waiting for its
+    memory. Mooncake never stores Transferring, so that state is optional.
     """
     if shown is None:
         return local.poll in ("Absent", "Announced") or (local.cleared and local.poll != "Retired")
@@ -163,14 +168,14 @@ def fits(local: Local, shown: str | None) -> bool:
 
 
 def sender_ways(node: Node, entry: Entry, put: Put, own: Incarnation, recorded: int | None) -> Iterator[list[Offer]]:
-    """The facts that may lead a prefill rank's room to the value that was put, those of pending messages left out.
+    """The fact sequences that can take a prefill room to the stored value, not counting a pending message.
 
-    recorded: the attempt whose failure is on record for the room number, if there is one.
+    recorded: the attempt whose failure is recorded for this room number, if any.
     """
     local, before, after = entry.room.local, put.before, put.after
     by_scheduler = not node.schedulers or put.thread in node.schedulers or before is None
     if before is None and after is None:
-        return  # what is not there cannot be taken away
+        return  # an absent entry cannot be removed
     if after is None:
         yield from _ends(entry, before)
     elif before is None and after == "Bootstrapping":
@@ -200,7 +205,7 @@ def sender_ways(node: Node, entry: Entry, put: Put, own: Incarnation, recorded: 
 
 
 def _ends(entry: Entry, before: str | None) -> Iterator[list[Offer]]:
-    """The owner clears the room; one that had not ended is given up with it."""
+    """The facts of clearing a room. A room that has not ended is aborted first."""
     if before in TERMINAL_POLLS:
         yield [Offer("Cleared")]
     else:
@@ -208,14 +213,14 @@ def _ends(entry: Entry, before: str | None) -> Iterator[list[Offer]]:
 
 
 def _writes(entry: Entry, number: int) -> list[Offer]:
-    """The next chunks are handed to the transport; the last of all carries the aux row."""
+    """The facts of posting the next chunks. The final chunk carries the aux row."""
     reserved = [Offer("PagesReserved")] if entry.room.local.lease == "Unreserved" else []
     are_last = entry.last and number >= entry.chunks
     return [*reserved, *(Offer("WritePosted", False) for _ in range(number - 1)), Offer("WritePosted", are_last)]
 
 
 def _successes(node: Node, entry: Entry) -> Iterator[list[Offer]]:
-    """Every chunk is written, the last one too, and a worker has said so; a dummy rank has nothing to write."""
+    """The facts of a success: every chunk was written and a worker announced it. A dummy rank writes nothing."""
     local = entry.room.local
     if local.expected == 0 and local.owned:
         yield [Offer("PagesReserved"), Offer("WritePosted", True), Offer("WriteCompleted")]
@@ -250,7 +255,7 @@ def _sender_failures(entry: Entry, by_scheduler: bool, recorded: int | None) -> 
 
 
 def receiver_ways(node: Node, entry: Entry, put: Put, own: Incarnation, published: bool) -> Iterator[list[Offer]]:
-    """The facts that may lead a decode rank's room to the value that was put."""
+    """The fact sequences that can take a decode room to the stored value."""
     before, after, local = put.before, put.after, entry.room.local
     publish = published and local.poll == "WaitingForInput" and local.lease in ("Unreserved", "Reserved")
     first = [Offer("PagesReserved"), Offer("MetadataSent")] if publish else []

@@ -1,9 +1,9 @@
-"""The trace of an instrumented SGLang: one JSON object a line, as its recorder writes them.
+"""Parses the trace of an instrumented SGLang, which has one JSON object per line.
 
 The recorder (``kvpoll.testing.sglang_recorder``) replaces a manager's status table and wraps a few of its methods, so
-SGLang 0.5.23 itself needs no change. Every line has ``seq`` (total
-order over all threads), ``t`` (seconds of the machine's monotonic clock), ``thr`` (thread name), ``node`` (``P...``
-a prefill rank, ``D...`` a decode rank) and ``ev``:
+SGLang 0.5.23 itself needs no change. Every line has ``seq`` (total order over all threads), ``t`` (seconds of the
+machine's monotonic clock), ``thr`` (thread name), ``node`` (``P...`` a prefill rank, ``D...`` a decode rank) and
+``ev``:
 
 * ``status``: the table's entry of ``room`` went from ``frm`` to ``to``; null where there is none. These are the
   polls by name.
@@ -11,8 +11,8 @@ a prefill rank, ``D...`` a decode rank) and ``ev``:
   bytes is only measured (``<80B>``).
 * any other: a method of the manager was called, with some of its arguments.
 
-``read_line`` turns a line into `Put`, `Heard` or `Called`. What the frames of the three backends mean is decided
-here and nowhere else. Frames that mean nothing to the protocol of a room come as ``other``.
+``read_line`` turns a line into `Put`, `Heard` or `Called`. Only this module interprets the frames of the three
+backends. A message that does not concern a room has the kind ``other``.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from kvpoll.spec.vocabulary import POLL_NUMBERS
 
 POLLS: Final[dict[int, str]] = {number: name for name, number in POLL_NUMBERS.items()}
 GUARDS: Final = ("NixlMsgGuard", "MoriMsgGuard")
-"""First frame of every message to a prefill rank, under nixl and mori; it says nothing."""
+"""The constant first frame of every message to a prefill rank under the nixl and mori backends."""
 
 REQUIRED_FRAME: Final = {"NixlMsgGuard": 6, "MoriMsgGuard": 7, "": 7}
 """Guard -> frame (the guard not counted) of required_dst_info_num in a metadata message."""
@@ -37,11 +37,13 @@ RANK_MAX: Final = 4096
 
 
 class Message(NamedTuple):
-    """What the frames of a control message say.
+    """A decoded control message.
 
-    kind: "metadata" (decode publishes its pages), "abort", "status" (prefill reports an outcome), "abort_ack",
-    "other". room: None for other. sender: "ip:port session" of who sent it, where the frames say so. number:
-    destinations required (metadata), prefill rank (status, abort_ack). outcome: poll by name (status).
+    kind: "metadata" (decode publishes its pages), "abort", "status" (prefill's outcome), "abort_ack" or "other".
+    room: None for "other".
+    sender: "ip:port session", if the frames have it.
+    number: the number of required destinations (metadata), or the prefill rank (status, abort_ack).
+    outcome: the name of the poll (status).
     """
 
     kind: str
@@ -140,7 +142,7 @@ def _poll(fields: Mapping[str, Any], name: str, where: str) -> str | None:
 
 
 def _check_arguments(method: str, fields: Mapping[str, Any], where: str) -> None:
-    """The arguments that a judge reads have their form; a recorder leaves out what the caller left out."""
+    """Validate the arguments that the checker reads. The recorder omits those that the caller omitted."""
     if method in ("conclude_transfer", "apply_prefill_status") and fields.get("status") not in POLL_NUMBERS:
         raise BadInput(f"{where}: {method} needs a 'status', one of {', '.join(POLL_NUMBERS)}")
     rank = fields.get("prefill_rank", 0)
@@ -149,7 +151,7 @@ def _check_arguments(method: str, fields: Mapping[str, Any], where: str) -> None
 
 
 def message_of(frames: Sequence[str], side: str) -> Message:
-    """What a control message says that a rank of ``side`` ("P" or "D") received."""
+    """Decode a control message that a rank of ``side`` ("P" or "D") received."""
     guard = frames[0] if frames and frames[0] in GUARDS else ""
     rest = frames[1:] if guard else frames
     if not rest:
@@ -183,4 +185,4 @@ def _number(frames: Sequence[str], place: int) -> int | None:
     """The whole number in a frame; None where the frame is missing or holds something else."""
     if place >= len(frames) or not frames[place].isascii() or not frames[place].isdigit():
         return None
-    return int(frames[place]) if len(frames[place]) <= DIGITS_MAX else None  # longer ones are only measured
+    return int(frames[place]) if len(frames[place]) <= DIGITS_MAX else None  # the recorder elides longer frames

@@ -1,7 +1,7 @@
-"""A trace on disk, in an archive or in a pipe, read event by event.
+"""Streams a trace from a file, a gzip file or standard input.
 
-Decoding is most of the work of a validation. msgspec does it, and checks names and types of every field on the way;
-what a line may hold is said by the classes of ``spec/trace.py`` alone.
+Decoding is most of the cost of a validation. msgspec does it, and checks the name and type of every field against the
+classes of ``spec/trace.py``.
 """
 
 from __future__ import annotations
@@ -21,18 +21,23 @@ from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import VERSIONS, decoder
 
 LINE_MAX: Final = 64 * 2**20
-"""A line is cut at so many bytes, so that no input can take all memory."""
+"""The most bytes that are read as one line, so that no input can exhaust memory."""
 
 
 class Trace:
-    """An open trace; iterating over it gives its events in order. Raises BadInput, here and then.
+    """An open trace of any release. Iterate over it, once, to get its events in order.
 
-    format: "kvpoll", or "sglang" for an instrumented SGLang, which has no header. header: what it says of itself.
-    line: that of the latest event, from 1.
+    Opening raises BadInput for an unreadable file or a missing header; iterating raises it for an invalid or unsorted
+    line.
+
+    format: "kvpoll", or "sglang" for an instrumented SGLang, whose trace has no header line.
+    header: the fields of the header line.
+    line: the line number of the latest event, from 1.
+    size: the size of the file in bytes, or 0 for standard input.
     """
 
     def __init__(self, path: str) -> None:
-        """``path`` may be "-" for standard input."""
+        """``path`` is a file, which is decompressed if it ends with ".gz", or "-" for standard input."""
         self.name = "standard input" if path == "-" else path
         self.line = 0
         self.size = 0
@@ -43,8 +48,8 @@ class Trace:
                 self._file = Path(path).open("rb")  # noqa: SIM115  (closed with the process, which has no other)
                 self.size = Path(path).stat().st_size
             except OSError as error:
-                told = f"{path}: cannot be read: {error.strerror}"
-                raise BadInput(f"{told}; give a trace, or - for standard input") from None
+                problem = f"{path}: cannot be read: {error.strerror}"
+                raise BadInput(f"{problem}; give a trace, or - for standard input") from None
         self._lines = self._read_lines(gzip.GzipFile(fileobj=self._file) if path.endswith(".gz") else self._file)
         self.header = self._first()
 
@@ -54,8 +59,8 @@ class Trace:
                 self.line += 1
                 yield line
         except (OSError, EOFError, zlib.error) as error:
-            told = f"{self.name}:{self.line + 1}: read failed: {error}"
-            raise BadInput(f"{told}; the file may be truncated") from None
+            problem = f"{self.name}:{self.line + 1}: read failed: {error}"
+            raise BadInput(f"{problem}; the file may be truncated") from None
 
     def _first(self) -> dict[str, Any]:
         line = next((line for line in self._lines if line.strip()), b"")
@@ -72,7 +77,7 @@ class Trace:
 
     @property
     def lines(self) -> int:
-        """How many have been read."""
+        """The number of lines read so far."""
         return self.line
 
     def read(self) -> int:

@@ -1,4 +1,4 @@
-"""A trace read once from beginning to end, judged by a profile's machines and by the invariants."""
+"""Validates a trace in one pass, against a profile's state machines and the invariants."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import Stream, Violated
 
 ONE_RANK: Final = frozenset({"S2", "S3", "S4", "S8", "S10", "S12", "L5", "L6", "R1", "R2", "R3", "O1", "O2"})
-"""Invariants that the events of one rank decide. The others compare ranks, and need the trace of all of them."""
+"""The invariants that can be checked on the events of one rank. The others need the traces of all ranks."""
 
 BOTH_SIDES: Final = ONE_RANK | {"S1", "L2"}
-"""Those that the events of prefill and decode decide together, without those of a router."""
+"""The invariants that can be checked on the events of prefill and decode, without the router's."""
 
 SEEN: Final[dict[Any, frozenset[str] | None]] = {False: None, True: ONE_RANK, "both": BOTH_SIDES}
-"""What can be judged, by the ``part`` of all ranks that a trace says it is."""
+"""The ``part`` field of a trace's header -> the invariants that can be checked, or None for all."""
 
 UNSEEN: Final[dict[Any, str]] = {
     True: "the trace covers only some ranks: invariants that compare ranks were not checked",
@@ -35,7 +35,7 @@ TICK: Final = 1 << 16
 
 
 class Broken(NamedTuple):
-    """The first violation of an invariant, and the line at which it was found, of this trace."""
+    """The first violation of an invariant, with the line number and the name of the trace in which it was found."""
 
     line: int
     violated: Violated
@@ -44,11 +44,15 @@ class Broken(NamedTuple):
 
 @dataclass
 class Verdict:
-    """What came of it.
+    """The result of validating a trace.
 
-    first: the first event that the profile does not explain, at ``line`` of ``trace``; there are ``unexplained``.
-    steps: of room machines, that were judged. broken: by invariant; counts: how often. notes: what the reader should
-    know of how the trace was judged.
+    profile: the label of the profile that was used.
+    lines, steps: how many lines were read, and how many state machine steps were checked.
+    first: the first event that the profile does not explain, if any. It is at ``line`` of the file ``trace``.
+    unexplained: the number of such events.
+    broken, counts: invariant id -> its first violation, and the number of its violations.
+    notes: caveats, such as what could not be checked.
+    interrupted: Ctrl-C ended the validation early.
     """
 
     profile: str
@@ -65,7 +69,7 @@ class Verdict:
 
     @property
     def holds(self) -> bool:
-        """Is everything explained and nothing broken?"""
+        """Whether the profile explains every event and no invariant was violated."""
         return self.first is None and not self.broken
 
 
@@ -78,10 +82,14 @@ def judge(
     only: Collection[str] | None = None,
     findings_max: int | None = None,
 ) -> Verdict:
-    """Read a trace to its end. Raises BadInput at a line that is no event; an interrupt ends it early.
+    """Replay a trace under ``profile`` and check the invariants. Raises BadInput for an invalid line.
 
-    collect: receives every event, and each violation that is found, in order. only: the invariants to check; None is
-    all. findings_max: stop after so many unexplained events and violated invariants.
+    Ctrl-C ends it early, with ``interrupted`` set in the result.
+
+    progress: called now and then with the bytes read so far and the total.
+    collect: receives every event and every violation that is found, in order.
+    only: the ids of the invariants to check; None checks all.
+    findings_max: stop after this many unexplained events and violated invariants together.
     """
     verdict, stream = Verdict(profile.name), Stream()
     if collect is not None:
@@ -130,7 +138,7 @@ def judge(
 
 
 def _of_fuzzer(trace: Trace | Traces) -> tuple[set[str], Bounds]:
-    """The invariants that a fuzzer's events decide, and the bounds of its case. Raises BadInput."""
+    """The invariants that can be checked on a fuzzer's trace, and their bounds, from its header. Raises BadInput."""
     decided, bounds = trace.header.get("invariants"), trace.header.get("bounds")
     with contextlib.suppress(TypeError, AttributeError):
         if all(isinstance(value, int | float) for value in bounds.values()):  # type: ignore[union-attr]
@@ -154,7 +162,7 @@ class _OfKvpoll:
         t = self.t = event.t
         if t > self._watch.due:
             self._watch.advance(t)
-        if type(event) is not Violated:  # what a recorded run said of itself is no evidence
+        if type(event) is not Violated:  # recorded violations are not trusted; they are found again
             self._emit(event)
         return None if self._has_gaps or event.node in self._not_machines else self.judged(event)
 
