@@ -18,11 +18,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from kvpoll.compat.rules import RULES, rules_among
 from kvpoll.spec.adapters import adapter_named
 from kvpoll.spec.defects import SHIPPED, Defect, patched, read_defect
 from kvpoll.spec.invariants import INVARIANTS, Bounds, Invariant
 from kvpoll.spec.rows import WORDS
+from kvpoll.spec.rule_migration import RULES, rules_among
 from kvpoll.spec.source import BadInput, Place, Source, nearest
 from kvpoll.spec.tables import Role, read_role
 from kvpoll.spec.vocabulary import POLL_NUMBERS

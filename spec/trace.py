@@ -20,8 +20,8 @@ from typing import IO, Any, ClassVar, Final, Literal, NamedTuple, Self, Union
 
 import msgspec
 
-from kvpoll.compat.traces import BEGINNINGS, Upgrader
 from kvpoll.spec.source import BadInput
+from kvpoll.spec.trace_migration import BEGINNINGS, Upgrader
 from kvpoll.spec.vocabulary import Incarnation
 
 TraceError = BadInput

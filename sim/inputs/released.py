@@ -9,7 +9,7 @@ from __future__ import annotations
 import dataclasses
 from typing import Final
 
-from kvpoll.compat.scenarios import FORMAT
+from kvpoll.sim.inputs.migration import FORMAT
 from kvpoll.sim.inputs.scenario import Scenario
 from kvpoll.spec.source import Source
 

@@ -19,9 +19,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-from kvpoll.compat.scenarios import upgraded
 from kvpoll.sim.inputs.faults import ACTIVITIES, FOR_EVER_S, Fault, Kind, draw_fault, engine_kinds, kinds
 from kvpoll.sim.inputs.message_fields import FIELDS, problem_with
+from kvpoll.sim.inputs.migration import upgraded
 from kvpoll.sim.inputs.topology import CHOICES, TRANSPORTS, WITHOUT_AGENTS, Topology, settings_of
 from kvpoll.sim.inputs.triggers import check_trigger
 from kvpoll.sim.inputs.workload import Arrival, WorkloadFile, bursts, fixed, poisson, synthetic

@@ -14,8 +14,8 @@ from typing import Any
 
 import tomli_w
 
-from kvpoll.compat.scenarios import FORMAT
 from kvpoll.sim.inputs.faults import FOR_EVER_S, Fault
+from kvpoll.sim.inputs.migration import FORMAT
 from kvpoll.sim.inputs.scenario import Scenario, parse_scenario
 from kvpoll.sim.inputs.topology import Topology
 from kvpoll.sim.inputs.workload import Arrival

@@ -20,9 +20,9 @@ import kvpoll
 from kvpoll import sim
 from kvpoll.cli import main
 from kvpoll.commands.verbs import parser_of, read
-from kvpoll.compat.rules import RULES
 from kvpoll.sim.campaigns.mutants import MUTANTS
 from kvpoll.spec.protocol import load
+from kvpoll.spec.rule_migration import RULES
 from kvpoll.spec.source import BadInput
 
 RELEASE = Path(__file__).with_name("324105f")

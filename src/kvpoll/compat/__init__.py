@@ -1,6 +1,8 @@
-"""Translations of what the first release, commit 324105f, made public onto today's code. See docs/compatibility.md.
+"""Translates what the first release, commit 324105f, made public onto the current code. See docs/compatibility.md.
 
-``rules``, ``scenarios`` and ``traces`` translate plain data, and the readers of those files call them. ``spec_files``
-and ``stores`` read formats that only that release had. ``flags``, ``verbs``, ``campaign`` and ``up`` serve its command
-line, and ``names`` and ``runtime`` its Python API. No protocol decision is made here.
+``spec_files`` and ``stores`` read formats that only that release had. ``flags``, ``verbs``, ``campaign`` and ``up``
+provide its command line, and ``names`` and ``runtime`` its Python API. No protocol decision is made here.
+
+Older versions of formats that still exist are migrated next to their readers, in ``spec.rule_migration``,
+``spec.trace_migration`` and ``sim.inputs.migration``.
 """

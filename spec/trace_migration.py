@@ -1,4 +1,4 @@
-"""Trace events of 324105f in today's form. Both formats have the same header, so each line is told by its form."""
+"""Migrates trace events of release 324105f. Its header equals the next format's, so each line is detected by form."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class Upgrader:
         self._aborted_early: set[tuple[Any, ...]] = set()
 
     def __call__(self, line: str | bytes) -> list[str]:
-        """The lines that say the same today. Raises ValueError for a line that is not an event."""
+        """The equivalent lines in the current format. Raises ValueError for a line that is not an event."""
         try:
             return [json.dumps(event) for event in self._events(json.loads(line))]
         except (KeyError, TypeError, AttributeError, IndexError) as error:

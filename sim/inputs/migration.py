@@ -49,8 +49,8 @@ def upgraded(source: Source, bundled: Path) -> Document:
     data = source.data
     if "format" in data:
         if type(data["format"]) is not int or data["format"] != FORMAT:
-            told = f"unknown scenario format {data['format']!r}; this kvpoll reads format = {FORMAT}"
-            raise source.error(("format",), f"{told}, and older files without that key")
+            problem = f"unknown scenario format {data['format']!r}; this kvpoll reads format = {FORMAT}"
+            raise source.error(("format",), f"{problem}, and older files without that key")
         return data
     if "model" in data and "workload" not in data:
         return _from_model(source)

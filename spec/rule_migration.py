@@ -1,6 +1,6 @@
-"""The rules of 324105f that are defects today: ``--set``, ``rules`` in a scenario, and ``Settings(rules=)``.
+"""Maps the rules of release 324105f to defects, for ``--set``, a scenario's ``rules`` and ``Settings(rules=)``.
 
-All other rules kept their names and values, as decisions and numbers.
+All other rules kept their names and values, as decisions, timeouts and limits.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ STILL_DECISIONS: Final = {"liveness_probe": ("rank_epoch", "server_health"), "pa
 
 
 def rules_among(values: Mapping[str, object]) -> dict[str, str]:
-    """The entries that only 324105f's vocabulary explains."""
+    """The entries of ``values`` that are rules of release 324105f and not current settings."""
     return {
         name: str(value)
         for name, value in values.items()
