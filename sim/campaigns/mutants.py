@@ -450,9 +450,9 @@ _ROWS: tuple[tuple[str, str, str, str, Callable[..., Any]], ...] = (
     ("L2", "the router does not cancel decode's leg", "prefill gives up while decode waits for memory",
      RANKS + "router.Router._cancel", cancel_prefill),
     ("L3", "a request that was computed ahead of decode never gives way", "sglang-31473",
-     "sim.mechanisms.prefill.DetailedPrefill._yield", nothing),
+     "sim.simulator.mechanisms.prefill.DetailedPrefill._yield", nothing),
     ("L4", "nobody registers again with a server that lost its memory", "the bootstrap server loses its memory",
-     "sim.engines.watches_server", no),
+     "sim.simulator.engines.watches_server", no),
     ("L5", "the reaper needs new work", "one request",
      RANKS + "timers.Timers._ring", ring_the_first_only),
     ("L6", "the scheduler waits for HTTP", "the bootstrap server is slow",
@@ -484,7 +484,7 @@ _ROWS: tuple[tuple[str, str, str, str, Callable[..., Any]], ...] = (
     ("O1", "a request that leaves a queue is still counted", "one request",
      "sim.schedulers.scheduler.Scheduler.move", leave_untold),
     ("O2", "health says that a thread answers", "the bootstrap server is late",
-     "sim.engines.reports_healthy", yes),
+     "sim.simulator.engines.reports_healthy", yes),
 )  # fmt: skip
 MUTANTS = [Mutant(*row) for row in _ROWS]
 

@@ -19,7 +19,8 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from kvpoll.sim.inputs.scenario import Scenario, Timing
-from kvpoll.sim.inputs.scenario_text import Document, document_of, read, write
+from kvpoll.sim.inputs.scenario_text import Document, read, write
+from kvpoll.sim.outcomes.run_document import document_of
 from kvpoll.sim.simulator.run import Enough, Progress, Run
 from kvpoll.spec.invariants.monitor import GONE
 from kvpoll.spec.source import BadInput

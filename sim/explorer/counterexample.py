@@ -7,8 +7,8 @@ import dataclasses
 from kvpoll.sim.explorer.explore import Explored
 from kvpoll.sim.explorer.search import Broken, Taken
 from kvpoll.sim.inputs.scenario import Scenario
-from kvpoll.sim.inputs.scenario_text import document_of, expected_of
 from kvpoll.sim.inputs.scenario_text import write as text_of
+from kvpoll.sim.outcomes.run_document import document_of, expected_of
 from kvpoll.sim.simulator.ordered import Missing, asks_of
 from kvpoll.sim.simulator.run import Run
 from kvpoll.spec.protocol import Protocol

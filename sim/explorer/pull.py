@@ -18,9 +18,9 @@ from kvpoll.sim.explorer.host import Lives, State, time_of
 from kvpoll.sim.explorer.moves import Cluster
 from kvpoll.sim.explorer.pull_host import CLOCK, CalmStage, ExploredHolder, ExploredReader, PullHost
 from kvpoll.sim.explorer.system import Outcome
+from kvpoll.sim.inputs.model import Model
 from kvpoll.sim.inputs.scenario import TOTAL, Scenario
 from kvpoll.sim.simulator.engines import Engine, Place
-from kvpoll.sim.simulator.mechanisms.model import Model
 from kvpoll.sim.simulator.mechanisms.pull import HEARTBEATS_PER_LEASE
 from kvpoll.sim.simulator.ordered import name_of, write_name
 from kvpoll.spec.protocol import Profile

@@ -14,8 +14,8 @@ from typing import Any, Final
 from kvpoll.sim.hooks.decisions import HOOKS_OF
 from kvpoll.sim.hooks.loading import HookError, overridden, own_members, place_of_class
 from kvpoll.sim.hooks.steps import Hooks, Poll
+from kvpoll.sim.inputs.model import Model
 from kvpoll.sim.inputs.user_files import place_of
-from kvpoll.sim.simulator.mechanisms.model import Model
 from kvpoll.sim.simulator.world import Enough, World
 from kvpoll.spec.source import BadInput, nearest
 from kvpoll.spec.trace import engine_of

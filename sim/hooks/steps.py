@@ -13,9 +13,9 @@ from random import Random
 from typing import Any, Literal, TypeVar, TypeVarTuple
 
 from kvpoll.sim.hooks.values import AuxRow, Chunk, Message, Pages, Write
+from kvpoll.sim.inputs.model import Model
 from kvpoll.sim.inputs.topology import Topology
 from kvpoll.sim.schedulers.worker import Job
-from kvpoll.sim.simulator.mechanisms.model import Model
 from kvpoll.spec.trace import Pair
 from kvpoll.statemachine.ranks.host import Request
 

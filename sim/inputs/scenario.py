@@ -22,14 +22,14 @@ from typing import Any, Final
 from kvpoll.sim.inputs.faults import ACTIVITIES, FOR_EVER_S, Fault, Kind, draw_fault, engine_kinds, kinds
 from kvpoll.sim.inputs.message_fields import FIELDS, problem_with
 from kvpoll.sim.inputs.migration import upgraded
+from kvpoll.sim.inputs.model import PULL_SETTINGS, Model
+from kvpoll.sim.inputs.order import is_known
 from kvpoll.sim.inputs.topology import CHOICES, TRANSPORTS, WITHOUT_AGENTS, Topology, settings_of
 from kvpoll.sim.inputs.triggers import check_trigger
 from kvpoll.sim.inputs.workload import Arrival, WorkloadFile, bursts, fixed, poisson, synthetic
 from kvpoll.sim.inputs.workload_formats import TIME_UNITS, TOKENS_MAX
 from kvpoll.sim.schedulers import cache_groups
 from kvpoll.sim.schedulers.cache_groups import CacheGroup
-from kvpoll.sim.simulator.mechanisms.model import PULL_SETTINGS, Model
-from kvpoll.sim.simulator.ordered import is_known
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.defects import Defect
 from kvpoll.spec.protocol import REFERENCE, Profile, Protocol, changes_of, labelled
@@ -278,7 +278,7 @@ def _order(source: Source, topology: Topology) -> tuple[str, ...]:
     lines, nodes = tuple(source.data.get("order", ())), _nodes(topology)
     for index, line in enumerate(lines):
         if not is_known(line):
-            told = f"unknown step {line!r}; sim/simulator/ordered.py lists the valid forms"
+            told = f"unknown step {line!r}; sim/inputs/order.py lists the valid forms"
             raise source.error(("order", index), told)
         source.require_known(("order", index), re.findall(r"\b[BDP]\d+(?:/\w+)*", line), nodes, "node")
     return lines

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from kvpoll.sim.campaigns.shrink import Judge
-from kvpoll.sim.inputs.scenario_text import Document, expected_of, read, write
+from kvpoll.sim.inputs.scenario_text import Document, read, write
+from kvpoll.sim.outcomes.run_document import expected_of
 from kvpoll.sim.simulator.run import Run
 from kvpoll.spec.protocol import REFERENCE
 

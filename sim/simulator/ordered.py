@@ -17,6 +17,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+from kvpoll.sim.inputs.order import Form
 from kvpoll.sim.inputs.workload import Arrival
 from kvpoll.sim.schedulers.direct import DirectWorker
 from kvpoll.sim.schedulers.prefill import REPLACED_BY_LATER
@@ -155,11 +156,6 @@ class OrderedWorld(World):
     def pass_time(self, until_s: float) -> None:
         """What takes no time happens."""
         self.env.run(until=max(self.now + STEP_S / 10, until_s))
-
-
-def is_known(line: str) -> bool:
-    """Has the line of an order a form that ``Order`` can carry out?"""
-    return any(re.fullmatch(pattern, line.split(" + ")[0]) for pattern in LINES)
 
 
 class Missing(BadInput):
@@ -518,45 +514,44 @@ class Order:
         self.cluster.disturb(server)
 
 
-_NODE, _SERVER, _RANKS, _WRITE = r"([BDPR]\d*\S*)", r"(B\d+)", r"([DP]\d+\S*)", r"(chunk \d+ of room \S+ to \S+)"
-LINES: Final[dict[str, Callable[..., None]]] = {
-    r"R dispatches: (\S+)": Order.dispatch,
-    r"R dispatches astray: (\S+) by (\d+)": Order.dispatch,
-    r"R reuses a room: (\S+) in (\d+)": Order.dispatch_again,
-    rf"{_NODE} hears {_NODE}( twice)?: (.+)": Order.hear,
-    rf"{_NODE} (?:goes on|goes on later|tries again): (.+)": Order.go_on,
-    rf"{_NODE} forgets: (.+)": Order.forget,
-    rf"{_SERVER} answers {_RANKS}( with an error| too late)?: (.+)": Order.answer,
-    rf"a deadline of {_RANKS} passes(?: early)?: (\S+) of room (\d+)/(\d+)": Order.ring,
-    rf"a memory of {_RANKS} ends: (\S+) of room (\d+)/(\d+)": Order.ring,
-    rf"{_RANKS} wakes: (.+)": Order.wake,
-    r"time passes(?: early)?: (\d+) s": Order.pass_time,
-    rf"a (?:write of|late write of|read from) {_RANKS} ends: {_WRITE}": Order.end_write,
-    rf"a (?:write of|read from) {_RANKS} fails( unconfirmed)?: {_WRITE}": Order.fail_write,
-    rf"a failed write of {_RANKS} lands: {_WRITE}": Order.land_write,
-    rf"an? (?:failed|unconfirmed|fenced) (?:write of|read from) {_RANKS} is over: {_WRITE}": Order.settle_write,
-    rf"a write of {_RANKS} is dropped: {_WRITE}": Order.drop_write,
-    rf"a dropped write of {_RANKS} is lost: {_WRITE}": lambda order, *write: None,
-    rf"a write of {_RANKS} stands still: {_WRITE}": lambda order, *write: None,
-    r"a client leaves: (\S+)": lambda order, rid: order.cluster.router.client_leaves(rid),
-    r"(prefill|decode|everybody) gives up: (\S+)": Order.cancel,
-    rf"a stage of {_RANKS} gives up: (\S+) (\S+)": Order.give_up,
-    rf"{_RANKS} has no memory: (.+)": Order.starve,
-    rf"the clock of {_RANKS} is set back": Order.set_back,
-    rf"{_NODE} and {_NODE} are cut off": Order.cut,
-    rf"the link from {_RANKS} to {_RANKS} loses: .+": Order.lose,
-    rf"{_RANKS} dies": Order.die,
-    rf"{_RANKS} starts again": Order.start,
-    rf"{_RANKS} restarts(?:: and is back)?": Order.restart,
-    rf"{_RANKS} falsely suspects {_RANKS}": Order.suspect_falsely,
-    r"(P\d+) is paused and replaced": Order.replace,
-    rf"a write of the former {_RANKS} ends: {_WRITE}": Order.resume_write,
-    r"the former (P\d+) exits": Order.bury,
-    r"R drains ([DP]\d+)": Order.drain,
-    r"([DP]\d+) has drained": Order.leave,
-    rf"the engine of {_RANKS} calls: (.+)": Order.call,
-    rf"{_SERVER} stops (and forgets|and remembers)": Order.stop_server,
-    r"the faults are over": lambda order: order.world.emit(Healed(order.world.now, "R")),
-    r"idle nodes are looked at": lambda order: order.cluster.survey(),
+LINES: Final[dict[Form, Callable[..., None]]] = {
+    Form.DISPATCH: Order.dispatch,
+    Form.DISPATCH_ASTRAY: Order.dispatch,
+    Form.REUSE_ROOM: Order.dispatch_again,
+    Form.RECEIVE: Order.hear,
+    Form.CONTINUE: Order.go_on,
+    Form.FORGET: Order.forget,
+    Form.ANSWER: Order.answer,
+    Form.DEADLINE: Order.ring,
+    Form.EXPIRY: Order.ring,
+    Form.WAKE: Order.wake,
+    Form.PASS_TIME: Order.pass_time,
+    Form.END_WRITE: Order.end_write,
+    Form.FAIL_WRITE: Order.fail_write,
+    Form.LAND_WRITE: Order.land_write,
+    Form.SETTLE_WRITE: Order.settle_write,
+    Form.DROP_WRITE: Order.drop_write,
+    Form.LOSE_WRITE: lambda order, *write: None,
+    Form.STALL_WRITE: lambda order, *write: None,
+    Form.CLIENT_LEAVES: lambda order, rid: order.cluster.router.client_leaves(rid),
+    Form.CANCEL: Order.cancel,
+    Form.STAGE_ABORT: Order.give_up,
+    Form.NO_MEMORY: Order.starve,
+    Form.SET_CLOCK_BACK: Order.set_back,
+    Form.PARTITION: Order.cut,
+    Form.LOSE_MESSAGE: Order.lose,
+    Form.CRASH: Order.die,
+    Form.START: Order.start,
+    Form.RESTART: Order.restart,
+    Form.SUSPECT_FALSELY: Order.suspect_falsely,
+    Form.REPLACE: Order.replace,
+    Form.RESUME_WRITE: Order.resume_write,
+    Form.PREDECESSOR_EXITS: Order.bury,
+    Form.DRAIN: Order.drain,
+    Form.DRAINED: Order.leave,
+    Form.ENGINE_CALL: Order.call,
+    Form.STOP_SERVER: Order.stop_server,
+    Form.HEAL: lambda order: order.world.emit(Healed(order.world.now, "R")),
+    Form.SURVEY: lambda order: order.cluster.survey(),
 }
-"""The forms of a line, and what each does."""
+"""The method that executes each form of line."""

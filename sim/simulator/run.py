@@ -11,11 +11,12 @@ from dataclasses import dataclass, field
 from typing import IO, Any
 
 from kvpoll.sim.hooks.chain import Chains
-from kvpoll.sim.inputs.faults import Fault, Injector
+from kvpoll.sim.inputs.faults import Fault
 from kvpoll.sim.inputs.scenario import Scenario, Timing
 from kvpoll.sim.inputs.workload import Arrival
 from kvpoll.sim.simulator.cluster import Cluster
 from kvpoll.sim.simulator.collector import collecting_rarely
+from kvpoll.sim.simulator.injector import Injector
 from kvpoll.sim.simulator.mechanisms.cluster import DetailedCluster
 from kvpoll.sim.simulator.mechanisms.stage import MESSAGE_FIELD
 from kvpoll.sim.simulator.ordered import Missing, Order, OrderedWorld, asks_of

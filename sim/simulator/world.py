@@ -34,7 +34,7 @@ class Enough(Exception):
 
 
 class Nodes(Interface):
-    """The processes of a world, to which it delivers what ranks ask for (``sim.cluster.Cluster``)."""
+    """The processes of a world, to which it delivers what ranks ask for (``sim.simulator.cluster.Cluster``)."""
 
     def hand(self, node: str, message: str, incarnation: Incarnation, arguments: tuple[Any, ...]) -> None:
         """Deliver a control message."""

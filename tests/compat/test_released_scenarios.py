@@ -9,8 +9,9 @@ from release_source import unpacked
 
 from kvpoll import sim
 from kvpoll.sim.inputs.scenario import SCENARIOS, load_scenario
-from kvpoll.sim.inputs.scenario_text import document_of, read
+from kvpoll.sim.inputs.scenario_text import read
 from kvpoll.sim.outcomes.results import deviations
+from kvpoll.sim.outcomes.run_document import document_of
 from kvpoll.sim.simulator.run import Run
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput

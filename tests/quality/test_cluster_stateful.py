@@ -31,12 +31,14 @@ from hypothesis.stateful import (
 )
 
 from kvpoll.cli import main
-from kvpoll.sim.inputs.faults import Fault, Injector, Kind, kinds
+from kvpoll.sim.inputs.faults import Fault, Kind, kinds
 from kvpoll.sim.inputs.scenario import Scenario, Timing
-from kvpoll.sim.inputs.scenario_text import document_of, expected_of, write
+from kvpoll.sim.inputs.scenario_text import write
 from kvpoll.sim.inputs.topology import Topology, rank_names
 from kvpoll.sim.inputs.workload import Arrival
+from kvpoll.sim.outcomes.run_document import document_of, expected_of
 from kvpoll.sim.simulator.cluster import Cluster
+from kvpoll.sim.simulator.injector import Injector
 from kvpoll.sim.simulator.run import Run, settle
 from kvpoll.sim.simulator.world import World
 from kvpoll.spec.protocol import load

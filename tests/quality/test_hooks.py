@@ -15,7 +15,7 @@ from kvpoll.reports import defect_pages
 from kvpoll.sim import hooks
 from kvpoll.sim.hooks.decisions import HOOKS_OF
 from kvpoll.sim.hooks.loading import PARTS, checked, steps_of
-from kvpoll.sim.simulator.mechanisms.model import PULL_SETTINGS
+from kvpoll.sim.inputs.model import PULL_SETTINGS
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
 

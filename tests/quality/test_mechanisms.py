@@ -9,7 +9,7 @@ import pytest
 from kvpoll import sim
 from kvpoll.cli import main
 from kvpoll.sim.inputs.faults import engine_kinds
-from kvpoll.sim.simulator.mechanisms.model import Model
+from kvpoll.sim.inputs.model import Model
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
 

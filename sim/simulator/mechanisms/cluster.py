@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from kvpoll.sim.hooks import SchedulerHooks, TransportHooks
 from kvpoll.sim.hooks.chain import Chains
-from kvpoll.sim.inputs.faults import Fault, Injector
+from kvpoll.sim.inputs.faults import Fault
+from kvpoll.sim.inputs.model import Model
 from kvpoll.sim.schedulers.lockstep import Group
 from kvpoll.sim.schedulers.worker import Worker
 from kvpoll.sim.simulator.cluster import Cluster, Fleet
 from kvpoll.sim.simulator.engines import DecodeEngine, PrefillEngine
+from kvpoll.sim.simulator.injector import Injector
 from kvpoll.sim.simulator.mechanisms.decode import DetailedDecode
-from kvpoll.sim.simulator.mechanisms.model import Model
 from kvpoll.sim.simulator.mechanisms.network import FallibleNetwork
 from kvpoll.sim.simulator.mechanisms.prefill import DetailedPrefill
 from kvpoll.sim.simulator.mechanisms.pull_engines import HolderEngine, ReaderEngine

@@ -8,13 +8,14 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from kvpoll.sim.inputs import message_fields
-from kvpoll.sim.simulator.mechanisms.model import Model
+from kvpoll.sim.inputs.model import Model
 from kvpoll.sim.simulator.world import World
 from kvpoll.spec.trace import Pair, Waited, covers
 
 if TYPE_CHECKING:
     from kvpoll.sim.hooks.chain import Chains
-    from kvpoll.sim.inputs.faults import Fault, Injector
+    from kvpoll.sim.inputs.faults import Fault
+    from kvpoll.sim.simulator.injector import Injector
 
 MESSAGE_FIELD: Final = "message_field"
 

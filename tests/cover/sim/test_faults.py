@@ -11,9 +11,10 @@ import pytest
 from support.sim_stage import PROTOCOL, Played, Stage, scenario, shape
 
 from kvpoll.sim.inputs import faults
-from kvpoll.sim.inputs.faults import EFFECTS, FAULTS_PATH, Fault, Injector, draw_faults, drawable, kinds
+from kvpoll.sim.inputs.faults import FAULTS_PATH, Fault, draw_faults, drawable, kinds
 from kvpoll.sim.inputs.topology import Topology, rank_names
 from kvpoll.sim.simulator.cluster import Cluster
+from kvpoll.sim.simulator.injector import EFFECTS, Injector
 from kvpoll.sim.simulator.run import Run
 from kvpoll.spec import trace
 from kvpoll.spec.source import BadInput
@@ -58,7 +59,7 @@ def fault_text(kind: faults.Kind, **more: Any) -> str:
 
 
 def test_every_kind_of_the_file_has_an_effect_and_every_effect_a_kind() -> None:
-    assert {kind.effect for kind in kinds().values()} == EFFECTS.keys()
+    assert {kind.effect for kind in kinds().values()} == EFFECTS.keys() == set(faults.EFFECT_NAMES)
     assert len(kinds()) == 36
     for kind in kinds().values():
         assert kind.says and kind.draw

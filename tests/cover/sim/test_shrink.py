@@ -20,9 +20,10 @@ from kvpoll.cli import main
 from kvpoll.sim.campaigns.shrink import BUDGET, DONE, INTERRUPTED, Judge, shrink, size_of
 from kvpoll.sim.inputs.faults import draw_fault, kinds
 from kvpoll.sim.inputs.scenario import Scenario, Timing, find, load_scenario, parse_scenario
-from kvpoll.sim.inputs.scenario_text import Document, document_of, expected_of, read, write
+from kvpoll.sim.inputs.scenario_text import Document, read, write
 from kvpoll.sim.inputs.topology import Topology
 from kvpoll.sim.inputs.workload import Arrival
+from kvpoll.sim.outcomes.run_document import document_of, expected_of
 from kvpoll.sim.simulator.run import Run
 from kvpoll.spec.source import Source
 from kvpoll.spec.trace import Delivered, Violated

@@ -7,9 +7,10 @@ from typing import Any
 import pytest
 from support.sim_stage import A, B, Stage, shape
 
-from kvpoll.sim.inputs.faults import Fault, Injector, kinds
+from kvpoll.sim.inputs.faults import Fault, kinds
 from kvpoll.sim.inputs.topology import Topology
 from kvpoll.sim.simulator.cluster import Cluster
+from kvpoll.sim.simulator.injector import Injector
 from kvpoll.spec.trace import PageTag, WriteLanded, WritePosted, WriteSettled
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.ranks.host import Destination

@@ -12,8 +12,9 @@ from support.sim_stage import Stage, scenario, shape
 
 from kvpoll.cli import main
 from kvpoll.sim.campaigns.swarm import NUMBERS, STRENGTHS, Pick, Swarm, draw_swarm
-from kvpoll.sim.inputs.faults import MOMENTS, Fault, Injector, kinds
+from kvpoll.sim.inputs.faults import MOMENTS, Fault, kinds
 from kvpoll.sim.inputs.topology import Topology, rank_names
+from kvpoll.sim.simulator.injector import Injector
 
 WIDE = """
 [topology.prefill]

@@ -1,0 +1,509 @@
+"""Injects the faults of a schedule into a cluster. ``EFFECTS`` implements the effects that fault kinds name."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final
+
+from kvpoll.sim.inputs.faults import CONSULTED, Fault
+from kvpoll.sim.schedulers.direct import DirectWorker
+from kvpoll.sim.schedulers.scheduler import Scheduler
+from kvpoll.spec.invariants.monitor import SCHEDULER_PAUSE
+from kvpoll.spec.trace import EVENTS, FaultBegan, FaultEnded, covers, engine_of
+from kvpoll.statemachine.decisions import follows_wall_clock
+from kvpoll.statemachine.ranks.host import Request
+
+if TYPE_CHECKING:
+    from kvpoll.sim.simulator.cluster import Cluster
+    from kvpoll.sim.simulator.transport import Transport, Write
+
+ABRUPT: Final = ("process_down", "pause", "jump_clock", "replace_process", "drain", "suspect_falsely", "pause_activity")
+"""Effects on the process in which an event happens; it finishes what it is about first."""
+
+OF_ENGINES: Final = ("process_down", "replace_process", "drain")
+"""Effects on the whole engine of their target."""
+
+DRAIN_CHECK_S: Final = 0.05
+"""How often a draining engine is checked for being done."""
+
+
+def _traced_kind(fault: Fault) -> str:
+    """The invariants know a paused scheduler by one name."""
+    return SCHEDULER_PAUSE if fault.pauses_scheduler else fault.kind.name
+
+
+class Injector:
+    """Carries out a fault schedule on a cluster."""
+
+    def __init__(self, cluster: Cluster, faults: list[Fault]) -> None:
+        self.cluster = cluster
+        self.world = cluster.world
+        self.faults = faults
+        self.active: dict[str, tuple[Fault, Iterator[None]]] = {}
+        self.acted: set[str] = set()
+        self.deferred: dict[str, list[Callable[[], None]]] = {}
+        self.healed = False
+        self.rng = self.world.random("faults")
+
+    def schedule(self) -> None:
+        """Arm every fault."""
+        for fault in self.faults:
+            if fault.trigger is None:
+                self.world.after(fault.at_s, self.begin, fault)
+            else:
+                self._await(fault)
+
+    def _await(self, fault: Fault) -> None:
+        trigger, pending = fault.trigger, [True]
+        assert trigger is not None
+
+        def watch(event: Any) -> None:
+            if pending and event.fits(trigger):
+                pending.clear()
+                if fault.at_s or fault.kind.effect in ABRUPT:
+                    self.world.after(fault.at_s, self.begin, fault)
+                else:
+                    self.begin(fault)  # what follows the event suffers from it already
+
+        stream = self.world.stream
+        stream.subscribe(EVENTS[trigger["event"]], watch)
+        stream.recording = True  # a trigger hears what a recorder would, whether there is one or not
+
+    def begin(self, fault: Fault) -> None:
+        """The fault takes effect."""
+        if self.healed:
+            return
+        whole = engine_of(fault.target) if fault.kind.effect in OF_ENGINES or fault.pauses_scheduler else fault.target
+        severs = (whole,) if fault.kind.severs else ()
+        world = self.world
+        world.emit(FaultBegan(world.now, fault.target, fault.id, _traced_kind(fault), severs))
+        effect = iter([None]) if fault.kind.effect == CONSULTED else EFFECTS[fault.kind.effect](self, fault)
+        next(effect)
+        self.active[fault.id] = (fault, effect)
+        world.after(fault.for_s, self.end, fault)
+
+    def end(self, fault: Fault) -> None:
+        """The fault stops acting."""
+        if fault.id in self.active:
+            _, effect = self.active.pop(fault.id)
+            next(effect, None)
+            self.world.emit(FaultEnded(self.world.now, fault.target, fault.id, _traced_kind(fault)))
+
+    def heal(self) -> None:
+        """Everything stops and everyone is up again; what has not begun never will."""
+        self.healed = True
+        for fault, _ in list(self.active.values()):
+            self.end(fault)
+
+    def fired(self, fault: Fault) -> None:
+        """The fault really did something."""
+        self.acted.add(fault.id)
+        self.world.mark(fault.target, f"fault:{fault.kind.name}")
+
+    def defer(self, fault: Fault, call: Callable[[], None]) -> None:
+        """Make a call when a pause ends."""
+        if fault.id not in self.acted:
+            self.fired(fault)
+        self.deferred.setdefault(fault.id, []).append(call)
+
+    def struck(self, fault: Fault) -> list[Any]:
+        """The workers of the ranks that the target of a fault stands for."""
+        workers = [worker for engine in self.cluster.engines() for worker in engine.workers.values()]
+        return [worker for worker in workers if covers(fault.target, worker.node)]
+
+    @property
+    def unfired(self) -> list[str]:
+        """Ids of the faults that have done nothing."""
+        return [fault.id for fault in self.faults if fault.id not in self.acted]
+
+    def down_from_the_start(self) -> set[str]:
+        """Processes that a fault holds down from the first moment on: they begin when it ends."""
+        return {
+            fault.target
+            for fault in self.faults
+            if fault.kind.effect == "process_down" and fault.trigger is None and fault.at_s == 0
+        }
+
+
+# ------------------------------------------------------------------------------------------------------ effects
+# Each takes the injector and the fault, acts, and yields once: what stands behind the yield is done at the end.
+
+Effect = Callable[["Injector", Fault], Iterator[None]]
+
+
+def _process_down(injector: Injector, fault: Fault) -> Iterator[None]:
+    """Kill a process tree; a prefill engine takes its bootstrap server along, since it lives in it."""
+    cluster, name = injector.cluster, fault.target.partition("/")[0]
+    engine = None if name.startswith("B") else cluster.engine(name)
+    servers = [] if name.startswith("D") else [cluster.servers[int(name[1:])]]
+    for server in servers:
+        server.stop()
+        cluster.disturb(server.name)
+    if engine is not None:
+        engine.crash()
+    injector.fired(fault)
+    yield
+    if _is_held_down(injector, name):
+        return
+    for server in servers:
+        if not _is_held_down(injector, server.name) and (engine is not None or cluster.prefill[int(name[1:])].up):
+            server.start(engine is not None or bool(fault.parameters["amnesia"]))
+            cluster.disturb(server.name)
+    if engine is not None:
+        engine.start()
+        cluster.disturb(name)
+
+
+def _is_held_down(injector: Injector, name: str) -> bool:
+    """Does another fault keep this process down? The last of them to end lets it up."""
+    return any(
+        other.target.partition("/")[0] == name and other.kind.effect == "process_down"
+        for other, _ in injector.active.values()
+    )
+
+
+def _pause(injector: Injector, fault: Fault) -> Iterator[None]:
+    """SIGSTOP, and later SIGCONT."""
+    go_on = injector.cluster.pause(fault.target)
+    injector.fired(fault)
+    yield
+    go_on()
+
+
+def _pause_activity(injector: Injector, fault: Fault) -> Iterator[None]:
+    """The listener and the transfer thread defer their own work while the fault is active (``Stage.defers``)."""
+    yield from _pause_schedulers(injector, fault) if fault.pauses_scheduler else [None]
+    for call in injector.deferred.pop(fault.id, ()):
+        call()
+
+
+def _pause_schedulers(injector: Injector, fault: Fault) -> Iterator[None]:
+    """All schedulers of an engine: one that hangs blocks the others in their next collective."""
+    engine = injector.cluster.engine(engine_of(fault.target))
+    workers = engine.workers.values() if engine is not None and engine.up else ()
+    schedulers = [each for each in workers if isinstance(each, Scheduler)]
+    for each in schedulers:
+        each.pause()
+    if schedulers:
+        injector.fired(fault)
+    yield
+    for each in schedulers:
+        each.resume()
+
+
+def _server_slow(injector: Injector, fault: Fault) -> Iterator[None]:
+    server = injector.cluster.servers[int(fault.target[1:])]
+    server.slow_s += fault.parameters["slow_s"]
+    injector.fired(fault)
+    yield
+    server.slow_s = max(0.0, server.slow_s - fault.parameters["slow_s"])
+
+
+def _server_errors(injector: Injector, fault: Fault) -> Iterator[None]:
+    server = injector.cluster.servers[int(fault.target[1:])]
+    server.error_share = fault.parameters["share"]
+    injector.fired(fault)
+    yield
+    others = [
+        other.parameters["share"]
+        for other, _ in injector.active.values()
+        if (other.kind.effect, other.target) == (fault.kind.effect, fault.target)
+    ]
+    server.error_share = others[-1] if others else 0.0  # one that still acts goes on
+
+
+def _sever(injector: Injector, fault: Fault) -> Iterator[None]:
+    network, pair = injector.world.network, (fault.target, fault.parameters["peer"])
+    network.severed.append(pair)
+    injector.cluster.disturb(fault.target)
+    injector.fired(fault)
+    yield
+    network.restore(*pair)
+    injector.cluster.disturb(fault.target)
+
+
+def _refuse_connections(injector: Injector, fault: Fault) -> Iterator[None]:
+    refusing, pair = injector.world.network.refusing, (fault.target, fault.parameters["peer"])
+    refusing.append(pair)
+    for _ in _sever(injector, fault):
+        yield
+        refusing.remove(pair)
+
+
+def _lose_messages(injector: Injector, fault: Fault) -> Iterator[None]:
+    struck: list[str] = []
+
+    def strikes(node: str, message: str) -> bool:
+        is_meant = covers(fault.target, node) and message.startswith(fault.parameters["message"])
+        if is_meant and len(struck) < fault.parameters["count"]:
+            struck.append(message)
+            injector.fired(fault)
+            return True
+        return False
+
+    injector.world.network.losing.append(strikes)
+    yield
+    injector.world.network.losing.remove(strikes)
+
+
+def _listed(places: Callable[[Injector], Iterable[list[Any]]], *names: str) -> Effect:
+    """The target and these parameters stand in lists that the cluster looks at."""
+
+    def effect(injector: Injector, fault: Fault) -> Iterator[None]:
+        entry = (fault.target, *(fault.parameters.get(name, False) for name in names))
+        lists = list(places(injector))
+        for entries in lists:
+            entries.append(entry)
+        injector.fired(fault)
+        yield
+        for entries in lists:
+            entries.remove(entry)
+
+    return effect
+
+
+def _slow_link(injector: Injector, fault: Fault) -> Iterator[None]:
+    """Writes take longer, until it is over."""
+    transport = injector.cluster.transport
+    yield from _listed(lambda injector: [transport.slow], "factor")(injector, fault)
+    transport.hurry()
+
+
+@dataclass(frozen=True)
+class _Strike:
+    """What happens to a write that a fault picks."""
+
+    injector: Injector
+    fault: Fault
+    target: str
+    share: float
+
+    def strike(self, transport: Transport, write: Write, duration_s: float) -> None:
+        """Instead of finishing after ``duration_s``: be late, or place a part and fail."""
+        self.injector.fired(self.fault)
+        world, late_s = self.injector.world, self.fault.parameters["late_s"]
+        if late_s:
+            world.after(duration_s + late_s, transport.finish, write)
+            return
+        world.after(duration_s, self._fail, transport, write)
+
+    def _fail(self, transport: Transport, write: Write) -> None:
+        world, parameters = self.injector.world, self.fault.parameters
+        placed = int(len(write.pages) * parameters["places"])
+        transport.fail(write, parameters["settle_s"], parameters.get("confirmed", True))
+        if placed:
+            world.after(parameters["settle_s"] * 0.5, transport.land, write, placed)
+
+
+def _strike_writes(injector: Injector, fault: Fault) -> Iterator[None]:
+    strike = _Strike(injector, fault, fault.target, fault.parameters["share"])
+    injector.cluster.transport.faults.append(strike)
+    yield
+    injector.cluster.transport.faults.remove(strike)
+
+
+def _fail_allocations(injector: Injector, fault: Fault) -> Iterator[None]:
+    fail = functools.partial(injector.fired, fault)
+    for worker in injector.struck(fault):
+        worker.kv.fail_next += [fail] * int(fault.parameters["count"])
+    yield
+    for worker in injector.struck(fault):
+        worker.kv.fail_next = [each for each in worker.kv.fail_next if each is not fail]
+
+
+def _each_dispatch(injector: Injector, fault: Fault, give_up: Callable[[Request], None]) -> Iterator[None]:
+    """A share of the requests is given up some time after their dispatch."""
+    parameters, rng = fault.parameters, injector.rng
+
+    def hook(request: Request) -> None:
+        if rng.random() < parameters["share"]:
+            spread = 2.0 * rng.random() if parameters.get("random") else 1.0
+            injector.world.after(parameters["after_s"] * spread, give_up, request)
+
+    hooks = injector.cluster.router.before_dispatch
+    hooks.append(hook)
+    yield
+    hooks.remove(hook)
+
+
+def _abort_requests(injector: Injector, fault: Fault) -> Iterator[None]:
+    router, side = injector.cluster.router, fault.parameters["side"]
+
+    def give_up(request: Request) -> None:
+        if request.rid not in router.active:
+            return
+        injector.fired(fault)
+        if side == "client":
+            router.client_leaves(request.rid)
+        else:
+            router.cancel(request, None if side == "both" else side, f"{side}_abort")
+
+    return _each_dispatch(injector, fault, give_up)
+
+
+def _stage_abort(injector: Injector, fault: Fault) -> Iterator[None]:
+    """One pipeline stage fails a request by itself, as a worker error or a rank-local check does."""
+
+    def give_up(request: Request) -> None:
+        engine = injector.cluster.prefill[request.prefill]
+        if not engine.up:
+            return
+        for node in engine.groups[request.prefill_dp, int(fault.parameters["stage"])]:
+            if engine.workers[node].give_up(request, "stage_abort"):
+                injector.fired(fault)
+
+    return _each_dispatch(injector, fault, give_up)
+
+
+def _instead(
+    router: Any, name: str, answer: Callable[..., int | None], usual: Callable[..., int | None]
+) -> Iterator[None]:
+    """The router asks ``answer`` first, and where that is None whoever was asked before: ``usual``, or another fault.
+
+    Two of a kind may overlap and end in any order: one that lies below another steps aside.
+    """
+    before, acting = getattr(router, name), [True]
+
+    def asked(*arguments: Any) -> int | None:
+        found = answer(*arguments) if acting else None
+        return found if found is not None else (before or usual)(*arguments)
+
+    setattr(router, name, asked)
+    yield
+    acting.clear()
+    if getattr(router, name) is asked:
+        setattr(router, name, before)
+
+
+def _override_dp(injector: Injector, fault: Fault) -> Iterator[None]:
+    router, dp = injector.cluster.router, injector.cluster.topology.prefill.sizes.dp
+
+    def astray(request: Request) -> int | None:
+        if injector.rng.random() >= fault.parameters["share"]:
+            return None
+        chosen = (request.prefill_dp + int(fault.parameters["shift"])) % dp
+        if chosen != request.prefill_dp:
+            injector.fired(fault)
+        return chosen
+
+    return _instead(router, "override", astray, lambda request: request.prefill_dp)
+
+
+def _reuse_rooms(injector: Injector, fault: Fault) -> Iterator[None]:
+    rooms: list[int] = []
+
+    def used() -> int | None:
+        if not rooms or injector.rng.random() >= fault.parameters["share"]:
+            return None
+        injector.fired(fault)
+        return injector.rng.choice(rooms[-64:])
+
+    def hook(request: Request) -> None:
+        rooms.append(request.pair[0])
+
+    hooks = injector.cluster.router.before_dispatch
+    hooks.append(hook)
+    yield from _instead(injector.cluster.router, "reuse_room", used, lambda: None)
+    hooks.remove(hook)
+
+
+def _jump_clock(injector: Injector, fault: Fault) -> Iterator[None]:
+    """The wall clock moves; whether timers care is the decision deadline_clock."""
+    injector.fired(fault)
+    if follows_wall_clock(injector.world.profile):
+        for worker in injector.struck(fault):
+            worker.rank.timers.jump(fault.parameters["offset_s"])
+    yield
+
+
+def _suspect_falsely(injector: Injector, fault: Fault) -> Iterator[None]:
+    """Every rank of the other side loses the heartbeats of a live engine, while its messages and writes go on."""
+    for engine in injector.cluster.engines():
+        for detector in engine.detectors:
+            if detector.target == engine_of(fault.target) and detector.suspect_falsely():
+                injector.fired(fault)
+    yield
+
+
+def _replace_process(injector: Injector, fault: Fault) -> Iterator[None]:
+    """Pause a prefill engine and start its successor. At the end the old process finishes its writes and exits."""
+    cluster = injector.cluster
+    engine = cluster.prefill[int(engine_of(fault.target)[1:])]
+    is_struck = engine.up and engine.name not in injector.world.survivors
+    if is_struck:
+        cluster.replace(engine)
+        injector.fired(fault)
+    yield
+    if is_struck:
+        for write in [each for each in cluster.transport.orphans.values() if covers(engine.name, each.source.node)]:
+            cluster.transport.resume(write)
+        cluster.bury(engine.name)
+
+
+def _drain(injector: Injector, fault: Fault) -> Iterator[None]:
+    """Drain an engine. It exits when it is done and its messages have arrived, and starts again at the end."""
+    cluster, world = injector.cluster, injector.world
+    engine = cluster.engine(engine_of(fault.target))
+    assert engine is not None
+    epoch = engine.epoch
+
+    def check() -> None:
+        if not engine.up or engine.epoch != epoch:
+            return  # it has crashed meanwhile
+        if not engine.is_drained or not world.network.has_sent_all(engine.name):
+            world.after(DRAIN_CHECK_S, check)
+            return
+        cluster.leave(engine)
+        if fault.id not in injector.active:
+            cluster.restart(engine)
+
+    if engine.up and engine.name not in cluster.router.draining:
+        cluster.router.drain(engine.name)
+        injector.fired(fault)
+        world.after(DRAIN_CHECK_S, check)
+    yield
+    if not engine.up and not _is_held_down(injector, engine.name):
+        cluster.restart(engine)
+
+
+def _call_early(injector: Injector, fault: Fault) -> Iterator[None]:
+    """A direct engine aborts, releases or declines a request at a moment when that is legal but not due."""
+
+    def call(request: Request) -> None:
+        workers = [each for each in injector.struck(fault) if isinstance(each, DirectWorker)]
+        calls = [(each, name) for each in workers for name in each.legal_calls() if name.endswith(f" {request.rid}")]
+        if calls:
+            worker, name = injector.rng.choice(calls)
+            injector.fired(fault)
+            worker.call(name)
+
+    return _each_dispatch(injector, fault, call)
+
+
+EFFECTS: Final[dict[str, Effect]] = {
+    "process_down": _process_down,
+    "pause": _pause,
+    "pause_activity": _pause_activity,
+    "server_slow": _server_slow,
+    "server_errors": _server_errors,
+    "delay_messages": _listed(lambda injector: [injector.world.network.delays], "delay_s", "random"),
+    "duplicate_messages": _listed(lambda injector: [injector.world.network.duplicating], "share"),
+    "sever": _sever,
+    "refuse_connections": _refuse_connections,
+    "lose_messages": _lose_messages,
+    "strike_writes": _strike_writes,
+    "slow_rank": _listed(lambda injector: [engine.slowdowns for engine in injector.cluster.engines()], "factor"),
+    "slow_link": _slow_link,
+    "fail_allocations": _fail_allocations,
+    "abort_requests": _abort_requests,
+    "stage_abort": _stage_abort,
+    "override_dp": _override_dp,
+    "reuse_rooms": _reuse_rooms,
+    "jump_clock": _jump_clock,
+    "suspect_falsely": _suspect_falsely,
+    "replace_process": _replace_process,
+    "drain": _drain,
+    "call_early": _call_early,
+}
