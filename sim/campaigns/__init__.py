@@ -1,1 +1,1 @@
-"""Work that takes several runs: plans, seed campaigns, shrinking, replay, the known races and the mutants."""
+"""Plans and repeats runs: seed campaigns, shrinking, replay, the known races and the mutants."""

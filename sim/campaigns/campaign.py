@@ -17,20 +17,20 @@ from kvpoll.sim.outcomes.results import as_object, by_count
 from kvpoll.spec.source import BadInput
 
 Record = dict[str, Any]
-"""What ``kvpoll run --json`` prints of a seed, or its verdict "crashed", a text, and the line that repeats it."""
+"""One seed's result as ``kvpoll run --json`` prints it, or the verdict "crashed" with the error and the command."""
 
 
 CRASHED: Final = "crashed"
 
 
 _prepared: Prepared
-"""What a worker was started with."""
+"""The plan that this worker process runs."""
 
 
 def played(prepared: Prepared, seeds: Sequence[int], jobs: int) -> Generator[Record]:
-    """Run seeds in so many processes and yield what came of each as it ends. Closed early, it ends them at once.
+    """Run seeds in ``jobs`` processes and yield each record when it is ready. Closing the generator ends them.
 
-    The processes are forks, so that they run what was checked here, whatever becomes of the files meanwhile.
+    The processes are forked, so they run the input that was validated here even if the files change meanwhile.
     """
     if not seeds:
         return
@@ -56,7 +56,7 @@ def record_of(prepared: Prepared, seed: int) -> Record:
 def _begin(prepared: Prepared) -> None:
     global _prepared
     _prepared = prepared
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent hears it, and ends this process
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent handles Ctrl-C and ends this process
 
 
 def _one(seed: int) -> Record:
@@ -64,7 +64,7 @@ def _one(seed: int) -> Record:
 
 
 def record_or_crash(prepared: Prepared, seed: int) -> Record:
-    """Run one seed in a worker. A crash of the simulator is a result too, so that the other seeds go on."""
+    """Run one seed in a worker. A crash of the simulator becomes a record, so that the other seeds continue."""
     try:
         return record_of(prepared, seed)
     except HookError:
@@ -75,9 +75,9 @@ def record_or_crash(prepared: Prepared, seed: int) -> Record:
 
 
 def summary(records: Sequence[Record]) -> Record:
-    """What many seeds say: by kind of fault, by first cause of failure, by invariant; the frequent first.
+    """Summarize records by fault kind, first failure cause and invariant, the most frequent first.
 
-    A kind of fault with which seeds break far more often than without is the one to look at.
+    A fault kind with which seeds fail far more often than without it is the likely cause.
     """
     done = [record for record in records if record["verdict"] != CRASHED]
     broken = [record for record in done if record["verdict"] == "breaks"]
@@ -120,7 +120,7 @@ def _of_fault(kind: str, done: Sequence[Record], broken: int) -> Record:
 
 
 def _of_invariant(name: str, broken: Sequence[Record]) -> Record:
-    """In how many seeds it broke, in how many first, how often, and the line of the first seed."""
+    """Count the seeds that violate an invariant, those that violate it first, and its violations in total."""
     found = [(record, each) for record in broken for each in record["violations"] if each["invariant"] == name]
     first_in = sum(record["violations"][0] is each for record, each in found)
     times, repeat = sum(each["times"] for _, each in found), found[0][0]["repeat"]

@@ -1,7 +1,7 @@
-"""Every invariant has a mutant that it must catch: a judge that has never said no may be asleep.
+"""Mutation tests: every invariant must catch a deliberate bug, which proves that its monitor can fail.
 
-A mutant is one mistake in the code that ships: something of it, named by module and attribute, does something else.
-Each is caught by one simulated run, in which the code as it is breaks nothing. `kvpoll mutants` prints the table.
+A mutant replaces one function, guard or update of the shipped code. One simulated run catches it, and the same run
+passes on the unchanged code. `kvpoll mutants` prints the table.
 """
 
 from __future__ import annotations
@@ -242,90 +242,106 @@ for_s = 199
 
 @functools.cache
 def scenario(name: str) -> Scenario:
-    """One of the scenarios that come with kvpoll, or a small one of this file."""
+    """A bundled scenario, or one of ``SMALL``."""
     if name in names_available() + names_available("field"):
         return load_scenario(find(name), load())
     timing = "" if "[timing]" in SMALL[name] else "[timing]\nhostile_s = 20\n"
     return parse_scenario(Source(f"{name}.toml", f'title = "{name}"\n{timing}{SMALL[name]}'), load(), name)
 
 
-# ------------------------------------------------------------------------------------------------- the mistakes
+# ---------------------------------------------------------------------------------------------------- the bugs
 
 
 def yes(*_: Any) -> bool:
+    """Replace a predicate with one that always holds."""
     return True
 
 
 def no(*_: Any) -> bool:
+    """Replace a predicate with one that never holds."""
     return False
 
 
 def nothing(*_: Any) -> None:
-    """What should be done is not."""
+    """Replace a function with a no-op."""
 
 
 def revive(state: Any, detail: Any) -> Any:
+    """Move a failed room back to Transferring when its write ends."""
     poll = "Transferring" if state.poll == "Failed" else state.poll
     return state._replace(outstanding=max(0, state.outstanding - 1), poll=poll)
 
 
 def take_the_room(self: Any, room: Any, kind: str, incarnation: Any, detail: Any) -> Any:
-    after, orders, _ = self.take(self.absent(incarnation), kind, incarnation, detail)
-    return after, incarnation, orders
+    """Give a live room to another attempt that addresses it."""
+    after, actions, _ = self.take(self.absent(incarnation), kind, incarnation, detail)
+    return after, incarnation, actions
 
 
 def take_the_fact(self: Any, room: Any, kind: str, incarnation: Any, detail: Any) -> Any:
-    after, orders, _ = self.take(room, kind, room.incarnation, detail)
-    return after, room.incarnation, orders
+    """Apply a fact that was meant for another attempt."""
+    after, actions, _ = self.take(room, kind, room.incarnation, detail)
+    return after, room.incarnation, actions
 
 
 def release_and_lose_one(self: Pool, incarnation: Any) -> None:
+    """Drop one free page with every release."""
     REAL["release"](self, incarnation)
     self.free.pop()
 
 
 def release_twice(self: Receiver, own: Any, about: Any, origin: Any) -> None:
+    """Release a request's pages twice."""
     REAL["release_pages"](self, own, about, origin)
     REAL["release_pages"](self, own, about, origin)
 
 
 def reserve_seldom(self: Pool, incarnation: Any, count: int) -> Any:
+    """Refuse every reservation of exactly eight pages."""
     return None if count == 8 else REAL["reserve"](self, incarnation, count)
 
 
 def publish_unreserved(self: Receiver, entry: Any, pages: Any) -> None:
+    """Report metadata as sent before any pages are reserved."""
     self.deliver("MetadataSent", entry.incarnation)
 
 
 def see_own_failures(self: Any, changes: Any) -> Any:
+    """Act on a stage's own failures without waiting for the pipeline's verdict."""
     seen = REAL["take_verdicts"](self, changes)
     return seen | {rid: own for rid, job in self.jobs.items() if (own := self.report(job)).poll == FAILED}
 
 
 def final_when_failed(*given: Any) -> Any:
+    """Treat a Failed verdict as proof that no stage is still writing."""
     verdict = REAL["merge"](*given)
     return verdict._replace(is_quiet=verdict.poll == FAILED)
 
 
 def post_the_whole_prompt(self: Sender, entry: Any, targets: Any, first: int, pages: Any, last: bool, aux: Any) -> None:
+    """Write all pages of the prompt with every chunk, including those not computed yet."""
     client: Any = self.client
     REAL["post"](self, entry, targets, 0, client.by_pair[entry.incarnation.pair].pages, last, aux)
 
 
 def contact_backwards(*given: Any) -> dict[str, int]:
+    """Reverse the order of the prefill ranks, so that the wrong one fills the aux row."""
     return dict(reversed(REAL["contacts"](*given).items()))
 
 
 def answer_ok(self: Router, request: Any, state: Any, ok: bool) -> None:
+    """Report success to the client whatever happened."""
     REAL["answer"](self, request, state, True)
 
 
 def cancel_prefill(self: Router, request: Any, side: str | None, cause: str) -> None:
+    """Cancel only the prefill leg of a request."""
     if side == "prefill":
         REAL["cancel"](self, request, side, cause)
 
 
 def ring_the_first_only(self: Any, name: str, at: float) -> None:
+    """Fire the timers that are due, but do not schedule the next one."""
     self._rings.pop(name, None)
     due = self._due[name]
     while due and due[first := next(iter(due))] <= self.host.now + 1e-9:
@@ -334,25 +350,30 @@ def ring_the_first_only(self: Any, name: str, at: float) -> None:
 
 
 def never_ring(self: Any, incarnation: Any, name: str) -> None:
+    """Arm no timer."""
     self.repeat = nothing  # the periodic check, which enforces the overall limit, is never scheduled either
 
 
 def renew_for_ever(self: Any) -> bool:
+    """Keep moving the admission time forward, so that the overall limit is never reached."""
     for entry in self.entries.values():
         entry.admitted_s = max(entry.admitted_s, self.timers.clock_s() - 60.0)
     return bool(REAL["renew"](self))
 
 
 def accuse_the_peer(self: Receiver, own: Any, about: Any, origin: Any) -> None:
+    """Apply the timeout for a silent prefill while decode waits for its own memory."""
     REAL["arm_deadline"](self, own, "waiting" if about == "admission" else about, origin)
 
 
 def announce_for_ever(self: Sender, own: Any, about: Any, origin: Any) -> None:
+    """Arm no timeout for a room that only decode has announced."""
     if about != "announced":
         REAL["arm_deadline"](self, own, about, origin)
 
 
 def leave_untold(self: Any, machine: Any, entry: Any, fact: str) -> bool:
+    """Emit no event when a request leaves the scheduler's queues."""
     after, _ = machine.step(entry.state, fact)
     if after.state in self.GAUGES:
         return bool(REAL["move"](self, machine, entry, fact))
@@ -361,26 +382,35 @@ def leave_untold(self: Any, machine: Any, entry: Any, fact: str) -> bool:
 
 
 def ask_at_once(self: Any) -> None:
+    """Repeat unanswered lookups every 10 ms, without backoff."""
     if self._unanswered:
         self.host.after(0.01, self._ask_again)
 
 
 def unregister_at_once(self: Sender) -> None:
+    """Unregister as soon as a drain begins."""
     self.registrar.register("LeaveRequested")
 
 
 def forget_at_once(profile: Any) -> dict[str, float]:
+    """Keep no tombstone of a cleared room."""
     return {**REAL["prefill_timers"](profile), "tombstone": 0.0}
 
 
 def keep_failed_rows(self: Any, write: Any, outcome: str) -> None:
+    """Keep the aux row of a failed write after it has settled."""
     if outcome != "settled":
         REAL["ended"](self, write, outcome)
 
 
 class Mutant(NamedTuple):
-    """One mistake: the invariant that must catch it, what it is, in which scenario it shows, where it is made, and what
-    is done there instead.
+    """One deliberate bug.
+
+    invariant: the id of the invariant that must catch it.
+    says: its description.
+    scenario: the scenario that exposes it.
+    where: "guard NAME", "update NAME", or a dotted path below ``kvpoll``.
+    instead: the replacement.
     """
 
     invariant: str
@@ -489,11 +519,11 @@ _ROWS: tuple[tuple[str, str, str, str, Callable[..., Any]], ...] = (
 MUTANTS = [Mutant(*row) for row in _ROWS]
 
 REAL: dict[str, Any] = {}
-"""What stands where a mistake is made, by its name, for mistakes that use it."""
+"""The original of each replaced function, by name, for replacements that call it."""
 
 
 def made(mutant: Mutant) -> contextlib.AbstractContextManager[Any]:
-    """The context in which the mistake is made."""
+    """A context in which the mutant is applied."""
     kind, _, name = mutant.where.partition(" ")
     if name:
         return mock.patch.dict(GUARDS if kind == "guard" else UPDATES, {name: mutant.instead})
@@ -515,11 +545,11 @@ def _is_module(name: str) -> bool:
 
 @functools.cache
 def run(name: str) -> Outcome:
-    """The code as it is."""
+    """Run a scenario on the unchanged code. The result is cached."""
     return Run(load(), scenario(name), load().profile("reference"))()
 
 
 def caught_by(mutant: Mutant) -> Violated | None:
-    """The violation by which the mutant's invariant catches it; None if it survives."""
+    """The violation of the mutant's invariant, or None if the mutant survives."""
     with made(mutant):
         return run.__wrapped__(mutant.scenario).violations.get(mutant.invariant)

@@ -29,31 +29,34 @@ from kvpoll.spec.invariants import Invariant
 from kvpoll.spec.protocol import REFERENCE, Profile, Protocol, changes_of, labelled, load
 from kvpoll.spec.source import BadInput, Source, nearest
 
-HOUSE = Path(__file__).resolve().parents[2]
-"""Where every room is below its name: a checkout, or the installed package."""
+ROOT = Path(__file__).resolve().parents[2]
+"""The directory that holds ``spec``, ``statemachine`` and ``sim``: a checkout, or the installed package."""
 
 MAIN = "main"
-"""The scenario of `kvpoll run` without a name; the only one whose faults are drawn unless told otherwise."""
+"""The default scenario of `kvpoll run`, and the only one whose faults are drawn from the seed by default."""
 
 FAULT_MODES = ("all", "none", "scenario")
 
 SWARM = "swarm"
-"""The fault mode of --swarm: the seed draws which kinds there are."""
+"""The fault mode of --swarm, in which the seed also draws which fault kinds occur."""
 
 
 def shown(path: Path) -> str:
-    """A path that is taken for one, not for the name of a scenario."""
+    """Format a path so that it cannot be mistaken for the name of a bundled scenario."""
     return str(path) if path.is_absolute() or path.parts[:1] == ("..",) else f"./{path}"
 
 
 @dataclass(frozen=True)
 class Plan:
-    """One run but for its seed, as given: a scenario by name or path, and a profile.
+    """The options of a run, except its seed, as the user gave them. None means the scenario's value or the default.
 
-    changes: "name=value" each. defects: by name or path. trace: path of a workload file, whose times are in
-    time_unit. minutes: length of the hostile phase. faults: one of FAULT_MODES, or SWARM. checks: the user's own
-    invariants, "FILE.py:NAME" each. adapter: whose settings replace the scenario's. hooks: the user's own, likewise.
-    None means the default, or what the file says.
+    scenario, defects: by name or path.
+    changes: "name=value" each.
+    trace: the path of a workload file, whose times are in ``time_unit``.
+    minutes: the duration of traffic and faults.
+    faults: one of FAULT_MODES, or SWARM.
+    checks, hooks: the user's invariants and hook classes, "FILE.py:NAME" each.
+    adapter: the engine adapter whose settings replace the scenario's.
     """
 
     scenario: str = MAIN
@@ -90,7 +93,7 @@ class Plan:
         ]
 
     def line(self, seed: int, *more: str) -> str:
-        """The command that repeats this run exactly; defaults are left out, profile and seed never."""
+        """The command that repeats this run exactly. It omits defaults, but never the profile or the seed."""
         words = ["kvpoll", "run", *self.words]
         for option, value in (("--trace", self.trace), ("--time-unit", self.time_unit)):
             words += [] if value is None else [option, value]
@@ -103,9 +106,10 @@ class Plan:
 
 @dataclass(frozen=True)
 class Prepared:
-    """A plan whose files have been read. ``expectation``: what the scenario says of this run, if so.
+    """A plan whose files have been read and validated.
 
-    ``played``: the requests of a workload file, whether the plan or the scenario names it.
+    expectation: the scenario's expectation for this run, if it has one.
+    played: the requests of a workload file, whether the plan or the scenario names it.
     """
 
     plan: Plan
@@ -119,9 +123,9 @@ class Prepared:
     def run(self, seed: int, **more: Any) -> Run:
         """The run of one seed; ``more`` are further fields of Run (trace, record, collect, progress)."""
         if self.scenario.has_moves:
-            told = "the moves of [schedule] belong to the hand-written models of release 324105f, which are gone"
+            problem = "the moves of [schedule] belong to the hand-written models of release 324105f, which are gone"
             fix = f"`kvpoll explore {shlex.quote(self.plan.scenario)}` finds this counterexample again and writes it"
-            raise self.scenario.source.error(("schedule",), f"{told}; {fix} as a scenario that runs")
+            raise self.scenario.source.error(("schedule",), f"{problem}; {fix} as a scenario that runs")
         line = self.plan.line(seed)
         faults = self.faults(seed)
         given = {"arrivals": self.arrivals, "faults": faults, **more}
@@ -137,8 +141,8 @@ class Prepared:
             arrivals = scenario.workload(random.Random(f"{scenario.seed + seed}/workload"), timing.hostile_s)
             if arrivals and arrivals[0].t < end_s:
                 return
-        told = f"no request of the workload arrives in {timing.hostile_s:g} s, so the run would check nothing"
-        raise scenario.source.error(("workload",), f"{told}; raise the duration (--minutes) or the rate")
+        problem = f"no request of the workload arrives in {timing.hostile_s:g} s, so the run would check nothing"
+        raise scenario.source.error(("workload",), f"{problem}; raise the duration (--minutes) or the rate")
 
     def faults(self, seed: int) -> tuple[Fault, ...]:
         """The fault schedule of one seed."""
@@ -154,7 +158,7 @@ class Prepared:
 
     @property
     def says(self) -> str:
-        """Which profile is played, and which defects of the scenario are not in it."""
+        """Describe the profile, and the scenario's own defects that it leaves out."""
         left = [each.name for each in self.scenario.defects if each not in self.profile.defects]
         without = f" (without {', '.join(left)}, which the file defines)" if left else ""
         return f"profile {self.name}{without}"
@@ -167,7 +171,7 @@ class Prepared:
 
     @property
     def identity(self) -> dict[str, Any]:
-        """All that decides the outcome but the seed: do two results belong together?"""
+        """Everything except the seed that determines the outcome. Results with equal identity can be combined."""
         workload = None if self.arrivals is None else _digest(repr(self.arrivals).encode())
         return {
             "spec": self.profile.digest,
@@ -188,10 +192,10 @@ class Prepared:
         return sorted(f"{each.id} {_digest(Path(str(each.origin)).read_bytes())}" for each in own)
 
 
-def simulator_digest(house: Path = HOUSE) -> str:
-    """Digest of the code that a seed runs. A result of other code says nothing about this one."""
-    paths = sorted(path for room in ("spec", "statemachine", "sim") for path in (house / room).rglob("*.py"))
-    return _digest(b"".join(path.read_bytes() for path in (*paths, house / "spec" / "faults.toml")))
+def simulator_digest(root: Path = ROOT) -> str:
+    """A hash of the code that a seed runs. Results are valid only for the code that produced them."""
+    paths = sorted(path for package in ("spec", "statemachine", "sim") for path in (root / package).rglob("*.py"))
+    return _digest(b"".join(path.read_bytes() for path in (*paths, root / "spec" / "faults.toml")))
 
 
 def _digest(text: bytes) -> str:
@@ -201,9 +205,9 @@ def _digest(text: bytes) -> str:
 def prepare(
     plan: Plan, invariants: Sequence[Invariant] = (), text: str | None = None, hooks: Sequence[type[Hooks]] = ()
 ) -> Prepared:
-    """Read and check all that a plan names. Raises BadInput.
+    """Read and validate everything that a plan names. Raises BadInput.
 
-    invariants, hooks: further ones. text: that of the scenario, if its file is not written yet.
+    invariants, hooks: in addition to the plan's. text: the scenario's text, if its file is not written yet.
     """
     _check_options(plan)
     protocol = load().with_invariants(
@@ -243,7 +247,7 @@ def prepare_with_listed_hooks(plan: Plan) -> Prepared:
 
 
 def _check_options(plan: Plan) -> None:
-    """The command line has checked these already; a program has not."""
+    """Validate the options that only the command line's parser would otherwise check. Raises BadInput."""
     for name, given, valid in (
         ("faults", plan.faults, (*FAULT_MODES, SWARM)),
         ("time_unit", plan.time_unit, TIME_UNITS),
@@ -262,9 +266,9 @@ def chosen_profile(
     folder: Path = Path(),
     adapter: str = "",
 ) -> Profile:
-    """What --profile, --defect and --set say together, with all hooks that the protocol has loaded.
+    """The profile that --profile, --defect and --set select, with all hooks that the protocol has loaded.
 
-    A defect is known, a file, or NAME.toml in the folder.
+    A defect is a known name, a path, or the NAME of a file NAME.toml in ``folder``. Raises BadInput.
     """
     for change in changes:
         if "=" not in change:
@@ -287,6 +291,6 @@ def recorded_profile(header: Mapping[str, Any]) -> str:
 
 
 def _expectation(plan: Plan, scenario: Scenario, profile: Profile) -> Expectation | None:
-    """What the file says of this run; nothing, if workload, length or faults are not the file's own."""
+    """The scenario's expectation for this run. None if the plan changes the workload, the duration or the faults."""
     is_changed = plan.trace is not None or plan.minutes is not None or plan.fault_mode != "scenario"
     return None if is_changed else scenario.expectation(profile.name)

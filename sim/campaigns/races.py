@@ -18,7 +18,10 @@ FIELD: Final = "field"
 
 
 class Row(NamedTuple):
-    """One scenario under one profile, and what came of it. simulated: what breaks in virtual time, of a real run."""
+    """The outcome of one scenario under one profile.
+
+    said: the scenario's expectation. simulated: for a run on real processes, what its simulation violates.
+    """
 
     race: str
     said: Expectation
@@ -28,7 +31,7 @@ class Row(NamedTuple):
 
     @property
     def deviations(self) -> list[str]:
-        """How it differs from what the scenario says."""
+        """How the outcome differs from the expectation."""
         return deviations(self.outcome, self.said)
 
 
@@ -57,7 +60,7 @@ def choose(names: Sequence[str], profile: str | None, hooks: Sequence[str] = ())
 
 
 def _races(protocol: Protocol) -> list[str]:
-    """Scenarios with a race, in order of its name, so that a neighbour stands beside its race."""
+    """The scenarios that name a race, sorted by that name so that variants of one race are adjacent."""
     races = {name: load_scenario(find(name), protocol).race for name in names_available()}
     return [name for _, name in sorted((race, name) for name, race in races.items() if race is not None)]
 
@@ -66,5 +69,5 @@ def _plans(name: str, protocol: Protocol) -> list[Plan]:
     scenario = load_scenario(find(name), protocol)
     if not scenario.expectations:
         raise scenario.source.error((), "the scenario has no expectations; add [[expect]], or use `kvpoll run`")
-    # What a file says is true of the faults that it lists, so `main`, too, runs here without drawn ones.
-    return [Plan(name, said.profile.name, faults="scenario") for said in scenario.expectations]
+    # Expectations hold only for the faults that the file lists, so `main` too runs without drawn faults.
+    return [Plan(name, expected.profile.name, faults="scenario") for expected in scenario.expectations]

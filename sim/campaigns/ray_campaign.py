@@ -107,9 +107,9 @@ def _result(ray: Any, done: Any, seed: int) -> Record:
     except ray.exceptions.RayError as error:
         if isinstance(cause := getattr(error, "cause", None), HookError):
             raise cause from None
-        told = str(error).strip().rpartition("\n")[2]
+        reason = str(error).strip().rpartition("\n")[2]
         fix = "install the same kvpoll[sim] on every node, and check their memory"
-        raise BadInput(f"seed {seed} could not run on Ray: {told}; {fix}; {KEPT}") from None
+        raise BadInput(f"seed {seed} could not run on Ray: {reason}; {fix}; {KEPT}") from None
     if record is None:
         raise BadInput(f"a Ray node has another version of kvpoll; install the same one on every node; {KEPT}")
     return record

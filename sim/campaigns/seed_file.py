@@ -44,8 +44,8 @@ def append_to(name: str) -> tuple[bytes, Callable[[Mapping[str, Any]], None]]:
         file = Path(name).open("a+b", buffering=0)  # noqa: SIM115  (closed with the process)
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError as error:
-        told = "another kvpoll is writing to it" if isinstance(error, BlockingIOError) else error.strerror
-        raise BadInput(f"{name}: cannot be used as a store: {told}; choose another --store") from None
+        reason = "another kvpoll is writing to it" if isinstance(error, BlockingIOError) else error.strerror
+        raise BadInput(f"{name}: cannot be used as a store: {reason}; choose another --store") from None
     text = Path(name).read_bytes()
     cut_off = [text.rfind(b"\n") + 1]
 

@@ -1,8 +1,8 @@
-"""Making a failing run small: fewest faults, then fewest departures from in-order delivery, then least to read.
+"""Minimizes a failing run: fewest faults first, then least reordering, then the shortest file.
 
-A run is made smaller as the data of its scenario file: entries are left out, and numbers come nearer to nothing.
-Whatever a scenario file may say is a candidate, so nothing here knows the keys of a fault or of a cluster. A candidate
-counts if it is simpler (`_weight`) and still breaks the invariant (`Judge`).
+It edits the data of the run's scenario file, by removing entries and moving numbers towards zero. Any entry is a
+candidate, so a new key of a fault or topology needs no change here. A candidate is accepted if it is simpler
+(`_weight`) and still violates the invariant (`Judge`).
 """
 
 from __future__ import annotations
@@ -27,50 +27,52 @@ from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import Admitted, Delivered, Stepped, Stream, Violated
 
 DONE, BUDGET, INTERRUPTED = "done", "budget", "interrupted"
-"""How a search ended: nothing smaller fails; its time was up; Ctrl-C. All leave the smallest failure so far."""
+"""Why a search ended: no smaller run fails, the time budget is spent, or Ctrl-C. Each keeps the best result so far."""
 
 
 class Judge:
-    """The question: does a run still break the invariant?
+    """Checks whether a candidate still violates the invariant.
 
-    seen: how the last one did. unfired: the faults that had done nothing by then.
+    seen: the violation in the last failing run. unfired: the faults that had no effect before it.
     """
 
     def __init__(self, run: Run, wanted: str | None = None) -> None:
-        """Make the run. wanted: which invariant; None is the first that breaks, and none may break before it then.
+        """Execute the original run.
 
-        Raises BadInput where it holds, and KeyboardInterrupt as every question does when its run is interrupted.
+        wanted: the invariant to preserve. None selects the first one violated, which must then stay the first.
+
+        Raises BadInput if the run does not violate it. Like every later check, raises KeyboardInterrupt on Ctrl-C.
         """
         self.protocol, self.profile = run.protocol, run.profile
         self.document = document_of(run)
-        self._heeded = run.protocol.invariants if wanted is None else (wanted,)
-        seen = self._look(self.document, progress=run.progress)
+        self._wanted = run.protocol.invariants if wanted is None else (wanted,)
+        seen = self._first_violation(self.document, progress=run.progress)
         if seen is None:
             what = f"{wanted} holds" if wanted else "every invariant holds"
-            told = "give a run that breaks it (`kvpoll run --seeds` finds some)"
-            raise BadInput(f"nothing to shrink: {what} in `{run.line}`; {told}")
+            fix = "give a run that breaks it (`kvpoll run --seeds` finds some)"
+            raise BadInput(f"nothing to shrink: {what} in `{run.line}`; {fix}")
         self.seen, self.unfired = seen
 
     def __call__(self, document: Document, collect: list[Any] | None = None) -> bool:
-        """Run it. ``collect`` receives its events."""
-        seen = self._look(document, collect)
+        """Run a candidate and return whether it violates the invariant. ``collect`` receives its events."""
+        seen = self._first_violation(document, collect)
         if seen is None or seen[0].invariant != self.seen.invariant:
             return False
         self.seen, self.unfired = seen
         return True
 
-    def _look(
+    def _first_violation(
         self, document: Document, collect: list[Any] | None = None, progress: Progress | None = None
     ) -> tuple[Violated, set[str]] | None:
         found: list[Violated] = []
 
-        def heard(violated: Violated) -> None:
-            if not found and violated.invariant in self._heeded:
-                found.append(violated)  # what else breaks at this very moment came later
+        def on_violation(violated: Violated) -> None:
+            if not found and violated.invariant in self._wanted:
+                found.append(violated)  # other violations at the same time came later
                 raise Enough
 
         def listen(stream: Stream) -> None:
-            stream.subscribe(Violated, heard)
+            stream.subscribe(Violated, on_violation)
 
         scenario = read(document, self.protocol)
         outcome = Run(self.protocol, scenario, self.profile, listen=listen, collect=collect, progress=progress)()
@@ -81,11 +83,11 @@ class Judge:
 
 @dataclass(frozen=True)
 class Size:
-    """How much there is of a failure, up to the violation.
+    """The size of a failing run, up to the violation.
 
-    departures: messages that overtook one sent to the same node before them, or came twice. steps: facts that
-    room machines took. story: those of the violating request alone; where a violation names none, those of the
-    requests that had not come to an end everywhere.
+    departures: messages that overtook an earlier one to the same node, or were duplicated.
+    steps: the steps of all room state machines.
+    story: the steps of the violating request or, if the violation names none, of all unfinished requests.
     """
 
     faults: int
@@ -97,7 +99,7 @@ class Size:
 
 
 def size_of(document: Document, judge: Judge) -> Size:
-    """Make a failing run once more, recorded, and measure it."""
+    """Repeat a failing run and measure it."""
     events: list[Any] = []
     assert judge(document, events)
     scenario = read(document, judge.protocol)
@@ -105,7 +107,7 @@ def size_of(document: Document, judge: Judge) -> Size:
     last = {(step.node, step.incarnation.pair): step.poll_after for step in steps}
     story = {judge.seen.pair} if judge.seen.pair else {pair for (_, pair), poll in last.items() if poll not in GONE}
     return Size(
-        faults=_struck(scenario),
+        faults=_fault_count(scenario),
         departures=_departures([event for event in events if type(event) is Delivered]),
         requests=sum(type(event) is Admitted for event in events),
         ranks=len(scenario.topology.ranks),
@@ -114,13 +116,13 @@ def size_of(document: Document, judge: Judge) -> Size:
     )
 
 
-def _struck(scenario: Scenario) -> int:
-    """Faults, and clients that leave."""
+def _fault_count(scenario: Scenario) -> int:
+    """The number of faults, counting each client that leaves as one."""
     return len(scenario.faults) + sum(arrival.leaves_at_s is not None for arrival in scenario.requests or ())
 
 
 def _departures(delivered: Sequence[Delivered]) -> int:
-    """Seen from the end: a message is out of order when one with a lower number, or itself, still comes."""
+    """Count the reordered messages: those after which the same or an earlier serial is delivered."""
     lowest: dict[str, int] = {}
     count = 0
     for event in reversed(delivered):
@@ -133,15 +135,15 @@ def _departures(delivered: Sequence[Delivered]) -> int:
 # ------------------------------------------------------------------------------------------------- the search
 
 EVEN: Final = {"random": 0.0, "delay_s": 0.0, "late_s": 0.0, "factor": 1.0, "share": 1.0}
-"""Parameters of faults that upset the order of things or leave them to chance -> where they do neither."""
+"""Fault parameters that reorder or randomize events -> the value at which they do neither."""
 
 
 def _weight(scenario: Scenario, text: str) -> tuple[float, ...]:
-    """Of two runs the simpler one has less of the first of these in which they differ. So every search has an end."""
+    """The complexity of a run, compared lexicographically. Every accepted step lowers it, so the search ends."""
     topology, parameters = scenario.topology, [fault.parameters for fault in scenario.faults]
     upset = sum(abs(each[name] - even) for each in parameters for name, even in EVEN.items() if name in each)
     return (
-        _struck(scenario),
+        _fault_count(scenario),
         topology.jitter + topology.prefill.skew + topology.decode.skew + upset,
         len(topology.ranks),
         len(scenario.requests or ()) + scenario.timing.probes,
@@ -157,7 +159,7 @@ Tell = Callable[[str, int, Document], None]
 
 @dataclass(frozen=True)
 class Shrunk:
-    """What came of it. tried: how many runs were made; crashed: how many of them made the simulator raise."""
+    """The result of a search. tried: the number of runs. crashed: how many of them made the simulator raise."""
 
     document: Document
     tried: int
@@ -166,7 +168,7 @@ class Shrunk:
 
 
 def shrink(judge: Judge, tell: Tell = lambda what, tried, best: None, budget_s: float = math.inf) -> Shrunk:
-    """Make the run that fails smaller, until nothing smaller does."""
+    """Minimize the failing run until no smaller one fails, or for at most ``budget_s`` seconds."""
     search = _Search(judge, tell, time.monotonic() + budget_s)
     ended = DONE
     try:
@@ -184,47 +186,47 @@ class _OutOfTime(BaseException):
 
 
 class _Search:
-    """One search: the best so far, what has been asked, how long it may take."""
+    """The state of one search: the best run so far, the candidates already tried, and the deadline."""
 
     def __init__(self, judge: Judge, tell: Tell, until_s: float) -> None:
-        self.best, self.judge = _spoken_out(judge.document, read(judge.document, judge.protocol)), judge
+        self.best, self.judge = _with_defaults(judge.document, read(judge.document, judge.protocol)), judge
         self.tried = self.crashed = 0
         self._weight = _weight(read(self.best, judge.protocol), write(self.best))
-        self._asked: set[int] = set()
-        self._tell, self._until_s, self._what = tell, until_s, ""
+        self._seen_texts: set[int] = set()
+        self._progress, self._until_s, self._what = tell, until_s, ""
 
     def improves(self) -> bool:
-        """One round of all that can be tried, what weighs most first; did it change anything?"""
+        """Try every kind of simplification once, the most important first. Returns whether any succeeded."""
         before = self._weight
         self._leave_out("steps of the order", r"order\.\d+")
         self._take("the phase after the faults", self._cut)
         self._leave_out("faults", r"fault\.\d+")
         self._leave_out("leaving clients", r".*leaves_at_s")
         self._take("ranks", _fewer_ranks)
-        self._take("one request", _asked_anew)
+        self._take("one request", _single_request)
         self._leave_out("requests", r"workload\.requests\.\d+")
-        self._take("moments", _sooner)
+        self._take("moments", _shifted_earlier)
         self._lessen("numbers", r"seed|timing\.probes|topology\..*(jitter|skew)|(workload|fault)\..*")
         self._leave_out("optional settings", r"(?!format|order|faults|defect|profile|workload).*[a-z_]")
         return self._weight < before
 
     def _fails(self, document: Document) -> bool:
-        """Is this one simpler, and does it fail, too? Then it is the best so far."""
+        """Whether a candidate is simpler and still fails. If so, it becomes the best run."""
         text = write(document)
-        if hash(text) in self._asked:
+        if hash(text) in self._seen_texts:
             return False
-        self._asked.add(hash(text))
+        self._seen_texts.add(hash(text))
         try:
             weight = _weight(read(document, self.judge.protocol), text)
             if weight >= self._weight:
                 return False
             if time.monotonic() > self._until_s:
                 raise _OutOfTime
-            self._tell(self._what, self.tried, self.best)
+            self._progress(self._what, self.tried, self.best)
             self.tried += 1
             if not self.judge(document):
                 return False
-        except BadInput:  # it is no scenario, or its order cannot be played
+        except BadInput:  # not a valid scenario, or its order cannot be executed
             return False
         except Exception:
             self.crashed += 1
@@ -233,23 +235,23 @@ class _Search:
         return True
 
     def _take(self, what: str, smaller: Callable[[Document], Iterable[Document]]) -> None:
-        """Go on with the first of the smaller ones that fails, and with those that are smaller than that."""
+        """Accept the first failing candidate from ``smaller``, and repeat until there is none."""
         self._what = what
         while any(map(self._fails, smaller(self.best))):
             pass
 
     def _leave_out(self, what: str, entries: str) -> None:
-        """Leave out as many entries as can go: all of them, then halves, at last one by one."""
+        """Remove as many matching entries as possible: all at once, then halves, and finally one by one."""
         self._what = what
         size = len(_paths(self.best, entries))
         while size:
             paths = _paths(self.best, entries)
-            for end in range(len(paths), 0, -size):  # from the end, so that the others keep their places
+            for end in range(len(paths), 0, -size):  # from the end, so that the other indices stay valid
                 self._fails(_with(self.best, dict.fromkeys(paths[max(end - size, 0) : end])))
             size //= 2
 
     def _lessen(self, what: str, entries: str) -> None:
-        """Bring numbers nearer to nothing: those of one name together, and each by itself where they are few."""
+        """Move numbers towards zero: all with the same key together, and also one by one if they are few."""
         self._what = what
         alike: dict[str | int, list[Path]] = {}
         for path in _paths(self.best, entries):
@@ -274,31 +276,31 @@ class _Search:
             yield {**document, "timing": timing, "workload": workload, "fault": faults}
 
 
-# ------------------------------------------------------------------------------------------------- smaller ones
+# --------------------------------------------------------------------------------------------------- candidates
 
 FEW: Final = 8
-"""Up to so many requests or faults each is simplified by itself; with more it takes long and helps little."""
+"""The most requests or faults that are simplified one by one. With more it is slow and gains little."""
 
 BEFORE_S: Final = (
     -0.1, -0.01, 0.001, 0.002, 0.005, 0.01, 0.015, 0.02, 0.03, 0.05, 0.07, 0.1, 0.15, 0.2, 0.3, 0.5, 1.0, 2.0,
 )  # fmt: skip
-"""How long before a fault begins or ends a request may have to come to be struck in one state or another."""
+"""How long before a fault's start or end to try a request, so that the fault hits it in different states."""
 
 
-def _spoken_out(document: Document, scenario: Scenario) -> Document:
-    """With the numbers that a file need not name, though a run would be simpler without them."""
+def _with_defaults(document: Document, scenario: Scenario) -> Document:
+    """The document with the defaults for jitter, skew and probes written out, so that they can be reduced."""
     topology, timing = scenario.topology, {"probes": scenario.timing.probes, **document.get("timing", {})}
-    said = {"jitter": topology.jitter, **document.get("topology", {})}
-    said |= {side: {"skew": getattr(topology, side).skew, **said.get(side, {})} for side in ("prefill", "decode")}
-    return {**document, "topology": said, "timing": timing}
+    table = {"jitter": topology.jitter, **document.get("topology", {})}
+    table |= {side: {"skew": getattr(topology, side).skew, **table.get(side, {})} for side in ("prefill", "decode")}
+    return {**document, "topology": table, "timing": timing}
 
 
 Path = tuple[str | int, ...]
-"""Where an entry stands in a document: keys, and places in lists."""
+"""The path of an entry in a document: keys and list indices."""
 
 
 def _paths(value: Any, wanted: str, path: Path = ()) -> list[Path]:
-    """Where the entries stand whose path, written like fault.0.at_s, matches."""
+    """The paths whose dotted form, such as fault.0.at_s, matches the regular expression ``wanted``."""
     entries = value.items() if isinstance(value, dict) else enumerate(value) if isinstance(value, list) else ()
     found = []
     for key, entry in entries:
@@ -313,7 +315,7 @@ def _at(document: Document, path: Path) -> Any:
 
 
 def _with(document: Document, changes: dict[Path, Any]) -> Document:
-    """The document with other values in these places; what becomes None is left out."""
+    """A copy of the document with these entries replaced. None removes an entry."""
     changed = copy.deepcopy(document)
     for (*above, key), value in reversed(changes.items()):
         table = _at(changed, tuple(above))
@@ -325,7 +327,7 @@ def _with(document: Document, changes: dict[Path, Any]) -> Document:
 
 
 def _rounded(by: float, digits: int) -> Callable[[Any], Any]:
-    """A part of a number, in so many digits; never longer to write than the number itself."""
+    """A function that divides a number and rounds it to ``digits`` digits, unless that makes its text longer."""
 
     def lesser(number: Any) -> Any:
         found = type(number)(float(f"{number / by:.{digits}g}"))
@@ -339,11 +341,11 @@ LESSER: Final = (
     lambda number: type(number)(1),
     *(_rounded(by, digits) for by in (2, 1) for digits in (1, 2, 3)),
 )
-"""Ways to bring a number nearer to nothing, the boldest first."""
+"""Ways to move a number towards zero, the largest step first."""
 
 
 def _fewer_ranks(document: Document) -> Iterator[Document]:
-    """One engine, replica, stage or rank, or half of them; where the target of a fault is gone, the first is struck."""
+    """Candidates with one or half of the engines, replicas, stages or ranks, also with faults moved to the first."""
     first = json.loads(re.sub(r'"([PDB])\d[^"]*"', r'"\g<1>0"', json.dumps(document.get("fault", []))))
     for size in ("count", "dp", "pp", "cp", "tp"):
         paths = _paths(document, rf"topology\..*\.{size}")
@@ -353,10 +355,10 @@ def _fewer_ranks(document: Document) -> Iterator[Document]:
                 yield from (fewer, {**fewer, "fault": first})
 
 
-def _asked_anew(document: Document) -> Iterator[Document]:
-    """One short request near the beginning or the end of a fault, instead of many: most races need no more.
+def _single_request(document: Document) -> Iterator[Document]:
+    """Candidates with a single short request near the start or end of a fault. Most races need no more.
 
-    Leaving out requests one by one does not find it, because what was struck stood in a queue behind others.
+    Removing requests one by one does not find these, because the affected request was queued behind the others.
     """
     timed, timing = [entry for entry in document.get("fault", []) if "trigger" not in entry], document.get("timing", {})
     moments = {entry.get("at_s", 0.0) + late_s for entry in timed for late_s in (0.0, entry.get("for_s", 0.0))}
@@ -367,8 +369,8 @@ def _asked_anew(document: Document) -> Iterator[Document]:
             yield {**document, "workload": workload, "timing": {**timing, "probes": 0}}
 
 
-def _sooner(document: Document) -> Iterator[Document]:
-    """The story begins after a second."""
+def _shifted_earlier(document: Document) -> Iterator[Document]:
+    """A candidate that is shifted in time so that its first event is at one second."""
     moments = _paths(document, r".*(at_s|hostile_s)")
     by_s = min((_at(document, path) for path in moments), default=0.0) - 1.0
     if by_s > 0:

@@ -47,9 +47,9 @@ class Chains:
         profile, known = world.profile, world.protocol.hooks
         for defect in profile.defects:
             for name in (name for name in defect.hooks if name not in known):
-                told = f"defect {defect.name!r} needs the Python class {name}{nearest(name, known) if known else ''}"
+                problem = f"defect {defect.name!r} needs the Python class {name}{nearest(name, known) if known else ''}"
                 fix = "if you trust that code, pass --hooks FILE.py (hooks=[...] in Python, kvpoll_hooks in pytest)"
-                raise HookError(f"{defect.places['hooks']}: {told}; {fix}")
+                raise HookError(f"{defect.places['hooks']}: {problem}; {fix}")
         self.own: list[type[Hooks]] = [known[name] for name in profile.hooks]
         decided = [each for name in profile.engine_changes for each in HOOKS_OF.get(f"{name}={profile[name]}", ())]
         self.classes = [*decided, *self.own]

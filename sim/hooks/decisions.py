@@ -20,12 +20,14 @@ SEND_S: Final = 1e-4
 
 
 class UnguardedListener(TransportHooks):
+    """A malformed message ends the listener thread."""
+
     def malformed(self, message: Message) -> None:
         self.stop("listener", f"a malformed {message.name} from {message.sender}")
 
 
 class SharedSocket(TransportHooks):
-    """Prefill's threads work on different rooms, so messages about one room never overlap."""
+    """Prefill's threads share one socket per peer, so concurrent messages about different rooms corrupt each other."""
 
     def __init__(self) -> None:
         self.latest: dict[str, tuple[float, Message]] = {}
@@ -41,11 +43,15 @@ class SharedSocket(TransportHooks):
 
 
 class TransferThreadDies(TransportHooks):
+    """An exception in one write ends the transfer thread."""
+
     def raised(self, write: Write) -> None:
         self.stop("transfer", f"an exception for room {write.pair[0]}")
 
 
 class AgentsByAddress(TransportHooks):
+    """Remote agents are cached by address, so every write to a restarted peer fails."""
+
     def __init__(self) -> None:
         self.epochs: dict[str, int] = {}
 
@@ -58,6 +64,8 @@ class AgentsByAddress(TransportHooks):
 
 
 class OnlyFirstGroupFails(TransportHooks):
+    """Only the failure of the first cache group's write is reported."""
+
     def ended(self, write: Write, outcome: Outcome) -> None:
         if write.group == 0 or outcome != "failed":
             super().ended(write, outcome)
@@ -67,16 +75,22 @@ class OnlyFirstGroupFails(TransportHooks):
 
 
 class ShortensRejectedPrompt(PrefillHooks):
+    """A prompt that is too long is cut to one token instead of being failed."""
+
     def reject(self, job: Job, cause: str) -> None:
         job.request = job.request._replace(input_tokens=1)
 
 
 class SendsAtLaunch(PrefillHooks):
+    """A chunk is sent when its forward pass starts, before it is computed."""
+
     def launched(self, chunk: Chunk) -> None:
         super().computed(chunk)
 
 
 class EvictsUnsentPages(PrefillHooks):
+    """Source pages are freed once the prompt is computed, while the transfer may still read them."""
+
     def computed(self, chunk: Chunk) -> None:
         super().computed(chunk)
         if chunk.last:
@@ -88,6 +102,8 @@ class EvictsUnsentPages(PrefillHooks):
 
 
 class FreesOnError(PrefillHooks):
+    """The error path frees pages that the transfer later frees again."""
+
     def drop(self, job: Job, cause: str) -> None:
         if self.in_transfer(job):
             self.free(job.pair, self.held(job))
@@ -95,11 +111,15 @@ class FreesOnError(PrefillHooks):
 
 
 class NeverGivesWay(PrefillHooks):
+    """A request that was computed ahead of decode keeps its pages when memory is short."""
+
     def give_way(self, job: Job) -> None:
         """Skipped."""
 
 
 class SendsOnlyAfterForward(PrefillHooks):
+    """Pages are sent only at the end of a forward pass, so those computed ahead of decode are never sent."""
+
     ends_forward = False
 
     def computed(self, chunk: Chunk) -> None:
@@ -113,12 +133,16 @@ class SendsOnlyAfterForward(PrefillHooks):
 
 
 class TrimsTheBack(PrefillHooks):
+    """With a cached prefix, the pages at the end of the prompt are left out instead of those at its start."""
+
     def send(self, job: Job, pages: Pages, last: bool) -> None:
         cached = self.cached(job)
         super().send(job, tuple(job.pages[job.pages.index(page) - cached] for page in pages), last)
 
 
 class HandsOverLostPages(PrefillHooks):
+    """A preempted request loses its pages and is sent without them."""
+
     def __init__(self) -> None:
         self.lost: set[Pair] = set()
 
@@ -138,12 +162,16 @@ class HandsOverLostPages(PrefillHooks):
 
 
 class PromisesFromIndex(DecodeHooks):
+    """Decode relies on a cached prefix even if loading it fails."""
+
     def load_prefix(self, job: Job, pages: Pages) -> bool:
         super().load_prefix(job, pages)
         return True
 
 
 class FreesOnlyFetchedPages(DecodeHooks):
+    """The pages of a cached prefix are never freed."""
+
     def __init__(self) -> None:
         self.prefixes: dict[Pair, int] = {}
 
@@ -156,12 +184,16 @@ class FreesOnlyFetchedPages(DecodeHooks):
 
 
 class KeepsSlotOnFailure(DecodeHooks):
+    """A failed transfer keeps its staging slot."""
+
     def free_slot(self, job: Job, succeeded: bool) -> None:
         if succeeded:
             super().free_slot(job, succeeded)
 
 
 class SleepsBelowMinBatch(DecodeHooks):
+    """Decode admits no request until it has ``min_batch`` of them."""
+
     def admit(self, job: Job) -> None:
         if len(self.jobs) >= self.model.min_batch:
             super().admit(job)
@@ -174,13 +206,15 @@ class SleepsBelowMinBatch(DecodeHooks):
 
 
 class FreesBeforeLastStep(DecodeHooks):
+    """A finished request's pages are freed while an asynchronous step still writes to them."""
+
     def finish(self, job: Job) -> None:
         super().finish(job)
         self.release(job)
 
 
 class KeepsRowOwner(DecodeHooks):
-    """The engine's guard against corruption expects that an aux row names no request until its own write lands."""
+    """Aux rows are not erased, although the engine's corruption check expects an empty row until the write lands."""
 
     def clear_row(self, row: int) -> None:
         """Skipped."""
@@ -195,6 +229,8 @@ class KeepsRowOwner(DecodeHooks):
 
 
 class AbortMissesRunning(DecodeHooks):
+    """Aborting a running request removes it without releasing its pages."""
+
     def abort(self, job: Job, cause: str) -> None:
         if job.queue == "Running":
             self.forget(job)
@@ -203,6 +239,8 @@ class AbortMissesRunning(DecodeHooks):
 
 
 class DropsAlone(DecodeHooks):
+    """A rank drops a failed request without the agreement of its group."""
+
     def begin_turn(self) -> None:
         super().begin_turn()
         for job in self.jobs:
@@ -211,6 +249,8 @@ class DropsAlone(DecodeHooks):
 
 
 class AsksPrefillAgain(DecodeHooks):
+    """A preempted request is dispatched again with the same room."""
+
     def preempt(self, job: Job) -> None:
         self.forget(job)
         self.finish(job)
@@ -218,6 +258,8 @@ class AsksPrefillAgain(DecodeHooks):
 
 
 class AwaitsSecondTransfer(DecodeHooks):
+    """A preempted request waits for a second transfer, which prefill never starts."""
+
     def preempt(self, job: Job) -> None:
         self.forget(job)
         self.finish(job)
@@ -228,6 +270,8 @@ class AwaitsSecondTransfer(DecodeHooks):
 
 
 class RetriesSameRoom(RouterHooks):
+    """After a lost connection the router retries with the same room, and cancels nothing."""
+
     def connection_lost(self, request: Request, side: Side) -> None:
         self.abandon(request, "connection_reset")
         self.retry(request, same_room=True)

@@ -34,7 +34,7 @@ def step(method: Method) -> Method:
 
 
 class Hooks:
-    """What all hooks can use. Each process gets an instance of its own, and a new one when it restarts."""
+    """The base class of all hooks. Each process gets its own instance, and a new one when it restarts."""
 
     _next: Any
 
@@ -131,7 +131,7 @@ class SchedulerHooks(Hooks):
 
     @step
     def preempt(self, job: Job) -> None:
-        """The fault ``preemption`` strikes. Prefill frees the pages and computes again; decode recovers by itself."""
+        """The fault ``preemption`` occurs. Prefill frees the pages and computes again; decode recovers by itself."""
         self._next.preempt(job)
 
     @property
@@ -272,12 +272,14 @@ class RouterHooks(Hooks):
 
     @step
     def answered(self, request: Request, side: Side, cause: str | None) -> None:
-        """A leg has succeeded, or failed with a cause. Answer the client or cancel the other leg, as the tables say."""
+        """A leg has succeeded, or failed with a cause. Answer the client or cancel the other leg, as the tables
+        specify.
+        """
         self._next.answered(request, side, cause)
 
     @step
     def connection_lost(self, request: Request, side: Side) -> None:
-        """The fault ``connection_reset`` strikes: cancel both legs, and retry with a new room."""
+        """The fault ``connection_reset`` occurs: cancel both legs, and retry with a new room."""
         self._next.connection_lost(request, side)
 
     def abandon(self, request: Request, cause: str) -> None:
@@ -320,7 +322,7 @@ class TransportHooks(Hooks):
 
     @step
     def raised(self, write: Write) -> None:
-        """The fault ``write_error`` strikes in ``post``: fail the write."""
+        """The fault ``write_error`` occurs in ``post``: fail the write."""
         self._next.raised(write)
 
     def fail(self, write: Write) -> None:

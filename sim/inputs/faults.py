@@ -1,8 +1,8 @@
-"""Faults as data (``spec/faults.toml``), and the few effects that they are made of.
+"""Faults as data: the kinds in ``spec/faults.toml``, the entries of a schedule, and how a seed draws them.
 
-A `Fault` is one entry of a scenario's schedule. It begins at a time, or when a trace event matches its trigger,
-acts for ``for_s`` seconds and ends. It leaves the mark ``fault:<kind>`` when it really did something; a scenario
-whose fault never fired is a defect, and ``kvpoll run`` says so.
+A `Fault` begins at a time, or when a trace event matches its trigger, and lasts ``for_s`` seconds.
+``sim.simulator.injector`` applies it, and emits the mark ``fault:<kind>`` when it has an effect. A fault without any
+effect is a mistake in the scenario, which ``kvpoll run`` reports.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ FORMS: Final[dict[str, type]] = {
     "peer": str, "side": str, "stage": int, "count": int, "shift": int, "offset_s": complex, "message": str,
     "activity": str, "field": str, "value": object,
 }  # fmt: skip
-"""Parameters that are something else than a number that is not negative."""
+"""The type of each parameter that is not a non-negative number."""
 
 FOR_EVER_S: Final = 1e9
-"""How long a fault of a file lasts that does not say; such a fault ends with the hostile phase."""
+"""The duration of a fault without ``for_s``. Such a fault ends with the fault phase."""
 
 ACTIVITIES: Final = ("scheduler", "listener", "transfer")
 """What can be paused in a process while the rest of it runs."""
@@ -50,7 +50,14 @@ FAULTS_PATH = Path(__file__).parents[2] / "spec" / "faults.toml"
 
 @dataclass(frozen=True)
 class Kind:
-    """One kind of fault: what it says, which effect it has, what parameters it takes, how a seed draws it."""
+    """One kind of fault.
+
+    says: its description.
+    effect: one of ``EFFECT_NAMES``, or ``CONSULTED``.
+    parameters: name -> default, or "required".
+    severs: it makes its target unreachable.
+    draw: the targets and ranges from which a seed draws it.
+    """
 
     name: str
     says: str
@@ -61,7 +68,7 @@ class Kind:
 
     @property
     def forms(self) -> dict[str, type]:
-        """What each parameter can be."""
+        """The type of each parameter, for ``Source.require_forms``."""
         return {
             name: bool if isinstance(default, bool) else FORMS.get(name, float)
             for name, default in self.parameters.items()
@@ -88,7 +95,7 @@ class Fault:
 
 @functools.lru_cache(maxsize=1)
 def kinds() -> dict[str, Kind]:
-    """The fault vocabulary."""
+    """The fault kinds of ``spec/faults.toml``, by name."""
     source = Source(FAULTS_PATH)
     found = {}
     for name, entry in source.data["fault"].items():
@@ -121,7 +128,7 @@ def drawable(topology: Topology) -> list[Kind]:
 
 
 MOMENTS: Final = ("at_s", "after_s")
-"""Ranges that say when, not how much: they are always drawn from as a whole."""
+"""The parameters that are times and not strengths. They are always drawn from their whole range."""
 
 WHOLE: Final = (0.0, 1.0)
 
@@ -144,7 +151,7 @@ def draw_fault(
 
 
 def _value(rng: random.Random, value: Any, topology: Topology, part: tuple[float, float]) -> Any:
-    """A part of a range on both sides of zero is measured by distance from zero, on a drawn side."""
+    """Draw a parameter. In a range that spans zero, the sign is drawn and ``part`` selects the magnitude."""
     if value == "stage":
         return rng.randrange(topology.prefill.sizes.pp)
     if not isinstance(value, list):

@@ -1,7 +1,6 @@
-"""Scenario files: a cluster, a workload, faults and what must come of it, as readable text.
+"""Reads scenario files, which describe a cluster, a workload, faults and the expected results.
 
-A scenario reads like an incident report. It is checked completely before it runs; an error names file, line,
-cause and the nearest valid name.
+A scenario is validated completely before it runs. An error gives file, line, cause and the nearest valid name.
 """
 
 from __future__ import annotations
@@ -46,18 +45,20 @@ TOTAL = "total"
 """The key of a budget that bounds all kinds together."""
 
 ANY = "*"
-"""In an expectation: whatever else breaks."""
+"""In an expectation's ``follows``: any other invariant may be violated too."""
 
 SIDES = ("client", "prefill", "decode", "both")
 
 
 @dataclass(frozen=True)
 class Expectation:
-    """Under this profile exactly these invariants break, and these marks are seen.
+    """An ``[[expect]]`` entry: under ``profile``, exactly the invariants in ``violates`` are violated.
 
-    In a file `shows` lists what the race is about and `follows` what else breaks in its wake; both together are
-    ``violates``. Neither means that every invariant holds; `follows = ["*"]`, that anything else may break too.
-    label: a name under which --profile finds it.
+    shows: the invariants that the race is about.
+    violates: those, and the file's ``follows``, which break as a consequence. Empty means that all invariants hold; "*"
+        allows any others.
+    marks, causes: the marks and failure causes that must occur.
+    label: a name by which --profile selects this entry.
     """
 
     profile: Profile
@@ -68,16 +69,19 @@ class Expectation:
     label: str = ""
 
     def allows(self, invariant: str) -> bool:
-        """May this invariant break? L9 may follow any violation, because files of earlier releases cannot list it."""
+        """Whether this invariant may be violated. L9 may follow any violation, because older files cannot list it."""
         return invariant in self.violates or ANY in self.violates or (invariant == "L9" and bool(self.violates))
 
 
 @dataclass(frozen=True)
 class Timing:
-    """hostile_s: how long requests and faults come. grace_s: from the heal to the probes. probes: requests then.
+    """The ``[timing]`` table: the phases of a run, in simulated seconds.
 
-    quiet_s: after the last probe, with no traffic, before the cluster is surveyed. real_speed: how much faster than
-    the wall time may run where it is staged on real processes, so that the race is still one.
+    hostile_s: the duration of traffic and faults.
+    grace_s: the time from the end of the faults to the probes.
+    probes: the number of requests that then check for recovery.
+    quiet_s: the idle time between the last probe and the check for leaks.
+    real_speed: the largest speed-up over wall time at which the race still occurs on real processes.
     """
 
     hostile_s: float = 30.0
@@ -89,14 +93,20 @@ class Timing:
 
 @dataclass(frozen=True)
 class Scenario:
-    """One checked scenario file: ``source``, which says where what stands.
+    """A parsed and validated scenario file. See ``load_scenario`` and docs/scenarios.md.
 
-    profile: what it is played under when nobody says otherwise. defects: those that the file brings.
-    seed: added to the seed of a run, so that a file can name the chance it needs. requests: those that are listed.
-    budget: how many faults of which kind may come, and TOTAL of all: every order of them is explored, one is drawn for
-    a run. order: what happens, step by step (``sim/simulator/ordered.py``). analogue: how the scenario differs from its
-    upstream report, if it shares only the symptom. has_moves: the file is a counterexample of release 324105f, whose
-    moves only that release's models could play. model: optional behaviour of the engines.
+    workload: returns the requests, given a random generator and a duration in seconds.
+    source: the file, for errors with line numbers.
+    profile: the label of the default profile.
+    defects: the defects that the file defines.
+    seed: added to the seed of every run, so that a file can pin the random draws that it needs.
+    requests: the requests, if the file lists them.
+    budget: fault kind, or TOTAL -> the most faults that may occur. The explorer tries every interleaving of them; a
+        simulated run draws one schedule.
+    order: the steps of the run, if they are fixed (``sim/inputs/order.py``).
+    analogue: how the scenario differs from its upstream report, if it shares only the symptom.
+    has_moves: the file is a counterexample of release 324105f, which only that release's models could execute.
+    model: optional behaviour of the engines.
     """
 
     title: str
@@ -122,25 +132,27 @@ class Scenario:
 
     @property
     def digest(self) -> str:
-        """Identifies the file's text in traces."""
+        """A hash of the file's text, which identifies it in traces."""
         return hashlib.sha256(self.source.text.encode()).hexdigest()[:12]
 
     def as_adapter(self, name: str) -> Scenario:
         """This scenario with the settings of an engine adapter: "vllm" or "sglang". Raises BadInput.
 
-        What a file expects is true of its own settings. With others, only this remains: where the reference protocol
-        holds, it still does, and the same faults fire.
+        The file's expectations apply only to its own settings. Only one is kept: if all invariants hold under the
+        reference protocol, they still must, and the same faults must fire.
         """
         topology = self.topology.as_adapter(name)
         if topology == self.topology:
             return self
         if self.order:
-            told = f"an `order` names steps of its own settings, so it cannot run with adapter {name!r}"
-            raise self.source.error(("order",), f"{told}; leave the adapter out")
+            problem = f"an `order` names steps of its own settings, so it cannot run with adapter {name!r}"
+            raise self.source.error(("order",), f"{problem}; leave the adapter out")
         kept = [
-            Expectation(said.profile, (), (), tuple(mark for mark in said.marks if mark.startswith("fault:")), ())
-            for said in self.expectations
-            if said.profile.name == REFERENCE and not said.violates
+            Expectation(
+                expected.profile, (), (), tuple(mark for mark in expected.marks if mark.startswith("fault:")), ()
+            )
+            for expected in self.expectations
+            if expected.profile.name == REFERENCE and not expected.violates
         ]
         return dataclasses.replace(self, topology=topology, expectations=tuple(kept))
 
@@ -149,7 +161,9 @@ class Scenario:
         return profile.with_adapter(self.topology.adapter)
 
     def schedule(self, seed: int) -> tuple[Fault, ...]:
-        """The faults of a run: those of the file and, where it has a budget instead, as many as that allows, drawn."""
+        """The faults of a run: the file's list or, if it has a budget instead, the most that it allows,
+        drawn by seed.
+        """
         if self.faults or self.order or not self.budget:
             return self.faults
         rng, known = random.Random(f"{seed}/budget"), kinds()
@@ -159,21 +173,23 @@ class Scenario:
 
     def profile_named(self, name: str) -> str:
         """The profile that --profile means: that of the expectation with this label, or else ``name`` itself."""
-        is_plain = any(said.profile.name == name for said in self.expectations)
-        return next((said.profile.name for said in self.expectations if said.label == name and not is_plain), name)
+        is_plain = any(expected.profile.name == name for expected in self.expectations)
+        return next(
+            (expected.profile.name for expected in self.expectations if expected.label == name and not is_plain), name
+        )
 
     def mechanisms(self, profile: Profile, faults: Iterable[Fault]) -> list[str]:
-        """The optional mechanisms of a run with this profile and these faults, by the names that ask for them."""
+        """The settings, faults and hooks of a run that need the optional mechanisms. Empty if it needs none."""
         decided = [f"{name}={profile[name]}" for name in profile.engine_changes]
-        struck = [each.kind.name for each in faults if each.kind.name in engine_kinds()]
-        return [*(f"hooks ({name})" for name in profile.hooks), *self.model.in_use, *decided, *struck]
+        engine_faults = [each.kind.name for each in faults if each.kind.name in engine_kinds()]
+        return [*(f"hooks ({name})" for name in profile.hooks), *self.model.in_use, *decided, *engine_faults]
 
     def require_plain(self, profile: Profile, what: str, has_pull: bool = False) -> None:
-        """Raises BadInput if optional mechanisms are in use, which ``what`` does not have, except perhaps pull."""
-        had = PULL_SETTINGS if has_pull and profile["transfer"] == "pull" else ()
-        if used := [each for each in self.mechanisms(profile, self.faults) if each.partition("=")[0] not in had]:
-            told = f"{what} does not support {', '.join(dict.fromkeys(used))}"
-            raise self.source.error((), f"{told}; only timed simulation does, so use plain `kvpoll run`")
+        """Raise BadInput if the run needs optional mechanisms, which ``what`` lacks. has_pull: it does support pull."""
+        supported = PULL_SETTINGS if has_pull and profile["transfer"] == "pull" else ()
+        if used := [each for each in self.mechanisms(profile, self.faults) if each.partition("=")[0] not in supported]:
+            problem = f"{what} does not support {', '.join(dict.fromkeys(used))}"
+            raise self.source.error((), f"{problem}; only timed simulation does, so use plain `kvpoll run`")
 
     def check_topology(self, profile: Profile, faults: Iterable[Fault]) -> None:
         """Raises BadInput if the mechanisms in use cannot run on this topology."""
@@ -182,12 +198,12 @@ class Scenario:
             raise self.source.error(("topology",), f"cannot simulate {used[0]} on this topology: {problem}")
 
     def expectation(self, profile: str) -> Expectation | None:
-        """What the file says of the profile of that name."""
-        return next((said for said in self.expectations if said.profile.name == profile), None)
+        """The file's expectation for the profile with that label, or None."""
+        return next((expected for expected in self.expectations if expected.profile.name == profile), None)
 
 
 def find(name: str) -> Path:
-    """The path of a scenario given as a path or as the name of one that comes with kvpoll. Raises BadInput."""
+    """The path of a scenario, given a path or the name of a bundled one. Raises BadInput for an unknown name."""
     path = Path(name)
     if path.suffix == ".toml" or path.is_file():
         return path
@@ -198,16 +214,24 @@ def find(name: str) -> Path:
 
 
 def names_available(kind: str = "") -> list[str]:
-    """The scenarios that come with kvpoll: races, "small" ones of which every order can be explored, "engines",
-    incidents that can be staged on the servers of a real engine, "up", clusters to watch, "field", the races of
-    public reports beyond those of the demo, "pull", small ones for the pull protocol, or "production", large topologies
-    for campaigns.
+    """The sorted names of the bundled scenarios of one ``kind``:
+
+    "": the main scenario and the races of the demo.
+    "small": scenarios that are small enough to explore exhaustively.
+    "engines": incidents that can be staged on the servers of a real engine.
+    "up": clusters to watch with `kvpoll up`.
+    "field": further races from public reports.
+    "pull": small scenarios for the pull protocol.
+    "production": large topologies for campaigns.
     """
     return sorted(path.stem for path in (SCENARIOS / kind).glob("*.toml"))
 
 
 def load_scenario(path: Path, protocol: Protocol) -> Scenario:
-    """Read and check one scenario file. Raises BadInput."""
+    """Read and validate a scenario file of any release. Raises BadInput with the file and line of a mistake.
+
+    protocol: supplies the valid profiles, defects and invariants; see ``kvpoll.spec.protocol.load``.
+    """
     return parse_scenario(Source(path), protocol, path.stem)
 
 
@@ -221,10 +245,10 @@ def parse_scenario(source: Source, protocol: Protocol, name: str) -> Scenario:
     shipped = protocol.defects
     protocol = protocol.with_defects([protocol.read_defect(source, ("defect", own)) for own in data.get("defect", {})])
     expected = data.get("expect", ())
-    for index, said in enumerate(expected):
-        source.require_forms(("expect", index), said, EXPECTATION, ("profile",), "an expectation")
+    for index, table in enumerate(expected):
+        source.require_forms(("expect", index), table, EXPECTATION, ("profile",), "an expectation")
     labels = [data.get("profile", REFERENCE)]
-    labels += [labelled(said["profile"], said.get("defects", ())) for said in expected]
+    labels += [labelled(table["profile"], table.get("defects", ())) for table in expected]
     protocol = knowing(protocol, labels, Path(source.name).parent)
     with source.blames(("profile",)):
         profile = protocol.sound(protocol.profile(labels[0], topology.adapter)).name
@@ -244,7 +268,7 @@ def parse_scenario(source: Source, protocol: Protocol, name: str) -> Scenario:
         workload=workload,
         faults=faults,
         expectations=tuple(
-            _expectation(source, ("expect", n), said, protocol, topology.adapter) for n, said in enumerate(expected)
+            _expectation(source, ("expect", n), table, protocol, topology.adapter) for n, table in enumerate(expected)
         ),
         profile=profile,
         defects=tuple(defect for name, defect in protocol.defects.items() if name not in shipped),
@@ -269,7 +293,7 @@ EXPECTATION: Final = {
 
 
 def _scalars(kind: type[Any]) -> dict[str, type]:
-    """The plain fields of a dataclass, and what each can be: what its default is."""
+    """The scalar fields of a dataclass, each with the type of its default."""
     fields = dataclasses.fields(kind)
     return {field.name: type(field.default) for field in fields if isinstance(field.default, bool | int | float | str)}
 
@@ -278,14 +302,14 @@ def _order(source: Source, topology: Topology) -> tuple[str, ...]:
     lines, nodes = tuple(source.data.get("order", ())), _nodes(topology)
     for index, line in enumerate(lines):
         if not is_known(line):
-            told = f"unknown step {line!r}; sim/inputs/order.py lists the valid forms"
-            raise source.error(("order", index), told)
+            problem = f"unknown step {line!r}; sim/inputs/order.py lists the valid forms"
+            raise source.error(("order", index), problem)
         source.require_known(("order", index), re.findall(r"\b[BDP]\d+(?:/\w+)*", line), nodes, "node")
     return lines
 
 
 def _budget(source: Source, faults: tuple[Fault, ...], topology: Topology, requests: int) -> dict[str, int]:
-    """The table [faults]; without one, each fault of the file may come once. What can never come is refused."""
+    """The table [faults], or without one each listed fault once. Raises BadInput for a fault that cannot occur."""
     entry = source.data.get("faults")
     if entry is None:
         found = dict(Counter(fault.kind.name for fault in faults))
@@ -396,7 +420,7 @@ def _fault(source: Source, index: int, entry: Mapping[str, Any], protocol: Proto
 
 
 def _check_message(source: Source, place: Place, parameters: Mapping[str, Any]) -> None:
-    """The parameters ``message``, ``field`` and ``value`` of a fault name something that exists."""
+    """Raise BadInput unless a fault's ``message``, ``field`` and ``value`` are valid together."""
     known = tuple(FIELDS) if "field" in parameters else MESSAGES
     meant = [name for name in known if name.startswith(parameters.get("message", ""))]
     if not meant:
@@ -411,7 +435,7 @@ def _check_message(source: Source, place: Place, parameters: Mapping[str, Any]) 
 
 
 def _kind(source: Source, place: Place, entry: Mapping[str, Any], valid: Iterable[str], what: str) -> str:
-    """Which of the ``valid`` kinds of such a thing an entry is."""
+    """The ``kind`` of an entry. Raises BadInput unless it is one of ``valid``."""
     if "kind" not in entry:
         raise source.error(place, f"a {what} is missing `kind`")
     source.require_known((*place, "kind"), [str(entry["kind"])], valid, what)
@@ -419,7 +443,7 @@ def _kind(source: Source, place: Place, entry: Mapping[str, Any], valid: Iterabl
 
 
 def _require_victim(source: Source, place: Place, kind: Kind, target: str, parameters: Mapping[str, Any]) -> None:
-    """A fault of servers, engines or writers needs one of them as its target."""
+    """Raise BadInput unless the target is a node of the kind that the fault acts on."""
     wanted, what = VICTIMS.get(kind.draw.get("target", ""), (target[0], ""))
     if kind.name in engine_kinds() or kind.effect == "lose_messages":
         wanted, what = SIDES_STRUCK.get(parameters.get("activity", kind.name), ("PD*", "an engine or rank (P0, D0)"))
@@ -433,7 +457,7 @@ SIDES_STRUCK: Final = {
     "message_field": ("PDR*", "an engine, a rank or the router (P0, D0, R)"),
     **dict.fromkeys(("rejection", "cache_eviction"), ("D*", "a decode node (D0)")),
 }
-"""The targets of faults of engines, by kind or by paused activity, where they are not just any ranks."""
+"""Engine fault or paused activity -> the first letters of its valid targets, and their name in errors."""
 
 VICTIMS: Final = {
     "server": ("B", "a bootstrap server (B0)"),
@@ -441,17 +465,17 @@ VICTIMS: Final = {
     "prefill_engine": ("PR", "a prefill node (P0)"),
     "prefill_rank": ("P*", "a prefill node (P0)"),
 }
-"""First letters of the nodes that a fault can strike, by what a seed draws for it, and how they are called."""
+"""A kind's drawn target -> the first letters of its valid targets, and their name in errors."""
 
 
 def _nodes(topology: Topology) -> set[str]:
-    """All that a fault can name: processes, and whatever stands between an engine and its ranks."""
+    """Every name that a fault can target: "*", processes, and prefixes of rank names such as P0/dp1."""
     above = {rank[:end] for rank in topology.ranks for end in range(len(rank)) if rank[end] == "/"}
     return {"*", *topology.processes, *above}
 
 
 def knowing(protocol: Protocol, labels: Iterable[str], folder: Path) -> Protocol:
-    """The protocol, knowing those defects of these profiles too that lie as NAME.toml in the folder."""
+    """The protocol with the unknown defects of these labels loaded from NAME.toml in ``folder``, where that exists."""
     names = {change for label in labels for change in changes_of(label)} - protocol.defects.keys()
     files = [folder / f"{name}.toml" for name in sorted(names)]
     return protocol.with_files([str(file) for file in files if file.is_file()])
@@ -530,7 +554,7 @@ def _require_token_limit(source: Source, place: Place, entry: Mapping[str, Any])
 
 
 def _listed(source: Source, entries: list[Mapping[str, Any]]) -> Callable[[random.Random, float], list[Arrival]]:
-    """Requests one by one."""
+    """The workload of a file that lists its requests."""
     arrivals = []
     for index, entry in enumerate(entries):
         place = ("workload", "requests", index)

@@ -1,7 +1,6 @@
-"""Writing scenarios: a run in which nothing is drawn any more, as the data of a scenario file and as its text.
+"""Converts between the text of a scenario file and its data as a dictionary.
 
-Whoever changes runs (``kvpoll shrink``) or makes them up (a stateful test) works on this data. Its text, read again, is
-the same run.
+The shrinker and the stateful tests edit or generate this data. Writing it and reading it back gives the same run.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ from kvpoll.spec.source import Source
 WIDTH = 116
 
 Document = dict[str, Any]
-"""What a scenario file says, as TOML gives it."""
+"""The content of a scenario file as parsed TOML."""
 
 
 def fault_entry(fault: Fault) -> dict[str, Any]:
@@ -37,7 +36,7 @@ def fault_entry(fault: Fault) -> dict[str, Any]:
 
 
 def read(document: Document, protocol: Protocol, name: str = "case") -> Scenario:
-    """The scenario that a document is the file of; the defects that it brings may be known already. Raises BadInput."""
+    """Validate a document as a scenario. Its own defects replace known ones of the same name. Raises BadInput."""
     known = {key: defect for key, defect in protocol.defects.items() if key not in document.get("defect", ())}
     protocol = dataclasses.replace(protocol, defects=known)
     return parse_scenario(Source(f"{name}.toml", write(document)), protocol, name)
@@ -51,6 +50,6 @@ def write(document: Document, remarks: Iterable[str] = ()) -> str:
 
 
 def _wrapped(remark: str) -> list[str]:
-    """A remark that is set in is a command, and stays on one line."""
+    """Wrap a comment. An indented one is a command, and stays on one line."""
     whole = remark.startswith(" ")
     return [remark] if whole else textwrap.wrap(remark, WIDTH, break_long_words=False, break_on_hyphens=False)

@@ -1,4 +1,4 @@
-"""The cluster of a scenario: engines, their ranks, and the numbers that make time pass in them."""
+"""The cluster of a scenario: its engines and ranks, their speeds, and the guarantees of its transport."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from kvpoll.statemachine.ranks.engine import EngineShape
 from kvpoll.statemachine.ranks.host import Plan, replica_names
 
 WITHOUT_AGENTS: Final = {"fences_writes": False, "drops_writes": False}
-"""What a preset means where it does not name these."""
+"""The values of these fields for a transport preset that does not set them."""
 
 _AGENTS: Final = {"refuses_writes": False, "proves_exit": False, "settles_writes": False, "drops_writes": True}
 TRANSPORTS: Final[dict[str, dict[str, bool]]] = {
@@ -35,7 +35,7 @@ No preset has the proof by file lock on a shared host, which assumes that bytes 
 """
 
 SERIALS: Final[dict[str, Any]] = {"numbers_messages": True, "stall_s": 0.0}
-"""The channels of real ranks."""
+"""The settings that make simulated channels behave like those of real ranks."""
 
 STEPS_PER_STALL: Final = 4
 """How many scheduler steps may lie between two signs of progress of a healthy request."""
@@ -45,28 +45,36 @@ CHOICES: Final = {
     "dispatch": ("concurrent", "prefill_first"),
     "scheduler": ("batch", "direct"),
 }
-"""The values of a topology's fields that are names."""
+"""The valid values of the topology's fields that take a name."""
 
 
 @dataclass(frozen=True)
 class Topology:
-    """Prefill and decode engines and what joins them.
+    """The ``[topology]`` table: the prefill and decode engines and the network between them.
 
-    page_tokens: tokens a page holds. kv_bytes_per_token: over all layers and ranks (70,272 is DeepSeek-V3's MLA).
-    chunk_tokens: chunked prefill. link_bytes_per_s: one rank's network card. latency_s: one-way message latency,
-    to which up to `jitter` times as much is drawn for every message; without jitter messages arrive as they left.
-    dp_attention: data-parallel attention (True) or plain replicas. load_balance: how prefill's controller picks
-    a DP rank: "follow_bootstrap_room", "total_requests" or "total_tokens". dispatch: the router sends both legs at once
-    (SGLang), or decode's when prefill has answered (vLLM). scheduler: the engines' model, see ``sim/schedulers``.
-    counts_attempts: engines pass attempt numbers to their ranks. adapter: the engine adapter whose timeouts and limits
-    apply (``as_adapter``), or "". groups: the model's cache groups beside its attention cache.
-    apply (``as_adapter``), or "". numbers_messages: serials reveal every lost control message; without them only a
-    broken connection does. stall_s: raises the bound of L9 and R1, for a loss that only a timeout ends.
+    page_tokens: the tokens in a KV page.
+    kv_bytes_per_token: over all layers and ranks (70,272 is DeepSeek-V3's MLA).
+    chunk_tokens: the size of a prefill chunk.
+    link_bytes_per_s: the bandwidth of one rank's network card.
+    latency_s, jitter: the one-way latency of a message, to which a random share of up to ``jitter`` times as much is
+        added. Without jitter, messages arrive in the order in which they were sent.
+    dp_attention: data-parallel attention (True) or plain replicas.
+    load_balance: how prefill picks a DP rank: "follow_bootstrap_room", "total_requests" or "total_tokens".
+    dispatch: "concurrent" sends both legs at once (SGLang); "prefill_first" waits for prefill's response (vLLM).
+    scheduler: "batch" or "direct"; see ``sim/schedulers``.
+    counts_attempts: the engines pass attempt numbers to their ranks.
+    adapter: the engine adapter whose timeouts and limits apply (``as_adapter``), or "".
+    groups: the model's cache groups beside its attention cache.
+    numbers_messages: serials reveal every lost control message; without them only a broken connection does.
+    stall_s: raises the bound of L9 and R1, for a loss that only a timeout ends.
 
-    What the transport can prove (``TRANSPORTS``): refuses_writes: decode places the bytes, and can refuse them.
-    proves_exit: a rank can observe that a peer's process is gone. settles_writes: a write that was cut off is
-    eventually confirmed to have ended. fences_writes: decode can close a generation of its transport. drops_writes:
-    prefill can stop a write that was cut off from reading its pages, by destroying its own agent.
+    The guarantees of the transport, which ``TRANSPORTS`` has presets for:
+
+    refuses_writes: decode places the bytes itself, and can refuse them.
+    proves_exit: a rank can observe that a peer's process is gone.
+    settles_writes: a write that was cut off is eventually confirmed to have ended.
+    fences_writes: decode can close a generation of its transport.
+    drops_writes: prefill can stop a write that was cut off from reading its pages, by destroying its own agent.
     """
 
     prefill: EngineShape = field(default_factory=EngineShape)
@@ -131,16 +139,16 @@ class Topology:
 
     @property
     def processes(self) -> set[str]:
-        """All that events name: router, bootstrap servers, engines, ranks."""
+        """Every node name that events can have: router, bootstrap servers, engines and ranks."""
         servers = (f"B{number}" for number in range(self.prefill.count))
         return {"R", *servers, *self.ranks, *(rank.partition("/")[0] for rank in self.ranks)}
 
     def mapping(self, decode_tp: int) -> Mapping:
-        """Whom the decode rank with this TP index contacts."""
+        """The prefill ranks that the decode rank with this TP index contacts."""
         return map_ranks(self.prefill.sizes, self.decode.sizes, decode_tp, self.mla)
 
     def check(self) -> str | None:
-        """Why this cluster cannot exist, or None."""
+        """Why this topology is invalid, or None."""
         try:
             for tp in range(self.decode.sizes.tp):
                 self.mapping(tp)

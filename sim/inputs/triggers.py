@@ -19,13 +19,13 @@ from kvpoll.statemachine.ranks.sender import Sender
 KIND_NAMES: Final[dict[Any, str]] = {
     bool: "true or false", str: "text in quotes", int: "an integer", float: "a number",
 }  # fmt: skip
-"""What values of a file are called."""
+"""The names of value types in error messages."""
 
 ROLES: Final = {"P": "sender", "D": "receiver"}
-"""Whose rooms are of which role."""
+"""The role of the rooms on each side."""
 
 UNSENT: Final = {"P": Sender.MESSAGES.keys() - Receiver.MESSAGES, "D": Receiver.MESSAGES.keys() - Sender.MESSAGES}
-"""What a side is told by the other one, and never says itself."""
+"""The messages that each side only receives and never sends."""
 
 NODES: Final = ("node", "to", "sender", "peer", "server", "target")
 """Fields that name a process."""
@@ -34,7 +34,7 @@ NODES: Final = ("node", "to", "sender", "peer", "server", "target")
 def check_trigger(
     source: Source, path: tuple[str | int, ...], trigger: Mapping[str, Any], protocol: Protocol, topology: Topology
 ) -> None:
-    """Can an event of this cluster ever have these values? Raises BadInput with the nearest value that one can have."""
+    """Raise BadInput, with the nearest valid value, unless an event of this cluster can match the trigger."""
     event = trigger.get("event")
     if event is None:
         raise source.error(path, "a trigger needs `event`")
@@ -76,7 +76,7 @@ def _check_value(
 
 
 def _words(protocol: Protocol, topology: Topology, roles: Collection[str]) -> dict[str, Collection[str]]:
-    """Field -> all that it can say, where that is known before a run; of rooms of these roles."""
+    """Event field -> its possible values, where they are known before a run, for rooms of these roles."""
     rooms = [protocol.profile(REFERENCE).roles[role] for role in roles]
     polls = {state for role in rooms for state in role.states}
     leases = {lease for role in rooms for lease in role.leases}

@@ -1,13 +1,12 @@
-"""Who asks, when, and for how much: the arrivals that a simulated deployment has to serve.
+"""Workloads: the arrival times and lengths of the requests that a simulated cluster serves.
 
-A workload is a list of `Arrival` in order of time. It comes from one of three places: a Poisson process
-(`poisson`), a model fitted to a recorded hour (`synthetic`), or a recorded workload in a public format
-(`WorkloadFile`). All randomness comes from the `random.Random` that
-the caller passes, drawn in order of time: the same seed gives the same list, and a longer run of the same
-seed begins with the shorter one.
+A workload is a list of `Arrival` in order of time. It comes from one of three places: a Poisson process (`poisson`), a
+model fitted to a recorded hour (`synthetic`), or a recorded workload in a public format (`WorkloadFile`). All
+randomness comes from the `random.Random` that the caller passes, drawn in order of time: the same seed gives the same
+list, and a longer run of the same seed begins with the shorter one.
 
-What it does not say: which prompts share a prefix. A trace's ``hash_ids`` are ignored, since
-the transfer protocol moves pages whatever they hold.
+Shared prefixes are not modeled. A trace's ``hash_ids`` are ignored, since the transfer protocol moves pages whatever
+they hold.
 """
 
 from __future__ import annotations
@@ -35,10 +34,9 @@ REQUESTS_MAX: Final = 1_000_000
 
 
 class Arrival(NamedTuple):
-    """One request: seconds since the start, prompt length, length of the answer (tokens, both >= 1).
+    """One request: its arrival in seconds since the start, and the tokens of its prompt and output (both >= 1).
 
-    room: the number of the room that it uses; None lets the router draw one. leaves_at_s: when its client goes away, if
-    it does.
+    room: its bootstrap room, or None to let the router draw one. leaves_at_s: when its client disconnects, if ever.
     """
 
     t: float
@@ -51,7 +49,7 @@ class Arrival(NamedTuple):
 # ---------------------------------------------------------------------------------------------- lengths
 
 Draw = Callable[[random.Random], int]
-"""A number of tokens from a random source."""
+"""Draws a number of tokens."""
 
 
 @dataclass(frozen=True)
@@ -125,8 +123,8 @@ def bursts(
 
 def _require_limit(requests: float, what: str) -> None:
     if requests > REQUESTS_MAX:
-        told = f"a run simulates at most {REQUESTS_MAX:,}; lower the rate or the duration"
-        raise BadInput(f"{what} are {requests:,.0f} requests, and {told}")
+        limit = f"a run simulates at most {REQUESTS_MAX:,}; lower the rate or the duration"
+        raise BadInput(f"{what} are {requests:,.0f} requests, and {limit}")
 
 
 def _times(rng: random.Random, rate_per_s: float, start_s: float, end_s: float) -> Iterator[float]:
@@ -196,10 +194,10 @@ def read_model(path: Path) -> Model:
 
 
 class Played(NamedTuple):
-    """The part of a workload file that a run plays.
+    """The part of a workload file that a run uses.
 
-    rows: all that the file has. from_first_row: time counts from the earliest row, not from 0. without_output: rows
-    with 0 output tokens, which are played with one. without_prompt: rows with 0 prompt tokens, which are skipped.
+    rows: the number of rows in the file. from_first_row: time counts from the earliest row, not from 0. without_output:
+    rows with 0 output tokens, which are played with one. without_prompt: rows with 0 prompt tokens, which are skipped.
     """
 
     arrivals: list[Arrival]

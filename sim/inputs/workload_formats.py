@@ -85,8 +85,8 @@ def read_requests(path: Path, time_unit: str | None = None) -> Requests:
         known = known or format_of(row)
         try:
             if known is None:
-                told = f"no time, prompt length and output length among the keys {', '.join(row)[:200]}"
-                raise ValueError(f"{told}; name them time_s, input_tokens and output_tokens")
+                problem = f"no time, prompt length and output length among the keys {', '.join(row)[:200]}"
+                raise ValueError(f"{problem}; name them time_s, input_tokens and output_tokens")
             found.times.append(clock.time_of(row, known.columns[0]))
             found.inputs.append(_tokens(row.get(known.columns[1]), "prompt length"))
             found.outputs.append(_tokens(row.get(known.columns[2]), "output length"))
@@ -97,8 +97,8 @@ def read_requests(path: Path, time_unit: str | None = None) -> Requests:
     if known is None:
         raise BadInput(f"{path}:1: the file has no rows; give a workload with one request a row")
     if clock.doubtful and not clock.has_decimal_comma:
-        told = f"the time {clock.doubtful!r} may have a decimal comma or a thousands separator"
-        raise BadInput(f"{path}: {told}; write times with a decimal point and no separator")
+        problem = f"the time {clock.doubtful!r} may have a decimal comma or a thousands separator"
+        raise BadInput(f"{path}: {problem}; write times with a decimal point and no separator")
     found.format = known.name
     found.unit, found.is_absolute = (DATES, True) if clock.has_dates else _unit(path, known, found.times, time_unit)
     return found
@@ -192,8 +192,8 @@ class _Clock:
             self.doubtful = value if is_doubtful else self.doubtful
             time = float(value.replace(".", "").replace(",", "."))
         if not 0 <= time < math.inf:
-            told = "a number from 0 on, or a date like 2024-05-10 09:00:01.5"
-            raise ValueError(f"the time must be {told}, got {str(value)[:40]!r}")
+            wanted = "a number from 0 on, or a date like 2024-05-10 09:00:01.5"
+            raise ValueError(f"the time must be {wanted}, got {str(value)[:40]!r}")
         if self.has_dates not in (None, is_date):
             raise ValueError(f"the time {str(value)[:40]!r} mixes dates and numbers; use one notation in all rows")
         self.has_dates = is_date

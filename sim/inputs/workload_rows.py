@@ -151,8 +151,8 @@ def _csv(path: Path, lines: Iterator[tuple[int, str]], separator: str) -> Iterat
             if cells == header or not any(map(str.strip, cells)):
                 continue  # concatenated files repeat their header
             if any(map(str.strip, cells[len(names) :])):
-                told = f"{len(cells)} cells for {len(names)} columns; quote the values that contain {separator!r}"
-                raise BadInput(f"{path}:{number}: {told}")
+                problem = f"{len(cells)} cells for {len(names)} columns; quote the values that contain {separator!r}"
+                raise BadInput(f"{path}:{number}: {problem}")
             yield number, dict(zip(names, cells, strict=False))
     except csv.Error as error:
         raise BadInput(f"{path}:{number}: not valid CSV: {error}; check its quotes") from None

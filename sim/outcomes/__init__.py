@@ -1,1 +1,1 @@
-"""What runs have found, as result objects, JSON records and text."""
+"""Presents what runs have found, as result objects, JSON records, scenario files and text."""

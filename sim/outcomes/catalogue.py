@@ -24,7 +24,7 @@ class Race(NamedTuple):
 
     @property
     def command(self) -> str:
-        """What runs it, with and without its defect."""
+        """The command that runs the race with and without its defect."""
         return f"kvpoll reproduce {self.name}"
 
     def matches(self, words: Sequence[str]) -> bool:
@@ -50,24 +50,24 @@ def races_of(profile: Profile, protocol: Protocol) -> list[Race]:
     return sorted(
         _race(scenario)
         for scenario in scenarios
-        if any(_has(profile, scenario, said, protocol) for said in scenario.expectations if said.shows)
+        if any(_has(profile, scenario, expected, protocol) for expected in scenario.expectations if expected.shows)
     )
 
 
-def _has(profile: Profile, scenario: Scenario, said: Expectation, protocol: Protocol) -> bool:
+def _has(profile: Profile, scenario: Scenario, expected: Expectation, protocol: Protocol) -> bool:
     """Whether the profile has the defects with which an expectation shows its race.
 
     A release can fix one of them in part, and an expectation for a whole release does not say which of its defects
     matter. So if the profile lacks some that its base has, the scenario is run with what the profile has instead.
     """
-    had, shown = _defects(profile), _defects(said.profile)
+    had, shown = _defects(profile), _defects(expected.profile)
     base = _defects(protocol.profiles[profile.base or REFERENCE])
     if shown <= had or not shown <= had | base:
         return shown <= had
     defects = [defect.name for defect in profile.defects if defect.name in shown or defect.name not in base]
-    changes = [f"{name}={value}" for name, value in said.profile.chosen.items()]
+    changes = [f"{name}={value}" for name, value in expected.profile.chosen.items()]
     outcome = prepare(Plan(scenario.name, REFERENCE, changes, defects, faults="scenario")).run(0)()
-    return set(said.shows) <= outcome.violations.keys()
+    return set(expected.shows) <= outcome.violations.keys()
 
 
 def _defects(profile: Profile) -> set[str]:
@@ -75,6 +75,6 @@ def _defects(profile: Profile) -> set[str]:
 
 
 def _race(scenario: Scenario) -> Race:
-    shown = dict.fromkeys(name for said in scenario.expectations for name in said.shows)
+    shown = dict.fromkeys(name for expected in scenario.expectations for name in expected.shows)
     cause = " ".join(scenario.story.split())
     return Race(scenario.name, scenario.upstream or "", scenario.title, cause, tuple(shown), scenario.analogue)

@@ -143,7 +143,7 @@ class ExploreResult:
 
     @property
     def unchecked(self) -> Mapping[str, str]:
-        """The invariants about which this search says nothing, each with the reason."""
+        """Invariant id -> why this search could not check it."""
         return self.explored.unjudged
 
     @property

@@ -13,7 +13,7 @@ from kvpoll.spec.trace import Violated
 
 
 def deviations(outcome: Outcome, said: Expectation) -> list[str]:
-    """How an outcome differs from what its scenario says: a sentence each, none when it is as expected."""
+    """How an outcome differs from the expectation ``said``, one sentence each. Empty if it is as expected."""
     seen, wanted = set(outcome.violations), set(said.violates)
     unseen = [mark for mark in said.marks if not outcome.marks.get(mark)]
     causes = [cause for cause in said.causes if not outcome.causes.get(cause)]
@@ -53,7 +53,7 @@ def in_order(outcome: Outcome, said: Expectation | None) -> tuple[list[str], lis
 
 def as_object(outcome: Outcome, said: Expectation | None) -> dict[str, Any]:
     """An outcome as one JSON object. Wall-clock times apart, the same seed gives the same object."""
-    judged = (
+    compared = (
         {} if said is None else {"as_expected": not deviations(outcome, said), "deviations": deviations(outcome, said)}
     )
     return {
@@ -62,7 +62,7 @@ def as_object(outcome: Outcome, said: Expectation | None) -> dict[str, Any]:
         "seed": outcome.seed,
         "verdict": "holds" if outcome.holds else "breaks",
         "interrupted": outcome.interrupted,
-        **judged,
+        **compared,
         "violations": violation_objects(outcome.violations, outcome.counts),
         "faults": [fault_object(fault, outcome) for fault in by_time(outcome.faults)],
         "requests": outcome.requests,

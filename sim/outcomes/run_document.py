@@ -16,7 +16,7 @@ from kvpoll.statemachine.mapping import Sizes
 
 
 def document_of(run: Run) -> Document:
-    """The file of a run: every request and every fault that its seed draws, by name."""
+    """The scenario data of a run, listing every request and fault that its seed draws."""
     scenario, seed = run.scenario, run.scenario.seed + int(run.seed)
     arrivals = run.arrivals
     if arrivals is None:
@@ -47,7 +47,7 @@ def _topology(topology: Topology) -> dict[str, Any]:
 
 
 def _changed(value: Any, plain: Any = None) -> dict[str, Any]:
-    """The fields of a dataclass that are not as they are anyway; parallel sizes stand among those of their engine."""
+    """The fields of a dataclass that differ from ``plain`` or the defaults. Parallel sizes are flattened."""
     plain, found = plain or type(value)(), dict[str, Any]()
     for name in (each.name for each in dataclasses.fields(value)):
         now = getattr(value, name)
@@ -68,7 +68,7 @@ def _request(arrival: Arrival) -> dict[str, Any]:
 
 
 def expected_of(outcome: Outcome, about: str = "") -> dict[str, Any]:
-    """What a file must expect of a run that came out so. about: the invariant that it is written for."""
+    """The ``[[expect]]`` table that matches an outcome. about: the invariant that the scenario is meant to show."""
     shows, follows = ({about} & outcome.violations.keys(), outcome.violations.keys() - {about})
     marks = {mark for mark in outcome.marks if mark.startswith("fault:")}
     names = {"shows": sorted(shows), "follows": sorted(follows), "marks": sorted(marks)}

@@ -32,7 +32,7 @@ class BlockPool:
         self.loads.add(own, [own], self._pages_free(own))
 
     def report(self) -> PinReport:
-        """What this rank has to tell the scheduler."""
+        """The loads that this rank asks the scheduler to pin and unpin."""
         self.loads.unpin_free(self._pages_free)
         return self.loads.report()
 

@@ -112,7 +112,7 @@ class DecodeScheduler(Scheduler):
     # -- the scheduler loop: rest, begin, exchange, turn, and again
 
     def _rest(self) -> None:
-        """The loop stands still until a turn is wanted."""
+        """Sleep until the group needs another turn."""
         if not self.rank.stopped:
             self.turns.rest(self.index, self._wake)
 
@@ -124,7 +124,7 @@ class DecodeScheduler(Scheduler):
             self.host.after(self.host.jitter(self.node, pause_s, 0.5, 1.5), self.begin_turn)
 
     def begin_turn(self) -> None:
-        """Say what this rank has, unless the scheduler stands still in a call."""
+        """Contribute this rank's polls and free memory to the turn, unless the scheduler is blocked or paused."""
         if self.rank.stopped or self.rank.finder.blocks(self.begin_turn):
             return
         if self.pauses:
@@ -142,13 +142,13 @@ class DecodeScheduler(Scheduler):
 
     def turn(self, commands: Commands, reports: dict[str, Report], memory: Memory) -> None:
         if commands:
-            self._obey(commands)
+            self._apply_commands(commands)
         if self.waiting:
             self._decide(reports)
         self._admit(reports, memory)
         self._rest()
 
-    def _obey(self, commands: Commands) -> None:
+    def _apply_commands(self, commands: Commands) -> None:
         for command in commands:
             if command[0] == "open":
                 self._open(command[1])
@@ -166,7 +166,7 @@ class DecodeScheduler(Scheduler):
     def _abort(self, job: Job, cause: str) -> None:
         if job.state.state == "Running":
             self._end_running(job, "DropAgreed")
-            self.report_failure(job.request, cause)  # which is no news to a client that has its first token
+            self.report_failure(job.request, cause)  # ignored if the client already has its first token
         else:
             job.aborted = job.aborted or cause
             self.rank.abort(job.own.pair, cause)
@@ -212,19 +212,21 @@ class DecodeScheduler(Scheduler):
             if (decision := decide_decode(rid, job.state[0], job.aborted, reports.get(rid))) is not None:
                 decisions.append(decision)
         for decision in decisions:
-            self._tell_decision(decision.rid, decision.outcome)
+            self._trace_decision(decision.rid, decision.outcome)
             job = self.jobs[decision.rid]
             if decision.outcome == "drop":
                 self._drop(job, decision.cause or "failed")
             else:
                 self._commit(job)
 
-    def _tell_decision(self, rid: str, outcome: str) -> None:
+    def _trace_decision(self, rid: str, outcome: str) -> None:
         if self.collectives.size > 1:
             self.host.emit(Decided(self.host.now, self.node, self.group.name, rid, outcome))
 
     def _admit(self, reports: dict[str, Report], memory: Memory) -> None:
-        """Grant memory in order of arrival, by the tightest rank; the first that does not fit holds the rest."""
+        """Grant memory in arrival order, within the smallest rank's. The first request that does not fit blocks the
+        rest.
+        """
         for rid, job in [*self.waiting.items()]:
             if job.state[0] != "Preallocation":
                 continue
@@ -236,7 +238,7 @@ class DecodeScheduler(Scheduler):
                 self.host.mark(self.node, "decode_memory_full")
                 break
             memory = memory.less(needed)
-            self._tell_decision(rid, "admit")
+            self._trace_decision(rid, "admit")
             self._grant(job, needed)
             if self.rank.stopped:
                 break
@@ -263,7 +265,7 @@ class DecodeScheduler(Scheduler):
         self.report_failure(job.request, cause)
 
     def report_failure(self, request: Request, cause: str) -> None:
-        """The leader tells the router."""
+        """Send a failure to the router, from the first rank only."""
         if self.index == 0:
             self.host.leg_answered(self.node, request, "decode", cause)
 

@@ -1,8 +1,8 @@
 """Ranks that run in lockstep: collectives that really block, and schedulers that cost nothing when idle.
 
 A scheduler loop that turns without anything new to see changes nothing, so those turns are skipped: a rank rests until
-something wakes its group, then acts at its own next loop boundary. Boundaries differ by rank (``skew``), which is where
-drift comes from; nobody ticks.
+something wakes its group, then acts at its own next loop boundary. Boundaries differ by rank (``skew``), which makes
+the ranks drift apart; there is no periodic tick.
 """
 
 from __future__ import annotations
@@ -54,11 +54,11 @@ class Collectives:
 
     @property
     def is_open(self) -> bool:
-        """Does a rank wait in one for the others?"""
+        """Whether a rank is waiting in a collective for the others."""
         return bool(self._open)
 
     def settle(self) -> None:
-        """Where ranks are put away between two steps: who has met nobody late begins to count anew."""
+        """Reset the sequence numbers if all ranks are level, so that the explorer can merge equal states."""
         if not self._open and min(self._next) == max(self._next):
             self._next = [0] * self.size
 
@@ -68,10 +68,10 @@ class Collectives:
 
 
 class Turns:
-    """The turns that the ranks of one group take together, asleep while there is nothing to see.
+    """The scheduler iterations ("turns") that the ranks of one group take together. They sleep while nothing changes.
 
-    Every rank takes every turn, so that their collectives pair up; who is early waits in the collective. What is kept
-    is how many turns each rank still owes.
+    Every rank takes every turn, so that their collectives pair up; an early rank waits in the collective. The state is
+    the number of turns that each rank still owes.
     """
 
     def __init__(self, host: Host, size: int = 1) -> None:
@@ -80,7 +80,7 @@ class Turns:
         self._resting: list[Callable[[], None] | None] = [None] * size
 
     def wake(self) -> None:
-        """Something changed: one more turn for everybody, after any that a rank has already begun."""
+        """Request one more turn of every rank, after any that a rank has already begun."""
         if 0 in self._owed:
             self._one_more()
 

@@ -18,16 +18,19 @@ RowOwner = tuple[Pair | None, str | None]
 
 
 class Placed(NamedTuple):
-    """What one write has put into these pages: the tag of the first, which is that of all."""
+    """The pages that one write has filled, with the tag that describes them."""
 
     tag: PageTag
     pages: tuple[int, ...]
 
 
 class KVMemory(Pool):
-    """contents: what each prefill rank has written last to each page, whoever owned it. That is how a stale or foreign
-    write shows as wrong data. fail_next: each entry makes one allocation fail, and is called when it does.
-    cache: its further groups, if any. ``size``, ``free`` and ``held`` count only the attention pages.
+    """The KV page allocator of one rank, which also tracks what each page holds.
+
+    contents: what each prefill rank last wrote to each page, regardless of its owner. This makes a stale or foreign
+        write visible as wrong data.
+    fail_next: each entry makes one allocation fail, and is called when it does.
+    cache: the further cache groups, if any. ``size``, ``free`` and ``held`` count only the attention pages.
     """
 
     cache: RankCache | None = None
@@ -71,7 +74,7 @@ class KVMemory(Pool):
         """The forward pass has filled these source pages. No-op: only real memory has bytes to write."""
 
     def place(self, source: str, pair: Pair, chunk: int, first: int, pages: tuple[int, ...]) -> None:
-        """Bytes of a prompt arrive, from its page ``first`` on, whoever owns these pages now."""
+        """Record a write of a prompt's pages from ``first`` on, regardless of who owns the target pages now."""
         placed = tuple.__new__(Placed, (tuple.__new__(PageTag, (pair, source, first, chunk, len(pages))), pages))
         self.contents.setdefault(source, {}).update(zip(pages, repeat(placed)))
 
@@ -86,15 +89,15 @@ class KVMemory(Pool):
 
     def read(self, pages: tuple[int, ...], sources: tuple[str, ...]) -> Contents:
         """What these pages hold from each prefill rank that should have written its share of them."""
-        return {name: tuple(_told(self.contents.get(name, {}), pages)) for name in sources}
+        return {name: tuple(_tags(self.contents.get(name, {}), pages)) for name in sources}
 
     def read_row(self, row: int, routes: tuple[PeerRank, ...]) -> RowOwner:
         """What an aux row holds. routes: the prefill ranks that may have filled it."""
         return self.rows.get(row, (None, None))
 
 
-def _told(contents: dict[int, Placed], pages: tuple[int, ...]) -> Iterator[PageTag | None]:
-    """What these pages hold, in order: one tag for all that still are as one write has left them."""
+def _tags(contents: dict[int, Placed], pages: tuple[int, ...]) -> Iterator[PageTag | None]:
+    """The tags of these pages, in order. Pages that still hold one whole write share one tag."""
     place = 0
     while place < len(pages):
         placed = contents.get(pages[place])

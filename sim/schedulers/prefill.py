@@ -56,10 +56,10 @@ class Step(NamedTuple):
 NOTHING = Step((), Ring(), ())
 
 TAKEN_BY_TURNS = ("Step",)
-"""Messages that a rank only queues: one turn takes in one of them."""
+"""Messages that a rank only queues. Each turn consumes one of them."""
 
 REPLACED_BY_LATER = ("StageStatus",)
-"""Messages that say how something stands: a later one about the same makes an earlier one that is not read yet void."""
+"""Status messages: a later one about the same request supersedes an earlier one that is still unread."""
 
 
 class PrefillScheduler(Scheduler):
@@ -135,7 +135,7 @@ class PrefillScheduler(Scheduler):
         self.host.send(self.node, self.column[0], "StageStatus", own, self.pp, rid, report)
 
     def _report(self, rid: str) -> None:
-        """Send this rank's own verdict to stage 0, if it is news."""
+        """Send this rank's own verdict to stage 0, if it has changed."""
         staged = self.verdicts.open.get(rid) if self.verdicts else None
         if staged is not None:
             own = staged.own_verdict()
@@ -169,7 +169,7 @@ class PrefillScheduler(Scheduler):
     # -- the scheduler loop: rest, begin, exchange, turn (or follow stage 0), compute, and again
 
     def _rest(self) -> None:
-        """The loop stands still until a turn is wanted."""
+        """Sleep until the group needs another turn."""
         if self.rank.stopped:
             return
         if self.pp == 0 or not self.steps:
@@ -184,7 +184,9 @@ class PrefillScheduler(Scheduler):
             self.host.after(self.host.jitter(self.node, pause_s, 0.5, 1.5), self.begin_turn)
 
     def begin_turn(self) -> None:
-        """Stage 0 says what it has; a later stage takes the next step of the stage before it."""
+        """On stage 0, contribute this rank's polls to the turn. On a later stage, take the previous
+        stage's next step.
+        """
         if self.rank.stopped:
             return
         if self.pauses:
@@ -215,14 +217,14 @@ class PrefillScheduler(Scheduler):
         """One turn of stage 0: what the ranks agree on is decided, handed on and computed."""
         agreed, self.agreed = self.agreed, ()
         queue, bootstrap, transfer = self._decisions(reports, agreed)
-        said = self._said(queue, bootstrap, transfer, agreed) if self.stages > 1 else None
+        ring = self._ring_message(queue, bootstrap, transfer, agreed) if self.stages > 1 else None
         if commands:
-            self._obey(commands)
+            self._apply_commands(commands)
         if bootstrap or transfer:
             self._apply(bootstrap + transfer)
         batch = self._pick(memory.pages)
-        if said:
-            self._hand_on(Step(commands, said, batch, self.changes))
+        if ring:
+            self._hand_on(Step(commands, ring, batch, self.changes))
         if not batch:
             if (bootstrap or transfer) and self.queue("Waiting"):
                 self.turns.again(self.index)  # what was decided may have made room
@@ -235,7 +237,7 @@ class PrefillScheduler(Scheduler):
     def _decisions(
         self, reports: dict[str, Report], agreed: tuple[str, ...] = ()
     ) -> tuple[list[str], list[Decision], list[Decision]]:
-        """The bootstrap queue, what these polls mean for it, and what for the requests past it."""
+        """The bootstrap queue, the decisions that these polls imply for it, and those for the requests past it."""
         queue, transfer = [], []
         for rid, job in self.jobs.items():
             state = job.state[0]
@@ -245,10 +247,10 @@ class PrefillScheduler(Scheduler):
                 transfer.append(found)
         return queue, stage0_decisions(reports, queue, agreed if self._uses_ring else None) if queue else [], transfer
 
-    def _said(
+    def _ring_message(
         self, queue: list[str], bootstrap: list[Decision], transfer: list[Decision], agreed: tuple[str, ...]
     ) -> Ring:
-        """What stage 0 sends to the others of this turn, if it sends no verdicts."""
+        """The ring message that stage 0 sends for this turn. It is empty if the pipeline uses verdicts."""
         if self.verdicts is not None:
             return NOTHING.ring
         decisions = (*bootstrap, *transfer)
@@ -262,7 +264,9 @@ class PrefillScheduler(Scheduler):
         return [rid for rid, job in self.jobs.items() if job.state[0] in states]
 
     def _hand_on(self, step: Step) -> None:
-        """Give a step to the next stage; one that says nothing is left out where stages need not meet in every step."""
+        """Send a step to the next stage. With verdicts the stages need not meet every turn, so an empty step is
+        skipped.
+        """
         if step == NOTHING and self.verdicts is not None:
             return
         if self.pp + 1 < self.stages:
@@ -285,7 +289,7 @@ class PrefillScheduler(Scheduler):
     def _follow_verdicts(self, step: Step) -> None:
         """One turn of a later stage: decide from the same verdicts as stage 0, and compute the same batch."""
         _, bootstrap, transfer = self._decisions(self.take_verdicts(step.verdicts))
-        self._obey(step.commands)
+        self._apply_commands(step.commands)
         self._apply([*bootstrap, *transfer])
         self._hand_on(step)
         self._compute_step(step, step.batch)
@@ -300,7 +304,7 @@ class PrefillScheduler(Scheduler):
         dropped = tuple(each.rid for each in decisions if each.outcome == "drop" and self._uses_ring)
         if self._uses_ring:
             decisions += [decision for decision in step.ring.decisions if decision.rid not in queue]
-        self._obey(step.commands)
+        self._apply_commands(step.commands)
         self._apply(decisions)
         ready = tuple(rid for rid in step.ring.candidates if rid in polls and polls[rid].poll == WAITING)
         batch = self._pick(len(self.kv.free))
@@ -335,7 +339,7 @@ class PrefillScheduler(Scheduler):
 
     # -- queues
 
-    def _obey(self, commands: Commands) -> None:
+    def _apply_commands(self, commands: Commands) -> None:
         for command in commands:
             if command[0] == "open":
                 self._open(command[1])
@@ -351,7 +355,7 @@ class PrefillScheduler(Scheduler):
         job = self.jobs[request.rid] = self.new_job(self.offer_room(request))
         self._move(job, "RequestArrived")
         job.entry = self.rank.admit(job.own[:2], self.engine.prefill_first, self.named_dp(job.request))
-        if self.report(job).poll != BOOTSTRAPPING:  # it was ready, or over, before: no change of poll will tell
+        if self.report(job).poll != BOOTSTRAPPING:  # already ready or ended, so no poll change will follow
             if self.pp == 0:
                 self.turns.wake()
             else:

@@ -35,12 +35,15 @@ Changes = tuple[tuple[str, Verdict], ...]
 
 
 class Scheduler(Worker):
-    """A worker whose loop turns with those of its group. Rank 0 receives the router's commands and shares them.
+    """A worker whose loop runs in lockstep with its group. Rank 0 receives the router's commands and shares them.
 
-    dropped: failed requests whose pages wait until the group agrees that they are free. verdicts: in a pipeline, all
-    that the scheduler sees of its transfers. changes: those of the turn that is being taken. QUEUES: the queues that
-    are agreed on one after another where ranks vote by position. GAUGES: queue -> SGLang's metric for it.
-    pauses: how many faults keep the loop from taking a step. deferred: what it goes on with after them.
+    dropped: failed requests whose pages are held until the group agrees that they are free.
+    verdicts: in a pipeline, the scheduler's only view of its transfers.
+    changes: the verdicts that changed in the current turn.
+    pauses: the number of active faults that pause the loop.
+    deferred: the calls to make when the last pause ends.
+    QUEUES: the queues that are agreed on one after another, if ranks vote by position.
+    GAUGES: queue -> SGLang's metric for it.
     """
 
     QUEUES: ClassVar[tuple[str, ...]] = ()
@@ -111,7 +114,7 @@ class Scheduler(Worker):
             self._enter("step", "fixed", (commands, mine, memory, self.report_pages()), self._merge)
 
     def report_pages(self) -> Any:
-        """What this rank tells its group about the pages of dropped requests: those that are free here."""
+        """This rank's report to its group: the dropped requests whose pages are free here."""
         held = self.rank.held
         return tuple([rid for rid, own in self.dropped.items() if own[:2] not in held]) if self.dropped else ()
 
@@ -240,7 +243,7 @@ class Scheduler(Worker):
             self.report_again(job.request.rid)
 
     def report_again(self, rid: str) -> None:
-        """The group has to learn whether the pages of a dropped request are free on this rank."""
+        """Request a turn, in which the group learns whether a dropped request's pages are free on this rank."""
         self.turns.again(self.index)
 
     def finish(self, job: Job) -> None:

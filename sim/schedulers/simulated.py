@@ -1,4 +1,4 @@
-"""What the simulator's host and the explorer's host have in common: what a simulated transport lets a rank observe."""
+"""The common base of the simulator's and the explorer's host: what a simulated transport lets a rank observe."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ GENERATION_S: Final = 0.2
 
 
 def generation_key(node: str, epoch: int, generation: int) -> tuple[str, Incarnation]:
-    """How a closed generation stands among the refused rooms: as room 0, which no request has."""
+    """The key of a closed generation among the refused rooms. It uses room 0, which no request has."""
     return node, Incarnation(0, generation, epoch)
 
 
@@ -36,7 +36,7 @@ def is_refused(destination: Destination, refused: Container[tuple[str, Incarnati
 
 
 class Simulated(EngineHost, ABC):
-    """A host of simulated ranks. It knows which processes live, and tells a rank only what its transport could prove.
+    """A host of simulated ranks. It knows which processes are up, but reveals only what its transport could prove.
 
     alive, epochs: by engine or server. survivors: engine -> the epoch of an instance that was replaced while paused.
     """

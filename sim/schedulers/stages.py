@@ -21,23 +21,23 @@ class StagedJob:
 
     @property
     def job(self) -> Job | None:
-        """None once the scheduler has dropped it."""
+        """The scheduler's job, or None once it has been dropped."""
         return self.worker.by_pair.get(self.own.pair)
 
     @property
     def has_failed(self) -> bool:
-        """Is the verdict Failed? Then only a report that a rank is quiet is news."""
+        """Whether the verdict is Failed. After that, only a report that a rank is quiet matters."""
         return (self.verdict or UNDECIDED).poll == FAILED
 
     def own_verdict(self) -> Verdict:
-        """How it stands on this rank."""
+        """This rank's own verdict on the request."""
         worker, pair = self.worker, self.own.pair
         job = worker.by_pair.get(pair)
         poll, cause = (FAILED, None) if job is None else worker.report(job)
         return own_verdict(poll, job is None or self.has_failed, pair not in worker.rank.held, cause)
 
     def failed_in_pipeline(self, cause: str | None) -> None:
-        """Give the transfer up on this rank. The scheduler drops the request in the same turn."""
+        """Abort the transfer on this rank. The scheduler drops the request in the same turn."""
         self.reports = {stage: report for stage, report in self.reports.items() if report.is_quiet}
         if (job := self.job) is not None:
             job.aborted = job.aborted or cause or "failed"

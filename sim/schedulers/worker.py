@@ -78,7 +78,7 @@ def cache_of(engine: Home, node: str) -> RankCache | None:
 
 def rank_config(engine: Home, node: str, dp: int, pp: int, tp: int, cp: int = 0) -> RankConfig:
     """The configuration of one rank of an engine."""
-    shape, is_told_dp = engine.shape, engine.prefill_first and not engine.counts_attempts  # see ``Worker.named_dp``
+    shape, is_dp_given = engine.shape, engine.prefill_first and not engine.counts_attempts  # see ``Worker.named_dp``
     cache = cache_of(engine, node)
     return RankConfig(
         engine.name,
@@ -91,18 +91,23 @@ def rank_config(engine: Home, node: str, dp: int, pp: int, tp: int, cp: int = 0)
         pp,
         tp,
         cp,
-        follows_room=engine.follows_room or is_told_dp,
+        follows_room=engine.follows_room or is_dp_given,
         dp_attention=engine.dp_attention,
         groups=() if cache is None else cache.groups,
     )
 
 
 class Job:
-    """A request in an engine.
+    """A request in a simulated engine.
 
-    own: its incarnation on this rank. entry: the rank's record, once admitted. state: its scheduler queue. pages: its
-    source pages. computed, chunks: the tokens that prefill has computed, and in how many chunks. aborted: why the
-    scheduler was told to give it up. was_given_pages: the scheduler has come to the step that hands pages to the rank.
+    request: the router's request.
+    own: its incarnation on this rank.
+    entry: the rank's record of it, once it is admitted.
+    state: the state of its queue machine; see ``queue``.
+    pages: its source pages.
+    computed, chunks: the tokens that prefill has computed, and in how many chunks.
+    aborted: the cause, if the scheduler was asked to abort it.
+    was_given_pages: the scheduler has reached the step that hands pages to the rank.
     """
 
     entry: Entry
@@ -174,7 +179,7 @@ class Worker(ABC):
         return request if room == request.pair[0] else request._replace(handover=room)
 
     def named_dp(self, request: Request) -> int | None:
-        """The prefill DP rank, if both sides are told of it: each one of vLLM has a bootstrap address of its own."""
+        """The prefill DP rank, if both sides are given it: in vLLM each DP rank has its own bootstrap address."""
         return None if self.choice is None else request.prefill_dp
 
     def claim_room(self, request: Request) -> bool:
@@ -193,7 +198,7 @@ class Worker(ABC):
             self.choice.finish(job.own.room, job.request.rid)
 
     def report(self, job: Job) -> Report:
-        """How a request stands on this rank."""
+        """The poll and failure cause of a request on this rank."""
         return self.rank.report(job.entry)
 
     def request_of(self, own: Incarnation) -> Pair | None:
@@ -202,7 +207,7 @@ class Worker(ABC):
         return None if job is None else job.request.pair
 
     def tag_for(self, own: Incarnation, written: Pair | None) -> Pair:
-        """Whose bytes a write to this incarnation holds. written: the ``request_of`` on the writer."""
+        """The request whose bytes a write to this incarnation holds. written: ``request_of`` on the writer."""
         is_foreign = written is not None and self.request_of(own) not in (None, written)
         return (own.room, OTHER_REQUEST) if is_foreign else own[:2]
 

@@ -1,1 +1,1 @@
-"""One run in virtual time: the clock, network, transport, bootstrap servers and engines of a simulated cluster."""
+"""Executes one run in virtual time: the clock, network, transport, servers, engines and faults of a cluster."""

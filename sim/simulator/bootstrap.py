@@ -1,4 +1,4 @@
-"""The bootstrap server as a process that starts, crashes, forgets and restarts, and HTTP to reach it."""
+"""The simulated bootstrap server, which can crash, lose its tables and restart, and the HTTP calls to it."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class BootstrapServer:
         world.alive[name] = False
 
     def start(self, amnesia: bool = True) -> None:
-        """Begin to listen; a process that was killed has lost its tables."""
+        """Start listening. amnesia: start with empty tables, as after a crash."""
         if self.up:
             return
         self.up = True
@@ -71,7 +71,7 @@ class BootstrapServer:
             world.after(latency_s + self.slow_s, self._handle, client, route, detail, self.epoch, reply)
 
     def _handle_unheard(self, route: str, detail: Any, epoch: int) -> None:
-        """The server does what it was asked although the client has stopped listening."""
+        """Apply a request whose client has already timed out."""
         if self.up and epoch == self.epoch:
             self.world.mark(self.name, "request_applied_unheard")
             self.serve(route, detail)
@@ -96,17 +96,17 @@ class BootstrapServer:
     # -- what the server does
 
     def serve(self, route: str, detail: Any) -> tuple[int, Any]:
-        """Do what a request asks for; status and body of the answer."""
+        """Apply a request. Returns the status and body of the response."""
         machines = self.world.machines
         if route == "PUT /route":
             self.registry, _ = machines.registry.step(self.registry, "RankRegistered", detail)
             return 200, None
         if route == "DELETE /route":
-            self.registry, orders = machines.registry.step(self.registry, "RankUnregistered", detail)
-            return {"AnswerRoute": 200, "AnswerUnknownRank": 404, "AnswerStale": 409}[orders[0][0]], None
+            self.registry, actions = machines.registry.step(self.registry, "RankUnregistered", detail)
+            return {"AnswerRoute": 200, "AnswerUnknownRank": 404, "AnswerStale": 409}[actions[0][0]], None
         if route == "GET /route":
-            self.registry, orders = machines.registry.step(self.registry, "RouteRequested", detail)
-            status = {"AnswerRoute": 200, "AnswerNotReady": 503, "AnswerUnknownRank": 404}[orders[0][0]]
+            self.registry, actions = machines.registry.step(self.registry, "RouteRequested", detail)
+            status = {"AnswerRoute": 200, "AnswerNotReady": 503, "AnswerUnknownRank": 404}[actions[0][0]]
             return status, dict(self.registry.ranks) if status == 200 else None
         table, now_s = self.dp_table, self.world.now
         if route == "POST /register_dp_rank":

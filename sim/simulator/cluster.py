@@ -1,4 +1,4 @@
-"""The cluster as one thing: servers, engines, router, transport, and the way from a node's name to its rank."""
+"""The simulated cluster: servers, engines, router and transport, and the lookup of ranks by node name."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ OVERDUE_CHECK_S: Final = 30.0
 
 
 class Cluster:
-    """Everything that lives in a world."""
+    """All processes of one run."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -58,14 +58,14 @@ class Cluster:
         return [*self.prefill, *self.decode]
 
     def start(self, servers_late: Collection[str] = ()) -> None:
-        """Bring everything up; the bootstrap servers too, but for those that a fault holds back."""
+        """Start every engine, and every bootstrap server except those in ``servers_late``."""
         for server in self.servers:
             if server.name not in servers_late:
                 server.start()
         for engine in self.engines():
             engine.start()
 
-    # -- from names to things
+    # -- lookup by name
 
     def engine(self, name: str) -> Engine | None:
         """The engine of that name."""
@@ -104,24 +104,24 @@ class Cluster:
     # -- disturbances
 
     def disturb(self, target: str) -> None:
-        """Something happened to a node or to the way there: detectors that look at it start probing."""
+        """Start the heartbeats of every detector that could notice a change to ``target`` or its links."""
         for engine in self.engines():
             engine.disturb(target)
 
     def pause(self, target: str) -> Callable[[], None]:
-        """A process stands still. Returns what sends it on."""
+        """Pause a process. Returns the function that resumes it."""
         network = self.world.network
         network.paused.append(target)
         self.disturb(target)
 
-        def go_on() -> None:
+        def resume() -> None:
             network.go_on(target)
             self.disturb(target)
 
-        return go_on
+        return resume
 
     def leave(self, engine: Engine) -> None:
-        """A drained engine exits, and its bootstrap server with it."""
+        """Stop a drained engine and its bootstrap server."""
         engine.exit()
         self.router.engine_drained(engine.name)
         self.disturb(engine.name)
@@ -137,7 +137,7 @@ class Cluster:
         self.disturb(engine.name)
 
     def replace(self, engine: PrefillEngine) -> None:
-        """A prefill engine is paused and a successor takes its place. The writes that it had posted survive."""
+        """Pause a prefill engine and start its successor. The writes that the old process has posted survive."""
         self.transport.orphan(engine.name)
         self.world.survivors[engine.name] = engine.epoch
         self.server_of(engine.name).stop()
@@ -145,12 +145,12 @@ class Cluster:
         self.restart(engine)
 
     def bury(self, engine: str) -> None:
-        """The replaced process of an engine exits."""
+        """Let the replaced process of an engine exit."""
         del self.world.survivors[engine]
         self.disturb(engine)
 
     def crashed(self, engine: str) -> None:
-        """An engine of that name has died."""
+        """Drop the writes and connections of an engine that has died."""
         self.transport.forget(engine)
         self.router.engine_crashed(engine)
         self.disturb(engine)
@@ -170,7 +170,7 @@ class Cluster:
         self.world.after(OVERDUE_CHECK_S, self.look_for_overdue)
 
     def survey(self) -> None:
-        """Look at every idle node: nothing should be left."""
+        """Emit the health and tables of every node, for the leak checks. The cluster should be idle."""
         for engine in self.engines():
             engine.report_health()
             for worker in engine.workers.values():
@@ -193,13 +193,13 @@ class Fleet:
         self.draw = cluster.world.random("rooms").getrandbits
 
     def share(self, tokens: int) -> float:
-        """As the topology states it: a full house is served while decode waits for its own memory."""
+        """The fraction of capacity that a prompt takes; a full load must be served within ``admission_timeout_s``."""
         topology = self.cluster.topology
         within_s = self.cluster.world.profile.number("admission_timeout_s")
         return share_of(tokens, topology.page_tokens, self.prefill, self.decode, topology.tokens_per_s, within_s)
 
     def command(self, engine: str, leader: str, request: Request, message: str, command: tuple[Any, ...]) -> bool:
-        """One message to an engine's controller; a severed one loses it."""
+        """Send a message to an engine's controller. Returns False if the engine is down; a partition loses it."""
         target = self.cluster.engine(engine)
         if target is None or not target.up:
             return False

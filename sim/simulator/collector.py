@@ -1,4 +1,4 @@
-"""Python's garbage collector, for work that makes many small objects and keeps most of them."""
+"""Tunes Python's garbage collector for work that creates many small objects and keeps most of them."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from contextlib import contextmanager
 from typing import Final
 
 KEPT_BETWEEN: Final = 400_000
-"""Objects after which it looks for garbage; by default 700, and then it takes a fifth of an exploration's time."""
+"""Allocations between collections. With Python's default of 700, collecting takes a fifth of an exploration."""
 
 
 @contextmanager
 def collecting_rarely() -> Iterator[None]:
-    """Meanwhile it looks for garbage less often."""
+    """Collect garbage less often inside this context."""
     former = gc.get_threshold()
     gc.set_threshold(KEPT_BETWEEN, *former[1:])
     try:

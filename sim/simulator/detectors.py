@@ -9,9 +9,9 @@ from kvpoll.statemachine.ranks.rank import Rank
 
 
 class Detector:
-    """The heartbeats of one rank to the ranks of one engine, ``target``. The rank's peer table judges the results.
+    """The heartbeats of one rank to the ranks of one engine, ``target``. The rank's peer table evaluates the results.
 
-    ``disturb`` starts the probes at the next interval boundary; they stop when everyone answers again. A target that
+    ``disturb`` starts the probes at the next interval boundary; they stop when every rank answers again. A target that
     has closed its connections is also retried in between (``QuickRetries``).
     """
 
@@ -26,7 +26,7 @@ class Detector:
         self._retries = QuickRetries(rank, self._is_refused, self._refused)
 
     def disturb(self) -> None:
-        """Something has happened to the target, or to the link."""
+        """Start probing, because the target or the link to it has changed."""
         if not self._probing:
             self._probing = True
             now = self.host.now
@@ -79,7 +79,9 @@ class Detector:
 
 
 class ServerDetector(Detector):
-    """The health checks of one rank to the bootstrap server of a prefill engine. ``ServerWatch`` judges the results."""
+    """The health checks of one rank to the bootstrap server of a prefill engine. ``ServerWatch``
+    evaluates the results.
+    """
 
     def __init__(self, host: Simulated, rank: Rank, engine: str, phase: float) -> None:
         super().__init__(host, rank, f"B{engine[1:]}", phase)

@@ -28,24 +28,24 @@ from kvpoll.statemachine.ranks.sender import Sender
 
 
 class Place(NamedTuple):
-    """Where a group of ranks stands in its engine."""
+    """The position of a group of ranks in its engine: DP replica and pipeline stage."""
 
     dp: int
     pp: int
 
 
 def places_of(sizes: Sizes, engine: str = "P") -> list[Place]:
-    """Where the ranks of an engine that take their turns together stand."""
+    """The positions of an engine's groups. The ranks of one group run their scheduler steps together."""
     return [Place(dp, pp) for dp in range(sizes.dp) for pp in range(separate_stages(engine, sizes))]
 
 
 def process_name(engine: str, sizes: Sizes, dp: int, pp: int) -> str:
-    """What the ranks of one replica and stage are called together: ``P0/pp1``, or ``P0`` where there are no others."""
+    """The common name of the ranks of one replica and stage: ``P0/pp1``, or ``P0`` if there is only one group."""
     return rank_name(engine, sizes._replace(pp=separate_stages(engine, sizes), tp=1, cp=1), dp, pp, 0)
 
 
 class Tempo(NamedTuple):
-    """How a rank differs from its siblings until it restarts. rng: its own draws. pace: how much slower it is."""
+    """The timing of one rank until it restarts. rng: its random generator. pace: its slowdown factor, from 1."""
 
     rng: Random
     pace: float
@@ -123,7 +123,7 @@ class Engine(ABC):
         return self.up and all(worker.is_drained for worker in self.workers.values())
 
     def exit(self) -> None:
-        """A drained engine says Goodbye and exits."""
+        """Send Goodbye from every rank of a drained engine, and stop it."""
         for rank in self.ranks.values():
             rank.say_goodbye()
         self._stop()
@@ -176,14 +176,14 @@ class Engine(ABC):
         return self.tempos[node].rng.random()
 
     def disturb(self, target: str) -> None:
-        """Something has happened to a node or a link: the detectors that could notice start probing."""
+        """Start the heartbeats of the detectors that could notice a change to ``target`` or its links."""
         for detector in self.detectors:
             seen = covers(target, detector.target) or target == "*" or covers(target, detector.rank.node)
             if seen or engine_of(target) in (detector.target, self.name):
                 detector.disturb()
 
     def watch_peer(self, node: str, peer: PeerInstance) -> None:
-        """A rank has met an instance. Probes are needed only if it would not answer them."""
+        """Start probing a peer that a rank has just met, but only if it would fail to answer."""
         host, engine = self.host, engine_of(peer.name)
         if not host.alive[engine] or host.epochs[engine] != peer.epoch or host.is_silent(node, peer.name):
             for detector in self.detectors:
@@ -192,7 +192,7 @@ class Engine(ABC):
 
 
 class PrefillEngine(Engine):
-    """A prefill server with its DP controller. Its bootstrap server ``server`` lives in it."""
+    """A prefill server with its DP controller. It hosts the bootstrap server named ``server``."""
 
     side = "P"
 

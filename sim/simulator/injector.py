@@ -20,17 +20,17 @@ if TYPE_CHECKING:
     from kvpoll.sim.simulator.transport import Transport, Write
 
 ABRUPT: Final = ("process_down", "pause", "jump_clock", "replace_process", "drain", "suspect_falsely", "pause_activity")
-"""Effects on the process in which an event happens; it finishes what it is about first."""
+"""Effects that a trigger starts only after the process has finished handling the triggering event."""
 
 OF_ENGINES: Final = ("process_down", "replace_process", "drain")
 """Effects on the whole engine of their target."""
 
 DRAIN_CHECK_S: Final = 0.05
-"""How often a draining engine is checked for being done."""
+"""The interval at which a draining engine is checked for completion."""
 
 
 def _traced_kind(fault: Fault) -> str:
-    """The invariants know a paused scheduler by one name."""
+    """The fault's kind in the trace. The invariants recognize a paused scheduler by a single name."""
     return SCHEDULER_PAUSE if fault.pauses_scheduler else fault.kind.name
 
 
@@ -65,14 +65,14 @@ class Injector:
                 if fault.at_s or fault.kind.effect in ABRUPT:
                     self.world.after(fault.at_s, self.begin, fault)
                 else:
-                    self.begin(fault)  # what follows the event suffers from it already
+                    self.begin(fault)  # at once, so that the event's own consequences are affected
 
         stream = self.world.stream
         stream.subscribe(EVENTS[trigger["event"]], watch)
-        stream.recording = True  # a trigger hears what a recorder would, whether there is one or not
+        stream.recording = True  # a trigger must see the same events with and without a recorder
 
     def begin(self, fault: Fault) -> None:
-        """The fault takes effect."""
+        """Start a fault and schedule its end. Does nothing after ``heal``."""
         if self.healed:
             return
         whole = engine_of(fault.target) if fault.kind.effect in OF_ENGINES or fault.pauses_scheduler else fault.target
@@ -85,31 +85,31 @@ class Injector:
         world.after(fault.for_s, self.end, fault)
 
     def end(self, fault: Fault) -> None:
-        """The fault stops acting."""
+        """End a fault if it is active."""
         if fault.id in self.active:
             _, effect = self.active.pop(fault.id)
             next(effect, None)
             self.world.emit(FaultEnded(self.world.now, fault.target, fault.id, _traced_kind(fault)))
 
     def heal(self) -> None:
-        """Everything stops and everyone is up again; what has not begun never will."""
+        """End all active faults, which restarts crashed processes, and cancel those that have not begun."""
         self.healed = True
         for fault, _ in list(self.active.values()):
             self.end(fault)
 
     def fired(self, fault: Fault) -> None:
-        """The fault really did something."""
+        """Record that the fault had an effect."""
         self.acted.add(fault.id)
         self.world.mark(fault.target, f"fault:{fault.kind.name}")
 
     def defer(self, fault: Fault, call: Callable[[], None]) -> None:
-        """Make a call when a pause ends."""
+        """Postpone a call until the pause ``fault`` ends."""
         if fault.id not in self.acted:
             self.fired(fault)
         self.deferred.setdefault(fault.id, []).append(call)
 
     def struck(self, fault: Fault) -> list[Any]:
-        """The workers of the ranks that the target of a fault stands for."""
+        """The workers of the ranks that a fault targets."""
         workers = [worker for engine in self.cluster.engines() for worker in engine.workers.values()]
         return [worker for worker in workers if covers(fault.target, worker.node)]
 
@@ -119,7 +119,7 @@ class Injector:
         return [fault.id for fault in self.faults if fault.id not in self.acted]
 
     def down_from_the_start(self) -> set[str]:
-        """Processes that a fault holds down from the first moment on: they begin when it ends."""
+        """The processes that a fault keeps down from time 0. They start when it ends."""
         return {
             fault.target
             for fault in self.faults
@@ -128,13 +128,13 @@ class Injector:
 
 
 # ------------------------------------------------------------------------------------------------------ effects
-# Each takes the injector and the fault, acts, and yields once: what stands behind the yield is done at the end.
+# Each effect is a generator that yields once. The code after the yield runs when the fault ends.
 
 Effect = Callable[["Injector", Fault], Iterator[None]]
 
 
 def _process_down(injector: Injector, fault: Fault) -> Iterator[None]:
-    """Kill a process tree; a prefill engine takes its bootstrap server along, since it lives in it."""
+    """Kill a process tree. A prefill engine hosts its bootstrap server, so that dies too."""
     cluster, name = injector.cluster, fault.target.partition("/")[0]
     engine = None if name.startswith("B") else cluster.engine(name)
     servers = [] if name.startswith("D") else [cluster.servers[int(name[1:])]]
@@ -157,7 +157,7 @@ def _process_down(injector: Injector, fault: Fault) -> Iterator[None]:
 
 
 def _is_held_down(injector: Injector, name: str) -> bool:
-    """Does another fault keep this process down? The last of them to end lets it up."""
+    """Whether another active fault keeps this process down. The last one to end restarts it."""
     return any(
         other.target.partition("/")[0] == name and other.kind.effect == "process_down"
         for other, _ in injector.active.values()
@@ -166,10 +166,10 @@ def _is_held_down(injector: Injector, name: str) -> bool:
 
 def _pause(injector: Injector, fault: Fault) -> Iterator[None]:
     """SIGSTOP, and later SIGCONT."""
-    go_on = injector.cluster.pause(fault.target)
+    resume = injector.cluster.pause(fault.target)
     injector.fired(fault)
     yield
-    go_on()
+    resume()
 
 
 def _pause_activity(injector: Injector, fault: Fault) -> Iterator[None]:
@@ -180,7 +180,7 @@ def _pause_activity(injector: Injector, fault: Fault) -> Iterator[None]:
 
 
 def _pause_schedulers(injector: Injector, fault: Fault) -> Iterator[None]:
-    """All schedulers of an engine: one that hangs blocks the others in their next collective."""
+    """Pause all schedulers of an engine, since one that hangs blocks the others in their next collective."""
     engine = injector.cluster.engine(engine_of(fault.target))
     workers = engine.workers.values() if engine is not None and engine.up else ()
     schedulers = [each for each in workers if isinstance(each, Scheduler)]
@@ -211,7 +211,7 @@ def _server_errors(injector: Injector, fault: Fault) -> Iterator[None]:
         for other, _ in injector.active.values()
         if (other.kind.effect, other.target) == (fault.kind.effect, fault.target)
     ]
-    server.error_share = others[-1] if others else 0.0  # one that still acts goes on
+    server.error_share = others[-1] if others else 0.0  # an overlapping fault stays in effect
 
 
 def _sever(injector: Injector, fault: Fault) -> Iterator[None]:
@@ -233,12 +233,12 @@ def _refuse_connections(injector: Injector, fault: Fault) -> Iterator[None]:
 
 
 def _lose_messages(injector: Injector, fault: Fault) -> Iterator[None]:
-    struck: list[str] = []
+    lost: list[str] = []
 
     def strikes(node: str, message: str) -> bool:
-        is_meant = covers(fault.target, node) and message.startswith(fault.parameters["message"])
-        if is_meant and len(struck) < fault.parameters["count"]:
-            struck.append(message)
+        matches = covers(fault.target, node) and message.startswith(fault.parameters["message"])
+        if matches and len(lost) < fault.parameters["count"]:
+            lost.append(message)
             injector.fired(fault)
             return True
         return False
@@ -249,7 +249,7 @@ def _lose_messages(injector: Injector, fault: Fault) -> Iterator[None]:
 
 
 def _listed(places: Callable[[Injector], Iterable[list[Any]]], *names: str) -> Effect:
-    """The target and these parameters stand in lists that the cluster looks at."""
+    """An effect that adds (target, *parameters) to the lists from ``places`` while the fault is active."""
 
     def effect(injector: Injector, fault: Fault) -> Iterator[None]:
         entry = (fault.target, *(fault.parameters.get(name, False) for name in names))
@@ -265,7 +265,7 @@ def _listed(places: Callable[[Injector], Iterable[list[Any]]], *names: str) -> E
 
 
 def _slow_link(injector: Injector, fault: Fault) -> Iterator[None]:
-    """Writes take longer, until it is over."""
+    """Slow down writes until the fault ends."""
     transport = injector.cluster.transport
     yield from _listed(lambda injector: [transport.slow], "factor")(injector, fault)
     transport.hurry()
@@ -273,7 +273,7 @@ def _slow_link(injector: Injector, fault: Fault) -> Iterator[None]:
 
 @dataclass(frozen=True)
 class _Strike:
-    """What happens to a write that a fault picks."""
+    """A write fault, which the transport applies to a ``share`` of the writes of ``target``."""
 
     injector: Injector
     fault: Fault
@@ -281,7 +281,7 @@ class _Strike:
     share: float
 
     def strike(self, transport: Transport, write: Write, duration_s: float) -> None:
-        """Instead of finishing after ``duration_s``: be late, or place a part and fail."""
+        """Make a write that would take ``duration_s`` finish late, or land in part and fail."""
         self.injector.fired(self.fault)
         world, late_s = self.injector.world, self.fault.parameters["late_s"]
         if late_s:
@@ -314,7 +314,7 @@ def _fail_allocations(injector: Injector, fault: Fault) -> Iterator[None]:
 
 
 def _each_dispatch(injector: Injector, fault: Fault, give_up: Callable[[Request], None]) -> Iterator[None]:
-    """A share of the requests is given up some time after their dispatch."""
+    """Call ``give_up`` for a share of the requests, some time after their dispatch."""
     parameters, rng = fault.parameters, injector.rng
 
     def hook(request: Request) -> None:
@@ -360,9 +360,9 @@ def _stage_abort(injector: Injector, fault: Fault) -> Iterator[None]:
 def _instead(
     router: Any, name: str, answer: Callable[..., int | None], usual: Callable[..., int | None]
 ) -> Iterator[None]:
-    """The router asks ``answer`` first, and where that is None whoever was asked before: ``usual``, or another fault.
+    """Override a choice of the router with ``answer``. If that returns None, an earlier fault or ``usual`` decides.
 
-    Two of a kind may overlap and end in any order: one that lies below another steps aside.
+    Overlapping overrides may end in any order: one that has ended passes every call on.
     """
     before, acting = getattr(router, name), [True]
 
@@ -410,7 +410,7 @@ def _reuse_rooms(injector: Injector, fault: Fault) -> Iterator[None]:
 
 
 def _jump_clock(injector: Injector, fault: Fault) -> Iterator[None]:
-    """The wall clock moves; whether timers care is the decision deadline_clock."""
+    """Move the wall clock. The decision ``deadline_clock`` determines whether timers follow it."""
     injector.fired(fault)
     if follows_wall_clock(injector.world.profile):
         for worker in injector.struck(fault):

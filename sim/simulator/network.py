@@ -35,11 +35,11 @@ class Channel:
 class Network:
     """Ordered channels between nodes, with latency, disconnects and partitions.
 
-    A channel keeps order (TCP); nothing orders two channels. A severed channel loses what is in flight on it and
-    what is sent into it. The next message that arrives reveals the loss (``statemachine/serials.py``), and both ends
-    hear of it (``on_gap``: the rank, and its peer). Heartbeats are sent only where they would reveal something.
+    A channel keeps order (TCP); nothing orders two channels. A severed channel loses what is in flight on it and what
+    is sent into it. The next message that arrives reveals the loss (``statemachine/serials.py``), and both ends are
+    notified (``on_gap``: the rank, and its peer). Heartbeats are sent only where they would reveal something.
 
-    losing: functions that say whether a message (sender, name) is lost. refusing: the severed links on which
+    losing: functions that decide whether a message (sender, name) is lost. refusing: the severed links on which
     connections are refused, as by a dead process.
     """
 
@@ -76,7 +76,7 @@ class Network:
         return bool(self.refusing) and _is_among(self.refusing, left, right)
 
     def is_silent(self, left: str, right: str) -> bool:
-        """Would one ask the other in vain, both being alive?"""
+        """Whether a request between two live nodes would go unanswered, because of a partition or a pause."""
         return self.is_severed(left, right) or self._is_paused(left, right)
 
     def keeps_address(self, engine: str) -> bool:
@@ -133,17 +133,17 @@ class Network:
         if (
             self.duplicating
             and engine_of(node) != engine_of(to)
-            and "R" not in (node, to)  # clients speak HTTP, where nothing comes twice
+            and "R" not in (node, to)  # the router uses HTTP, which duplicates nothing
             and any(covers(p, node) and self._copies.random() < share for p, share in self.duplicating)
         ):
             world.mark(node, "message_duplicated")
             world.after(delay_s, self._arrive, parcel)  # with a serial of its own, so that it reaches the rank
 
     def _in_turn(self, node: str, to: str, latency_s: float) -> float:
-        """How long a message takes that may not overtake the one before it on its channel.
+        """The delay of a message, such that it does not overtake the previous one on its channel.
 
-        What counts is the sum that SimPy makes of now and the delay: rounded down by its last bit, it would let a
-        message overtake one that waits for the very same moment.
+        SimPy orders by now + delay. If that sum is rounded down by its last bit, the message overtakes one that is due
+        at the same time, so the delay is rounded up.
         """
         now, link = self.world.now, (node, to)
         last, due = self._last.get(link, 0.0), now + latency_s
@@ -173,11 +173,11 @@ class Network:
         deliver(*arguments)
 
     def is_lost(self, parcel: tuple[Any, ...]) -> bool:
-        """Does a fault strike this message between prefill and decode?"""
+        """Whether a fault drops this message between prefill and decode."""
         return bool(self.losing) and any(strikes(parcel[0], parcel[2]) for strikes in self.losing)
 
     def lose(self, parcel: tuple[Any, ...], is_noticed: bool = True) -> None:
-        """A message never arrives. is_noticed: it has used up a serial, so the next one reveals the loss."""
+        """Drop a message. is_noticed: it has used up a serial, so the next message reveals the loss."""
         node, to, message, incarnation, serial = parcel[:5]
         world = self.world
         world.mark(node, "message_lost")
@@ -192,7 +192,7 @@ class Network:
                 world.after(world.profile.number("heartbeat_interval_s"), self._ping, node, to)
 
     def _channel(self, node: str, to: str) -> Channel:
-        """The channel between the processes that live now. Its serials go on when only the receiver has restarted."""
+        """The channel between the current process instances. Serials continue if only the receiver has restarted."""
         epochs = self.world.epochs
         epoch, receiver_epoch = epochs.get(engine_of(node), 0), epochs.get(engine_of(to), 0)
         channel = self.channels.get((node, to))
@@ -227,7 +227,7 @@ class Network:
         self._send_again()
 
     def _send_again(self) -> None:
-        """What router and engines could not tell each other is told when the link is back; nobody else will."""
+        """Resend the messages between router and engines that a partition dropped. Nothing else repairs them."""
         unsent, self._unsent = self._unsent, []
         for parcel in unsent:
             node, to, message, incarnation, _, epoch, deliver, arguments = parcel

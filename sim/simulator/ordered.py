@@ -1,7 +1,7 @@
-"""A run in which things happen in the order that a scenario names, with clock, network, transport and monitors as ever.
+"""Executes a scenario's ``order``: a run whose steps happen in a given sequence, with the usual monitors.
 
-This is how a behaviour that the explorer found becomes a fact: other code than the search, the same ranks. Whatever the
-order does not name yet has to wait: it is late. Each line of an order says who does what::
+This confirms a counterexample of the explorer with the same ranks but none of the search's code. Every event is delayed
+until a line names it. ``sim/inputs/order.py`` has the forms of a line; for example::
 
     R dispatches: r0
     P0 hears R: open r0 + P0 begin_turn
@@ -33,26 +33,26 @@ from kvpoll.spec.trace import FaultBegan, Healed, covers, engine_of
 from kvpoll.statemachine.ranks.rank import Rank
 
 FIRST_ROOM: Final = 1001
-"""The room of the first request that names none, unless another does."""
+"""The first room that is given to requests which name none. Rooms that other requests name are skipped."""
 
 PROBE: Final = (512, 2)
-"""Tokens of a probe: prompt and answer."""
+"""The input and output tokens of a probe request."""
 
 STEP_S: Final = 0.001
-"""How much time passes with each line, unless it is a deadline that everybody waits for."""
+"""The simulated time that a line takes, unless it waits for a deadline."""
 
 GAP: Final = "a gap"
-"""What a rank hears in place of a message that was lost."""
+"""What a line names in place of a lost message, when the receiver detects the loss."""
 
 FAULTS: Final = (
     " (with an error|too late|passes early|fails|stands still|has no memory|is set back|cut off|astray|reuses|twice"
     "|falsely|loses)"
 )
-"""Words that say that something is done to the cluster."""
+"""Matches the lines that inject a fault."""
 
 
 class Ask(NamedTuple):
-    """One request, and the number of the room that it uses. probe: it comes after the heal."""
+    """One request and its room. probe: it is sent after the faults have ended."""
 
     rid: str
     room: int
@@ -62,7 +62,7 @@ class Ask(NamedTuple):
 
 
 def asks_of(requests: Sequence[Arrival], probes: int) -> list[Ask]:
-    """The listed requests of a scenario by name, in order of time, and one more for the heal where it probes."""
+    """The listed requests, named r0, r1, ... in order, and one probe request if ``probes`` is not 0."""
     named = {each.room for each in requests}
     free = (room for room in itertools.count(FIRST_ROOM) if room not in named)
     asks = [
@@ -73,7 +73,7 @@ def asks_of(requests: Sequence[Arrival], probes: int) -> list[Ask]:
 
 
 def name_of(function: Callable[..., Any]) -> str:
-    """Whose continuation it is, and which: "P0/tp1 begin_turn"."""
+    """The name of a scheduled call in an order: its node and its function, such as "P0/tp1 begin_turn"."""
     while isinstance(function, partial):
         function = function.func
     owner = getattr(function, "__self__", None)
@@ -82,27 +82,27 @@ def name_of(function: Callable[..., Any]) -> str:
 
 
 def _is_over(function: Callable[..., Any]) -> bool:
-    """Was this to be done by a process that has died?"""
+    """Whether a scheduled call belongs to a process that has died."""
     owner = getattr(getattr(function, "func", function), "__self__", None)
     rank = getattr(owner, "rank", owner)
     return isinstance(rank, Rank) and rank.timers.stopped
 
 
 def call_name(node: str, route: str, detail: Any) -> str:
-    """An HTTP request, for people and for an order; with who asks, where an engine has several ranks."""
-    said = f"{route} {detail}" if isinstance(detail, str) else route
-    return f"{said} for {node}" if "/" in node else said
+    """The name of an HTTP request in an order. It includes the caller if its engine has several ranks."""
+    call = f"{route} {detail}" if isinstance(detail, str) else route
+    return f"{call} for {node}" if "/" in node else call
 
 
 def write_name(write: Any) -> str:
-    """A write, for people and for an order."""
+    """The name of a write in an order."""
     room, attempt, _ = write.destination.incarnation
     return f"chunk {write.chunk} of room {room}/{attempt} to {write.destination.node}"
 
 
 @contextmanager
 def without_memory(workers: Iterable[Worker]) -> Iterator[None]:
-    """Make the allocations of these workers fail meanwhile."""
+    """Make the allocations of these workers fail inside this context."""
     pools = [worker.kv for worker in workers]
     for pool in pools:
         pool.fail_next = [lambda: None]
@@ -112,7 +112,7 @@ def without_memory(workers: Iterable[Worker]) -> Iterator[None]:
 
 
 def submit(router: Any, ask: Ask, shift: int = 0) -> Any:
-    """A client's request arrives; ``shift``: the router picks another DP rank than it should, so many further."""
+    """Submit a client's request. shift: the router misroutes it by this many DP ranks."""
     dp = router.fleet.prefill.sizes.dp
     router.override = (lambda request: (request.prefill_dp + shift) % dp) if shift else None
     request = router.submit(ask.rid, ask.input_tokens, ask.output_tokens, ask.room)
@@ -121,7 +121,7 @@ def submit(router: Any, ask: Ask, shift: int = 0) -> Any:
 
 
 class Waiting(NamedTuple):
-    """Something that waits to be named: when it is due, and what is then called."""
+    """A scheduled call that is held until a line names it."""
 
     due_s: float
     function: Callable[..., object]
@@ -129,13 +129,13 @@ class Waiting(NamedTuple):
 
 
 class OrderedWorld(World):
-    """A world in which nothing happens by itself from ``hold`` to ``release``, but for what takes no time."""
+    """A world that holds back every delayed call between ``hold`` and ``release``."""
 
     is_held = False
     waiting: list[Waiting]
 
     def after(self, delay_s: float, function: Callable[..., object], *arguments: Any) -> None:
-        """Call a function later; where things come in order, when its line comes."""
+        """Schedule a call. While the world is held, a delayed call waits for its line instead."""
         if not self.is_held or not delay_s:
             super().after(delay_s, function, *arguments)
         else:
@@ -144,26 +144,26 @@ class OrderedWorld(World):
     later = forget_after = after
 
     def hold(self) -> None:
-        """From now on things happen in order."""
+        """Start holding back delayed calls."""
         self.is_held, self.waiting = True, []
 
     def release(self) -> None:
-        """From now on they happen by themselves again."""
+        """Schedule the calls that are still held, and stop holding back new ones."""
         self.is_held = False
         for due_s, function, arguments in self.waiting:
             self.after(max(0.0, due_s - self.now), function, *arguments)
 
     def pass_time(self, until_s: float) -> None:
-        """What takes no time happens."""
+        """Advance the clock to ``until_s``, and run the calls that have no delay."""
         self.env.run(until=max(self.now + STEP_S / 10, until_s))
 
 
 class Missing(BadInput):
-    """A line names something that does not wait to happen."""
+    """A line of an order names a step that is not pending."""
 
 
 class Named(dict[str, Any]):
-    """What an order can name, by name."""
+    """A dictionary that raises Missing for an unknown name."""
 
     def __missing__(self, name: str) -> Any:
         raise Missing(f"the order names {name!r}, which is not there by then")
@@ -181,14 +181,14 @@ class Order:
         self.amnesia: dict[str, bool] = {}
 
     def begin_without(self, servers: Sequence[str]) -> None:
-        """Start the engines. These bootstrap servers start when a line says so."""
+        """Start the cluster without these bootstrap servers, which a later line starts."""
         for server in servers:
             self.world.emit(FaultBegan(self.world.now, server, "bootstrap_late", "bootstrap_late", ()))
             self.amnesia[server] = True
         self.cluster.start(servers)
 
     def play(self, line: str) -> None:
-        """Have one line come true. Raises Missing."""
+        """Execute one line. Raises Missing if its step is not pending."""
         what, *then = line.split(" + ")
         if re.search(FAULTS, what):
             self.world.emit(FaultBegan(self.world.now, "R", what, HELD_BACK if " early" in what else "order", ()))
@@ -219,11 +219,11 @@ class Order:
         self._take(found)
 
     def _take_named(self, name: str) -> None:
-        """Run the continuation of that name; with " #2" behind the name, the second of those that wait."""
+        """Run the pending call of that name. A suffix " #2" selects the second of several."""
         plain, _, number = name.partition(" #")
-        named = [waits for waits in self.world.waiting if name_of(waits.function) == plain]
+        named = [pending for pending in self.world.waiting if name_of(pending.function) == plain]
         wanted = named[int(number) - 1 :][:1] if number.isdecimal() else named[:1]
-        self._take(self._find(name, lambda waits: waits in wanted))
+        self._take(self._find(name, lambda pending: pending in wanted))
 
     def _workers(self, process: str) -> list[Worker]:
         """The workers of an engine, or of a part of it."""
@@ -233,40 +233,40 @@ class Order:
     def _ranks(self, process: str) -> list[Any]:
         return [worker.rank for worker in self._workers(process)]
 
-    # -- what happens by itself
+    # -- normal steps
 
     def dispatch(self, rid: str, shift: str = "0") -> None:
-        """A client's request arrives."""
+        """Submit a client's request."""
         self.requests[rid] = submit(self.cluster.router, self.asks[rid], int(shift))
 
     def dispatch_again(self, rid: str, room: str) -> None:
-        """A request gets the room of another."""
+        """Submit a request with the room of another."""
         self.asks[rid] = self.asks[rid]._replace(room=int(room))
         self.dispatch(rid)
 
     def go_on(self, node: str, name: str) -> None:
-        """A process goes on with something."""
+        """Run a pending call, or start a stopped bootstrap server."""
         if node in self.amnesia and name == "start":
             self.start_server(node, self.amnesia.pop(node))
             return
         self._take_named(name)
 
     def forget(self, node: str, name: str) -> None:
-        """A process forgets something, when its time has come."""
-        self._take_when_due(self._find(name, lambda waits: name_of(waits.function) == name))
+        """Run a pending expiry at its due time."""
+        self._take_when_due(self._find(name, lambda pending: name_of(pending.function) == name))
 
     def wake(self, node: str, name: str) -> None:
         """The earliest timer of that name fires, when it is due."""
-        named = [waits for waits in self.world.waiting if name_of(waits.function) == name]
-        earliest = min(named, key=lambda waits: waits.due_s, default=None)
-        self._take_when_due(self._find(name, lambda waits: waits is earliest))
+        named = [pending for pending in self.world.waiting if name_of(pending.function) == name]
+        earliest = min(named, key=lambda pending: pending.due_s, default=None)
+        self._take_when_due(self._find(name, lambda pending: pending is earliest))
 
     def pass_time(self, seconds: str) -> None:
-        """Time passes, while everything waits for its line."""
+        """Advance the clock, while all pending calls stay held."""
         self.world.pass_time(self.world.now + int(seconds))
 
     def hear(self, to: str, node: str, again: str | None, what: str) -> None:
-        """A message arrives; a router's commands are taken in by a turn."""
+        """Deliver a message. For the router's commands, also run the scheduler step that reads them."""
         if what == GAP:  # the order itself names what follows from it
             channel = self.world.network.channels[node, to]
             channel.serial, channel.has_gap = channel.serial - 1, False
@@ -276,42 +276,42 @@ class Order:
             return
 
         self._drop_superseded(node, to)
-        names = [waits.arguments[0][2] for waits in self._messages(node, to)]
+        names = [pending.arguments[0][2] for pending in self._messages(node, to)]
         skipped = names.index(what) if what in names else 0  # repeats that the explorer has left out arrive first
         for _ in range(len(what.split(", ")) if node == "R" else 1 + skipped):
-            heard = self._message(node, to)
-            self._take(heard)
+            message = self._message(node, to)
+            self._take(message)
             if again:
-                self.world.after(STEP_S, heard.function, *heard.arguments)
+                self.world.after(STEP_S, message.function, *message.arguments)
         if node == "R" or what == "Step":
             for worker in [each for each in self._workers(to) if isinstance(each, Scheduler)]:
-                turn = next((waits for waits in self.world.waiting if waits.function == worker.begin_turn), None)
+                turn = next((pending for pending in self.world.waiting if pending.function == worker.begin_turn), None)
                 if turn is not None and (worker.commands if node == "R" else worker.node == to):
                     self._take(turn)
 
     def _drop_superseded(self, node: str, to: str) -> None:
         """Leave out a status that a later one on the same channel replaces, as the explorer does."""
         latest: dict[Any, Waiting] = {}
-        for waits in self._messages(node, to):
-            _, _, message, incarnation, *_, arguments = waits.arguments[0]
+        for pending in self._messages(node, to):
+            _, _, message, incarnation, *_, arguments = pending.arguments[0]
             if message in REPLACED_BY_LATER:
                 subject = incarnation, arguments[-1][:-1]
                 if subject in latest:
                     self.world.waiting.remove(latest[subject])
-                latest[subject] = waits
+                latest[subject] = pending
 
     def _message(self, node: str, to: str) -> Waiting:
         """The first message on a channel."""
         first = self._messages(node, to)[:1]
-        return self._find(f"{to} hears {node}", lambda waits: waits in first)
+        return self._find(f"{to} hears {node}", lambda pending: pending in first)
 
     def _messages(self, node: str, to: str) -> list[Waiting]:
         """The messages on a channel."""
 
-        def is_wanted(waits: Waiting) -> bool:
-            if waits.function.__name__ != "_arrive" or len(waits.arguments) != 1:
+        def is_wanted(pending: Waiting) -> bool:
+            if pending.function.__name__ != "_arrive" or len(pending.arguments) != 1:
                 return False
-            sender, target = waits.arguments[0][:2]
+            sender, target = pending.arguments[0][:2]
             return bool(covers(node, sender) and covers(to, target))
 
         return list(filter(is_wanted, self.world.waiting))
@@ -323,8 +323,8 @@ class Order:
         self.world.network.lose(*found.arguments)
 
     def answer(self, server: str, engine: str, how: str | None, call: str) -> None:
-        """An HTTP request is served and answered, or fails."""
-        asked = self._find(call, lambda waits: self._is_call(waits, server, engine, call))
+        """Serve an HTTP request and deliver its response, error or timeout."""
+        asked = self._find(call, lambda pending: self._is_call(pending, server, engine, call))
         reply = asked.arguments[-1]
         if how is None:
             self._take(asked)
@@ -337,18 +337,18 @@ class Order:
             self.cluster.server_of("P" + server[1:]).serve(route, detail)
         reply(500 if how == " with an error" else "timeout", None)
 
-    def _is_call(self, waits: Waiting, server: str, engine: str, call: str) -> bool:
-        kind, arguments = waits.function.__name__, waits.arguments
+    def _is_call(self, pending: Waiting, server: str, engine: str, call: str) -> bool:
+        kind, arguments = pending.function.__name__, pending.arguments
         if kind not in ("_handle", "_answer") or not covers(engine, arguments[0]):
             return False
-        if waits.function.__self__.name != server:  # type: ignore[attr-defined]
+        if pending.function.__self__.name != server:  # type: ignore[attr-defined]
             return False
         if kind == "_handle":
             return call_name(*arguments[:3]) == call
         return call.startswith(arguments[1]) and call.partition(" for ")[2] in ("", arguments[0])
 
     def ring(self, engine: str, name: str, room: str, attempt: str) -> None:
-        """A deadline passes, when it is due; others that are due as well wait for their own line."""
+        """Fire a timeout at its due time. Others that are also due wait for their own line."""
         pair = (int(room), int(attempt))
         for rank in self._ranks(engine):
             due_s = rank.timers.due_s(pair, name)
@@ -361,53 +361,53 @@ class Order:
     # -- writes
 
     def _write(self, engine: str, name: str) -> Waiting:
-        def is_wanted(waits: Waiting) -> bool:
-            write = waits.arguments[0] if waits.function.__name__ == "finish" else None
+        def is_wanted(pending: Waiting) -> bool:
+            write = pending.arguments[0] if pending.function.__name__ == "finish" else None
             return isinstance(write, Write) and covers(engine, write.source.node) and write_name(write) == name
 
         return self._find(name, is_wanted)
 
     def end_write(self, engine: str, name: str) -> None:
-        """A write lands, or is cut where its target has died."""
+        """Finish a write: it lands, or fails if its target has died."""
         self._take(self._write(engine, name))
 
     def fail_write(self, engine: str, unconfirmed: str | None, name: str) -> None:
-        """A write fails; it is over later, if that is ever confirmed."""
+        """Fail a write. It settles later, unless its end is unconfirmed."""
         found = self._write(engine, name)
         self.world.waiting.remove(found)
         self.failed[name] = found.arguments[0]
         self.cluster.transport.fail(found.arguments[0], 1.0, not unconfirmed)
 
     def land_write(self, engine: str, name: str) -> None:
-        """The bytes of a failed write arrive."""
+        """Place the bytes of a failed write."""
         self.cluster.transport.land(self.failed[name], len(self.failed[name].pages))
 
     def settle_write(self, engine: str, name: str) -> None:
-        """No byte of a failed write moves any more."""
+        """Settle a failed write, so that none of its bytes moves any more."""
 
-        def is_wanted(waits: Waiting) -> bool:
-            is_settling = waits.function.__name__ in ("_settle_failed", "await_fence")
-            return is_settling and write_name(waits.arguments[0]) == name
+        def is_wanted(pending: Waiting) -> bool:
+            is_settling = pending.function.__name__ in ("_settle_failed", "await_fence")
+            return is_settling and write_name(pending.arguments[0]) == name
 
         self._take(self._find(name, is_wanted))
 
     def drop_write(self, engine: str, name: str) -> None:
         """The writer destroys the agent of a failed write."""
 
-        def is_wanted(waits: Waiting) -> bool:
-            return waits.function.__name__ == "drop" and write_name(waits.arguments[0]) == name
+        def is_wanted(pending: Waiting) -> bool:
+            return pending.function.__name__ == "drop" and write_name(pending.arguments[0]) == name
 
         self._take(self._find(name, is_wanted))
 
     # -- faults
 
     def cancel(self, side: str, rid: str) -> None:
-        """One side, or both, are told to give a request up."""
+        """Cancel a request on one side or on both."""
         leg = None if side == "everybody" else side
         self.cluster.router.cancel(self.requests[rid], leg, f"{side}_abort" if leg else "abort_storm")
 
     def give_up(self, engine: str, node: str, rid: str) -> None:
-        """A pipeline stage gives a request up by itself."""
+        """Abort a request on one pipeline stage only."""
         for worker in self._workers(node):
             worker.give_up(self.requests[rid], "stage_abort")
 
@@ -428,7 +428,7 @@ class Order:
         """A prefill engine is paused, and its successor starts."""
         self.world.emit(FaultBegan(self.world.now, engine, STALE_RESUME, STALE_RESUME, ()))
         self.cluster.replace(self.cluster.prefill[int(engine[1:])])
-        self._lose_mail(engine)
+        self._drop_pending(engine)
 
     def resume_write(self, process: str, name: str) -> None:
         """A write of the replaced process ends."""
@@ -450,7 +450,7 @@ class Order:
     def leave(self, engine: str) -> None:
         """A drained engine exits."""
         self.cluster.leave(self._engine(engine))
-        self._lose_mail(engine)
+        self._drop_pending(engine)
 
     def _engine(self, process: str) -> Engine:
         engine = self.cluster.engine(engine_of(process))
@@ -458,7 +458,7 @@ class Order:
         return engine
 
     def starve(self, engine: str, name: str) -> None:
-        """It goes on, and whoever asks for pages gets none."""
+        """Run a pending call while every page allocation of the engine fails."""
         with without_memory(self._workers(engine)):
             self.go_on(engine, name)
 
@@ -468,12 +468,12 @@ class Order:
             rank.timers.jump(-1e9)
 
     def cut(self, left: str, right: str) -> None:
-        """A link loses what is on it."""
+        """Drop every message that is in flight between two nodes."""
 
-        def is_on_it(waits: Waiting) -> bool:
-            return waits.function.__name__ == "_arrive" and {*waits.arguments[0][:2]} == {left, right}
+        def is_on_it(pending: Waiting) -> bool:
+            return pending.function.__name__ == "_arrive" and {*pending.arguments[0][:2]} == {left, right}
 
-        self.world.waiting = [waits for waits in self.world.waiting if not is_on_it(waits)]
+        self.world.waiting = [pending for pending in self.world.waiting if not is_on_it(pending)]
 
     def die(self, engine: str) -> None:
         """An engine dies, and its bootstrap server with it."""
@@ -481,24 +481,24 @@ class Order:
             self.cluster.server_of(engine).stop()
             self.cluster.disturb("B" + engine[1:])
         self._engine(engine).crash()
-        self._lose_mail(engine)
+        self._drop_pending(engine)
 
-    def _lose_mail(self, engine: str) -> None:
-        def is_lost(waits: Waiting) -> bool:
-            is_mail = waits.function.__name__ == "_arrive" and len(waits.arguments) == 1
-            return _is_over(waits.function) or (is_mail and engine_of(waits.arguments[0][1]) == engine)
+    def _drop_pending(self, engine: str) -> None:
+        def is_lost(pending: Waiting) -> bool:
+            is_message = pending.function.__name__ == "_arrive" and len(pending.arguments) == 1
+            return _is_over(pending.function) or (is_message and engine_of(pending.arguments[0][1]) == engine)
 
-        self.world.waiting = [waits for waits in self.world.waiting if not is_lost(waits)]
+        self.world.waiting = [pending for pending in self.world.waiting if not is_lost(pending)]
         channels = self.world.network.channels
         for key in [key for key in channels if engine_of(key[1]) == engine]:  # so that its successor sees no gap
             del channels[key]
 
     def start(self, engine: str) -> None:
-        """It begins another life."""
+        """Start a new instance of an engine that is down."""
         self.cluster.restart(self._engine(engine))
 
     def restart(self, engine: str) -> None:
-        """It is back before anybody has missed it."""
+        """Kill an engine and start it again, before any peer has noticed."""
         self.die(engine)
         self.start(engine)
 
@@ -509,7 +509,7 @@ class Order:
         self.cluster.disturb(server)
 
     def start_server(self, server: str, amnesia: bool) -> None:
-        """It listens again."""
+        """Start a bootstrap server again."""
         self.cluster.server_of("P" + server[1:]).start(amnesia)
         self.cluster.disturb(server)
 

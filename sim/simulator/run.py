@@ -1,4 +1,7 @@
-"""One run: a hostile phase with faults, a heal, probes, quiet, a survey. Invariants are checked all along."""
+"""One simulated run: traffic with faults, recovery, probe requests, a quiet period, and a check for leaks.
+
+The invariants are checked throughout. The phase with faults is called "hostile", and its end "the heal".
+"""
 
 from __future__ import annotations
 
@@ -29,10 +32,10 @@ from kvpoll.statemachine.ranks.engine import remembered_s
 from kvpoll.statemachine.ranks.rank import EXPIRY_CHECK_S
 
 UP_S = 5.0
-"""By then every rank of a cluster that starts undisturbed has registered."""
+"""The time by which every rank has registered, if no fault interferes."""
 PROBE_GAP_S = 0.25
 PROBE = (1024, 8)
-"""Tokens of a probe: prompt and answer."""
+"""The input and output tokens of a probe request."""
 GENERATING = ("_first_token", "_last_token", "_end")
 """The calls that are pending while a simulated decode engine generates tokens."""
 Progress = Callable[[float, float], None]
@@ -40,7 +43,21 @@ Progress = Callable[[float, float], None]
 
 @dataclass
 class Outcome:
-    """What came of one run. unfired: ids of faults that did nothing."""
+    """The raw results of one run.
+
+    scenario, profile: their names.
+    line: the command that repeats the run.
+    violations, counts: invariant id -> its first violation, and the number of its violations.
+    marks: mark -> how often it occurred.
+    faults, unfired: the fault schedule, and the ids of the faults that had no effect.
+    requests, succeeded: how many requests were admitted and how many succeeded, including probes.
+    causes: first failure cause -> number of requests.
+    ttft_s: the times to first token, in simulated seconds.
+    events: the number of scheduled simulator events.
+    simulated_s, wall_s: the duration in simulated and in real seconds.
+    digest: a hash of the trace, or None if none was recorded.
+    interrupted: Ctrl-C ended the run early.
+    """
 
     scenario: str
     profile: str
@@ -63,7 +80,7 @@ class Outcome:
 
     @property
     def holds(self) -> bool:
-        """Did every invariant hold?"""
+        """Whether every invariant held."""
         return not self.violations
 
 
@@ -91,10 +108,17 @@ class Recorder:
 
 @dataclass
 class Run:
-    """One run to be made. ``trace`` receives JSON lines; ``collect`` receives the events themselves.
+    """The parameters of one run. Call it to simulate; ``kvpoll.sim.run`` is the simpler interface.
 
-    ``check`` False leaves the invariants out, which is for measuring what they cost. ``listen`` subscribes to the
-    stream after the invariants; what it subscribes may raise Enough.
+    line: the command that repeats the run, for the trace's header and the outcome.
+    arrivals, faults: replace the scenario's requests and faults.
+    trace: an open text file that receives the trace as JSON lines.
+    record: compute the trace's digest even without a file.
+    collect: a list that receives the events.
+    progress: called with the simulated seconds so far and in total.
+    check: False skips the invariants, to measure their cost.
+    listen: called with the event stream after the invariants have subscribed. A subscriber may raise ``Enough`` to end
+        the run.
     """
 
     protocol: Protocol
@@ -116,7 +140,10 @@ class Run:
 
     @collecting_rarely()
     def __call__(self) -> Outcome:
-        """Simulate. An interrupt ends the run early; what was recorded so far stays readable."""
+        """Simulate the run. Raises BadInput if the scenario cannot be run.
+
+        Ctrl-C ends the run early, with ``interrupted`` set; the trace so far stays readable.
+        """
         began = time.perf_counter()
         stream = Stream()
         seed = self.seed if not self.scenario.seed else self.scenario.seed + int(self.seed)
@@ -158,7 +185,7 @@ class Run:
         )
 
     def _play_to_end(self, world: World, cluster: Cluster, injector: Injector, arrivals: list[Arrival]) -> bool:
-        """Play the run. Returns whether Ctrl-C has ended it."""
+        """Execute the run. Returns whether Ctrl-C ended it."""
         try:
             if isinstance(world, OrderedWorld):
                 self._play_in_order(world, cluster, arrivals)
@@ -177,8 +204,8 @@ class Run:
         """Raises BadInput if a fault has put a value into a message that the simulator has no meaning for."""
         for index, fault in enumerate(() if self.profile.hooks or isinstance(error, BadInput) else injector.faults):
             if fault.kind.name == MESSAGE_FIELD and fault.id in injector.acted:
-                told = f"the simulator cannot go on with this value of `{fault.parameters['field']}`"
-                raise self.scenario.source.error(("fault", index), f"{told} ({error!r}); choose another") from error
+                problem = f"the simulator cannot go on with this value of `{fault.parameters['field']}`"
+                raise self.scenario.source.error(("fault", index), f"{problem} ({error!r}); choose another") from error
 
     def _cluster(self, world: World, chains: Chains) -> tuple[Cluster, Injector]:
         """The plain cluster, unless the run uses optional mechanisms. Raises BadInput if it cannot have them."""
@@ -194,11 +221,11 @@ class Run:
 
     @property
     def schedule(self) -> list[Fault]:
-        """The faults that are to come."""
+        """The faults of this run."""
         return list(self.scenario.faults if self.faults is None else self.faults)
 
     def header(self, arrivals: list[Arrival]) -> dict[str, Any]:
-        """What the trace says of itself."""
+        """The header of this run's trace."""
         workload = hashlib.sha256(repr([tuple(arrival) for arrival in arrivals]).encode()).hexdigest()[:12]
         topology = self.scenario.topology
         stall_s = topology.bounds(self.protocol.bounds).stall_s
@@ -233,9 +260,9 @@ class Run:
         settle(world, cluster, injector, timing, functools.partial(self._advance, world))
 
     def _play_in_order(self, world: OrderedWorld, cluster: Cluster, arrivals: list[Arrival]) -> None:
-        """What the scenario says, line by line; after that everything goes on by itself until nothing is left to do.
+        """Execute the scenario's order line by line, and then run freely until the cluster is idle.
 
-        Where a server may come late, everybody begins with the first line; else the cluster is up by then.
+        If a bootstrap server may start late, the order begins at start-up. Otherwise the cluster is up before it.
         """
         scenario = self.scenario
         late = [server.name for server in cluster.servers] if "bootstrap_late" in scenario.budget else []
@@ -271,7 +298,7 @@ class Run:
 def settle(
     world: World, cluster: Cluster, injector: Injector, timing: Timing, advance: Callable[[float], None]
 ) -> None:
-    """The healed phase: faults stop, probes must succeed, and after a quiet time nothing may be left."""
+    """End the faults, send probe requests, wait until the cluster is idle, and check for leaks."""
     injector.heal()
     give_up_at = world.now + world.bounds.limit_s + world.bounds.end_s
     while cluster.router.draining and world.now < give_up_at:  # a drain that has begun runs to its end

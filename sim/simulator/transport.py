@@ -1,12 +1,12 @@
 """One-sided KV writes over shared links.
 
-Each rank has one network card of ``link_bytes_per_s``. A write occupies the writer's and the target's card from
-the moment both are free, so writes queue behind each other as they do on real links. A write is posted, later
-lands, and then settles; with a fault it lands in part, fails, or lands late, when its pages may be someone
-else's. Failing is one fact, having drained is another: a failed write settles only afterwards,
-and over a transport that cannot confirm it (``Topology.settles_writes``), one that was cut off does so only
-when its target has fenced it. Where the writer can destroy its own agent (``Topology.drops_writes``), such a write is
-dropped if it has not settled by then: it reads no more, and may still land.
+Each rank has one network card of ``link_bytes_per_s``. A write occupies the writer's and the target's card from the
+moment both are free, so writes queue behind each other as they do on real links. A write is posted, later lands, and
+then settles; with a fault it lands in part, fails, or lands late, when its pages may belong to another request. A
+failed write may still move bytes, so it settles only later. Over a transport that cannot confirm it
+(``Topology.settles_writes``), one that was cut off settles only when its target has fenced it. Where the writer can
+destroy its own agent (``Topology.drops_writes``), such a write is dropped if it has not settled by then: it reads no
+more, and may still land.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class Write(NamedTuple):
 
 
 class Transport:
-    """Moves bytes in virtual time and suffers the write faults.
+    """Moves bytes in virtual time and applies the write faults.
 
     orphans: unsettled writes of an engine that was replaced while paused.
     """
@@ -94,20 +94,20 @@ class Transport:
             fault.strike(self, write, self._end_s(write) - world.now)
 
     def _begin(self, write: Write) -> None:
-        """It is under way, and will be over when the links are as they are now."""
+        """Schedule the end of a write, at the current speed of the links."""
         end_s = self._end_s(write)
         self._flying[write.serial] = write, end_s
         self.world.after(end_s - self.world.now, self.finish, write, end_s)
 
     def _end_s(self, write: Write) -> float:
-        """When it will be over. Until then the cards of both sides are busy."""
+        """Reserve both network cards for a write, and return the time at which it ends."""
         source, target, busy = write.source.node, write.destination.node, self._busy
         start_s = max(self.world.now, busy.get(source, 0.0), busy.get(target, 0.0))
         end_s = busy[source] = busy[target] = start_s + self._duration_s(source, target, len(write.pages))
         return end_s
 
     def hurry(self) -> None:
-        """A link is quick again, and so is all that is under way."""
+        """Reschedule all writes in flight, after a slow link has recovered."""
         self._busy.clear()
         for write, _ in list(self._flying.values()):
             self._begin(write)
@@ -128,8 +128,9 @@ class Transport:
         return None
 
     def finish(self, write: Write, end_s: float | None = None) -> None:
-        """The write's time is over: place everything and tell the writer, or fail. end_s: what was thought to be its
-        end; the last thought counts.
+        """End a write: place its pages and notify the writer, or fail it if its target is unreachable.
+
+        end_s: the end for which this call was scheduled. The call is ignored if the write was rescheduled since.
         """
         network = self.world.network
         if end_s is not None and self._flying.get(write.serial, (write, None))[1] != end_s:
@@ -161,7 +162,9 @@ class Transport:
         return not self.world.alive[engine] or self.world.epochs[engine] != write.epochs[0]
 
     def land(self, write: Write, count: int) -> None:
-        """Place the first ``count`` pages of a write, whoever owns them now; the aux row with the last of all."""
+        """Place the first ``count`` pages of a write, regardless of their current owner. A full last write fills the
+        aux row.
+        """
         if not self.is_writer_gone(write) and not self._is_cut(write):
             self._place(write, write.pages[:count])
 
@@ -199,7 +202,7 @@ class Transport:
         self._settle_failed(write, "dropped")
 
     def await_fence(self, write: Write) -> None:
-        """A write whose end nobody confirms settles when a heartbeat's answer reports its generation as closed."""
+        """Settle an unconfirmed write once a heartbeat response reports its generation as closed."""
         world, target = self.world, write.destination
         engine = engine_of(target.node)
         is_target_gone = not world.alive[engine] or world.epochs[engine] != target.epoch
@@ -228,24 +231,24 @@ class Transport:
             world.emit(WriteSettled(world.now, write.source.node, write.serial, ok))
 
     def orphan(self, engine: str) -> None:
-        """An engine is paused and will be replaced: its writes stay where they are until ``resume``."""
+        """Suspend the writes of an engine that is being replaced, until ``resume``."""
         self.orphans |= {
             number: write for number, write in self._unsettled.items() if covers(engine, write.source.node)
         }
 
     def resume(self, write: Write) -> None:
-        """The replaced process goes on with a write: the bytes land unless they are refused, and it reports Success."""
+        """Finish a write of a replaced process: the bytes land unless they are refused, and it reports Success."""
         del self.orphans[write.serial]
         lands = not self._is_cut(write)
         if lands:
             self._place(write, write.pages)
         self._settle(write, lands)
         if lands and write.last and not write.first:  # of a longer prompt, another chunk may have been lost
-            told = (write.destination.incarnation, write.source.unique_index, "Success", None)
-            self.world.send(write.source.node, write.destination.node, "Status Success", *told)
+            status = (write.destination.incarnation, write.source.unique_index, "Success", None)
+            self.world.send(write.source.node, write.destination.node, "Status Success", *status)
 
     def forget(self, engine: str) -> None:
-        """An engine has died: its cards are idle, and its writes are gone."""
+        """Drop the writes of an engine that has died, and free its network cards."""
         for node in [node for node in self._busy if engine_of(node) == engine]:
             del self._busy[node]
         self._unsettled = {n: write for n, write in self._unsettled.items() if not covers(engine, write.source.node)}

@@ -1,8 +1,7 @@
-"""Virtual time and everything that is shared in it: clock, chance, messages, HTTP, links, events.
+"""The simulator's host: virtual time, random numbers, messages, HTTP, writes and the event stream.
 
-SimPy's heap of (time, priority, order) is the only scheduler, so equal times keep insertion order; chance comes
-from generators named by purpose and derived from the seed; nothing else is a source of difference between two
-runs. A repeat is byte-identical.
+SimPy's heap of (time, priority, order) is the only scheduler, so equal times keep insertion order. All randomness comes
+from generators that are derived from the seed, so a repeated run is byte-identical.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ from kvpoll.statemachine.roles import Machines
 
 
 class Enough(Exception):
-    """Raised by a listener that has seen what it wanted: the run ends here, unhealed and without a survey."""
+    """Raised by a subscriber to end the run at once, without recovery or the leak check."""
 
 
 class Nodes(Interface):
@@ -75,10 +74,10 @@ SOON_S: Final = 0.5
 
 
 class Clock(simpy.Environment):
-    """SimPy's environment. Nearly all that happens here is a call for which nobody waits, so plain calls stand in its
-    heap beside its events: (time, priority, order, function, arguments), as ``World.after`` puts them there.
+    """SimPy's environment, with plain calls in its heap beside its events, because nearly nothing is awaited.
 
-    soon: a second heap of such calls. The earlier of the two first entries is next.
+    ``World.after`` pushes a call as (time, priority, order, function, arguments). soon: a second heap for calls with a
+    short delay. The earlier of the two heads runs next.
     """
 
     _queue: list[Any]
@@ -89,7 +88,7 @@ class Clock(simpy.Environment):
         self.soon: list[Any] = []
 
     def step(self) -> None:
-        """All calls before SimPy's next event, and that event. Deadlines that pass are judged before what follows."""
+        """Run all calls before SimPy's next event, and that event. Invariants' deadlines are checked before each."""
         world, queue, soon = self._world, self._queue, self.soon
         watch = world.watch
         while soon or queue:
@@ -109,7 +108,7 @@ class Clock(simpy.Environment):
 
 
 class World(Simulated):
-    """The stage of one run. ``now`` is in seconds since its start."""
+    """The host of all ranks in one run. ``now`` is in seconds since its start."""
 
     wants: Callable[..., object]
     emit: Callable[..., None]
@@ -146,7 +145,7 @@ class World(Simulated):
         self._tempos: dict[str, Random] = {}
 
     def random(self, purpose: str) -> Random:
-        """A random generator of its own for every purpose, so that a change in one disturbs no other."""
+        """A separate random generator for each purpose, so that extra draws for one do not change the others."""
         return Random(f"{self.seed}/{purpose}")
 
     def random_of(self, node: str, epoch: int) -> Random:
@@ -154,7 +153,7 @@ class World(Simulated):
         return rng
 
     def after(self, delay_s: float, function: Callable[..., object], *arguments: Any) -> None:
-        """Call a function later; equal times keep the order in which they were asked for."""
+        """Schedule a call. Calls that are due at the same time run in the order in which they were scheduled."""
         call = (self.now + delay_s, NORMAL, next(self._order), function, arguments)
         heappush(self._soon if delay_s < SOON_S else self._calls, call)
 
@@ -219,10 +218,10 @@ class World(Simulated):
         message = "FirstToken" if cause is None else "Error"
         self.network.send(node, "R", message, identity, self.cluster.leg_answered, request, side, cause)
 
-    # -- telling
+    # -- reporting
 
     def scheduled_events(self) -> int:
-        """How many calls and events this run has scheduled. SimPy numbers them and says the next number only so."""
+        """How many calls and events this run has scheduled. SimPy's counter reveals its value only in its repr."""
         return int(repr(self._order).removeprefix("count(").removesuffix(")"))
 
     def last_due_s(self, names: Container[str]) -> float:
@@ -232,7 +231,7 @@ class World(Simulated):
         return max([float(each[0]) for each in calls], default=-math.inf)
 
     def mark(self, node: str, mark: str) -> None:
-        """Witness something that a scenario waits for."""
+        """Count a mark that a scenario may expect. It is emitted the first time, and always if it has a subscriber."""
         self.marks[mark] = self.marks.get(mark, 0) + 1
         if self.marks[mark] == 1 or self.observers[Marked]:
             self.emit(Marked(self.now, node, mark))

@@ -1,19 +1,18 @@
-"""What must hold, judged from a trace: one value and one monitor for each invariant.
+"""The invariants, and the monitors that check them on a trace.
 
-The ids are those of the catalogue of known races: S safety, L liveness, R leak, O observability. A *monitor*
-folds trace events (``spec/trace.py``) into a small state of its own and reports a ``Violated`` event where
-its invariant breaks. It reads events and nothing else, so the same monitors judge a simulation while it runs,
-an exhaustive search, and a production log line by line.
+An id begins with its class: S safety, L liveness, R leak, O observability. A *monitor* folds trace events
+(``spec/trace.py``) into a small state and reports a ``Violated`` event when its invariant breaks. It reads only events,
+so the same monitors check a running simulation, an exhaustive search and a production log.
 
-``Watch`` is the way in: it subscribes the monitors to a stream and collects what they report. ``judge`` does
-that for a whole trace. ``catalogue`` lists the invariants; every other module holds the monitors of one idea.
+``Watch`` subscribes the monitors to a stream and collects their reports, and ``judge`` does that for a whole trace.
+``catalogue`` lists the invariants; the other modules hold the monitors, by topic.
 
-What these files will not do: a monitor never looks into a machine, never changes what it watches, and never
-judges what the trace does not say. Two habits keep the monitors cheap: a step that changes no poll returns at
-once, and an ordinary page is only ever touched by set and dictionary operations. Memory is bounded by what is
-live plus ``REMEMBERED`` entries of history for each monitor (and node) that must recognise late mail.
+A monitor never inspects a state machine, never changes what it observes, and never assumes what the trace does not
+record. For speed, a step that changes no poll returns at once, and pages are handled only by set and dictionary
+operations. Memory is bounded by the live requests plus ``REMEMBERED`` entries of history for each monitor (and node)
+that must recognize late messages.
 
-Throughout, a *pair* is (room, attempt): what both sides of a request have in common.
+A *pair* is (room, attempt), which identifies a request on both sides.
 """
 
 from kvpoll.spec.invariants.catalogue import INVARIANTS, Invariant, Klass

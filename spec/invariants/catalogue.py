@@ -1,4 +1,4 @@
-"""The invariants as values: id, class, one sentence, and the monitor that judges each."""
+"""The list of invariants: the id, name, class, statement and monitor of each."""
 
 from __future__ import annotations
 
@@ -22,10 +22,14 @@ Klass = Literal["safety", "liveness", "leak", "observability"]
 
 @dataclass(frozen=True, slots=True)
 class Invariant:
-    """One thing that must hold.
+    """One property that every run must have.
 
-    monitor: the class that judges it. waits_for: what a run must have for the invariant to be checked, if
-    not every run has it; else None. origin: the file that defines a user's own invariant.
+    id, name: such as "S1" and "page-lifetime".
+    klass: "safety", "liveness", "leak" or "observability".
+    monitor: the class that checks it.
+    sentence: what it requires.
+    waits_for: what a run needs for the check to apply, or None if it applies to every run.
+    origin: for a user's own invariant, the file that defines it.
     """
 
     id: str

@@ -1,4 +1,4 @@
-"""Nothing is left behind, nothing piles up: R1 quiesce-zero, R2 bounded-maps, R3 retry-budget."""
+"""The leak invariants: R1 quiesce-zero, R2 bounded-maps, R3 retry-budget."""
 
 from __future__ import annotations
 
@@ -15,10 +15,15 @@ WINDOW_S: Final = 1.0 - 1e-9
 
 
 class _Holding:
-    """An admitted request. holders: the ranks that have KV pages for it. writes: how many have not settled. keeps: the
-    ranks that go on using theirs. since: when the clock last started, once the client has its answer. due: when it is
-    looked at next. is_hindered, was_hindered: a fault holds the clock, or has held it. is_unfound: decode has failed it
-    before it found prefill. is_untold: for another reason, a rank may never hear that the request has ended.
+    """The pages that one admitted request holds.
+
+    holders: the ranks that have KV pages for it.
+    writes: the number of its unsettled writes.
+    keeps: the ranks that may keep using their pages.
+    since, due: after the client's response, when the clock last started and when it is checked next.
+    is_hindered, was_hindered: a fault stops the clock, or has stopped it.
+    is_unfound: decode failed the request before it had found prefill.
+    is_untold: for another reason, a rank may never learn that the request has ended.
     """
 
     __slots__ = (
@@ -47,12 +52,13 @@ class _Holding:
 class QuiesceZero(PatientMonitor):
     """R1. On Surveyed: every table of the node has 0 entries.
 
-    And within ``stall_s`` of a request's answer, and of its last write, its KV pages are Released: on prefill, and on
+    Also, within ``stall_s`` of a request's answer, and of its last write, its KV pages are Released: on prefill, and on
     decode if it has failed. While one of its ranks or servers is down, cut off or slowed, nothing is due; the clock
     starts again when that ends.
 
-    The bound is ``end_s``, a timeout, where the news of its end may have no sender: one of its ranks has stopped;
-    decode had to refuse its room, and so cannot name it to prefill; or under such a fault decode never found prefill.
+    The bound is ``end_s`` instead if no rank may be able to report the end, so that only a timeout frees the pages: one
+    of its ranks has stopped; decode had to refuse its room, and so cannot name it to prefill; or under such a fault
+    decode never found prefill.
     """
 
     invariant = "R1"
@@ -86,7 +92,7 @@ class QuiesceZero(PatientMonitor):
             holding.is_unfound = True
 
     def on_node_stopped(self, event: trace.NodeStopped) -> None:
-        """Its pages and its writes end with it."""
+        """Forget the pages and writes of a stopped node."""
         for holding in self._holdings.values():
             holding.holders.discard(event.node)
             holding.is_untold |= event.node in holding.ranks
@@ -174,7 +180,9 @@ class BoundedMaps(TimedMonitor):
 
     @staticmethod
     def heeds(step: Kind) -> bool:
-        """Openings, announcements and ends. Another attempt takes the place of an announced one, whose poll stays."""
+        """Select openings, announcements and ends. Another attempt can replace an announced one without
+        a poll change.
+        """
         if step.fact == OPENING or step.poll_before == step.poll_after:
             return not step.is_foreign and (step.fact == OPENING or step.poll_after == "Announced")
         return not GONE.isdisjoint(step[2:4]) and step[2:4] != ("Retired", "Absent")
@@ -218,9 +226,7 @@ class BoundedMaps(TimedMonitor):
 
 
 class RetryBudget(Monitor):
-    """R3. Of the Requested with repeat > 0, each node sends at most ``repeats_per_s`` in any window of one
-    second.
-    """
+    """R3. In any window of one second, a node sends at most ``repeats_per_s`` Requested events with repeat > 0."""
 
     invariant = "R3"
 

@@ -1,4 +1,4 @@
-"""Everything ends in time: L1 bounded-end, L4 recover, L5 reaper-free, L6 non-blocking, L7 honest-timer."""
+"""The time limits: L1 bounded-end, L4 recover, L5 reaper-free, L6 non-blocking, L7 honest-timer, and L8."""
 
 from __future__ import annotations
 
@@ -35,14 +35,14 @@ class _Ending:
 
 
 class BoundedEnd(RequestMonitor, MortalMonitor, TimedMonitor):
-    """L1. Within ``end_s`` of Admitted every prefill and decode rank of it has come to an end for the pair:
-    Success, Failed, Retired, or from a numbered poll to Absent; and the client has its answer. The violation is at the
-    deadline, on the rank, or on the router. A request whose timeout was renewed in that time gets another ``end_s``,
-    until it is older than ``limit_s``. A keep-alive does not count as a renewal once the scheduler of a rank that
-    still has the request has been paused for ``engine_stall_s``.
+    """L1. Within ``end_s`` of Admitted every prefill and decode rank of it has come to an end for the pair: Success,
+    Failed, Retired, or from a numbered poll to Absent; and the client has its answer. The violation is at the deadline,
+    on the rank, or on the router. A request whose timeout was renewed in that time gets another ``end_s``, until it is
+    older than ``limit_s``. A keep-alive does not count as a renewal once the scheduler of a rank that still has the
+    request has been paused for ``engine_stall_s``.
 
-    A rank that is down or stopped since the admission is excused. So is one that never opened the room, once
-    the client has its answer: nobody will bring the request to it any more.
+    A rank that is down or stopped since the admission is excused. So is one that never opened the room, once the client
+    has its answer: the request can no longer reach it.
     """
 
     invariant = "L1"
@@ -94,7 +94,7 @@ class BoundedEnd(RequestMonitor, MortalMonitor, TimedMonitor):
                 del self._endings[pair]
 
     def on_resulted(self, event: trace.Resulted) -> None:
-        """Ranks that know nothing of the request need not hear of it any more."""
+        """Record the client's response. Ranks that never opened the room are excused from then on."""
         ending = self._endings.get(event.pair)
         if ending is not None:
             ending.resulted = True
@@ -173,7 +173,7 @@ class Recover(RequestMonitor, TimedMonitor):
         self._decoding = {key: t for key, t in self._decoding.items() if key[0] != event.node}
 
     def on_resulted(self, event: trace.Resulted) -> None:
-        """The clock stops; but not at just any answer."""
+        """Stop the clock. A failure is a violation unless the request was queued behind others until ``limit_s``."""
         admitted, since = self._pending.pop(event.pair, (None, 0.0))
         self._behind.discard(event.pair)
         if admitted is None or event.ok:
@@ -196,7 +196,7 @@ class Recover(RequestMonitor, TimedMonitor):
                 self._unanswered(deadline, expected)
 
     def finish(self, t: float) -> None:
-        """A generation that has not ended by now was no reason to wait."""
+        """Also report requests that still wait behind a generation which never ended."""
         super().finish(t)
         for pair in sorted(self._behind & self._pending.keys()):
             self._unanswered(t, self._pending[pair][0])
@@ -229,13 +229,14 @@ class NonBlocking(Monitor):
 
 
 class HonestTimer(RequestMonitor, MortalMonitor):
-    """L7. Judged are Stepped by DeadlineReached that change the poll. With detail "waiting" on a receiver, it
-    comes after an Addressed of that node and pair: before that the peer had nowhere to write. With detail
-    "bootstrap" on a sender, no receiver of the pair is in WaitingForInput without having Addressed: such a
-    peer has resolved its ranks and waits only for its own memory.
+    """L7. A timeout blames only a peer that could have acted. It checks DeadlineReached steps that change the poll.
 
-    A receiver whose process stood still (a fault of kind "pause") at any time since it opened the room is excused:
-    its own deadline, which would have ended the request first, stood still as well.
+    A receiver's "waiting" timeout must follow an Addressed of that node and pair: before that, the peer had nowhere to
+    write. At a sender's "bootstrap" timeout, no receiver of the pair may be in WaitingForInput without an Addressed:
+    such a peer has found its ranks and waits only for its own memory.
+
+    A receiver that was paused at any time since it opened the room is excused, because its own timeout, which would
+    have ended the request first, was paused too.
     """
 
     invariant = "L7"
@@ -246,7 +247,7 @@ class HonestTimer(RequestMonitor, MortalMonitor):
         self._opened_t: dict[tuple[str, Pair], float] = {}
 
     def on_addressed(self, event: trace.Addressed) -> None:
-        """From here on the prefill side can act."""
+        """Record that prefill now knows where to write."""
         pair = self.request_of(event.node, event.incarnation)
         self._addressed.remember((event.node, pair), None)
         self._let_go(pair, event.node)
@@ -294,7 +295,7 @@ class HonestTimer(RequestMonitor, MortalMonitor):
                 del self._holding[pair]
 
     def on_node_stopped(self, event: trace.NodeStopped) -> None:
-        """It waits for nothing any more."""
+        """Forget the requests of a stopped node."""
         super().on_node_stopped(event)
         for pair in [pair for pair, nodes in self._holding.items() if event.node in nodes]:
             self._let_go(pair, event.node)
@@ -304,7 +305,7 @@ class HonestTimer(RequestMonitor, MortalMonitor):
 
 
 class _Load:
-    """What one rank serves. was_full: it has been asked for more than it can since it was last without requests."""
+    """The load of one rank. was_full: it has been over capacity since it was last idle."""
 
     __slots__ = ("shares", "total", "was_full")
 
@@ -320,13 +321,14 @@ class _Load:
 
 
 class Served(RequestMonitor):
-    """L8. A Resulted that is not ok belongs to a request that was GivenUp, or whose room another one has had; or there
-    has been a fault, or a rank has stopped; or one of its ranks has been asked for more than it can serve at once since
-    it was last without requests. Load excuses no timeout before ``limit_s``: a request that waits its turn is healthy.
-    A drain is no fault for the requests that were admitted before it.
+    """L8. A request fails only for a reason: it was GivenUp, its room was reused, a fault has occurred, a rank has
+    stopped, or one of its ranks has been over capacity since it was last idle.
 
-    The load of a rank is the sum of ``share`` of the requests that were admitted to it, each until it has Released
-    their pages or the client was told that they failed. After a fault L4 is judged instead.
+    Load excuses no timeout before ``limit_s``, because a queued request is healthy. A drain does not count as a fault
+    for the requests that were admitted before it. After a fault, L4 applies instead.
+
+    A rank's load is the sum of ``share`` over the requests admitted to it. Each counts until the rank has Released its
+    pages or the client has received its failure.
     """
 
     invariant = "L8"

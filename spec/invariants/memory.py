@@ -11,14 +11,14 @@ from kvpoll.spec.trace import Contents, Pair, engine_of
 from kvpoll.spec.vocabulary import Incarnation
 
 Place = tuple[str, str]
-"""(node, pool): where a page number means something."""
+"""(node, pool): the scope of a page number."""
 
 Owners = dict[Pair, tuple[int, ...]]
-"""Who holds which pages of a pool, in the order in which they got them."""
+"""The pages of a pool by owner, in order of allocation."""
 
 
 def _take_back(owners: Owners, pair: Pair, pages: tuple[int, ...]) -> None:
-    """These pages, which should be the pair's, are nobody's now. Most go back whole, and then none is looked up."""
+    """Remove pages from their owners. The common case, a pair returning all its pages, looks up no single page."""
     held = owners.get(pair)
     if held is pages or held == pages:
         del owners[pair]
@@ -32,13 +32,13 @@ def _take_back(owners: Owners, pair: Pair, pages: tuple[int, ...]) -> None:
 
 
 def _forget(pools: dict[Place, Any], node: str) -> None:
-    """The node has lost its memory."""
+    """Drop the pools of a stopped node."""
     for place in [place for place in pools if place[0] == node]:
         del pools[place]
 
 
 def _touched(write: trace.WritePosted, node: str, pool: str) -> tuple[int, ...]:
-    """Where a write may read or place bytes until it is settled."""
+    """The pages of this node and pool that a write may read or fill until it settles."""
     if pool == "aux":
         return () if write.row is None or node != write.target else (write.row,)
     return write.target_pages if node == write.target else write.source_pages if node == write.node else ()
@@ -50,12 +50,12 @@ class PageLifetime(Monitor):
     its first source page has not gone to another room. That is checked only behind kvpoll's router: a real engine sends
     a cached prefix for several rooms at once.
 
-    Targets are the ``kv`` pages (and the ``aux`` row) of ``target``, sources the ``kv`` pages of ``node``.
-    The violation carries the pair of the event that breaks it: the new owner, or the write that landed late.
-    A stopped node has lost its memory, so its pages are forgotten and writes from and to it count as settled; a
-    write posted later to a life of its target that is over reaches nobody (its registration died with it). After
-    Fenced, no write to that incarnation places anything; what it reads it may still be reading. An engine that was
-    paused and replaced (a fault of kind "stale_resume") is reported as stopped, but its writes can still land.
+    Targets are the ``kv`` pages (and the ``aux`` row) of ``target``, sources the ``kv`` pages of ``node``. The
+    violation carries the pair of the event that breaks it: the new owner, or the write that landed late. A stopped node
+    has lost its memory, so its pages are forgotten and writes from and to it count as settled; a write posted later to
+    a dead instance of its target lands nowhere (its registration died with it). After Fenced, no write to that
+    incarnation places anything; it may still be reading its source. An engine that was paused and replaced (a fault of
+    kind "stale_resume") is reported as stopped, but its writes can still land.
     """
 
     invariant = "S1"
@@ -122,7 +122,7 @@ class PageLifetime(Monitor):
             self.violate(event.t, event.node, event.incarnation.pair, text)
 
     def on_write_landed(self, event: trace.WriteLanded) -> None:
-        """Whoever got one of the pages after the write's own pair owns it now."""
+        """Report a write that lands on a page which was allocated to another pair after the write's own."""
         pair, pages = event.incarnation[:2], None
         for owner, theirs in reversed(self._owners[event.node, "kv"].items()):
             if owner == pair:
@@ -145,7 +145,7 @@ class PageLifetime(Monitor):
         self._surviving.discard(event.write)
 
     def on_fault_began(self, event: trace.FaultBegan) -> None:
-        """The writes of an engine survive if it is stopped by this fault, that is, at this time."""
+        """Record a stale_resume fault: if the engine stops at this same time, its writes survive."""
         if event.kind == STALE_RESUME:
             self._paused_t[engine_of(event.node)] = event.t
 
@@ -153,7 +153,7 @@ class PageLifetime(Monitor):
         self._paused_t.pop(engine_of(event.node), None)
 
     def on_node_stopped(self, event: trace.NodeStopped) -> None:
-        """Its memory is gone, and so is every write from it and to it."""
+        """Forget a stopped node's memory, and every write from or to it that does not survive."""
         node = event.node
         self._ended[node] = event.epoch
         for number, write in self._writes.items() if self._paused_t.get(engine_of(node)) == event.t else ():
@@ -171,7 +171,7 @@ class PageLifetime(Monitor):
 class CompleteSuccess(RequestMonitor):
     """S5. On Committed: every page of the prompt holds, of each prefill rank that has to write to the node, a tag with
     the committing pair and that part of the prompt; and the aux row was filled for that pair by the one of them that
-    has the first token. Who that is says the admission; where it does not, decode's own word is taken for it.
+    has the first token. The Admitted event names those ranks; if it does not, decode's own list is used.
     """
 
     invariant = "S5"
@@ -184,7 +184,7 @@ class CompleteSuccess(RequestMonitor):
             self._admitted.remember(event.pair, event)
 
     def on_resulted(self, event: trace.Resulted) -> None:
-        """A request is answered when every decode rank has its first token."""
+        """Forget the request: every decode rank has committed it or failed by now."""
         self._admitted.pop(event.pair, None)
 
     def on_committed(self, event: trace.Committed) -> None:
@@ -204,7 +204,7 @@ class CompleteSuccess(RequestMonitor):
 
 
 def _wrong_page(contents: Contents, components: tuple[str, ...], pair: Pair) -> str | None:
-    """The first page that does not hold what it should."""
+    """Describe the first page with wrong contents, or None."""
     for component in components:
         part = 0
         for tag in contents.get(component, (None,)):
@@ -275,13 +275,13 @@ class Conservation(Monitor):
 
 
 def _said(owners: Owners, page: int) -> str:
-    """Whose page that is. Slow, and asked only to tell of a violation."""
+    """The owner of a page, as text. It is slow, and only used to describe a violation."""
     return next((said(pair) for pair, pages in owners.items() if page in pages), "nobody")
 
 
 class ProducerReady(Monitor):
-    """S11. The source pages of a WritePosted have been Computed since they were last Reserved, in the same life of the
-    node. Whose they are is not asked: what a late write reads is judged by S1.
+    """S11. The source pages of a WritePosted have been Computed since they were last Reserved, in the same process
+    instance. Their owner is not checked here; S1 covers what a late write reads.
     """
 
     invariant = "S11"
@@ -293,7 +293,7 @@ class ProducerReady(Monitor):
         self._computed[event.node].update(event.pages)
 
     def on_reserved(self, event: trace.Reserved) -> None:
-        """A new owner computes them anew."""
+        """Mark reallocated pages as not computed."""
         if event.node in self._computed and event.pool == "kv":
             self._computed[event.node].difference_update(event.pages)
 

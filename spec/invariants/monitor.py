@@ -1,4 +1,4 @@
-"""What all monitors share: handlers found by name, deadlines, bounded memory, dead and paused processes excused."""
+"""The base classes of monitors: handlers found by name, deadlines, bounded history, and excuses for dead nodes."""
 
 from __future__ import annotations
 
@@ -34,10 +34,10 @@ GONE: Final[frozenset[str]] = frozenset({"Absent", "Retired"})
 """Room states in which a node holds nothing that could act for the room."""
 
 OPENING: Final = "RequestOpened"
-"""The one fact by which an owner takes a room; every other fact finds a room or leaves it without owner."""
+"""The only fact that gives a room an owner. Any other fact acts on an existing room or leaves it ownerless."""
 
 REJECTION: Final = "RejectRequest"
-"""The order by which a machine refuses a room that is taken, or over."""
+"""The action with which a machine refuses a room that is in use or has ended."""
 
 PAUSE: Final = "pause"
 SCHEDULER_PAUSE: Final = "scheduler_pause"
@@ -61,17 +61,20 @@ REMEMBERED: Final = 16_384
 
 
 class Bounds(NamedTuple):
-    """The bounds that the invariants name, chosen by the caller.
+    """The time bounds, in seconds, and other parameters of the invariants. See ``Protocol.bounds_of``.
 
-    end_s: every admitted request has ended on every rank (L1). propagate_s: a failure has reached the other
-    side (L2), a wrong peer is found out (S6). recover_s: a request admitted after the faults has succeeded
-    (L4). step_s: longest wait of one scheduler step (L6). repeats_per_s: repeated HTTP requests of one node
-    in any second (R3). ownerless_s, ownerless_rooms: how long, and how many at once, rooms may exist that
-    nobody opened (R2). limit_s: the overall limit of a request whose timeouts are renewed (L1, L8).
-    pulls: the pull protocol runs, which always dispatches to prefill first (S9). stall_s: the longest that a
-    request waits for nothing but messages (L9), and that pages are kept after its answer (R1).
-    engine_stall_s: how long keep-alives may renew a request after one of its schedulers was paused (L1); 0 is no limit.
-    heartbeat_s: how long a lost message may go unnoticed (L2). reuses_rooms: two requests may have one room (S9).
+    end_s: from admission until a request has ended on every rank (L1).
+    propagate_s: until a failure has reached the other side (L2), or a wrong peer is detected (S6).
+    recover_s: until a request admitted after the faults has succeeded (L4).
+    step_s: the longest wait of one scheduler step (L6).
+    repeats_per_s: the most repeated HTTP requests of one node in any second (R3).
+    ownerless_s, ownerless_rooms: how long, and how many at once, rooms may exist without being opened (R2).
+    limit_s: the overall limit of a request whose timeouts are renewed (L1, L8).
+    pulls: the pull protocol is used, which always dispatches to prefill first (S9).
+    stall_s: the longest that a request waits only for messages (L9), and keeps pages after its response (R1).
+    engine_stall_s: how long keep-alives may renew a request whose scheduler is paused (L1); 0 is no limit.
+    heartbeat_s: how long a lost message may go unnoticed (L2).
+    reuses_rooms: two requests may have the same room (S9).
     """
 
     end_s: float
@@ -163,7 +166,7 @@ class Monitor:
 
     @classmethod
     def hears(cls, event: Any) -> bool:
-        """Is this event for the monitor?"""
+        """Whether this monitor handles the event."""
         return type(event) in cls.handles and (type(event) is not Stepped or cls.heeds(Kind(*kind_of(event))))
 
     def violate(self, t: float, node: str, pair: Pair | None, text: str) -> None:
@@ -171,10 +174,10 @@ class Monitor:
         self._report(Violated(t, node, self.invariant, pair, text))
 
     def advance(self, t: float) -> None:
-        """Everything before ``t`` has been seen: judge what had to happen before it."""
+        """Check the deadlines before ``t``. All earlier events have been delivered."""
 
     def finish(self, t: float) -> None:
-        """The trace ends at ``t``: judge what had to happen up to and including it."""
+        """Check the deadlines up to and including ``t``, where the trace ends."""
 
 
 class TimedMonitor(Monitor, ABC):
@@ -200,7 +203,7 @@ class TimedMonitor(Monitor, ABC):
 
     @abstractmethod
     def lapse(self, deadline: float, expected: Any) -> None:
-        """The deadline has passed; judge whether what was expected has come by then."""
+        """Called when a deadline has passed. Report a violation if ``expected`` has not happened."""
 
     def advance(self, t: float) -> None:
         """Let every deadline before ``t`` lapse."""
@@ -210,7 +213,7 @@ class TimedMonitor(Monitor, ABC):
         self.due = deadlines[0][0] if deadlines else math.inf
 
     def finish(self, t: float) -> None:
-        """Let every deadline up to and including ``t`` lapse; those after it are nobody's fault."""
+        """Let every deadline up to and including ``t`` lapse. Later ones are not violations."""
         self.advance(math.nextafter(t, math.inf))
 
 
@@ -237,7 +240,7 @@ class RequestMonitor(Monitor):
 
 
 class MortalMonitor(Monitor):
-    """A monitor that knows which nodes died, or stood still, and when: nothing is expected from them meanwhile."""
+    """A monitor that tracks which nodes were down or paused, and when, so that it can excuse them."""
 
     def __init__(self, *arguments: Any) -> None:
         self._pauses: set[tuple[str, str]] = set()
@@ -247,27 +250,27 @@ class MortalMonitor(Monitor):
         super().__init__(*arguments)
 
     def on_node_stopped(self, event: NodeStopped) -> None:
-        """Nothing is expected from it."""
+        """Record that a node is down."""
         self._down.add(event.node)
         self._stopped_at[event.node] = event.t
 
     def on_fault_began(self, event: FaultBegan) -> None:
-        """A process that is paused hears no news, and its peers cannot know."""
+        """Record a pause. A paused process receives nothing, and its peers cannot know that."""
         if event.kind in PAUSES:
             self._pauses.add((event.node, event.fault))
 
     def on_fault_ended(self, event: FaultEnded) -> None:
-        """It goes on, and is late with what it had begun."""
+        """Record the end of a pause, after which the node is late with its work."""
         if (event.node, event.fault) in self._pauses:
             self._pauses.discard((event.node, event.fault))
             self._went_on_t[event.node] = event.t
 
     def on_node_started(self, event: NodeStarted) -> None:
-        """Later requests count on it again."""
+        """Record that a node is up again."""
         self._down.discard(event.node)
 
     def stopped_at(self, node: str) -> float:
-        """When it died last; -inf if it never has."""
+        """The time at which the node last stopped, or -inf."""
         return self._stopped_at.get(node, -math.inf)
 
     def stood_still(self, node: str, since: float) -> bool:
@@ -285,14 +288,14 @@ Value = TypeVar("Value")
 
 
 class Recent(dict[Key, Value]):
-    """A dictionary that forgets its oldest entries when it outgrows its limit: then an eighth of them at once."""
+    """A bounded dictionary. When ``remember`` exceeds the limit, the oldest eighth of the entries is evicted."""
 
     def __init__(self, limit: int = REMEMBERED) -> None:
         super().__init__()
         self._limit = limit
 
     def remember(self, key: Key, value: Value) -> None:
-        """Set one entry, at the price of the oldest."""
+        """Set an entry, and evict the oldest ones if the limit is exceeded."""
         self[key] = value
         if len(self) > self._limit:
             for oldest in [*islice(self, 1 + self._limit // 8)]:
@@ -308,5 +311,5 @@ def ends(step: Stepped | Kind) -> bool:
 
 
 def said(pair: Pair) -> str:
-    """How texts name a pair."""
+    """Format a pair for the text of a violation."""
     return f"room {pair[0]} (attempt {pair[1]})"

@@ -1,4 +1,4 @@
-"""What a node says of itself is so: O1 metric-truth, O2 health-truth."""
+"""A node reports its state truthfully: O1 metric-truth, O2 health-truth."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ UNREGISTERED: Final = "not all of its ranks are registered"
 
 
 class MetricTruth(Monitor):
-    """O1. On Surveyed (an idle node): every gauge says 0, what Queued has counted is 0 for every queue of the
-    node, and a gauge that bears the name of a queue says what Queued has counted for it.
+    """O1. On Surveyed (an idle node): every gauge is 0, the count of Queued events is 0 for every queue of the node,
+    and a gauge that is named after a queue equals that count.
     """
 
     invariant = "O1"
@@ -48,11 +48,12 @@ class MetricTruth(Monitor):
 
 
 class HealthTruth(MortalMonitor, TimedMonitor):
-    """O2. No engine says that it is healthy later than ``propagate_s`` after others have seen that no request can
-    finish on it: a loop of one of its ranks stopped, its ranks met in a collective that can never complete, or its
-    bootstrap server told decode that not all of its ranks are registered, and none has registered since. Nor does a
-    bootstrap server answer as if all were registered, and then not know one (404). An engine of which a rank is
-    paused says nothing, and has ``propagate_s`` again when it goes on.
+    """O2. An engine stops reporting healthy within ``propagate_s`` of evidence that no request can finish on it.
+
+    The evidence is: a loop of one of its ranks stopped; its ranks entered a collective that can never complete; or its
+    bootstrap server answered that not all ranks are registered, and none has registered since. It is also a violation
+    if a bootstrap server answers as if all ranks were registered but does not know one (404). An engine with a paused
+    rank cannot report, and gets ``propagate_s`` again when it resumes.
     """
 
     invariant = "O2"
@@ -70,7 +71,7 @@ class HealthTruth(MortalMonitor, TimedMonitor):
             self._judge(event.t, engine)
 
     def _is_healthy(self, engine: str) -> bool:
-        """Does it say so? Where its processes speak for themselves, all of them must."""
+        """Whether the engine reports healthy. If its processes report separately, all of them must."""
         said = self._said.get(engine, {})
         return bool(said) and all(said.values())
 
@@ -98,7 +99,7 @@ class HealthTruth(MortalMonitor, TimedMonitor):
             self._seen(event.t, engine_of(event.node), f"the ranks of {event.group} hang in a collective")
 
     def on_answered(self, event: trace.Answered) -> None:
-        """What a bootstrap server says of its engine, which has the same number."""
+        """Take a bootstrap server's response as evidence about the prefill engine with the same number."""
         engine = "P" + event.server[1:]
         if event.status == 200 and event.route in ("GET /route", "PUT /route"):
             self._forget_unregistered(engine)
@@ -113,7 +114,7 @@ class HealthTruth(MortalMonitor, TimedMonitor):
             del self._ill[engine]
 
     def on_node_stopped(self, event: trace.NodeStopped) -> None:
-        """Another life begins anew; and what a bootstrap server has said counts as long as it can be mended there."""
+        """Forget the evidence about a stopped engine. A server's "not registered" lapses when that server stops."""
         super().on_node_stopped(event)
         engine = engine_of(event.node)
         self._forget_unregistered("P" + engine[1:])

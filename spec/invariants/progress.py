@@ -25,7 +25,7 @@ SLOWING: Final = ("slow_rank", "message_delay", "message_reorder")
 
 
 class PatientMonitor(RequestMonitor, TimedMonitor):
-    """A monitor that allows each request ``stall_s`` per step, and knows which nodes a fault keeps from acting.
+    """A monitor that allows each request ``stall_s`` per step, and knows which nodes a fault prevents from acting.
 
     Deadlines are rounded up to whole seconds, so that the steps of a healthy request share one.
     """

@@ -10,15 +10,15 @@ from kvpoll.spec.trace import Pair, covers, engine_of
 
 
 class Propagate(RequestMonitor, TimedMonitor):
-    """L2. Within ``propagate_s`` of the first Failed on one side, every rank of the other side that holds the
-    pair in a live poll has left it. The violation is at the deadline, on the rank that still holds it.
+    """L2. Within ``propagate_s`` of the first Failed on one side, every rank of the other side that holds the pair in a
+    live poll has left it. The violation is at the deadline, on the rank that still holds it.
 
-    A rank that opens the room after the failure has ``propagate_s`` from its opening. While a fault severs
-    any rank of the pair, nothing is due; when it ends the clock starts again, as it does when such a rank
-    stops or starts. (Ranks of a pair: those it was admitted to, that hold it or that failed it; and the bootstrap
-    server, while a decode rank has not found its prefill ranks there.) A stopped node owes nothing; a failure known
-    only to stopped nodes cannot be told and obliges nobody (L1 remains). When a message about the room is Lost,
-    the clock starts again ``heartbeat_s`` later, when the next heartbeat reveals the loss; and again if that is Lost.
+    A rank that opens the room after the failure has ``propagate_s`` from its opening. While a fault severs any rank of
+    the pair, nothing is due; when it ends the clock starts again, as it does when such a rank stops or starts. (Ranks
+    of a pair: those it was admitted to, that hold it or that failed it; and the bootstrap server, while a decode rank
+    has not found its prefill ranks there.) Nothing is expected of a stopped node, nor after a failure that only stopped
+    nodes knew of (L1 still applies). When a message about the room is Lost, the clock starts again ``heartbeat_s``
+    later, when the next heartbeat reveals the loss; and again if that is Lost.
 
     With prefill first no router relays a failure, so the clock starts only when the sides can reach each other: for
     prefill when decode has found it, for decode when it has published.
@@ -37,7 +37,7 @@ class Propagate(RequestMonitor, TimedMonitor):
         self._unrelayed: Recent[Pair, set[str]] = Recent()  # with the decode ranks that have published
 
     def on_admitted(self, event: trace.Admitted) -> None:
-        """These are the ranks between which a failure has to travel."""
+        """Record the ranks that a failure of this request must reach."""
         self._admitted.remember(event.pair, event.prefill + event.decode)
 
     @staticmethod
@@ -141,7 +141,7 @@ class Propagate(RequestMonitor, TimedMonitor):
         return any(covers(target, node) for node in self._ranks(pair) for target in severs)
 
     def on_lost(self, event: trace.Lost) -> None:
-        """The news may have been in it. One about no room may have been the heartbeat, or the answer to it."""
+        """Extend the deadline after a lost message. One without a room may have been the heartbeat or its response."""
         since, room = event.t - self.bounds.propagate_s, event.incarnation.room
         self._noticed_t = {each: t for each, t in self._noticed_t.items() if t >= since}
         self._noticed_t |= dict.fromkeys([room] if room else self._noticed_t, event.t + self.bounds.heartbeat_s)
@@ -151,17 +151,17 @@ class Propagate(RequestMonitor, TimedMonitor):
             self._severing[event.node, event.fault] = event.severs
 
     def on_fault_ended(self, event: trace.FaultEnded) -> None:
-        """Whoever was cut off has the whole bound again."""
+        """Restart the clock of the requests that the fault had cut off."""
         severs = self._severing.pop((event.node, event.fault), ())
         for pair, node in [each for each in self._owed if self._touches(severs, each[0])]:
             self._owe(event.t, pair, node)
 
     def on_node_started(self, event: trace.NodeStarted) -> None:
-        """A new life of a rank has to hear of it, or to find it out, first."""
+        """Restart the clock, because a restarted rank must first learn of the failure."""
         self._start_again(event)
 
     def on_node_stopped(self, event: trace.NodeStopped) -> None:
-        """It owes nothing, and it can tell nothing."""
+        """Drop what a stopped node was expected to do, and the failures that only it knew of."""
         self._start_again(event)
         node = event.node
         for pair in [pair for pair, holders in self._holders.items() if node in holders]:

@@ -1,4 +1,4 @@
-"""Ranks among each other: S6 right-peer (of the two sides), S7 rank-agreement (within a group)."""
+"""The relations between ranks: S6 right-peer (across the two sides), S7 rank-agreement (within a group)."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ class _Waiting:
 
 
 class RightPeer(RequestMonitor, MortalMonitor, TimedMonitor):
-    """S6. Decode's pages (DestinationRegistered) are *accepted by the wrong peer* when a sender takes them
-    that is no prefill rank of the pair's admission, or is in another process epoch than they were meant for.
-    Then every decode rank of the pair has ended within ``propagate_s``: decode may ask the wrong peer, but it
-    must not go on waiting for it. The violation is at that deadline, on the wrong peer.
+    """S6. Decode's pages (DestinationRegistered) are *accepted by the wrong peer* when a sender takes them that is no
+    prefill rank of the pair's admission, or is in another process epoch than they were meant for. Then every decode
+    rank of the pair has ended within ``propagate_s``: decode may ask the wrong peer, but it must not go on waiting for
+    it. The violation is at that deadline, on the wrong peer.
 
-    Judged are the last ``REMEMBERED`` admitted pairs, each until its last decode rank has ended. Decode ranks
-    that are down or stopped since the admission are excused. Only the request's own prefill can end the mistake, so, as
-    in L2, the clock starts again when a fault that severs one of the request's ranks ends.
+    The last ``REMEMBERED`` admitted pairs are checked, each until its last decode rank has ended. Decode ranks that are
+    down or stopped since the admission are excused. Only the request's own prefill can end the mistake, so, as in L2,
+    the clock starts again when a fault that severs one of the request's ranks ends.
     """
 
     invariant = "S6"
@@ -139,7 +139,7 @@ class Meetings:
         self._entered: dict[tuple[str, int | str], tuple[str, Any, str, int]] = {}
 
     def enter(self, event: trace.CollectiveEntered) -> tuple[str, Any, str] | None:
-        """Kind, shape and name of the rank that came first, where this one brings another kind or shape."""
+        """Record an entry. Returns the first entrant's (kind, shape, node) if this one differs from it, else None."""
         key = event.group, event.sequence
         first = self._entered.pop(key, None)
         if first is None:
@@ -152,12 +152,12 @@ class Meetings:
         return None if kind == event.kind and shape == event.shape else first[:3]
 
     def forget(self, engine: str) -> None:
-        """Its ranks meet no more, or anew."""
+        """Forget the open collectives of an engine that has stopped."""
         self._entered = {key: first for key, first in self._entered.items() if engine_of(key[0]) != engine}
 
 
 class _History:
-    """The decisions of one agreement group and how far each rank has come; ``None``: it went astray."""
+    """The decisions of one agreement group, and each rank's position in them; None once the rank has diverged."""
 
     def __init__(self) -> None:
         self.first = 0
@@ -172,13 +172,13 @@ class _History:
 
 
 class RankAgreement(Monitor):
-    """S7. In each group, the k-th collective that any rank enters has the kind and shape of the k-th of every
-    other; and the decisions (rid, outcome) of each rank are a prefix of one common history.
+    """S7. In each group, the k-th collective that any rank enters has the kind and shape of the k-th of every other;
+    and the decisions (rid, outcome) of each rank are a prefix of one common history.
 
-    The history is what the rank that came first did. A rank is judged up to its first other decision; compared are
-    collectives that some rank has not entered yet, and the last ``AGREEMENT_WINDOW`` decisions. While a rank of an
-    engine is down its groups (those whose name begins with the same engine) are not judged, and once all are up again
-    histories begin anew.
+    The history is what the rank that came first did. A rank is checked up to its first differing decision. The check
+    covers collectives that some rank has not entered yet, and the last ``AGREEMENT_WINDOW`` decisions. While a rank of
+    an engine is down its groups (those whose name begins with the same engine) are not checked, and once all are up
+    again histories begin anew.
     """
 
     invariant = "S7"
@@ -217,7 +217,7 @@ class RankAgreement(Monitor):
             self.violate(event.t, event.node, None, f"{text}{outcome} {rid} on the rank that came first")
 
     def on_node_stopped(self, event: trace.NodeStopped) -> None:
-        """A group with a dead rank cannot agree on anything."""
+        """Suspend the check for the node's engine: a group with a dead rank cannot agree on anything."""
         engine = engine_of(event.node)
         self._down.setdefault(engine, set()).add(event.node)
         self._meetings.forget(engine)
@@ -225,7 +225,7 @@ class RankAgreement(Monitor):
             del self._histories[group]
 
     def on_node_started(self, event: trace.NodeStarted) -> None:
-        """Once the whole engine is up, it is judged again."""
+        """Resume the check once every rank of the engine is up."""
         engine = engine_of(event.node)
         down = self._down.get(engine, set())
         down.discard(event.node)

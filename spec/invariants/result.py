@@ -1,4 +1,4 @@
-"""What a request's fate looks like from outside it: S9 truthful-result, S10 containment."""
+"""What a client sees of its request: S9 truthful-result, S10 containment."""
 
 from __future__ import annotations
 
@@ -19,20 +19,22 @@ from kvpoll.spec.invariants.monitor import (
 from kvpoll.spec.trace import Pair
 
 ENDED: Final = ("Success", "Failed")
-"""Polls after which retiring is no news."""
+"""The polls from which a step to Retired adds no failure cause."""
 
 HEARSAY: Final = frozenset({"PeerAborted", "StatusReceived"})
-"""Facts by which a rank hears that another one has failed. What it then says is no cause of its own."""
+"""Facts by which a rank learns that another has failed. The resulting cause is not the rank's own."""
 
 REFUSALS: Final = ("prefill_lost", "room_in_use")
 """Prefill's answers to a message for its predecessor, or for a room that is taken. No prefill room fails with them."""
 
 UNREACHABLE: Final = ("engine_crashed", "connection_refused")
-"""What a request is told that meets a process which has died."""
+"""The failure causes of a request that meets a dead process."""
 
 
 class _Running:
-    """What one admitted request has shown so far. failed: nodes. causes: what failed by itself, and when."""
+    """The history of one admitted request. failed: node -> its cause. causes: (time, cause) of each
+    original failure.
+    """
 
     __slots__ = ("admitted", "causes", "committed", "failed", "is_relayed", "is_shared")
 
@@ -46,18 +48,20 @@ class _Running:
 
 
 class TruthfulResult(RequestMonitor, MortalMonitor):
-    """S9. Resulted ok: every decode rank of the admission has Committed, and no rank of the pair has turned
-    Failed. Resulted not ok: the cause is the first one, or came within ``propagate_s`` of it, when its news could still
-    be under way. Causes are: that somebody gave the request up, that a rank refused the room, that one stopped or was
-    down; and what a rank said that failed without having heard of a failure from the other side. With prefill first,
-    any of these causes may be told: no router relays the first one, so its news has no time limit.
+    """S9. A client's result is true.
 
-    Ranks without attempt numbers cannot tell two requests with one room apart. So a cause of the other request counts
-    too, from when a rank hears of it.
+    Success: every decode rank of the admission has Committed, and no rank of the pair has Failed.
 
-    Ranks that stopped since the admission are not judged; what they said as they failed still counts as a
-    cause. What happens after the answer (a late abort) makes no answer untrue. Of a cause only what stands before a
-    colon is compared; the rest explains it.
+    Failure: the reported cause is the first one, or arose within ``propagate_s`` of it, while the first could still be
+    in transit. A cause is an abort from outside, a rank refusing the room, a rank that stopped or was down, or the
+    cause of a rank that failed before learning of a failure on the other side. With prefill first any of these may be
+    reported, because no router relays the first one and so its delivery has no time limit.
+
+    Ranks without attempt numbers cannot distinguish two requests with the same room, so a cause of the other request
+    counts too, from when a rank receives it.
+
+    Ranks that have stopped since the admission are not checked, but their earlier causes still count. Events after the
+    response, such as a late abort, do not make it false. Causes are compared up to the first colon.
     """
 
     invariant = "S9"
@@ -108,7 +112,7 @@ class TruthfulResult(RequestMonitor, MortalMonitor):
             self._running[pair].is_relayed = False
 
     def _is_news(self, running: _Running | None, room: int, cause: str) -> bool:
-        """Does a cause count that a rank has only heard of? room: the rank's, which prefill may have chosen."""
+        """Whether a cause that a rank received from a peer counts. room: the rank's, which prefill may have chosen."""
         if running is None or not running.causes:
             return running is not None
         return running.is_shared and any(
@@ -158,7 +162,7 @@ class TruthfulResult(RequestMonitor, MortalMonitor):
         if not causes:
             return f"the client was told {told!r}, but nothing had failed by itself"
         first_t, first = min(causes)
-        # A process that stood still tells its own cause when it goes on.
+        # A paused process reports its own cause when it resumes.
         is_untimed = self._pauses or self.bounds.pulls or not running.is_relayed
         heard_at = math.inf if is_untimed else max([first_t, *self._went_on_t.values()]) + self.bounds.propagate_s
         if any(cause == _head(told) and t <= heard_at for t, cause in causes):

@@ -10,7 +10,7 @@ from kvpoll.spec.trace import NodeStopped, Pair, Stepped
 from kvpoll.spec.vocabulary import POLL_NUMBERS, TERMINAL_POLLS
 
 RIVALRY: Final = "RivalOpened"
-"""Another request asked for a room that is taken; unless the step orders ``REJECTION`` it gets the room."""
+"""The fact that another request asked for a room in use. It gets the room unless the step emits ``REJECTION``."""
 
 
 class Generation(Monitor):
@@ -38,11 +38,11 @@ class Generation(Monitor):
 
 
 class StickyTerminal(Monitor):
-    """S3. No Stepped leads from Success or Failed to another numbered poll, and none from a numbered poll to
-    a smaller one, except to Failed.
+    """S3. No Stepped leads from Success or Failed to another numbered poll, and none from a numbered poll to a smaller
+    one, except to Failed.
 
-    A room that is over may be taken by another attempt: RequestOpened of a pair other than the one that ended
-    there is not judged here.
+    A room that is over may be taken by another attempt: RequestOpened of a pair other than the one that ended there is
+    not checked here.
     """
 
     invariant = "S3"
@@ -80,12 +80,12 @@ class StickyTerminal(Monitor):
 
 
 class NoResurrection(Monitor):
-    """S4. A pair that a node has cleared (numbered to Absent, or anything to Retired) never becomes Announced
-    or numbered there again. A message that comes before its room was ever opened is early, not late, and is no
-    violation: what becomes of such a room is R2's business.
+    """S4. A pair that a node has cleared (numbered to Absent, or anything to Retired) never becomes Announced or
+    numbered there again. A message that comes before its room was ever opened is early, not late, and is no violation:
+    R2 covers such a room.
 
     Each node remembers up to ``REMEMBERED`` cleared pairs, the last ones, and forgets them when it stops. Another
-    attempt at the same room is another pair, and welcome.
+    attempt at the same room is another pair, and is allowed.
     """
 
     invariant = "S4"
@@ -112,7 +112,7 @@ class NoResurrection(Monitor):
             self.violate(event.t, event.node, pair, text)
 
     def on_node_stopped(self, event: NodeStopped) -> None:
-        """A new process has cleared nothing."""
+        """Forget what a stopped process had cleared."""
         self._cleared.pop(event.node, None)
 
 

@@ -1,4 +1,4 @@
-"""Watching: the monitors at work on a stream of events, or on a whole trace."""
+"""Runs the monitors on a stream of events, or on a whole trace."""
 
 from __future__ import annotations
 
@@ -16,18 +16,19 @@ RECORDED: Final = 1_000
 
 
 class InvariantError(BadInput):
-    """An invariant was asked for that does not exist; the message names the nearest one that does."""
+    """An unknown invariant id was requested. The message suggests the nearest valid one."""
 
 
 class Watch:
-    """Monitors at work on a stream.
+    """Runs the invariants' monitors on a stream, and collects their violations.
 
-    violations: in the order in which they were found, the first one of each (invariant, pair, node) and at
-    most ``RECORDED`` of an invariant; these are also emitted on the stream when somebody listens. counts: all
-    of them, by invariant. first: the first of each invariant.
+    violations: the first violation of each (invariant, pair, node), in order of discovery, and at most ``RECORDED`` per
+        invariant. They are also emitted on the stream if it has a subscriber for them.
+    counts: invariant id -> the number of all its violations.
+    first: invariant id -> its first violation.
 
-    Whoever emits events calls ``advance(t)`` before those of time t, and ``finish(t)`` at the end; then
-    recorded violations are in order of time, even those found at a deadline.
+    The producer must call ``advance(t)`` before it emits events of time t, and ``finish(t)`` at the end. Violations are
+    then recorded in time order, including those found at a deadline.
     """
 
     def __init__(
@@ -71,7 +72,7 @@ class Watch:
         return any(each.heeds(step) for each in self._steppers)
 
     def _step(self, event: Stepped) -> None:
-        """Most steps concern few of the monitors; which, is the same for all of a kind."""
+        """Pass a step to the monitors that want it. That list is cached for each kind of step."""
         meant, own = event.fact_incarnation, event.incarnation
         kind = event.role, event.fact, event.poll_before, event.poll_after, meant is not own and meant != own
         try:
@@ -86,16 +87,16 @@ class Watch:
             self.due = due
 
     def advance(self, t: float) -> None:
-        """Time has come to ``t`` (seconds): judge each bound that it has passed. Cheap when there is none."""
+        """Check every deadline before ``t``, in seconds. Cheap if there is none."""
         if t > self.due:
             self._in_order(t, [monitor.advance for monitor in self._timed if monitor.due < t])
 
     def finish(self, t: float) -> None:
-        """The trace is over at ``t``: judge what was due by then. What was due later is not judged."""
+        """End the trace at ``t``: check the deadlines up to and including it, and ignore later ones."""
         self._in_order(t, [monitor.finish for monitor in self._timed])
 
     def _in_order(self, t: float, judges: list[Callable[[float], None]]) -> None:
-        """Several monitors may find at once what was due long ago: record them as they fell due."""
+        """Run several monitors' deadline checks, and record their violations in time order."""
         self._held = []
         for judge_until in judges:
             judge_until(t)
@@ -131,7 +132,11 @@ def _chosen(only: Iterable[str] | None, known: Mapping[str, Invariant]) -> list[
 
 
 def judge(events: Iterable[Any], bounds: Bounds, only: Iterable[str] | None = None) -> Watch:
-    """Watch a whole trace, its events in order of time. Returns the finished Watch."""
+    """Check a whole trace, whose events must be in time order, and return the finished ``Watch``.
+
+    bounds: the time bounds, usually ``protocol.bounds_of(profile)``.
+    only: the ids of the invariants to check; None checks all. Raises InvariantError for an unknown id.
+    """
     stream = Stream()
     watch = Watch(stream, bounds, only)
     t = 0.0

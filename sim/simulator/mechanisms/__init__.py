@@ -4,6 +4,7 @@ They subclass the plain simulator, and a run uses them only if it has a ``[model
 ``spec/engine_faults.toml``, a decision of ``spec/engine.toml`` or hooks. The ranks and their tables know nothing of
 them. They behave as the reference does; bugs come in through their hooks (``sim/hooks``).
 
-model: the scenario's switches. cluster: puts the parts together. network, transport, router, scheduler, prefill,
-decode: the mechanisms of each. pull: vLLM's protocol, in which decode reads. docs/mechanisms.md is the manual.
+``sim.inputs.model`` has the scenario's switches. cluster: puts the parts together. network, transport, router,
+scheduler, prefill, decode: the mechanisms of each. pull: vLLM's protocol, in which decode reads. docs/mechanisms.md is
+the manual.
 """

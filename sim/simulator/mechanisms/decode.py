@@ -81,7 +81,7 @@ class DetailedDecode(HookedScheduler, DecodeScheduler):
     # -- admission
 
     def _accept_request(self, request: Request) -> None:
-        """A front end that rejects a request declines it, so that prefill lets go at once."""
+        """A front end that rejects a request declines it, so that prefill frees its pages at once."""
         if self.stage.strikes("rejection", self.node):
             self.host.emit(GivenUp(self.host.now, self.node, request.pair, "declined"))
             self.rank.decline(self.pair_of(request), f"P{request.prefill}")

@@ -77,7 +77,7 @@ class DetailedPrefill(HookedScheduler, PrefillScheduler):
         return -(-tokens // topology.page_tokens) - len(job.pages)
 
     def _yield(self) -> None:
-        """Decode has memory for a request that cannot go on here, so those that decode has none for give way."""
+        """Free the pages of requests that were computed ahead of decode, for one that decode has memory for."""
         for job in list(self.jobs.values()):
             is_idle = job.state.state != "Bootstrap" and job.own not in self.in_forward
             if is_idle and self.rank.poll(job.entry) == "Bootstrapping":
@@ -105,7 +105,7 @@ class DetailedPrefill(HookedScheduler, PrefillScheduler):
             super()._reserve(job)
 
     def _pick(self, free_pages: int) -> tuple[Work, ...]:
-        """Chunk by chunk, a prompt that has begun goes first, so that two never hold half of what each needs."""
+        """Pick the next batch. With chunked reservation a started prompt goes first, so that two cannot deadlock."""
         if not self.stage.model.chunked_reservation:
             return super()._pick(free_pages)
         self.jobs = dict(sorted(self.jobs.items(), key=lambda item: not item[1].computed))

@@ -264,8 +264,8 @@ class Reader(PullWorker):
             return
         if not self.stage.chooses("lease_renewal", "none"):
             own, is_known = reading.offer.own, self.stage.chooses("lease_renewal", "heartbeats")
-            told = own if is_known else own._replace(attempt=-1 - own.attempt)
-            self.host.send(self.node, reading.offer.holder, "Heartbeat", told, self.node, self.host.now)
+            addressed = own if is_known else own._replace(attempt=-1 - own.attempt)
+            self.host.send(self.node, reading.offer.holder, "Heartbeat", addressed, self.node, self.host.now)
         self.host.after(self.lease_s / HEARTBEATS_PER_LEASE, self._beat, reading)
 
     def receive(self, message: str, incarnation: Incarnation, *arguments: Any) -> None:

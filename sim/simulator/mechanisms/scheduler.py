@@ -39,13 +39,13 @@ class HookedMemory(SourceMemory):
         self.hooks.free(incarnation.pair, self.held.pop(incarnation.pair, ()))
 
     def allocate(self, pair: Pair, count: int) -> Pages | None:
-        """The usual step."""
+        """The default of the step ``allocate``."""
         if count < 0:
             raise ValueError(f"cannot allocate {count} pages")
         return super().reserve(Incarnation(*pair, self.epoch), count)
 
     def give_back(self, pair: Pair, pages: Pages) -> None:
-        """The usual step ``free``."""
+        """The default of the step ``free``."""
         if left := tuple(page for page in self.held.pop(pair, ()) if page not in pages):
             self.held[pair] = left
         self.free.extend(pages)
@@ -54,7 +54,7 @@ class HookedMemory(SourceMemory):
 
 
 class HookedScheduler(Scheduler):
-    """A scheduler whose steps go through ``hooks``. It stands before a plain scheduler among the base classes.
+    """A scheduler whose steps go through ``hooks``. It comes before a plain scheduler among the base classes.
 
     waits: what hooks have recorded for L3 in this turn.
     """
@@ -127,15 +127,15 @@ class HookedScheduler(Scheduler):
 
     @abstractmethod
     def usual_report(self, job: Job) -> Report:
-        """How a request stands on this rank, before hooks."""
+        """The request's poll and cause on this rank, before hooks."""
 
     def report(self, job: Job) -> Report:
-        """How it stands as the hooks see it."""
+        """The request's poll and cause on this rank, after hooks."""
         poll, usual = POLL_NUMBERS[self.hooks.poll(job)], self.usual_report(job)
         return usual if poll == usual.poll else Report(poll, "failed" if poll == FAILED else None)
 
     def give_up_here(self, job: Job, cause: str) -> None:
-        """Trace that the engine itself gives a request up."""
+        """Trace that the engine itself aborts a request."""
         self.host.emit(GivenUp(self.host.now, self.node, job.request.pair, cause))
 
     def _give_back(self, memory: HookedMemory, pair: Pair, pages: Pages) -> None:

@@ -47,7 +47,7 @@ class Stage:
         return (fault for fault in faults if fault.kind.name == kind and covers(fault.target, node))
 
     def strikes(self, kind: str, node: str, message: str = "") -> Fault | None:
-        """The fault that strikes this occasion, if any. It is counted and marked as fired."""
+        """The active fault that applies to this occurrence, if any. It is counted and marked as fired."""
         for fault in self.active(kind, node):
             is_meant = message.startswith(fault.parameters.get("message", ""))
             if is_meant and self._takes_turn(fault):

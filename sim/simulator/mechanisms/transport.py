@@ -54,7 +54,7 @@ def paste(memory: KVMemory, source: str, chunk: int, pages: tuple[int, ...], cop
 class Posted:
     """A write as its rank has posted it. Reports its components as one: failed at the first failure, over when all are.
 
-    The rank hears of its end once, however often hooks repeat a step.
+    The rank is notified of its end once, however often hooks repeat a step.
     """
 
     def __init__(self, writer: Writer, own: Incarnation, destination: Destination, chunk: int) -> None:

@@ -510,8 +510,8 @@ def test_a_table_below_an_entry_of_an_array_has_lines_of_its_own() -> None:
 @pytest.mark.parametrize(
     ("line", "told"),
     [
-        ("X does things", "unknown step 'X does things'; sim/simulator/ordered.py lists the valid forms"),
-        ("D0 stops and forgets", "unknown step 'D0 stops and forgets'; sim/simulator/ordered.py lists the valid forms"),
+        ("X does things", "unknown step 'X does things'; sim/inputs/order.py lists the valid forms"),
+        ("D0 stops and forgets", "unknown step 'D0 stops and forgets'; sim/inputs/order.py lists the valid forms"),
         ("P7 dies", "unknown node 'P7' (did you mean 'P0'?)"),
         ("D0 goes on: nothing", "'D0 goes on: nothing': the order names 'nothing', which does not wait to happen"),
         ("decode gives up: r9", "'decode gives up: r9': the order names 'r9', which is not there by then"),
