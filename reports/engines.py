@@ -1,9 +1,9 @@
-"""What became of each incident on real engines: a page and a picture of what ``make incidents`` has measured.
+"""The results of each incident on real engines: a page and a picture of what ``make incidents`` has measured.
 
     python -m kvpoll.reports.engines REPORTS
 
-writes engines.md and figures/engines.png into that folder. Nothing is judged here: a cell says what clients got, after
-how long, and what memory requests held when all was answered.
+writes engines.md and figures/engines.png into that folder. It checks nothing: a cell shows what clients got, after how
+long, and what memory requests held when all was answered.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ MEANS: Final = {
 
 
 class Said(NamedTuple):
-    """A cell in words. look: one of LOOKS."""
+    """The text of a table cell. look: a key of LOOKS."""
 
     look: str
     answers: str
@@ -51,7 +51,7 @@ class Said(NamedTuple):
 
 
 def said(cell: Mapping[str, Any] | None) -> Said:
-    """What a cell shows."""
+    """Summarize one measurement as a cell."""
     if cell is None or cell.get("why_not"):
         return Said("none", "not measured" if cell is None else "not applicable", "")
     answers, held = cell["answers"], [held_at(cell, look) for look in range(len(LOOKS_S))]
@@ -82,7 +82,7 @@ def held_at(cell: Mapping[str, Any], look: int) -> int:
 
 
 def memory(held: Sequence[int]) -> str:
-    """When it was free."""
+    """Describe when the memory was free again."""
     if held[-1]:
         return f"{held[-1]:,} tokens held after {LOOKS_S[-1]} s"
     last = max((place for place, tokens in enumerate(held) if tokens), default=None)
@@ -90,7 +90,7 @@ def memory(held: Sequence[int]) -> str:
 
 
 def page(cells: Mapping[tuple[str, str, str], Any], machine: Mapping[str, Any]) -> str:
-    """All of it for people."""
+    """The whole page as Markdown."""
     protocol = load()
     lines = [
         "# Incidents on real engines",
@@ -140,7 +140,7 @@ def note(notes: dict[str, int], text: str) -> int:
 
 
 def draw(cells: Mapping[tuple[str, str, str], Any], out: Path) -> None:
-    """The same as colours: a row for each incident, a column for each connector."""
+    """Draw the results as a coloured grid: a row for each incident, a column for each connector."""
     protocol, left, top, height = load(), 250.0, 46.0, 27.0
     with style.dressed():
         sheet = style.Sheet()

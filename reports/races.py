@@ -70,7 +70,7 @@ def draw_all(out: Path, progress: Progress = lambda line: None, trials: int = 40
 
 
 def draw_race(protocol: Protocol, figure: Figure, out: Path) -> Path:
-    """Run one scenario under the chosen expectations and draw one request's life under each."""
+    """Run one scenario under the chosen expectations and draw one request under each."""
     scenario = load_scenario(find(figure.scenario), protocol)
     runs = [_recorded(protocol, scenario, _expectation(scenario, label)) for label in figure.labels]
     focus = _pair_to_follow(figure, runs[0])
@@ -95,7 +95,7 @@ def _recorded(protocol: Protocol, scenario: Scenario, expectation: Expectation) 
 
 
 def _pair_to_follow(figure: Figure, run: tuple[list[Any], Any]) -> tuple[int, int] | None:
-    """The named request; without a name, the first that an invariant complains about after the first complaint."""
+    """The named request, or else the first that a violation names, from the first violation on."""
     events, outcome = run
     if figure.rid:
         return next(event.pair for event in events if isinstance(event, Admitted) and event.rid == figure.rid)

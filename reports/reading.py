@@ -77,9 +77,14 @@ class Beat(NamedTuple):
 
 
 class Story(NamedTuple):
-    """All that one panel draws. violations: Violated events of the pair, and of nobody in particular.
+    """The data of one panel: what happened to the request ``pair`` between ``begin_s`` and ``end_s``.
 
-    roles: of each lane, such as "prefill".
+    lanes, roles: the nodes from top to bottom, and the role of each, such as "prefill".
+    bars: poll and lease states.
+    arrows: messages, HTTP requests and writes.
+    beats: collectives.
+    violations: the Violated events of this request, and those that name no request.
+    healed_s: when the fault phase ended, or None.
     """
 
     pair: Pair | None
@@ -97,7 +102,9 @@ class Story(NamedTuple):
 
     @property
     def anchors(self) -> list[float]:
-        """Times that deserve room on the axis; not collectives, for a poll loop beats all through a wait."""
+        """The times that need space on the axis. Collectives are left out, because a poll loop enters them all the
+        time.
+        """
         times = [self.begin_s, self.end_s]
         times += [t for bar in self.bars for t in (bar.begin_s, bar.end_s)]
         times += [t for arrow in self.arrows for t in (arrow.begin_s, arrow.end_s)]
@@ -183,14 +190,14 @@ def _lanes(timeline: Timeline, pair: Pair) -> tuple[str, ...]:
 
 
 def _everybody(events: Sequence[Any]) -> tuple[str, ...]:
-    """All processes that a trace without a request tells of, and those that they called."""
+    """All processes of a trace that has no request, and those that they called."""
     nodes = {event.node for event in events if isinstance(event, trace.NodeStarted | trace.Requested)}
     nodes.update(event.server for event in events if isinstance(event, trace.Requested))
     return tuple(sorted(nodes, key=lane_order))
 
 
 def story(events: Sequence[Any], focus: Pair | None = None) -> Story:
-    """Everything that a panel draws of one request; of all nodes, where the trace has no request."""
+    """Extract the ``Story`` of one request from a trace's events; of all nodes, if the trace has no request."""
     pair = focus if focus is not None else pick_focus(events)
     if not events:
         return Story(pair, 0.0, 1.0, (), [], [], [], [], [], [], None)

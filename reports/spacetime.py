@@ -1,15 +1,15 @@
 """The space-time diagram of one request: who did what when, on every rank that took part.
 
-Time runs to the right, one lane a node: router, bootstrap servers, prefill ranks, decode ranks. On a lane the
-thick bar is the poll of the request on that rank and the thin bar below it is the lease of its memory: most
-silent corruption is one of the two being mistaken for the other, so both are always drawn. Messages are
-arrows, one-sided writes are broad translucent ones, faults are shaded, violations are dotted lines in red.
+Time runs to the right, one lane a node: router, bootstrap servers, prefill ranks, decode ranks. On a lane the thick bar
+is the poll of the request on that rank and the thin bar below it is the lease of its memory: most silent corruption is
+one of the two being mistaken for the other, so both are always drawn. Messages are arrows, one-sided writes are broad
+translucent ones, faults are shaded, violations are dotted lines in red.
 
-``reading`` turns events into values; this file lays the values out on one sheet whose unit is the point
-(1/72 inch), so that every overlap can be computed before anything is drawn.
+``reading`` turns events into values; this file lays the values out on one sheet whose unit is the point (1/72 inch), so
+that every overlap can be computed before anything is drawn.
 
-It will not judge: what is violated is what the trace says is violated. It shows one request, (room, attempt);
-other tries at the same room, and writes of others into this request's pages, appear in grey or red.
+It checks nothing, and shows only the violations that the trace records. It shows one request, (room, attempt); other
+attempts at the same room, and writes of others into this request's pages, appear in grey or red.
 """
 
 from __future__ import annotations
@@ -245,7 +245,7 @@ def _ground(frame: _Frame) -> None:
 
 
 def _lives(frame: _Frame, name: str) -> Iterator[tuple[float, float]]:
-    """The stretches of a lane in which its process runs."""
+    """The intervals in which a lane's process is up."""
     begin: float | None = frame.left
     for mark in frame.told.marks:
         if mark.node == name and mark.kind == "stopped" and begin is not None:

@@ -1,9 +1,9 @@
-"""Paper, ink and time axis of kvpoll's figures: all that knows how to draw and nothing of requests.
+"""The drawing primitives and the time axis of kvpoll's figures. This module knows nothing about requests.
 
-The colours come from ``palette``. A figure is 11 inches wide at 150 dots per inch and is
-read at 900 pixels in a README, where 8 point type is about 9 pixels high: no text is smaller than that. A
-``Sheet`` is measured in points, ``Places`` knows what room on it is taken, ``warp`` makes the time axis, and
-``save`` writes files that are byte-identical when nothing has changed.
+The colours come from ``palette``. A figure is 11 inches wide at 150 dots per inch and is read at 900 pixels in a
+README, where 8 point type is about 9 pixels high: no text is smaller than that. A ``Sheet`` is measured in points,
+``Places`` knows what room on it is taken, ``warp`` makes the time axis, and ``save`` writes files that are
+byte-identical when nothing has changed.
 """
 
 from __future__ import annotations
@@ -175,20 +175,24 @@ class Sheet:
         self.axes.text(x, y, words, color=colour, fontsize=size_pt, parse_math=False, **how)
 
     def line(self, xs: Sequence[float], ys: Sequence[float], colour: str, width: float = 0.8, **how: Any) -> None:
+        """Draw a polyline."""
         self.axes.plot(xs, ys, color=colour, linewidth=width, solid_capstyle="butt", clip_on=False, **how)
 
     def rectangle(self, box: Box, fill: str, **how: Any) -> None:
+        """Draw a filled box."""
         x0, y0, x1, y1 = box
         how = {"linewidth": 0, **how}
         self.axes.add_patch(Rectangle((x0, y0), x1 - x0, y1 - y0, facecolor=fill, **how))
 
     def arrow(self, segment: Segment, colour: str, width: float, head: bool = True, **how: Any) -> None:
+        """Draw an arrow, or a plain stroke without ``head``."""
         x0, y0, x1, y1 = segment
         shape = f"-|>,head_length={2.2 + width * 0.35},head_width={1.1 + width * 0.25}" if head else "-"
         how = {"shrinkA": 0, "shrinkB": 0, "mutation_scale": 2, "zorder": 4, **how}
         self.axes.add_patch(FancyArrowPatch((x0, y0), (x1, y1), arrowstyle=shape, color=colour, linewidth=width, **how))
 
     def mark(self, x: float, y: float, marker: str, colour: str, size_pt: float, **how: Any) -> None:
+        """Draw one matplotlib marker."""
         how = {"markeredgecolor": INK, "markeredgewidth": 0.6, "zorder": 6, **how}
         self.axes.plot([x], [y], marker=marker, color=colour, markersize=size_pt, linestyle="none", **how)
 
@@ -208,6 +212,7 @@ class Sheet:
         self.text((x0 + x1) / 2, (y0 + y1) / 2, words, PAPER, ha="center", weight="bold")
 
     def badge(self, x: float, y: float, number: int, colour: str) -> None:
+        """Draw a number in a circle, which the legend explains."""
         self.axes.add_patch(Circle((x, y), 5.6, facecolor=PAPER, edgecolor=colour, linewidth=0.9, zorder=7))
         self.text(x, y + 0.2, str(number), colour, 8 if number < 10 else 7.4, ha="center", weight="bold")
 
@@ -242,9 +247,11 @@ class Places:
         return other
 
     def claim(self, box: Box) -> None:
+        """Mark a box as occupied."""
         self._boxes.append(box)
 
     def cross(self, segment: Segment) -> None:
+        """Record an arrow that labels should avoid."""
         self._segments.append(segment)
 
     def free(self, box: Box) -> bool:
@@ -267,6 +274,7 @@ class Places:
 
 
 def overlap(one: Box, other: Box) -> bool:
+    """Whether two boxes intersect."""
     return one[0] < other[2] and other[0] < one[2] and one[1] < other[3] and other[1] < one[3]
 
 
@@ -285,6 +293,7 @@ def touches(segment: Segment, box: Box) -> bool:
 
 
 def centred(x: float, y: float, width: float, height: float) -> Box:
+    """The box of this size around a point."""
     return (x - width / 2, y - height / 2, x + width / 2, y + height / 2)
 
 
@@ -346,9 +355,9 @@ def _interpolate(x: float, xs: Sequence[float], ys: Sequence[float]) -> float:
 def warp(times: Iterable[float]) -> Warp:
     """A time axis for events at ``times`` (seconds, any order): ordinary gaps to scale, idle ones cut short.
 
-    A life of 2 s of action and 300 s of waiting has no legible linear axis. Gaps up to the median are linear
-    (with a floor, so that bursts stay readable), longer ones grow with their logarithm, and idle ones are
-    reported in ``breaks``. Evenly spaced times give exactly the linear axis. No times, or one, map to 0.5.
+    A request with 2 s of activity and 300 s of waiting has no legible linear axis. Gaps up to the median are linear
+    (with a floor, so that bursts stay readable), longer ones grow with their logarithm, and idle ones are reported in
+    ``breaks``. Evenly spaced times give exactly the linear axis. No times, or one, map to 0.5.
     """
     knots = sorted(set(times))
     if len(knots) < 2:

@@ -1,6 +1,6 @@
 """TLC and the explorer, side by side: ``make tlc``, or ``python -m kvpoll.reports.tlc PROFILE ...``.
 
-Both judge one request between one prefill and one decode rank. TLC reads ``spec/tla/Pair.tla`` and the tables of the
+Both check one request between one prefill and one decode rank. TLC reads ``spec/tla/Pair.tla`` and the tables of the
 profile; the explorer runs the ranks that ship. What they have in common is the tables, and nothing else.
 """
 
@@ -41,7 +41,7 @@ FOLDER: Final = Path("build/tlc")
 LIMIT_S: Final = 120
 
 INVARIANTS: Final = ("S1", "S3", "S4", "S10")
-"""Those that both judge."""
+"""The invariants that both check."""
 
 JAVA: Final = ("java", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-Djava.io.tmpdir=.", "-cp")
 TLC: Final = ("tlc2.TLC", "-deadlock", "-continue", "-cleanup", "-nowarning", "-workers", "1", "Pair")
@@ -52,8 +52,10 @@ ENDED: Final = (0, 12)
 
 
 class Found(NamedTuple):
-    """What one of them says. broken: invariant -> the steps of the shortest behaviour that breaks it. seconds: of a
-    processor, from the question to the last verdict; a busy machine changes them little.
+    """The result of one checker.
+
+    broken: invariant id -> the steps of the shortest behaviour that violates it.
+    seconds: processor time up to the last verdict, which a busy machine changes little.
     """
 
     broken: dict[str, list[str]]
@@ -131,10 +133,12 @@ def _values(state: str) -> Iterator[tuple[str, str]]:
 
 
 class GivenBack(PageLifetime):
-    """S1 as the page of TLA+ has it: no page is given back while a write to it is under way, whoever would get it."""
+    """S1 as the TLA+ model states it: no page is released while a write to it is in flight, even if it
+    is not reused.
+    """
 
     def on_released(self, event: Released) -> None:
-        """Nobody else need have got them."""
+        """Report the release itself, without waiting for another owner."""
         for number in self._under_way((event.node, event.pool), set(event.pages)):
             text = f"pages of {event.pool} on {event.node} were given back before write {number} had ended"
             self.violate(event.t, event.node, event.incarnation.pair, text)
@@ -144,7 +148,7 @@ class GivenBack(PageLifetime):
 @collecting_rarely()
 def by_explorer(protocol: Protocol, profile: Profile, faults: Iterable[str]) -> Found:
     """Explore the same pair, with the same request, at most one of the same faults, and the same four invariants."""
-    gc.collect()  # what was explored before leaves much behind, and is not this one's work
+    gc.collect()  # collect the garbage of earlier searches, so that it is not timed
     begun, scenario = time.process_time(), load_scenario(find("one-room-small"), protocol)
     budget = dict.fromkeys(faults, 1) | {"total": 1}
     cluster = Cluster(protocol, profile, scenario.topology, asks_of(scenario.requests or (), 0), budget)
@@ -161,13 +165,13 @@ def faults() -> set[str]:
 
 
 def by_both(protocol: Protocol, label: str) -> dict[str, Found]:
-    """What TLC and the explorer say of one profile, with any one of the faults that can meet one request."""
+    """The results of TLC and the explorer for one profile, with any one fault that can affect a single request."""
     profile = protocol.profile(label)
     return {"TLC": by_tlc(profile, faults(), FOLDER / label), "explorer": by_explorer(protocol, profile, faults())}
 
 
 def main(labels: list[str]) -> int:
-    """Print who says what of each profile. 1: they do not agree; 2: TLC is not here."""
+    """Print both results for each profile. Returns 1 if they disagree, and 2 if TLC is not installed."""
     if missing():
         print(missing(), file=sys.stderr)
         return 2

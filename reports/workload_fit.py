@@ -53,6 +53,7 @@ class Sample(NamedTuple):
         return [found[number] for number in range(int(duration_s / bin_s + 1e-9))]
 
     def gaps_s(self) -> list[float]:
+        """The seconds between consecutive arrivals."""
         return [(after - before) * self.tick_s for before, after in pairwise(self.ticks)]
 
 

@@ -1,1 +1,1 @@
-"""The exhaustive explorer: every state that a small cluster can reach, and what holds in all of them."""
+"""Searches every state that a small cluster can reach, and checks the invariants in all of them."""

@@ -1,4 +1,4 @@
-"""What can happen to one process. Each takes the process and what it is about, and runs the code that ships."""
+"""The events that can happen to one process. Each function applies one by running the shipped code."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from kvpoll.statemachine.ranks.host import Request, engine_of
 from kvpoll.statemachine.ranks.rank import Rank
 from kvpoll.statemachine.serials import Serials
 
-# -- going on
+# -- pending calls
 
 
 def go_on(process: Process, place: int, when: str = "soon") -> None:
-    """It goes on with something; when: "soon", "later" with what it had put off, "again" if that was of no avail,
-    "last" with what it forgets.
+    """Run the pending call at index ``place`` of the queue ``when``: "soon", "later", "again" or "last"
+    (``Process``).
     """
     getattr(process, when).pop(place)()
 
@@ -32,28 +32,26 @@ def take_turns(process: Process) -> None:
 
 
 def ring(process: Process, place: int, timer: Any) -> None:
-    """A deadline passes."""
+    """Fire a timer."""
     process.timers[place].running.discard(timer)
     process.timers[place].fire(*timer)
 
 
 def affect(process: Process, news: tuple[tuple[Any, ...], ...]) -> None:
-    """What others do to it: each thing is an act and what it is about."""
+    """Apply the effects of other processes' steps. Each is an act with its arguments."""
     for act, *arguments in news:
         act(process, *arguments)
         process.body.host.finish()
 
 
-# -- hearing
+# -- messages
 
 LINK_RESTORED: Final = "link restored"
-"""The first thing that comes over a link which had broken: (this, the engine at its other end)."""
+"""The first message on a link that has recovered. Its argument is the engine at the other end."""
 
 
 def hear(process: Process, to: str, message: tuple[Any, ...], begins: bool) -> None:
-    """A message from another rank arrives, or a link that had lost what was on it is back. ``begins``: just before the
-    turn that takes it in.
-    """
+    """Deliver a message from another rank, or a link's recovery. begins: also begin the turn that consumes it."""
     worker = process.body.workers[to]
     if message[0] == GAP:
         _see_gap(worker.rank, message[2])
@@ -78,7 +76,7 @@ def _see_gap(rank: Rank, sender: str) -> None:
 
 
 def obey(process: Process, commands: tuple[Any, ...], begins: bool) -> None:
-    """Commands from the router arrive; ``begins``: just before the turn that takes them in."""
+    """Deliver commands from the router. begins: also begin the turn that consumes them."""
     for command in commands:
         process.body.accept(*command)
     for worker in list(process.body.workers.values()) if begins else ():
@@ -96,12 +94,12 @@ def _begin_turn(process: Process, worker: Any) -> None:
 
 
 def tell(process: Process, what: str, *arguments: Any) -> None:
-    """It hears of something that its own code has a name for: a leg has failed, a client leaves."""
+    """Call the process's method ``what``, such as "leg_answered" or "client_leaves"."""
     getattr(process.body, what)(*arguments)
 
 
 def serve(process: Process, route: str, detail: Any) -> None:
-    """The bootstrap server does what it is asked; its answer is the only thing that it sends."""
+    """Let the bootstrap server handle a request. The response is the only thing that it sends."""
     status, body = process.body.serve(route, detail)
     process.body.world.sent.append(("answer", (status, tuple(body.items()) if isinstance(body, dict) else None)))
 
@@ -113,13 +111,13 @@ def answer(process: Process, place: int, status: int | str, body: tuple[Any, ...
 
 
 def disturb(process: Process, target: str) -> None:
-    """Something happened to another process. If that is a server, every call that is under way will be refused."""
+    """Notify the process that ``target`` has started or stopped. Pending HTTP calls to it will be refused."""
     process.calls = [(target, None, *call[2:]) if call[0] == target else call for call in process.calls]
     process.body.disturb(target)
 
 
 def suspect_falsely(process: Process, target: str) -> None:
-    """Its ranks lose the heartbeats of a live engine."""
+    """Drop the heartbeats of the process's ranks to a live engine."""
     for detector in process.body.detectors:
         if detector.target == target:
             detector.suspect_falsely()
@@ -134,7 +132,7 @@ def dispatch(process: Process, ask: Ask, shift: int = 0) -> None:
 
 
 def abort_stage(process: Process, node: str, request: Request, cause: str) -> None:
-    """A rank gives a request up by itself."""
+    """Abort a request on one rank only."""
     process.body.workers[node].give_up(request, cause)
 
 
@@ -147,12 +145,12 @@ def call(process: Process, node: str, name: str) -> None:
 
 
 def end_write(process: Process, number: int, outcome: str) -> None:
-    """The writer hears "completed", or "settled" of a write that had failed: no byte of it moves any more."""
+    """Report a write as "completed", or a failed one as "settled". None of its bytes moves afterwards."""
     process.end_write(number, outcome)
 
 
 def mark_write(process: Process, number: int, state: str, is_told: bool) -> None:
-    """Something happens to a write, and perhaps the writer hears that it has failed."""
+    """Change the state of a write. is_told: also report it to the writer as failed."""
     write = process.writes[number]
     process.writes[number] = write._replace(state=state)
     if is_told:
@@ -173,7 +171,7 @@ def forget_write(process: Process, number: int) -> None:
 
 
 def place(process: Process, write: Write) -> None:
-    """Bytes arrive: the pages hold what was written last, whoever owns them now."""
+    """Place the bytes of a write, regardless of who owns the pages now."""
     worker = process.body.workers[write.destination.node]
     memory, pair = worker.kv, worker.tag_for(write.destination.incarnation, write.request)
     memory.place(write.source, pair, write.chunk, write.first, write.pages)
@@ -182,17 +180,17 @@ def place(process: Process, write: Write) -> None:
 
 
 def starve(process: Process, place: int) -> None:
-    """It goes on with something, and whoever asks for pages meanwhile gets none."""
+    """Run a pending call while every page allocation fails."""
     with without_memory(process.body.workers.values()):
         go_on(process, place)
         process.body.host.finish()
 
 
-# -- lives
+# -- starting and stopping
 
 
 def die(process: Process) -> None:
-    """The process ends, and with it all that it waited for."""
+    """Kill the process, and drop everything that it was waiting for."""
     body = process.body
     if isinstance(body, BootstrapServer):
         body.world.now += 0.5

@@ -1,4 +1,4 @@
-"""How many faults of which kind are still to come: one cell of every model."""
+"""The faults that may still occur, as one cell of the explored state."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ Budget = tuple[tuple[str, int], ...]
 """(kind, left), sorted; "total" bounds them all together."""
 
 HEALED: Final[Budget] = (("total", -1),)
-"""No fault will come any more. Where none could come from the beginning, this is still to be said."""
+"""The budget after the heal. Even an empty budget must reach it, because the probes wait for it."""
 
 SPENT: Final[Budget] = (("total", 0),)
-"""The last fault has come. Which kinds were not used decides nothing."""
+"""The budget after the last fault. It forgets which kinds were unused, so that equal states merge."""
 
 
 def budget(faults: Mapping[str, int]) -> Budget:
-    """The budget that a model states."""
+    """The initial budget for these counts by kind."""
     total = faults.get("total", sum(faults.values()))
     return tuple(sorted({**faults, "total": total}.items()))
 

@@ -1,4 +1,4 @@
-"""A behaviour that the explorer found, as a scenario that the simulator plays: other code than the search judges it."""
+"""Turns a path that the explorer found into a scenario, so that the simulator confirms it independently."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def _line(taken: Taken) -> str:
 
 
 def ordered(explored: Explored, broken: Broken) -> Scenario:
-    """The scenario that was explored, with the order that breaks the invariant and no other chance in it."""
+    """The explored scenario with the violating path as its ``order``, and without any randomness."""
     scenario = explored.scenario
     requests = scenario.requests or ()
     asked = [each._replace(room=ask.room) for each, ask in zip(requests, asks_of(requests, 0), strict=True)]

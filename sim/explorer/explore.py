@@ -1,4 +1,4 @@
-"""Exploring a scenario: every order of what can happen in it, judged by every invariant that needs no clock."""
+"""Explores a scenario: checks every interleaving against every invariant that needs no clock."""
 
 from __future__ import annotations
 
@@ -24,20 +24,25 @@ from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.trace import Admitted, FaultBegan, FaultEnded, Healed, NodeStarted, NodeStopped, Stepped
 
 COMMONPLACE: Final = frozenset({Stepped, Admitted, NodeStarted, NodeStopped, FaultBegan, FaultEnded})
-"""Events that every cluster emits; hearing nothing else tells a monitor nothing, if it could hear more."""
+"""Events that every cluster emits. If a monitor handles others too, these alone do not count as checking it."""
 
 UNENDED: Final = "the search did not end, so that nothing can be said of what must come true"
-"""Why a promise is not judged."""
+"""The reason for which liveness is left unchecked in an incomplete search."""
 
 NEEDS: Final[Mapping[str, type[Any]]] = {"S10": Stepped, "L2": Stepped, "L4": Healed}
-"""What must have happened for a monitor to have had something to judge: S10 listens for what must never happen."""
+"""The event without which an invariant counts as unchecked, where its handlers do not show that (S10 handles only
+errors).
+"""
 
 
 @dataclass(frozen=True)
 class Limits:
-    """How far to go. liveness: also judge what must come true, which needs a search that ends. first: stop at the first
-    depth at which anything breaks. only: the invariants to check; None is all. breadth_first: after so many states
-    without a violation, the depth-first search takes over.
+    """The limits of a search.
+
+    liveness: also check liveness, which needs a complete search.
+    first: stop at the first depth with a violation.
+    only: the invariants to check; None is all.
+    breadth_first: after this many states without a violation, the depth-first search takes over.
     """
 
     states: int = 2_000_000
@@ -51,10 +56,13 @@ class Limits:
 
 @dataclass(frozen=True)
 class Explored:
-    """What came of it. broken: the shortest behaviour that breaks each invariant. unjudged: invariant -> why not.
+    """The result of a search.
 
-    unfired: kinds of faults that never could strike. stopped: why the search did not end ("limit", "depth", "memory",
-    "interrupted", or ""). depth: of the breadth-first search, or of the longest path of the depth-first one.
+    broken: invariant id -> the shortest behaviour that violates it.
+    unjudged: invariant id -> why it could not be checked.
+    unfired: the fault kinds that never had an effect.
+    stopped: why the search is incomplete ("limit", "depth", "memory", "interrupted"), or "".
+    depth: that of the breadth-first search, or the longest path of the depth-first one.
     """
 
     scenario: Scenario
@@ -84,14 +92,14 @@ def explore(
     progress: Callable[[Progress, Search], None] = lambda progress, search: None,
     reductions: frozenset[str] = ALL,
 ) -> Explored:
-    """Try every order. ``progress`` may set ``search.stop``. Raises BadInput for what cannot be explored."""
+    """Search every interleaving. ``progress`` may set ``search.stop``. Raises BadInput for an unsupported scenario."""
     profile = scenario.tuned(profile)
     scenario = replace(scenario, topology=replace(scenario.topology, **SERIALS))
     scenario.require_plain(profile, "the explorer", has_pull=True)
     scenario.check_topology(profile, scenario.faults)
     if scenario.requests is None:
-        told = 'only requests that are listed one by one can be explored: write kind = "requests"'
-        raise scenario.source.error(("workload", "kind"), told)
+        problem = 'only requests that are listed one by one can be explored: write kind = "requests"'
+        raise scenario.source.error(("workload", "kind"), problem)
     asks = asks_of(scenario.requests, scenario.timing.probes)
     pulls = profile["transfer"] == "pull"
     if pulls:
@@ -101,7 +109,7 @@ def explore(
     wanted = known.keys() & (limits.only or known)
     shares = reuses_rooms(asks, scenario.budget) and not scenario.topology.counts_attempts
     judged = judges(protocol.bounds_of(profile)._replace(reuses_rooms=shares), tuple(wanted), known)
-    if known.keys() - INVARIANTS.keys():  # somebody's own invariant may look at a cause
+    if known.keys() - INVARIANTS.keys():  # a user's invariant may depend on the cause
         reductions -= {"causes"}
     began = time.monotonic()
 
@@ -165,7 +173,7 @@ def _searched(
 
 
 def _unjudged(heard: set[type[Any]], is_whole: bool, known: Mapping[str, Invariant]) -> dict[str, str]:
-    """Invariants of which nothing can be said here, and why. heard: the types of all events that have happened."""
+    """The invariants that this search could not check, with the reason. heard: the types of all emitted events."""
     reasons: dict[str, str] = {}
     for name, invariant in known.items():
         if invariant.monitor is None:

@@ -1,4 +1,4 @@
-"""Faults: things that happen to a process at the wrong time, or that somebody else does to it.
+"""The explorer's moves for each kind of fault.
 
 Their names are those of ``spec/faults.toml``; each function adds the moves of one kind to a cluster. A kind that only
 takes longer than usual is no fault here, because every order is tried anyway.
@@ -30,8 +30,9 @@ AT_START: Final = ("bootstrap_late",)
 
 
 def _slow(kind: str, cluster: Cluster) -> None:
-    """Somebody is so slow that a deadline passes while all is well. No message is slower than a memory lasts. One that
-    stands still is no different: whatever it has to do waits in any order.
+    """Let a deadline pass early, as if a healthy peer were slow. No message outlives a tombstone.
+
+    A paused process needs no move of its own, because its pending work is already delayed in some interleaving.
     """
     for part in cluster.parts:
         cluster.add(f"a deadline of {part} passes early", kind, part, partial(cluster.ring, False, is_early=True))
@@ -86,7 +87,7 @@ def allocation_failure(cluster: Cluster) -> None:
 
 
 def clock_offset(cluster: Cluster) -> None:
-    """The wall clock is set back, and who compares it waits for ever; forward, it is like a slow rank."""
+    """Set the wall clock back, so that timers which follow it never fire. A jump forward is like a slow rank."""
 
     def act(state: State, lives: Lives) -> Iterator[Outcome]:
         if state.timers:
@@ -137,9 +138,9 @@ def _link_breaks(kind: str, cluster: Cluster) -> None:
 
 
 def _write(kind: str, state_after: str, cluster: Cluster) -> None:
-    """Something happens to a posted write. "failed": its bytes may still land before it is over; "over": they never
-    will; "late": it is blocked for longer than any deadline, and nobody is told; "unconfirmed": as "failed",
-    and its end is confirmed late or never.
+    """Add the moves that put a posted write into another state. "failed": its bytes may still land before it is over;
+    "over": they never will; "late": it is blocked for longer than any deadline, and the writer is not notified;
+    "unconfirmed": as "failed", and its end is confirmed late or never.
     """
     is_told = state_after != "late"
     how = {"late": "stands still", "unconfirmed": "fails unconfirmed"}.get(state_after, "fails")
@@ -155,13 +156,13 @@ def _write(kind: str, state_after: str, cluster: Cluster) -> None:
 
 
 def rank_crash(cluster: Cluster) -> None:
-    """An engine dies, and is back at the same address whenever it likes."""
+    """Kill an engine. It may restart at the same address at any later point."""
     for engine in cluster.engines:
         cluster.add(f"{engine} dies", "rank_crash", *cluster.of_engine(engine, cluster.die))
 
 
 def quick_restart(cluster: Cluster) -> None:
-    """An engine is back before anybody has missed it."""
+    """Kill and restart an engine before any peer has noticed."""
 
     def act(state: State, lives: Lives, *servers: State) -> Iterator[Outcome]:
         for dead in cluster.die(state, lives, *servers):

@@ -1,11 +1,12 @@
-"""A process as a value: it is put away between two steps, compared, and taken out again.
+"""Snapshots of a process: it is frozen into a hashable value between two steps, compared, and thawed again.
 
 A ``Frozen`` follows every attribute of every object, so nothing that a rank remembers can be left out by mistake. A
-class names in ``FORGETTABLE`` what it only caches or counts for people; that begins anew when it is taken out. What all
-processes share (tables, profile, topology, the host) is named once by its type, and held by reference.
+class names in ``FORGETTABLE`` its caches and statistics, which are reset on thawing. What all processes share (tables,
+profile, topology, the host) is named once by its type, and held by reference.
 
-Two frozen processes are equal if nobody could tell them apart: tables by number (of rooms) are in order of their keys,
-sets too, and objects are numbered in the order in which they are met. Whoever waits by name keeps his place.
+Two frozen processes are equal if they behave the same: tables by number (of rooms) are in order of their keys, sets
+too, and objects are numbered in the order in which they are met. Tables with string keys keep their order, because they
+may be queues.
 
 The walk exists twice: here, and in ``_freezer.c``, which is many times faster. Both treat a type as ``_How`` says.
 """
@@ -21,7 +22,7 @@ from types import MethodType
 from typing import Any, Final, Protocol
 
 Text = tuple[Any, ...]
-"""(the function that makes it again, what it holds ...). Anything that is not a plain tuple stands for itself."""
+"""A frozen value: (the function that rebuilds it, its contents ...). Anything but a plain tuple stands for itself."""
 
 try:
     compiled: Any = import_module("kvpoll.sim.explorer._freezer")
@@ -65,7 +66,7 @@ def new_freezer() -> Freezer:
 
 
 class Frozen:
-    """A thing that stands still. It may be taken out as often as one likes."""
+    """An immutable snapshot of an object graph. It can be thawed any number of times."""
 
     __slots__ = ("_hash", "_text")
 
@@ -75,7 +76,7 @@ class Frozen:
         self._hash = hash(self._text)
 
     def thaw(self) -> Any:
-        """The thing again, to be changed at will."""
+        """A new, mutable copy of the frozen object."""
         return _LASTING.thaw(self._text)
 
     def __eq__(self, other: object) -> bool:
@@ -102,7 +103,7 @@ class _Freezing:
         return value if how is None else how(value, self)
 
     def texts(self, values: Iterable[Any]) -> Text:
-        """Many; what stands for itself needs no call."""
+        """Freeze several values, without a call for those that stand for themselves."""
         texts = [*values]
         for place, how, empty in _CHANGED[tuple(map(type, texts))]:
             texts[place] = how(value, self) if (value := texts[place]) or empty is None else empty
@@ -202,7 +203,7 @@ def _make_named_mapping(text: Text, objects: list[Any]) -> Any:
 
 
 def _defaults(value: Any, walk: _Freezing) -> Text:
-    """An entry that was made by looking, and holds nothing, means the same as none."""
+    """Freeze a defaultdict. An empty entry that only a lookup has created counts as absent."""
     for key in [key for key, each in value.items() if not each and isinstance(each, dict | set | list | deque)]:
         del value[key]
     return (_make_defaults, value.default_factory, *_pairs(value, walk))

@@ -1,9 +1,9 @@
-"""The third host of the ranks, which has no clock: what is asked of it happens when the explorer says so.
+"""The explorer's host of the ranks. It has no clock: a requested call happens when the search selects it.
 
-A *process* is a bootstrap server, the router, or those ranks of an engine that take their turns together, with all that
-it waits for. One thing happens to one process at a time: it is taken out, runs the code that ships, and is put away
-again. What comes of it depends on nothing but the process and on who else is alive, so it is learned once. Nothing here
-knows what a transfer is.
+A *process* is a bootstrap server, the router, or the ranks of an engine that take their turns together, with all its
+pending calls. A step applies one event to one process: the process is thawed, runs the shipped code, and is frozen
+again. The result depends only on the process and on which others are up, so it is computed once and cached. This module
+contains no protocol logic.
 """
 
 from __future__ import annotations
@@ -81,20 +81,20 @@ class Write(NamedTuple):
 
 
 class Even:
-    """No chance: the explorer makes the choices."""
+    """A stand-in for a random generator that returns constants, because the explorer makes all choices."""
 
     SHARED = True
 
     def random(self) -> float:
-        """The middle."""
+        """Always 0.5."""
         return 0.5
 
     def uniform(self, low: float, high: float) -> float:
-        """The least."""
+        """Always ``low``."""
         return low
 
     def getrandbits(self, bits: int, /) -> int:
-        """Rooms are numbered by the scenario."""
+        """Never called: an explored scenario names its rooms."""
         raise AssertionError("a scenario that is explored names its rooms")
 
 
@@ -113,7 +113,7 @@ class Timers:
         self.running.add((incarnation, name))
 
     def cancel(self, incarnation: Incarnation, name: str) -> None:
-        """Stop it."""
+        """Stop the named timer of a room."""
         self.running.discard((incarnation, name))
 
     def renew(self, incarnation: Incarnation, name: str) -> bool:
@@ -128,11 +128,11 @@ class Timers:
         """No-op, see ``renew``."""
 
     def armed(self) -> int:
-        """How many run."""
+        """The number of running timers."""
         return len(self.running)
 
     def overdue(self) -> int:
-        """None is ever late."""
+        """Always 0: without a clock no timer is overdue."""
         return 0
 
     def jump(self, offset_s: float) -> None:
@@ -141,11 +141,14 @@ class Timers:
 
 
 class Process:
-    """One process: what runs in it, and what it waits for.
+    """One process and everything that it waits for.
 
-    soon, later, again: what it goes on with; later lets all that is under way happen first, and again is what it has
-    put off before, to no avail (``tried``): then its deadlines need not wait for it. last: what it forgets after all
-    else. calls: HTTP requests, each as (server, its life, who asks, route, detail, reply). writes: by number.
+    soon: pending calls that may run at any time.
+    later: pending calls that wait until everything in flight has happened.
+    again: ``later`` calls that were tried before without success (``tried``); deadlines need not wait for them.
+    last: expiries, which wait for everything else.
+    calls: HTTP requests, as (server, its epoch, caller, route, detail, reply).
+    writes: by number.
     """
 
     def __init__(self) -> None:
@@ -154,7 +157,7 @@ class Process:
         self.forget()
 
     def forget(self) -> None:
-        """Nothing is awaited: it is new, or dead. The writes of a replaced predecessor stay."""
+        """Drop all pending work of a new or dead process. The writes of a replaced predecessor stay."""
         self.soon: list[Any] = []
         self.later: list[Any] = []
         self.again: list[Any] = []
@@ -178,7 +181,7 @@ class Process:
         self.writer_of(write).write_ended(write.own, outcome)
 
     def settle(self) -> None:
-        """In which order it was asked to go on with two things, or two ranks made calls, does not matter."""
+        """Sort the pending calls, so that states which differ only in their order are equal."""
         for waiting in filter(None, (self.soon, self.later, self.again, self.last)):
             if len(waiting) > 1:
                 waiting.sort(key=name_of)
@@ -189,12 +192,16 @@ class Process:
 
 
 class State:
-    """A frozen process, and what may happen to it next. Equal states are one object, so that comparing them is quick.
+    """A frozen process, and what may happen to it next. Equal states are one object, so comparing them is fast.
 
-    soon, later, again, last: names of what it goes on with. calls: (server, its life, who asks, route, detail).
-    writes: (number, write). timers: (place, (incarnation, name)). up: is it alive? admitted, active: how many requests
-    a router has sent, and those that are not answered. ended: (node, room) of all that is over.
-    closed: see ``_closed``. waits: how much it waits for.
+    soon, later, again, last: the names of its pending calls.
+    calls: (server, its epoch, caller, route, detail).
+    writes: (number, write).
+    timers: (index, (incarnation, name)).
+    admitted, active: how many requests a router has dispatched, and those without a response.
+    ended: (node, room) of every room that has ended.
+    closed: see ``_closed``.
+    waits: the number of its pending calls, requests and writes.
     """
 
     __slots__ = (
@@ -253,7 +260,7 @@ class State:
         self.active = tuple([request for request, _ in body.active.values()]) if hasattr(body, "active") else ()
 
     def thaw(self) -> Any:
-        """The process again, to be changed at will."""
+        """A new, mutable copy of the process."""
         return self._freezer.thaw(self._text)
 
 
@@ -280,7 +287,7 @@ def _one_of(value: Shared) -> Shared:
 
 
 class Step(NamedTuple):
-    """What came of one thing that happened to one process. sent: (cell, message) in order."""
+    """The result of one event on one process. sent: (cell, message), in order."""
 
     state: State
     lives: Lives
@@ -290,14 +297,14 @@ class Step(NamedTuple):
 
 
 class Neighbour(NamedTuple):
-    """Another process, as far as one knows it without asking."""
+    """The names of another engine and its bootstrap server."""
 
     name: str
     server: str = ""
 
 
 class Host(Simulated):
-    """What ranks, router, engines and bootstrap servers ask of the outside. It acts for one process at a time."""
+    """The host of ranks, router, engines and bootstrap servers. It acts for one process at a time."""
 
     SHARED = True
     PROCESS: ClassVar[type[Process]] = Process
@@ -338,7 +345,7 @@ class Host(Simulated):
     # -- one step of one process
 
     def begin(self, make: Callable[[], Any], lives: Lives, is_late: bool = False) -> Step:
-        """A process begins to exist; one that is late will start when it likes."""
+        """Create and start a process. is_late: its start is a pending call instead."""
 
         def start(process: Process) -> None:
             process.body = make()
@@ -351,7 +358,7 @@ class Host(Simulated):
         return self._run(self.PROCESS(), lives, start)
 
     def step(self, state: State, lives: Lives, act: Callable[..., None], *arguments: Any) -> Step:
-        """Have ``act(process, *arguments)`` happen to a process. Learned once for each combination."""
+        """Apply ``act(process, *arguments)`` to a process. The result is cached for each combination."""
         key = (state, lives, act, arguments)
         found = self.learned.get(key)
         if found is None:
@@ -372,12 +379,12 @@ class Host(Simulated):
         return tuple.__new__(Step, (self.keep(process), lives, tuple(self.sent), tuple(self.events), tuple(self.marks)))
 
     def finish(self) -> None:
-        """Whatever takes no time happens at once."""
+        """Run the pending calls that have no delay."""
         while self.at_once:
             self.at_once.pop(0)()
 
     def keep(self, process: Process) -> State:
-        """Put a process away."""
+        """Freeze a process, and return the one ``State`` object for its value."""
         for tidy in self.tidying:
             tidy(process)
         text = self.freezer.freeze(process, int)
@@ -386,32 +393,32 @@ class Host(Simulated):
             known = self.known[text] = State(process, text, self.freezer)
         return known
 
-    # -- telling
+    # -- events
 
     def wants(self, event_type: type[Any]) -> bool:
-        """Every invariant listens."""
+        """Always True: the invariants receive every event."""
         return True
 
     def emit(self, event: Any) -> None:
-        """Tell the invariants."""
+        """Record an event for the invariants."""
         self.events.append(event)
 
     def mark(self, node: str, mark: str) -> None:
-        """Witness something that a scenario waits for."""
+        """Record a mark."""
         self.marks.append(mark)
 
     # -- time
 
     def random(self, purpose: str) -> Any:
-        """Nothing is drawn."""
+        """A generator of constants."""
         return self.even
 
     def random_of(self, node: str, epoch: int) -> Any:
-        """Nothing is drawn."""
+        """A generator of constants."""
         return self.even
 
     def jitter(self, node: str, delay_s: float, low: float, high: float) -> float:
-        """It takes some time."""
+        """The delay unchanged: only whether it is 0 matters here."""
         return delay_s
 
     def timers(self, durations_s: dict[str, float], fire: Callable[[Incarnation, str], None]) -> Timers:
@@ -421,20 +428,20 @@ class Host(Simulated):
         return timers
 
     def after(self, delay_s: float, function: Callable[..., None], *arguments: Any) -> None:
-        """Go on with something; at once, if it takes no time."""
+        """Queue a call. One without a delay runs within the current step."""
         (self.process.soon if delay_s else self.at_once).append(partial(function, *arguments))
 
     def later(self, delay_s: float, function: Callable[..., None], *arguments: Any) -> None:
-        """Go on with something when everything that is under way has happened."""
+        """Queue a call that waits until everything in flight has happened."""
         call, process = partial(function, *arguments), self.process
         (process.again if name_of(call) in process.tried else process.later).append(call)
         process.tried.add(name_of(call))
 
     def forget_after(self, delay_s: float, function: Callable[..., None], *arguments: Any) -> None:
-        """Forget something when every deadline has passed that runs."""
+        """Queue an expiry, which waits until every running deadline has passed."""
         self.process.last.append(partial(function, *arguments))
 
-    # -- others
+    # -- other processes
 
     def send(self, node: str, to: str, message: str, incarnation: Incarnation, *arguments: Any) -> None:
         """Send a control message to another rank."""
@@ -445,8 +452,8 @@ class Host(Simulated):
         """Send an HTTP request."""
         server = f"B{engine[1:]}"
         self.emit(Requested(self.now, node, server, route, repeat))
-        life = self.epochs[server] if self.alive[server] else None
-        self.process.calls.append((server, life, node, route, detail, reply))
+        epoch = self.epochs[server] if self.alive[server] else None
+        self.process.calls.append((server, epoch, node, route, detail, reply))
 
     def post(
         self,
@@ -498,11 +505,11 @@ class Host(Simulated):
         self.sent.append((REFUSED, key))
 
     def watch_peer(self, node: str, peer: PeerInstance) -> None:
-        """Start heartbeats if they would tell anything."""
+        """Start heartbeats to a peer if it would fail to answer them."""
         self.process.body.watch_peer(node, peer)
 
     def is_silent(self, node: str, other: str) -> bool:
-        """A link that breaks is back at once."""
+        """Always False: a broken link recovers at once."""
         return False
 
     def leg_answered(self, node: str, request: Request, side: str, cause: str | None) -> None:
@@ -510,7 +517,7 @@ class Host(Simulated):
         self.sent.append((f"{self.process_of[node]} > R", (request, side, cause)))
 
     def crashed(self, engine: str) -> None:
-        """Who else must know is told by the fault."""
+        """No-op: the fault's own move notifies the other processes."""
 
 
 class Fleet(cluster.Fleet):
@@ -519,7 +526,7 @@ class Fleet(cluster.Fleet):
     SHARED = True
 
     def command(self, engine: str, leader: str, request: Request, message: str, command: tuple[Any, ...]) -> bool:
-        """A command is on its way, or the connection is refused."""
+        """Send a command to an engine. Returns False if the engine is down."""
         host: Any = self.cluster
         if host.alive[engine]:
             host.sent.append((f"R > {host.process_of[leader]}", (request, command)))

@@ -1,7 +1,7 @@
-"""The invariants of ``spec/`` as cells of the global state: the same monitors, judging every interleaving.
+"""The invariants of ``spec/`` as cells of the global state: the same monitors, checking every interleaving.
 
-A monitor folds events into a state of its own, so it is one more local state machine: its cell holds what it has
-seen, an operation on the cell is one event. What a monitor makes of an event in a given state is computed once and
+A monitor folds events into a state of its own, so it is one more local state machine: its cell holds what it has seen,
+an operation on the cell is one event. A monitor's response to an event in a given state is computed once and
 remembered, like every other local step.
 
 Explored time counts process deaths and nothing else (a death of what began before it excuses it, one of what began
@@ -27,7 +27,7 @@ NOT_JUDGED: Final = {
     "L6": "how long a step waits needs a clock",
     "L7": "which of two timers is longer needs a clock",
 }
-"""Invariants that an exploration without a clock cannot judge; the simulator does."""
+"""The invariants that need a clock, with the reason. Only the simulator checks them."""
 
 _OWN: Final = ("bounds", "_report", "_wake", "due")
 
@@ -58,7 +58,7 @@ class Judge:
         self._bounds = bounds
 
     def hear(self, events: Iterable[Any], seen: Judged | None = None) -> Judged:
-        """What the monitor knows after these events, and after what it had ``seen`` before."""
+        """The monitor's state after these events, starting from ``seen``."""
         if seen is not None and seen.violated is not None:
             return seen
         found: list[Violated] = []
@@ -101,7 +101,7 @@ class Judge:
 def judges(
     bounds: Bounds, only: tuple[str, ...] | None = None, known: Mapping[str, Invariant] = INVARIANTS
 ) -> list[Judge]:
-    """A judge for every invariant that can be judged without a clock, or for those named."""
+    """A ``Judge`` for every invariant that can be checked without a clock, or for those in ``only``."""
     return [
         Judge(invariant.monitor, bounds)
         for name, invariant in known.items()
@@ -110,5 +110,5 @@ def judges(
 
 
 def cell_of(judge: Judge, start: tuple[Any, ...]) -> Cell:
-    """The judge as a cell of the global state, having seen how the model starts."""
+    """A ``Judge`` as a cell of the global state, after the events of the cluster's start."""
     return Cell(judge.invariant, judge.hear(start), lambda seen, events: judge.hear(events, seen))

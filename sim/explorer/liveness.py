@@ -1,13 +1,13 @@
-"""Does everything promised come true? Liveness under weak fairness, on a graph that was explored completely.
+"""Checks liveness under weak fairness, on a graph that was explored completely.
 
-The question is TLA+'s: is there a behaviour that starts in an initial state, comes to a state where the premise
-holds, never reaches the goal, and is fair? Fair means, for every fairness class: again and again a step of the class is
-taken, or again and again the class is disabled. Nothing obliges a behaviour to move at all: where every class is
-disabled it may stutter for ever, and that is how a deadlock breaks a promise.
+The question is TLA+'s: is there a behaviour that starts in an initial state, comes to a state where the premise holds,
+never reaches the goal, and is fair? Fair means, for every fairness class: again and again a step of the class is taken,
+or again and again the class is disabled. Nothing obliges a behaviour to move at all: where every class is disabled it
+may stutter for ever, and that is how a deadlock breaks a promise.
 
 The states that such a behaviour visits for ever lie in one strongly connected component of the states that are not
-goals. Fairness only gets easier with more states and more edges, so each whole component is judged, not its parts:
-it holds a fair behaviour if every class is disabled in one of its states or has an edge that stays inside.
+goals. Fairness only gets easier with more states and more edges, so each whole component is checked, not its parts: it
+holds a fair behaviour if every class is disabled in one of its states or has an edge that stays inside.
 
 All of it works on numpy arrays, a level or a column at a time; no loop of Python runs over states or edges.
 """
@@ -44,7 +44,7 @@ class Graph(NamedTuple):
     fair_class: Ints
     """For each move the class whose weak fairness it serves; -1 for a move that nothing obliges, such as a fault."""
     hasty: Ints = np.zeros(0, np.int64)
-    """States of which only one step was explored, since all else stays possible after it: they excuse nobody."""
+    """States of which only one step was explored, since all others stay enabled after it. They disable no class."""
     patience: Ints = np.zeros(0, np.int64)
     """For each move its level, if moves have levels: it was not tried in a state that has a move of a lower one."""
     hurries: Flags = np.zeros(0, np.bool_)
@@ -125,9 +125,9 @@ class FairGraph:
     def leads_to(self, premise: Flags, goal: Flags, allowed: Flags | None = None) -> Lasso | None:
         """The shortest found fair behaviour in which the premise once holds and the goal is not reached then or later.
 
-        ``allowed`` says which moves the behaviour may still take once the premise holds. A class that has a move
-        which is not allowed obliges nothing, not even its other moves: who forbids a deadline does not want to hear
-        that waiting is unfair.
+        ``allowed`` says which moves the behaviour may still take once the premise holds. A class that has a move which
+        is not allowed obliges nothing, not even its other moves: otherwise forbidding deadlines would make all waiting
+        unfair.
         """
         lasso = self._lasso_within(premise, ~np.asarray(goal), allowed)
         if lasso is None or not lasso.cycle or not self.graph.patience.any():
@@ -265,7 +265,7 @@ class FairGraph:
         return way[::-1]
 
     def steps(self, edges: list[int]) -> list[Step]:
-        """Edges as a reader wants them."""
+        """The edges as steps of (state before, move, state after)."""
         source, target, move = self.graph.source, self.graph.target, self.graph.move
         return [(int(source[edge]), int(move[edge]), int(target[edge])) for edge in edges]
 
@@ -301,7 +301,7 @@ class _Loop:
         return np.asarray((words >> (numbers % WORD_BITS)) & np.uint64(1) == 0)
 
     def _settling(self, pending: Flags) -> Callable[[Ints], Flags]:
-        """Tells the edges that are steps of a pending class, or lead where one is disabled."""
+        """A test for the edges that belong to a pending class, or lead to a state in which one is disabled."""
         graph = self.ready.graph
         wanted = _words(pending)[:, None]
 

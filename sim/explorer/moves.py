@@ -1,8 +1,8 @@
-"""What may happen next in a cluster, as the cells and moves of a system.
+"""The cells and moves of a cluster: its state, and what may happen next.
 
-Cells: one for each process, one for each ordered channel between two of them, one for who is alive, one for the faults
-that are still to come. Each move has one thing happen to one process (``acts.py``). What is patient waits until nothing
-else can happen: deadlines, what ranks put off for later, and writes that stand still.
+There is one cell for each process, one for each ordered channel between two of them, one for which processes are up,
+and one for the remaining faults. Each move applies one event to one process (``acts.py``). *Patient* moves wait until
+nothing else can happen: deadlines, retries, and stalled writes.
 """
 
 from __future__ import annotations
@@ -85,7 +85,9 @@ class Cluster:
         self.servers = [each.server for each in self.host.prefill]
 
     def system(self, name: str, add_faults: Callable[[Cluster], None]) -> System:
-        """Everything is up, registered and at rest; where bootstrap servers are late, nothing has happened yet."""
+        """The system in its initial state: up, registered and idle or, if bootstrap servers may be late, not yet
+        started.
+        """
         states, events, lives = self._boot()
         cells = [Cell(node, state, self._affect) for node, state in states.items()]
         cells += [Cell(LIVES, lives), Cell(budget.CELL, budget.budget(self.faults))]
@@ -188,8 +190,10 @@ class Cluster:
         return tuple.__new__(Outcome, ((step.state, step.lives, *others), label, step.sent, step.events, step.marks))
 
     def with_news(self, outcome: Outcome, before: Lives, own: str, is_planned: bool = False) -> Outcome:
-        """The same, and whoever watches a process that has died or begun to live is disturbed; what was sent to it is
-        lost. own: the engine that the move itself is about. is_planned: it has drained, so no request waits for it.
+        """Add to an outcome the effects of processes that started or stopped in it.
+
+        Their watchers are notified, and messages to a dead engine are dropped. own: the engine that the move itself
+        acts on. is_planned: that engine has drained, so no request waits for it.
         """
         if outcome.after[1] == before:
             return outcome
@@ -224,7 +228,7 @@ class Cluster:
                 yield self.outcome(self.host.step(router, lives, acts.dispatch, ask), ask.rid, left)
 
     def _heal(self, router: State, lives: Lives, left: budget.Budget) -> Iterator[Outcome]:
-        """Everything is up again, whoever had to notice has, and all that was asked before the heal has been sent."""
+        """End the fault phase, once every process is up and all requests except the probes are dispatched."""
         is_up = all(up != (SURVIVOR in name) for name, up, _ in lives) and not router.draining
         if left != budget.HEALED and is_up and all(ask.probe for ask in self.next_asks(router)):
             yield Outcome((router, lives, budget.HEALED), "", events=(Healed(time_of(lives), "R"),))
@@ -238,8 +242,8 @@ class Cluster:
         yield self._answered(outcome, own) if "answered" in self.reductions else outcome
 
     def _answered(self, outcome: Outcome, own: str) -> Outcome:
-        """answered: a router that has answered all its clients makes nothing of what engines still say, since it looks
-        up a request that is gone; so nothing of that needs to be heard.
+        """The reduction ``answered``: a router that has answered all its clients ignores further responses, because
+        their requests are gone. So its channels are closed.
         """
         router, lives, _ = outcome.after
         if router.active or self.next_asks(router):
@@ -273,7 +277,7 @@ class Cluster:
             self.add(f"{server} answers {part}", "step", part, partial(self.answer, server), server, waits="calls")
 
     def ring(self, memories: bool, state: State, lives: Lives, is_early: bool = False) -> Iterator[Outcome]:
-        """One of the deadlines passes that run, or one of the memories ends."""
+        """Fire one running timer: an expiry if ``memories`` is set, else a deadline."""
         step = self.fault_step if is_early else self.host.step
         for number, timer in state.timers:
             if (timer[1] in MEMORIES) == memories:
@@ -281,8 +285,10 @@ class Cluster:
                 yield self.outcome(step(state, lives, acts.ring, number, timer), label)
 
     def _obey(self, state: State, lives: Lives, channel: tuple[Any, ...]) -> Iterator[Outcome]:
-        """commands: what the router has sent is taken in just before the turn that reads it, and any number at once.
-        Until then it lies in a queue of the process into which nobody else looks: when it came there nobody can tell.
+        """Deliver the router's commands.
+
+        The reduction ``commands`` delivers any number at once, just before the turn that reads them. Until then they
+        lie in a private queue of the process, so the time of their arrival cannot be observed.
         """
         most = len(channel) if "commands" in self.reductions else min(1, len(channel))
         for count in range(1, 1 + most):
@@ -296,17 +302,20 @@ class Cluster:
             yield self._unheeded(outcome, state) if rooms <= state.ended else outcome
 
     def _unheeded(self, outcome: Outcome, before: State) -> Outcome:
-        """unheeded: a message about a room that is over, and that leaves its process as it is, is heard before
-        everything else. Rooms that are over stay over, so it would never do more. Only where no later request has the
-        same room.
+        """The reduction ``unheeded``: a message about an ended room that changes nothing is delivered before all else.
+
+        An ended room stays ended, so the message could never do more. This needs that no later request has the same
+        room.
         """
         if "unheeded" in self.reductions and outcome.after[0] == before and not outcome.effects and not outcome.events:
             return _at_once(outcome)
         return outcome
 
     def hear(self, to: str, state: State, lives: Lives, channel: tuple[Any, ...]) -> Iterator[Outcome]:
-        """The first message on a channel arrives. steps: one that only waits in a queue for the next turn is taken in
-        just before that turn; nobody else looks into the queue, so when it came there nobody can tell.
+        """Deliver the first message on a channel.
+
+        The reduction ``steps`` delivers a message that is only queued just before the turn that reads it. The queue is
+        private, so the time of its arrival cannot be observed.
         """
         if channel:
             message = channel[0]
@@ -323,31 +332,31 @@ class Cluster:
     def answer(
         self, name: str, state: State, lives: Lives, server: State, error: int | str | None = None
     ) -> Iterator[Outcome]:
-        """A bootstrap server answers. ``error``: it lives, and this is heard instead of what it says."""
-        for number, (asked, life, *call) in enumerate(state.calls):
-            if asked == name and (error is None or (name, True, life) in lives):
+        """Let a bootstrap server answer a pending request. error: the status that replaces the answer of
+        a live server.
+        """
+        for number, (asked, epoch, *call) in enumerate(state.calls):
+            if asked == name and (error is None or (name, True, epoch) in lives):
                 after, step = self._ask(state, lives, number, server, error)
                 yield self.outcome(step, call_name(*call), after)
 
     def _ask(
         self, state: State, lives: Lives, number: int, server: State, error: int | str | None = None
     ) -> tuple[State, Step]:
-        """A request is served, but for one that fails at once (500), and answered; the server afterwards, and what came
-        of it.
-        """
-        (name, life, _, route, detail), status, body = state.calls[number], "refused", None
-        told = Step(server, lives, (), (), ())
-        if (name, True, life) in lives and error != 500:
-            told = self.host.step(server, lives, acts.serve, route, detail)
-            ((_, (status, body)),) = told.sent
+        """Serve a request, unless it fails at once (500), and deliver the response. Returns the server and the step."""
+        (name, epoch, _, route, detail), status, body = state.calls[number], "refused", None
+        served = Step(server, lives, (), (), ())
+        if (name, True, epoch) in lives and error != 500:
+            served = self.host.step(server, lives, acts.serve, route, detail)
+            ((_, (status, body)),) = served.sent
         answer = (status, body) if error is None else (error, None)
         step = self.host.step(state, lives, acts.answer, number, *answer)
-        return told.state, step._replace(events=(*told.events, *step.events), marks=(*told.marks, *step.marks))
+        return served.state, step._replace(events=(*served.events, *step.events), marks=(*served.marks, *step.marks))
 
-    # -- lives
+    # -- starting and stopping
 
     def of_engine(self, engine: str, act: Act) -> tuple[Any, ...]:
-        """What happens to all that lives in an engine: its first process, the act, its bootstrap server, the others."""
+        """The arguments of ``add`` for a move on a whole engine: its first process, the act, its server, the others."""
         first, *others = [part for part in self.parts if engine_of(part) == engine]
         servers = ["B" + engine[1:]] if engine[0] == "P" else []
         return first, act, *servers, *others
@@ -358,19 +367,19 @@ class Cluster:
             yield self.turn_over((acts.die,), state, lives, *others)
 
     def start(self, state: State, lives: Lives, *others: State) -> Iterator[Outcome]:
-        """A dead engine, and its bootstrap server, begin another life."""
+        """Restart a dead engine and its bootstrap server."""
         if not state.up:
             yield self.turn_over((acts.tell, "start"), state, lives, *others)
 
     def turn_over(self, act: tuple[Any, ...], state: State, lives: Lives, *rest: State) -> Outcome:
-        """Apply an act to every process of an engine, and tell those who watch it."""
-        before, others, told, sent = lives, list[State](), list[Any](), list[Any]()
+        """Apply an act to every process of an engine, and notify those that watch it."""
+        before, others, events, sent = lives, list[State](), list[Any](), list[Any]()
         for each in rest:
             step = self.host.step(each, lives, *act)
             others.append(step.state)
-            lives, told, sent = step.lives, [*told, *step.events], [*sent, *step.sent]
+            lives, events, sent = step.lives, [*events, *step.events], [*sent, *step.sent]
         step = self.host.step(state, lives, *act)
-        outcome = self.outcome(step._replace(events=(*told, *step.events), sent=(*sent, *step.sent)), "", *others)
+        outcome = self.outcome(step._replace(events=(*events, *step.events), sent=(*sent, *step.sent)), "", *others)
         return self.with_news(outcome, before, state.name, is_planned=act[0] is acts.leave)
 
     # -- writes
@@ -396,7 +405,7 @@ class Cluster:
             self.add(f"a dropped write of {engine} is lost", "late", engine, self._lose_dropped, waits="writes")
 
     def is_there(self, write: Write, lives: Lives) -> bool:
-        """Does the process still live whose memory is written?"""
+        """Whether the process instance that a write targets is still up."""
         target = write.destination
         return (engine_of(target.node), True, target.incarnation.epoch) in lives
 
@@ -452,20 +461,24 @@ class Cluster:
                 yield self.outcome(step, write_name(write), refused)
 
     def landed(self, outcome: Outcome, number: int, write: Write) -> Outcome:
-        """The same, and the bytes of the write have arrived."""
+        """Add to an outcome that the bytes of the write have landed."""
         target = write.destination
         event = WriteLanded(0.0, target.node, number, target.incarnation, write.pages)
         effect = (self.host.process_of[target.node], (acts.place, write))
         marks = ("late_landing",) * (write.state != "posted")
         return outcome._replace(effects=(effect, *outcome.effects), events=(event, *outcome.events), marks=marks)
 
-    # -- what others do to a process, and nodes at rest
+    # -- effects on other cells, and idle nodes
 
     def _post(self, channel: tuple[Any, ...], messages: tuple[Any, ...]) -> tuple[Any, ...]:
-        """statuses: a message that says how something stands takes the place of the one before it that is still on its
-        way. Whoever reads both before its turn sees the later one, and whoever reads the first in time could read it
-        before the second was sent. repeats: one that equals another on its way is not sent. Messages tell facts, and
-        whoever hears a fact again makes nothing of it; only timers that ask again and again would fill the channel.
+        """Append messages to a channel, under two reductions.
+
+        ``statuses``: a status replaces an earlier one that is still in flight. A receiver that reads both before its
+        turn sees only the later one, and one that reads the first in time could have read it before the second was
+        sent.
+
+        ``repeats``: a message that equals one in flight is not sent. Messages state facts, and a repeated fact has no
+        effect; without this, timers that keep asking would fill the channel.
         """
         for message in messages:
             if "repeats" in self.reductions and message in channel:

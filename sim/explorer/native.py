@@ -101,7 +101,7 @@ class Expander(Model):
     def expand(self, block: Any, closed: set[int]) -> tuple[Any, Any, Any, Any]:
         """The parent, outcome and row of each successor, in the order of their groups, and the flags of each state.
 
-        closed: the cells of judges that hear nothing any more.
+        closed: the cells of monitors that receive no more events.
         """
         has_closed, self._closed = closed != self._closed, set(closed)
         links, rows, flags = (

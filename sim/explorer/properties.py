@@ -1,9 +1,9 @@
-"""What must come true: the invariants with a time bound, judged without a clock.
+"""Checks the invariants that have a time bound, without a clock.
 
 What is pending for a timed monitor (``judges.py``) is what it would report if time went by and nothing else happened.
 Where the same thing is pending in every state of some fair behaviour from some point on, no bound saves it: the
-invariant is broken, and the behaviour is the counterexample. How much of the protocol a behaviour may leave out is
-what the bound says: within seconds (L2, S6) no deadline may be waited for, so there they are taken away.
+invariant is broken, and the behaviour is the counterexample. How much of the protocol a behaviour may leave out is what
+the bound says: within seconds (L2, S6) no deadline may be waited for, so there they are taken away.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ RECOVER: Final = "L4"
 
 
 class Promise(NamedTuple):
-    """Something that must not stay open for ever: where it is open, and what to say if it does."""
+    """An obligation that must not stay open for ever: the states in which it is open, and the text of its violation."""
 
     invariant: str
     owing: npt.NDArray[np.bool_]
@@ -68,7 +68,7 @@ def _pending(search: Search, rows: Any) -> Iterator[Promise]:
 
 
 def _recovery(search: Search, rows: Any) -> Iterator[Promise]:
-    """L4 judges only what comes after the heal; so the heal must come."""
+    """The obligation to reach the heal, since L4 checks only what comes after it."""
     if RECOVER not in search.places or not any(move.name == HEAL for move in search.system.moves):
         return
     place = search.places[RECOVER]
@@ -79,7 +79,7 @@ def _recovery(search: Search, rows: Any) -> Iterator[Promise]:
 
 
 def _holdings(search: Search, rows: Any) -> Iterator[Promise]:
-    """R1 is judged on idle nodes; a node that is never idle and never empty is worse."""
+    """The obligations of R1, which is checked on idle nodes: a node must not stay busy and non-empty for ever."""
     for place, cell in enumerate(search.system.cells):
         held = np.zeros(len(search.values[place].values), np.bool_)
         for value in np.unique(rows[:, place]).tolist():

@@ -1,4 +1,4 @@
-"""Steps that are left out of the search because nobody can tell the difference.
+"""Reductions: steps and state that the search leaves out because no invariant can observe the difference.
 
 Each has a name, by which it can be switched off, and an argument in its docstring. ``tests/quality/test_explore.py``
 compares the verdicts with and without them.
@@ -78,7 +78,7 @@ def applicable(
         wanted -= {"causes"}
     if profile.defects or not KEEP_LINKS.issuperset(faults):
         wanted -= {"receipts", "relays", "unneeded"}
-    if profile["transfer"] == "pull":  # registering a lease tells nobody, and yet its moment matters
+    if profile["transfer"] == "pull":  # registering a lease sends nothing, yet its timing matters
         wanted -= {"silent", *OF_PROOFS}
     return wanted
 
@@ -120,7 +120,7 @@ def with_injected_aborts(step: Step) -> Step:
 
 
 def settle(host: Host, step: Step, reductions: frozenset[str]) -> tuple[Step, list[str]]:
-    """What comes of a step, with all that follows from it and that nobody could see, and the names of that."""
+    """A step together with the unobservable steps that follow from it, and their names."""
     state, names = step.state, list[str]()
     if not state.soon:
         return step, names
@@ -202,11 +202,11 @@ def tidying(reductions: frozenset[str], requests: int) -> list[Callable[[Process
 
 
 def is_receipt(before: State, outcome: Outcome, node: str, room: int) -> bool:
-    """receipts: a rank hears a message about a room that is over before anything else, if it only takes note of it.
+    """receipts: a rank receives a message about a room that is over before anything else, if it only takes note of it.
 
     Prefill may answer too. It would do the same later, the answer can still wait on its channel, and it overtakes
     nothing (``State.closed``). Decode notes acknowledgements, of which only the last one has an effect. Likewise the
-    router hears at once of a request that it has answered.
+    router at once receives a response to a request that it has answered.
     """
     is_quiet = not outcome.events and not outcome.marks and _awaited(before) == _awaited(outcome.after[0])
     return is_quiet and (node, room) in before.closed and all(" > D" in cell for cell, _ in outcome.effects)
@@ -224,9 +224,8 @@ _awaited: Final = attrgetter("soon", "later", "again", "last", "timers", "calls"
 
 
 def _silent(host: Host, state: State, lives: Lives) -> tuple[State, str] | None:
-    """silent: a process goes on at once with what tells nobody anything and asks for nothing, as a turn does that finds
-    nothing to do. Whoever changes something that a turn would see asks for another turn, so one that is taken early
-    misses nothing.
+    """silent: a process at once runs a pending call that sends and requests nothing, such as a turn without work. Every
+    change that a turn would see requests another turn, so one that is taken early misses nothing.
     """
     for place in range(len(state.soon)):
         found = host.step(state, lives, acts.go_on, place, "soon")

@@ -45,7 +45,7 @@ Rows = npt.NDArray[np.int32]
 
 
 class Progress(NamedTuple):
-    """Where a search stands: distinct states, edges, depth, states still to expand, seconds and bytes so far."""
+    """The progress of a search: distinct states, edges, depth, states still to expand, seconds and bytes so far."""
 
     states: int
     edges: int
@@ -65,9 +65,7 @@ class Taken(NamedTuple):
 
 @dataclass(frozen=True)
 class Broken:
-    """An invariant that does not hold: the shortest path to where nothing can save it, and what then repeats, if
-    anything does.
-    """
+    """A violation: the shortest path to a state from which it is unavoidable, and the cycle that follows, if any."""
 
     invariant: str
     text: str
@@ -76,7 +74,7 @@ class Broken:
 
     @property
     def depth(self) -> int:
-        """Moves until nothing can save it."""
+        """The number of moves until the violation is unavoidable."""
         return len(self.prefix)
 
 
@@ -296,7 +294,7 @@ class Search:
         return batches, np.flatnonzero(left)
 
     def _merge(self, block: Rows, batches: list[_Batch], offset: int) -> tuple[Rows, Hashes]:
-        """Number the successors that nobody has seen, and write them out with their hashes."""
+        """Number the successors that are new, and write them out with their hashes."""
         if not batches:
             return block[:0], self._hashes[:0]
         canonical = np.concatenate([batch.hashes for batch in batches])
@@ -354,7 +352,7 @@ class Search:
         rows[where, cell] = after
 
     def _look(self, rows: Rows) -> None:
-        """Note the first of these new states in which a judge has something to report."""
+        """Record the first of these new states in which a monitor reports a violation."""
         first = self.visited.count - len(rows)
         for place in range(len(self.system.cells), len(self.values)):
             if place in self.closed or place in self._violations:
@@ -366,7 +364,7 @@ class Search:
                 self._violations[place] = (first + int(bad[0]), int(rows[bad[0], place]))
 
     def _close(self) -> None:
-        """What was found broken is recorded with its shortest path, and not judged any further."""
+        """Record each violation with its shortest path, and stop checking its invariant."""
         for place, (state, _) in self._violations.items():
             judge, path = self.judges[place - len(self.system.cells)], self.path_to(state)
             self.found[judge.invariant] = Broken(judge.invariant, self._said(judge, path), path)
@@ -374,11 +372,11 @@ class Search:
         self._violations = {}
 
     def _said(self, judge: Judge, path: list[Taken]) -> str:
-        """What the invariant says of this very behaviour."""
+        """The text of the violation for this path."""
         return self.broken_by(path, [judge])[judge.invariant].text
 
     def broken_by(self, path: list[Taken], judges: Sequence[Judge] = ()) -> dict[str, Broken]:
-        """What these judges, by default all, report of one behaviour."""
+        """The violations that these monitors, by default all, report for one path."""
         events = [*self.system.start, *(event for step in path for event in step.outcome.events)]
         said = {judge.invariant: judge.hear(events).violated for judge in judges or self.judges}
         return {name: Broken(name, violated.text, path) for name, violated in said.items() if violated is not None}

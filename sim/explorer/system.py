@@ -9,7 +9,7 @@ functions of ``statemachine/``, and remembered as integers (``tables.py``); a gl
 
 Moves come in six kinds. A *step*, a *retry*, a *deadline* and the end of a *memory* are the protocol's own; behaviours
 are weakly fair to each of them (one that stays possible happens in the end). So they are to what is *late*: it happens
-at any time, but no deadline waits for it. A *fault* is the environment's; nobody is owed one.
+at any time, but no deadline waits for it. A *fault* belongs to the environment and need never happen.
 """
 
 from __future__ import annotations
@@ -105,11 +105,11 @@ CLEAR: Final = ("lost",)
 """What is ordered of a channel whose end is gone."""
 
 CLOSED: Final = ("closed",)
-"""A channel to somebody who will never again make anything of a message; also what closes it."""
+"""The value of a channel whose receiver ignores all further messages, and the operation that closes it."""
 
 
 def has_news(channel: tuple[Any, ...]) -> bool:
-    """Is there a message on it that somebody will hear?"""
+    """Whether a channel holds a message that will be delivered."""
     return channel not in ((), CLOSED)
 
 

@@ -105,9 +105,9 @@ _EVENT_OF_HANDLER: Final[dict[str, type[Any]]] = {_handler_name(name): cls for n
 
 
 class Kind(NamedTuple):
-    """What kind of step a Stepped tells of: by this a monitor chooses those that it sees.
+    """The kind of a Stepped event, by which a monitor selects the steps that it receives.
 
-    is_foreign: its fact was meant for another incarnation than the room's.
+    is_foreign: the step's fact was meant for another incarnation than the room's.
     """
 
     role: str
@@ -127,13 +127,12 @@ def kind_of(step: Stepped) -> tuple[Any, ...]:
 
 
 class Monitor:
-    """Judges one invariant; the subclass's docstring is its exact statement.
+    """The base class of the checker of one invariant. A subclass's docstring states the invariant exactly.
 
-    A method ``on_write_posted(event)`` handles WritePosted, and so on; ``begin`` sets up their state. ``on_stepped``
-    sees only the kinds of steps that the monitor ``heeds``.
+    Define ``on_write_posted(event)`` to handle WritePosted, and so on, set up state in ``begin``, and call ``violate``.
+    ``on_stepped`` receives only the kinds of steps that ``heeds`` accepts.
 
-    due: a monitor with a time bound must see ``advance(t)`` as soon as t is later than this (inf: nothing
-    due).
+    due: the earliest deadline, or inf. ``advance(t)`` must be called as soon as t is later.
     """
 
     invariant: ClassVar[str]
@@ -150,7 +149,7 @@ class Monitor:
         cls.handles = {_EVENT_OF_HANDLER[name]: name for name in names}
 
     def __init__(self, bounds: Bounds, report: Callable[[Violated], None], wake: Callable[[float], None]) -> None:
-        """report: takes each violation. wake: is told when ``due`` has become earlier."""
+        """report: receives each violation. wake: called with the new ``due`` when it has become earlier."""
         self.bounds = bounds
         self._report = report
         self._wake = wake

@@ -1,4 +1,4 @@
-"""``kvpoll bench``: kvpoll beside its peers. What it measures is in tests/bench of a checkout, not in the package."""
+"""``kvpoll bench``: compares kvpoll with other libraries. The benchmarks are in tests/bench, so it needs a checkout."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ HOME: Final = Path(__file__).resolve().parents[3] / "tests" / "bench"
 
 
 def benchmarks() -> Any:
-    """The module with the parts. Raises BadInput where there is no checkout."""
+    """The module that lists the benchmarks. Raises BadInput outside a checkout."""
     if not (HOME / "bench.py").is_file():
         raise BadInput("the benchmarks are not installed with kvpoll; run `make bench` in a checkout")
     if str(HOME) not in sys.path:
@@ -24,7 +24,7 @@ def benchmarks() -> Any:
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Its options."""
+    """Declare the options of ``kvpoll bench``."""
     benchmarks().add(parser)
 
 

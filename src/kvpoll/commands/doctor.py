@@ -24,7 +24,7 @@ LIMIT_S: Final = 60.0
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Its options."""
+    """Declare the options of ``kvpoll doctor``."""
     parser.epilog = "Exit status: 0 if the default transports (shm, tcp) work, or no step of --peer fails; 1 otherwise."
     parser.add_argument("names", nargs="*", metavar="NAME", help="transports to test (default: all)")
     parser.add_argument(
@@ -46,7 +46,7 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
-    """Try, show, judge."""
+    """Run the checks, print the results, and return the exit status."""
     if arguments.peer is not None:
         return _check_peer(arguments, screen)
     if any((arguments.secret_file, arguments.host, arguments.advertise, arguments.options)):

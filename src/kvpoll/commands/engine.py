@@ -69,7 +69,7 @@ def _keep_traces(folder: Path) -> str | None:
 
 
 def show(scenario: Scenario, result: Result, screen: Screen) -> None:
-    """What the clients got, what memory was held, and what must not be."""
+    """Print the clients' responses, the memory that stayed held, and any problems."""
     screen.prose(f"{scenario.name}: {scenario.title}")
     screen.say(f"two {result.engine} servers with the {result.connector} connector")
     if len(scenario.topology.ranks) > len(SIDES):

@@ -32,7 +32,7 @@ from kvpoll.staging.signals import hearing
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Its options."""
+    """Declare the options of ``kvpoll explore``."""
     says = f"name or path of a scenario with a few listed requests (default: {SMALL}); see `kvpoll list scenarios`"
     parser.add_argument("scenario", nargs="?", default=SMALL, metavar="SCENARIO", help=says)
     parser.add_argument("more", nargs="*", metavar="SCENARIO", help="further scenarios, explored one after the other")
@@ -74,7 +74,7 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
 
 
 def _explore(prepared: Prepared, arguments: argparse.Namespace, screen: Screen) -> int:
-    """Explore, write what breaks, and say how far it came."""
+    """Explore one scenario, save its counterexamples, and print the result."""
     folder = folder_to_write(Path(arguments.out))
     stop: list[int] = []
 
@@ -121,7 +121,7 @@ def _broken(explored: Explored) -> list[tuple[str, Broken]]:
 
 
 def as_object(explored: Explored, written: dict[str, Path]) -> dict[str, Any]:
-    """What came of it, for programs."""
+    """The result as a JSON object."""
     found = {
         name: {"text": broken.text, "steps": broken.depth, "scenario": str(written[name]) if name in written else None}
         for name, broken in _broken(explored)

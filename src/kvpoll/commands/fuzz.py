@@ -24,7 +24,7 @@ PROGRESS_S: Final = 30.0
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Its options."""
+    """Declare the options of ``kvpoll fuzz``."""
     parser.epilog = "Needs Linux, SGLang and kvpoll[testing]. Everything runs in a new network namespace."
     parser.add_argument("backend", metavar="BACKEND", help="mooncake, nixl, kvpoll, MODULE:NAME or FILE.py:NAME")
     parser.add_argument("--schedulers", action="store_true", help="run SGLang's real schedulers over the backend")

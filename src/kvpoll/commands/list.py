@@ -1,4 +1,4 @@
-"""``kvpoll list``: what there is to name, so that nobody has to guess."""
+"""``kvpoll list``: prints the names that options and scenario files accept."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ MADE_FOR: Final = {
     FIELD: "reproduce",
     "production": "run --swarm",
 }
-"""Kinds of scenarios, and what takes them first of all."""
+"""Kind of scenario -> the subcommand that it is mainly for."""
 
 
 HEADINGS: Final = {
@@ -40,7 +40,7 @@ HEADINGS: Final = {
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Its options."""
+    """Declare the options of ``kvpoll list``."""
     says = f"any of {', '.join(SECTIONS)} (default: all of these); or `races`, and words to search them for"
     parser.add_argument("sections", nargs="*", metavar="SECTION", help=says)
     add_profile(

@@ -44,14 +44,14 @@ COLUMNS: Final = (
     "\nprocess", "\npid", "\nepoch", "\nstate", "poll 1\nboot", "2\nwait", "3\nmove", "4\nok", "0\nfail", "\nMB",
     "pages\nfree", "\nheld", "quaran-\ntined",
 )  # fmt: skip
-"""MB: what prefill has written in this life, or decode has read back and found sound."""
+"""The table's headings. MB: what this prefill instance has written, or what decode has read back and verified."""
 
 
 class Watched(Supervised):
     """A supervised cluster that prints its events and draws a table of its processes."""
 
     def __init__(self, tell: Callable[[str], None], live: Live | None, launcher: Launcher, *staged: Any) -> None:
-        """tell: takes what happens, a line each. live: where the table is drawn. staged: as ``Stage`` has it."""
+        """tell: receives one line for each event. live: where the table is drawn. staged: as in ``Stage``."""
         super().__init__(launcher, *staged)
         self.look = self._look
         self.live = live
@@ -68,7 +68,7 @@ class Watched(Supervised):
             self.tell(f"{event.node}: {event.kind} {'begins' if isinstance(event, FaultBegan) else 'ends'}")
 
     def tell(self, text: str) -> None:
-        """Something that people want to read."""
+        """Report an event to the user."""
         self._tell(f"{max(self.launcher.now, 0.0):8.1f} s  {text}")
 
     def _look(self) -> None:
@@ -125,7 +125,7 @@ class Watched(Supervised):
 
 
 def watch(prepared: Prepared, arguments: argparse.Namespace, line: str, screen: Screen) -> int:
-    """Stage it, and give the verdict as ``kvpoll run`` does."""
+    """Run the cluster, and print the verdict as ``kvpoll run`` does."""
     staging = staged(prepared, arguments)
     staging.line = line
     live = None if screen.out is None or arguments.json else Live(console=screen.out, auto_refresh=False)

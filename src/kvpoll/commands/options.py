@@ -21,7 +21,7 @@ NEEDS: Final = {
     "backend": ("seeds", "requires --seeds N"),
     "store": ("seeds", "requires --seeds N"),
 }
-"""Options that say nothing without another one."""
+"""The options that are valid only together with another."""
 
 
 class Paragraphs(argparse.HelpFormatter):
@@ -43,6 +43,7 @@ class Parser(argparse.ArgumentParser):
         super().__init__(allow_abbrev=False, **options)
 
     def error(self, message: str) -> NoReturn:
+        """Raise BadInput instead of printing the usage and exiting."""
         raise BadInput(f"{message}; see `{self.prog} --help`")
 
     def _check_value(self, action: argparse.Action, value: Any) -> None:
@@ -130,14 +131,14 @@ def add_engine(parser: argparse.ArgumentParser) -> None:
 
 
 def check_company(arguments: argparse.Namespace) -> None:
-    """Is there an option without the one that it belongs to? Raises BadInput."""
+    """Raise BadInput if an option is given without the one that it needs."""
     for option, (needed, told) in NEEDS.items():
         if getattr(arguments, option, None) is not None and not getattr(arguments, needed):
             raise BadInput(f"--{option} {told}")
 
 
 def repeated(arguments: argparse.Namespace, *names: str) -> list[str]:
-    """The words that give these options again; what is as usual is left out, but for profile and seed."""
+    """The arguments that repeat these options. Defaults are left out, except for profile and seed."""
     words: list[str] = []
     for action in (action for name in names for action in arguments.parser._actions if action.dest == name):
         given = getattr(arguments, action.dest)
@@ -149,7 +150,7 @@ def repeated(arguments: argparse.Namespace, *names: str) -> list[str]:
 
 
 def _number(kind: type[int] | type[float], says: str, fits: Callable[[float], bool]) -> Callable[[str], Any]:
-    """What reads a number for argparse, and says what it must be."""
+    """An argparse type for a number, whose error states the valid range."""
 
     def read(text: str) -> float:
         with contextlib.suppress(ValueError):

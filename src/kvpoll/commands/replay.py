@@ -28,7 +28,7 @@ MEANINGS: Final = {
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Its options."""
+    """Declare the options of ``kvpoll replay``."""
     parser.add_argument(
         "trace",
         metavar="TRACE",

@@ -32,7 +32,7 @@ from kvpoll.spec.source import BadInput
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Its options."""
+    """Declare the options of ``kvpoll reproduce``."""
     parser.epilog = "Exit status: 0 if every run matches its scenario's expectation, 1 otherwise."
     parser.add_argument(
         "names", nargs="*", metavar="NAME", help="scenarios, by name or path (default: the races of `kvpoll demo`)"

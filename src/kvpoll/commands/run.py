@@ -38,7 +38,7 @@ from kvpoll.spec.source import BadInput
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Its options."""
+    """Declare the options of ``kvpoll run``."""
     add_arguments(parser)
     parser.add_argument("--record", metavar="FILE", help="write the trace as JSON lines (one seed only)")
     many = parser.add_argument_group("many seeds")

@@ -1,4 +1,4 @@
-"""What people see: tables and sentences on standard output, progress on standard error. Scripts see the exit status.
+"""Terminal output: tables and sentences on standard output, progress on standard error. Scripts see the exit status.
 
 On a terminal rich draws, where it is installed; anywhere else the same tables are plain columns, without progress.
 """
@@ -17,9 +17,9 @@ from typing import Any, Final, TextIO
 from kvpoll.moved import forward
 
 HOLDS, VIOLATED, BAD_INPUT, DEFECT = 0, 1, 2, 3
-"""Exit statuses that scripts can trust; a defect is one of kvpoll itself."""
+"""The exit statuses. DEFECT is an internal error of kvpoll."""
 INTERRUPTED: Final = 130
-"""Ctrl-C, as shells report it (128 + SIGINT); `cli.main` says so by itself before all this is loaded."""
+"""The exit status after Ctrl-C (128 + SIGINT). ``cli.main`` has its own copy, for use before this module is loaded."""
 
 Advance = Callable[[float, float], None]
 """Called with (done so far, whole)."""
@@ -99,7 +99,7 @@ class Screen:
 
     @contextlib.contextmanager
     def progress(self, label: str, unit: str = "") -> Iterator[Advance]:
-        """The same, with how far the body has come. Yields what moves it."""
+        """Show a progress bar on a terminal's standard error. Yields the function that advances it."""
         with self.status(label) as tell:
             yield lambda done, whole: tell(f"{label}: {min(done, whole):,.0f} of {whole:,.0f}{unit}")
 

@@ -18,7 +18,7 @@ from kvpoll.sim.outcomes.symptoms import SYMPTOMS, symptom
 
 
 def act(plan: Plan, arguments: argparse.Namespace, screen: Screen) -> int:
-    """Run the seeds that are missing, tell of each as it ends, then of all."""
+    """Run the missing seeds, print a line as each ends, and then the summary."""
     prepared = prepare(plan)
     wanted = range(arguments.seed, arguments.seed + arguments.seeds)
     prepared.require_requests(wanted)
@@ -63,7 +63,7 @@ def _conclude(
     interrupted: bool,
     screen: Screen,
 ) -> int:
-    """Sum up, and give the line that repeats, goes on, or shows the first seed that broke something."""
+    """Print the summary, and the command that repeats or continues the campaign or shows its first failing seed."""
     found = summary(done)
     status = INTERRUPTED if interrupted else DEFECT if found["crashed"] else VIOLATED if found["broken"] else HOLDS
     store = [] if arguments.store is None else ["--store", arguments.store]
@@ -87,7 +87,7 @@ def _conclude(
 
 
 def _tell(record: Record, prepared: Prepared, screen: Screen) -> None:
-    """A line for a seed; for one that broke something also what, the faults that it drew, and how to repeat it."""
+    """Print one seed's line. For a failing seed, add its violations, its faults and the command that repeats it."""
     seed, verdict = record["seed"], record["verdict"]
     if verdict == CRASHED:
         screen.say(f"seed {seed:<6} {verdict}  {record['text']}", "bold red")

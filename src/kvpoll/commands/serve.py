@@ -1,4 +1,4 @@
-"""``kvpoll serve``: the bootstrap server by itself, until it is told to stop."""
+"""``kvpoll serve``: runs a standalone bootstrap server until SIGINT or SIGTERM."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ LIMITS = {
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Its options."""
+    """Declare the options of ``kvpoll serve``."""
     parser.epilog = "The server implements SGLang's bootstrap HTTP API. Stop it with Ctrl-C or SIGTERM."
     parser.add_argument("--host", metavar="ADDRESS", default="127.0.0.1", help="bind address (default: 127.0.0.1)")
     parser.add_argument(

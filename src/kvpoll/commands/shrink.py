@@ -29,7 +29,7 @@ STOPPED: Final = {BY_CTRL_C: "interrupted", BUDGET: "time budget used up"}
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Its options."""
+    """Declare the options of ``kvpoll shrink``."""
     parser.epilog = "SCENARIO may also be a quoted `kvpoll run ...` command or a recorded trace."
     add_arguments(parser)
     parser.add_argument(
@@ -46,7 +46,7 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
-    """Run, reduce, write, and say how far that came."""
+    """Run, shrink, save the scenario, and print the sizes before and after."""
     given = _given(arguments)
     prepared = prepare(plan_of(given))
     path = Path(arguments.out or "shrunk.toml")

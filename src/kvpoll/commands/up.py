@@ -1,4 +1,4 @@
-"""``kvpoll up``: a scenario on real processes, watched while it runs, and what is done to them meanwhile."""
+"""``kvpoll up``: runs a scenario on real processes, shows them live, and injects faults into them."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ SIDES: Final = {"prefill": "P", "decode": "D", "bootstrap": "B"}
 
 
 class _Does(argparse.Action):
-    """``--kill NAME --at S --for S``: the two that follow belong to the deed before them."""
+    """Parses ``--kill NAME --at S --for S``, where ``--at`` and ``--for`` apply to the fault before them."""
 
     def __call__(self, parser: Any, namespace: Any, values: Any, option_string: str | None = None) -> None:
         namespace.deeds = deeds = list(namespace.deeds)
@@ -36,7 +36,7 @@ class _Does(argparse.Action):
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Its options."""
+    """Declare the options of ``kvpoll up``."""
     parser.epilog = (
         "NAME is decode0, prefill1, bootstrap0, or a process name from the live table. --at and --for apply to the "
         "fault before them. Ctrl-C stops the load and prints the result; a second Ctrl-C exits at once."
@@ -74,7 +74,7 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
-    """Start, load, break, end, judge. The runtime is loaded only when everything else is known to be right."""
+    """Run the cluster and check it. The runtime is imported only after all input has been validated."""
     prepared = wanted(arguments)
     from kvpoll.commands.live import watch
 
@@ -82,7 +82,7 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
 
 
 def wanted(arguments: argparse.Namespace) -> Prepared:
-    """The scenario with the deeds among its faults. Raises BadInput; nothing has been started then."""
+    """The scenario with the faults of the command line added. Raises BadInput before anything is started."""
     prepared = prepare(plan_of(arguments))
     arguments.profile, scenario = prepared.plan.profile, prepared.scenario
     deeds = [_fault(number, deed, scenario.topology) for number, deed in enumerate(arguments.deeds)]
@@ -94,7 +94,7 @@ def wanted(arguments: argparse.Namespace) -> Prepared:
 
 
 def _fault(number: int, deed: dict[str, Any], topology: Topology) -> Fault:
-    """A deed as the injector knows it."""
+    """Convert a fault of the command line for the injector."""
     target, what = node_of(deed["name"], topology), deed["what"]
     kind = kinds()["pause" if what == "stop" else "bootstrap_amnesia" if target.startswith("B") else "rank_crash"]
     times = deed.get("at", AT_S), deed.get("for", FOR_S[what])
@@ -112,7 +112,7 @@ def node_of(name: str, topology: Topology) -> str:
 
 
 def line(arguments: argparse.Namespace) -> str:
-    """The command that does it again. Real processes: the same load and deeds, not the same interleaving."""
+    """The command that repeats the run, with the same load and faults but not the same interleaving."""
     words = repeated(arguments, "scenario", "profile", "adapter", "defects", "changes", "minutes", "transport")
     for deed in arguments.deeds:
         words += [f"--{deed['what']}", deed["name"]]

@@ -22,7 +22,7 @@ SHOWN: Final = 4
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Its options."""
+    """Declare the options of ``kvpoll validate``."""
     says = "a trace of kvpoll or SGLang (may be .gz), - for standard input, or several endpoint traces of one machine"
     parser.add_argument("traces", metavar="TRACE", nargs="+", help=says)
     add_profile(parser, None, "profile to check against (default: the one in the trace header)")
@@ -42,7 +42,7 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
-    """Read the trace once and tell what was found."""
+    """Validate the trace and print the verdict."""
     traces, protocol = [Trace(path) for path in arguments.traces], load()
     trace = traces[0] if len(traces) == 1 else Traces(traces)
     if arguments.format not in ("auto", trace.format):

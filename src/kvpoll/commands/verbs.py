@@ -84,7 +84,7 @@ EPILOG: Final = f"Exit status: {', '.join(f'{status} {meaning}' for status, mean
 
 
 def perform(words: list[str]) -> int:
-    """Do what a command line says and return the exit status. Lets only KeyboardInterrupt through."""
+    """Execute a command line and return the exit status. Only KeyboardInterrupt is passed on."""
     escape_unprintable()
     try:
         return _act(words)

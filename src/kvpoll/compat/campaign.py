@@ -20,7 +20,7 @@ from kvpoll.spec.source import BadInput
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Its options."""
+    """Declare the options of ``kvpoll campaign``."""
     run.add_arguments(parser)
     parser.add_argument("--seeds", metavar="N", type=counted, default=100, help="number of seeds (default: 100)")
     says = "SQLite file of results (default: campaign.sqlite)"

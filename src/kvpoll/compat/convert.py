@@ -17,7 +17,7 @@ from kvpoll.spec.source import BadInput, Source
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Its options."""
+    """Declare the options of ``kvpoll convert``."""
     parser.add_argument("file", metavar="FILE", type=Path, help="a model, scenario, counterexample or spec file")
     parser.add_argument("--out", metavar="DIR", default="converted", help="output folder (default: converted)")
 

@@ -288,14 +288,16 @@ class SglangJudge:
         pairing = self._pairings.of(number)
         meant = entry.room.incarnation
         if why is None and pairing.held and outcome in TERMINAL_POLLS:
-            senders = len(pairing.ended.get((meant.attempt, outcome), ()))
+            count = len(pairing.ended.get((meant.attempt, outcome), ()))
             ranks = {report[0] for report in entry.reports if report[1] == outcome} | {rank}
-            if len(ranks) > senders:
+            if len(ranks) > count:
                 earlier = [attempt for attempt, ended in pairing.ended if ended == outcome and attempt < meant.attempt]
                 if earlier:
                     meant = meant._replace(attempt=max(earlier))
                 else:
-                    why = f"{senders or 'no'} prefill rank of this trace has ended the room so, and {len(ranks)} report it"
+                    why = (
+                        f"{count or 'no'} prefill rank of this trace has ended the room so, and {len(ranks)} report it"
+                    )
         if len(entry.reports) < REPORTS_MAX:
             entry.reports.append((rank, outcome, meant))
         return None if why is None else self._plain(event, number, text, why)
