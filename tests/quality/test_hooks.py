@@ -1,5 +1,6 @@
 """Hooks: the examples of public reports, every step under every kind of change, and a user's mistakes."""
 
+import inspect
 import json
 import re
 import shlex
@@ -270,4 +271,7 @@ def test_every_engine_decision_outside_pull_is_written_as_hooks_that_a_user_coul
     names = [name for name in protocol.profile("reference").engine if name not in PULL_SETTINGS]
     assert set(HOOKS_OF) == {f"{name}={each}" for name in names for each in list(protocol.decisions[name].answers)[1:]}
     assert all(checked(each) for classes in HOOKS_OF.values() for each in classes)
-    assert "_next" not in (ROOT / "sim" / "hooks" / "decisions.py").read_text(encoding="utf-8")
+    methods = [method for classes in HOOKS_OF.values() for each in classes for method in vars(each).values()]
+    used = {name for method in filter(inspect.isfunction, methods) for name in method.__code__.co_names}
+    private = {name for name in inspect.get_annotations(hooks.Hooks) if name.startswith("_")}
+    assert private and not used & private

@@ -17,9 +17,9 @@ class Clock:
     def __init__(self) -> None:
         self.stage = Stage()
         self.rung: list[tuple[float, Incarnation, str]] = []
-        self.timers = Timers(self.stage.world, {"long": 10.0, "short": 3.0}, self._fire)
+        self.timers = Timers(self.stage.world, {"long": 10.0, "short": 3.0}, self.record)
 
-    def _fire(self, incarnation: Incarnation, name: str) -> None:
+    def record(self, incarnation: Incarnation, name: str) -> None:
         self.rung.append((round(self.stage.world.now, 6), incarnation, name))
 
     def until(self, t: float) -> None:
@@ -81,16 +81,15 @@ def test_a_timer_that_is_cancelled_and_armed_again_rings_once(clock: Clock) -> N
 
 def test_a_timer_that_is_armed_again_as_it_rings_holds_no_other_up(clock: Clock) -> None:
     """As the drain timer is, when it quarantines pages: the next room's rings on time, not one duration later."""
-    clock.timers.arm(A, "long")
-    clock.until(1)
-    clock.timers.arm(B, "long")
-    heard = clock.timers._fire
 
     def arms_again(incarnation: Incarnation, name: str) -> None:
-        heard(incarnation, name)
-        clock.timers.arm(incarnation, name)
+        clock.record(incarnation, name)
+        timers.arm(incarnation, name)
 
-    clock.timers._fire = arms_again
+    timers = Timers(clock.stage.world, {"long": 10.0}, arms_again)
+    timers.arm(A, "long")
+    clock.until(1)
+    timers.arm(B, "long")
     clock.until(32)
     assert clock.rung == [(t + later, who, "long") for t in (10, 20, 30) for later, who in ((0, A), (1, B))]
 

@@ -1,4 +1,4 @@
-"""What the spec says, and what its loader refuses: every mistake gets one line with file, line, cause and mend."""
+"""What the spec says, and what its loader refuses: every mistake gets one line with file, line, cause and fix."""
 
 from __future__ import annotations
 
@@ -8,14 +8,15 @@ from pathlib import Path
 
 import pytest
 
+from kvpoll import sim
 from kvpoll.reports.diagrams import COMMAND, documents, mermaid, svg, write_docs
-from kvpoll.spec.protocol import SPEC, Protocol, load, parse, with_profiles
+from kvpoll.spec.protocol import SPEC, Profile, Protocol, load, parse, with_profiles
 from kvpoll.spec.source import BadInput, Source, nearest
 from kvpoll.spec.vocabulary import POLL_NUMBERS, TERMINAL_POLLS, UNPOLLED
 from kvpoll.statemachine import STARTS, Machine, Machines
 
 TEXT = (SPEC / "protocol.toml").read_text(encoding="utf-8")
-HOUSE = Path(__file__).resolve().parents[3]
+ROOT = Path(__file__).resolve().parents[3]
 REFERENCE = load().profile("reference")
 
 
@@ -66,12 +67,28 @@ def test_a_pair_of_profiles_differs_from_sglang_in_its_defect_alone() -> None:
             assert shipped - has == profile.without.keys() and all(profile.without.values()), name
 
 
-def test_every_number_is_read_by_code() -> None:
-    code = "".join(
-        path.read_text() for room in ("spec", "statemachine", "sim", "runtime") for path in (HOUSE / room).rglob("*.py")
-    )
-    timers = {f"{name}_timeout_s" for name in re.findall(r'"(\w+)"', code)}
-    assert [name for name in load().numbers if f'"{name}"' not in code and name not in timers] == []
+def test_every_timeout_and_limit_is_read_by_some_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A setting that nothing reads would be accepted and documented, and have no effect."""
+    read, number = set[str](), Profile.number
+
+    def recording(profile: Profile, name: str) -> float:
+        read.add(name)
+        return number(profile, name)
+
+    monkeypatch.setattr(Profile, "number", recording)
+    request = {"at_s": 1.0, "input_tokens": 512, "output_tokens": 2, "room": 7}
+    one = {"workload": {"kind": "requests", "requests": [request]}}
+    late = {"kind": "write_late", "target": "P0", "share": 1.0, "late_s": 3.0, "for_s": 1.2}
+    abort = {"kind": "decode_abort", "share": 1.0, "after_s": 0.5, "for_s": 1.2}
+    again = {"workload": {"kind": "requests", "requests": [request, request | {"at_s": 1.6}]}, "fault": [late, abort]}
+    sim.run("main", minutes=0.5)
+    sim.run("unheard-request")
+    sim.run(one, values={"transfer": "pull"})
+    sim.run(again, adapter="sglang")
+    sim.run(again | {"topology": {"transport": "nixl"}})
+    for kind in ("rank_crash", "false_suspicion"):
+        sim.run(one | {"fault": [{"kind": kind, "target": "P0", "at_s": 1.01, "for_s": 20}]})
+    assert load().numbers.keys() - read == set()
 
 
 # --- labels ---------------------------------------------------------------------------------------
@@ -349,8 +366,8 @@ def test_a_comment_changes_no_digest_and_a_row_does() -> None:
 def test_generated_pages_are_fresh_and_none_is_left_over(tmp_path: Path) -> None:
     pages = documents(load())
     for name, text in pages.items():
-        assert (HOUSE / name).read_text(encoding="utf-8") == text, f"{name} is stale: run {COMMAND}"
-    found = {f"docs/diagrams/{path.name}" for path in (HOUSE / "docs" / "diagrams").iterdir()}
+        assert (ROOT / name).read_text(encoding="utf-8") == text, f"{name} is stale: run {COMMAND}"
+    found = {f"docs/diagrams/{path.name}" for path in (ROOT / "docs" / "diagrams").iterdir()}
     assert found == {name for name in pages if name.startswith("docs/diagrams/")}
     assert {path.relative_to(tmp_path).as_posix() for path in write_docs(tmp_path)} == pages.keys()
 

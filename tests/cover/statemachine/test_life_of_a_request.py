@@ -1,60 +1,56 @@
-"""The page that leads through the code is true: a simulated request takes its steps, in its order."""
+"""statemachine/README.md is true: a request takes the steps that it lists, and the code that it names exists."""
 
 from __future__ import annotations
 
+import functools
 import re
-import sys
+from importlib import import_module
 from pathlib import Path
-from types import FrameType
 from typing import Any
 
-import kvpoll.statemachine
-from kvpoll.sim.inputs.scenario import parse_scenario
-from kvpoll.sim.simulator.run import Run
-from kvpoll.spec.protocol import load
-from kvpoll.spec.source import Source
+from kvpoll import sim, statemachine
+from kvpoll.spec import trace
 
-ROOM = Path(kvpoll.statemachine.__file__).resolve().parent
-ONE_REQUEST = """
-title = "one request"
-[workload]
-kind = "requests"
-requests = [{ at_s = 20.0, input_tokens = 4000, output_tokens = 16 }]
-[timing]
-probes = 0
-"""
+README = Path(statemachine.__file__).resolve().with_name("README.md")
 
 
-def steps() -> list[tuple[str, str]]:
-    """(file, function) in the order of the page."""
-    found, file = [], ""
-    listed = (ROOM / "README.md").read_text(encoding="utf-8").partition("\n1. ")[2].partition("\nWhen anything")[0]
-    for word in re.findall(r"`([\w./]+)`", listed):
-        if word.endswith(".py"):
-            file = word
-        else:
-            found.append((file, word))
-    return found
+def milestone(event: Any) -> str | None:
+    """Describe an event if it changes the request's poll, pages or result."""
+    match event:
+        case trace.Stepped() if event.poll_before != event.poll_after:
+            return f"{event.node} {event.poll_after}"
+        case trace.Reserved() | trace.Released():
+            return f"{event.node} {type(event).__name__} {event.pool}"
+        case trace.Admitted() | trace.Computed() | trace.WriteLanded() | trace.Committed() | trace.Resulted():
+            return f"{event.node} {type(event).__name__}"
+    return None
 
 
 def test_a_request_takes_the_steps_of_the_page_in_its_order() -> None:
-    protocol, called = load(), dict[tuple[str, str], int]()
-    scenario = parse_scenario(Source("one.toml", ONE_REQUEST), protocol, "one")
+    request = {"at_s": 20.0, "input_tokens": 4000, "output_tokens": 16}
+    events: list[Any] = []
+    result = sim.run({"workload": {"kind": "requests", "requests": [request]}, "timing": {"probes": 0}}, events=events)
+    assert result.holds and result.outcome.succeeded == 1
+    steps = [
+        ["R Admitted"],
+        ["D0 Bootstrapping", "P0 Bootstrapping"],
+        ["D0 WaitingForInput", "D0 Reserved kv", "D0 Reserved aux"],
+        ["P0 WaitingForInput", "P0 Reserved kv", "P0 Computed", "P0 Transferring"],
+        ["D0 WriteLanded", "P0 Success", "P0 Released kv"],
+        ["D0 Success", "P0 Retired", "D0 Committed", "D0 Retired"],
+        ["R Resulted", "D0 Released kv", "D0 Released aux"],
+        ["D0 Absent", "P0 Absent"],
+    ]
+    assert list(filter(None, map(milestone, events))) == [each for step in steps for each in step]
 
-    def note(frame: FrameType, event: str, _: Any) -> None:
-        path = Path(frame.f_code.co_filename)
-        if event == "call" and ("statemachine" in path.parts or "schedulers" in path.parts):
-            is_scheduler = path.parent.name == "schedulers"
-            file = "/".join(path.parts[-3 if is_scheduler else path.parts.index("statemachine") + 1 :])
-            called.setdefault((file, frame.f_code.co_qualname), len(called))
 
-    former = sys.getprofile()
-    sys.setprofile(note)
-    try:
-        outcome = Run(protocol, scenario, protocol.profile("reference"))()
-    finally:
-        sys.setprofile(former)
-    assert outcome.succeeded == 1 and len(steps()) > 20
-    missing = [step for step in steps() if step not in called]
-    assert not missing
-    assert steps() == sorted(steps(), key=called.__getitem__)
+def test_the_functions_that_the_page_names_exist() -> None:
+    listed = README.read_text(encoding="utf-8").partition("\n1. ")[2].partition("\nWhen anything")[0]
+    module, functions = None, []
+    for word in re.findall(r"`([\w./]+)`", listed):
+        if word.endswith(".py"):
+            package = "kvpoll" if word.startswith("sim/") else "kvpoll.statemachine"
+            module = import_module(f"{package}.{word.removesuffix('.py').replace('/', '.')}")
+        else:
+            functions.append(functools.reduce(getattr, word.split("."), module))
+    assert len(functions) > 20 and all(map(callable, functions))

@@ -53,7 +53,7 @@ def test_no_use_is_remembered_of_what_was_meant_for_another_life() -> None:
     rank = Stage().cluster().rank("P0")
     rank.uses = Uses(60.0)
     publish(rank, A._replace(epoch=9))
-    assert not rank.rooms and not rank.uses._mapped
+    assert not rank.rooms and rank.kept()["room_numbers"] == 0
 
 
 def test_a_room_takes_the_ranks_of_one_group_each_place_once() -> None:
