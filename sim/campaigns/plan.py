@@ -29,7 +29,7 @@ from kvpoll.spec.invariants import Invariant
 from kvpoll.spec.protocol import REFERENCE, Profile, Protocol, changes_of, labelled, load
 from kvpoll.spec.source import BadInput, Source, nearest
 
-ROOT = Path(__file__).resolve().parents[2]
+HOUSE = Path(__file__).resolve().parents[2]
 """The directory that holds ``spec``, ``statemachine`` and ``sim``: a checkout, or the installed package."""
 
 MAIN = "main"
@@ -192,10 +192,10 @@ class Prepared:
         return sorted(f"{each.id} {_digest(Path(str(each.origin)).read_bytes())}" for each in own)
 
 
-def simulator_digest(root: Path = ROOT) -> str:
+def simulator_digest(house: Path = HOUSE) -> str:
     """A hash of the code that a seed runs. Results are valid only for the code that produced them."""
-    paths = sorted(path for package in ("spec", "statemachine", "sim") for path in (root / package).rglob("*.py"))
-    return _digest(b"".join(path.read_bytes() for path in (*paths, root / "spec" / "faults.toml")))
+    paths = sorted(path for package in ("spec", "statemachine", "sim") for path in (house / package).rglob("*.py"))
+    return _digest(b"".join(path.read_bytes() for path in (*paths, house / "spec" / "faults.toml")))
 
 
 def _digest(text: bytes) -> str:
