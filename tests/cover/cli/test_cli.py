@@ -174,14 +174,18 @@ def test_list_shows_what_a_profile_has(tell: Any) -> None:
 # --- reproduce --------------------------------------------------------------------------------------
 
 
+CRASHING = "sglang-0.5.23+set-up-overwrites-failed"
+"""The profile under which sglang-24772 also stops the scheduler, so that further invariants break."""
+
+
 def test_reproduce_one_race_under_one_profile(tell: Any) -> None:
-    words = ("sglang-24772", "--profile", "before-sglang-24772")
+    words = ("sglang-24772", "--profile", CRASHING)
     told = tell("reproduce", *words, "--verbose")
     assert told.status == 0
     row = told.out.splitlines()[1]
     assert "breaks   S3 S10 (+" in row and row.endswith(f"kvpoll run {' '.join(words)} --seed 0")
     [row] = tell("reproduce", *words, "--json").object["rows"]
-    assert (row["label"], row["verdict"], row["as_expected"]) == ("before-sglang-24772", "breaks", True)
+    assert (row["label"], row["verdict"], row["as_expected"]) == (CRASHING, "breaks", True)
     assert {found["invariant"] for found in row["violations"]} >= {"S3", "S10"}
 
 
@@ -215,7 +219,7 @@ def test_an_expectation_can_be_at_least(tell: Any) -> None:
     assert old is not None
     for follows, status in (("[]", 1), ('["*"]', 0), ('["*", "S12"]', 1)):
         Path("mine.toml").write_text(text.replace(old[0], f"follows = {follows}", 1))
-        assert tell("reproduce", "mine.toml", "--profile", "before-sglang-24772").status == status
+        assert tell("reproduce", "mine.toml", "--profile", CRASHING).status == status
 
 
 def test_run_tells_what_happened_and_how_to_repeat_it(tell: Any) -> None:
@@ -232,7 +236,7 @@ def test_run_tells_what_happened_and_how_to_repeat_it(tell: Any) -> None:
 
 
 def test_run_shows_each_violation_and_exits_with_1(tell: Any) -> None:
-    told = tell("run", "sglang-24772", "--profile", "before-sglang-24772")
+    told = tell("run", "sglang-24772", "--profile", CRASHING)
     assert told.status == 1
     assert "breaks: 7 invariants" in told.out
     assert "D0: SetupFinished moved the room from Failed back to WaitingForInput" in told.out
@@ -544,7 +548,7 @@ def test_a_narrow_terminal_gets_the_seed_lines_below_the_table(tell: Any, monkey
     monkeypatch.setenv("COLUMNS", "200")
     wide = tell("reproduce", "sglang-24772", "--verbose")
     assert any("\x1b[31mbreaks" in row and line in row for row in wide.out.splitlines())
-    assert "3 of 3" in wide.err or "2 of 3" in wide.err
+    assert "4 of 4" in wide.err or "3 of 4" in wide.err
 
 
 def test_seed_lines_stay_whole_beside_a_progress_bar(tell: Any, monkeypatch: pytest.MonkeyPatch) -> None:
