@@ -14,8 +14,8 @@ from typing import Any, Final
 from kvpoll.sim.hooks.decisions import HOOKS_OF
 from kvpoll.sim.hooks.loading import HookError, overridden, own_members, place_of_class
 from kvpoll.sim.hooks.steps import Hooks, Poll
+from kvpoll.sim.inputs.model import Model
 from kvpoll.sim.inputs.user_files import place_of
-from kvpoll.sim.simulator.mechanisms.model import Model
 from kvpoll.sim.simulator.world import Enough, World
 from kvpoll.spec.source import BadInput, nearest
 from kvpoll.spec.trace import engine_of
@@ -47,9 +47,9 @@ class Chains:
         profile, known = world.profile, world.protocol.hooks
         for defect in profile.defects:
             for name in (name for name in defect.hooks if name not in known):
-                told = f"defect {defect.name!r} needs the Python class {name}{nearest(name, known) if known else ''}"
+                problem = f"defect {defect.name!r} needs the Python class {name}{nearest(name, known) if known else ''}"
                 fix = "if you trust that code, pass --hooks FILE.py (hooks=[...] in Python, kvpoll_hooks in pytest)"
-                raise HookError(f"{defect.places['hooks']}: {told}; {fix}")
+                raise HookError(f"{defect.places['hooks']}: {problem}; {fix}")
         self.own: list[type[Hooks]] = [known[name] for name in profile.hooks]
         decided = [each for name in profile.engine_changes for each in HOOKS_OF.get(f"{name}={profile[name]}", ())]
         self.classes = [*decided, *self.own]

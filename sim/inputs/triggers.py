@@ -1,4 +1,4 @@
-"""What a fault can wait for: the words that trace events use, so that a trigger which can never match is refused."""
+"""Validates the trigger of a fault against the values that events can have, to reject one that can never match."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ from kvpoll.statemachine.ranks.sender import Sender
 KIND_NAMES: Final[dict[Any, str]] = {
     bool: "true or false", str: "text in quotes", int: "an integer", float: "a number",
 }  # fmt: skip
-"""What values of a file are called."""
+"""The names of value types in error messages."""
 
 ROLES: Final = {"P": "sender", "D": "receiver"}
-"""Whose rooms are of which role."""
+"""The role of the rooms on each side."""
 
 UNSENT: Final = {"P": Sender.MESSAGES.keys() - Receiver.MESSAGES, "D": Receiver.MESSAGES.keys() - Sender.MESSAGES}
-"""What a side is told by the other one, and never says itself."""
+"""The messages that each side only receives and never sends."""
 
 NODES: Final = ("node", "to", "sender", "peer", "server", "target")
 """Fields that name a process."""
@@ -34,7 +34,7 @@ NODES: Final = ("node", "to", "sender", "peer", "server", "target")
 def check_trigger(
     source: Source, path: tuple[str | int, ...], trigger: Mapping[str, Any], protocol: Protocol, topology: Topology
 ) -> None:
-    """Can an event of this cluster ever have these values? Raises BadInput with the nearest value that one can have."""
+    """Raise BadInput, with the nearest valid value, unless an event of this cluster can match the trigger."""
     event = trigger.get("event")
     if event is None:
         raise source.error(path, "a trigger needs `event`")
@@ -47,8 +47,8 @@ def check_trigger(
         if trigger.get("role", role) == role and str(trigger.get("node", side))[:1] in (side, "*")
     ]
     if not roles and "role" in EVENTS[event].__struct_fields__:
-        told = f"a {trigger['role']}'s rooms" if "role" in trigger else "rooms"
-        raise source.error(path, f"{trigger['node']} never has {told}: a prefill rank is a sender, decode a receiver")
+        owned = f"a {trigger['role']}'s rooms" if "role" in trigger else "rooms"
+        raise source.error(path, f"{trigger['node']} never has {owned}: a prefill rank is a sender, decode a receiver")
     forms, words = typing.get_type_hints(EVENTS[event]), _words(protocol, topology, roles)
     sender = str(trigger.get("node" if event == "Sent" else "sender", ""))
     words["message"] = [each for each in MESSAGES if each.partition(" ")[0] not in UNSENT.get(sender[:1], ())]
@@ -65,8 +65,8 @@ def _check_value(
     kinds = (str,) if typing.get_origin(form) is typing.Literal else kinds
     if form is not Any and not any(isinstance(kind, type) and isinstance(value, kind) for kind in kinds):
         wanted = " or ".join(KIND_NAMES[kind] for kind in kinds if kind in KIND_NAMES)
-        told = f"must be {wanted}, got {value!r}" if wanted else "is not a scalar, so a trigger cannot match on it"
-        raise source.error(path, f"{name} {told}")
+        problem = f"must be {wanted}, got {value!r}" if wanted else "is not a scalar, so a trigger cannot match on it"
+        raise source.error(path, f"{name} {problem}")
     if (
         words
         and isinstance(value, str)
@@ -76,7 +76,7 @@ def _check_value(
 
 
 def _words(protocol: Protocol, topology: Topology, roles: Collection[str]) -> dict[str, Collection[str]]:
-    """Field -> all that it can say, where that is known before a run; of rooms of these roles."""
+    """Event field -> its possible values, where they are known before a run, for rooms of these roles."""
     rooms = [protocol.profile(REFERENCE).roles[role] for role in roles]
     polls = {state for role in rooms for state in role.states}
     leases = {lease for role in rooms for lease in role.leases}

@@ -8,13 +8,14 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from kvpoll.sim.inputs import message_fields
-from kvpoll.sim.simulator.mechanisms.model import Model
+from kvpoll.sim.inputs.model import Model
 from kvpoll.sim.simulator.world import World
 from kvpoll.spec.trace import Pair, Waited, covers
 
 if TYPE_CHECKING:
     from kvpoll.sim.hooks.chain import Chains
-    from kvpoll.sim.inputs.faults import Fault, Injector
+    from kvpoll.sim.inputs.faults import Fault
+    from kvpoll.sim.simulator.injector import Injector
 
 MESSAGE_FIELD: Final = "message_field"
 
@@ -46,7 +47,7 @@ class Stage:
         return (fault for fault in faults if fault.kind.name == kind and covers(fault.target, node))
 
     def strikes(self, kind: str, node: str, message: str = "") -> Fault | None:
-        """The fault that strikes this occasion, if any. It is counted and marked as fired."""
+        """The active fault that applies to this occurrence, if any. It is counted and marked as fired."""
         for fault in self.active(kind, node):
             is_meant = message.startswith(fault.parameters.get("message", ""))
             if is_meant and self._takes_turn(fault):
