@@ -60,7 +60,11 @@ def scenario(name: str) -> Scenario:
     return dataclasses.replace(found, timing=dataclasses.replace(found.timing, probes=1, quiet_s=200.0))
 
 
-STORIES = [("happy", "reference"), ("sglang-24772", "before-sglang-24772")]
+STORIES = [
+    ("happy", "reference"),
+    ("sglang-24772", "before-sglang-24772"),
+    ("sglang-24772", "sglang-0.5.23+set-up-overwrites-failed"),
+]
 
 
 @pytest.mark.parametrize(("name", "profile"), STORIES)

@@ -12,7 +12,8 @@ from kvpoll.sim.inputs.scenario import find, load_scenario
 from kvpoll.spec.trace import Admitted, Assigned
 from kvpoll.staging.real_run import Staging
 
-RACES: Final = ["sglang-24772", "sglang-25125"]
+RACES: Final = [("sglang-24772", 0), ("sglang-24772", 1), ("sglang-25125", 0)]
+"""A scenario and the number of its expectation. The second one of sglang-24772 crashes decode's scheduler."""
 
 MENDED: Final = {
     "register_backoff_first_s": 3, "heartbeat_interval_s": 10, "http_timeout_s": 20, "http_calls": "asynchronous"
@@ -22,12 +23,12 @@ peer that answers are given a second of the wall.
 """
 
 
-@pytest.mark.parametrize("race", RACES)
+@pytest.mark.parametrize(("race", "number"), RACES)
 @pytest.mark.slow
-def test_a_race_breaks_with_its_defect_and_holds_without_on_real_processes(race: str) -> None:
+def test_a_race_breaks_with_its_defect_and_holds_without_on_real_processes(race: str, number: int) -> None:
     """With the defect more may break than the scenario says: between real processes messages come in any order."""
     scenario = load_scenario(find(race), protocol())
-    defect = scenario.expectations[0]
+    defect = scenario.expectations[number]
     reference = protocol().profile("reference").with_values(MENDED)
     stagings = (
         Staging(protocol(), scenario, defect.profile, speed=scenario.timing.real_speed),

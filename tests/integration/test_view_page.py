@@ -74,7 +74,9 @@ def pixels(pane, colour):
 
 
 def test_a_race_opens_at_its_violation_and_steps_through_table_rows(view):
-    page = view("sglang-24772")
+    page = view(
+        "sglang-24772", "--profile", "sglang-0.5.23+set-up-overwrites-failed", "--compare", "after-sglang-24772"
+    )
     before, _ = panes(page)
     expect(before.locator(".headline")).to_contain_text(
         "final state (S3) on D0: SetupFinished moved the room from Failed back"
