@@ -35,17 +35,17 @@ ENGINES: Final = {"vllm": "VLLMPair", "sglang": "SGLangPair"}
 
 
 STAGEABLE: Final = frozenset({"process_down", "pause", "abort_requests", "reuse_rooms", "override_dp", "slow_rank"})
-"""Effects of faults that can be staged from outside."""
+"""The fault effects that can be injected from outside the servers."""
 
 
 INSIDE: Final = frozenset(
     {"delay_messages", "duplicate_messages", "sever", "strike_writes", "slow_link", "server_slow"}
 )
-"""Effects that kvpoll's own endpoints can have."""
+"""The fault effects that need kvpoll's endpoints inside the servers."""
 
 
 def check(scenario: Scenario, faults: Sequence[Fault], made: type[Pair], connector: str) -> None:
-    """Can this be staged on two servers? Raises BadInput."""
+    """Raise BadInput unless this scenario can run on two servers."""
     is_ours, source = connector == made.CONNECTORS[0], scenario.source
     if scenario.order:
         raise source.error(("order",), "only the simulator can follow an `order`; remove --engine")
@@ -86,7 +86,7 @@ def _arguments(made: type[Pair], topology: Topology) -> dict[str, list[str]] | N
 
 
 def pair_class(engine: str) -> type[Pair]:
-    """What starts the servers of an engine. Raises BadInput where it is not installed."""
+    """The class that starts an engine's servers. Raises BadInput if the engine is not installed."""
     if find_spec(engine) is None:
         raise BadInput(
             f"--engine {engine}: not installed in this environment; in a checkout, run "
@@ -100,8 +100,9 @@ def pair_class(engine: str) -> type[Pair]:
 def serving(
     engine: str, connector: str, folder: Path, tell: Callable[[str], None], topology: Topology | None = None
 ) -> Iterator[tuple[Pair, Inside | None]]:
-    """Two servers with a tiny model, and the way into them, until the end of the body. Raises BadInput when they do not
-    start.
+    """Run two servers with a tiny model until the block ends, and yield them with the channel to their endpoints.
+
+    Raises BadInput if they do not start.
     """
     made: Any = pair_class(engine)
     if connector not in made.CONNECTORS:
@@ -128,7 +129,7 @@ def serving(
 
 
 def stage(pair: Pair, prepared: Prepared, seed: int, result: Result, inside: Inside | None = None) -> None:
-    """One scenario on two servers that are up. ``result`` is filled as it goes."""
+    """Run one scenario on two running servers, and fill in ``result`` along the way."""
     scenario, faults = prepared.scenario, prepared.faults(seed)
     check(scenario, faults, type(pair), result.connector)
     incident = Incident(pair, scenario, faults, seed, inside)
@@ -143,7 +144,7 @@ def stage(pair: Pair, prepared: Prepared, seed: int, result: Result, inside: Ins
 
 
 def broken(paths: Sequence[Path], protocol: Protocol) -> list[str]:
-    """What the endpoints of both sides did that the reference does not, or that breaks an invariant.
+    """Validate the traces of both sides: the steps that the reference does not allow, and the invariants violated.
 
     The adapters set their own timeouts, which the traces name with their profile. The invariants' bounds follow them.
     """

@@ -1,11 +1,12 @@
-"""Plays a scenario on two real servers of an engine: what clients got, how soon, and what memory was still held.
+"""Runs a scenario on two real servers of an engine, and records what clients got, how soon, and what memory stayed
+held.
 
-The injector of the simulator schedules the faults here too. Most are staged on servers that know nothing of it, by HTTP
-and signals, so that any connector can be between them. With kvpoll between them messages and writes suffer too, and a
-fault can wait for any event: what does that is inside the servers (``staging.cluster.staged``).
+The simulator's injector schedules the faults here too. Most are injected by HTTP and signals into unmodified servers,
+so any connector can be between them. With kvpoll between them, faults can also hit messages and writes, and be
+triggered by any trace event; that code runs inside the servers (``staging.cluster.staged``).
 
-A fault that waits until decode has memory for a request finds the hand-over unfinished: prefill stands still from its
-answer, or from that moment on, until the fault has begun. Nobody could be quick enough otherwise.
+A fault that is triggered by decode's allocation must find the transfer unfinished. Prefill is therefore paused from its
+answer, or from that allocation, until the fault has begun. No injector would be quick enough otherwise.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ MOMENT: Final = {"event": "Reserved", "node": "D0"}
 SIDES: Final = {"P0": "prefill", "D0": "decode"}
 PROBE: Final = (100, 8)
 LOOKS_S: Final = (1, 15, 60)
-"""After the last answer, when it is looked what memory is still held."""
+"""Seconds after the last answer at which the held memory is measured."""
 
 LISTEN_S: Final = 0.005
 AT_ONCE: Final = 8
@@ -72,11 +73,11 @@ class Answer:
 
 @dataclass
 class Result:
-    """What came of it.
+    """The result of one incident.
 
-    held: server -> tokens of its KV cache that requests held at each of LOOKS_S after the last answer; None: it did not
-    say. ended: servers that ended by themselves. unfired: faults that did nothing. broken: what kvpoll's endpoints may
-    not do, and did by their traces. marks: the notable things that their traces record. fired: the faults that acted.
+    held: server -> tokens of its KV cache that requests held at each of LOOKS_S after the last answer; None if it did
+    not report. ended: servers that exited by themselves. fired, unfired: the faults that acted, and those that did not.
+    broken: protocol violations in the traces of kvpoll's endpoints. marks: the notable events in those traces.
     """
 
     scenario: str
@@ -93,7 +94,7 @@ class Result:
 
     @property
     def problems(self) -> list[str]:
-        """What must not be, a sentence each."""
+        """One sentence for each thing that went wrong."""
         return [
             *(f"{answer.rid}: {answer.told}" for answer in self.answers if answer.told in (WRONG, NOTHING)),
             *(f"{probe.rid}, after all faults: {probe.told}" for probe in self.probes if probe.told not in SERVED),
@@ -113,12 +114,14 @@ class Engine:
 
     @property
     def server(self) -> Server:
-        """Its present life, or the last one."""
+        """The engine's current server process, or its last one."""
         server: Server = getattr(self.stage.pair, SIDES[self.name])
         return server
 
     def apply_slowdowns(self) -> None:
-        """Each one adds its factor times the scenario's ``iteration_s`` to every step of the server."""
+        """Apply the slowdowns: each adds its factor times the scenario's ``iteration_s`` to every step
+        of the server.
+        """
         factor = sum(factor for target, factor in self.slowdowns if engine_of(target) == self.name)
         self.server.slow_down(factor * getattr(self.stage.topology, SIDES[self.name]).iteration_s)
 
@@ -128,34 +131,34 @@ class Engine:
         self.up = False
 
     def start(self) -> None:
-        """Its next life."""
+        """Restart the server."""
         setattr(self.stage.pair, SIDES[self.name], self.stage.pair.start(SIDES[self.name]))
         self.up = True
 
 
 class Inside:
-    """The way to kvpoll's endpoints inside the servers. Belongs to one thread."""
+    """The control channel to kvpoll's endpoints inside the servers. Only one thread may use it."""
 
     def __init__(self) -> None:
         self.plane = ControlPlane(LAUNCHER, 0, secret=own_secret())
         self._known: dict[str, Envelope] = {}
 
     def listen(self) -> Iterator[tuple[str, Any]]:
-        """What they tell: kind and content."""
+        """The kind and content of the messages that the endpoints have sent."""
         for envelope, message in self.plane.receive():
             if isinstance(message, wire.Command):
                 self._known[envelope.node] = envelope
                 yield message.kind, json.loads(message.payload)
 
     def order(self, kind: str, content: Any) -> None:
-        """Tell all of them."""
+        """Send a command to every endpoint."""
         for envelope in self._known.values():
             payload = wire.Command(kind, json.dumps(content).encode())
             self.plane.send(envelope.endpoint, envelope.node, envelope.epoch, payload)
 
 
 class Clients:
-    """Those who ask, as a fault injector sees its router."""
+    """The HTTP clients, with the interface that a fault injector expects of a router."""
 
     def __init__(self, pair: Pair, name: Callable[[str], str]) -> None:
         self.pair, self._name = pair, name
@@ -166,12 +169,12 @@ class Clients:
         self._aborts: set[asyncio.Task[None]] = set()
 
     def client_leaves(self, rid: str) -> None:
-        """It hangs up."""
+        """Close the connection of a request's client."""
         if rid in self.active:
             self.active[rid].cancel()
 
     def cancel(self, request: Request, side: str | None, cause: str) -> None:
-        """The engine is told to abort a request, on one side alone or on both."""
+        """Ask one server, or both, to abort a request."""
         for name in SIDES.values() if side is None else [side]:
             task = asyncio.create_task(self.pair.abort(name, self._name(request.rid)))
             self._aborts.add(task)
@@ -179,7 +182,7 @@ class Clients:
 
 
 class Incident:
-    """The play. To a fault injector it looks like ``sim.cluster.Cluster`` and its world."""
+    """One run of a scenario. To a fault injector it looks like the simulator's ``Cluster`` and its world."""
 
     def __init__(
         self, pair: Pair, scenario: Scenario, faults: Sequence[Fault], seed: int, inside: Inside | None
@@ -200,11 +203,11 @@ class Incident:
         self._longest = pair.LONGEST
         self._wanted: dict[tuple[int, int, int], Tokens] = {}
 
-    # -- what a fault injector asks of it
+    # -- the fault injector's interface
 
     @property
     def now(self) -> float:
-        """Seconds since the play has begun."""
+        """Seconds since the run began."""
         return asyncio.get_running_loop().time() - self._began_s
 
     def after(self, delay_s: float, function: Callable[..., Any], *arguments: Any) -> None:
@@ -216,7 +219,7 @@ class Incident:
         self.after(0.0, function)
 
     def emit(self, event: Any) -> None:
-        """Tell whoever waits for it, and the judge what faults excuse."""
+        """Pass an event to its subscribers, and record which faults may excuse a failure."""
         self.stream.emit(event)
         if isinstance(event, FaultBegan):
             self._record(event)
@@ -232,24 +235,24 @@ class Incident:
             self._trace(decode(own))
 
     async def _record_end(self, event: FaultEnded) -> None:
-        """For those who look for it a server is back when it answers, not when it was started."""
+        """Record the end of a fault. A restarted server counts as back when it answers, not when it was started."""
         engine = self.engine(event.node)
         while engine is not None and not await asyncio.to_thread(engine.server.is_ready):
             await asyncio.sleep(LISTEN_S)
         self._record(event)
 
     def mark(self, node: str, mark: str) -> None:
-        """Nobody counts."""
+        """No-op: the injector's marks are not counted here."""
 
     def disturb(self, target: str) -> None:
-        """Real failure detectors notice by themselves."""
+        """No-op: real failure detectors notice a fault by themselves."""
 
     def random(self, purpose: str) -> random.Random:
-        """A generator of its own for every purpose."""
+        """A separate seeded generator for each purpose."""
         return random.Random(f"{self.seed}/{purpose}")
 
     def engines(self) -> list[Engine]:
-        """Prefill first."""
+        """Both engines, prefill first."""
         return [*self.prefill, *self.decode]
 
     def engine(self, name: str) -> Engine | None:
@@ -257,17 +260,18 @@ class Incident:
         return next((engine for engine in self.engines() if engine.name == name), None)
 
     def pause(self, target: str) -> Callable[[], None]:
-        """SIGSTOP. Returns what sends it on."""
+        """Pause a server with SIGSTOP. Returns the function that resumes it."""
         engine = self.engine(target)
         assert engine is not None
         engine.server.signal(signal.SIGSTOP)
         return partial(engine.server.signal, signal.SIGCONT)
 
-    # -- the play
+    # -- the run
 
     async def prepare(self, arrivals: Sequence[Arrival]) -> None:
-        """Have a single server answer all that will be asked, to compare with; and let the two meet once, unless a
-        fault waits for that.
+        """Get a single server's answer to every request, for comparison, and warm up the pair.
+
+        The pair is not warmed up if a fault is triggered by its first contact.
         """
         turns = asyncio.Semaphore(AT_ONCE)
         memory = self.topology.decode.kv_pages * self.topology.page_tokens
@@ -297,15 +301,15 @@ class Incident:
         return min(arrival.input_tokens, self._longest), min(arrival.output_tokens, 32)
 
     def _rid(self, rid: str) -> str:
-        """What the engine calls a request; it may still know those of another incident."""
+        """The engine's id for a request. It is unique, since the engine may remember those of an earlier incident."""
         return f"{self._nonce:x}-{rid}"
 
     def _prompt(self, length: int, number: int) -> Tokens:
-        """Nobody has this one in his cache from another incident."""
+        """A prompt that no earlier incident has left in a prefix cache."""
         return prompt(length, f"{self._nonce}/{number}")
 
     async def play(self, arrivals: Sequence[Arrival], result: Result) -> None:
-        """Ask, disturb, look at the memory, and ask again."""
+        """Send the requests, inject the faults, measure the held memory, and send probe requests."""
         await self.prepare(arrivals)
         self._began_s = asyncio.get_running_loop().time()
         if self.inside is not None:
@@ -323,7 +327,7 @@ class Incident:
         moment = asyncio.create_task(self._see_reserved()) if self._waits else None
         asked = [self._ask(f"r{number}", number, *self._size(each), each) for number, each in enumerate(arrivals)]
         result.answers += await asyncio.gather(*asked)
-        if moment is not None and moment.cancel():  # it never came, and prefill may stand still for it
+        if moment is not None and moment.cancel():  # it never came, and prefill may be paused for it
             self.pair.before_decode = lambda: None
             self._go_on()
         result.held = await self._look()
@@ -339,7 +343,7 @@ class Incident:
         result.unfired, result.fired = self.injector.unfired, sorted(self.injector.acted)
 
     async def _ask(self, rid: str, number: int, length: int, count: int, arrival: Arrival | None = None) -> Answer:
-        """One client, from its question to whatever it got."""
+        """Run one client, from its request to its answer or error."""
         router = self.router
         if arrival is not None:
             await asyncio.sleep(max(0.0, arrival.t - self.now))
@@ -368,12 +372,14 @@ class Incident:
         return Answer(rid, request.t, self.now - request.t, told)
 
     def _judge(self, asked: Tokens, got: Tokens) -> str:
-        """An answer differs from a single server's. Rounding does that where two tokens nearly tie."""
+        """Classify an answer that differs from a single server's. Rounding can cause that where two
+        tokens nearly tie.
+        """
         model = import_module("kvpoll.staging.servers.model")
         return TIE if model.shortfall(self.pair.model, asked, got) < model.ROUNDING else WRONG
 
     async def _see_reserved(self) -> None:
-        """Notice that decode has memory for a request, and keep prefill still until the fault has begun."""
+        """Detect that decode has allocated memory for a request, and keep prefill paused until the fault has begun."""
         prefill = self.prefill[0]
         self.pair.before_decode = partial(prefill.server.signal, signal.SIGSTOP)
         while not await self._held(self.decode[0].server):
@@ -386,7 +392,7 @@ class Incident:
         self.emit(Reserved(self.now, "D0", "kv", NOBODY, ()))
 
     def _go_on(self) -> None:
-        """Prefill goes on, unless it is down, or a fault has it stand still."""
+        """Resume prefill, unless it is down or a fault has paused it."""
         prefill, active = self.prefill[0], self.injector.active.values()
         if prefill.up and not any((fault.kind.name, fault.target) == ("pause", "P0") for fault, _ in active):
             prefill.server.signal(signal.SIGCONT)
@@ -394,7 +400,7 @@ class Incident:
     # -- inside the servers
 
     def _listen(self, inside: Inside) -> None:
-        """Hear what the endpoints tell, and go on doing so. Whoever tells of an event waits for the fault."""
+        """Keep receiving the endpoints' messages. An endpoint that reports an event waits for its fault."""
         for kind, content in inside.listen():
             if kind == "struck":
                 self.network.struck(content["fault"])
@@ -405,18 +411,18 @@ class Incident:
         self.after(LISTEN_S, self._listen, inside)
 
     def _tell(self, inside: Inside, event: Any = None) -> None:
-        """Which faults act now."""
+        """Send the endpoints the faults that are active now."""
         topology = self.topology
         acts = self.network.told(topology.kv_bytes_per_token / topology.link_bytes_per_s, self._own_name)
         if acts is not None:
             inside.order("faults", acts)
 
     def _own_name(self, node: str) -> str:
-        """What an endpoint calls itself."""
+        """The endpoint's own name for a node of the scenario."""
         return self.pair.bootstrap if node == "P0" else node
 
     async def _look(self) -> dict[str, list[int | None]]:
-        """How much memory is held. Where none is and nobody asks, there will be none."""
+        """Measure the held memory. Once none is held and no request is open, none will be."""
         held: dict[str, list[int | None]] = {name: [] for name in SIDES}
         began_s = self.now
         for look_s in LOOKS_S:

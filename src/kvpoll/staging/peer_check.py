@@ -1,4 +1,4 @@
-"""Checks the way from this machine to a running prefill engine step by step, as a decode rank would take it."""
+"""Checks the path from this machine to a running prefill engine, in the steps that a decode rank would take."""
 
 from __future__ import annotations
 
@@ -48,11 +48,11 @@ class Step(NamedTuple):
 
 
 class Failed(Exception):
-    """A step has failed. One line: cause and remedy."""
+    """A step has failed. The message is one line with the cause and the fix."""
 
 
 class Skipped(Exception):
-    """A step cannot be checked. One line: why."""
+    """A step cannot be checked. The message is one line with the reason."""
 
 
 @dataclass

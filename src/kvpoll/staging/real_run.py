@@ -1,9 +1,8 @@
-"""Plays on real processes: the scenario that the simulator runs, with SIGKILL, real sockets and real memory.
+"""Runs a simulator scenario on real processes, with SIGKILL, real sockets and real memory.
 
-The injector of the simulator schedules the faults here too; what it acts on are processes. A fault that waits for an
-event needs the process in which the event happens to wait until the fault is done, since nobody could be quick enough
-from outside: that rank tells of the event and does nothing more until it is sent on. ``kvpoll run --real`` stages a
-scenario, ``kvpoll up`` a load of its own.
+The simulator's injector schedules the faults here too, and they act on processes. When a fault is triggered by an
+event, no injector would be quick enough from outside. The rank in which the event happens therefore reports it, and
+blocks until the launcher has injected the fault. ``kvpoll run --real`` runs a scenario, ``kvpoll up`` its own load.
 """
 
 from __future__ import annotations
@@ -39,28 +38,29 @@ STAGEABLE: Final = frozenset({
 """Effects of faults that can be staged on real processes."""
 
 PAGE: Final = Layout((0, 1, 2, 3), 1, 16, 8, 16, "float16")
-"""What a page holds in a staged cluster, before it is divided among ranks: 4 layers, 8 heads, 32 KiB together. Pages
-stand for the scenario's: their number and owners are what it is about.
+"""One page of a staged cluster, before it is divided among ranks: 4 layers, 8 heads, 32 KiB in all.
+
+A scenario is about the number and owners of its pages, so their size need not match.
 """
 
 KV_PAGES_MAX: Final = 2048
 SPEED_MAX: Final = 200.0
-"""Faster than this, the bounds of the invariants (L2: 2 s) are shorter than a process is late on a busy machine."""
+"""Above this speed, the invariants' bounds (L2: 2 s) are shorter than the scheduling delays of a busy machine."""
 
 LOOK_S: Final = 0.05
 REST_SPEED: Final = 50.0
 PATIENCE_S: Final = 3.0
-"""So many seconds of the wall the quiet waits for the end of what is under way; then only deadlines can end it."""
+"""Wall-clock seconds that the quiet phase waits for open requests. After that only deadlines can end them."""
 
 CORE_WAIT_S: Final = 0.5
-"""So long a process may have to wait for a core, in seconds of the wall."""
+"""Wall-clock seconds that a process may have to wait for a core."""
 
 
 class Stage:
-    """The play: load and faults, then the heal, probes, quiet and the survey, as in ``sim.run``.
+    """The phases of a run, as in the simulator: load and faults, healing, probes, a quiet time and the survey.
 
-    look: called many times a second. phase: "starting", "load", "heal", "probes", "quiet", "over". is_ending: no
-    request comes any more, whatever is left of the load.
+    look: called many times a second. phase: "starting", "load", "heal", "probes", "quiet" or "over". is_ending: set it
+    to skip the rest of the load.
     """
 
     def __init__(
@@ -74,7 +74,7 @@ class Stage:
         self.interrupted = False
 
     def play(self, arrivals: Sequence[Arrival]) -> None:
-        """Play it all; Ctrl-C ends it early. Raises BadInput when a process does not come up."""
+        """Run all phases; Ctrl-C ends them early. Raises BadInput if a process does not start."""
         # An exception would be lost in whatever callback it comes.
         numbers = (signal.SIGINT, signal.SIGTERM) if threading.current_thread() is threading.main_thread() else ()
         with hearing(self.interrupt, *numbers):
@@ -85,7 +85,7 @@ class Stage:
         self.phase, self.ended_s = "over", self.launcher.now
 
     def interrupt(self, number: int, frame: Any) -> None:
-        """End it all within a moment."""
+        """Signal handler that ends the run promptly."""
         self.launcher.loop.stopped = True
 
     def _play(self, arrivals: Sequence[Arrival]) -> None:
@@ -99,7 +99,7 @@ class Stage:
             if fault.trigger is not None:
                 self._send_on_after(fault, fault.trigger)
         after, launcher.after = launcher.after, self._at  # the injector takes this moment for time 0
-        injector.schedule()  # hears of an event after those above
+        injector.schedule()  # its subscribers run after those above
         launcher.after = after
         self.until("load", timing.hostile_s, lambda: self.is_ending)
 
@@ -117,7 +117,7 @@ class Stage:
         until_s = launcher.now + quiet_time_s(timing, launcher.protocol, launcher.profile)
         until_s += 0.0 if launcher.plan.lengths.counts_attempts else expiry_s(launcher.profile)
         self.until("quiet", min(until_s, launcher.now + PATIENCE_S * launcher.loop.speed), self._is_idle)
-        launcher.change_speed(max(REST_SPEED, launcher.loop.speed))  # only tombstones live: nobody can be late
+        launcher.change_speed(max(REST_SPEED, launcher.loop.speed))  # only tombstones remain, so delays do no harm
         self.until("quiet", until_s)
         launcher.survey()
 
@@ -126,19 +126,19 @@ class Stage:
         self.launcher.loop.after(delay_s - self.launcher.now, function, *arguments)
 
     def _submit(self, rid: str, arrival: Arrival) -> None:
-        """A client's request, while the load lasts."""
+        """Submit a client's request, unless the load was ended early."""
         if not self.is_ending:
             self.launcher.router.submit(rid, arrival.input_tokens, arrival.output_tokens, arrival.room)
 
     def _is_idle(self) -> bool:
-        """Does every rank say that no request lives on it?"""
+        """Whether the router and every rank report no open request."""
         ranks = [rank for engine in self.launcher.engines() for rank in engine.ranks.values()]
         return not self.launcher.router.active and all(
             set(rank.stats.get("polls", "?")) <= {"Retired"} for rank in ranks
         )
 
     def until(self, phase: str, t: float, enough: Callable[[], bool] = lambda: False) -> None:
-        """Let the cluster run until this time of its own, or until it is enough."""
+        """Enter a phase, and run the cluster until its clock reaches ``t`` or ``enough()`` is true."""
         launcher, self.phase = self.launcher, phase
         while not launcher.loop.has_reached(t) and not enough():
             launcher.run_until(min(t, launcher.now + LOOK_S * launcher.loop.speed))
@@ -147,7 +147,7 @@ class Stage:
                 raise KeyboardInterrupt
 
     def _send_on_after(self, fault: Fault, trigger: Mapping[str, Any]) -> None:
-        """The rank that waits for this fault goes on when it has begun; any other to which that happens, at once."""
+        """Unblock the first rank that reports the trigger once the fault has begun, and any other rank at once."""
         launcher = self.launcher
         seen: list[str] = []
 
@@ -166,9 +166,10 @@ class Stage:
 
 
 def patient(bounds: Bounds, speed: float) -> Bounds:
-    """The bounds of the spec, where what must happen soon has CORE_WAIT_S in addition, as fast as time will ever run: a
-    process that the operating system lets wait for a core is late, and no protocol can help it. At speed 20 L2 would
-    otherwise ask for a tenth of a second. It is still sooner than the deadlines that end what nobody was told of.
+    """The spec's bounds, with CORE_WAIT_S of wall time, at the run's highest speed, added to the short ones.
+
+    No protocol can help a process that is waiting for a core, and at speed 20 L2 would otherwise allow a tenth of a
+    second. The bounds remain shorter than the deadlines that end a request whose failure was never reported.
     """
     wait_s = CORE_WAIT_S * max(speed, REST_SPEED)
     soon = {name: getattr(bounds, name) + wait_s for name in ("propagate_s", "step_s", "recover_s", "stall_s")}
@@ -177,16 +178,16 @@ def patient(bounds: Bounds, speed: float) -> Bounds:
 
 @dataclass
 class Staging(Run):
-    """A run on real processes. speed: how much faster than the wall its time runs. stage: what plays it."""
+    """A run on real processes. speed: its seconds per wall-clock second. stage: the ``Stage`` that runs its phases."""
 
     speed: float = 20.0
     transport: str = "shm"
     stage: Callable[..., Stage] = Stage
 
     def __call__(self) -> Outcome:
-        """Start the cluster, play the scenario, end the cluster, and judge what all processes have recorded.
+        """Start the cluster, run the scenario, stop the cluster, and check the traces of all processes.
 
-        Raises BadInput where the scenario cannot be staged, or a process does not come up.
+        Raises BadInput if the scenario cannot run on real processes, or one of them does not start.
         """
         self.require_stageable()
         began, scenario, timing = time.perf_counter(), self.scenario, self.scenario.timing
@@ -246,7 +247,7 @@ class Staging(Run):
         )
 
     def _judged(self, stage: Stage, arrivals: list[Arrival], began: float) -> Outcome:
-        """What all processes of a closed cluster have recorded, by every invariant."""
+        """Check every invariant on the merged traces of a closed cluster."""
         launcher, stream, ttft_s, events = stage.launcher, Stream(), list[float](), 0
         marks = dict(launcher.marks)
         if self.collect is not None:
@@ -286,7 +287,7 @@ class Staging(Run):
         )
 
     def require_stageable(self) -> None:
-        """Can this be staged at all? Raises BadInput."""
+        """Raise BadInput unless the scenario can run on real processes."""
         source, faults = self.scenario.source, self.schedule
         self.scenario.require_plain(self.profile, "a run on real processes")
         if self.speed > SPEED_MAX:

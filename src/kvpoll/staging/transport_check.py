@@ -21,14 +21,14 @@ TO_KNOW: Final = {
     "mooncake": "only in its own network namespace: unshare -rn",
     "shm": "" if memcpy.compiled else "at half speed: install gcc and python3-dev, then reinstall kvpoll",
 }
-"""Of one that works."""
+"""Notes for transports that work."""
 
 
 NBYTES: Final = 64 << 10
 
 
 class Finding(NamedTuple):
-    """One transport. usable: have bytes arrived? note: what is missing and the fix, or something to know."""
+    """The result for one transport. usable: bytes have arrived. note: what is missing and the fix, or a caveat."""
 
     name: str
     usable: bool
@@ -36,7 +36,7 @@ class Finding(NamedTuple):
 
 
 def try_one(name: str, limit_s: float) -> Finding:
-    """One transport, in a child process."""
+    """Test one transport in a child process, for at most ``limit_s`` seconds."""
     with tempfile.NamedTemporaryFile("r", prefix="kvpoll-doctor-", encoding="utf-8", errors="replace") as log:
         child = Child()
         child.begin(Path(log.name), use, name)
@@ -48,7 +48,7 @@ def try_one(name: str, limit_s: float) -> Finding:
         return Finding(name, False, f"timed out after {limit_s:g} s")
     if status == 0:
         return Finding(name, True, TO_KNOW.get(name, ""))
-    _, is_told, why = last.removeprefix("kvpoll: ").partition(": ")  # the kind of error is for those who debug it
+    _, is_told, why = last.removeprefix("kvpoll: ").partition(": ")  # drop the exception type
     if status < 0 or not is_told:
         how = f"was killed by {signal.Signals(-status).name}" if status < 0 else f"exited with status {status}"
         why = f"the test process {how}" + (f": {last}" if last else "")
@@ -56,11 +56,11 @@ def try_one(name: str, limit_s: float) -> Finding:
 
 
 def use(name: str) -> None:
-    """Write some memory from one end to the other. Raises what goes wrong."""
+    """Write some memory from one end of a transport to the other. Errors propagate."""
     if name == "mooncake":
         leave_network()
     ends: list[Any] = [make(name, node, 0, lambda: None, lambda *life: None) for node in ("owner", "writer")]
-    if name == "cuda_ipc":  # a process cannot map its own memory: that there is a GPU is all that can be told here
+    if name == "cuda_ipc":  # a process cannot map its own memory: only the presence of a GPU is checked
         return
     (owner, writer), (target, source) = ends, [allocate(NBYTES) for _ in ends]
     as_array(source)[:] = np.random.default_rng(0).integers(0, 256, NBYTES, np.uint8)

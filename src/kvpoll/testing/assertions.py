@@ -15,13 +15,16 @@ STEPS_SHOWN: Final = 40
 
 
 class InvariantViolated(AssertionError):
-    """A run or an exploration violated an invariant."""
+    """A run or an exploration violated an invariant. The message names it, the shortest steps, and a command to repeat
+    them.
+    """
 
 
 def assert_holds(result: sim.RunResult | sim.ExploreResult, *, shrink_s: float = SHRINK_S) -> None:
-    """Raise InvariantViolated unless every invariant held. A failing run is first shrunk for up to ``shrink_s``.
+    """Raise InvariantViolated unless every invariant held in ``result``, from ``kvpoll.sim.run`` or ``explore``.
 
-    An exploration that stopped at a limit proves nothing, and raises AssertionError.
+    A failing run is first shrunk for up to ``shrink_s`` seconds. An exploration that stopped at a limit proves nothing,
+    and raises AssertionError. An interrupted run raises KeyboardInterrupt.
     """
     __tracebackhide__ = True
     if isinstance(result, sim.RunResult) and result.interrupted:
@@ -36,7 +39,10 @@ def assert_holds(result: sim.RunResult | sim.ExploreResult, *, shrink_s: float =
 
 
 def explain(result: sim.RunResult | sim.ExploreResult, invariant: str | None = None, shrink_s: float = SHRINK_S) -> str:
-    """The report of a violation: that of ``invariant``, or the first. Writes the shortest scenario to ``.kvpoll/``."""
+    """Describe the violation of ``invariant`` in a failed ``result``; by default, its first violation.
+
+    A run is shrunk for up to ``shrink_s`` seconds. The shortest scenario is written to ``.kvpoll/``.
+    """
     name = invariant or result.violations[0].invariant
     if isinstance(result, sim.ExploreResult):
         [found] = (each for each in result.counterexamples if each.violation.invariant == name)

@@ -31,12 +31,13 @@ class BackendClasses(NamedTuple):
 
 
 class BackendConformance:
-    """Derive a class whose name starts with ``Test``, define ``classes``, and run pytest.
+    """The test suite for an SGLang KV-transfer backend. Derive a class whose name starts with ``Test``, define
+    ``classes``, and run pytest.
 
-    limit_s: how long a step may take before it counts as hanging. prompt_s: within which an abort must reach the other
-    side. recover_s: within which a killed peer must be noticed, and service must resume after a restart.
-    known_failures: test name -> reason, for checks that the backend is known to fail; they must then fail.
-    mixed_tp: the backend can copy between different TP sizes in host memory; only the fuzzer tries that.
+    limit_s: seconds after which a step counts as hanging. prompt_s: seconds within which an abort must reach the other
+    side. recover_s: seconds within which a killed peer must be noticed, and service must resume after a restart.
+    known_failures: test name -> reason, for checks that the backend is known to fail; they must then fail. mixed_tp:
+    the backend can copy between different TP sizes in host memory; only the fuzzer tries that.
     """
 
     limit_s: ClassVar[float] = 30.0
@@ -61,7 +62,7 @@ class BackendConformance:
 
     @pytest.fixture
     def stopped(self, tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Cluster]:
-        """A cluster of which nothing runs yet."""
+        """Fixture: a cluster whose processes have not been started."""
         import_module("kvpoll.testing.sglang_rank")
         self.classes()
         if reason := self.known_failures.get(request.node.name):
@@ -72,7 +73,7 @@ class BackendConformance:
 
     @pytest.fixture
     def cluster(self, stopped: Cluster) -> Cluster:
-        """A running cluster."""
+        """Fixture: a running cluster."""
         stopped.start("bootstrap", "prefill", "decode")
         return stopped
 

@@ -1,4 +1,4 @@
-"""The processes of the backend conformance suite, and a request's way through them."""
+"""The processes of the backend conformance suite, and the steps of one request through them."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class Process:
         return result
 
     def kill(self) -> None:
-        """SIGKILL."""
+        """SIGKILL the process."""
         self._process.kill()
         self._process.join()
         self._pipe.close()
@@ -102,7 +102,7 @@ class Cluster:
 
 
 def until(holds: Callable[[], bool], limit_s: float) -> bool:
-    """Wait for a condition. Returns whether it came true in time."""
+    """Wait at most ``limit_s`` seconds for ``holds()`` to be true. Returns whether it was."""
     end_s = time.monotonic() + limit_s
     while not holds():
         if time.monotonic() > end_s:
@@ -145,19 +145,19 @@ class Request:
         assert found in wanted, f"{side} is {found}{after}, not {' or '.join(wanted)}\n{self.call(side, 'cause')}"
 
     def publish(self) -> Request:
-        """Decode finds prefill and publishes its pages."""
+        """Have decode find prefill and publish its pages."""
         self.wait("decode", "WaitingForInput")
         self.call("decode", "publish", self.target)
         return self
 
     def send_first(self) -> Request:
-        """Prefill gets decode's pages and sends the first chunk."""
+        """Wait until prefill has decode's pages, and send the first chunk."""
         self.wait("prefill", "WaitingForInput")
         self.call("prefill", "send", self.source[:2], 0, 4)
         return self
 
     def send_last(self) -> Request:
-        """Prefill sends the last chunk. Both sides must succeed, and decode must have every byte (S5)."""
+        """Send the last chunk. Both sides must succeed, and decode must have every byte (S5)."""
         self.call("prefill", "send", self.source[2:], 2, 4)
         self.wait("decode", "Success")
         assert self.call("decode", "has_arrived", self.target, True), "decode reports Success with wrong bytes"
@@ -165,10 +165,10 @@ class Request:
         return self
 
     def clear(self, *sides: str) -> None:
-        """The schedulers are done with it."""
+        """Clear the request, as a scheduler does when it has finished with it."""
         for side in sides or ("prefill", "decode"):
             self.call(side, "clear")
 
     def serve(self) -> None:
-        """The whole life of a request in which nothing goes wrong."""
+        """Run every step of a request that must succeed."""
         self.open().publish().send_first().send_last().clear()

@@ -1,11 +1,10 @@
 """The checks that every transport must pass, as one class of pytest tests.
 
-Derive a class whose name begins with ``Test`` and say how your transport is made. Each check runs a writer and an owner
-as two real processes, moves real bytes, and looks at memory byte by byte; the harshest ones stop or kill a process in
-the middle of a write. What all of them defend is one sentence: **once the transport, or the operating system, has said
-that a write is quiet, no byte of its pages changes any more** (S1).
+Each check runs a writer (prefill) and an owner of the memory (decode) as two real processes, moves real bytes, and
+compares memory byte by byte. Some pause or kill a process in the middle of a write. All of them defend invariant S1:
+**once the transport or the operating system has reported a write as drained, no byte of its pages changes**.
 
-What a transport does not claim (``Caps``) is not demanded: such a check skips and says why.
+A check of a capability that the transport does not claim (``Caps``) is skipped with a reason.
 """
 
 from __future__ import annotations
@@ -32,7 +31,11 @@ Ranges = tuple[Numbers, Numbers, Numbers]
 
 
 class Stage:
-    """A writer and an owner, connected, with memory of ``nbytes`` each: the writer's patterned, the owner's blank."""
+    """A connected writer and owner, each with regions of ``sizes`` bytes: the writer's hold a pattern, the owner's are
+    blank.
+
+    slow: use ``make_slow``. The methods raise AssertionError when the transport does not conform.
+    """
 
     def __init__(self, suite: TransportConformance, sizes: list[int], slow: bool) -> None:
         self.suite, self.sizes, self.nbytes = suite, sizes, sum(sizes)
@@ -46,20 +49,20 @@ class Stage:
         self.connect_new_owner()
 
     def connect_new_owner(self) -> None:
-        """The owner is born (again), and the writer connects to this life of it."""
+        """Start the owner's transport at ``owner_epoch``, and connect the writer to it."""
         born = self.owner.begin(OWNER, self.owner_epoch, self.sizes, None, self.slow)
         self.descriptor, self.caps = born
         self._accepted: set[Incarnation] = set()
         self.peer = self.writer.connect(self.descriptor, OWNER, self.owner_epoch)
 
     def accept(self, incarnation: Incarnation) -> None:
-        """The owner publishes its memory for this incarnation; once, so that what was revoked stays so."""
+        """Have the owner publish its memory for an incarnation; only once, so that a revoked one stays revoked."""
         if not self.caps.one_sided and incarnation not in self._accepted:
             self._accepted.add(incarnation)
             self.owner.accept(incarnation)
 
     def post(self, copies: Ranges, *, attempt: int = 0, peer: int | None = None) -> int:
-        """Post a write for this attempt at room 1."""
+        """Post a write for this attempt of room 1, and return its handle. peer: by default the latest owner."""
         self._writes += 1
         incarnation = Incarnation(1, attempt, self.owner_epoch)
         self.accept(incarnation)
@@ -68,31 +71,36 @@ class Stage:
         return handle
 
     def ended(self, handle: int) -> Progress:
-        """The write, once it has ended."""
+        """Wait until a write is done or has failed, and return its progress."""
         progress: Progress = self.writer.await_end(handle, self.limit_s, drained=False)
         assert progress.state != "pending", f"a write must finish: still {progress} after {self.limit_s:g} s"
         return progress
 
     def drained(self, handle: int) -> Progress:
-        """The write, once it has drained; its reason if that took too long."""
+        """Wait at most ``limit_s`` for a write to drain, and return its progress either way."""
         progress: Progress = self.writer.await_end(handle, self.limit_s, drained=True)
         return progress
 
     def expect_delivery(self, copies: Ranges, *, attempt: int = 0) -> None:
-        """Write into blank memory, and find exactly these bytes there."""
+        """Write into blank memory, and assert that exactly these bytes arrive."""
         self.owner.blank()
         progress = self.ended(self.post(copies, attempt=attempt))
         assert progress == ("done", True, None), f"a valid write must complete and drain: it is {progress}"
         self.expect_exactly(copies, "done")
 
     def expect_exactly(self, copies: Ranges, said: str) -> None:
-        """The owner's memory holds the bytes of these copies, and nothing else has changed."""
+        """Assert that the owner holds the bytes of these copies and no others. said: the write's state, for the
+        message.
+        """
         wrong, strayed = self.owner.damage(7, self.nbytes, copies)
         assert not strayed, f"only the posted ranges may change: {strayed} bytes outside them did"
         assert not wrong, f"every byte must be in place when a write is {said}: {wrong} bytes are wrong or missing"
 
     def expect_quiet(self, because: str) -> None:
-        """Give all pages to someone else; from now on nothing of them changes. An owner that can fence does first."""
+        """Blank the owner's pages as if they were reused, and assert that they stay blank. because: for the message.
+
+        An owner that can fence does so first.
+        """
         if not self.caps.one_sided:
             self.owner.revoke(self.caught)
         self.owner.blank()
@@ -101,9 +109,9 @@ class Stage:
         assert not changed, f"no byte may change after {because}: {changed} bytes were overwritten"
 
     def post_and_catch(self) -> int:
-        """A write of the whole memory, caught when some, but not all, of it has arrived. Skips if it is too fast.
+        """Post a write of the whole memory, and return its handle once part of it has arrived. Skips if it is too fast.
 
-        It goes on, and may be done before anything is done to it: a check that needs it to fail tries again.
+        The write continues, and may finish before the caller acts: a check that needs it to fail must try again.
         """
         for attempt in range(self.suite.catch_attempts):
             self.owner.blank()
@@ -124,13 +132,16 @@ class Stage:
 
 
 class TransportConformance:
-    """Derive, say how to ``make`` the transport, run pytest. The attributes below may be overridden.
+    """The test suite for a transport. Derive a class whose name starts with ``Test``, define ``make``, and run pytest.
 
-    in_process: the transport joins parties within one process only; then ``drive`` lets its world move.
-    page_bytes, pages: size of the small checks. big_bytes: memory of the checks that catch a write in its middle.
-    limit_s: how long anything may take before it counts as hanging. quiet_s: how long memory is watched after it was
-    said to be quiet. poll_limit_s, close_limit_s: bounds on calls that must return at once, or soon; generous, since
-    they look for blocking, not for speed.
+    These attributes may be overridden:
+
+    * in_process: the transport only works within one process, and ``drive`` advances it.
+    * page_bytes, pages: the memory of the small checks.
+    * big_bytes: the memory of the checks that interrupt a write. catch_attempts: how often they try to.
+    * limit_s: seconds after which anything counts as hanging.
+    * quiet_s: seconds for which memory is watched after a write has drained.
+    * poll_limit_s, close_limit_s: seconds that ``poll`` and ``close`` may take. They detect blocking, not slowness.
     """
 
     in_process: ClassVar[bool] = False
@@ -143,31 +154,37 @@ class TransportConformance:
     close_limit_s: ClassVar[float] = 10.0
     catch_attempts: ClassVar[int] = 4
 
-    # --- what a class says -------------------------------------------------------------------------
+    # --- what to override --------------------------------------------------------------------------
 
     def make(self, node: str, epoch: int, wake: Wake, on_death: Death) -> Transport:
-        """A transport for this process. Called in the process that will use it."""
+        """Create the transport, in the process that will use it. Raises TypeError unless it is overridden.
+
+        Pass the arguments on to it. node, epoch: this process instance. wake: called when a write ends. on_death:
+        called with the node and epoch of a writer that is proven to have ended.
+        """
         raise TypeError(f"{type(self).__name__} must define make(self, node, epoch, wake, on_death)")
 
     def make_slow(self, node: str, epoch: int, wake: Wake, on_death: Death) -> Transport:
-        """The same, so slow that ``big_bytes`` take one second or longer, if the transport can be slowed down."""
+        """Like ``make``, but so slow that ``big_bytes`` take a second or longer, if the transport can be
+        slowed down.
+        """
         return self.make(node, epoch, wake, on_death)
 
     def allocate(self, nbytes: int) -> Region:
-        """Memory that both a writer and an owner may register."""
+        """Allocate ``nbytes`` of memory that a writer or an owner can register. Default: shareable host memory."""
         return allocate(nbytes)
 
     def drive(self) -> None:
-        """Let the world of an in-process transport move a little."""
+        """Advance an in-process transport by one step. Default: no-op."""
 
     # --- what the checks use -----------------------------------------------------------------------
 
     def spawn(self) -> Any:
-        """A party: in this process, or in a child of its own."""
+        """A new ``Party``: in this process if ``in_process``, otherwise in a child process."""
         return Party(self) if self.in_process else SpawnedParty(type(self), 2 * self.limit_s + 10)
 
     def let_time_pass(self) -> None:
-        """Long enough for a byte that is still under way to land."""
+        """Wait ``quiet_s``, long enough for any byte in flight to land."""
         until_s = time.monotonic() + self.quiet_s
         while time.monotonic() < until_s:
             self.drive()
@@ -176,7 +193,7 @@ class TransportConformance:
 
     @contextmanager
     def stage(self, *, sizes: list[int] | None = None, slow: bool = False) -> Iterator[Stage]:
-        """A connected writer and owner."""
+        """A connected writer and owner, until the block ends. sizes: bytes of each region. slow: use ``make_slow``."""
         stage = Stage(self, sizes or [self.big_bytes if slow else self.page_bytes * self.pages], slow)
         try:
             yield stage
@@ -185,7 +202,9 @@ class TransportConformance:
                 party.end() if self.in_process else party.kill()
 
     def scattered(self, nbytes: int, share: float, *, page_bytes: int | None = None, seed: int = 0) -> Ranges:
-        """Copies of a share of all pages, from shuffled places to shuffled places."""
+        """Copies of a ``share`` (0 to 1) of the pages in ``nbytes``, shuffled: source offsets, target offsets and
+        lengths.
+        """
         page = page_bytes or self.page_bytes
         draw = np.random.default_rng(seed)
         count = nbytes // page
@@ -336,7 +355,7 @@ class TransportConformance:
             progress = stage.writer.poll(former)
             assert progress.state == "failed", f"the older attempt must stay failed: it is {progress}"
 
-    # --- lives -------------------------------------------------------------------------------------
+    # --- epochs ------------------------------------------------------------------------------------
 
     def test_a_write_for_an_older_life_never_enters_a_newer_one(self) -> None:
         with self.stage() as stage:

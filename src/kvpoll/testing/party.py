@@ -1,10 +1,9 @@
-"""One side of a conformance check: a transport, its memory, and the orders that the check gives it.
+"""One side of a transport conformance check: a transport and its memory.
 
-A ``Party`` is ordered by method calls. For a transport that joins processes each party lives in a child process of
-its own (``SpawnedParty``), so that it can really be killed and stopped;
-for one that lives in a single process the check calls it directly.
+For a transport between processes, each ``Party`` runs in a child process (``SpawnedParty``), so that it can be killed
+and paused. For an in-process transport the check calls it directly.
 
-Memory is filled from a pattern in which every 8-byte word differs, so a byte that was moved wrongly is seen.
+Memory is filled with a pattern in which every 8-byte word differs, so a misplaced byte is detected.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ Bytes = NDArray[np.uint8]
 Numbers = NDArray[np.int64]
 
 BLANK: Final = 0xA5
-"""What an owner's pages hold before anything is written, and after they are given to someone else."""
+"""Every byte of an owner's pages before a write, and after they are reused."""
 
 
 def pattern(nbytes: int, seed: int) -> Bytes:
@@ -50,7 +49,7 @@ def read(region: Region) -> Bytes:
 
 
 def write(region: Region, content: Bytes | int) -> None:
-    """Fill the region with these bytes, or with one value; done when this returns."""
+    """Fill the region with these bytes, or with one value. On a GPU it waits for the copy."""
     memory = bytes_of(region)
     if region.kind == "host":
         memory[:] = content
@@ -62,7 +61,9 @@ def write(region: Region, content: Bytes | int) -> None:
 
 
 class Party:
-    """Carries out orders. Every method takes and returns plain data, so that a child process can serve it."""
+    """A writer or an owner, made by ``suite``. Methods take and return plain data, so they can be called through a
+    pipe.
+    """
 
     def __init__(self, suite: Any) -> None:
         self._suite = suite
@@ -75,7 +76,10 @@ class Party:
         self._threads = set(threading.enumerate())
 
     def begin(self, node: str, epoch: int, sizes: list[int], seed: int | None, slow: bool) -> tuple[bytes, Caps]:
-        """Make a transport over new memory, filled from the pattern of ``seed``, or blank. Returns its descriptor."""
+        """Create a transport over new regions of ``sizes`` bytes. Returns its descriptor and capabilities.
+
+        seed: of the pattern that fills them; None leaves them blank. slow: use the suite's ``make_slow``.
+        """
         make = self._suite.make_slow if slow else self._suite.make
         self._transport = make(node, epoch, self._wake, self._died)
         self._regions = [self._suite.allocate(nbytes) for nbytes in sizes]
@@ -101,12 +105,12 @@ class Party:
     # --- as writer ---------------------------------------------------------------------------------
 
     def connect(self, descriptor: bytes, node: str, epoch: int) -> int:
-        """Number of the peer."""
+        """Connect to an owner, and return the peer number for ``post``."""
         self._peers.append(self._made.connect(descriptor, node, epoch))
         return len(self._peers) - 1
 
     def refuses(self, descriptor: bytes, node: str, epoch: int) -> str | None:
-        """The message with which ``connect`` refuses this descriptor, or None when it takes it."""
+        """The message with which ``connect`` rejects this descriptor, or None if it accepts it."""
         try:
             self._made.connect(descriptor, node, epoch)
         except TransportError as error:
@@ -114,16 +118,16 @@ class Party:
         return None
 
     def post(self, peer: int, copies: tuple[Numbers, Numbers, Numbers], incarnation: Incarnation, number: int) -> int:
-        """Handle of the write."""
+        """Start a write and return its handle. copies: source offsets, target offsets and lengths, in bytes."""
         return self._made.post(self._peers[peer], Copies(*copies), Tag(incarnation, number))
 
     def poll(self, handle: int) -> Progress:
-        """How a write stands, once the suite's world has had its turn."""
+        """The progress of a write, after one call of the suite's ``drive``."""
         self._suite.drive()
         return self._made.poll(handle)
 
     def slowest_poll_s(self, handle: int, times: int) -> float:
-        """Longest of so many calls of ``poll``."""
+        """Call ``poll`` this many times, and return the seconds that the slowest call took."""
         longest = 0.0
         for _ in range(times):
             began = time.monotonic()
@@ -150,39 +154,39 @@ class Party:
         return self._rings > 0 and self._made.poll(handle).state != "pending"
 
     def abort(self, handle: int) -> Progress:
-        """Abort, and how the write stands right after."""
+        """Abort a write, and return its progress right afterwards."""
         self._made.abort(handle)
         return self._made.poll(handle)
 
     def forget(self, handle: int) -> None:
-        """Forget the handle."""
+        """Have the transport forget a write."""
         self._made.forget(handle)
 
     # --- as owner ----------------------------------------------------------------------------------
 
     def accept(self, incarnation: Incarnation) -> None:
-        """All memory is published for this incarnation."""
+        """Publish all memory for this incarnation."""
         if hasattr(self._made, "accept"):  # a transport written for release 324105f accepts everything
             self._made.accept(incarnation, lambda target, nbytes: True)
 
     def revoke(self, incarnation: Incarnation) -> bool:
-        """Revoke, and fill all memory with blanks at once if that was a fence: its pages now belong to someone else."""
+        """Revoke an incarnation. Returns whether that fenced it; if so, all memory is blanked at once, as if reused."""
         fenced = self._made.revoke(incarnation)
         if fenced:
             self.blank()
         return fenced
 
     def blank(self) -> None:
-        """All memory is given to someone else."""
+        """Fill all memory with ``BLANK``, as if another request had got it."""
         for region in self._regions:
             write(region, BLANK)
 
     def changed(self) -> int:
-        """Bytes that are not blank."""
+        """How many bytes are not blank."""
         return int((self._all() != BLANK).sum())
 
     def await_changed(self, nbytes: int, limit_s: float) -> int:
-        """Wait, without sleeping, until so many bytes have changed; about how many have."""
+        """Busy-wait at most ``limit_s`` until ``nbytes`` have changed. Returns an estimate of how many have."""
         until_s = time.monotonic() + limit_s
         step = max(1, sum(region.nbytes for region in self._regions) // 8192)
         while time.monotonic() < until_s:
@@ -193,8 +197,9 @@ class Party:
         return self.changed()
 
     def damage(self, seed: int, total: int, copies: tuple[Numbers, Numbers, Numbers]) -> tuple[int, int]:
-        """Compare memory byte by byte with what these copies from the pattern of ``seed`` should make of it: how many
-        that should have arrived differ, and how many others changed.
+        """Compare memory with the result of these copies from ``pattern(total, seed)``.
+
+        Returns how many bytes inside the copies are wrong, and how many outside them have changed.
         """
         sent, want = pattern(total, seed), np.full(sum(r.nbytes for r in self._regions), BLANK, np.uint8)
         meant = np.zeros(len(want), bool)
@@ -205,11 +210,11 @@ class Party:
         return int((differs & meant).sum()), int((differs & ~meant).sum())
 
     def deaths(self) -> list[tuple[str, int]]:
-        """What ``on_death`` was told."""
+        """The (node, epoch) of each call of ``on_death`` so far."""
         return list(self._deaths)
 
     def await_death(self, limit_s: float) -> list[tuple[str, int]]:
-        """Wait until ``on_death`` was told something."""
+        """Wait at most ``limit_s`` for a call of ``on_death``, and return ``deaths()``."""
         until_s = time.monotonic() + limit_s
         while not self._deaths and time.monotonic() < until_s:
             time.sleep(0.01)
@@ -228,7 +233,7 @@ class Party:
             at += region.nbytes
 
     def close(self) -> tuple[float, list[str]]:
-        """Close the transport; (seconds that took, names of threads of its that still run)."""
+        """Close the transport. Returns the seconds that took, and the names of its threads that still run."""
         began = time.monotonic()
         if self._transport is not None:
             self._transport.close()
@@ -245,7 +250,10 @@ class Party:
 
 
 class SpawnedParty:
-    """A party in a child process, ordered through a pipe. Offers the methods of ``Party``."""
+    """A ``Party`` in a child process, with the same methods.
+
+    A call raises AssertionError if the method raises, takes over ``limit_s`` seconds, or ends the process.
+    """
 
     def __init__(self, suite: type, limit_s: float) -> None:
         self._limit_s = limit_s
@@ -277,21 +285,23 @@ class SpawnedParty:
         return value
 
     def stop(self) -> None:
-        """SIGSTOP: the process stands still, with everything it holds."""
+        """Pause the process with SIGSTOP."""
         self._child.signal(signal.SIGSTOP)
 
     def resume(self) -> None:
-        """SIGCONT."""
+        """Resume the process with SIGCONT."""
         self._child.signal(signal.SIGCONT)
 
     def kill(self) -> None:
-        """SIGKILL, and wait until the system has cleared it away."""
+        """SIGKILL the process, and wait until it is gone."""
         self._child.kill()
         self._pipe.close()
 
 
 def serve(pipe: Connection, name: str, path: str, qualname: str) -> None:
-    """Carry out orders from the pipe until it ends, with a new party of the suite of this name."""
+    """Serve calls on a new ``Party`` until the pipe closes. Its suite is the class ``qualname`` of the module ``name``
+    at ``path``.
+    """
     party: Party | None = None
     with contextlib.suppress(EOFError, OSError):
         while True:

@@ -26,7 +26,7 @@ _HOOKS = pytest.StashKey[list[type[Hooks]]]()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """The settings of the plugin."""
+    """Add ``--kvpoll-seeds`` and the ini options ``kvpoll_scenarios``, ``kvpoll_invariants`` and ``kvpoll_hooks``."""
     says = "glob patterns of kvpoll scenario files"
     parser.addini("kvpoll_scenarios", says, type="args", default=["scenarios/*.toml", "*.kvpoll.toml"])
     parser.addini("kvpoll_invariants", "your own invariants to check, FILE.py or FILE.py:NAME each", type="args")
@@ -36,7 +36,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Load the user's invariants and hooks once."""
+    """Load the user's invariants and hooks once. Raises pytest.UsageError for a bad option or file."""
     config.addinivalue_line("markers", "kvpoll: a test that was collected from a kvpoll scenario file")
     if config.getoption("kvpoll_seeds") < 1:
         raise pytest.UsageError("--kvpoll-seeds must be 1 or more")
@@ -59,9 +59,10 @@ def pytest_collect_file(file_path: Path, parent: pytest.Collector) -> ScenarioFi
 
 
 class ScenarioFile(pytest.File):
-    """One scenario file."""
+    """Collects one scenario file. An invalid file is a collection error."""
 
     def collect(self) -> Iterator[ScenarioTest]:
+        """Yield one test for each expected profile and seed."""
         try:
             scenario = sim.load_scenario(self.path, load().with_invariants(self.config.stash[_INVARIANTS]))
         except BadInput as error:
@@ -76,7 +77,7 @@ class ScenarioFile(pytest.File):
 
 
 class ScenarioTest(pytest.Item):
-    """One run of a scenario file."""
+    """One run of a scenario file under the named ``profile``, with ``seed`` and the user's ``hooks``."""
 
     def __init__(self, *, profile: str, seed: int, hooks: Sequence[type[Hooks]] = (), **node: Any) -> None:
         super().__init__(**node)
@@ -84,6 +85,7 @@ class ScenarioTest(pytest.Item):
         self.add_marker("kvpoll")
 
     def runtest(self) -> None:
+        """Simulate the scenario, and fail if the result differs from its ``[[expect]]`` entry."""
         path, own = Path(os.path.relpath(self.path)), self.config.stash[_INVARIANTS]
         try:
             result = sim.run(path, profile=self.profile, seed=self.seed, invariants=own, hooks=self.hooks)
@@ -99,4 +101,5 @@ class ScenarioTest(pytest.Item):
             pytest.fail("\n".join([*result.deviations, "to repeat it:", f"  {result.repeat}"]), pytrace=False)
 
     def reportinfo(self) -> tuple[Path, int, str]:
+        """The file, line and title that pytest shows."""
         return self.path, 0, f"{self.path.name} under {self.name}"

@@ -17,7 +17,10 @@ LAUNCHED: Final = "KVPOLL_TEST_LAUNCHED_US"
 
 
 def use_launch_time() -> None:
-    """kvpoll's backend tells engines apart by the start of their parent process, which is the same for all here."""
+    """Make kvpoll's backend identify an engine by ``LAUNCHED``.
+
+    It normally uses the start time of the parent process, which all engines share here.
+    """
     if LAUNCHED in os.environ:
         vars(import_module("kvpoll.engines.sglang.backend"))["_parent_start_us"] = lambda: int(os.environ[LAUNCHED])
 
@@ -30,7 +33,7 @@ def _built_in(module: str, prefix: str) -> BackendClasses:
 
 
 class Mooncake(BackendConformance):
-    """Mooncake over TCP."""
+    """The suite for SGLang's Mooncake backend, over TCP."""
 
     def classes(self) -> BackendClasses:
         os.environ["MC_FORCE_TCP"] = "1"
@@ -39,13 +42,13 @@ class Mooncake(BackendConformance):
         return _built_in("mooncake", "Mooncake")
 
     def make_manager(self, kv_args: Any, mode: Any, server_args: Any) -> Any:
-        """In a server, the model runner starts the transfer engine."""
+        """Start the transfer engine, as a server's model runner does, and create the manager."""
         import_module(MOONCAKE_ENGINE).init_mooncake_transfer_engine("127.0.0.1", 0, None)
         return super().make_manager(kv_args, mode, server_args)
 
 
 class Nixl(BackendConformance):
-    """NIXL over UCX."""
+    """The suite for SGLang's NIXL backend, over UCX."""
 
     mixed_tp = False
 
@@ -55,7 +58,7 @@ class Nixl(BackendConformance):
         return _built_in("nixl", "Nixl")
 
     def make_manager(self, kv_args: Any, mode: Any, server_args: Any) -> Any:
-        """NIXL's progress thread sleeps until there is work. By default it would take a core for each rank."""
+        """Create a manager whose progress thread sleeps when idle. By default it would take a core for each rank."""
         bindings = sys.modules[import_module("nixl._api").nixl_agent.__module__].nixlBind
         create = bindings.nixlAgent
 
@@ -68,7 +71,7 @@ class Nixl(BackendConformance):
 
 
 class Kvpoll(BackendConformance):
-    """kvpoll's backend. The methods do what its hooks do in a server."""
+    """The suite for kvpoll's backend. Its methods do what the backend's hooks do in a server."""
 
     def classes(self) -> BackendClasses:
         for slow in ("sglang.srt.managers.scheduler", "transformers.models.llama.configuration_llama"):

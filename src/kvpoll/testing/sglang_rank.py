@@ -231,13 +231,15 @@ class Rank:
         return self.requests[number].polls
 
     def publish(self, number: int, pages: list[int]) -> None:
-        """Decode has memory for the request."""
+        """Publish decode's pages for a request."""
         request = self.requests[number]
         has_prefix = "decode_prefix_len" in inspect.signature(request.transfer.send_metadata).parameters
         request.transfer.send_metadata(np.array(pages, np.int32), request.row, None, *[0] * has_prefix)
 
     def send(self, number: int, pages: list[int], first: int, total: int) -> None:
-        """Prefill has computed pages ``first`` and following, of ``total``. Their content names request and page."""
+        """Fill and send a request's pages from position ``first``, of ``total``. Their content names request and
+        position.
+        """
         request = self.requests[number]
         if first == 0:
             getattr(request.transfer, "pop_decode_prefix_len", int)()  # since 0.5.11
@@ -254,12 +256,12 @@ class Rank:
         return np.array_equal(self.kv[:, pages], self._content(number, 0, len(pages))) and (has_token or not with_token)
 
     def abort(self, number: int) -> None:
-        """The client has left, and only this side is told."""
+        """Abort a request on this side only, as when its client has left."""
         self.requests[number].is_set_up = True
         self.requests[number].transfer.abort()
 
     def clear(self, number: int) -> None:
-        """The scheduler is done with a request. After a failure it asks for the cause first."""
+        """Clear a request as the scheduler does, which after a failure asks for the cause first."""
         self.cause(number)
         self.requests.pop(number).transfer.clear()
 
@@ -290,4 +292,4 @@ class Server:
         self.server = suite.classes().bootstrap_server("127.0.0.1", port)
 
     def step(self) -> None:
-        """Nothing to do: the server has a thread of its own."""
+        """No-op: the server has its own thread."""

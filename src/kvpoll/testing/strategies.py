@@ -26,7 +26,11 @@ DURATION_S: Final = 10.0
 def topologies(
     *, max_tp: int = 2, max_dp: int = 2, max_pp: int = 2, max_engines: int = 1
 ) -> st.SearchStrategy[Document]:
-    """``[topology]`` tables: parallel sizes, the transport and the load balancer. TP sizes are powers of two."""
+    """``[topology]`` tables: parallel sizes, the transport and the load balancer.
+
+    The limits are inclusive and apply to each side, except that only prefill has pipeline stages. TP sizes are powers
+    of two.
+    """
     sizes = {
         "count": st.integers(1, max_engines),
         "dp": st.integers(1, max_dp),
@@ -48,7 +52,9 @@ def workloads(
     max_output_tokens: int = 64,
     duration_s: float = DURATION_S,
 ) -> st.SearchStrategy[Document]:
-    """``[workload]`` tables with at least one listed request, all before ``duration_s``."""
+    """``[workload]`` tables of 1 to ``max_requests`` requests, which arrive in the first ``duration_s`` simulated
+    seconds.
+    """
     request = st.fixed_dictionaries(
         {
             "at_s": st.integers(0, max(int(duration_s * 1000) - 1, 0)).map(lambda ms: ms / 1000),
@@ -68,7 +74,12 @@ def faults(
     max_faults: int = 3,
     duration_s: float = DURATION_S,
 ) -> st.SearchStrategy[list[Document]]:
-    """``[[fault]]`` lists for a topology. ``kinds`` are names from `kvpoll list faults`; default: all that apply."""
+    """``[[fault]]`` lists for a ``[topology]`` table (default: one rank on each side), drawn for ``duration_s``
+    simulated seconds.
+
+    kinds: names from `kvpoll list faults`; default: all that apply. Raises BadInput for a kind that is unknown or
+    cannot occur in the topology.
+    """
     cluster = _cluster(topology or {})
     possible = {kind.name: kind for kind in drawable(cluster)}
     names = list(possible if kinds is None else kinds)
@@ -94,7 +105,11 @@ def scenarios(
     max_faults: int = 3,
     duration_s: float = DURATION_S,
 ) -> Document:
-    """Whole scenarios, for ``kvpoll.sim.run``. ``topology`` and ``workload`` replace the default strategies."""
+    """Whole scenarios, for ``kvpoll.sim.run``.
+
+    topology, workload: strategies that replace ``topologies()`` and ``workloads()``. kinds, max_faults: as for
+    ``faults``. duration_s: simulated seconds of requests and faults.
+    """
     cluster = draw(topologies() if topology is None else topology)
     return {
         "topology": cluster,

@@ -1,4 +1,4 @@
-"""The cluster that is to be, and what a process of it is told when it is started."""
+"""The plan of a cluster, and the configuration with which each of its processes starts."""
 
 from __future__ import annotations
 
@@ -34,9 +34,9 @@ class Lengths:
 class Plan:
     """The cluster to start. layout: the whole model's memory, of which ranks keep their slices; pages are per rank.
 
-    folder: where traces and the log go. awaits: trace events that faults wait for. s_per_token: how long a card
-    would move one, for links that are to be slow. adapter: whose timeouts and limits apply, or "".
-    groups: the model's cache groups beside ``layout``.
+    folder: where traces and the log go. awaits: trace events that trigger faults. s_per_token: seconds in which a NIC
+    would move one token, for slowed links. adapter: the adapter whose timeouts and limits apply, or "". groups: the
+    model's cache groups beside ``layout``.
     """
 
     prefill: EngineShape
@@ -79,9 +79,11 @@ class Plan:
 
 @dataclass(frozen=True, kw_only=True)
 class ProcessConfig:
-    """What every process needs. launcher: endpoint of the launcher. origin: monotonic seconds of the trace's start;
-    None in a first life, which begins when the launcher says so and is told the origin then. control_port: where the
-    former life listened, 0 in a first one. defects: files of those in the profile that do not come with kvpoll.
+    """The configuration of any process of the cluster.
+
+    launcher: the launcher's control endpoint. origin: the ``time.monotonic()`` at which the trace starts; None at the
+    cluster's start, when the launcher sends it later. control_port: the port of the previous process instance, or 0.
+    defects: the files of the profile's defects that do not ship with kvpoll.
     """
 
     node: str
@@ -96,14 +98,14 @@ class ProcessConfig:
     adapter: str = ""
 
     def load_profile(self) -> tuple[Protocol, Profile]:
-        """The protocol and the profile that the launcher has."""
+        """Load the same protocol and profile as the launcher."""
         protocol = load().with_files(self.defects)
         return protocol, protocol.profile(self.profile).with_adapter(self.adapter)
 
 
 @dataclass(frozen=True, kw_only=True)
 class RankConfig(ProcessConfig):
-    """One rank of an engine."""
+    """The configuration of one rank of an engine."""
 
     engine: str
     dp: int
@@ -114,5 +116,5 @@ class RankConfig(ProcessConfig):
 
 
 def place(node: str) -> str:
-    """Where a rank stands in its replica: "pp0/tp1" for ``P0/dp1/pp0/tp1``, "" for ``P0``."""
+    """A rank's position in its replica: "pp0/tp1" for ``P0/dp1/pp0/tp1``, "" for ``P0``."""
     return "/".join(part for part in node.split("/")[1:] if not part.startswith("dp"))

@@ -21,10 +21,10 @@ from kvpoll.statemachine.ranks.host import Request
 
 
 class EndpointRank:
-    """Stands where a scheduler has its ``Sender`` or ``Receiver``, and for their ``finder``, ``aux`` and ``timers``.
+    """Replaces a scheduler's ``Sender`` or ``Receiver``, including their ``finder``, ``aux`` and ``timers``.
 
-    transfers: until they are released and their pages free. entries: until they are released.
-    is_able, has_stopped, tables, late_timers: the rank's state, as the endpoint's thread last sent it.
+    transfers: kept until they are released and their pages are free. entries: kept until they are released. is_able,
+    has_stopped, tables, late_timers: the rank's state, as the endpoint's thread last sent it.
     """
 
     def __init__(self, endpoint: StagedPrefill | StagedDecode, client: Client, loop: Loop) -> None:
@@ -124,7 +124,7 @@ class EndpointRank:
 
     @property
     def free(self) -> range:
-        """As many as there are free aux rows. A row goes with the pages, which the release of a Success frees."""
+        """A range as long as the number of free aux rows. A row is freed with its pages, or by releasing a Success."""
         held = map(self.transfers.__getitem__, self.held)
         used = sum(not (each.is_released and each.poll() == KVPoll.Success) for each in held)
         return range(self.endpoint.settings.layout.rows - used)

@@ -1,8 +1,8 @@
-"""Starts a cluster of real processes, routes requests to it, kills and restarts parts of it, and ends all of it.
+"""Starts a cluster of real processes, routes requests to it, kills and restarts parts of it, and shuts it down.
 
-The launcher is the router of the cluster (node ``R``), and to a fault injector it looks like ``sim.cluster.Cluster``:
-``engine(name).crash()`` here is SIGKILL to every rank process of that engine. A rank that dies by itself takes its
-engine with it, as in SGLang, and is remembered as ``unexpected``.
+The launcher is the cluster's router (node ``R``). To a fault injector it looks like the simulator's ``Cluster``, except
+that ``engine(name).crash()`` sends SIGKILL. A rank that dies by itself takes its engine with it, as in SGLang, and is
+recorded in ``unexpected``.
 """
 
 from __future__ import annotations
@@ -42,11 +42,13 @@ from kvpoll.statemachine.roles import Machines
 START_LIMIT_S: Final = 60.0
 SURVEY_LIMIT_S: Final = 5.0
 LOOK_S: Final = 0.05
-"""How often, in wall seconds, the launcher looks whether a child has ended."""
+"""Wall-clock seconds between two checks for a child that has exited."""
 
 
 class Member:
-    """One node of the cluster: its process, where it listens once it has said hello, and what it has told of itself."""
+    """One node of the cluster: its process, its control endpoint once it has sent "hello", and its
+    latest statistics.
+    """
 
     def __init__(self, launcher: Launcher, node: str, process: Child) -> None:
         self.launcher, self.node, self.process = launcher, node, process
@@ -58,16 +60,16 @@ class Member:
 
     @property
     def pid(self) -> int | None:
-        """Of its process, while there is one."""
+        """The id of its process; None while it is down."""
         return self.process.pid
 
     @property
     def epoch(self) -> int:
-        """Its present or last life; -1 before the first."""
+        """The epoch of its current or last process; -1 before the first."""
         return self.process.epoch
 
     def born(self, config: Callable[..., Any], **more: Any) -> Any:
-        """What a new life of it is told. The process is still to begin."""
+        """Reset this node, and return the configuration for its next process, which is not started yet."""
         launcher = self.launcher
         self.endpoint, self.has_begun, self.stats = None, False, {}
         return config(
@@ -85,16 +87,16 @@ class Member:
         )
 
     def suffer(self, acts: dict[str, Any] | None) -> None:
-        """Tell it which faults act now: ``acts``, or what a fault injector has set here."""
+        """Send the node the faults that are active now: ``acts``, or those that an injector has set on this object."""
         if acts is not None:
             self.order("faults", **acts)
 
     def died(self) -> None:
-        """It is proven that this life is over."""
+        """Trace that the node's process is proven to have ended."""
         self.launcher.emit(NodeStopped(self.launcher.now, self.node, self.epoch))
 
     def order(self, kind: str, **content: Any) -> bool:
-        """Send it a command. False where nobody listens."""
+        """Send the node a command. Returns False if it is not listening."""
         if self.endpoint is None or self.pid is None:
             return False
         message = wire.Command(kind, json.dumps(content).encode())
@@ -102,7 +104,7 @@ class Member:
 
 
 class Server(Member):
-    """A bootstrap server. slow_s: what every request waits. error_share: of the requests that are answered 500."""
+    """A bootstrap server. slow_s: the delay of every request. error_share: the share that is answered with 500."""
 
     slow_s = error_share = 0.0
 
@@ -113,18 +115,18 @@ class Server(Member):
 
     @property
     def up(self) -> bool:
-        """Is there a process?"""
+        """Whether it has a process."""
         return self.pid is not None
 
     def start(self, amnesia: bool = True) -> None:
-        """A new process; it knows nothing of what the former one was told."""
+        """Start a process with empty tables, unless one is running. Raises BadInput if ``amnesia`` is false."""
         if not amnesia:
             raise BadInput(f"{self.name}: a real server that was killed has lost its tables; give amnesia = true")
         if not self.up:
             self.process.begin(self.launcher.log, run_server, self.born(ProcessConfig), self.port)
 
     def stop(self) -> None:
-        """SIGKILL."""
+        """SIGKILL the server."""
         if self.process.kill():
             self.died()
 
@@ -133,7 +135,7 @@ class Server(Member):
 
 
 class Rank(Member):
-    """A rank. Of what the rank itself has, it offers what a fault injector uses to fail one of its requests."""
+    """A rank, with the one method that a fault injector needs to fail a request on it."""
 
     def __init__(self, launcher: Launcher, node: str, process: Child, place: dict[str, int]) -> None:
         super().__init__(launcher, node, process)
@@ -171,7 +173,7 @@ class Engine:
         return Rank(self.launcher, node, self.process, {"dp": dp, "pp": pp, "tp": tp})
 
     def start(self) -> None:
-        """A new life, as a new process."""
+        """Start the engine's process, unless it is running."""
         if self.up:
             return
         self.up = True
@@ -184,7 +186,7 @@ class Engine:
         self.process.begin(launcher.log, run_engine, configs)
 
     def crash(self) -> None:
-        """SIGKILL."""
+        """SIGKILL the engine, and notify the router."""
         if self.up:
             self.up = False
             self.process.kill()
@@ -193,11 +195,11 @@ class Engine:
             self.launcher.router.engine_crashed(self.name)
 
     def has_begun(self) -> bool:
-        """Has every rank of this life been built?"""
+        """Whether every rank of the current process has been sent its start command."""
         return self.up and all(rank.has_begun for rank in self.ranks.values())
 
     def introduce(self) -> None:
-        """When every rank is there, they may begin."""
+        """Send the start command, once every rank is listening."""
         ranks = self.ranks.values()
         if self.launcher.origin is not None and all(rank.endpoint is not None for rank in ranks):
             for rank in ranks:
@@ -205,7 +207,7 @@ class Engine:
             self.launcher.tell_faults(*ranks)
 
     def report_health(self) -> None:
-        """Put together what the ranks say, and tell the trace what the health endpoint says."""
+        """Combine the ranks' reports, and trace what the engine's health endpoint would answer."""
         launcher, told = self.launcher, [rank.stats for rank in self.ranks.values()]
         registered = all(stats.get("registered") for stats in told)
         running = all(stats.get("running", True) for stats in told)
@@ -255,22 +257,22 @@ class Launcher:
         return self.loop.now
 
     def emit(self, event: Any) -> None:
-        """Tell the trace what happened here, and whoever listens."""
+        """Trace an event of the launcher, and pass it to its subscribers."""
         self._trace(event)
         self.stream.emit(event)
 
     def mark(self, node: str, mark: str) -> None:
-        """Witness something that a scenario waits for."""
+        """Count a notable event, and trace its first occurrence."""
         self.marks[mark] = self.marks.get(mark, 0) + 1
         if self.marks[mark] == 1:
             self.emit(Marked(self.now, node, mark))
 
     def random(self, purpose: str) -> Random:
-        """A generator of its own for every purpose."""
+        """A separate seeded generator for each purpose."""
         return Random(f"{self.plan.seed}/{purpose}")
 
     def engines(self) -> list[Engine]:
-        """Prefill engines first."""
+        """All engines, prefill first."""
         return [*self.prefill, *self.decode]
 
     def engine(self, name: str) -> Engine | None:
@@ -282,27 +284,29 @@ class Launcher:
         return self.servers[int(engine[1:])]
 
     def disturb(self, target: str) -> None:
-        """Real failure detectors notice by themselves."""
+        """No-op: real failure detectors notice a fault by themselves."""
 
-    # -- what processes are told
+    # -- commands to processes
 
     def tell_faults(self, *members: Member) -> None:
-        """Which faults act inside processes now: these, or all."""
+        """Send the active message and write faults to these members; by default to all."""
         acts = self.network.told(self.plan.s_per_token)
         for member in members or self.members.values():
             member.suffer(acts)
 
     def new_trace(self, node: str, epoch: int) -> Path:
-        """Where a life writes its trace."""
+        """Create the empty trace file of one process instance."""
         path = self.plan.folder / f"{node.replace('/', '-')}.{epoch}.jsonl"
         path.write_bytes(b"")
         self.traces.append(path)
         return path
 
-    # -- lives
+    # -- starting and stopping
 
     def start(self, servers_late: set[str] | frozenset[str] = frozenset()) -> None:
-        """Start everything, wait until it is there, and let time begin. Raises BadInput when it does not come."""
+        """Start all processes except ``servers_late``, wait for them, and start the clock. Raises BadInput if one
+        fails.
+        """
         for server in self.servers:
             if server.name not in servers_late:
                 server.start()
@@ -328,7 +332,7 @@ class Launcher:
         return (self.log.read_text(errors="replace").strip().splitlines() or [""])[-1]
 
     def _greeted(self, member: Member) -> None:
-        """A process is there: it may begin, with its engine."""
+        """Handle a "hello": start a server at once, and a rank together with its engine."""
         if isinstance(member, Server) and self.origin is not None:
             member.has_begun = member.order("begin", origin=self.origin)
             member.suffer(None)
@@ -338,7 +342,7 @@ class Launcher:
                 home.introduce()
 
     def _look(self) -> None:
-        """Has a process ended that nobody killed?"""
+        """Record the processes that have exited by themselves."""
         parts: list[Server | Engine] = [*self.servers, *self.engines()]
         for part in parts:
             if part.process.status is not None:
@@ -347,11 +351,11 @@ class Launcher:
         self.after(LOOK_S * self.loop.speed, self._look)
 
     def below(self, target: str) -> list[Member]:
-        """The processes that a name stands for: one, or every rank of an engine."""
+        """The members that a name covers: one node, or every rank of an engine."""
         return [member for member in self.members.values() if is_of(member.node, target)]
 
     def pause(self, target: str) -> Callable[[], None]:
-        """SIGSTOP. Returns what sends it on."""
+        """Pause the processes of ``target`` with SIGSTOP. Returns the function that resumes them."""
         processes = {member.process for member in self.below(target)}
 
         def send(number: signal.Signals) -> None:
@@ -362,7 +366,7 @@ class Launcher:
         return partial(send, signal.SIGCONT)
 
     def close(self) -> None:
-        """End every process, all at once, by SIGKILL: what they have recorded is on disk. Twice is once."""
+        """SIGKILL all processes at once; their traces are already on disk. Safe to call twice."""
         for member in self.members.values():
             member.process.signal(signal.SIGKILL)
         for member in self.members.values():
@@ -373,7 +377,7 @@ class Launcher:
     # -- messages
 
     def receive(self) -> None:
-        """Take what the processes say."""
+        """Handle the messages of the cluster's processes."""
         for envelope, message in self.plane.receive():
             member = self.members.get(envelope.node)
             if member is None or envelope.epoch != member.epoch or member.pid is None:
@@ -409,8 +413,9 @@ class Launcher:
     # -- running
 
     def change_speed(self, speed: float) -> None:
-        """Time runs at this speed from now on, in every process; no life may be just beginning. What a cluster keeps
-        for minutes of its own time, so that late messages find it, is then gone in seconds of the wall.
+        """Change the speed of the clock in every process. No process may be starting.
+
+        Tombstones, which last minutes of cluster time to catch late messages, then expire in seconds of wall time.
         """
         at = time.monotonic()
         self.loop.change_speed(at, speed)
@@ -419,7 +424,7 @@ class Launcher:
             member.order("speed", at=at, speed=speed)
 
     def send_on(self, node: str) -> None:
-        """A rank waits for nothing any more."""
+        """Unblock a rank that is waiting for a triggered fault."""
         if node in self.members:
             self.members[node].order("go_on")
 
@@ -429,7 +434,7 @@ class Launcher:
             self.loop.turn(self.receive, max(0.0, min(0.05, (t - self.loop.now) / self.loop.speed)))
 
     def survey(self) -> None:
-        """Have every rank say what is left on it, and the engines how healthy they are."""
+        """Have every rank trace what it still holds, and every engine its health."""
         self._surveyed.clear()
         for engine in self.engines():
             engine.report_health()
@@ -452,7 +457,7 @@ class Fleet:
         self.draw = launcher.random("rooms").getrandbits
 
     def share(self, tokens: int) -> float:
-        """As the plan states it; the memory of this machine is faster than any simulated computation."""
+        """``share_of`` with the plan's compute speed, since this machine's memory is faster than any forward pass."""
         within_s = self.launcher.profile.number("admission_timeout_s")
         page_tokens = self.launcher.plan.lengths.page_tokens
         return share_of(tokens, page_tokens, self.prefill, self.decode, self.prefill.tokens_per_s, within_s)
@@ -468,7 +473,7 @@ _promised: deque[int] = deque(maxlen=1000)
 
 
 def free_port() -> int:
-    """A port of loopback that nobody uses now, and that no connection of a client will be given meanwhile."""
+    """A free loopback port below the ephemeral range, so that no client connection takes it. Raises OSError."""
     for port in filterfalse(_promised.__contains__, random.SystemRandom().sample(range(20_000, 32_000), 100)):
         with socket.socket() as probe, contextlib.suppress(OSError):
             probe.bind(("127.0.0.1", port))

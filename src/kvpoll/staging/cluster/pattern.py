@@ -1,13 +1,13 @@
-"""Contents that prove where they come from: what tests and real runs fill KV pages with, and how they are read back.
+"""Page contents that identify their origin, with which real runs fill and verify KV pages.
 
-A page holds one *record* again and again, as often as it fits: whose page it is (room, attempt, part of the prompt,
-chunk) and the source rank's name. Each 8-byte word of it is exclusive-or a number drawn from the word's place in the
-model: layer, key or value, head, token, word of the head. So the reader, who knows where it looks, finds the same
-record everywhere in a share, or the share is corrupt: a flipped byte, a missing layer, another head, layer or token
-than belongs here, half of another page. A stale page, one of another request and the right slice of the wrong rank are
-sound and name another room, attempt, part or source, which is for the reader's caller to judge (invariant S5).
+A page repeats one *record*: its room, attempt, position in the prompt and chunk, and the source rank's name. Each
+8-byte word is XORed with a number derived from its place in the model: layer, key or value, head, token, and word of
+the head. The reader undoes that, and must find the same record throughout a rank's share. Otherwise the share is
+corrupt: a flipped byte, a missing layer, a misplaced head, layer or token, or half of another page. A stale page,
+another request's page, or the right slice from the wrong rank is well-formed but names another room, attempt, position
+or source, which the caller checks (invariant S5).
 
-It needs no list of what might be found, and nothing is kept between writer and reader.
+Writer and reader share no state, and the reader needs no list of candidates.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from kvpoll.statemachine.ranks.finder import PeerRank
 Words = NDArray[np.uint64]
 
 CORRUPT: Final = "corrupt"
-"""How the source of a tag begins that stands for a share which does not verify."""
+"""The prefix of a tag's source when its share does not verify."""
 
 _RECORD: Final = struct.Struct("<QHHI16s")
 _WORDS: Final = _RECORD.size // 8
@@ -55,12 +55,12 @@ def fill(pool: KVPool, page: int, tag: PageTag) -> None:
 
 
 def read(pool: KVPool, page: int, sources: Mapping[str, Layout]) -> dict[str, PageTag]:
-    """What one page of a decode rank holds: for each prefill rank in ``sources`` (name -> its layout) that has a
-    share of it, the tag found there.
+    """Read one page of a decode rank: the tag of each prefill rank in ``sources`` (name -> layout) that has a share of
+    it.
 
-    A share that nobody touched (all zero) is absent. A share that does not verify byte by byte has a tag whose source
-    begins with "corrupt" and goes on with where: see ``is_corrupt``. Nothing else is judged: a sound tag may name
-    another room, attempt, part or source than the caller expects. Raises BadInput when a layout does not fit.
+    An untouched (all zero) share is left out. A share that does not verify gets a tag whose source is "corrupt"
+    followed by the location; see ``is_corrupt``. Nothing else is checked: a well-formed tag may name another room,
+    attempt, position or source than the caller expects. Raises BadInput if a layout does not fit.
     """
     layout, page = _group_of(pool.layout, page)
     planes = [pool.get(*plane, page).view(np.uint64).reshape(*layout.page_shape[:2], -1) for plane in layout.planes]
@@ -81,7 +81,7 @@ def _group_of(layout: Layout, page: int) -> tuple[Layout, int]:
 
 
 def is_corrupt(tag: PageTag) -> bool:
-    """Does this tag stand for bytes that do not verify?"""
+    """Whether this tag stands for bytes that do not verify."""
     return tag.source.startswith(CORRUPT)
 
 
@@ -143,13 +143,14 @@ def _numbers(layout: Layout) -> Words:
 
 
 class PatternPool(KVMemory):
-    """The pages of a staged rank: filled with the pattern when they are computed, and read when they are committed. The
-    simulator's pool remembers what was placed in a page; this one looks, so that S5 judges memory, not book-keeping.
+    """The pages of a staged rank, filled with the pattern when computed and read back when committed.
 
-    sources: layouts of the prefill ranks, by the part of their names that follows the replica ("pp0/tp1").
-    request_of: the router's (room, attempt) of this rank's. Pages carry the router's, since the two sides may count
-    differently. committing: both pairs of the request that is being read; ``read`` reports in this rank's terms.
-    bytes_verified: bytes of the pages that were read so far and whose every byte is what some rank wrote.
+    The simulator's pool remembers what was placed in a page. This one reads it, so that S5 checks real memory.
+
+    sources: layouts of the prefill ranks, by their position in a replica ("pp0/tp1"). request_of: maps this rank's
+    (room, attempt) to the router's. Pages carry the router's, since the two sides may count differently. committing:
+    both pairs of the request being read; ``read`` reports this rank's. bytes_verified: the size of all pages read so
+    far in which every byte verified.
     """
 
     def __init__(
@@ -168,7 +169,7 @@ class PatternPool(KVMemory):
         self.bytes_verified = 0
 
     def computed(self, incarnation: Incarnation, source: str, chunk: int, first: int, pages: tuple[int, ...]) -> None:
-        """The forward pass has filled these pages, the prompt's from ``first`` on."""
+        """Fill these pages as a forward pass would. first: the position of the first one in the prompt."""
         for part, page in enumerate(pages, first):
             fill(self.memory, page, PageTag(self.request_of(incarnation.pair), source, part, chunk))
 
@@ -177,11 +178,11 @@ class PatternPool(KVMemory):
         self.memory.put_row(row, bytes(self.memory.layout.row_bytes))
 
     def read_row(self, row: int, routes: tuple[PeerRank, ...]) -> RowOwner:
-        """What the bytes of an aux row say."""
+        """The owner that the bytes of an aux row name."""
         return read_row(self.memory, row, routes) if row >= 0 else (None, None)
 
     def read(self, pages: tuple[int, ...], sources: tuple[str, ...]) -> Contents:
-        """What the bytes of each page say of each source's share."""
+        """For each source, the tag found in its share of each page."""
         layouts = {name: self.sources[place(name)] for name in sources}
         found = [read(self.memory, page, layouts) for page in pages]
         sound = sum(bool(tags) and not any(map(is_corrupt, tags.values())) for tags in found)

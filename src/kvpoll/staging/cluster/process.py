@@ -1,7 +1,7 @@
-"""The processes of the cluster: a bootstrap server that can be told to be slow or to fail, and an engine.
+"""The processes of the cluster: a bootstrap server that can be made slow or faulty, and an engine.
 
-An engine's main thread runs the schedulers of ``sim.schedulers``. Each of its ranks is a real endpoint with a thread of
-its own, which also carries the rank's trace and its messages from and to the launcher.
+An engine's main thread runs the schedulers of ``sim.schedulers``. Each of its ranks is a real endpoint with its own
+thread, which also writes the rank's trace and exchanges its messages with the launcher.
 """
 
 from __future__ import annotations
@@ -76,7 +76,9 @@ class Station:
 
 
 def listen(config: ProcessConfig) -> ControlPlane:
-    """The control plane, at the address of the former life as a restarted server is; elsewhere if that was taken."""
+    """Open the control plane at the previous instance's port, as a restarted server would, or elsewhere
+    if it is taken.
+    """
     try:
         return ControlPlane(config.node, config.epoch, port=config.control_port, secret=own_secret())
     except BadInput as error:
@@ -87,7 +89,7 @@ def listen(config: ProcessConfig) -> ControlPlane:
 
 
 class StagedServer(BootstrapServer):
-    """A bootstrap server whose requests wait slow_s of the wall before it sees them, or a share of them fail."""
+    """A bootstrap server that delays requests by ``slow_s`` wall-clock seconds, and fails ``error_share`` of them."""
 
     slow_s = error_share = 0.0
 
@@ -100,7 +102,7 @@ class StagedServer(BootstrapServer):
 
 
 def run_server(config: ProcessConfig, port: int) -> None:
-    """Serve there, and do what the launcher says, until it ends this process."""
+    """Run a bootstrap server on ``port`` and obey the launcher, until the launcher kills this process."""
     station = Station(config)
     server = StagedServer(
         station.protocol,
@@ -123,7 +125,7 @@ def run_server(config: ProcessConfig, port: int) -> None:
             elif kind == "disturb":
                 server.slow_s, server.error_share = content["slow_s"] / station.loop.speed, content["error_share"]
 
-    server.listen()  # a port that is taken ends this process before it says hello
+    server.listen()  # a port that is taken ends this process before it sends "hello"
     tell_launcher(station.plane, config.launcher, "hello")
     station.loop.run(receive)
 
@@ -175,11 +177,11 @@ class SiblingHost:
             self._host.emit(event)
 
     def mark(self, node: str, mark: str) -> None:
-        """Witness something that a scenario waits for."""
+        """Record a notable event."""
         self.endpoint.do(self._host.mark, node, mark)
 
     def jitter(self, node: str, delay_s: float, low: float, high: float) -> float:
-        """``delay_s`` times a factor between two."""
+        """``delay_s`` times a random factor between ``low`` and ``high``."""
         return delay_s * self._rng.uniform(low, high)
 
     def timers(self, durations_s: dict[str, float], fire: Callable[[Incarnation, str], None]) -> Timers:
@@ -254,11 +256,11 @@ class Member:
         return request_of(self.rank.transfers[pair])
 
     def pace(self, node: str) -> float:
-        """No rank is slowed down here."""
+        """The slowdown factor of a rank, which is always 1 here."""
         return 1.0
 
     def report_health(self) -> None:
-        """Send the launcher what is true of this rank; health is the engine's."""
+        """Send the launcher this rank's part of the engine's health."""
         self.endpoint.do(partial(self._tell, "health", **self._standing()))
 
     def _standing(self) -> dict[str, bool]:
@@ -270,7 +272,7 @@ class Member:
         self.report_health()
 
     def send_stats(self) -> None:
-        """Twice a second of wall time, how things stand; the launcher shows it."""
+        """Send the launcher this rank's statistics, twice per wall-clock second."""
         self.loop.after(0.5 * self.loop.speed, self.send_stats)
         memory = {"free": len(self.memory.free), "size": self.memory.size}
         self.endpoint.do(
@@ -347,7 +349,7 @@ class Member:
 
 
 def run_engine(configs: tuple[RankConfig, ...]) -> None:
-    """The ranks of an engine, which live and die together, until the launcher ends this process."""
+    """Run all ranks of an engine in this process, until the launcher kills it."""
     _prepare_process()
     sys.setswitchinterval(SWITCH_S)
     first, keys = configs[0], (own_secret(), own_token())

@@ -1,7 +1,7 @@
-"""What is staged inside a process: moments at which it stands still, and what befalls its messages and writes.
+"""Fault injection inside a process: pausing at a trace event, and disturbing its messages and writes.
 
-The launcher says which faults act now, in the lists that the simulator's network and transport have of them, whenever
-one has begun or ended. Messages suffer where they arrive, writes where they are posted; both as in ``sim``.
+Whenever a fault begins or ends, the launcher sends the active ones, in the lists that the simulator's network and
+transport keep. As in the simulator, messages are disturbed where they arrive, and writes where they are posted.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ if TYPE_CHECKING:
     from kvpoll.runtime.host import Host
 
 ORDERS_S: Final = 5.0
-"""So long a process waits for the launcher at an event that a fault waits for."""
+"""The longest wait for the launcher at an event that triggers a fault."""
 
 CUT: Final = {"places": 0.0, "settle_s": 1.0, "late_s": 0.0}
-"""What befalls a write over a link that is cut."""
+"""The fault parameters of a write over a severed link."""
 
 
 def tell_launcher(plane: ControlPlane, launcher: str, kind: str, /, **content: Any) -> None:
-    """Send the launcher a message of the cluster's own: "hello", "health", "stats", ..."""
+    """Send the launcher a harness message, such as "hello", "health" or "stats"."""
     plane.send(launcher, LAUNCHER, None, wire.Command(kind, msgspec.json.encode(content)))
 
 
@@ -51,7 +51,7 @@ def request_in(content: Any) -> Request:
 
 
 class Faults:
-    """Those that act inside processes now, in the lists that a fault injector knows of the simulator's network and
+    """The active message and write faults, in the lists that an injector expects of the simulator's network and
     transport.
     """
 
@@ -64,21 +64,23 @@ class Faults:
         self._is_known = False
 
     def restore(self, left: str, right: str) -> None:
-        """A link is whole again."""
+        """Restore a severed link."""
         self.severed.remove((left, right))
 
     def hurry(self) -> None:
-        """A link is quick again; what was held back already comes when it was to come."""
+        """No-op: messages that are already delayed keep their arrival time."""
 
     def struck(self, fault: str) -> None:
-        """A write has suffered from this one."""
+        """Record that this fault has hit a write."""
         for strike in self.faults:
             if strike.fault.id == fault:
                 strike.injector.fired(strike.fault)
 
     def told(self, s_per_token: float, name: Callable[[str], str] = lambda node: node) -> dict[str, list[Any]] | None:
-        """What a process has to know; None as long as there never was anything. s_per_token: of a link that is not
-        slow. name: what nodes call themselves.
+        """The content of a "faults" command; None if no fault has ever been active.
+
+        s_per_token: seconds per token on a link that is not slowed. name: maps a scenario's node to the node's own
+        name.
         """
         acts: dict[str, list[Any]] = {
             "severed": [(name(left), name(right)) for left, right in self.severed],
@@ -95,8 +97,10 @@ class Faults:
 
 
 class Staged:
-    """What acts on one host now. tell: the launcher, what happens here. awaits: trace events at which nothing goes on
-    until the launcher, which is told of them, says so.
+    """The faults that are active on one host.
+
+    tell: sends a message to the launcher. awaits: patterns of trace events that the host reports to the launcher, and
+    at which it blocks until the launcher answers.
     """
 
     def __init__(self, host: Host, tell: Callable[..., None], awaits: Iterable[Mapping[str, Any]] = ()) -> None:
@@ -108,13 +112,13 @@ class Staged:
         self._due: dict[str, float] = {}
         self._cut: dict[str, Envelope] = {}
         self._take = host.take
-        for event_type in EVENTS.values():  # behind the trace, which has the event by then
+        for event_type in EVENTS.values():  # after the trace, so that the event is already written
             host.stream.subscribe(event_type, self._halt)
         for pattern in awaits:
             self.order("await", pattern)
 
     def order(self, kind: str, content: Any) -> bool:
-        """Carry out what concerns this; False for any other order."""
+        """Carry out a fault-injection command. Returns False for any other command."""
         if kind == "await":
             self._halts.append((content, True))
         elif kind == "halt":
@@ -128,10 +132,10 @@ class Staged:
             return False
         return True
 
-    # -- standing still
+    # -- pausing
 
     def _halt(self, event: Any) -> None:
-        """Stop this process, as SIGSTOP from outside does; or only its loop, until the launcher says go on."""
+        """At a matching event, SIGSTOP this process, or block its loop until the launcher sends "go_on"."""
         for halt in self._halts:
             pattern, is_awaited = halt
             if event.fits(pattern):
@@ -140,13 +144,12 @@ class Staged:
                     self.tell("happened", event=encode(event))
                     self._hear_orders()
                 else:
-                    signal.raise_signal(
-                        signal.SIGSTOP
-                    )  # to this thread, which must not go on until another has stopped
+                    # Sent to this thread, which would otherwise run on until another one has handled the signal.
+                    signal.raise_signal(signal.SIGSTOP)
                 return
 
     def _hear_orders(self) -> None:
-        """The fault that begins now acts before anything else is done. Other messages wait their turn."""
+        """Block until the triggered fault is active. Other messages are deferred."""
         host, until_s = self.host, time.monotonic() + ORDERS_S
         while not self._may_go_on and time.monotonic() < until_s:
             host.plane.wait(0.01)
@@ -160,19 +163,19 @@ class Staged:
     # -- messages
 
     def _change(self, acts: dict[str, list[Any]]) -> None:
-        """These faults act from now on."""
+        """Replace the active faults."""
         if not self.acts:
             self.host.take = self.take  # type: ignore[method-assign]
             self.host.writes.transport = StruckTransport(self)
         self.acts = acts
         for node, envelope in list(self._cut.items()):
-            if not self.is_cut(node):  # both ends learn that something was lost, as the control plane tells them
+            if not self.is_cut(node):  # both ends learn that something was lost, as from the control plane
                 del self._cut[node]
                 self.host.plane.send(envelope.endpoint, node, envelope.epoch, wire.Missed(1))
                 self._take(envelope, wire.Missed(1))
 
     def is_cut(self, node: str) -> bool:
-        """Can nothing pass between this process and a node?"""
+        """Whether the link between this process and a node is severed."""
         own = self.host.node
         return engine_of(own) != engine_of(node) and any(
             (covers(a, own) and covers(b, node)) or (covers(a, node) and covers(b, own))
@@ -180,7 +183,7 @@ class Staged:
         )
 
     def take(self, envelope: Envelope, message: Any) -> None:
-        """A message arrives: perhaps never, perhaps later, perhaps twice. None overtakes another of its channel."""
+        """Receive a message, which may be dropped, delayed or duplicated. Messages of one sender stay in order."""
         host, node = self.host, envelope.node
         if isinstance(message, wire.Command) and wire.hint_in(message) is None:
             self._take(envelope, message)
@@ -211,7 +214,7 @@ class Staged:
 
 
 class StruckTransport:
-    """The host's transport, some of whose writes are late, cut short or refused. Handles of those are negative."""
+    """Wraps the host's transport to delay, truncate or fail some writes. Those get negative handles."""
 
     def __init__(self, staged: Staged) -> None:
         self.staged, self.inner = staged, staged.host.transport
@@ -224,12 +227,12 @@ class StruckTransport:
         return getattr(self.inner, name)
 
     def connect(self, descriptor: bytes, node: str, epoch: int) -> Any:
-        """The peer to which the next write goes."""
+        """Connect, and remember the node as the target of the next write."""
         self._to = node
         return self.inner.connect(descriptor, node, epoch)
 
     def post(self, peer: Any, copies: Copies, tag: Tag) -> int:
-        """Start a write, or do what a fault does with it."""
+        """Start a write, applying any fault that hits it."""
         staged, host, acts = self.staged, self.staged.host, self.staged.acts
         struck = (each for each in acts["strikes"] if covers(each["target"], host.node))
         strike = next((each for each in struck if host.rng.random() < each["share"]), None)
@@ -266,11 +269,11 @@ class StruckTransport:
         self.staged.host.writes.wake()
 
     def _real(self, handle: int) -> int | None:
-        """What the transport calls this write; None: it has not heard of it."""
+        """The wrapped transport's handle for a write; None if it has not been posted there."""
         return handle if handle >= 0 else self._posted[handle]
 
     def poll(self, handle: int) -> Progress:
-        """How a write stands."""
+        """The progress of a write."""
         real = self._real(handle)
         moved = PENDING if real is None else self.inner.poll(real)
         if handle in self._failed:
@@ -278,13 +281,13 @@ class StruckTransport:
         return moved
 
     def abort(self, handle: int) -> None:
-        """Ask for its end; what is late does not listen."""
+        """Abort a write. A delayed one that has not been posted yet ignores this."""
         real = self._real(handle)
         if real is not None:
             self.inner.abort(real)
 
     def forget(self, handle: int) -> None:
-        """Nobody will ask again."""
+        """Drop the records of a write."""
         real = self._real(handle)
         self._posted.pop(handle, None)
         self._failed.pop(handle, None)
@@ -293,7 +296,9 @@ class StruckTransport:
 
 
 def join(host: Host, launcher: str) -> None:
-    """Have whoever listens there stage faults in a process whose endpoint is an engine's. In the loop's thread."""
+    """Let the launcher at this control endpoint inject faults into a real engine's host. Call it in the
+    loop's thread.
+    """
     tell = partial(tell_launcher, host.plane, launcher)
     staged = Staged(host, tell)
 
