@@ -254,7 +254,7 @@ engines: $(SGLANG)/.installed
 	@test -n '$(subst ',,$(ARGS))' || $(ALONE) $(SGLANG)/bin/python -P -m pytest -m engines tests/engines/test_pools_mooncake.py
 
 soak-hosts: $(SGLANG)/.installed
-	@for transport in tcp nixl mooncake; do $(SGLANG)/bin/python tests/hosts/host_soak.py $$transport $(ARGS) || exit 1; done
+	@for transport in tcp nixl mooncake; do PYTHONPATH=tests $(SGLANG)/bin/python -P -m support.host_soak $$transport $(ARGS) || exit 1; done
 
 # An environment without torch, whose import takes minutes under emulation.
 RDMA := .venv-rdma

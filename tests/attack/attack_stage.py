@@ -1,7 +1,6 @@
 """What is attacked: real servers, endpoints and processes. All that is made here is ended with the attack."""
 
 import contextlib
-import multiprocessing
 import socket
 import time
 
@@ -9,6 +8,7 @@ import numpy as np
 
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, Layout, PrefillEndpoint, Settings
 from kvpoll.spec.protocol import load
+from kvpoll.staging.harness.worker import Worker
 
 PROTOCOL = load()
 REFERENCE = PROTOCOL.profile("reference")
@@ -46,14 +46,11 @@ def pair(**both):
 
 
 def spawn(function, *arguments):
-    """The process that runs ``function(tell, *arguments)``, and the first thing that it tells."""
-    context = multiprocessing.get_context("spawn")
-    here, there = context.Pipe()
-    process = context.Process(target=function, args=(there.send, *arguments))
-    process.start()
-    AT_END.callback(process.kill)
-    assert here.poll(2 * WAIT_S), f"{function.__name__} did not start"
-    return process, here.recv()
+    """A worker that runs ``function(report, *arguments)``, and its first report."""
+    worker = Worker(function.__name__, limit_s=2 * WAIT_S)
+    AT_END.callback(worker.kill)
+    worker.start(function, *arguments)
+    return worker, worker.receive()
 
 
 def reaches(transfer, poll=KVPoll.WaitingForInput):

@@ -46,9 +46,9 @@ def assert_closed(endpoint):
         assert probe.connect_ex(("127.0.0.1", stage.control_port(endpoint))), "its port still answers"
 
 
-def admit_two(tell, address):
+def admit_two(report, address):
     prefill = new_prefill(address, numbers=SOON)
-    tell([prefill.admit(room).rid for room in (1, 2)])
+    report([prefill.admit(room).rid for room in (1, 2)])
     signal.pause()
 
 
@@ -159,7 +159,7 @@ def d13_close_races_with_admit():
         assert {transfer.poll() for transfer in transfers} == {KVPoll.Failed}
 
 
-def serve_long_prompts(tell, address, within):
+def serve_long_prompts(report, address, within):
     decode, pages = new_decode(LONG), list(range(LONG.pages))
 
     def leave(number, frame):
@@ -178,7 +178,7 @@ def serve_long_prompts(tell, address, within):
 
     os.eventfd_write = waking
     signal.signal(signal.SIGTERM, leave)
-    tell(None)
+    report(None)
     for room in itertools.count(1):
         target = reaches(decode.admit(room, address))
         target.publish(pages)
@@ -194,11 +194,15 @@ def d15_close_in_signal_handler():
     for number, within in enumerate((None, None, None, "publish", "numbers", "waking")):
         engine, _ = stage.spawn(serve_long_prompts, prefill.name, within)
         time.sleep(0.5 + 0.0137 * number)
-        until(lambda engine=engine: engine.terminate() or not engine.is_alive(), f"engine {number} ends", 12)
-        assert engine.exitcode == 0, f"engine {number} did not end by its handler"
+        until(
+            lambda engine=engine: engine.signal(signal.SIGTERM) or engine.status is not None,
+            f"engine {number} ends",
+            12,
+        )
+        assert engine.status == 0, f"engine {number} did not end by its handler"
 
 
-def close_under_signals(tell):
+def close_under_signals(report):
     plane, close = ControlPlane("N", 1), os.close
     loop = Loop(plane)
     signal.signal(signal.SIGTERM, lambda number, frame: loop.stop())  # as the processes of a cluster do
@@ -209,7 +213,7 @@ def close_under_signals(tell):
     def interrupted(file):
         os.close = close
         close(file)
-        tell("the second signal comes")
+        report("the second signal comes")
         signal.raise_signal(signal.SIGTERM)
 
     os.close = interrupted
@@ -219,5 +223,5 @@ def close_under_signals(tell):
 def d15b_second_sigterm_in_close():
     """A second SIGTERM, while the control plane closed what wakes it, hung the processes of `kvpoll up`."""
     process, _ = stage.spawn(close_under_signals)
-    process.join(15)
-    assert process.exitcode == 0, "it hangs in close, or has raised"
+    process.wait(15)
+    assert process.status == 0, "it hangs in close, or has raised"

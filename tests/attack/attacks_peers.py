@@ -1,6 +1,5 @@
 """Peers and servers that crash, stand still, come and go, or come back with another clock."""
 
-import os
 import resource
 import signal
 import threading
@@ -60,9 +59,9 @@ def d05_thread_per_decode_leaks():
     until(lambda: len(list(files.iterdir())) < before + 20, "their files are closed")
 
 
-def publish_four(tell, address):
+def publish_four(report, address):
     decode = new_decode(**FOUR_ROWS)
-    tell(None)
+    report(None)
     first = reaches(decode.admit(1, address))  # it is served, so that there is a connection
     first.publish([0])
     reaches(first, KVPoll.Success).release()
@@ -78,8 +77,7 @@ def d06_stopped_decode_starves_all():
     reaches(prefill.admit(1)).send([0], last=True)
     sources = [reaches(prefill.admit(room)) for room in range(2, 6)]
     beside = stage.ready(prefill, healthy, 99, [50])
-    os.kill(victim.pid, signal.SIGSTOP)
-    os.waitpid(victim.pid, os.WUNTRACED)
+    victim.pause()
     for page, source in enumerate(sources):
         source.send([page], last=True)
     until(lambda: metric(prefill, "writes_unsettled") == 4, "four writes hang")

@@ -49,8 +49,8 @@ def d07_forged_messages():
     forge(messages.Ping(1), 2**63 - 1)
 
 
-def listen(tell):
-    tell(stage.control_port(new_decode(secret=b"a secret")))
+def listen(report):
+    report(stage.control_port(new_decode(secret=b"a secret")))
     signal.pause()
 
 
@@ -69,7 +69,7 @@ def d22_unfinished_message_fills_memory():
         stranger.sendall(greeting + b"\x04" + bytes([len(hello)]) + hello)
         for _ in range(64):
             stranger.sendall(b"\x03" + struct.pack(">Q", 8 << 20) + bytes(8 << 20))  # "more follows"
-    assert engine.is_alive() and peak_mib() - before < 64, f"{before} MiB, then {peak_mib()} MiB"
+    assert engine.status is None and peak_mib() - before < 64, f"{before} MiB, then {peak_mib()} MiB"
 
 
 def d23_strangers_take_all_connections():

@@ -46,7 +46,7 @@ WINDOWS: Final = {32: 3000, 1: 500}
 """Requests at once -> requests of a round."""
 
 HERE: Final = Path(__file__).resolve().parent
-PATHS: Final = (str(HERE.parent / "integration" / "sglang_witness"), *filter(None, [os.environ.get("PYTHONPATH")]))
+PATHS: Final = (str(HERE.parent), *filter(None, [os.environ.get("PYTHONPATH")]))
 SIDES: Final = ("prefill", "decode")
 OURS: Final = (sys.executable, __file__)
 

@@ -142,8 +142,8 @@ class Theirs:
     stall_s = 0.0
 
     def __init__(self, side: str, case: Case, memories: list[Any], address: str) -> None:
-        sys.path.append(str(Path(__file__).parents[1] / "integration" / "sglang_witness"))
-        import engine_on_cpu as sglang
+        sys.path.append(str(Path(__file__).parents[1]))  # for the package support
+        from support import engine_on_cpu as sglang
 
         from kvpoll.runtime.transports.mooncake import SETTINGS
 

@@ -13,9 +13,9 @@ import sys
 import time
 from typing import Any
 
-import engine_on_cpu as engine  # the stand-ins of tests/integration/sglang_witness
 import numpy as np
-from engine_on_cpu import KVPoll
+from support import engine_on_cpu as engine
+from support.engine_on_cpu import KVPoll
 
 PAGES_EACH, IDLE_S, LIMIT_S = 4, 1e-4, 60.0
 engine.PAGES, engine.PAGE_BYTES, engine.SLOTS, engine.LAYERS = 1024, 256, 256, 2

@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import sys
 import time
-from pathlib import Path
 from typing import Any
 
 import numpy as np
 import torch
-
-sys.path.insert(0, str(Path(__file__).parents[1] / "integration" / "engine_processes"))
-from orders import serve
+from support.json_calls import serve
 
 from kvpoll.runtime.transports import make
 from kvpoll.runtime.transports.interface import Copies, Region, Tag

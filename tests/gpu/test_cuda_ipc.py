@@ -39,7 +39,7 @@ class Rank:
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
-            env={**os.environ, "PYTHONPATH": str(SOURCE)},
+            env={**os.environ, "PYTHONPATH": os.pathsep.join((str(SOURCE), str(SCRIPT.parents[1])))},
         )
 
     def ask(self, verb: str, **words: Any) -> dict[str, Any]:

@@ -6,9 +6,9 @@ import shlex
 import time
 
 import pytest
-from host_engine import GUIDE
-from host_network import Network
-from host_soak import QUICK, settled, soak, until
+from support.host_engine import GUIDE
+from support.host_network import Network
+from support.host_soak import QUICK, settled, soak, until
 
 pytestmark = pytest.mark.engines
 TRANSPORTS = pytest.mark.parametrize("transport", ["tcp", "nixl", "mooncake"])

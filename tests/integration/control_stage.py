@@ -7,9 +7,11 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import zmq
+from support.peer_stage import Observer
 
-from kvpoll.runtime.control.messages import Command, Envelope, encode
+from kvpoll.runtime.control.messages import Command, Envelope, Ping, encode
 from kvpoll.runtime.control.plane import ControlPlane
+from kvpoll.statemachine.ranks.host import Listing
 
 PATIENCE_S = 30.0
 
@@ -110,3 +112,39 @@ def drops(plane: ControlPlane) -> dict[str, int]:
 
 def bodies(inbox: list[Any]) -> list[Any]:
     return [message for _, message in inbox]
+
+
+INTERVAL_S = 0.25
+"""Generous for a process that answers at once, even on a loaded machine with the misses below."""
+MISSES = 8
+
+
+class Watch(Observer):
+    """A rank's loop with heartbeats: receive, tell the peer table, tick."""
+
+    def __init__(self, plane: ControlPlane, *peers: Any, silent: int = MISSES) -> None:
+        super().__init__(
+            time.monotonic(),
+            lambda peer, serial: plane.send(peer.address, peer.name, None, Ping(serial)),
+            lambda peer: plane.is_refused(peer.address),
+            heartbeat_interval_s=INTERVAL_S,
+            heartbeat_max_failure=MISSES,
+            heartbeat_max_silent=silent,
+        )
+        self.plane = plane
+        self.messages = 0
+        for peer in peers:
+            self.peers.meet(peer.node, Listing(peer.epoch, peer.endpoint))
+
+    def turn(self) -> None:
+        for envelope, _ in self.plane.receive():
+            self.messages += 1
+            self.heard(envelope.node, envelope.epoch, envelope.endpoint)
+        due = self.beats.tick(time.monotonic())
+        self.plane.wait(due - time.monotonic())
+
+    def until(self, condition: Callable[[], bool]) -> None:
+        end = time.monotonic() + PATIENCE_S
+        while not condition():
+            assert time.monotonic() < end, f"said {self.said}, gaps {self.beats.gaps}"
+            self.turn()

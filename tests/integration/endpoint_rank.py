@@ -1,19 +1,17 @@
-"""One endpoint in a process of its own, for the stories of ``test_endpoint_processes``.
-
-``python endpoint_rank.py prefill|decode ADDRESS SETTINGS`` serves one JSON order a line and answers each with one line.
+"""One endpoint in a worker process, which a test takes through a request step by step, and the decode side of those
+steps.
 """
 
 from __future__ import annotations
 
-import json
-import sys
-from pathlib import Path
+import time
+from collections.abc import Callable
 from typing import Any
 
-sys.path.insert(0, str(Path(__file__).parents[1]))
 from support.slow_transports import SLOW
 
-from kvpoll.runtime import DecodeEndpoint, KVPoll, Layout, PrefillEndpoint, Settings
+from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, Layout, PrefillEndpoint, Settings
+from kvpoll.staging.harness.worker import Report, Worker
 
 PAGES = 64
 LAYOUT = Layout((0,), pages=64, page_tokens=16, heads=8, head_dim=256, dtype="bfloat16", rows=4)
@@ -21,6 +19,14 @@ LAYOUT = Layout((0,), pages=64, page_tokens=16, heads=8, head_dim=256, dtype="bf
 
 PREFILLS, UNTOUCHED = 0xAB, 0x11
 LIMIT_S = 60.0
+ALL = range(PAGES)
+NUMBERS = {
+    "heartbeat_interval_s": 0.6,
+    "drain_timeout_s": 0.5,
+    "topology_retry_s": 0.2,
+    "topology_attempts": 200,
+    "register_backoff_first_s": 0.1,
+}
 
 
 def fill(pool: Any, pages: range, value: int) -> None:
@@ -38,7 +44,7 @@ def count(pool: Any, pages: range, value: int) -> int:
 class Rank:
     """The endpoint and its transfers, by room."""
 
-    def __init__(self, role: str, address: str, settings: dict[str, Any]) -> None:
+    def __init__(self, report: Report, role: str, address: str, settings: dict[str, Any]) -> None:
         self.address = address
         self.transfers: dict[int, Any] = {}
         if "options" in settings:  # it is slow
@@ -49,6 +55,7 @@ class Rank:
             fill(self.endpoint.pool, range(PAGES), PREFILLS)
         else:
             self.endpoint = DecodeEndpoint(Settings(LAYOUT, name="D", **settings))
+        report("ready")
 
     def admit(self, room: int) -> None:
         to = (room,) if isinstance(self.endpoint, PrefillEndpoint) else (room, self.address)
@@ -78,14 +85,42 @@ class Rank:
         return True
 
 
-def main(role: str, address: str, settings: str) -> None:
-    """Serve orders until standard input ends."""
-    rank = Rank(role, address, json.loads(settings))
-    print(json.dumps("ready"), flush=True)
-    for line in sys.stdin:
-        verb, *arguments = json.loads(line)
-        print(json.dumps(getattr(rank, verb)(*arguments)), flush=True)
+def start_rank(role: str, address: str, **settings: Any) -> Worker:
+    """A ``Rank`` in another process. A prefill has registered when this returns."""
+    worker = Worker(role, limit_s=LIMIT_S)
+    worker.start(Rank, role, address, {"numbers": NUMBERS, **settings})
+    try:
+        worker.receive()
+    except TimeoutError:
+        worker.kill()
+        raise
+    return worker
 
 
-if __name__ == "__main__":
-    main(*sys.argv[1:])
+def until(holds: Callable[[], Any], what: str) -> None:
+    end_s = time.monotonic() + LIMIT_S
+    while not holds():
+        if time.monotonic() > end_s:
+            raise TimeoutError(what)
+        time.sleep(0.01)
+
+
+def published(decode: DecodeEndpoint, server: BootstrapServer, room: int) -> Any:
+    transfer = decode.admit(room, server.address)
+    assert transfer.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput, transfer.failure
+    transfer.publish(list(ALL))
+    return transfer
+
+
+def served(child: Worker, decode: DecodeEndpoint, server: BootstrapServer, room: int) -> None:
+    fill(decode.pool, ALL, UNTOUCHED)
+    child.call("admit", room)
+    transfer = published(decode, server, room)
+    child.call("send", room)
+    assert transfer.wait(timeout_s=LIMIT_S) == KVPoll.Success, transfer.failure
+    assert count(decode.pool, ALL, PREFILLS) == PAGES * LAYOUT.page_bytes * 2
+    said = transfer.aux()
+    assert said is not None and said.first_token == room
+    transfer.release()
+    assert transfer.wait_pages_free(LIMIT_S)
+    assert child.call("end", room) == {"poll": KVPoll.Success, "failure": None, "free": True, "defects": []}

@@ -66,7 +66,11 @@ def test_doctor(place: tuple[str, str]) -> None:
             assert [step.result for step in steps] == ["ok"] * 6, steps
 
 
-@pytest.mark.parametrize("place", [("six.test", "six.test"), ("[::1]", "both.test"), ("::", "four.test"), ("foreign4.test", "six.test")], ids=str)  # fmt: skip
+@pytest.mark.parametrize(
+    "place",
+    [("six.test", "six.test"), ("[::1]", "both.test"), ("::", "four.test"), ("foreign4.test", "six.test")],
+    ids=str,
+)
 def test_metrics(place: tuple[str, str]) -> None:
     with DecodeEndpoint(Settings(LAYOUT)) as endpoint:
         url = f"http://{place[1]}:{endpoint.serve_metrics(0, place[0])}/metrics"

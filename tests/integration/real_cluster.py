@@ -13,7 +13,6 @@ import functools
 import os
 import signal
 import socket
-import sys
 import time
 from collections import defaultdict
 from collections.abc import Callable
@@ -21,8 +20,6 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import numpy as np
-
-sys.path.insert(0, str(Path(__file__).parents[1]))
 from support.slow_transports import SLOW
 
 from kvpoll.judge.merged import Tail, merged

@@ -28,8 +28,8 @@ pytestmark = pytest.mark.engines
 
 
 def environment() -> dict[str, str]:
-    """The scripts find the classes on a CPU as the witnesses beside them do; nothing else of ours is in reach."""
-    path = os.pathsep.join((str(SCRIPTS), str(HERE / "sglang_witness")))
+    """The scripts find each other and ``support.engine_on_cpu``."""
+    path = os.pathsep.join((str(SCRIPTS), str(HERE.parent)))
     return {**os.environ, "PYTHONPATH": path, "PYTHONDONTWRITEBYTECODE": "1"}
 
 

@@ -12,12 +12,10 @@ from contextlib import closing
 from typing import Any
 
 import pytest
-from control_stage import CALL_BOUND_S
-from support.peer_stage import Observer
+from control_stage import CALL_BOUND_S, INTERVAL_S, MISSES, Watch
 
 from kvpoll.runtime.control.messages import Command, Goodbye, Missed, Ping, Pong, Reply
 from kvpoll.runtime.control.plane import CLOSE_BOUND_S, ControlPlane
-from kvpoll.statemachine.ranks.host import Listing
 
 PATIENCE_S = 30.0
 
@@ -207,41 +205,6 @@ def test_goodbye_ends_a_peer_in_good_order(near: ControlPlane, far: Any) -> None
 
 # --- heartbeats over the plane --------------------------------------------------------------------
 
-INTERVAL_S = 0.25
-"""Generous for a process that answers at once, even on a loaded machine with the misses below."""
-MISSES = 8
-
-
-class Watch(Observer):
-    """A rank's loop with heartbeats: receive, tell the peer table, tick."""
-
-    def __init__(self, plane: ControlPlane, *peers: Far, silent: int = MISSES) -> None:
-        super().__init__(
-            time.monotonic(),
-            lambda peer, serial: plane.send(peer.address, peer.name, None, Ping(serial)),
-            lambda peer: plane.is_refused(peer.address),
-            heartbeat_interval_s=INTERVAL_S,
-            heartbeat_max_failure=MISSES,
-            heartbeat_max_silent=silent,
-        )
-        self.plane = plane
-        self.messages = 0
-        for peer in peers:
-            self.peers.meet(peer.node, Listing(peer.epoch, peer.endpoint))
-
-    def turn(self) -> None:
-        for envelope, _ in self.plane.receive():
-            self.messages += 1
-            self.heard(envelope.node, envelope.epoch, envelope.endpoint)
-        due = self.beats.tick(time.monotonic())
-        self.plane.wait(due - time.monotonic())
-
-    def until(self, condition: Callable[[], bool]) -> None:
-        end = time.monotonic() + PATIENCE_S
-        while not condition():
-            assert time.monotonic() < end, f"said {self.said}, gaps {self.beats.gaps}"
-            self.turn()
-
 
 def test_a_stopped_peer_is_suspected_never_replaced_and_restored_when_it_goes_on(near: ControlPlane, far: Any) -> None:
     """Its connection stays open, so it gets more time than a killed one."""
@@ -282,12 +245,11 @@ def test_a_restart_faster_than_the_heartbeat_is_noticed(near: ControlPlane, far:
 
 SLEEPER = """
 import sys, time
-sys.path[:0] = [sys.argv[1], sys.argv[1] + "/../cover"]
-from test_control_processes import Watch
+from control_stage import Watch
 from kvpoll.runtime.control.plane import ControlPlane
 
 class Peer:
-    node, endpoint, epoch = "P0", sys.argv[2], 0
+    node, endpoint, epoch = "P0", sys.argv[1], 0
 
 plane = ControlPlane("D0", 0)
 watch = Watch(plane, Peer)
@@ -305,9 +267,9 @@ plane.close()
 def test_who_was_stopped_itself_suspects_nobody(far: Any) -> None:
     """SIGSTOP of the watcher for longer than all misses together: it wakes, and its peers were well all the time."""
     peer = far("P0")
-    folder = os.path.dirname(__file__)  # noqa: PTH120
+    environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
     watcher = subprocess.Popen(
-        [sys.executable, "-P", "-c", SLEEPER, folder, peer.endpoint], stdout=subprocess.PIPE, text=True
+        [sys.executable, "-P", "-c", SLEEPER, peer.endpoint], stdout=subprocess.PIPE, text=True, env=environment
     )
     try:
         assert watcher.stdout is not None

@@ -6,92 +6,40 @@ that a write is long enough to be struck in its middle.
 
 from __future__ import annotations
 
-import json
-import os
 import signal
 import subprocess
 import sys
-import threading
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
-from endpoint_rank import LAYOUT, LIMIT_S, PAGES, PREFILLS, UNTOUCHED, count, fill
+from endpoint_rank import (
+    ALL,
+    LAYOUT,
+    LIMIT_S,
+    NUMBERS,
+    PAGES,
+    PREFILLS,
+    UNTOUCHED,
+    count,
+    fill,
+    published,
+    served,
+    start_rank,
+    until,
+)
 from support.slow_transports import SLOW as SLOWED
 
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, PrefillEndpoint, Settings, host
 from kvpoll.spec.protocol import load
+from kvpoll.staging.harness.worker import Worker
 
 HERE = Path(__file__).parent
 SLOW = {"bytes_per_s": 4 << 20}
-NUMBERS = {
-    "heartbeat_interval_s": 0.6,
-    "drain_timeout_s": 0.5,
-    "topology_retry_s": 0.2,
-    "topology_attempts": 200,
-    "register_backoff_first_s": 0.1,
-}
 PATIENT = {**NUMBERS, "heartbeat_interval_s": 3.0}
 """For a writer that is to be stopped in the middle: it must not give decode up before, when this process waits for a core."""
-ALL = range(PAGES)
 NIXL = pytest.param("nixl", marks=pytest.mark.engines)
-
-
-def until(holds: Callable[[], Any], what: str) -> None:
-    end_s = time.monotonic() + LIMIT_S
-    while not holds():
-        if time.monotonic() > end_s:
-            raise TimeoutError(what)
-        time.sleep(0.01)
-
-
-class Child:
-    """An endpoint in another process."""
-
-    def __init__(self, role: str, address: str, **settings: Any) -> None:
-        given = json.dumps({"numbers": NUMBERS, **settings})
-        self.process = subprocess.Popen(
-            [sys.executable, "-P", str(HERE / "endpoint_rank.py"), role, address, given],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            text=True,
-            start_new_session=True,
-        )
-        assert self._answer() == "ready"
-
-    def ask(self, verb: str, *arguments: Any) -> Any:
-        self.tell(verb, *arguments)
-        return self._answer()
-
-    def tell(self, verb: str, *arguments: Any) -> None:
-        assert self.process.stdin is not None
-        self.process.stdin.write(json.dumps([verb, *arguments]) + "\n")
-        self.process.stdin.flush()
-
-    def _answer(self) -> Any:
-        """Its next line; a child that says nothing for a minute is killed, and the test fails."""
-        assert self.process.stdout is not None
-        timer = threading.Timer(LIMIT_S, self.process.kill)
-        timer.start()
-        line = self.process.stdout.readline()
-        timer.cancel()
-        if not line:
-            raise RuntimeError("the child has ended")
-        return json.loads(line)
-
-    def signal(self, number: signal.Signals) -> None:
-        self.process.send_signal(number)
-        if number == signal.SIGSTOP:  # its threads run until one of them has seen it
-            os.waitid(os.P_PID, self.process.pid, os.WSTOPPED)
-
-    def kill(self) -> None:
-        self.process.kill()
-        self.process.wait(LIMIT_S)
-        for pipe in (self.process.stdin, self.process.stdout):
-            if pipe is not None:
-                pipe.close()
 
 
 @pytest.fixture
@@ -101,38 +49,17 @@ def server() -> Iterator[BootstrapServer]:
         yield made
 
 
-def published(decode: DecodeEndpoint, server: BootstrapServer, room: int) -> Any:
-    transfer = decode.admit(room, server.address)
-    assert transfer.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput, transfer.failure
-    transfer.publish(list(ALL))
-    return transfer
-
-
-def struck(child: Child, decode: DecodeEndpoint, server: BootstrapServer, room: int) -> Any:
+def struck(child: Worker, decode: DecodeEndpoint, server: BootstrapServer, room: int) -> Any:
     """A request whose writer is stopped in the middle of its write."""
     fill(decode.pool, ALL, UNTOUCHED)
-    child.ask("admit", room)
+    child.call("admit", room)
     transfer = published(decode, server, room)
-    assert child.ask("send", room) == KVPoll.WaitingForInput
+    assert child.call("send", room) == KVPoll.WaitingForInput
     until(lambda: count(decode.pool, ALL, PREFILLS), "the first bytes")
-    child.signal(signal.SIGSTOP)
+    child.pause()
     written = count(decode.pool, ALL, PREFILLS)
     assert written < PAGES * LAYOUT.page_bytes * 2, "some bytes are still to come"
     return transfer
-
-
-def served(child: Child, decode: DecodeEndpoint, server: BootstrapServer, room: int) -> None:
-    fill(decode.pool, ALL, UNTOUCHED)
-    child.ask("admit", room)
-    transfer = published(decode, server, room)
-    child.ask("send", room)
-    assert transfer.wait(timeout_s=LIMIT_S) == KVPoll.Success, transfer.failure
-    assert count(decode.pool, ALL, PREFILLS) == PAGES * LAYOUT.page_bytes * 2
-    said = transfer.aux()
-    assert said is not None and said.first_token == room
-    transfer.release()
-    assert transfer.wait_pages_free(LIMIT_S)
-    assert child.ask("end", room) == {"poll": KVPoll.Success, "failure": None, "free": True, "defects": []}
 
 
 @pytest.mark.parametrize("end", [signal.SIGCONT, signal.SIGKILL])
@@ -140,7 +67,7 @@ def test_pages_under_a_stopped_writer_are_kept_until_it_is_proven_quiet(
     server: BootstrapServer, end: signal.Signals
 ) -> None:
     """shm: the writer itself puts the bytes there, so nothing but its word, or its death, gives the pages back."""
-    child = Child("prefill", server.address, options=SLOW, numbers=PATIENT)
+    child = start_rank("prefill", server.address, options=SLOW, numbers=PATIENT)
     settings = Settings(LAYOUT, name="D", numbers=NUMBERS, monitored=True)
     try:
         with DecodeEndpoint(settings) as decode:
@@ -157,7 +84,7 @@ def test_pages_under_a_stopped_writer_are_kept_until_it_is_proven_quiet(
             assert transfer.wait_pages_free(LIMIT_S)
             fill(decode.pool, ALL, UNTOUCHED)
             if end == signal.SIGCONT:
-                ended = child.ask("end", 1)
+                ended = child.call("end", 1)
                 assert ended["free"] and ended["poll"] == KVPoll.Failed
             assert count(decode.pool, ALL, UNTOUCHED) == PAGES * LAYOUT.page_bytes * 2, "no byte came after that"
             until(lambda: transfer.is_over, "its end")
@@ -168,7 +95,7 @@ def test_pages_under_a_stopped_writer_are_kept_until_it_is_proven_quiet(
 
 def test_where_decode_places_the_bytes_its_refusal_is_the_proof(server: BootstrapServer) -> None:
     """tcp: the pages come back although the writer is stopped, are used again, and what it sends later changes nothing."""
-    child = Child("prefill", server.address, transport="tcp", options=SLOW, numbers=PATIENT)
+    child = start_rank("prefill", server.address, transport="tcp", options=SLOW, numbers=PATIENT)
     settings = Settings(LAYOUT, name="D", transport="tcp", numbers=NUMBERS, monitored=True)
     try:
         with DecodeEndpoint(settings) as decode:
@@ -178,8 +105,8 @@ def test_where_decode_places_the_bytes_its_refusal_is_the_proof(server: Bootstra
             transfer.release()
             assert transfer.wait_pages_free(LIMIT_S), "fenced"
             fill(decode.pool, ALL, UNTOUCHED)
-            child.signal(signal.SIGCONT)
-            ended = child.ask("end", 1)
+            child.resume()
+            ended = child.call("end", 1)
             assert ended["poll"] == KVPoll.Failed and ended["free"]
             assert count(decode.pool, ALL, UNTOUCHED) == PAGES * LAYOUT.page_bytes * 2
             served(child, decode, server, 3)
@@ -202,13 +129,13 @@ def test_prefill_has_its_pages_back_from_a_decode_that_was_killed(server: Bootst
     settings = Settings(LAYOUT, bootstrap=server.address, numbers=NUMBERS, monitored=True, **slowed)
     with PrefillEndpoint(settings) as prefill:
         prefill.wait_registered(LIMIT_S)
-        child = Child("decode", server.address, transport=transport)
+        child = start_rank("decode", server.address, transport=transport)
         try:
             transfer = prefill.admit(1)
-            child.ask("admit", 1)
-            child.ask("publish", 1)
+            child.call("admit", 1)
+            child.call("publish", 1)
             assert transfer.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput
-            child.signal(signal.SIGSTOP)
+            child.pause()
             transfer.send(list(ALL), last=True)
             until(lambda: transfer.poll() == KVPoll.Transferring, "the write")
             assert not transfer.pages_free
@@ -229,7 +156,7 @@ def test_a_prefill_that_is_back_at_its_address_is_another_life(
     between the two were sent to the dead one where nobody had seen its end, and waited for their deadline.
     """
     monkeypatch.setattr(host, "has_ended", lambda *life: False)  # as on another host
-    first = Child("prefill", server.address, transport=transport, options=SLOW)
+    first = start_rank("prefill", server.address, transport=transport, options=SLOW)
     second = None
     try:
         numbers = {**NUMBERS, "heartbeat_interval_s": 1.0}  # the second may wait for a core, too
@@ -242,15 +169,15 @@ def test_a_prefill_that_is_back_at_its_address_is_another_life(
             transfer.release()
             early = decode.admit(3, server.address)
             early.wait(KVPoll.WaitingForInput, timeout_s=0.5)
-            second = Child("prefill", server.address, transport=transport)
-            second.ask("admit", 3)
+            second = start_rank("prefill", server.address, transport=transport)
+            second.call("admit", 3)
             assert early.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput
             early.publish(list(ALL))
-            second.ask("send", 3)
+            second.call("send", 3)
             assert early.wait(timeout_s=LIMIT_S) == KVPoll.Success, early.failure
             early.release()
             served(second, decode, server, 2)
-            assert second.ask("close")
+            assert second.call("close")
             assert decode.drain(LIMIT_S) and decode.violations == []
     finally:
         first.kill()
@@ -263,21 +190,21 @@ def test_a_prefill_that_was_replaced_may_only_be_stopped(server: BootstrapServer
     forgot by which name it knew both when that one left: the pages never came back.
     """
     own_address, second = server.address, None
-    first = Child("prefill", own_address, options=SLOW, numbers=PATIENT)
+    first = start_rank("prefill", own_address, options=SLOW, numbers=PATIENT)
     server.host = "localhost"
     try:
         numbers = {**NUMBERS, "heartbeat_interval_s": 1.0}
         with DecodeEndpoint(Settings(LAYOUT, name="D", numbers=numbers, monitored=True)) as decode:
             transfer = struck(first, decode, server, 1)
             former = decode.host.true_epoch(server.address)
-            second = Child("prefill", own_address)
+            second = start_rank("prefill", own_address)
             assert transfer.wait(timeout_s=LIMIT_S) == KVPoll.Failed and transfer.failure == "prefill_lost"
             transfer.release()
             heir = decode.admit(2, server.address)
-            second.ask("admit", 2)
+            second.call("admit", 2)
             until(lambda: decode.host.true_epoch(server.address) > former, "its next life")
             assert not transfer.wait_pages_free(1.5), "nor does that one's word, three times by now"
-            assert second.ask("close")
+            assert second.call("close")
             until(lambda: heir.poll() == KVPoll.Failed, "its goodbye")
             first.kill()
             assert transfer.wait_pages_free(LIMIT_S)
@@ -294,15 +221,15 @@ def test_pages_come_back_from_a_killed_prefill_that_has_no_successor(server: Boo
 
     There is no fence, and prefill asks for no grant, like that of fe572e7. So only its exit is proof.
     """
-    child = Child("prefill", server.address, transport=transport)
+    child = start_rank("prefill", server.address, transport=transport)
     try:
         options = {"fence": False} if transport == "nixl" else {}
         settings = Settings(LAYOUT, name="D", transport=transport, options=options, numbers=NUMBERS, monitored=True)
         with DecodeEndpoint(settings) as decode:
             decode.host.can_ask = lambda peer, epoch: False
-            child.ask("admit", 1)
+            child.call("admit", 1)
             transfer = published(decode, server, 1)
-            child.signal(signal.SIGSTOP)
+            child.pause()
             assert transfer.wait(timeout_s=LIMIT_S) == KVPoll.Failed and transfer.failure == "prefill_lost"
             transfer.release()
             assert not transfer.wait_pages_free(1.5), "it may wake up, and write"

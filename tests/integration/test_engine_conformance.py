@@ -8,14 +8,11 @@ from __future__ import annotations
 
 import re
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
-
-sys.path.insert(0, str(Path(__file__).parent / "engine_processes"))
-from host_device import HostDevice
-from staging import SOURCE, Stage
+from engine_processes.staging import SOURCE, Stage
+from support.host_device import HostDevice
 
 from kvpoll.runtime.transports import make
 from kvpoll.runtime.transports.interface import Death, Transport, Wake

@@ -7,16 +7,12 @@ from __future__ import annotations
 
 import random
 import signal
-import sys
 import time
 from collections.abc import Callable, Iterator
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
-
-sys.path.insert(0, str(Path(__file__).parent / "engine_processes"))
-from staging import Rank, Stage
+from engine_processes.staging import Rank, Stage
 
 from kvpoll.testing import TransportConformance
 

@@ -4,11 +4,10 @@ A plane may miss whose connection a first message came on, so each test starts w
 """
 
 import pytest
-from endpoint_rank import LAYOUT, LIMIT_S
-from test_endpoint_processes import ALL, Child, published, served, until
-from test_endpoint_processes import server as server
+from endpoint_rank import ALL, LAYOUT, LIMIT_S, published, served, start_rank, until
+from support.endpoint_stage import PROTOCOL, REFERENCE
 
-from kvpoll.runtime import DecodeEndpoint, KVPoll, PrefillEndpoint, Settings
+from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, PrefillEndpoint, Settings
 
 NUMBERS = {"heartbeat_interval_s": 3600, "heartbeat_retry_s": 0.2, "heartbeat_max_silent": 2}
 """Any two misses lose a peer, so a retry that wrongly counts as one is seen."""
@@ -16,8 +15,14 @@ QUICK = {"transport": "tcp", "numbers": NUMBERS}
 
 
 @pytest.fixture
+def server():
+    with BootstrapServer(PROTOCOL, REFERENCE, port=0) as made:
+        yield made
+
+
+@pytest.fixture
 def child(request, server):
-    made = Child(request.param, server.address, **QUICK)
+    made = start_rank(request.param, server.address, **QUICK)
     yield made
     made.kill()
 
@@ -32,7 +37,7 @@ def cause_after_kill(child, transfer):
 def test_decode_finds_a_killed_prefill(server, child):
     with DecodeEndpoint(Settings(LAYOUT, name="D", **QUICK)) as decode:
         served(child, decode, server, 1)
-        child.ask("admit", 2)
+        child.call("admit", 2)
         assert cause_after_kill(child, published(decode, server, 2)) == "prefill_lost"
 
 
@@ -40,12 +45,12 @@ def test_decode_finds_a_killed_prefill(server, child):
 def test_prefill_finds_a_killed_decode(server, child):
     with PrefillEndpoint(Settings(LAYOUT, bootstrap=server.address, **QUICK)) as prefill:
         prefill.admit(1).abort()
-        child.ask("admit", 1)
-        child.ask("publish", 1)
-        assert child.ask("end", 1)["free"]
+        child.call("admit", 1)
+        child.call("publish", 1)
+        assert child.call("end", 1)["free"]
         transfer = prefill.admit(2)
-        child.ask("admit", 2)
-        child.ask("publish", 2)
+        child.call("admit", 2)
+        child.call("publish", 2)
         assert transfer.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput
         assert cause_after_kill(child, transfer) == "decode_lost"
 

@@ -91,7 +91,6 @@ def test_an_exception_in_the_middle_leaves_nothing(tmp_path: Path) -> None:
 DOOMED = """
 import json, sys, time
 from pathlib import Path
-sys.path.insert(0, sys.argv[2])
 from real_cluster import Play
 play = Play(Path(sys.argv[1]))
 play.registered()
@@ -111,8 +110,9 @@ play.past(1e6)
 
 def test_the_launcher_itself_is_killed(tmp_path: Path) -> None:
     """SIGKILL leaves it no moment to clean up: the kernel ends its processes, even one that stands still."""
-    command = [sys.executable, "-P", "-c", DOOMED, str(tmp_path), str(Path(__file__).parent)]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, stdin=subprocess.DEVNULL) as doomed:
+    command = [sys.executable, "-P", "-c", DOOMED, str(tmp_path)]
+    environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stdin=subprocess.DEVNULL, env=environment) as doomed:
         assert doomed.stdout is not None
         said = json.loads(doomed.stdout.readline())
         assert doomed.stdout.readline() == b"halted\n"

@@ -23,8 +23,8 @@ pytestmark = pytest.mark.engines
 
 
 def run(*arguments: str) -> subprocess.CompletedProcess[str]:
-    """One process that finds the witnesses' own module and the installed packages, and nothing else of ours."""
-    environment = {**os.environ, "PYTHONPATH": str(WITNESSES), "PYTHONDONTWRITEBYTECODE": "1"}
+    """Run one process, which finds ``support.engine_on_cpu`` and the installed packages."""
+    environment = {**os.environ, "PYTHONPATH": str(WITNESSES.parents[1]), "PYTHONDONTWRITEBYTECODE": "1"}
     return subprocess.run(
         [sys.executable, *arguments], env=environment, capture_output=True, text=True, timeout=LIMIT_S, check=False
     )

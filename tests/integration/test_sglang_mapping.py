@@ -22,7 +22,7 @@ from kvpoll.statemachine.mapping import Sizes, map_ranks
 
 HERE = Path(__file__).parent
 SCRIPTS = HERE / "sglang_mapping"
-PACKAGE_ON_CPU = HERE / "sglang_witness"  # engine_on_cpu.py: what a launcher would have set
+TESTS = HERE.parent  # for support.engine_on_cpu
 TOPOLOGIES: list[dict[str, Any]] = tomllib.loads((SCRIPTS / "topologies.toml").read_text())["topology"]
 LIMIT_S = 240.0
 
@@ -31,7 +31,7 @@ pytestmark = pytest.mark.engines
 
 def run(*arguments: str, questions: object = None) -> subprocess.CompletedProcess[str]:
     """One process with SGLang's classes, and the questions on its standard input."""
-    environment = {**os.environ, "PYTHONPATH": str(PACKAGE_ON_CPU), "PYTHONDONTWRITEBYTECODE": "1"}
+    environment = {**os.environ, "PYTHONPATH": str(TESTS), "PYTHONDONTWRITEBYTECODE": "1"}
     return subprocess.run(
         [sys.executable, *arguments],
         env=environment,

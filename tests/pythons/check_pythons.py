@@ -21,7 +21,18 @@ from typing import Any
 
 VERSIONS = ("3.11", "3.12", "3.13", "3.14")
 ROOT = Path(__file__).resolve().parents[2]
-SOURCES = ("pyproject.toml", "setup.py", "README.md", "LICENSE", "spec", "statemachine", "sim", "runtime", "reports", "src")  # fmt: skip
+SOURCES = (
+    "pyproject.toml",
+    "setup.py",
+    "README.md",
+    "LICENSE",
+    "spec",
+    "statemachine",
+    "sim",
+    "runtime",
+    "reports",
+    "src",
+)
 SCENARIO = "decode-aborts"
 SEALED = 7
 """F_SEAL_SEAL, F_SEAL_SHRINK and F_SEAL_GROW."""

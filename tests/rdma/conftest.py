@@ -7,16 +7,13 @@ from pathlib import Path
 
 import pytest
 
-TESTS = Path(__file__).resolve().parents[1]
 IMPORTED_ONCE = (
     "rdma_hosts", "kvpoll.runtime.transports.nixl", "kvpoll.runtime.transports.mooncake", "kvpoll.runtime.live_watch",
     "kvpoll.runtime.bootstrap.server", "kvpoll.testing.conformance", "aiohttp.web", "numpy.random", "nixl_cu12._api",
     "mooncake.engine",
 )  # fmt: skip
 
-if os.environ.get("RDMA_DEVICES"):
-    sys.path += [str(TESTS / "rdma"), str(TESTS / "hosts")]
-else:
+if not os.environ.get("RDMA_DEVICES"):
     collect_ignore_glob = ["*.py"]
 
 
@@ -24,7 +21,7 @@ else:
 def fork_server() -> Iterator[None]:
     """Start the process from which all others are forked, and a network namespace with only loopback for them."""
     from fabric import LOGS
-    from host_network import Namespace
+    from support.host_network import Namespace
 
     from kvpoll.staging.cluster.child import PRELOAD, Child
 

@@ -61,7 +61,7 @@ def main(arguments: list[str]) -> int:
         stamp.write_text(repr(MODULES))
     shim = [str(HERE / "finite_retries.c"), "-Wl,--no-as-needed", "-libverbs", "-o", ENVIRONMENT["LD_PRELOAD"]]
     output("gcc", "-O2", "-shared", "-fPIC", *shim)
-    sources = [CHECKOUT / each for each in ("src", "spec", "statemachine", "runtime", "tests/hosts", "tests/rdma")]
+    sources = [CHECKOUT / each for each in ("src", "spec", "statemachine", "runtime", "tests/support", "tests/rdma")]
     linked = [each for each in (CHECKOUT / "src" / "kvpoll").iterdir() if each.is_symlink()]
     output(sys.executable, "-m", "compileall", "-q", *map(str, sources + linked))  # slow under emulation
     shutil.rmtree(LOGS, ignore_errors=True)

@@ -1,29 +1,22 @@
-"""The hosts of ``host_network``, each with an RDMA device. Their Ethernet carries only control messages.
+"""The hosts of ``host_network``, each with an RDMA device. Their Ethernet carries only control messages."""
 
-Engines are forked from a process that has imported everything, because imports take long under emulation.
-"""
-
-import ctypes
 import os
 import signal
 import time
 from dataclasses import replace
-from multiprocessing import Pipe
-from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
-import host_engine
-import host_soak
 import numpy as np
 from fabric import LOGS, NICS, switch
-from host_network import Host, Network
+from support import host_engine, host_soak
+from support.host_network import Host, Network
 
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, Layout, PrefillEndpoint, Settings
 from kvpoll.runtime.pools.pool import bytes_of
 from kvpoll.runtime.transports import nixl
 from kvpoll.spec.protocol import load
-from kvpoll.staging.cluster.child import Child
+from kvpoll.staging.harness.worker import Report
 from kvpoll.statemachine.mapping import Sizes
 
 NUMBERS = {
@@ -37,15 +30,23 @@ host_soak.PAUSE_S = 0.25  # asking more often would leave the emulated CPU no ti
 WHOLE = Layout((0, 1), pages=64, page_tokens=16, heads=4, head_dim=64, rows=4)
 
 
-class Engine(host_engine.Engine):
+class Engine(host_engine.HostEngine):
     layout = replace(host_engine.LAYOUT, pages=640)
+
+    def __init__(self, *arguments: Any) -> None:
+        tune_nixl()
+        super().__init__(*arguments)
 
     def ethernet_bytes(self) -> int:
         """How many this host has received."""
         return int(Path("/proc/self/net/dev").read_text().partition("eth0:")[2].split()[0])
 
-    def start_group(self, side: str, transport: str, size: int) -> None:
-        """Start all TP ranks of an engine in this process."""
+
+class Group:
+    """All TP ranks of an engine in one process. It reports once they have started."""
+
+    def __init__(self, report: Report, side: str, transport: str, size: int) -> None:
+        tune_nixl()
         common = host_engine.guide_settings(transport, NICS[side])["common"] | {"numbers": NUMBERS, "epoch": 1}
         self.is_prefill, self.bootstrap = side == "prefill", "10.0.0.1:8998"
         if self.is_prefill:
@@ -54,6 +55,7 @@ class Engine(host_engine.Engine):
         endpoint = PrefillEndpoint if self.is_prefill else DecodeEndpoint
         layouts = [replace(WHOLE, tp_rank=tp, tp_size=size) for tp in range(size)]
         self.group = [endpoint(Settings(each, sizes=Sizes(tp=size), tp=each.tp_rank, **common)) for each in layouts]
+        report(None)
 
     def transfer_in_group(self, count: int) -> list[tuple[str, int]]:
         """One request of this many pages. For each rank: how it has ended, and how many elements of its pool are wrong."""
@@ -77,47 +79,28 @@ class Engine(host_engine.Engine):
         return [(transfer.failure or "ok", count) for transfer, count in zip(transfers, wrong, strict=True)]
 
 
-def enter_namespace(holder: int) -> None:
-    """Move this process into the network namespace of another. NIXL and Mooncake listen on all interfaces."""
-    for kind in ("user", "net"):
-        theirs = Path(f"/proc/{holder}/ns/{kind}")
-        if not theirs.samefile(f"/proc/self/ns/{kind}"):
-            with theirs.open("rb") as namespace:
-                assert not ctypes.CDLL(None).setns(namespace.fileno(), 0), f"cannot enter the {kind} namespace"
+def tune_nixl() -> None:
+    """Adapt this process to a network namespace and to emulation. Call it before a transport is made."""
     if NICS["decode"].startswith("rxe"):
         nixl.PROGRESS_PAUSE_US = 20_000  # idle progress threads would take half of the guest
     os.environ["UCX_IB_ROCE_REACHABILITY_MODE"] = "all"  # the NICs' addresses stay in the first namespace
 
 
-def run_engine(pipe: Connection, holder: int, environment: dict[str, str], folder: Path) -> None:
-    enter_namespace(holder)
-    os.environ.update(environment)
-    os.chdir(folder)
-    host_engine.serve(pipe, Engine(), pause_s=0.1)
-
-
 class RdmaHost(Host):
+    engine = Engine
+
     def __init__(self, network: Network, number: int) -> None:
         super().__init__(network, number)
-        self.child, self.log = Child(), LOGS / f"host{number}.log"
-
-    def launch(self) -> None:
-        """Start the process, without an endpoint."""
-        self.pipe, theirs = Pipe()
-        self.child.begin(self.log, run_engine, theirs, self.holder.pid, self.environment, self.network.folder)
-        theirs.close()
+        environment = os.environ | self.environment  # with the guest's UCX variables
+        self.worker.place = self.worker.place._replace(environment=environment, log=LOGS / f"host{number}.log")
+        self.worker.step_s = 0.1
 
     def start(self, side: str, transport: str, **settings: Any) -> None:
         super().start(side, transport, nic=NICS[side], **settings)
 
-    def kill(self) -> None:
-        self.child.kill()
-
     def pause(self) -> None:
-        self.child.signal(signal.SIGSTOP)
-
-    def resume(self) -> None:
-        self.child.signal(signal.SIGCONT)
+        """Without waiting for its threads, during which the write could end."""
+        self.worker.signal(signal.SIGSTOP)
 
     def cut(self) -> None:
         """Drop every packet of both networks."""

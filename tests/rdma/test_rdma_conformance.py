@@ -2,21 +2,19 @@
 
 import os
 from collections.abc import Iterator
-from multiprocessing import Pipe
-from multiprocessing.connection import Connection
 from typing import Any, ClassVar
 
-import host_engine
 import pytest
 from fabric import LOGS, NEEDS_SWITCH, NICS, packets, switch
-from rdma_hosts import enter_namespace
+from rdma_hosts import tune_nixl
+from support import host_engine
 
 from kvpoll.runtime.transports import make
 from kvpoll.runtime.transports.interface import Death, Transport, Wake
 from kvpoll.runtime.transports.mooncake import MooncakeAgent
 from kvpoll.runtime.transports.writer_thread import Broken
 from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.staging.cluster.child import Child
+from kvpoll.staging.harness.worker import Place, Report, Worker, WorkerEnded, enter_namespace
 from kvpoll.testing import TransportConformance
 from kvpoll.testing.conformance import OWNER, WRITER
 from kvpoll.testing.party import Party
@@ -31,7 +29,8 @@ class OverRdma(TransportConformance):
     limit_s: ClassVar[float] = 60.0
 
     def make(self, node: str, epoch: int, wake: Wake, on_death: Death) -> Transport:
-        enter_namespace(int(os.environ["RDMA_LOOPBACK"]))
+        enter_namespace(int(os.environ["RDMA_LOOPBACK"]))  # NIXL and Mooncake listen on all interfaces
+        tune_nixl()
         common: dict[str, Any] = {"options": {}}
         nic = NICS["prefill" if node == WRITER else "decode"]
         exec(host_engine.from_guide("For RDMA"), {"transport": self.transport, "nic": nic, "common": common})
@@ -66,7 +65,7 @@ class OverRdma(TransportConformance):
     def fence_repeatedly(self, **changes: str) -> None:
         """changes: for "writer" or "owner", a method of ``FencingParty`` to call first."""
         nbytes = self.big_bytes
-        writer, owner = Side(type(self), "writer"), Side(type(self), "owner")
+        writer, owner = start_party(type(self), "writer"), start_party(type(self), "owner")
         try:
             for side in (writer, owner):
                 if side.name in changes:
@@ -91,8 +90,8 @@ class OverRdma(TransportConformance):
                 descriptor = following
             assert struck == FENCES, f"only {struck} fences met a running writer"
         finally:
-            writer.child.kill()
-            owner.child.kill()
+            writer.kill()
+            owner.kill()
 
 
 class TestNixl(OverRdma):
@@ -108,7 +107,7 @@ class TestMooncake(OverRdma):
 
     @NEEDS_SWITCH
     def test_control_with_its_handshake_port_open_the_owner_crashes(self) -> None:
-        with pytest.raises(pytest.fail.Exception, match="the owner has ended with status -"):
+        with pytest.raises(WorkerEnded, match="the owner has ended with status -"):
             self.fence_repeatedly(writer="resubmit_failed_batches", owner="keep_handshake_port")
 
 
@@ -137,27 +136,12 @@ class FencingParty(Party):
         self._made.generations_closed(OWNER, 1, below)
 
 
-def run_party(pipe: Connection, suite: type[OverRdma]) -> None:
-    host_engine.serve(pipe, FencingParty(suite()), pause_s=1)
+def build_party(report: Report, suite: type[OverRdma]) -> FencingParty:
+    return FencingParty(suite())
 
 
-class Side:
+def start_party(suite: type[OverRdma], name: str) -> Worker:
     """A ``FencingParty`` in a process of its own."""
-
-    def __init__(self, suite: type[OverRdma], name: str) -> None:
-        self.name, self.child = name, Child()
-        self.pipe, theirs = Pipe()
-        self.child.begin(LOGS / f"{name}.log", run_party, theirs, suite)
-        theirs.close()
-
-    def call(self, method: str, *arguments: Any) -> Any:
-        try:
-            self.pipe.send((method, arguments))
-            assert self.pipe.poll(2 * OverRdma.limit_s), f"{method} did not return"
-            found = self.pipe.recv()
-        except (EOFError, OSError):
-            self.child.wait(5)
-            pytest.fail(f"the {self.name} has ended with status {self.child.status} during {method}")
-        if isinstance(found, Exception):
-            raise found
-        return found
+    worker = Worker(name, Place(log=LOGS / f"{name}.log"), limit_s=2 * OverRdma.limit_s, step_s=1)
+    worker.start(build_party, suite)
+    return worker

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 from fabric import NEEDS_SWITCH, PACKET_BYTES_MAX, packets, switch
-from host_soak import settled, until
-from rdma_hosts import NUMBERS, WHOLE, Engine, RdmaNetwork
+from rdma_hosts import NUMBERS, WHOLE, Engine, Group, RdmaNetwork
+from support.host_soak import settled, until
 
 LONG = 300
 PAGE_BYTES = Engine.layout.kv_bytes // Engine.layout.pages
@@ -210,9 +210,9 @@ def test_unequal_tp(pair: Pair, sizes: tuple[int, int]) -> None:
     pair.is_healthy = False
     for side, size in zip(("prefill", "decode"), sizes, strict=True):
         getattr(pair, side).kill()
-        getattr(pair, side).launch()
-        getattr(pair, side).call("start_group", side, pair.transport, size)
+        getattr(pair, side).worker.start(Group, side, pair.transport, size)
+        getattr(pair, side).worker.receive()
     before, count = packets(), 24
-    pair.prefill.pipe.send(("transfer_in_group", (count,)))
+    pair.prefill.worker.post("transfer_in_group", count)
     assert pair.decode.call("transfer_in_group", count) == [("ok", 0)] * sizes[1]
     assert packets() - before >= count * WHOLE.kv_bytes // WHOLE.pages // PACKET_BYTES_MAX

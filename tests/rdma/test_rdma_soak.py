@@ -1,8 +1,8 @@
 """The two-host soak over RDMA: processes are killed, paused and cut off in the middle of writes."""
 
 from fabric import NEEDS_SWITCH, TRANSPORTS, packets
-from host_soak import Pace, soak
 from rdma_hosts import NUMBERS, RdmaNetwork
+from support.host_soak import Pace, soak
 
 PACE = Pace(NUMBERS, link_mbit=40, fault_s=(2, 22), start_s=10)
 """Some faults are shorter than the 16 s after which a peer is lost, and some longer."""

@@ -1,15 +1,16 @@
-"""The soak: requests without end through real processes to which everything happens, judged as it runs.
+"""The soak test: many requests through real processes under random faults, checked while it runs.
 
     python tests/soak/soak.py [--requests 100000] [--seed 0] [--transport tcp]
 
-Two prefill engines, each with a bootstrap server of its own, and two decode engines, all processes of their own. The
-first of each kind lives from beginning to end, is stopped now and then, and shows whether memory is flat; the second
-is killed again and again and comes back in a new life. All of a rank's connections are cut, the disk is full for its trace, and
-a stranger sends damaged bytes to every port, without a pause. Every byte is compared on arrival. What is judged: every
-invariant on the merged traces while they are written, those that an endpoint can judge alone in monitored mode,
-every byte, after the last request that a few more succeed now that the faults are over, and that nothing is left.
-Ctrl-C ends it early, with a verdict. Ranks tell each other of every failure; the router tells them only that a process was
-killed, which its broken connection says.
+Two prefill engines, each with its own bootstrap server, and two decode engines run as separate processes. The first of
+each kind is paused now and then but never killed, and shows whether memory stays flat; the second is killed and
+restarted again and again. A rank's connections are cut, the disk of its trace fills up, and an unauthenticated client
+keeps sending malformed frames to every port.
+
+Checked: every invariant on the merged traces as they are written, those that a monitored endpoint checks alone, every
+byte, that requests succeed after the last fault, and that nothing is left. Ctrl-C ends the run early, with a verdict.
+Ranks report every failure to each other; the router only reports a killed process, which a broken connection would show
+it.
 """
 
 from __future__ import annotations
@@ -27,14 +28,13 @@ import urllib.error
 import urllib.request
 from collections import Counter, deque
 from collections.abc import Callable
-from multiprocessing import Pipe
-from multiprocessing.connection import Connection, wait
+from multiprocessing.connection import wait
 from pathlib import Path
 from statistics import median
 from typing import Any, Final
 
 from hostile import damaged, deliver, whole
-from soak_engine import REQUEST_BYTES, fate, serve, weight
+from soak_engine import REQUEST_BYTES, Ready, SoakEngine, SoakServer, Survey, fate, weight
 
 from kvpoll.judge.merged import LiveJudge
 from kvpoll.spec.invariants import PAUSE
@@ -51,16 +51,17 @@ from kvpoll.spec.trace import (
     Surveyed,
 )
 from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.staging.cluster.child import Child
 from kvpoll.staging.cluster.launcher import free_port
+from kvpoll.staging.harness.engine import Ended, Over, Overwritten
+from kvpoll.staging.harness.worker import Place, Worker
 
 ROUTER, OUTAGE, CUT = "R", "bootstrap_amnesia", "message_drop"
 WINDOW, REUSED_SHARE, PROBES = 96, 0.05, 16
 FIRST_FAULT_S, FAULT_EVERY_S = 3.0, (1.0, 4.0)
 DEEDS: Final = {"kill": (0.2, 2.0), "stop": (0.3, 4.0), "cut": (1.0, 1.0), "fill": (0.0, 0.0)}
-"""What is done to a process, and for how long. fill: its disk."""
+"""The faults, and the range of their duration in seconds. fill: the disk of the process's trace."""
 PESTER_S, PATIENCE_S = 0.05, 1.0
-"""The stranger's pause, and how long he waits for a process that stands still."""
+"""The pause between two rounds of malformed frames, and how long their sender waits for a paused process."""
 TELL_S, LAG_S, TOLD_S = 0.3, 6.0, 5.0
 """So long the router waits before it gives up the other leg; so old is an event when it is judged, since a process that was
 stopped between reading the clock and writing its line is the longest that one can be late.
@@ -80,43 +81,31 @@ END_S, PROPAGATE_S = 80.0, 6.0
 """Bounds of L1 and L2 for these: the longest chain of deadlines with a stop of 4 s, and room for a slow machine."""
 
 
-class Member(Child):
-    """One process of the soak. state: "down", "starting", "up", "stopped". node: its name in the trace."""
+class Member(Worker):
+    """One process of the soak. state: "down", "starting", "up" or "stopped". node: its name in the trace."""
 
-    def __init__(self, name: str, side: str, settings: dict[str, Any]) -> None:
-        super().__init__()
-        self.node, self.side, self.settings = name, side, settings
-        self.state, self.name = "down", ""
+    def __init__(self, name: str, side: str, folder: Path, **settings: Any) -> None:
+        super().__init__(name, Place(log=folder / "stderr.log"))
+        self.side, self.settings = side, settings
+        self.state, self.node = "down", ""
         self.ports: dict[str, int] = {}
-        self.pipe: Connection | None = None
         self.left: dict[str, int] | None = None
-        self.wrong: Counter[str] = Counter()
-
-    def tell(self, *order: Any) -> None:
-        """Give it an order, unless it is down."""
-        if self.pipe is not None:
-            self.pipe.send(order)
 
 
 class Soak:
-    """The router, the one who does the faults, and the judge."""
+    """The router, the fault injector and the checker."""
 
     def __init__(self, requests: int, seed: int, folder: Path, transport: str = "shm") -> None:
-        self.requests, self.seed, self.folder = requests, seed, folder
+        self.requests, self.seed, self.folder, self.transport = requests, seed, folder, transport
         self.rng = random.Random(seed)
         ports = [free_port() for _ in range(2)]
         self.addresses = [f"127.0.0.1:{port}" for port in ports]
-        self.members = {
-            member.node: member
-            for member in (
-                *(Member(f"bootstrap{i}", "server", {"port": ports[i]}) for i in range(2)),
-                *(
-                    Member(f"prefill{i}", "prefill", {"bootstrap": self.addresses[i], "transport": transport})
-                    for i in range(2)
-                ),
-                *(Member(f"decode{i}", "decode", {"name": f"decode{i}", "transport": transport}) for i in range(2)),
-            )
-        }
+        members = [
+            *(Member(f"bootstrap{i}", "server", folder, port=ports[i]) for i in range(2)),
+            *(Member(f"prefill{i}", "prefill", folder, bootstrap=self.addresses[i]) for i in range(2)),
+            *(Member(f"decode{i}", "decode", folder) for i in range(2)),
+        ]
+        self.members = {member.name: member for member in members}
         self.judge = LiveJudge(load().bounds._replace(end_s=END_S, propagate_s=PROPAGATE_S))
         self.owing: dict[tuple[int, int], set[str]] = {}
         self.unanswered: set[tuple[int, int]] = set()
@@ -134,46 +123,43 @@ class Soak:
     # -- processes
 
     def launch(self, member: Member) -> None:
-        """Begin a life."""
-        ours, theirs = Pipe()
-        settings, life = dict(member.settings), member.epoch + 1
-        if member.side != "server":
-            settings |= {"epoch": life + 1, "numbers": NUMBERS, "trace": self.folder / f"{member.node}.{life}"}
-        member.begin(self.folder / "stderr.log", serve, member.side, theirs, self.seed, settings)
-        theirs.close()
-        member.pipe, member.state = ours, "starting"
+        """Start or restart a process."""
+        member.state, number = "starting", member.epoch + 1
+        if member.side == "server":
+            member.start(SoakServer, member.settings["port"])
+            return
+        settings = member.settings | ({"name": member.name} if member.side == "decode" else {})
+        settings |= {"epoch": number + 1, "numbers": NUMBERS, "trace": self.folder / f"{member.name}.{number}"}
+        member.start(SoakEngine, member.side, self.seed, settings | {"transport": self.transport})
 
     def kill(self, member: Member) -> None:
-        """SIGKILL, and the proof of its end."""
+        """SIGKILL a process, record its end, and fail its requests."""
         member.kill()
-        assert member.pipe is not None
-        member.pipe.close()
-        member.pipe, member.state = None, "down"
-        if member.side != "server" and member.name:
-            self.judge.add(NodeStopped(time.monotonic(), member.name, member.epoch + 1))
-        for pair in [pair for pair, names in self.owing.items() if member.node in names]:
+        member.state = "down"
+        if member.side != "server" and member.node:
+            self.judge.add(NodeStopped(time.monotonic(), member.node, member.epoch + 1))
+        for pair in [pair for pair, names in self.owing.items() if member.name in names]:
             self.answer(pair, "engine_crashed")
-            for other in self.owing[pair] - {member.node}:
+            for other in self.owing[pair] - {member.name}:
                 self.due.append((time.monotonic() + TELL_S, self._tell_other, (pair, other)))
             self._causes.setdefault(pair, "killed")
-            self.settle(pair, member.node)
+            self.settle(pair, member.name)
 
     def _tell_other(self, pair: tuple[int, int], name: str) -> None:
         if name in self.owing.get(pair, ()):
             self.told_by_router["killed"] += 1
-            self.members[name].tell("abort", *pair)
+            self.members[name].post("abort_request", pair, "other_side_failed")
 
     def turn(self, limit_s: float = 0.02) -> None:
-        """Hear everybody, do what is due, and judge."""
+        """Receive reports, run what is due, and check the traces."""
         pipes = {member.pipe: member for member in self.members.values() if member.pipe is not None}
         for pipe in wait(list(pipes), limit_s):
             member = pipes[pipe]  # type: ignore[index]
             try:
                 while member.pipe is not None and member.pipe.poll():
-                    what, *said = member.pipe.recv()
-                    getattr(self, f"hear_{what}")(member, *said)
+                    self.on_report(member, member.pipe.recv())
             except (EOFError, OSError):
-                self.problems.append(f"{member.node} ended by itself with {member.status}")
+                self.problems.append(f"{member.name} ended by itself with {member.status}")
                 self.kill(member)
                 self.launch(member)
         now = time.monotonic()
@@ -182,43 +168,32 @@ class Soak:
             entry[1](*entry[2])
         self.judge.look(now - LAG_S)
 
-    # -- what they say
+    # -- reports
 
-    def hear_ready(self, member: Member, name: str, origin: float, ports: dict[str, int]) -> None:
-        """It is up. origin: the moment from which the times of its trace count."""
-        member.name, member.ports, member.state = name, ports, "up"
-        if member.side != "server":
-            self.judge.follow(self.folder / f"{member.node}.{member.epoch}", origin)
-
-    def hear_ended(
-        self, member: Member, pair: tuple[int, int], cause: str | None, t: float, pages: list[bool], has_row: bool
-    ) -> None:
-        """Success or Failed on this side. pages: of decode, whether each holds what prefill wrote (S5)."""
-        if cause is not None:
-            self._causes.setdefault(pair, cause)
-            self.answer(pair, cause)
-        elif member.side == "decode":
-            source = self._sources[pair]
-            own = Incarnation(*pair, member.epoch + 1)
-            tags = tuple(PageTag(pair, source, part, 0) if right else None for part, right in enumerate(pages))
-            self.judge.add(Committed(t, member.name, own, (source,), {source: tags}, pair if has_row else None))
-            self.answer(pair, None)
-
-    def hear_touched(self, member: Member, pair: tuple[int, int]) -> None:
-        """Somebody wrote to pages that nobody owned."""
-        self.problems.append(f"{member.node}: free pages were written to before {pair} got them")
-
-    def hear_over(self, member: Member, pair: tuple[int, int]) -> None:
-        """This side is through with it, and its memory is free."""
-        self.settle(pair, member.node)
-
-    def hear_survey(self, member: Member, left: dict[str, int], wrong: dict[str, int], told: list[str]) -> None:
-        """What is left there, and what went wrong."""
-        member.left = left
-        said = [
-            f"{member.node}: {text}" for text in (*told, *(f"{count} {name}" for name, count in wrong.items() if count))
-        ]
-        self.problems += [text for text in said if text not in self.problems]
+    def on_report(self, member: Member, report: Ready | Ended | Overwritten | Over | Survey) -> None:
+        """Handle one report of a process."""
+        match report:
+            case Ready(node, origin, ports):
+                member.node, member.ports, member.state = node, ports, "up"
+                if member.side != "server":
+                    self.judge.follow(self.folder / f"{member.name}.{member.epoch}", origin)
+            case Ended(pair, str(failure)):
+                self._causes.setdefault(pair, cause := failure.partition(":")[0])
+                self.answer(pair, cause)
+            case Ended(pair, None, t, intact, has_row) if member.side == "decode":  # for S5
+                source, own = self._sources[pair], Incarnation(*pair, member.epoch + 1)
+                tags = tuple(PageTag(pair, source, part, 0) if right else None for part, right in enumerate(intact))
+                self.judge.add(Committed(t, member.node, own, (source,), {source: tags}, pair if has_row else None))
+                self.answer(pair, None)
+            case Overwritten(pair):
+                self.problems.append(f"{member.name}: free pages were written to before {pair} got them")
+            case Over(pair):
+                self.settle(pair, member.name)
+            case Survey(left, wrong, texts):
+                member.left = left
+                counts = [f"{count} {name}" for name, count in wrong.items() if count]
+                found = [f"{member.name}: {text}" for text in (*texts, *counts)]
+                self.problems += [text for text in found if text not in self.problems]
 
     def answer(self, pair: tuple[int, int], cause: str | None) -> None:
         """The client has its answer: decode's success, or the first failure of a side."""
@@ -242,13 +217,13 @@ class Soak:
 
     def admit(self, pair: tuple[int, int], prefill: Member, decode: Member) -> None:
         """Bring a request to both sides."""
-        self.owing[pair], self._sources[pair] = {prefill.node, decode.node}, prefill.name
+        self.owing[pair], self._sources[pair] = {prefill.name, decode.name}, prefill.node
         self.unanswered.add(pair)
         self.judge.add(
-            Admitted(time.monotonic(), ROUTER, f"{pair[0]}/{pair[1]}", pair, (prefill.name,), (decode.name,))
+            Admitted(time.monotonic(), ROUTER, f"{pair[0]}/{pair[1]}", pair, (prefill.node,), (decode.node,))
         )
         for member in (prefill, decode):
-            member.tell("admit", *pair, prefill.settings["bootstrap"])
+            member.post("admit", *pair, prefill.settings["bootstrap"])
 
     def route(self) -> None:
         """Admit as many requests as the window has room for; a twentieth reuse the number of an earlier room."""
@@ -282,7 +257,7 @@ class Soak:
     def strike(self) -> None:
         """One fault, drawn. The first member of each kind is never killed."""
         deed = self.rng.choice(list(DEEDS))
-        up = [each for each in self.members.values() if each.state == "up" and (deed != "kill" or each.node[-1] == "1")]
+        up = [each for each in self.members.values() if each.state == "up" and (deed != "kill" or each.name[-1] == "1")]
         if deed in ("cut", "fill"):
             up = [each for each in up if each.side != "server"]
         if not up:
@@ -290,27 +265,27 @@ class Soak:
         member, now, name = self.rng.choice(up), time.monotonic(), f"f{len(self.faults)}"
         for_s = self.rng.uniform(*DEEDS[deed])
         at_s = now - self.began_s
-        self.faults.append({"deed": deed, "whom": member.node, "at_s": round(at_s, 2), "for_s": round(for_s, 2)})
+        self.faults.append({"deed": deed, "whom": member.name, "at_s": round(at_s, 2), "for_s": round(for_s, 2)})
         kind = {"stop": PAUSE, "cut": CUT}.get(deed, OUTAGE if member.side == "server" else None)
-        if kind is not None:  # a killed rank is told of by its end, and a full disk is no excuse
-            self.judge.add(FaultBegan(now, member.name, name, kind, (member.name,)))
+        if kind is not None:  # NodeStopped covers a killed rank, and a full disk excuses nothing
+            self.judge.add(FaultBegan(now, member.node, name, kind, (member.node,)))
         if deed == "kill":
             self.kill(member)
             self.due.append((now + for_s, self.launch, (member,)))
         elif deed == "stop":
-            member.signal(signal.SIGSTOP)
+            member.pause()
             member.state = "stopped"
         else:
-            member.tell(deed)
+            member.post(deed)
         if kind is not None:
-            self.due.append((now + for_s, self._go_on, (member, FaultEnded(0.0, member.name, name, kind))))
+            self.due.append((now + for_s, self._go_on, (member, FaultEnded(0.0, member.node, name, kind))))
 
     def _go_on(self, member: Member, ended: FaultEnded) -> None:
-        """A stopped process goes on; a new server is whole again when its engine's rank stands in its table."""
+        """Resume a paused process. A server's outage ends once its engine's rank has registered again."""
         if member.state == "stopped" and ended.kind == PAUSE:
-            member.signal(signal.SIGCONT)
+            member.resume()
             member.state = "up"
-        elif ended.kind == OUTAGE and not is_ready(self.addresses[int(member.node[-1])]):
+        elif ended.kind == OUTAGE and not is_ready(self.addresses[int(member.name[-1])]):
             self.due.append((time.monotonic() + 0.1, self._go_on, (member, ended)))
             return
         self.judge.add(ended._replace(t=time.monotonic()))
@@ -320,9 +295,9 @@ class Soak:
         rng = random.Random(self.seed)
         while not self.is_healed:
             for member in list(self.members.values()):
-                sent = whole(member.name or "nobody", max(0, member.epoch) + 1)
+                sent = whole(member.node or "nobody", max(0, member.epoch) + 1)
                 for kind, port in member.ports.items():
-                    with contextlib.suppress(OSError):  # it is down, or stands still
+                    with contextlib.suppress(OSError):  # it is down or paused
                         deliver(port, [damaged(rng, rng.choice(sent[kind])) for _ in range(4)], PATIENCE_S)
                         self.hostile += 4
             time.sleep(PESTER_S)
@@ -330,7 +305,7 @@ class Soak:
     # -- the run
 
     def run(self, tell: Callable[[str], None]) -> None:
-        """All requests, then the quiet. ``tell`` hears a line now and then."""
+        """Serve all requests, then wait until idle. ``tell`` receives a progress line now and then."""
         self.began_s = time.monotonic()
         for side in ("server", "prefill", "decode"):
             for member in self.members.values():
@@ -374,25 +349,25 @@ class Soak:
             if time.monotonic() > asked_s + 1.0:
                 asked_s = time.monotonic()
                 for member in self.members.values():
-                    member.tell("survey")
+                    member.post("survey")
             return all(each.left is not None and not any(each.left.values()) for each in self.members.values())
 
         self.wait(is_empty, QUIET_S)
         for member in self.members.values():
             tables = tuple(({"answer": 1} if member.left is None else member.left).items())
             gauges = tuple((name, float(count)) for name, count in tables if name.startswith("kvpoll_"))
-            self.judge.add(Surveyed(time.monotonic(), member.name, tables, gauges, 0))
+            self.judge.add(Surveyed(time.monotonic(), member.node, tables, gauges, 0))
         self.judge.look(float("inf"))
         self.judge.watch.finish(time.monotonic())
 
     def wait(self, holds: Callable[[], bool], limit_s: float) -> None:
-        """Turn until it holds, for as long; what does not come is a problem of the verdict's."""
+        """Turn until ``holds`` or for ``limit_s``. A timeout is left for the verdict to report."""
         end_s = time.monotonic() + limit_s
         while not holds() and not self.interrupted and time.monotonic() < end_s:
             self.turn()
 
     def sample(self) -> None:
-        """What everything weighs now."""
+        """Record the memory, files and threads of every process."""
         weights = {name: weight(each.pid) for name, each in self.members.items() if each.pid and each.state != "down"}
         over = sum(self.outcomes.values())
         self.samples.append({"t_s": round(time.monotonic() - self.began_s, 2), "over": over, "processes": weights})
@@ -408,9 +383,8 @@ class Soak:
     def close(self) -> None:
         """End every process."""
         for member in self.members.values():
-            member.signal(signal.SIGCONT)
-            if member.pipe is not None:
-                member.pipe.close()
+            member.resume()
+            member.disconnect()
         for member in self.members.values():
             member.wait(10)
             member.kill()

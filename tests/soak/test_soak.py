@@ -8,9 +8,10 @@ from typing import Any
 
 import pytest
 import soak
-from soak_engine import LAYOUT, PAGES_EACH, Pages, fate
+from soak_engine import LAYOUT, PAGES_EACH, fate
 
 from kvpoll.runtime import KVPool
+from kvpoll.staging.harness.engine import Pages
 
 HOUSE = Path(__file__).resolve().parents[2]
 
@@ -25,11 +26,16 @@ def test_a_request_has_the_same_fate_on_both_sides_and_many_have_none() -> None:
 def test_decode_finds_a_wrong_byte_and_a_byte_written_to_free_pages() -> None:
     pool = KVPool.on_host(LAYOUT)
     pages = Pages(pool)
-    pages.fill(3, (7, 0))
-    before = pages.total(3)
-    assert all(pages.found(3, (7, 0))) and not any(pages.found(3, (7, 1))) and not any(pages.found(4, (7, 0)))
-    pool.get(1, "v", 3 * PAGES_EACH + 3)[255] ^= 1
-    assert pages.found(3, (7, 0)) == [True, True, True, False] and pages.total(3) != before
+    own, free = pages.take(PAGES_EACH), pages.take(PAGES_EACH)
+    pages.fill(own, (7, 0))
+    assert all(pages.intact(own, (7, 0))) and not any(pages.intact(own, (7, 1))) and not any(pages.intact(free, (7, 0)))
+    assert not any(pages.intact(own[::-1], (7, 0))) and not any(pages.intact(own, (8, 0)))
+    pool.get(1, "v", own[3])[255] ^= 1
+    assert pages.intact(own, (7, 0)) == [True, True, True, False]
+    pages.give_back(own)
+    assert pages.written(own + free) == 0
+    pool.get(1, "v", own[3])[255] ^= 1
+    assert pages.written(own + free) == 1
 
 
 def samples(growth: float, files: int = 0) -> list[dict[str, Any]]:

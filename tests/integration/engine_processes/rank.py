@@ -9,16 +9,12 @@ from __future__ import annotations
 import base64
 import mmap
 import os
-import sys
 import threading
 import time
-from pathlib import Path
 from typing import Any
 
 import numpy as np
-
-sys.path.insert(0, str(Path(__file__).parent))
-from orders import serve
+from support.json_calls import serve
 
 from kvpoll.runtime import transports
 from kvpoll.runtime.linux import memfd_create

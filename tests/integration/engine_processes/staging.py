@@ -13,6 +13,7 @@ from typing import Any
 
 HERE = Path(__file__).parent
 SOURCE = HERE.parents[2] / "src"
+PATH = os.pathsep.join((str(SOURCE), str(HERE.parents[1])))
 LIMIT_S = 60.0
 
 
@@ -65,7 +66,7 @@ class Stage:
 
     def __init__(self, isolated: bool, **environment: str) -> None:
         self.ranks: list[Rank] = []
-        self.environment = {**os.environ, "PYTHONPATH": str(SOURCE), "PYTHONDONTWRITEBYTECODE": "1", **environment}
+        self.environment = {**os.environ, "PYTHONPATH": PATH, "PYTHONDONTWRITEBYTECODE": "1", **environment}
         self.command = [sys.executable, "-P"]
         self.holder: subprocess.Popen[str] | None = None
         if isolated:

@@ -12,10 +12,10 @@ import os
 import sys
 from typing import Any
 
-import engine_on_cpu
 import numpy as np
-from engine_on_cpu import KVPoll, MooncakeKVReceiver, Pair, name, send, until
 from sglang.srt.disaggregation.common.conn import CommonKVSender
+from support import engine_on_cpu
+from support.engine_on_cpu import KVPoll, MooncakeKVReceiver, Pair, name, send, until
 
 ROOM = 41
 

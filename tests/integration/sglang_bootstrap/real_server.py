@@ -6,7 +6,7 @@ import json
 import os
 import sys
 
-from engine_on_cpu import free_port, start_bootstrap
+from support.engine_on_cpu import free_port, start_bootstrap
 
 
 def main() -> None:

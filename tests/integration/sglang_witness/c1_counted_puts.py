@@ -6,7 +6,7 @@ Server, registration with its retry and decode's lookup are SGLang's. Forced is 
 from __future__ import annotations
 
 import requests
-from engine_on_cpu import KVPoll, MooncakeKVReceiver, Pair, free_port, name, start_bootstrap, tell
+from support.engine_on_cpu import KVPoll, MooncakeKVReceiver, Pair, free_port, name, start_bootstrap, tell
 
 
 def register_with_a_late_answer(manager, port: int) -> int:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import sys
 import threading
 
-from engine_on_cpu import KVPoll, MooncakeKVSender, Pair, name, send, tell, until
+from support.engine_on_cpu import KVPoll, MooncakeKVSender, Pair, name, send, tell, until
 
 
 class HeldAfterRead(dict):

@@ -11,7 +11,7 @@ import contextlib
 import threading
 
 import numpy as np
-from engine_on_cpu import (
+from support.engine_on_cpu import (
     CopyingManager,
     DisaggregationMode,
     KVPoll,

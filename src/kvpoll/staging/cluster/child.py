@@ -1,8 +1,8 @@
-"""The processes of a cluster: forked from one that has imported everything, so that each is up in milliseconds.
+"""Child processes, forked from multiprocessing's fork server, which has imported what they need.
 
-A crashed rank is back as fast as a scenario says, not after the second that imports take. The forking is done by
-multiprocessing's fork server. Nobody outlives it: it ends with the process that asked for it, however that ends, and
-then the kernel kills its children, even one that stands still.
+A crashed rank therefore restarts in milliseconds, as soon as a scenario asks, and not after the second that imports
+take. No child outlives its parent: the fork server ends with the parent, however that ends, and the kernel then kills
+its children, even paused ones.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import multiprocessing
 import os
 import signal
 import sys
+import time
 import traceback
 from collections.abc import Callable
 from multiprocessing import forkserver
@@ -27,10 +28,11 @@ PRELOAD: Final = [
 
 PR_SET_PDEATHSIG: Final = 1
 END_LIMIT_S: Final = 10.0
+PAUSE_LIMIT_S: Final = 60.0
 
 
 class Child:
-    """One process over all its lives. epoch: of the present or last life, -1 before the first. pid: None while down."""
+    """A process that can be paused, killed and restarted. epoch: the number of its latest start, from 0; -1 before."""
 
     def __init__(self) -> None:
         self.epoch = -1
@@ -38,20 +40,23 @@ class Child:
 
     @property
     def pid(self) -> int | None:
-        """Of the life that was begun last, until it was ended by ``kill``."""
+        """The process id; None before the first start and after ``kill``."""
         return None if self._process is None else self._process.pid
 
     @property
     def status(self) -> int | None:
-        """Exit status, or minus the signal, of a life that has ended by itself; None while it lives, or is down."""
+        """The exit status, or minus the signal, if the process has ended by itself; otherwise None."""
         return None if self._process is None else self._process.exitcode
 
-    def begin(self, log: Path, run: Callable[..., None], *arguments: Any) -> None:
-        """A new life: ``run(*arguments)`` in a process that prints to ``log``. Everything is pickled."""
+    def begin(self, log: Path | None, run: Callable[..., None], *arguments: Any) -> None:
+        """Start a process that calls ``run(*arguments)``. Everything is pickled.
+
+        log: the file to which its output is appended; None keeps the fork server's streams.
+        """
         self.epoch += 1
         context = multiprocessing.get_context("forkserver")
         context.set_forkserver_preload(PRELOAD)
-        self._process = context.Process(target=_live, args=(str(log), run, arguments), daemon=True)
+        self._process = context.Process(target=_live, args=(log, run, arguments), daemon=True)
         self._process.start()
 
     def signal(self, number: signal.Signals) -> None:
@@ -60,8 +65,21 @@ class Child:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(self.pid, number)
 
+    def pause(self) -> None:
+        """SIGSTOP, and wait until every thread has stopped. Raises TimeoutError after ``PAUSE_LIMIT_S``."""
+        self.signal(signal.SIGSTOP)
+        end_s = time.monotonic() + PAUSE_LIMIT_S
+        while self.pid is not None and _is_running(self.pid):  # only the fork server could use waitpid
+            if time.monotonic() > end_s:
+                raise TimeoutError(f"process {self.pid} has not stopped")
+            time.sleep(0.001)
+
+    def resume(self) -> None:
+        """SIGCONT."""
+        self.signal(signal.SIGCONT)
+
     def kill(self) -> bool:
-        """SIGKILL, and wait until the operating system says that it is gone. False: it was down."""
+        """SIGKILL, and wait until the process is gone. Returns False if it was down already."""
         if self._process is None:
             return False
         self._process.kill()
@@ -70,17 +88,28 @@ class Child:
         return True
 
     def wait(self, limit_s: float) -> None:
-        """Wait until it has ended by itself."""
+        """Wait at most ``limit_s`` seconds for the process to end by itself."""
         if self._process is not None:
             self._process.join(limit_s)
 
 
-def _live(log: str, run: Callable[..., None], arguments: tuple[Any, ...]) -> None:
-    """The life of a child. It leaves with ``_exit``, since engines have threads that never end."""
+def _is_running(pid: int) -> bool:
+    """Whether a process has a thread that has neither stopped nor ended."""
+    with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+        for thread in list(Path(f"/proc/{pid}/task").iterdir()):
+            with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+                if (thread / "stat").read_bytes().rpartition(b")")[2].split()[0] not in b"TtZX":
+                    return True
+    return False
+
+
+def _live(log: Path | None, run: Callable[..., None], arguments: tuple[Any, ...]) -> None:
+    """The main function of a child. It leaves with ``_exit``, since engines have threads that never end."""
     status = 1
     try:
-        for stream in (1, 2):  # engines print where they like
-            os.dup2(os.open(log, os.O_WRONLY | os.O_APPEND | os.O_CREAT), stream)
+        if log is not None:
+            for stream in (1, 2):  # native libraries print to both
+                os.dup2(os.open(log, os.O_WRONLY | os.O_APPEND | os.O_CREAT), stream)
         # Every child is given an end of the pipe that keeps the fork server alive, so that it may fork too.
         os.close(forkserver._forkserver._forkserver_alive_fd)  # type: ignore[attr-defined]
         ctypes.CDLL(None, use_errno=True).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)

@@ -7,17 +7,14 @@ from __future__ import annotations
 import gc
 import mmap
 import os
-import sys
 import threading
 from collections.abc import Iterator
 from pathlib import Path
 
 import numpy as np
 import pytest
+from support.host_device import HostDevice
 from support.transport_stage import LIMIT_S, eventually
-
-sys.path.insert(0, str(Path(__file__).parents[3] / "integration" / "engine_processes"))
-from host_device import HostDevice
 
 from kvpoll.runtime.linux import memfd_create
 from kvpoll.runtime.transports.cuda_ipc import CudaIpcPeer, CudaIpcTransport

@@ -1,4 +1,4 @@
-"""The unmodified prefill/decode classes of SGLang on a CPU, in one process, for the witnesses beside this file.
+"""The unmodified prefill/decode classes of SGLang on a CPU, in one process, for the witness scripts and benchmarks.
 
 Everything below ``sglang`` is the installed package. Ours are: a stand-in for torchvision (its wheel wants CUDA), the
 ranks and options that a launcher would have set, a little memory, and a transport that copies with memmove.

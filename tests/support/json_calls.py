@@ -1,4 +1,4 @@
-"""The loop of a child process that is told what to do by JSON lines, and answers each with one line."""
+"""The loop of a child process that takes method calls as JSON lines, and answers each with one line."""
 
 from __future__ import annotations
 

@@ -5,18 +5,17 @@ Everything lives in a user namespace of its own, so it needs no privilege and re
 
 import os
 import shutil
-import signal
 import subprocess
 import sys
 import tempfile
 import time
-from multiprocessing import Pipe
 from pathlib import Path
 
 import kvpoll
 from kvpoll.runtime.control.plane import CONNECT_LIMIT_MS, RECONNECT_MAX_MS
+from kvpoll.staging.harness.worker import Place, Worker
+from support.host_engine import HostEngine
 
-HERE = Path(__file__).parent
 LIMIT_S = 60.0
 HOLD = ("sh", "-c", "echo; exec cat")
 PIPES = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
@@ -39,11 +38,13 @@ class Namespace:
 
 
 class Host(Namespace):
-    """One host and its process, a ``host_engine.Engine``, whose methods ``call`` runs."""
+    """One host and its process, a ``HostEngine``, whose methods ``call`` runs."""
+
+    engine = HostEngine
 
     def __init__(self, network, number):
         super().__init__(*network.enter, "unshare", "-n")
-        self.network, self.port, self.process = network, f"port{number}", None
+        self.network, self.port = network, f"port{number}"
         network.sh(
             f"ip link add {self.port} type veth peer name eth0 netns {self.holder.pid}; ip link set {self.port} master switch up"
         )
@@ -57,28 +58,15 @@ class Host(Namespace):
             "PYTHONPATH": str(Path(kvpoll.__file__).parents[1]),
         }
         self.environment = {name: value for name, value in os.environ.items() if not name.startswith("UCX_")} | own
-
-    def launch(self):
-        """Start the process, without an endpoint."""
-        self.pipe, theirs = Pipe()
-        command = [*self.enter, sys.executable, str(HERE / "host_engine.py"), str(theirs.fileno())]
-        self.process = subprocess.Popen(
-            command, pass_fds=[theirs.fileno()], env=self.environment, cwd=self.network.folder
-        )
-        theirs.close()
+        self.worker = Worker(f"host {number}", Place(self.holder.pid, self.environment, network.folder), LIMIT_S)
 
     def start(self, side, transport, **settings):
         """Start an engine with the deployment guide's settings, and these on top."""
-        self.launch()
-        self.name, self.epoch = self.call("start", side, transport, settings)
+        self.worker.start(self.engine, side, transport, settings)
+        self.name, self.epoch = self.worker.receive()
 
     def call(self, method, *arguments):
-        self.pipe.send((method, arguments))
-        assert self.pipe.poll(LIMIT_S), f"{method} did not return"
-        found = self.pipe.recv()
-        if isinstance(found, Exception):
-            raise found
-        return found
+        return self.worker.call(method, *arguments)
 
     def run(self, *arguments):
         """Run the command line on this host."""
@@ -94,17 +82,13 @@ class Host(Namespace):
         )
 
     def kill(self):
-        if self.process is not None:
-            self.process.kill()
-            self.process.wait()
-            self.pipe.close()
+        self.worker.kill()
 
     def pause(self):
-        self.process.send_signal(signal.SIGSTOP)
-        os.waitpid(self.process.pid, os.WUNTRACED)
+        self.worker.pause()
 
     def resume(self):
-        self.process.send_signal(signal.SIGCONT)
+        self.worker.resume()
 
     def cut(self):
         """Drop every packet to and from this host, silently."""

@@ -1,6 +1,6 @@
 """The two-host soak: requests between two hosts whose processes are killed, paused and cut off in the middle of writes.
 
-    python tests/hosts/host_soak.py TRANSPORT [--requests 10000] [--faults 50] [--seed 0]
+    PYTHONPATH=tests python -P -m support.host_soak TRANSPORT [--requests 10000] [--faults 50] [--seed 0]
 
 It passes if no page ever held a wrong byte, requests succeed after the last fault, and both sides end with every page
 and aux row free. Nobody calls ``declare_dead``.
@@ -15,7 +15,7 @@ import time
 from collections import Counter
 from typing import NamedTuple
 
-from host_network import LIMIT_S, Network
+from support.host_network import LIMIT_S, Network
 
 QUICK = {
     "heartbeat_interval_s": 0.2, "heartbeat_max_failure": 3, "heartbeat_max_silent": 8, "drain_timeout_s": 0.3,

@@ -1,0 +1,10 @@
+"""The harness on real endpoints that the soak, attack, two-host and RDMA tests share.
+
+========== ==============================================================================================
+``worker`` a child process whose object is called through a pipe, optionally in another network namespace
+``engine`` a minimal engine around one endpoint, which checks every byte of its pages
+========== ==============================================================================================
+
+Processes are started, paused and killed by ``cluster.child``, like those of ``kvpoll run --real``. Nothing here may
+import torch, simpy or scipy: the RDMA guest does not have them.
+"""

@@ -1,0 +1,212 @@
+"""A minimal engine around one real endpoint: it takes requests through the public API and checks every byte.
+
+Prefill fills each page with a word that names its request, plane and position in the prompt, and both sides compare
+the pages at Success. A free page holds ``FREE``, which is checked before its next use, so a late write is detected.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final, Literal, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from kvpoll.runtime.endpoint import DecodeEndpoint, PrefillEndpoint
+from kvpoll.runtime.pools.pool import KVPool, bytes_of
+from kvpoll.runtime.transfer import KVPoll
+from kvpoll.spec.trace import Pair
+
+FREE: Final = -1
+"""Every 8-byte word of a page that no request owns."""
+
+ABORT_CAUSE: Final = "scripted"
+"""The failure cause of a request that is aborted because of its ``Script``."""
+
+Moment = Literal["admitted", "waiting", "given"]
+"""Right after admission; at WaitingForInput, before it has pages; right after its pages were sent or published."""
+
+
+class Script(NamedTuple):
+    """What an engine does with one request.
+
+    pages: its length. chunks: into how many ``send`` calls prefill splits it. abort_at: when this side aborts it.
+    is_held: it never gets pages, and so stays at WaitingForInput.
+    """
+
+    pages: int
+    chunks: int = 1
+    abort_at: Moment | None = None
+    is_held: bool = False
+
+
+class Ended(NamedTuple):
+    """A request has reached Success or Failed on this side.
+
+    failure: None at Success. t: ``time.monotonic()``. intact: at Success, for each page, whether every byte is right.
+    has_row: decode has the request's aux row.
+    """
+
+    pair: Pair
+    failure: str | None
+    t: float
+    intact: list[bool]
+    has_row: bool
+
+
+class Overwritten(NamedTuple):
+    """Some of the pages that this request got were written to while they were free."""
+
+    pair: Pair
+
+
+class Over(NamedTuple):
+    """This side has finished with a request, and its pages are free."""
+
+    pair: Pair
+
+
+class Pages:
+    """The allocator and the contents of a pool in host memory. order: the free list at the start; default ascending."""
+
+    def __init__(self, pool: KVPool, order: Iterable[int] | None = None) -> None:
+        layout = pool.layout
+        memory = bytes_of(pool.regions()[0])[: layout.kv_bytes]
+        self._words = memory.view(np.int64).reshape(len(layout.planes), layout.pages, -1)
+        self._words[:] = FREE
+        self.free = deque(range(layout.pages) if order is None else order)
+
+    def take(self, count: int) -> list[int]:
+        """Allocate the pages that have been free longest."""
+        return [self.free.popleft() for _ in range(count)]
+
+    def give_back(self, pages: Sequence[int]) -> None:
+        """Free pages, and fill them with ``FREE``."""
+        self._words[:, pages] = FREE
+        self.free += pages
+
+    def fill(self, pages: Sequence[int], pair: Pair) -> None:
+        """Write the prompt of a request."""
+        self._words[:, pages] = self._prompt(pair, len(pages))
+
+    def intact(self, pages: Sequence[int], pair: Pair) -> list[bool]:
+        """For each page, whether all its planes hold what ``fill`` writes for this request."""
+        return list(map(bool, (self._words[:, pages] == self._prompt(pair, len(pages))).all(axis=(0, 2))))
+
+    def written(self, pages: Sequence[int]) -> int:
+        """How many of these pages have a byte that differs from ``FREE``."""
+        return int((self._words[:, pages] != FREE).any(axis=(0, 2)).sum())
+
+    def _prompt(self, pair: Pair, count: int) -> NDArray[np.int64]:
+        """[planes, count, 1]. Distinct for rooms below 2**31, 256 attempts, 256 planes and 65,536 pages."""
+        room, attempt = pair
+        planes, positions = np.ix_(np.arange(len(self._words)), np.arange(count))
+        words: NDArray[np.int64] = room << 32 | attempt << 24 | planes << 16 | positions
+        return words[:, :, None]
+
+
+@dataclass
+class Request:
+    """One request on this side. pages: those that it owns now."""
+
+    transfer: Any
+    script: Script
+    pages: list[int] = field(default_factory=list)
+    has_begun: bool = False
+    has_ended: bool = False
+
+
+class Engine:
+    """Drives the requests of one endpoint; ``step`` must be called again and again, as a ``Worker`` does.
+
+    report: receives every ``Ended``, ``Overwritten`` and ``Over``. order: see ``Pages``.
+    wrong_pages: how many pages were not intact at Success, or were found overwritten when they were allocated.
+    """
+
+    def __init__(
+        self,
+        endpoint: PrefillEndpoint | DecodeEndpoint,
+        report: Callable[[Ended | Overwritten | Over], None],
+        order: Iterable[int] | None = None,
+    ) -> None:
+        self.endpoint, self.report = endpoint, report
+        self.is_prefill = isinstance(endpoint, PrefillEndpoint)
+        self.pages = Pages(endpoint.pool, order)
+        self.requests: dict[Pair, Request] = {}
+        self.wrong_pages = 0
+
+    def admit_request(self, room: int, attempt: int | None, bootstrap: str, script: Script) -> None:
+        """Admit a request. Without an attempt number it is known here as (room, 0). Prefill ignores ``bootstrap``."""
+        endpoint = self.endpoint
+        transfer = (
+            endpoint.admit(room, attempt)
+            if isinstance(endpoint, PrefillEndpoint)
+            else endpoint.admit(room, bootstrap, attempt)
+        )
+        self.requests[room, attempt or 0] = Request(transfer, script)
+        if script.abort_at == "admitted":
+            transfer.abort(ABORT_CAUSE)
+
+    def abort_request(self, pair: Pair, *cause: str) -> None:
+        """Abort a request, unless it is over. cause: as for ``Transfer.abort``."""
+        if pair in self.requests:
+            self.requests[pair].transfer.abort(*cause)
+
+    def step(self) -> None:
+        """Poll every request once, and take its next step."""
+        for pair, request in list(self.requests.items()):
+            transfer, script, poll = request.transfer, request.script, request.transfer.poll()
+            if request.has_ended:
+                self._clean_up(pair, request)
+            elif poll in (KVPoll.Success, KVPoll.Failed):
+                self._end(pair, request, poll)
+            elif poll is KVPoll.WaitingForInput and not request.has_begun and not script.is_held:
+                if script.abort_at == "waiting":
+                    request.has_begun = True
+                    transfer.abort(ABORT_CAUSE)
+                elif len(self.pages.free) >= script.pages:
+                    self._begin(pair, request)
+
+    def close(self) -> None:
+        """Close the endpoint."""
+        self.endpoint.close()
+
+    def _begin(self, pair: Pair, request: Request) -> None:
+        transfer, script = request.transfer, request.script
+        request.has_begun = True
+        pages = request.pages = self.pages.take(script.pages)
+        if overwritten := self.pages.written(pages):
+            self.wrong_pages += overwritten
+            self.report(Overwritten(pair))
+        if self.is_prefill:
+            self.pages.fill(pages, pair)
+            for chunk in range(script.chunks):
+                first, end = (len(pages) * each // script.chunks for each in (chunk, chunk + 1))
+                transfer.send(pages[first:end], last=end == len(pages))
+        else:
+            transfer.publish(pages)
+        if script.abort_at == "given":
+            transfer.abort(ABORT_CAUSE)
+
+    def _end(self, pair: Pair, request: Request, poll: KVPoll) -> None:
+        transfer, has_succeeded = request.transfer, poll is KVPoll.Success
+        request.has_ended = True
+        intact = self.pages.intact(request.pages, pair) if has_succeeded else []
+        self.wrong_pages += intact.count(False)
+        has_row = has_succeeded and not self.is_prefill and transfer.aux() is not None
+        failure = None if has_succeeded else transfer.failure or "failed"
+        self.report(Ended(pair, failure, time.monotonic(), intact, has_row))
+        transfer.release()
+
+    def _clean_up(self, pair: Pair, request: Request) -> None:
+        if not request.transfer.pages_free:
+            return
+        if request.pages:
+            self.pages.give_back(request.pages)
+            request.pages = []
+        if request.transfer.is_over:
+            del self.requests[pair]
+            self.report(Over(pair))
