@@ -13,9 +13,11 @@ import sys
 from typing import Any
 
 import numpy as np
-from sglang.srt.disaggregation.common.conn import CommonKVSender
 from support import engine_on_cpu
 from support.engine_on_cpu import KVPoll, MooncakeKVReceiver, Pair, name, send, until
+
+# isort: split
+from sglang.srt.disaggregation.common.conn import CommonKVSender
 
 ROOM = 41
 

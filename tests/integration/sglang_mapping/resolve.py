@@ -13,10 +13,12 @@ import sys
 from types import SimpleNamespace
 from typing import Any
 
+from support import engine_on_cpu
+
+# isort: split
 from sglang.srt.disaggregation.common.conn import CommonKVManager, PrefillServerInfo
 from sglang.srt.disaggregation.utils import DisaggregationMode
 from sglang.srt.runtime_context import get_parallel
-from support import engine_on_cpu
 
 SIZES = {"dp": 1, "pp": 1, "tp": 1, "cp": 1}
 

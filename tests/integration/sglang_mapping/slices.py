@@ -10,8 +10,10 @@ import json
 import os
 import sys
 
-from sglang.srt.disaggregation.common.staging_buffer import compute_head_slice_params
 from support import engine_on_cpu  # noqa: F401  (lets sglang import where torchvision is absent)
+
+# isort: split
+from sglang.srt.disaggregation.common.staging_buffer import compute_head_slice_params
 
 print(json.dumps([compute_head_slice_params(*question)[:3] for question in json.load(sys.stdin)]), flush=True)
 os._exit(0)

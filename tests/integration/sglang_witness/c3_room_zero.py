@@ -14,9 +14,11 @@ from unittest.mock import MagicMock
 
 os.environ["SGLANG_DISAGGREGATION_WAITING_TIMEOUT"] = "1"  # before SGLang reads it
 
+from support.engine_on_cpu import KVPoll, Pair, get_parallel, lonely_group, name, send, tell, until
+
+# isort: split
 from sglang.srt.disaggregation.decode import DecodeRequest, DecodeTransferQueue
 from sglang.srt.disaggregation.utils import ReqToMetadataIdxAllocator
-from support.engine_on_cpu import KVPoll, Pair, get_parallel, lonely_group, name, send, tell, until
 
 WAIT_S = 4.0
 SLOTS = {"common": 1, "room_zero": 2, "metadata_lost": 3, "never_sent": 4}

@@ -11,9 +11,11 @@ from collections import deque
 from types import SimpleNamespace
 from unittest.mock import MagicMock
 
+from support.engine_on_cpu import KVPoll, configure, free_port, lonely_group, tell
+
+# isort: split
 from sglang.srt.disaggregation.prefill import PrefillBootstrapQueue
 from sglang.srt.disaggregation.utils import ReqToMetadataIdxAllocator
-from support.engine_on_cpu import KVPoll, configure, free_port, lonely_group, tell
 
 
 class Link:
