@@ -12,9 +12,11 @@ import os
 import sys
 from typing import Any
 
-import engine_on_cpu
 import numpy as np
-from engine_on_cpu import KVPoll, MooncakeKVReceiver, Pair, name, send, until
+from support import engine_on_cpu
+from support.engine_on_cpu import KVPoll, MooncakeKVReceiver, Pair, name, send, until
+
+# isort: split
 from sglang.srt.disaggregation.common.conn import CommonKVSender
 
 ROOM = 41

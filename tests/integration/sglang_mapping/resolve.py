@@ -13,7 +13,9 @@ import sys
 from types import SimpleNamespace
 from typing import Any
 
-import engine_on_cpu
+from support import engine_on_cpu
+
+# isort: split
 from sglang.srt.disaggregation.common.conn import CommonKVManager, PrefillServerInfo
 from sglang.srt.disaggregation.utils import DisaggregationMode
 from sglang.srt.runtime_context import get_parallel

@@ -14,7 +14,9 @@ from unittest.mock import MagicMock
 
 os.environ["SGLANG_DISAGGREGATION_WAITING_TIMEOUT"] = "1"  # before SGLang reads it
 
-from engine_on_cpu import KVPoll, Pair, get_parallel, lonely_group, name, send, tell, until
+from support.engine_on_cpu import KVPoll, Pair, get_parallel, lonely_group, name, send, tell, until
+
+# isort: split
 from sglang.srt.disaggregation.decode import DecodeRequest, DecodeTransferQueue
 from sglang.srt.disaggregation.utils import ReqToMetadataIdxAllocator
 
