@@ -13,14 +13,10 @@ import random
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-from kvpoll.lazy import import_lazily
 from kvpoll.sim.inputs.topology import Topology
 from kvpoll.spec.source import Source
-
-if TYPE_CHECKING:
-    from kvpoll.sim.simulator.injector import Injector as Injector
 
 FORMS: Final[dict[str, type]] = {
     "peer": str, "side": str, "stage": int, "count": int, "shift": int, "offset_s": complex, "message": str,
@@ -181,12 +177,3 @@ def _target(rng: random.Random, what: str, topology: Topology) -> str:
         "link": [prefill],
     }
     return rng.choice(choices[what])
-
-
-if not TYPE_CHECKING:
-
-    def __getattr__(name: str) -> Any:
-        """Find the names that moved from this module to ``sim.simulator.injector``."""
-        if name not in ("Injector", "Effect", "EFFECTS", "ABRUPT", "OF_ENGINES", "DRAIN_CHECK_S"):
-            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        return getattr(import_lazily("kvpoll.sim.simulator.injector"), name)

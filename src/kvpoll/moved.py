@@ -21,15 +21,14 @@ PACKAGES: Final = {
     "kvpoll.engines.servers": ("kvpoll.staging.servers", "cpu_stubs model server sglang vllm"),
     "kvpoll.sim.mechanisms": (
         "kvpoll.sim.simulator.mechanisms",
-        "cluster decode model network prefill pull pull_engines router stage transport",
+        "cluster decode network prefill pull pull_engines router stage transport",
     ),
 }
 """Old package -> its new name and its released modules."""
 
 SIM: Final = {
-    "inputs": "faults own_invariants released scenario scenario_text topology triggers workload workload_formats "
-    "workload_rows",
-    "simulator": "bootstrap cluster collector detectors engines ordered run transport world",
+    "inputs": "own_invariants released scenario topology triggers workload workload_formats workload_rows",
+    "simulator": "bootstrap cluster collector detectors engines run transport world",
     "schedulers": "simulated",
     "campaigns": "campaign mutants plan races ray_campaign replay seed_file seed_store shrink swarm",
     "outcomes": "catalogue findings results shrunk_text steps symptoms",
@@ -50,6 +49,10 @@ MODULES: Final = {
         for name in names.split()
     },
     "kvpoll.engines.dynamo_sglang": "kvpoll.engines.sglang.dynamo",
+    "kvpoll.sim.mechanisms.model": "kvpoll.sim.inputs.model",
+    "kvpoll.compat.rules": "kvpoll.spec.rule_migration",
+    "kvpoll.compat.traces": "kvpoll.spec.trace_migration",
+    "kvpoll.compat.scenarios": "kvpoll.sim.inputs.migration",
     "kvpoll.compat.memory_transport": "kvpoll.runtime.transports.memory",
     "kvpoll.commands.incident": "kvpoll.staging.incident",
     "kvpoll.statemachine.ranks.lockstep": "kvpoll.sim.schedulers.lockstep",
@@ -70,6 +73,9 @@ SPLIT: Final = {
     "kvpoll.commands.staging": ("kvpoll.staging.real_run", "kvpoll.commands.real"),
     "kvpoll.commands.verdict": ("kvpoll.sim.outcomes.results",),
     "kvpoll.compat.runtime": ("kvpoll.runtime.transports.retired",),
+    "kvpoll.sim.faults": ("kvpoll.sim.inputs.faults", "kvpoll.sim.simulator.injector"),
+    "kvpoll.sim.ordered": ("kvpoll.sim.simulator.ordered", "kvpoll.sim.inputs.order"),
+    "kvpoll.sim.scenario_text": ("kvpoll.sim.inputs.scenario_text", "kvpoll.sim.outcomes.run_document"),
     "kvpoll.runtime.embedded": (f"{RANKS}.sender", f"{RANKS}.receiver", f"{RANKS}.backlog"),
     f"{RANKS}.prefill": (f"{RANKS}.sender", f"{RANKS}.backlog", "kvpoll.sim.schedulers.prefill"),
     f"{RANKS}.decode": (f"{RANKS}.receiver", "kvpoll.sim.schedulers.decode"),

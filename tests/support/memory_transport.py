@@ -1,3 +1,3 @@
 """The in-process transport, which the package ships because its first release did."""
 
-from kvpoll.compat.memory_transport import *  # noqa: F403
+from kvpoll.runtime.transports.memory import *  # noqa: F403

@@ -28,9 +28,10 @@ from kvpoll.runtime.control.plane import ControlPlane
 from kvpoll.runtime.host import server_name
 from kvpoll.runtime.own_host import own_secret
 from kvpoll.runtime.trace_file import TraceFile, began, unwritten
-from kvpoll.sim.inputs.faults import Fault, Injector
+from kvpoll.sim.inputs.faults import Fault
 from kvpoll.sim.inputs.scenario import Scenario
 from kvpoll.sim.inputs.workload import Arrival
+from kvpoll.sim.simulator.injector import Injector
 from kvpoll.spec.trace import FaultBegan, FaultEnded, Reserved, Stream, decode, encode
 from kvpoll.spec.vocabulary import NOBODY
 from kvpoll.staging.cluster.config import LAUNCHER

@@ -19,9 +19,10 @@ from typing import Any, Final
 from kvpoll.judge.merged import merged
 from kvpoll.runtime.pools.layout import Layout
 from kvpoll.sim.campaigns.plan import Prepared
-from kvpoll.sim.inputs.faults import Fault, Injector
+from kvpoll.sim.inputs.faults import Fault
 from kvpoll.sim.inputs.scenario import Timing
 from kvpoll.sim.inputs.workload import Arrival
+from kvpoll.sim.simulator.injector import Injector
 from kvpoll.sim.simulator.run import PROBE, PROBE_GAP_S, Outcome, Recorder, Run, expiry_s, quiet_time_s
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.invariants import Bounds, Watch

@@ -515,7 +515,6 @@ print(*sys.modules)
     told = subprocess.run([sys.executable, "-P", "-c", work], capture_output=True, text=True, timeout=120)
     loaded = set(told.stdout.split())
     assert "kvpoll.runtime.endpoint" in loaded, told.stderr
-    loaded -= {"kvpoll.compat", "kvpoll.compat.rules", "kvpoll.compat.traces"}  # translations of stored files
     packages = {name.split(".")[1] for name in loaded if name.startswith("kvpoll.")}
     assert packages == {"runtime", "spec", "statemachine", "lazy"}
     assert not loaded & {"kvpoll.staging.cluster", "kvpoll.runtime.bootstrap.server", "kvpoll.runtime.live_watch"}
