@@ -301,7 +301,7 @@ define CHECKS
 failed=''; \
 echo '+ ruff check .'; $(RUN) ruff check . || failed="$$failed ruff-check"; \
 echo '+ ruff format --check .'; $(RUN) ruff format --check . || failed="$$failed ruff-format"; \
-echo '+ lint-imports'; $(VENV)/bin/lint-imports --no-cache || failed="$$failed import-linter"; \
+echo '+ lint-imports'; $(VENV)/bin/lint-imports --no-cache --no-logo || failed="$$failed import-linter"; \
 echo '+ mypy -p kvpoll'; $(RUN) mypy -p kvpoll || failed="$$failed mypy"
 endef
 
