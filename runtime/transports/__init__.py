@@ -18,13 +18,14 @@ from kvpoll.spec.source import BadInput, nearest
 _CLASSES: Final = {
     "shm": "ShmTransport",
     "tcp": "TcpTransport",
+    "memory": "MemoryTransport",
     "mooncake": "MooncakeTransport",
     "nixl": "NixlTransport",
     "cuda_ipc": "CudaIpcTransport",
 }
 """The class of each transport, in the module of its name."""
 
-NAMES: Final = tuple(_CLASSES)
+NAMES: Final = tuple(name for name in _CLASSES if name != "memory")  # that one is a test double
 
 
 def make(kind: str | type, node: str, epoch: int, wake: Wake, on_death: Death, **options: Any) -> Transport:
@@ -69,10 +70,6 @@ def _class(kind: str | type) -> Any:
     """Return the class of a transport. Raises BadInput for an unknown name."""
     if not isinstance(kind, str):
         return kind
-    if kind == "memory":  # a test double, so it is not in NAMES
-        from kvpoll.runtime.transports.memory import MemoryTransport
-
-        return MemoryTransport
     if kind not in _CLASSES:
         raise BadInput(f"unknown transport {kind!r}{nearest(kind, NAMES)}")
     return getattr(import_module(f"kvpoll.runtime.transports.{kind}"), _CLASSES[kind])

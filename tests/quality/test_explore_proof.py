@@ -86,7 +86,8 @@ def test_a_proof_stops_at_its_limits_and_when_it_is_asked_to() -> None:
 def test_no_decision_tells_the_causes_apart_that_proofs_merge() -> None:
     """A cause may be named where it arises. The one decision that names one treats it like the others."""
     folders = [Path(str(package.__file__)).parent for package in (spec, statemachine, schedulers)]
-    texts = [path.read_text(encoding="utf-8") for folder in folders for path in folder.rglob("*.py")]
+    paths = [path for folder in folders for path in folder.rglob("*.py") if path.name != "trace_migration.py"]
+    texts = [path.read_text(encoding="utf-8") for path in paths]  # the reader of old traces takes no part in a run
     named = [line for text in texts for line in text.splitlines() if any(f'"{c}"' in line for c in INTERCHANGEABLE)]
     compared_in = [line for line in named if not re.search(r"\b(abort|mark|GivenUp)\(", line)]
     assert len(compared_in) == 2 and all("client_left" in line for line in compared_in), compared_in

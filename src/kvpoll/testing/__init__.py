@@ -32,7 +32,7 @@ __all__ = [
 ]
 
 _HOMES = {
-    "invariant": "sim.own_invariants",
+    "invariant": "sim.inputs.own_invariants",
     **dict.fromkeys(("InvariantViolated", "assert_holds"), "testing.assertions"),
     "TransportConformance": "testing.conformance",
     **dict.fromkeys(("BackendClasses", "BackendConformance"), "testing.backend"),

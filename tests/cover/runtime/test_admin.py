@@ -77,8 +77,8 @@ def test_exported_metrics_count_each_transfer_once() -> None:
 
 def test_an_endpoint_writes_nothing_to_the_metrics_files_of_its_engine(tmp_path: Path) -> None:
     """SGLang runs prometheus_client in multiprocess mode, and counted every transfer twice."""
-    code = "from endpoint_stage import Stage\nwith Stage() as stage: stage.served()"
-    path = os.pathsep.join(filter(None, [str(Path(__file__).parent), os.environ.get("PYTHONPATH")]))
+    code = "from support.endpoint_stage import Stage\nwith Stage() as stage: stage.served()"
+    path = os.pathsep.join(filter(None, [str(Path(__file__).parents[2]), os.environ.get("PYTHONPATH")]))
     variables = os.environ | {"PROMETHEUS_MULTIPROC_DIR": str(tmp_path), "PYTHONPATH": path}
     subprocess.run([sys.executable, "-c", code], env=variables, check=True, timeout=120)
     assert not any(b"sglang:" in each.read_bytes() for each in tmp_path.iterdir())
