@@ -72,11 +72,14 @@ RACES = {
     ),
     "21299": Race(
         "DP balancing hang", "0.5.10rc0", "0.5.10", SCHEDULERS, "sglang-21299", decode_ranks_diverge,
-        "This runs SGLang's schedulers. The lookup that has the race was added after 0.5.9, so only the pre-release has it.",
+        "This runs SGLang's schedulers. The lookup that has the race was added after 0.5.9, so only the pre-release has it.\n"
+        "R1 cannot be observed, because a scheduler that hangs in a collective does not report what it holds.",
     ),
     "27028": Race(
         "PP abort orphans", "0.5.12", "0.5.13", SCHEDULERS, "sglang-26912", later_stage_keeps_a_request,
         "This runs SGLang's schedulers. A request is orphaned when stage 0 drops it before a later stage has seen it fail.\n"
-        "An abort on prefill reaches the stages in step and orphans nothing, but each stage has its own bootstrap timeout.",
+        "An abort on prefill reaches the stages in step and orphans nothing, but each stage has its own bootstrap timeout.\n"
+        "L1 in both releases is the wait for that timeout after a lost message, which the simulator's scenario does not have.\n"
+        "S7 cannot be observed, because the fuzzer compares only the collectives of real schedulers, not what they drop.",
     ),
 }  # fmt: skip

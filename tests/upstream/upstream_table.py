@@ -44,8 +44,8 @@ generator for all races and is not told what to look for.
 - **Found**: the seeds that found and shrank the race within {BUDGET_S} s. On a busy machine, a search goes on until it
   has also had {BUDGET_S} s of CPU time.
 - **Replays**: how many of the seeds' cases show the race again in the first release, and in the second.
-- **Time**: median and maximum over the seeds that found it, including the import of SGLang. Each search shared a two-core machine
-  with another search, and those of the schedulers with more work, so CPU seconds are given too.
+- **Time**: median and maximum over the seeds that found it, including the import of SGLang. Two searches ran at a time
+  on a two-core machine, so CPU seconds are given too.
 
 | Race | Releases | Predicted before | Observed before | Predicted after | Observed after | Real clock | Found | Replays | Time | CPU time |
 |---|---|---|---|---|---|---|---|---|---|---|
