@@ -17,14 +17,12 @@ from kvpoll.statemachine.serials import Serials
 
 
 def go_on(process: Process, place: int, when: str = "soon") -> None:
-    """Run the pending call at index ``place`` of the queue ``when``: "soon", "later", "again" or "last"
-    (``Process``).
-    """
+    """Run the pending call at index ``place`` of the ``Process`` queue ``when``: "soon", "later", "again" or "last"."""
     getattr(process, when).pop(place)()
 
 
 def take_turns(process: Process) -> None:
-    """All ranks of the process take the turns that they owe."""
+    """Run every pending scheduler turn of the process's ranks."""
     for call in [call for call in process.soon if call.func.__name__ == "begin_turn"]:
         process.soon.remove(call)
         call()
@@ -85,7 +83,7 @@ def obey(process: Process, commands: tuple[Any, ...], begins: bool) -> None:
 
 
 def _begin_turn(process: Process, worker: Any) -> None:
-    """The rank begins the turn that it owes, if it owes one."""
+    """Run the rank's pending scheduler turn, if it has one."""
     process.body.host.finish()
     turn = next((call for call in process.soon if call.func == worker.begin_turn), None)
     if turn is not None:

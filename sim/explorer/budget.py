@@ -11,10 +11,10 @@ from kvpoll.spec.trace import FaultBegan
 
 CELL = "faults"
 Budget = tuple[tuple[str, int], ...]
-"""(kind, left), sorted; "total" bounds them all together."""
+"""Sorted pairs of (fault kind, how many may still occur). The entry "total" bounds all kinds together."""
 
 HEALED: Final[Budget] = (("total", -1),)
-"""The budget after the heal. Even an empty budget must reach it, because the probes wait for it."""
+"""The budget once the fault phase has ended. Even an empty budget must reach it, because the probes wait for it."""
 
 SPENT: Final[Budget] = (("total", 0),)
 """The budget after the last fault. It forgets which kinds were unused, so that equal states merge."""
@@ -38,7 +38,7 @@ def spend(left: Budget, kind: str) -> Budget | None:
 
 
 def is_spent(left: Budget) -> bool:
-    """Can no fault come any more?"""
+    """Whether the budget allows no further fault."""
     return dict(left)["total"] < 1
 
 

@@ -15,7 +15,7 @@ from kvpoll.spec.protocol import Protocol
 
 
 def order_of(path: list[Taken]) -> tuple[str, ...]:
-    """The lines of an order that repeat a path."""
+    """The lines of a scenario's ``order`` that replay this path."""
     return tuple(map(_line, path))
 
 

@@ -80,7 +80,7 @@ class Explored:
 
     @property
     def holds(self) -> bool:
-        """Was nothing broken, as far as the search went?"""
+        """Whether no invariant was violated in the explored states."""
         return not self.broken
 
 
@@ -148,9 +148,11 @@ class _Searched(NamedTuple):
 def _searched(
     search: Search, reduced: Callable[[], Search], limits: Limits, progress: Callable[[Progress, Search], None]
 ) -> _Searched:
-    """Begin breadth first, since most defects show early. If none does, the depth-first search of a more reduced system
-    shows that there is none. If it finds one, or reaches the limit, the breadth-first search goes on, to find the
-    shortest counterexamples.
+    """Run the breadth-first search and, if needed, the depth-first one.
+
+    Breadth first comes first, since most defects show early. If none does, the depth-first search of a more reduced
+    system proves that there is none. If that finds a violation or reaches the limit, the breadth-first search resumes,
+    to find the shortest counterexamples.
     """
     deep = None
     if native.compiled is not None and limits.depth == math.inf and limits.breadth_first < limits.states:
@@ -167,7 +169,7 @@ def _searched(
     promises = broken_promises(search, limits.only) if limits.liveness and not search.stopped else {}
     reached = Progress(search.visited.count, search.edge_count, search.depth, 0, search.seconds, search.bytes())
     broken = search.found | promises
-    if deep is not None and search.stopped and not broken:  # it lies too deep for the breadth-first search
+    if deep is not None and search.stopped and not broken:  # any violation is too deep for breadth first
         broken, reached = deep.found, max(reached, deep.reached)
     return _Searched(reached, search.stopped, broken, search.witnessed())
 

@@ -1,7 +1,7 @@
 """The explorer's moves for each kind of fault.
 
-Their names are those of ``spec/faults.toml``; each function adds the moves of one kind to a cluster. A kind that only
-takes longer than usual is no fault here, because every order is tried anyway.
+The kinds are named as in ``spec/faults.toml``; each function adds the moves of one kind to a cluster. A kind that only
+takes longer than usual is no fault here, because every interleaving is tried anyway.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ from kvpoll.statemachine.decisions import follows_wall_clock
 from kvpoll.statemachine.ranks.host import engine_of
 
 ALWAYS_TRIED: Final = ("message_delay", "message_reorder", "slow_link")
-"""Messages and writes come in every order without them."""
+"""Fault kinds that need no move, because the search delivers messages and writes in every interleaving anyway."""
 
 AT_START: Final = ("bootstrap_late",)
-"""These are there from the beginning."""
+"""Fault kinds that are part of the initial state instead of being moves."""
 
 
 def _slow(kind: str, cluster: Cluster) -> None:
@@ -58,7 +58,7 @@ def _abort(kind: str, side: str | None, cluster: Cluster) -> None:
 
 
 def pp_abort(cluster: Cluster) -> None:
-    """One pipeline stage gives a request up that the others still run."""
+    """One pipeline stage aborts a request that the other stages still run."""
 
     def act(state: State, lives: Lives) -> Iterator[Outcome]:
         for worker in state.thaw().body.workers.values() if state.up else ():
@@ -98,7 +98,7 @@ def clock_offset(cluster: Cluster) -> None:
 
 
 def message_duplicate(cluster: Cluster) -> None:
-    """A message arrives, and will arrive again."""
+    """A message is delivered but stays on its channel, so it is delivered again."""
 
     def act(to: str, state: State, lives: Lives, channel: tuple[Any, ...]) -> Iterator[Outcome]:
         for outcome in cluster.hear(to, state, lives, channel):
@@ -124,7 +124,7 @@ def message_loss(cluster: Cluster) -> None:
 
 
 def _link_breaks(kind: str, cluster: Cluster) -> None:
-    """A link breaks, loses what is on it both ways, and is back."""
+    """A link breaks, loses the messages in flight in both directions, and recovers."""
 
     def act(left: str, right: str, there: tuple[Any, ...], back: tuple[Any, ...]) -> Iterator[Outcome]:
         if there or back:
@@ -174,7 +174,7 @@ def quick_restart(cluster: Cluster) -> None:
 
 
 def connection_refused(cluster: Cluster) -> None:
-    """A link loses what is on it, or its ranks give up on each other; with a budget of two, both."""
+    """A link loses its messages in flight, or ranks falsely suspect a peer. With a budget of two, both can happen."""
     _link_breaks("connection_refused", cluster)
     false_suspicion(cluster, "connection_refused")
 
@@ -291,7 +291,7 @@ def dp_override(cluster: Cluster) -> None:
 
 
 def room_reuse(cluster: Cluster) -> None:
-    """A request gets the room number of the one before it, alive or not."""
+    """A request gets the room number of the previous request, whether or not that one has ended."""
 
     def act(router: State, lives: Lives) -> Iterator[Outcome]:
         for ask in cluster.next_asks(router):

@@ -4,11 +4,12 @@ A ``Frozen`` follows every attribute of every object, so nothing that a rank rem
 class names in ``FORGETTABLE`` its caches and statistics, which are reset on thawing. What all processes share (tables,
 profile, topology, the host) is named once by its type, and held by reference.
 
-Two frozen processes are equal if they behave the same: tables by number (of rooms) are in order of their keys, sets
-too, and objects are numbered in the order in which they are met. Tables with string keys keep their order, because they
-may be queues.
+Two frozen processes are equal if they behave the same: dictionaries with integer keys (rooms) and sets are sorted, and
+objects are numbered in the order in which they are visited. Dictionaries with string keys keep their order, because
+they may be queues.
 
-The walk exists twice: here, and in ``_freezer.c``, which is many times faster. Both treat a type as ``_How`` says.
+The walk exists twice: here, and in ``_freezer.c``, which is many times faster. Both look up how to freeze a type in
+``_How``.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from types import MethodType
 from typing import Any, Final, Protocol
 
 Text = tuple[Any, ...]
-"""A frozen value: (the function that rebuilds it, its contents ...). Anything but a plain tuple stands for itself."""
+"""A frozen value: (the function that rebuilds it, its contents ...). Anything but a plain tuple is stored as it is."""
 
 try:
     compiled: Any = import_module("kvpoll.sim.explorer._freezer")
@@ -31,23 +32,23 @@ except ImportError:
 
 
 class Freezer(Protocol):
-    """Turns things into hashable texts and back. Only texts of the same freezer can be compared."""
+    """Converts object graphs to hashable values ("texts") and back. Only texts of one freezer can be compared."""
 
     def freeze(self, thing: Any, orderless: type[Any], /) -> Any:
-        """The text of a thing. orderless: the keys of those dictionaries whose order does not count."""
+        """Freeze an object graph. orderless: the key type of the dictionaries whose order does not matter."""
 
     def thaw(self, text: Any, /) -> Any:
-        """A new thing that has this text."""
+        """Build a new object graph from a text."""
 
     def scrap(self) -> None:
-        """Free the thing that was thawed last. It must not be used again."""
+        """Free the object graph that was thawed last. It must not be used again."""
 
 
 class PythonFreezer:
     """The freezer of an installation without a compiler."""
 
     def freeze(self, thing: Any, orderless: type[Any]) -> Any:
-        """The root, and what each object holds."""
+        """Return the frozen root, and the frozen attributes of each object that it reaches."""
         walk = _Freezing(orderless)
         return walk.text(thing), tuple(walk.objects)
 
@@ -57,7 +58,7 @@ class PythonFreezer:
         return _fill([each[0].__new__(each[0]) for each in objects], root, objects)
 
     def scrap(self) -> None:
-        """No-op: the garbage collector frees it."""
+        """No-op: the garbage collector frees thawed objects."""
 
 
 def new_freezer() -> Freezer:
@@ -87,7 +88,7 @@ class Frozen:
 
 
 class _Freezing:
-    """One walk: the objects met so far, as they are and as text."""
+    """The state of one traversal: the objects visited so far, and their frozen forms."""
 
     __slots__ = ("known", "met", "objects", "orderless")
 
@@ -98,12 +99,12 @@ class _Freezing:
         self.objects: list[Any] = []
 
     def text(self, value: Any) -> Any:
-        """One value as text."""
+        """Freeze one value."""
         how = _HOW[type(value)]
         return value if how is None else how(value, self)
 
     def texts(self, values: Iterable[Any]) -> Text:
-        """Freeze several values, without a call for those that stand for themselves."""
+        """Freeze several values, without a call for those that are stored as they are."""
         texts = [*values]
         for place, how, empty in _CHANGED[tuple(map(type, texts))]:
             texts[place] = how(value, self) if (value := texts[place]) or empty is None else empty
@@ -111,14 +112,14 @@ class _Freezing:
 
 
 def _again(texts: Text, objects: list[Any]) -> list[Any]:
-    """The values of these texts."""
+    """Thaw several frozen values."""
     values = [*texts]
     for place in _WRITTEN[tuple(map(type, values))]:
         values[place] = values[place][0](values[place], objects)
     return values
 
 
-# -- how each kind of value becomes text, and a value again
+# -- freezing and thawing each kind of value
 
 
 def _make_empty(text: Text, objects: list[Any]) -> Any:
@@ -135,7 +136,7 @@ def _make_sequence(text: Text, objects: list[Any]) -> Any:
 
 
 def _set(value: Any, walk: _Freezing) -> Text:
-    """What is in a set cannot change, and is kept as it is."""
+    """Freeze a set. Its elements are immutable, so they are stored as they are."""
     return (_make_set, type(value), tuple(sorted(value, key=repr) if len(value) > 1 else value))
 
 
@@ -165,9 +166,7 @@ def _make_mapping(text: Text, objects: list[Any]) -> Any:
 
 
 def _pairs(value: Any, walk: _Freezing) -> tuple[Text, Text]:
-    """Keys and values. Where its order does not count, the mapping itself gets the one that it will have when it is
-    made again.
-    """
+    """Freeze a mapping's keys and values. If its order does not matter, sort it in place, as it will be when thawed."""
     keys: Any = walk.texts(value)
     if len(value) > 1 and _is_orderless(next(iter(value)), walk):
         pairs = sorted(zip(map(repr, keys), keys, value.items(), strict=True), key=itemgetter(0))
@@ -190,7 +189,7 @@ def _is_orderless(key: Any, walk: _Freezing) -> bool:
 
 
 def _named_mapping(value: Any, walk: _Freezing) -> Text:
-    """A dictionary of our own, which has attributes besides."""
+    """Freeze one of kvpoll's dict subclasses, with its instance attributes."""
     return (_make_named_mapping, type(value), *_pairs(value, walk), tuple(vars(value).items()))
 
 
@@ -236,7 +235,7 @@ def _numbered(text: Text, objects: list[Any]) -> Any:
 
 
 class _Objects:
-    """How the objects of one class are frozen: a number stands for each, and what it holds is in the walk."""
+    """Freezes the instances of one class: each is replaced by a number, and its attributes are stored in the walk."""
 
     def __init__(self, kind: type[Any]) -> None:
         self.kind = kind
@@ -275,8 +274,9 @@ class _Objects:
 
 
 class _How(dict[type[Any], Callable[[Any, _Freezing], Text] | None]):
-    """How values of each type are frozen; None: they stand for themselves, as all does that comes from outside kvpoll
-    and is no container.
+    """Type -> the function that freezes its values.
+
+    None means that they are stored as they are, like every type from outside kvpoll that is not a container.
     """
 
     def __missing__(self, kind: type[Any]) -> Callable[[Any, _Freezing], Text] | None:
@@ -294,7 +294,7 @@ class _How(dict[type[Any], Callable[[Any, _Freezing], Text] | None]):
 
 
 def _is_constant(kind: type[Any]) -> bool:
-    """A frozen dataclass, or a class that says that all processes share its instances."""
+    """Whether a class is a frozen dataclass, or declares with ``SHARED`` that all processes share its instances."""
     parameters = getattr(kind, "__dataclass_params__", None)
     return bool(parameters and parameters.frozen) or bool(getattr(kind, "SHARED", False))
 
@@ -318,8 +318,9 @@ _LASTING: Final = new_freezer()
 
 
 class _Changed(dict[tuple[type[Any], ...], list[Any]]):
-    """For values of these types: the place of each that does not stand for itself, how it is frozen, and its text if it
-    holds nothing, as most containers do.
+    """Tuple of types -> (index, freezing function, frozen form when empty) of each value that needs freezing.
+
+    The empty form is precomputed because most containers are empty.
     """
 
     def __missing__(self, kinds: tuple[type[Any], ...]) -> list[Any]:
@@ -330,7 +331,7 @@ class _Changed(dict[tuple[type[Any], ...], list[Any]]):
 
 
 class _Written(dict[tuple[type[Any], ...], list[int]]):
-    """For texts of these types: the places of those that do not stand for themselves."""
+    """Tuple of the types of frozen values -> the indexes of those that need thawing."""
 
     def __missing__(self, kinds: tuple[type[Any], ...]) -> list[int]:
         self[kinds] = [place for place, kind in enumerate(kinds) if kind is tuple]
@@ -348,7 +349,7 @@ def share(kinds: Iterable[type[Any]]) -> None:
 
 
 def _fill(objects: list[Any], root: Any, texts: Iterable[Text]) -> Any:
-    """Give objects, which are there already, what they hold."""
+    """Set the attributes of already created objects from their frozen forms, and return the thawed root."""
     for thing, (_, names, held) in zip(objects, texts, strict=True):
         values = [*held]  # as ``_again``, without a call for what is empty or only refers to an object
         for place in _WRITTEN[tuple(map(type, held))]:

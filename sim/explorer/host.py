@@ -33,7 +33,7 @@ from kvpoll.statemachine.ranks.sender import Sender
 from kvpoll.statemachine.roles import Machines
 
 Lives = tuple[tuple[str, bool, int], ...]
-"""(name, up, epoch) of every process that can die; named ``SURVIVOR`` + engine, of one replaced while paused."""
+"""(name, up, epoch) of every process that can die. One that was replaced while paused is ``SURVIVOR`` + engine."""
 
 SURVIVOR: Final = "former "
 
@@ -41,7 +41,7 @@ REFUSED: Final = "refused"
 """The cell of rooms to which nothing can be written any more: (node, incarnation)."""
 
 WRITES_MAX: Final = 100
-"""Writes of one rank that can be under way at once."""
+"""The size of each rank's range of write numbers, which bounds its writes in flight."""
 
 
 OVER: Final = frozenset(poll for poll, report in REPORTS.items() if report.poll in (FAILED, SUCCESS))
@@ -52,21 +52,27 @@ Shared = TypeVar("Shared")
 
 @functools.lru_cache(maxsize=1 << 10)
 def time_of(lives: Lives) -> float:
-    """Explored time, which counts deaths."""
+    """The explorer's time in this state, which advances only when a process dies or starts."""
     return float(sum(epoch + (not up) for name, up, epoch in lives if SURVIVOR not in name))
 
 
 @functools.lru_cache(maxsize=1 << 10)
 def _tables_of(lives: Lives) -> tuple[dict[str, bool], dict[str, int], dict[str, int]]:
-    """By name: who is alive, in which epoch, and the epochs of the replaced processes that still live."""
+    """Index ``lives`` by name: whether each process is up, its epoch, and the epochs of replaced ones still alive."""
     survivors = {name.removeprefix(SURVIVOR): epoch for name, up, epoch in lives if up and SURVIVOR in name}
     return {name: up for name, up, _ in lives}, {name: epoch for name, _, epoch in lives}, survivors
 
 
 class Write(NamedTuple):
-    """A posted write. state: "posted"; "late"; "failed" (the writer knows, and bytes may still land); "over" (none
-    will); "unconfirmed" and "cut", the same two without a confirmation of its end; "orphan" (of a replaced process);
-    "dropped" (its writer has destroyed the agent and is done with it, and bytes may still land).
+    """A posted write. Its ``state`` is one of:
+
+    * "posted": in flight.
+    * "late": blocked for longer than any deadline.
+    * "failed": the writer knows of the failure, and bytes may still land.
+    * "over": failed, and no more bytes will land.
+    * "unconfirmed", "cut": like "failed" and "over", but without a confirmation of its end.
+    * "orphan": posted by a process that has since been replaced.
+    * "dropped": the writer has destroyed the agent and no longer tracks the write, and bytes may still land.
     """
 
     source: str
@@ -117,11 +123,11 @@ class Timers:
         self.running.discard((incarnation, name))
 
     def renew(self, incarnation: Incarnation, name: str) -> bool:
-        """No-op: a timer without a time may already ring as late as any renewal could make it."""
+        """No-op: a timer without a time may already fire as late as any renewal could make it."""
         return False
 
     def clock_s(self) -> float:
-        """No time passes."""
+        """Always 0: these timers have no clock."""
         return 0.0
 
     def repeat(self, interval_s: float, function: Callable[[], bool]) -> None:
@@ -136,7 +142,7 @@ class Timers:
         return 0
 
     def jump(self, offset_s: float) -> None:
-        """The wall clock was set back: a timer that compares it does not ring any more."""
+        """Cancel all timers: once the wall clock is set back, those that follow it never fire."""
         self.running.clear()
 
 
@@ -168,7 +174,7 @@ class Process:
         self.timers: list[Timers] = []
 
     def writer_of(self, write: Write) -> Writer:
-        """To whom the end of a write is reported: the holder of its aux row, or else its rank."""
+        """The object that is notified when a write ends: the holder of its aux row, or else its rank."""
         rank, key = self.body.ranks[write.source], (write.own, write.destination.node)
         holders = [each for each in rank.rows.in_use.values() if write.last and (each.own, each.target) == key]
         writer: Writer = holders[0] if holders else rank
@@ -265,7 +271,7 @@ class State:
 
 
 def _closed(worker: Worker) -> list[tuple[str, int]]:
-    """The rooms of a rank that are over, where no message about another room can come between their last ones.
+    """The ended rooms of a rank whose last messages cannot interleave with messages about another room.
 
     On prefill, no other room has anything left to report. On decode, the room holds all pages, so no other is written.
     """
@@ -282,7 +288,7 @@ def _closed(worker: Worker) -> list[tuple[str, int]]:
 
 @functools.lru_cache(maxsize=1 << 14)
 def _one_of(value: Shared) -> Shared:
-    """An equal value that other states hold too, which saves memory."""
+    """Intern a value, so that states with equal values share one object and save memory."""
     return value
 
 
@@ -495,13 +501,13 @@ class Host(Simulated):
         return number
 
     def refuse(self, node: str, own: Incarnation) -> bool:
-        """Place nothing any more that is written to a room of a rank, if the transport can."""
+        """Refuse all further writes to a room of a rank. Returns whether the transport can do that."""
         if self.topology.refuses_writes:
             self.sent.append((REFUSED, (node, own)))
         return self.topology.refuses_writes
 
     def refuse_generation(self, key: tuple[str, Incarnation]) -> None:
-        """Place nothing any more that is written through a generation."""
+        """Refuse all further writes through a generation."""
         self.sent.append((REFUSED, key))
 
     def watch_peer(self, node: str, peer: PeerInstance) -> None:

@@ -4,10 +4,10 @@ A monitor folds events into a state of its own, so it is one more local state ma
 an operation on the cell is one event. A monitor's response to an event in a given state is computed once and
 remembered, like every other local step.
 
-Explored time counts process deaths and nothing else (a death of what began before it excuses it, one of what began
-after it does not). A monitor with a time bound therefore never finds a deadline passed. What it would report if time
-went by for ever without another event is *pending*; a behaviour in which the same thing is pending for ever breaks the
-invariant (``properties.py``).
+The explorer's time advances only when a process dies or starts, so that a death excuses the obligations that began
+before it, but not later ones. A monitor with a time bound therefore never finds a deadline passed. What it would report
+if time went by for ever without another event is *pending*; a behaviour in which the same thing is pending for ever
+breaks the invariant (``properties.py``).
 """
 
 from __future__ import annotations
@@ -33,10 +33,10 @@ _OWN: Final = ("bounds", "_report", "_wake", "due")
 
 
 class Judged(Frozen):
-    """What one monitor has seen.
+    """The frozen state of one monitor.
 
-    violated: what it reported, if it has; then it looks no further. pending: (pair, node) -> what it would report if
-    nothing more happened.
+    * violated: the violation that it has reported, if any. After that it ignores all events.
+    * pending: (pair, node) -> the violation that it would report if nothing more happened.
     """
 
     __slots__ = ("pending", "violated")
@@ -78,7 +78,7 @@ class Judge:
         return monitor
 
     def _with_pending(self, judged: Judged) -> Judged:
-        """What would be reported if time passed every deadline now. Settled deadlines are dropped."""
+        """Fill in ``pending`` with what the monitor would report if every deadline passed. Drops settled deadlines."""
         found: list[Violated] = []
         trial, kept = self._monitor(judged, found), list[int]()
         deadlines, pending = list(trial._deadlines), dict[Any, Violated]()

@@ -1,15 +1,15 @@
 """Checks liveness under weak fairness, on a graph that was explored completely.
 
 The question is TLA+'s: is there a behaviour that starts in an initial state, comes to a state where the premise holds,
-never reaches the goal, and is fair? Fair means, for every fairness class: again and again a step of the class is taken,
-or again and again the class is disabled. Nothing obliges a behaviour to move at all: where every class is disabled it
-may stutter for ever, and that is how a deadlock breaks a promise.
+never reaches the goal, and is fair? Fair means that every fairness class takes a step infinitely often, or is disabled
+infinitely often. Nothing obliges a behaviour to move at all: where every class is disabled it may stutter for ever, and
+that is how a deadlock violates a liveness property.
 
 The states that such a behaviour visits for ever lie in one strongly connected component of the states that are not
 goals. Fairness only gets easier with more states and more edges, so each whole component is checked, not its parts: it
 holds a fair behaviour if every class is disabled in one of its states or has an edge that stays inside.
 
-All of it works on numpy arrays, a level or a column at a time; no loop of Python runs over states or edges.
+The algorithms work on numpy arrays, a level or a column at a time; no Python loop runs over states or edges.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ WORD_BITS: Final = 64
 
 
 class Graph(NamedTuple):
-    """Everything that was explored. Edges are real steps: a move that changes nothing is no edge."""
+    """The explored state graph, as arrays. A move that changes nothing has no edge."""
 
     states: int
     initial: Ints
@@ -42,25 +42,25 @@ class Graph(NamedTuple):
     target: Ints
     move: Ints
     fair_class: Ints
-    """For each move the class whose weak fairness it serves; -1 for a move that nothing obliges, such as a fault."""
+    """For each move, its weak-fairness class; -1 for a move that need never happen, such as a fault."""
     hasty: Ints = np.zeros(0, np.int64)
     """States of which only one step was explored, since all others stay enabled after it. They disable no class."""
     patience: Ints = np.zeros(0, np.int64)
-    """For each move its level, if moves have levels: it was not tried in a state that has a move of a lower one."""
+    """For each move, its level (``search.PATIENCE``), if any. It was not tried where a lower-level move is enabled."""
     hurries: Flags = np.zeros(0, np.bool_)
-    """For each move, whether those of higher levels wait for it."""
+    """For each move, whether moves of higher levels wait for it."""
 
 
 class Lasso(NamedTuple):
-    """A behaviour that breaks a promise: ``prefix`` once, then ``cycle`` for ever.
+    """A behaviour that violates a liveness property: ``prefix`` once, then ``cycle`` for ever.
 
-    An empty cycle stutters: the last state of the prefix has no move left that anything obliges.
+    An empty cycle means stuttering: fairness requires no move in the last state of the prefix.
     """
 
     prefix: list[Step]
     cycle: list[Step]
     start: int
-    """The initial state. An empty prefix could not say which one it is."""
+    """The initial state, stored separately because the prefix may be empty."""
     since: int
     """Steps of the prefix before the premise holds; from there on the goal is never reached."""
 
@@ -71,14 +71,14 @@ class Lasso(NamedTuple):
 
 
 class Tree(NamedTuple):
-    """Shortest ways to states. ``depth`` is -1 where there is none; ``edge`` is the last edge, -1 at a root."""
+    """Shortest paths to states. ``depth`` is -1 for an unreachable state; ``edge`` is the last edge, -1 at a root."""
 
     depth: Ints
     edge: Ints
 
 
 class Region(NamedTuple):
-    """The states where a behaviour that breaks the promise can be, with the edges it may take, and its components."""
+    """The subgraph that a violating behaviour can stay in: its states, edges and strongly connected components."""
 
     members: Ints
     bounds: Ints
@@ -91,7 +91,7 @@ class Region(NamedTuple):
 
 
 class FairGraph:
-    """A graph made ready for many properties: edges sorted, enabled classes and shortest ways from the start known."""
+    """A graph prepared for checking many properties: sorted edges, enabled classes, and shortest paths."""
 
     def __init__(self, graph: Graph) -> None:
         source, target, move = (np.asarray(column) for column in (graph.source, graph.target, graph.move))
@@ -117,7 +117,7 @@ class FairGraph:
 
     @cached_property
     def from_start(self) -> Tree:
-        """Shortest ways from the initial states, through everything that was explored."""
+        """Shortest paths from the initial states, over the whole graph."""
         roots = np.unique(self.graph.initial)
         everywhere = np.ones(self.graph.states, np.bool_)
         return self._tree(roots, np.zeros(len(roots), np.int64), everywhere, self._moves_of(None))
@@ -125,9 +125,9 @@ class FairGraph:
     def leads_to(self, premise: Flags, goal: Flags, allowed: Flags | None = None) -> Lasso | None:
         """The shortest found fair behaviour in which the premise once holds and the goal is not reached then or later.
 
-        ``allowed`` says which moves the behaviour may still take once the premise holds. A class that has a move which
-        is not allowed obliges nothing, not even its other moves: otherwise forbidding deadlines would make all waiting
-        unfair.
+        ``allowed`` flags the moves that the behaviour may still take once the premise holds. A class that has a move
+        which is not allowed is exempt from fairness, with all its moves: otherwise forbidding deadlines would make all
+        waiting unfair.
         """
         lasso = self._lasso_within(premise, ~np.asarray(goal), allowed)
         if lasso is None or not lasso.cycle or not self.graph.patience.any():
@@ -145,10 +145,11 @@ class FairGraph:
         return levels
 
     def _up_to(self, level: int) -> FairGraph:
-        """The same graph, for cycles whose most patient state has this level.
+        """A copy of the graph for finding cycles whose states have at most this level.
 
-        A timer that waits for a step is still running, so a class is not disabled where it was not tried. Otherwise one
-        rank that retries for ever would be excuse enough for all other timers. Higher levels never get their turn.
+        A timer that waits for a step is still running, so a class does not count as disabled where it was not tried.
+        Otherwise one rank that retries for ever would excuse all other timers from firing. Classes of higher levels
+        never run, and count as disabled.
         """
         graph, other = self.graph, copy.copy(self)
         other.enabled = self.enabled.copy()
@@ -163,7 +164,7 @@ class FairGraph:
     def _lasso_within(
         self, premise: Flags, outside: Flags, allowed: Flags | None, level: int | None = None
     ) -> Lasso | None:
-        """outside: the states that are no goal. level: the highest that the states of the cycle may have."""
+        """Find a fair lasso that avoids the goal. outside: the non-goal states. level: the cycle's highest level."""
         moves = self._moves_of(allowed)
         opened = np.flatnonzero((self.from_start.depth >= 0) & premise & outside)
         tree = self._tree(opened, self.from_start.depth[opened], outside, moves)
@@ -184,21 +185,21 @@ class FairGraph:
         return np.ones(len(self.graph.fair_class), np.bool_) if allowed is None else np.asarray(allowed)
 
     def _obliged(self, allowed: Flags | None) -> Flags:
-        """Which classes oblige. The place after the last stands for -1, the moves without a class."""
+        """For each class, whether fairness applies to it. The extra last entry is for -1, the moves without a class."""
         obliged = np.ones(self.classes + 1, np.bool_)
         obliged[self.graph.fair_class[~self._moves_of(allowed)]] = False
         obliged[-1] = False
         return obliged
 
     def edges_of(self, states: Ints) -> tuple[Ints, Ints]:
-        """All edges out of these states, in their order, and where those of each begin (and the last end)."""
+        """The outgoing edges of these states, in order, and the offsets that delimit each state's edges."""
         first = self.bounds[states]
         count = self.bounds[states + 1] - first
         bounds = np.concatenate([[0], np.cumsum(count)])
         return np.arange(bounds[-1]) + np.repeat(first - bounds[:-1], count), bounds
 
     def _tree(self, roots: Ints, ready: Ints, inside: Flags, moves: Flags) -> Tree:
-        """Shortest ways from roots that may be used only from a certain depth on, inside these states.
+        """Shortest paths within the states ``inside``, from roots that each join at their depth in ``ready``.
 
         A premise state joins at its distance from the start, so the depths found are lengths of whole prefixes.
         """
@@ -221,7 +222,7 @@ class FairGraph:
         return tree
 
     def _region(self, is_member: Flags, moves: Flags) -> Region:
-        """A part of the graph; its edges to the outside are the ones that end in a goal."""
+        """The subgraph of the member states and allowed moves. Edges that leave it, such as to a goal, are dropped."""
         members = np.flatnonzero(is_member)
         place = np.full(self.graph.states, -1, np.int32)
         place[members] = np.arange(len(members), dtype=np.int32)
@@ -233,7 +234,7 @@ class FairGraph:
         return Region(members, bounds, edges, targets, _components(bounds, targets))
 
     def _fair_components(self, region: Region, obliged: Flags) -> Flags:
-        """For each component whether every class that obliges is disabled somewhere in it or has an edge inside."""
+        """For each component, whether every obliged class is disabled in one of its states or has an edge inside it."""
         if not region.members.size:
             return np.zeros(0, np.bool_)
         stays = region.labels[region.targets] == np.repeat(region.labels, np.diff(region.bounds))
@@ -249,7 +250,7 @@ class FairGraph:
         return fair
 
     def _lasso(self, knot: int, tree: Tree, cycle: list[int]) -> Lasso:
-        """The shortest way to the knot, over the state where the premise holds, and the cycle there."""
+        """Build the lasso: the shortest path to ``knot`` through the state where the premise holds, then the cycle."""
         after = self.way_back(knot, tree.edge)
         opened = int(self.graph.source[after[0]]) if after else knot
         before = self.way_back(opened, self.from_start.edge)
@@ -257,7 +258,7 @@ class FairGraph:
         return Lasso(prefix, self.steps(cycle), prefix[0][0] if prefix else knot, len(before))
 
     def way_back(self, state: int, last: Ints) -> list[int]:
-        """The edges that lead from a root to a state, by the last edge to each."""
+        """The edges from a root to ``state``. last: for each state, the edge by which it was reached."""
         way: list[int] = []
         while (edge := int(last[state])) >= 0:
             way.append(edge)
@@ -271,7 +272,10 @@ class FairGraph:
 
 
 class _Loop:
-    """A short fair cycle through one component: each time to the nearest place that settles a class, then home."""
+    """Builds a short fair cycle in one component.
+
+    It goes to the nearest edge that takes or disables a pending class until none is left, and then back to its start.
+    """
 
     def __init__(self, ready: FairGraph, inside: Flags, moves: Flags) -> None:
         self.ready = ready
@@ -279,7 +283,7 @@ class _Loop:
         self.moves = moves
 
     def around(self, knot: int, obliged: Flags) -> list[int]:
-        """The edges of the cycle; none if at the knot itself every class that obliges is disabled."""
+        """The edges of the cycle; none if every obliged class is disabled at ``knot`` itself."""
         graph = self.ready.graph
         pending = obliged.copy()
         pending[:-1] &= ~self._disabled(knot)
@@ -312,7 +316,7 @@ class _Loop:
         return settles
 
     def _nearest(self, start: int, wanted: Callable[[Ints], Flags]) -> list[int]:
-        """The shortest way inside the component that ends with a wanted edge."""
+        """The shortest path inside the component that ends with a wanted edge."""
         graph = self.ready.graph
         last = np.full(graph.states, -1, np.int64)
         seen = np.zeros(graph.states, np.bool_)
@@ -331,15 +335,15 @@ class _Loop:
 
 
 def _claim(last: Ints, edges: Ints, target: Ints) -> Ints:
-    """Note for each target one of the edges that lead to it. The targets, each once."""
+    """Record in ``last`` one incoming edge for each target, and return the distinct targets."""
     last[target] = edges
     return np.asarray(target[last[target] == edges])
 
 
 def _components(bounds: Ints, targets: Ints) -> Ints:
-    """Numbers of the strongly connected components. The targets are given row by row.
+    """The strongly connected component of each state, for a graph in CSR form.
 
-    Two moves with the same effect must count once: on a matrix that names a place twice, scipy 1.17 never returns.
+    Two moves with the same effect must count once: on a matrix with duplicate entries, scipy 1.17 never returns.
     """
     rows = len(bounds) - 1
     matrix = csr_matrix((np.ones(len(targets)), targets, bounds), shape=(rows, rows), copy=True)
@@ -359,7 +363,7 @@ def _classes_by_row(move: Ints, bounds: Ints, bits: Words) -> Words:
 
 
 def _words(classes: Flags) -> Words:
-    """A set of classes, given by a flag for each and one for 'no class' at the end, as bits."""
+    """Pack one flag per class into 64-bit words. The last flag, for "no class", is ignored."""
     words = np.zeros((len(classes) - 1) // WORD_BITS + 1, np.uint64)
     for number in np.flatnonzero(classes[:-1]).tolist():
         words[number // WORD_BITS] |= np.uint64(1 << (number % WORD_BITS))

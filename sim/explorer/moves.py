@@ -2,7 +2,7 @@
 
 There is one cell for each process, one for each ordered channel between two of them, one for which processes are up,
 and one for the remaining faults. Each move applies one event to one process (``acts.py``). *Patient* moves wait until
-nothing else can happen: deadlines, retries, and stalled writes.
+nothing else can happen: deadlines, retries, and expiries.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from kvpoll.statemachine.ranks.host import engine_of
 from kvpoll.statemachine.ranks.router import Router
 
 HEAL: Final = "the faults are over"
-"""The move after which no fault comes, everything is up again, and the probes are sent."""
+"""The name of the move that ends the fault phase. All processes are then up, and the probes are sent."""
 
 STOPPING: Final = ("rank_crash", "quick_restart", "drain")
 """Faults after which an engine is down."""
@@ -57,7 +57,7 @@ def _at_once(outcome: Outcome) -> Outcome:
 
 
 class Cluster:
-    """The system of one cluster under one profile. ``faults``: how many of each kind, and "total" of all."""
+    """Builds the ``System`` of one cluster under one profile. faults: the fault budget by kind, and its "total"."""
 
     HOST: ClassVar[type[Host]] = Host
     CLOCKS: ClassVar[Lives] = ()
@@ -122,7 +122,7 @@ class Cluster:
         return [f"{left} > {right}" for left, right in (*with_router, *self.links())]
 
     def make_engine(self, engine: str, place: Place) -> Engine:
-        """The ranks of an engine that stand at this place."""
+        """Create the process that runs the engine's ranks at ``place``."""
         return (PrefillEngine if engine[0] == "P" else DecodeEngine)(self.host, int(engine[1:]), place)
 
     def _boot(self) -> tuple[dict[str, State], tuple[Any, ...], Lives]:
@@ -155,8 +155,10 @@ class Cluster:
     def add(
         self, name: str, kind: str, node: str, act: Act, *others: str, waits: str = "", optional: bool = False
     ) -> None:
-        """A move of one process; ``kind`` is "step", "deadline", or the fault that it costs. It needs a message on the
-        channel that is its last cell, or something that the process ``waits`` for (an attribute of its state).
+        """Add a move of one process. kind: one of ``system.OWED``, or the fault kind that it spends.
+
+        A move that is no fault is tried only if its last cell, when that is a channel, holds a message; or else if the
+        ``State`` attribute named by ``waits`` is not empty.
         """
         scope = (node, LIVES, *others)
         if kind in OWED:
@@ -184,7 +186,7 @@ class Cluster:
         return with_injected_aborts(step) if "causes" in self.reductions else step
 
     def outcome(self, step: Step, label: str, *others: Any) -> Outcome:
-        """What becomes of the cells after one step of a process."""
+        """Convert a process's step to an ``Outcome``. others: the new values of the remaining cells in the scope."""
         step, then = settle(self.host, step, self.reductions)
         label = " + ".join([label, *then]) if then else label
         return tuple.__new__(Outcome, ((step.state, step.lives, *others), label, step.sent, step.events, step.marks))
@@ -219,7 +221,7 @@ class Cluster:
             self.add(f"R hears {part}", "step", "R", partial(self._hear_leg, part), f"{part} > R")
 
     def next_asks(self, router: State) -> list[Ask]:
-        """The request that comes next, if one does."""
+        """The next request to dispatch, as a list of at most one."""
         return self.asks[router.admitted : router.admitted + 1]
 
     def _dispatch(self, router: State, lives: Lives, left: budget.Budget) -> Iterator[Outcome]:

@@ -1,4 +1,4 @@
-"""The Python side of ``_search.c``, which computes successors from tables of its own and asks here for what they lack.
+"""The Python side of ``_search.c``, which computes successors from its own tables and calls back here on a miss.
 
 Without a compiler the breadth-first search uses the numpy tables of ``tables.py``, and there is no depth-first search.
 """
@@ -29,7 +29,10 @@ _CHANGE: Final = (0, 0)
 
 
 class Model(ABC):
-    """What the C code asks about a system. levels: the groups of moves, by patience. tables: what it has learned."""
+    """The callbacks by which the C code queries a system.
+
+    levels: the groups of moves, by patience. tables: the C code's cache of the answers.
+    """
 
     def __init__(self, levels: Sequence[Sequence[Group]], effects: Sequence[Effects], orders: Orders) -> None:
         self.groups = [group for level in levels for group in level]
@@ -45,13 +48,16 @@ class Model(ABC):
         self.tables = compiled.tables(np.array(layout, np.int32).tobytes(), len(effects), self._budget)
 
     def passes(self, number: int, value: int) -> bool:
-        """Has a group what it needs in this value? After the last group: is this budget spent?"""
+        """Whether a cell value meets the precondition of group ``number``.
+
+        For the number after the last group: whether this value of the fault budget is spent.
+        """
         if number == len(self.groups):
             return budget.is_spent(self.cells[self._budget].values[value])
         return self.groups[number].is_possible(value)
 
     def outcomes(self, number: int, combination: tuple[int, ...]) -> list[int]:
-        """What the moves of a group lead to: how many outcomes, and then each as ``_search.c`` reads it."""
+        """The outcomes of a group's moves for these cell values: their count, then each in ``_search.c``'s layout."""
         group, cells, numbers = self.groups[number], self.cells, [0]
         values = [cells[cell].values[part] for cell, part in zip(group.scope, combination, strict=True)]
         for move_number, move in group.moves:
@@ -74,7 +80,7 @@ class Model(ABC):
 
     @abstractmethod
     def applied(self, cell: int, value: int, operation: int) -> int:
-        """The number of a value after an operation. Its complement stops a depth-first search."""
+        """The number of a cell's value after an operation. Returning ``~number`` stops a depth-first search."""
 
 
 def _flags_of(move: Move) -> int:

@@ -1,10 +1,10 @@
-"""Shows that nothing breaks, by a depth-first search in C (``_search.c``).
+"""Proves that no invariant is violated, by a depth-first search in C (``_search.c``).
 
 It visits the same states as the breadth-first search, many times faster, and keeps eight bytes of each. It ends at the
 first violation, and its path there is long; ``explore.py`` then lets the breadth-first search find the shortest.
 
-Liveness needs no complete graph. A behaviour that breaks a promise stays for ever in a cycle, or in a state in which no
-step is possible. Only these states, the *core*, are kept with their edges and checked by ``properties.py``.
+Liveness needs no complete graph. A behaviour that violates a liveness property stays for ever in a cycle, or in a state
+in which no step is possible. Only these states, the *core*, are kept with their edges and checked by ``properties.py``.
 """
 
 from __future__ import annotations
@@ -43,10 +43,11 @@ class Pass(NamedTuple):
 
 
 class Proof(native.Model):
-    """One depth-first search of the system of a ``Search``, which only numbers values and operations for it.
+    """One depth-first search of a ``Search``'s system. The ``Search`` only numbers values and operations for it.
 
-    reached: how far it came; its depth is that of the longest path that it followed. stopped: as in ``Search``, or
-    FOUND. found: what breaks, with a path that is not the shortest.
+    * reached: the final progress; its depth is that of the longest path followed.
+    * stopped: as in ``Search``, or FOUND.
+    * found: the violations, with paths that need not be the shortest.
     """
 
     def __init__(self, search: Search, progress: Callable[[Progress, Search], None], max_states: float) -> None:
@@ -61,7 +62,7 @@ class Proof(native.Model):
 
     @collecting_rarely()
     def run(self, only: tuple[str, ...] | None = None) -> None:
-        """Search, and check idle nodes and promises. only: the invariants to check; None is all."""
+        """Search, then check idle nodes and liveness. only: the invariants to check; None is all."""
         done = self._pass()
         self.stopped = self.stopped or done.ended
         self.reached = Progress(done.states, done.edges, done.depth, 0, 0.0, done.held)
@@ -74,11 +75,13 @@ class Proof(native.Model):
             self._check_core(done, only)
 
     def _pass(self, wanted: int = 1) -> Pass:
-        """wanted: the hash of a state at which to stop; no hash is odd."""
+        """Run the C search once. wanted: the hash of a state at which to stop; the default matches none,
+        as it is odd.
+        """
         search = self.search
         return Pass(*native.compiled.search(self.tables, self, search.keep_graph, search.memory_bytes, wanted))
 
-    # -- what the C code asks
+    # -- callbacks of the C code
 
     def witness(self, move: int, outcome: Outcome) -> int:
         return self._witnesses.setdefault((outcome.marks, tuple(map(type, outcome.events))), len(self._witnesses))
@@ -108,7 +111,7 @@ class Proof(native.Model):
         self.found = search.broken_when_idle(rows, np.flatnonzero(flags & np.uint64(native.OWED) == 0), path_to)
         if search.keep_graph and len(rows):
             source, target, move = np.frombuffer(done.links, np.int32).reshape(-1, 3).T
-            target = np.where(target < 0, len(rows), target)  # one more state stands for all others
+            target = np.where(target < 0, len(rows), target)  # one extra state for all outside the core
             hasty = np.flatnonzero(flags & np.uint64(native.HASTY))
             graph = with_moves(search, len(rows) + 1, np.arange(len(rows)), (source, target, move), hasty)
             self.found = broken_in(search, graph, rows, only, path_to) | self.found

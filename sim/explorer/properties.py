@@ -1,9 +1,9 @@
 """Checks the invariants that have a time bound, without a clock.
 
-What is pending for a timed monitor (``judges.py``) is what it would report if time went by and nothing else happened.
-Where the same thing is pending in every state of some fair behaviour from some point on, no bound saves it: the
-invariant is broken, and the behaviour is the counterexample. How much of the protocol a behaviour may leave out is what
-the bound says: within seconds (L2, S6) no deadline may be waited for, so there they are taken away.
+A violation is *pending* for a timed monitor (``judges.py``) if the monitor would report it when time passed and nothing
+else happened. If the same violation stays pending for ever in some fair behaviour, no bound can be met: the invariant
+is violated, and that behaviour is the counterexample. Invariants with a bound of seconds (``PROMPT``) must not depend
+on a timeout, so they are checked without the deadline moves.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ from kvpoll.sim.explorer.search import PATIENCE, Broken, Search, Taken
 from kvpoll.sim.explorer.system import Move
 
 PROMPT: Final = ("L2", "S6", "L9")
-"""Bounds of seconds: they must hold without any deadline passing, and without another fault."""
+"""The invariants with a bound of seconds. They must hold without any deadline passing, and without another fault."""
 
 STALL: Final = "L9"
-"""Its bound is longer than the pause between two lookups, so those are repeated."""
+"""The invariant in ``PROMPT`` whose bound exceeds the pause between two lookups, so retries are allowed for it."""
 
 RECOVER: Final = "L4"
 
@@ -45,7 +45,10 @@ def broken_promises(search: Search, only: tuple[str, ...] | None = None) -> dict
 def broken_in(
     search: Search, graph: Graph, rows: Any, only: tuple[str, ...] | None, path_to: Callable[[int], list[Taken]]
 ) -> dict[str, Broken]:
-    """The same for a part of the graph. States after the last row owe nothing. path_to: leads to an initial one."""
+    """Like ``broken_promises``, for a subgraph.
+
+    States beyond the last row have no open obligation. path_to: returns the path to an initial state of the subgraph.
+    """
     fair = FairGraph(graph)
     found: dict[str, Broken] = {}
     for promise in (*_pending(search, rows), *_recovery(search, rows), *_holdings(search, rows)):

@@ -44,7 +44,7 @@ def check_pull(scenario: Scenario, profile: Profile) -> None:
 
 
 class PullCluster(Cluster):
-    """The system of holders and readers."""
+    """A cluster under the pull protocol: prefill holds the pages, and decode reads them."""
 
     HOST = PullHost
     CLOCKS = ((CLOCK, True, 0),)
@@ -83,7 +83,7 @@ class PullCluster(Cluster):
     # -- time
 
     def _wake(self, state: State, lives: Lives) -> Iterator[Outcome]:
-        """Timers fire in order; those of the same second in any."""
+        """Fire a timer that is due. Timers fire earliest first, and those of the same second in any order."""
         timers = self.timers(state)
         for place, (due_s, name) in enumerate(timers):
             if due_s == timers[0][0] <= time_of(lives) and (due_s, name) not in timers[:place]:
@@ -101,7 +101,7 @@ class PullCluster(Cluster):
     # -- reads
 
     def _reads(self, holder: str, which: str, state: State, lives: Lives) -> Iterator[tuple[int, str, bool]]:
-        """The reads from a holder that are in this state: their number and name, and whether the holder lives."""
+        """The reads from a holder that are in this state: their number and name, and whether the holder is up."""
         for number, read in state.writes:
             if read.state == which and self.host.process_of[read.source] == holder:
                 yield number, write_name(read), (engine_of(holder), True, read.own.epoch) in lives

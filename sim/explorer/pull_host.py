@@ -1,6 +1,6 @@
 """The explorer's host for the pull protocol. A lease is safe only because of time, so this host has a clock.
 
-The clock counts whole seconds, as one more entry of the lives. A delay of a second or more is a timer. A shorter one
+The clock counts whole seconds, as one more entry of ``Lives``. A delay of a second or more is a timer. A shorter one
 takes no time, and ends in any order with everything else.
 """
 
@@ -22,7 +22,7 @@ from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.ranks.host import Destination, Writer
 
 CLOCK: Final = "clock"
-"""The entry of the lives whose epoch is the seconds that have passed."""
+"""The name of the entry of ``Lives`` whose epoch holds the elapsed seconds."""
 
 
 class PullProcess(Process):
@@ -99,13 +99,13 @@ def wake(process: PullProcess, place: int) -> None:
 
 
 def fail_read(process: PullProcess, number: int) -> None:
-    """A read fails; it is over later."""
+    """Report a read as failed. A later move settles it."""
     read = process.writes[number] = process.writes[number]._replace(state="over")
     process.reads[number][0].write_ended(read.own, "failed")
 
 
 def end_read(process: PullProcess, number: int, copied: Copied | None) -> None:
-    """A read completes with what it has copied. With None, one that had failed is over."""
+    """Complete a read with the data that it copied or, if ``copied`` is None, settle a failed one."""
     read, host = process.writes[number], process.body.host
     target, reader = read.destination, process.reads[number][0]
     drop_read(process, number)
@@ -119,5 +119,5 @@ def end_read(process: PullProcess, number: int, copied: Copied | None) -> None:
 
 
 def drop_read(process: PullProcess, number: int) -> None:
-    """A read is gone. If its holder has died, the reader learns that at its next heartbeat."""
+    """Remove a read without reporting it. If its holder has died, the reader learns that at its next heartbeat."""
     del process.writes[number], process.reads[number]

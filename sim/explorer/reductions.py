@@ -1,7 +1,7 @@
 """Reductions: steps and state that the search leaves out because no invariant can observe the difference.
 
-Each has a name, by which it can be switched off, and an argument in its docstring. ``tests/quality/test_explore.py``
-compares the verdicts with and without them.
+Each has a name, by which it can be switched off, and a docstring that argues why it is sound.
+``tests/quality/test_explore.py`` compares the verdicts with and without them.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from kvpoll.statemachine.roles import Peer, Registration
 REGISTERED: Final = Registration("Registered", 1)
 
 TURN: Final = " begin_turn"
-"""How the continuation of a scheduler's loop is named."""
+"""The suffix of the name of a pending call that begins a scheduler's turn."""
 
 OF_PROOFS: Final = frozenset({"causes", "receipts", "relays", "contents", "unneeded"})
 """The reductions that only the depth-first search uses, so that counterexamples are found without them."""
@@ -50,9 +50,11 @@ INTERCHANGEABLE: Final = frozenset(
     {"prefill_abort", "decode_abort", "abort_storm", "stage_abort", "client_left", "allocation_failed"}
     | {f"{timer}_timeout" for timer in ("bootstrap", "admission", "waiting", "transfer")}
 )
-"""causes: ranks, schedulers and invariants pass these causes on, and after a fault they treat all of them alike. So
-where a scenario has one fault, every fault that ends a request with one of them uses INJECTED instead, and what follows
-is explored once. Any other failure keeps its cause.
+"""The failure causes that the reduction ``causes`` merges.
+
+Ranks, schedulers and invariants pass these causes on, and after a fault they treat all of them alike. So where a
+scenario has one fault, every fault that ends a request with one of them uses INJECTED instead, and what follows is
+explored once. Any other failure keeps its cause.
 """
 
 KEEP_LINKS: Final = frozenset({
@@ -71,7 +73,7 @@ def reuses_rooms(asks: Sequence[Ask], faults: Mapping[str, int]) -> bool:
 def applicable(
     wanted: frozenset[str], profile: Profile, asks: Sequence[Ask], faults: Mapping[str, int]
 ) -> frozenset[str]:
-    """Those of these reductions whose argument holds for a scenario."""
+    """The reductions in ``wanted`` that are sound for this scenario and profile."""
     if reuses_rooms(asks, faults):
         wanted -= {"unheeded", "contents", "receipts", "relays", "unneeded"}
     if dict(budget.budget(faults))["total"] != 1:
@@ -134,7 +136,7 @@ def settle(host: Host, step: Step, reductions: frozenset[str]) -> tuple[Step, li
 
 
 def retire(process: Process) -> None:
-    """retired: of a room that is over and cleared its rank keeps what some later step can read."""
+    """The reduction ``retired``: of an ended and cleared room, a rank keeps only what a later step can read."""
     for worker in getattr(process.body, "workers", {}).values():
         rooms, machine = worker.rank.rooms, worker.rank.machine
         for number, room in rooms.items():
@@ -143,8 +145,8 @@ def retire(process: Process) -> None:
 
 
 def forget_counts(process: Process) -> None:
-    """counts: a prefill rank that is registered forgets how many attempts that took, since it begins a new series the
-    next time. It also forgets the probes that its server has missed, since it acts only on an answer.
+    """The reduction ``counts``: a prefill rank that is registered forgets how many attempts that took, since it begins
+    a new series the next time. It also forgets the probes that its server has missed, since it acts only on an answer.
     """
     for worker in getattr(process.body, "workers", {}).values():
         if isinstance(worker.rank, Sender) and worker.rank.registrar.state == "Registered":
@@ -157,8 +159,10 @@ def forget_counts(process: Process) -> None:
 
 
 def forget_contents(process: Process) -> None:
-    """contents: a page or aux row that holds bytes of a request without pages here counts as empty. To any other
-    request both are wrong data (S5). Only where each request has a room of its own, so that none is taken for it.
+    """The reduction ``contents``: data of a request that holds no pages on this rank is erased from pages and aux rows.
+
+    To any other request, stale and empty memory are equally wrong data (S5). This needs a distinct room for each
+    request, so that the stale data cannot be mistaken for another request's.
     """
     for worker in getattr(process.body, "workers", {}).values():
         memory = worker.kv
@@ -176,8 +180,9 @@ def forget_contents(process: Process) -> None:
 
 
 def forget_unneeded(requests: int, process: Process) -> None:
-    """unneeded: a decode rank that has found prefill for all requests of the scenario forgets its cached routes. Once
-    none of them waits for pages either, the order of its free lists does not matter. No request comes twice.
+    """The reduction ``unneeded``: a decode rank that has found prefill for all requests of the scenario forgets its
+    cached routes. Once none of them waits for pages either, the order of its free lists does not matter. No request
+    comes twice.
     """
     for worker in getattr(process.body, "workers", {}).values():
         rank = worker.rank
@@ -191,7 +196,7 @@ def forget_unneeded(requests: int, process: Process) -> None:
 
 
 def tidying(reductions: frozenset[str], requests: int) -> list[Callable[[Process], None]]:
-    """Those of these reductions that change a process before it is frozen."""
+    """The functions of the given reductions that simplify a process before it is frozen."""
     known: dict[str, Callable[[Process], None]] = {
         "retired": retire,
         "counts": forget_counts,
@@ -202,19 +207,21 @@ def tidying(reductions: frozenset[str], requests: int) -> list[Callable[[Process
 
 
 def is_receipt(before: State, outcome: Outcome, node: str, room: int) -> bool:
-    """receipts: a rank receives a message about a room that is over before anything else, if it only takes note of it.
+    """The reduction ``receipts``: a message about an ended room is delivered first if the rank only records it.
 
-    Prefill may answer too. It would do the same later, the answer can still wait on its channel, and it overtakes
-    nothing (``State.closed``). Decode notes acknowledgements, of which only the last one has an effect. Likewise the
-    router at once receives a response to a request that it has answered.
+    Prefill may also answer it: it would do the same later, the answer can still wait on its channel, and it overtakes
+    nothing (``State.closed``). Decode records acknowledgements, of which only the last one has an effect. Likewise, the
+    router at once receives a response to a request that it has already answered.
     """
     is_quiet = not outcome.events and not outcome.marks and _awaited(before) == _awaited(outcome.after[0])
     return is_quiet and (node, room) in before.closed and all(" > D" in cell for cell, _ in outcome.effects)
 
 
 def is_relayed(before: State, outcome: Outcome) -> bool:
-    """relays: a pipeline stage passes on at once what leaves it as it is: the abort of a request that it has dropped.
-    The later stages have dropped it too by then (S7), so its place among the other steps makes no difference.
+    """The reduction ``relays``: a pipeline stage at once forwards a message that does not change its own state.
+
+    That is the abort of a request that it has dropped. The later stages have dropped it too by then (S7), so its
+    position among the other steps makes no difference.
     """
     is_quiet = outcome.after[0] is before and not outcome.events and not outcome.marks
     return is_quiet and all(message[0] in TAKEN_BY_TURNS for _, message in outcome.effects)
@@ -224,8 +231,8 @@ _awaited: Final = attrgetter("soon", "later", "again", "last", "timers", "calls"
 
 
 def _silent(host: Host, state: State, lives: Lives) -> tuple[State, str] | None:
-    """silent: a process at once runs a pending call that sends and requests nothing, such as a turn without work. Every
-    change that a turn would see requests another turn, so one that is taken early misses nothing.
+    """The reduction ``silent``: a process at once runs a pending call that sends and requests nothing, such as a turn
+    without work. Every change that a turn would see requests another turn, so one that is taken early misses nothing.
     """
     for place in range(len(state.soon)):
         found = host.step(state, lives, acts.go_on, place, "soon")
@@ -235,8 +242,10 @@ def _silent(host: Host, state: State, lives: Lives) -> tuple[State, str] | None:
 
 
 def _round(host: Host, state: State, lives: Lives) -> State:
-    """rounds: the same for ranks of a group. When all of them owe a turn, and all that comes of it is that they met in
-    their collectives, the round is over at once. Nobody may be left waiting in a collective.
+    """The reduction ``rounds``, which is ``silent`` for the ranks of a group.
+
+    If all of them have a turn pending, and those turns only enter collectives, the whole round runs at once. No rank
+    may be left waiting in a collective.
     """
     turns = [place for place, name in enumerate(state.soon) if name.endswith(TURN)]
     if len(turns) < 2:

@@ -31,13 +31,13 @@ BLOCK: Final = 1 << 15
 """States expanded at a time: large enough for numpy, small enough for the processor's cache."""
 
 PATIENCE: Final = {"retry": 1, "deadline": 2, "memory": 3}
-"""Kinds of moves that wait until no other is owed: first retries, then deadlines, and the end of a memory at last."""
+"""Move kind -> its level. A move waits while a fair one of a lower level is enabled: retries, deadlines, expiries."""
 
 GROUP_BITS: Final = 16
-"""How a step is remembered: the number of the outcome in its group, then the number of the group."""
+"""A step is stored as one integer: its outcome's number, and in this many low bits its group's number."""
 
 SURVEY: Final = Move("survey", "step", (), lambda: ())
-"""The last step of a path to a state that a look at an idle node found broken; nothing moves."""
+"""A move that changes nothing. It ends the path to a violation that was found by inspecting an idle node."""
 
 _ANY_SURVEY: Final = Surveyed(0.0, "", (), (), 0)
 
@@ -79,14 +79,14 @@ class Broken:
 
 
 class Witnessed:
-    """What some behaviour has shown: marks, and the types of events."""
+    """The marks and event types that occurred in some explored behaviour."""
 
     def __init__(self) -> None:
         self.marks: set[str] = set()
         self.kinds: set[type[Any]] = set()
 
     def add(self, marks: Iterable[str], kinds: Iterable[type[Any]]) -> None:
-        """Note those of one outcome."""
+        """Record the marks and event types of one outcome."""
         self.marks.update(marks)
         self.kinds.update(kinds)
 
@@ -101,15 +101,15 @@ class _Batch(NamedTuple):
     hashes: Hashes
 
     def only(self, wanted: npt.NDArray[np.bool_]) -> _Batch | None:
-        """Those that are wanted; None when none is."""
+        """The successors that the mask selects, or None if it selects none."""
         kept = (self.parent[wanted], self.outcome[wanted], self.rows[wanted], self.hashes[wanted])
         return _Batch(self.group, *kept) if wanted.any() else None
 
 
 class Search:
-    """One exploration. ``run`` may be called again after it was stopped: it goes on where it was.
+    """One breadth-first search. After it has stopped, another call of ``run`` resumes it.
 
-    found: what was broken in some state, by invariant. stopped: why the last run did not come to the end.
+    found: invariant id -> its violation. stopped: why the last ``run`` ended early, or "".
     """
 
     def __init__(
@@ -201,7 +201,7 @@ class Search:
         self.seconds = time.monotonic() - began
 
     def witnessed(self) -> Witnessed:
-        """What the explored behaviours have shown."""
+        """The marks and event types of all explored steps."""
         seen = Witnessed()
         for group in self.learned:
             for number in np.flatnonzero(group.used).tolist():
@@ -213,7 +213,7 @@ class Search:
         return Progress(self.visited.count, self.edge_count, self.depth, left, seconds, self.bytes())
 
     def bytes(self) -> int:
-        """Memory that it holds."""
+        """The memory that the search holds, in bytes."""
         kept = sum(array.nbytes for column in (self.parents, self.taken, self.rows) for array in column)
         edges = sum(array.nbytes for edge in self.edges for array in edge)
         frontier = self._frontier.nbytes + self._hashes.nbytes
@@ -238,7 +238,7 @@ class Search:
             self._turn_over()
 
     def _turn_over(self) -> None:
-        """The level is done: what was new in it is the next frontier."""
+        """Finish a level: its new states become the next frontier."""
         self._frontier = np.concatenate(self._next_rows)
         self._hashes = np.concatenate(self._next_hashes)
         self._first_number = self.visited.count - len(self._frontier)
@@ -247,7 +247,7 @@ class Search:
         self._close()
 
     def _expand(self, first: int) -> tuple[Rows, list[_Batch], Ints]:
-        """One block, its successors, and the rows in which nothing is owed any more."""
+        """Expand one block. Returns the block, its successors, and the rows in which no fair move is enabled."""
         block, hashes = self._frontier[first : first + BLOCK], self._hashes[first : first + BLOCK]
         if self._expander:
             return self._expand_natively(block, first)
@@ -267,7 +267,7 @@ class Search:
         return block, batches, left[~owes[left]]
 
     def _expand_natively(self, block: Rows, first: int) -> tuple[Rows, list[_Batch], Ints]:
-        """The same by ``_search.c``, as one batch."""
+        """Like ``_expand``, but computed by ``_search.c`` as one batch."""
         parent, outcome, rows, flags = self._expander.expand(block, self.closed)
         hashes = np.zeros(len(rows), np.uint64)
         for place, values in enumerate(self.values):
@@ -278,8 +278,9 @@ class Search:
         return block, batches, np.flatnonzero(flags & native.OWED == 0)
 
     def _at_once(self, block: Rows, hashes: Hashes) -> tuple[list[_Batch], Ints]:
-        """For each state that has one, a step that may as well come first (``system.AT_ONCE``), and the states that
-        have none. While a fault may still come everything is tried, since it could take away what the step needs.
+        """Take one ``system.AT_ONCE`` step in each state that has one. Returns the batches and the remaining rows.
+
+        This applies only once the fault budget is spent, since a fault could disable the step.
         """
         place, left = self.places[budget.CELL], np.ones(len(block), np.bool_)
         spent = np.array([budget.is_spent(each) for each in self.values[place].values], np.bool_)[block[:, place]]
@@ -317,7 +318,7 @@ class Search:
     def _of_idle(
         self, place: int, block: Rows, hashes: Hashes, idle: Ints, only: Growing | None = None
     ) -> _Batch | None:
-        """What is patient happens when nothing else that is owed can happen (or as a fault, early)."""
+        """The successors by one group of the rows ``idle``, in which no move of a lower level has to come first."""
         idle = self.groups[place].where_possible(block, idle)
         batch = self._successors(place, block[idle], hashes[idle], only) if len(idle) else None
         return batch and batch._replace(parent=idle[batch.parent])
@@ -346,7 +347,7 @@ class Search:
         return _Batch(place, parent, outcome, rows, new_hashes).only(new_hashes != hashes[parent])
 
     def _write(self, rows: Rows, hashes: Hashes, cell: int, where: Any, after: Any) -> None:
-        """A cell of these rows has another value."""
+        """Set one cell in the rows ``where``, and update their hashes."""
         parts = self.values[cell].hashes
         hashes[where] += parts[after] - parts[rows[where, cell]]
         rows[where, cell] = after
@@ -395,7 +396,7 @@ class Search:
         return self._surveys[place, value]
 
     def broken_when_idle(self, rows: Any, quiet: Ints, path_to: Callable[[int], list[Taken]]) -> dict[str, Broken]:
-        """Survey every node in these rows, in which nothing but a fault can happen (R1, O1). Returns what is new."""
+        """Survey every node in the rows ``quiet``, where no fair move is enabled (R1, O1). Returns new violations."""
         found: dict[str, Broken] = {}
         judges = [each for each in enumerate(self.judges, len(self.system.cells)) if each[1].hears(_ANY_SURVEY)]
         checked: set[tuple[int, ...]] = set()

@@ -1,15 +1,16 @@
 """A cluster as cells and moves: what the explorer explores.
 
-A *cell* holds one hashable value: the state of one process, the messages on one channel, the writes on one wire.
-A *move* is one thing that may happen next. It reads and writes the few cells of its *scope*, and may order
-*effects* on others (a message appended to a channel), which need not be read to be carried out. That locality is
-the whole trick: what a move does is computed once for each combination of values in its scope, by the step
-functions of ``statemachine/``, and remembered as integers (``tables.py``); a global step is then array arithmetic
-(``search.py``). Whatever a move does must therefore be a pure function of the values it is given.
+A *cell* holds one hashable value: the state of one process, the messages on one channel, the writes on one wire. A
+*move* is one thing that may happen next. It reads and writes the few cells of its *scope*, and may have *effects* on
+others (a message appended to a channel), which need not be read to be carried out. That locality makes the search fast:
+what a move does is computed once for each combination of values in its scope, by the step functions of
+``statemachine/``, and remembered as integers (``tables.py``); a global step is then array arithmetic (``search.py``).
+Whatever a move does must therefore be a pure function of the values it is given.
 
-Moves come in six kinds. A *step*, a *retry*, a *deadline* and the end of a *memory* are the protocol's own; behaviours
-are weakly fair to each of them (one that stays possible happens in the end). So they are to what is *late*: it happens
-at any time, but no deadline waits for it. A *fault* belongs to the environment and need never happen.
+Moves come in six kinds. A *step*, a *retry*, a *deadline* and a *memory* (the expiry of a record, such as a tombstone)
+belong to the protocol; behaviours are weakly fair to each of them (one that stays possible happens in the end). A
+*late* move is fair too: it happens at any time, but no deadline waits for it. A *fault* belongs to the environment and
+need never happen.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from typing import Any, Final, Literal, NamedTuple
 Kind = Literal["step", "late", "retry", "deadline", "memory", "fault"]
 
 OWED: Final = ("step", "late", "retry", "deadline", "memory")
-"""The kinds that happen by themselves."""
+"""The kinds of moves that are not faults, and so are subject to weak fairness."""
 
 AT_ONCE: Final = "at once"
 """The mark of an outcome that may as well happen before everything else."""
@@ -31,11 +32,13 @@ Need = tuple[str, Callable[[Any], Any]]
 
 
 class Outcome(NamedTuple):
-    """One thing that a move may lead to.
+    """One possible result of a move.
 
-    after: new values of the scope's cells, in its order. label: what happened, for people. effects: (cell,
-    operation) in order. events: what the trace says of it (``t`` is 0 in all; the path gives them their time).
-    marks: what a model wants to have witnessed.
+    * after: the new values of the scope's cells, in the scope's order.
+    * label: a human-readable description.
+    * effects: (cell, operation) for cells outside the scope, in order.
+    * events: the trace events of the step. Their ``t`` is the explorer's time or 0, not a simulated time.
+    * marks: names of notable things that happened, which the search collects.
     """
 
     after: tuple[Any, ...]
@@ -47,10 +50,11 @@ class Outcome(NamedTuple):
 
 @dataclass(frozen=True)
 class Move:
-    """One thing that may happen: ``act(*values of scope)`` gives its outcomes, none when it is not possible.
+    """One thing that may happen. ``act(*values of scope)`` yields its outcomes, or none if it is disabled.
 
-    fair: does the environment owe it (weak fairness)? By default all are fair but faults. hears: does a message arrive?
-    needs: a cell of the scope, and what has to be true of it for anything to happen: where it is not, nothing is tried.
+    * optional: exempt the move from weak fairness, as faults always are.
+    * hears: the move delivers a message.
+    * needs: a cell of the scope and a test of its value. The move is not tried where the test fails.
     """
 
     name: str
@@ -63,17 +67,17 @@ class Move:
 
     @property
     def fair(self) -> bool:
-        """Does a behaviour that leaves this possible for ever without taking it not count?"""
+        """Whether weak fairness applies: if the move stays enabled, it must eventually be taken."""
         return self.kind != "fault" and not self.optional
 
     @property
     def is_waited_for(self) -> bool:
-        """Do more patient moves wait while this one is possible?"""
+        """Whether moves of higher levels (``search.PATIENCE``) wait while this one is enabled."""
         return self.fair and self.kind != "late"
 
 
 def refuse(value: Any, operations: Any) -> Any:
-    """The ``apply`` of a cell on which no effect is ever ordered."""
+    """The default ``Cell.apply``, for a cell that takes no effects. Raises AssertionError."""
     raise AssertionError(f"no effect was expected here: {operations!r}")
 
 
@@ -90,8 +94,8 @@ class Cell:
 class System:
     """A cluster, ready to be explored.
 
-    start: events that happened before the first move (processes that started). survey: what an idle node says of
-    itself, from its cell's name and value (R1, O1).
+    start: events that happened before the first move (processes that started). survey: the events in which an idle node
+    reports its state, from its cell's name and value (R1, O1).
     """
 
     name: str
@@ -102,7 +106,7 @@ class System:
 
 
 CLEAR: Final = ("lost",)
-"""What is ordered of a channel whose end is gone."""
+"""The operation that empties a channel whose receiver has died."""
 
 CLOSED: Final = ("closed",)
 """The value of a channel whose receiver ignores all further messages, and the operation that closes it."""
@@ -114,7 +118,7 @@ def has_news(channel: tuple[Any, ...]) -> bool:
 
 
 def send(channel: tuple[Any, ...], message: Any) -> tuple[Any, ...]:
-    """The channel after this message, or order, has been put on it."""
+    """The channel after appending a message, or applying ``CLEAR`` or ``CLOSED``."""
     if message == CLEAR:
         return ()
     return CLOSED if CLOSED in (message, channel) else (*channel, message)

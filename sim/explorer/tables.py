@@ -29,10 +29,10 @@ DENSE_LIMIT: Final = 1 << 24
 """Largest table that is indexed directly; above it, keys are sorted and searched."""
 
 SPARSE_LIMIT: Final = 1 << 63
-"""Keys are 64-bit numbers with a sign; a move of so many combinations would have two with the same key."""
+"""The most combinations that one index can have: keys are signed 64-bit integers, and more would collide."""
 
 _keys: Final = np.ravel_multi_index
-"""Each combination as one number, whose digits it is."""
+"""Packs each combination of numbers into one mixed-radix integer."""
 
 
 class Growing:
@@ -55,8 +55,9 @@ class Growing:
 
 
 class Values:
-    """The values of one cell, numbered, and 64 bits for each. Hashes of states are sums of these, so one changed cell
-    changes them cheaply.
+    """Numbers the values of one cell, and gives each a 64-bit hash.
+
+    A state's hash is the sum of its cells' hashes, so it is cheap to update when one cell changes.
     """
 
     def __init__(self, cell: Cell) -> None:
@@ -74,7 +75,7 @@ class Values:
         return known
 
     def is_violated(self, number: int) -> bool:
-        """Is this the value of a judge that has reported a violation?"""
+        """Whether this value is the state of a monitor that has reported a violation."""
         return getattr(self.values[number], "violated", None) is not None
 
     @property
@@ -87,7 +88,7 @@ class Values:
 
 
 class _Dense(NamedTuple):
-    """A table with a place for every combination; rows are written into it in place."""
+    """An index with a slot for every combination, updated in place."""
 
     capacities: tuple[int, ...]
     rows: npt.NDArray[np.int32]
@@ -120,10 +121,10 @@ class _Sparse(NamedTuple):
 
 
 class KeyIndex:
-    """Finds the row of a combination of numbers, and has it learned where there is none yet.
+    """Maps combinations of numbers to rows, and computes the missing rows on demand.
 
-    numbered: for each number of a combination, the list that it is a place in. learn: is given combinations that have
-    not been seen before; they get the next rows, in their order.
+    * numbered: for each position of a combination, the list that its number indexes.
+    * learn: called with the combinations that are new. They get the next rows, in order.
     """
 
     def __init__(self, numbered: Sequence[Sized], learn: Callable[[list[tuple[int, ...]]], None]) -> None:
@@ -148,14 +149,14 @@ class KeyIndex:
         return rows
 
     def _grow(self) -> None:
-        """If there are more values than there was room for, make a larger index."""
+        """Rebuild the index with larger capacities if a list has outgrown its own."""
         capacities = self._index.capacities
         if any(map(gt, map(len, self.numbered), capacities)):
             sizes = [1 << len(values).bit_length() for values in self.numbered]
             self._index = self._made(tuple(map(max, sizes, capacities)))
 
     def _made(self, capacities: tuple[int, ...]) -> _Dense | _Sparse:
-        """An index of all that is known: a table, or a sorted one when a table would be too large."""
+        """Build an index of all known combinations: dense, or sorted if a dense one would be too large."""
         size = math.prod(capacities)
         if size > SPARSE_LIMIT:
             raise OverflowError(f"{size} combinations of local values in one move: more than have a key of their own")
@@ -184,7 +185,7 @@ class Effects:
         return KeyIndex((self.values.values, self.operations), self._learn)
 
     def number(self, operation: Any) -> int:
-        """The number of an operation. Those that cannot be hashed are known by their text."""
+        """The number of an operation. One that cannot be hashed is identified by its ``repr``."""
         return _numbered(self._numbers, self.operations, operation)
 
     def after(self, value: int, operation: int) -> int:
@@ -194,7 +195,7 @@ class Effects:
 
     def apply(self, numbers: Ints, operations: Ints) -> Ints:
         """New value numbers, one for each pair."""
-        rows = self._index.find((numbers, operations))  # which may learn more of them
+        rows = self._index.find((numbers, operations))  # first, because this may extend ``_after``
         after: Ints = self._after.data[rows]
         return after
 
@@ -215,9 +216,9 @@ def _numbered(numbers: dict[Any, int], known: list[Any], things: tuple[Any, ...]
 
 
 class Orders:
-    """The operations that an outcome orders on cells outside its scope: its effects, and its events for the judges.
+    """Numbers an outcome's operations on cells outside its scope: its effects, and its events for the monitors.
 
-    judges: (cell place, judge) of every monitor.
+    judges: (cell index, ``Judge``) of every monitor.
     """
 
     def __init__(self, effects: Sequence[Effects], judges: Sequence[tuple[int, Any]]) -> None:
@@ -229,7 +230,7 @@ class Orders:
         self._heard: list[list[int]] = []
 
     def of(self, outcome: Outcome, scope: tuple[int, ...]) -> list[int]:
-        """The place of a cell and the number of its operation, for one cell after the other."""
+        """The outcome's operations as a flat list of (cell index, operation number) pairs."""
         ordered: dict[int, list[Any]] = {}
         for name, operation in outcome.effects:
             place = self.places[name]
@@ -266,7 +267,7 @@ class Learned:
 
 
 class Group(Learned):
-    """All moves of one scope, and what they do, as far as it is known. needed: the cell of what they all need."""
+    """The moves of one scope, and their outcomes so far. needed: the cell that all their ``needs`` test, or None."""
 
     def __init__(
         self, scope: tuple[int, ...], moves: Sequence[tuple[int, Move]], cells: Sequence[Values], orders: Orders
@@ -293,11 +294,11 @@ class Group(Learned):
         return KeyIndex([self._cells[place].values for place in self.scope], self._learn)
 
     def is_possible(self, value: int) -> bool:
-        """Has this value of the needed cell what one of the moves needs?"""
+        """Whether this value of the ``needed`` cell meets the precondition of at least one move."""
         return self.needed is None or any(test(self._cells[self.needed].values[value]) for test in self._tests)
 
     def where_possible(self, block: npt.NDArray[np.int32], rows: Ints) -> Ints:
-        """Those of these rows of a block in which what one of its moves needs is there."""
+        """The ``rows`` of a block that meet the precondition of at least one move."""
         if self.needed is None:
             return rows
         count = len(self._cells[self.needed].values)

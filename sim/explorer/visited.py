@@ -24,7 +24,7 @@ class Visited:
         self._numbers: npt.NDArray[np.int32] = np.zeros(1 << 16, np.int32)
 
     def bytes(self) -> int:
-        """Memory it holds."""
+        """The size of the table in bytes."""
         return int(self._keys.nbytes + self._numbers.nbytes)
 
     def add(self, hashes: Hashes) -> tuple[npt.NDArray[np.int32], npt.NDArray[np.bool_]]:
@@ -38,7 +38,7 @@ class Visited:
         return self._numbers[slots], fresh
 
     def _claim(self, hashes: Hashes) -> tuple[npt.NDArray[Any], npt.NDArray[np.bool_]]:
-        """The slot of each hash; an empty one is taken by the first that finds it."""
+        """Find or take a slot for each hash by linear probing. Returns the slots, and which hashes are new."""
         mask = np.uint64(len(self._keys) - 1)
         slots = (hashes & mask).astype(np.int64)
         fresh = np.zeros(len(hashes), np.bool_)
