@@ -1,6 +1,6 @@
 """The generated tables of docs/defects.md and docs/hooks.md: the words of a row, the messages, and the hooks.
 
-``python -m kvpoll.reports.defect_pages docs`` rewrites them; a test says when they are stale.
+``python -m kvpoll.reports.defect_pages docs`` rewrites them; a test fails when they are stale.
 """
 
 from __future__ import annotations

@@ -1,12 +1,12 @@
 """The machines of the protocol as pictures, and the page that shows them with all defects.
 
-``python -m kvpoll.reports.diagrams`` rewrites docs/protocol.md and docs/diagrams/; a test says when they are
-stale. The rows themselves are for reading in ``spec/protocol.toml`` and are not repeated.
+``python -m kvpoll.reports.diagrams`` rewrites docs/protocol.md and docs/diagrams/; a test fails when they are stale.
+The page does not repeat the rows of ``spec/protocol.toml``.
 
-The SVG is drawn here, with plain rectangles and lines, because no pure Python library lays out labelled
-edges. States stand in one column in the order of the spec; every label stands on the line that leaves its
-state; all lines into one state share one vertical trunk, in one colour, with one arrow head. So labels cannot
-overlap, whatever the table says, and the same table gives the same bytes on every machine.
+The SVG is drawn here, with plain rectangles and lines, because no pure Python library lays out labelled edges. States
+are placed in one column in the order of the spec; every label is on the line that leaves its state; all lines into one
+state share one vertical trunk, in one colour, with one arrow head. So labels cannot overlap, whatever the table
+contains, and the same table gives the same bytes on every machine.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ COMMAND: Final = "python -m kvpoll.reports.diagrams"
 
 
 class Edges(NamedTuple):
-    """One machine as a graph. moves: (source, target) -> labels. stays: state -> facts heard there."""
+    """One machine as a graph. moves: (source, target) -> labels. stays: state -> facts that keep it."""
 
     states: tuple[str, ...]
     terminal: tuple[str, ...]
@@ -43,7 +43,10 @@ class Edges(NamedTuple):
 
 
 def edges_of(role: Role, states: tuple[str, ...]) -> Edges:
-    """One machine of a role, poll or lease: its rows, and those of pairs that move it. Only states that are reached."""
+    """The graph of a role's poll or lease machine, with reachable states only.
+
+    It includes the rows for (poll, lease) pairs that move this machine.
+    """
     edges = Edges(states, role.terminal, {}, {})
     for heard, sources, row in role.lines():
         if row.end or (row.to and row.to not in states):
@@ -75,7 +78,7 @@ def _add(edges: Edges, source: str, target: str, label: str) -> None:
 
 
 def _guarded(label: str, guards: Sequence[str]) -> str:
-    """Fact and guards; a guard that only says which timer is meant becomes the fact's argument."""
+    """The label of a transition: its fact and guards. A ``timer_is_*`` guard becomes the fact's argument."""
     timers = [guard.removeprefix("timer_is_") for guard in guards if guard.startswith("timer_is_")]
     others = ", ".join(guard for guard in guards if not guard.startswith("timer_is_"))
     return label + (f"({timers[0]})" if timers else "") + (f" [{others}]" if others else "")
@@ -180,7 +183,7 @@ def _targets(edges: Edges) -> list[str]:
 
 
 def _place(edges: Edges) -> dict[str, Placed]:
-    """Boxes from top to bottom, each as high as what leaves it and what it hears without leaving."""
+    """Lay out the states from top to bottom. Each box is tall enough for its outgoing labels and "stays on" facts."""
     placed = {}
     top = TOP_PX
     for state in edges.states:

@@ -25,7 +25,7 @@ COLUMNS: Final = {
     ("sglang", "kvpoll"): "SGLang, kvpoll", ("sglang", "mooncake"): "SGLang, Mooncake",
 }  # fmt: skip
 MANY: Final = 100
-"""Of more answers, those that are refused, missing or not awaited are counted together."""
+"""With more responses than this, a cell counts refused, missing and abandoned ones together."""
 
 SHORT: Final = {
     "the right answer": "right", "the client has left": "left", "WRONG TOKENS": "WRONG",
@@ -77,7 +77,7 @@ def said(cell: Mapping[str, Any] | None) -> Said:
 
 
 def held_at(cell: Mapping[str, Any], look: int) -> int:
-    """Tokens that both servers held then. One that is down holds nothing."""
+    """The tokens that both servers held after ``LOOKS_S[look]`` seconds. A server that is down counts as 0."""
     return sum(held[look] or 0 for held in cell["held"].values())
 
 
@@ -121,7 +121,7 @@ def page(cells: Mapping[tuple[str, str, str], Any], machine: Mapping[str, Any]) 
 
 
 def whole(cell: Mapping[str, Any] | None, notes: dict[str, int]) -> str:
-    """A cell of the page. notes: what is said below it -> its number."""
+    """The Markdown text of one table cell. notes: footnote text -> its number; new ones are added."""
     found = said(cell)
     if cell is None or found.look == "none":
         return f"- [{note(notes, 'not measured' if cell is None else cell['why_not'])}]"

@@ -1,4 +1,4 @@
-"""Gauges as an operator's dashboard shows them, and success rates with honest intervals.
+"""Gauges as an operator's dashboard shows them, and success rates with confidence intervals.
 
 The queues carry SGLang's metric names, because the first sign of most races in production is one of these
 lines that never comes down: sglang#26912 was found as a ``num_prefill_bootstrap_queue_reqs`` that stayed up.
@@ -29,9 +29,13 @@ _DIM: Final = "#A5A9AF"
 
 
 def gauge_series(events: Sequence[Any], queue_name: str) -> Series:
-    """Length of queue ``queue_name`` on each node that ever used it, from the first event to the last.
+    """The length of a queue over time, on each node that ever used it, from the first event to the last.
 
-    A process that stops loses its queue. Nodes come in lane order; a node has one value per instant.
+    events: a trace's events in time order. queue_name: SGLang's metric name, such as
+    "num_prefill_bootstrap_queue_reqs".
+
+    Returns node -> (times in seconds, number of requests from that time on), in lane order and with one value per
+    instant. A process that stops loses its queue.
     """
     series: Series = {}
     if not events:
@@ -59,10 +63,14 @@ def _append(times: list[float], values: list[int], t: float, value: int) -> None
 
 
 def draw_gauge(target: Axes | Path, series: Series, queue_name: str, begin_s: float = 0.0) -> None:
-    """One step line per node, in the look of a dashboard panel titled by the metric's name.
+    """Plot a queue's length as one step line per node, in the style of a dashboard panel.
 
-    target: matplotlib axes, or the file to write (.png, .svg, .pdf). The legend shows each line's last and
-    greatest value. Raises ValueError (one line) for a file that cannot be written.
+    * target: matplotlib axes, or the file to write (.png, .svg, .pdf).
+    * series: the result of ``gauge_series``. The legend shows each line's last and greatest value.
+    * queue_name: the metric's name, for the title.
+    * begin_s: where the time axis starts, in seconds.
+
+    Raises ValueError for another suffix, or a folder that does not exist.
     """
     if isinstance(target, Axes):
         _gauge(target, series, queue_name, begin_s)
@@ -76,7 +84,7 @@ def draw_gauge(target: Axes | Path, series: Series, queue_name: str, begin_s: fl
 
 
 def gauge_row(queue_name: str) -> ExtraRow:
-    """A row for ``spacetime.draw(extra=[...])``: this queue's gauge below each panel, whole trace."""
+    """A row for ``draw(extra=[...])`` that plots the queue ``queue_name`` below each panel, over the whole trace."""
 
     def row(axes: Axes, panel: Panel) -> None:
         draw_gauge(axes, gauge_series(panel.events, queue_name), queue_name)
@@ -143,10 +151,11 @@ class Interval(NamedTuple):
 
 
 def wilson(successes: int, total: int, z: float = 1.959964) -> Interval:
-    """Wilson's score interval (1927) of a proportion; z = 1.96 gives 95 %. Nothing observed gives (0, 1).
+    """Wilson's score interval (1927) of the proportion ``successes / total``, as (low, high).
 
-    It stays inside [0, 1] and keeps a width at 0 and total successes, where the textbook interval has none.
-    Raises ValueError unless 0 <= successes <= total.
+    ``z`` is the normal quantile; the default gives 95 %. A total of 0 gives (0, 1). The interval stays inside [0, 1]
+    and keeps a width at 0 and ``total`` successes, where the textbook interval has none. Raises ValueError unless 0 <=
+    successes <= total.
     """
     if not 0 <= successes <= total:
         raise ValueError(f"{successes} successes of {total} is not a proportion; give 0 <= successes <= total")
@@ -165,9 +174,12 @@ Point = tuple[float, int, int]
 def draw_success_curve(
     points: Mapping[str, Iterable[Point]], target: Axes | Path, xlabel: str, ylabel: str, title: str = ""
 ) -> None:
-    """Success rate against x, one line a label, with Wilson's 95 % intervals as bars.
+    """Plot success rates against x, one line per label, with Wilson's 95 % intervals as error bars.
 
-    target: axes, or a file. Raises ValueError (one line) for impossible counts or a bad target.
+    * points: label -> its (x, successes, total) points. Those with a total of 0 are skipped.
+    * target: matplotlib axes, or the file to write (.png, .svg, .pdf).
+
+    Raises ValueError for impossible counts, another suffix, or a folder that does not exist.
     """
     if isinstance(target, Axes):
         _curve(target, points, xlabel, ylabel, title)

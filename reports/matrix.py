@@ -1,8 +1,8 @@
-"""Every invariant under every profile: what exploring the small scenarios and running the known races shows.
+"""Builds the invariant matrix: each invariant under each profile, from explorations and runs of the known races.
 
-``python -m kvpoll.reports.matrix FOLDER`` writes ``matrix.json`` and ``matrix.md``, in as many processes as there are
-cores; names after the folder leave the other small scenarios out. What an exploration breaks is played in
-the simulator before it is written down.
+``python -m kvpoll.reports.matrix FOLDER [SCENARIO ...]`` writes ``matrix.json`` and ``matrix.md``, with one process per
+core. If scenarios are named, only those are explored. A counterexample is replayed in the simulator before it is
+recorded.
 """
 
 from __future__ import annotations
@@ -39,10 +39,10 @@ from kvpoll.spec.protocol import REFERENCE, Protocol, load
 from kvpoll.spec.trace import Requested, Stalled, Stepped, Surveyed
 
 STATES: Final = 4_000
-"""How many states of a small scenario are explored at most: what breaks, breaks early."""
+"""The default state limit of an exploration. It is low because violations show early."""
 
 STATES_OF_REFERENCE: Final = 400_000_000
-"""Where nothing should break, only a search that ends can say so of everything. This many states fit into 8 GiB."""
+"""The state limit for the reference, which only an exhaustive search can prove correct. It fits into 8 GiB."""
 
 STATES_OF_CANDIDATE: Final = 500_000
 
@@ -52,7 +52,7 @@ CLOCKED: Final[Mapping[str, tuple[str, Callable[[Any], bool]]]] = {
     "L7": ("a deadline passes", lambda event: type(event) is Stepped and event.fact == "DeadlineReached"),
     "R3": ("a request is repeated", lambda event: type(event) is Requested and event.repeat > 0),
 }
-"""Only runs can judge these, as an exploration has no clock; and what must happen in a run for it to say anything."""
+"""The invariants that need a clock, so that only runs check them -> the event that a run needs: (description, test)."""
 
 MAIN: Final = "main"
 CANDIDATES: Final = Path(__file__).with_name("candidates.toml")
@@ -74,7 +74,7 @@ def task_of(found: Mapping[str, Any]) -> Task:
 
 
 def tasks(names: Sequence[str], profiles: Iterable[str]) -> list[Task]:
-    """All of them. Candidates are explored under profiles of their own, and adapters under the reference."""
+    """All tasks of the matrix. Candidates are explored under their own profiles, and adapters under the reference."""
     todo = [("run", name) for name in names_available() if name != MAIN] + [("explored", name) for name in names]
     found = [Task(how, name, profile) for how, name in todo for profile in profiles]
     found += [Task(how, name, REFERENCE, adapter=adapter) for how, name in todo for adapter in ADAPTERS]
@@ -98,8 +98,10 @@ def scenario_of(task: Task) -> Scenario:
 
 
 def batches(todo: Iterable[Task], took_s: Mapping[tuple[str, str], float]) -> list[list[Task]]:
-    """The tasks, with those together that have the same settings and so the same result. The longest come first, which
-    keeps all processes busy to the end. took_s: by (scenario, profile), how long an exploration took last time.
+    """Group the tasks that have the same settings, and so the same result.
+
+    The longest come first, which keeps all processes busy to the end. took_s: (scenario, profile) -> the seconds that
+    its exploration took last time.
     """
     together: dict[tuple[Any, ...], list[Task]] = {}
     for task in todo:
@@ -119,7 +121,7 @@ def _size_of(name: str) -> int:
 
 
 def _limits_of(task: Task, states: int) -> Limits:
-    """A candidate, which is the reference with a defect, is explored for its own invariant, until that breaks."""
+    """The search limits of a task. A candidate is explored for its own invariant only, until the first violation."""
     if task.profile == REFERENCE:
         return Limits(STATES_OF_REFERENCE)
     asked = [each for each in candidates() if each["model"] == task.scenario and task.profile in _profiles_of(each)]
@@ -129,7 +131,7 @@ def _limits_of(task: Task, states: int) -> Limits:
 
 
 def perform(task: Task, states: int = STATES) -> dict[str, Any]:
-    """What came of one: steps (or seconds) until each broken invariant, and why others could not be judged."""
+    """Run one task. The result has the steps (seconds, for a run) until each violation, and what was checked."""
     protocol, scenario = load(), scenario_of(task)
     profile = protocol.with_defects(scenario.defects).profile(task.profile)
     if task.how == "run":
@@ -138,7 +140,7 @@ def perform(task: Task, states: int = STATES) -> dict[str, Any]:
         broken = {name: round(violated.t, 3) for name, violated in outcome.violations.items()}
         judged = [name for name, (_, is_judged) in CLOCKED.items() if any(map(is_judged, events))]
         return {**task._asdict(), "broken": broken, "judged": judged}
-    began_s = time.process_time()  # which, unlike the clock, does not depend on what else runs
+    began_s = time.process_time()  # CPU time, which does not depend on the machine's load
     explored = explore(scenario, protocol, profile, _limits_of(task, states))
     seconds = time.process_time() - began_s
     gc.collect()
@@ -172,8 +174,10 @@ def profile_digests(protocol: Protocol) -> dict[str, str]:
 
 
 def make(folder: Path, names: Sequence[str], jobs: int) -> dict[str, Any]:
-    """Everything, in so many processes. What is known is written down at once: who is stopped goes on there, as long as
-    nothing has changed that could change it. Profiles that are equal are one.
+    """Compute the matrix in ``jobs`` processes.
+
+    Each result is saved at once, so an interrupted run resumes unless the code has changed. Profiles with the same
+    digest are computed once.
     """
     protocol, path = load(), folder / "matrix.json"
     digests = profile_digests(protocol)
@@ -230,13 +234,13 @@ def _code() -> str:
 
 
 def candidates() -> list[dict[str, Any]]:
-    """Those that an exploration settles."""
+    """The suspected SGLang bugs in ``candidates.toml`` that name defects, and so can be explored."""
     entries = tomllib.loads(CANDIDATES.read_text(encoding="utf-8"))["candidate"]
     return [each for each in entries if "defects" in each]
 
 
 def _profiles_of(candidate: Mapping[str, Any]) -> tuple[str, str]:
-    """The reference with what is given, and with what is suspected as well."""
+    """The labels of a candidate's two profiles: the reference with its ``given`` defects, then with its own too."""
     given = candidate.get("given", [])
     labels = (
         "+".join(["reference", ",".join(names)]).rstrip("+") for names in (given, [*given, *candidate["defects"]])
@@ -267,7 +271,7 @@ def cell(found: Sequence[Mapping[str, Any]], invariant: str, notes: dict[str, in
 
 
 def page(matrix: Mapping[str, Any]) -> str:
-    """The matrix for people."""
+    """The matrix as Markdown."""
     by_profile: dict[str, list[Any]] = defaultdict(list)
     profiles = matrix["spec"]
     for each in (each for each in matrix["found"] if not each.get("transport") and not each.get("adapter")):
@@ -333,7 +337,7 @@ def _as(adapter: str) -> str:
 
 
 def _where(by_profile: Mapping[str, Sequence[Any]], profiles: Sequence[str]) -> Iterator[str]:
-    """For each profile the fewest commands that show all that breaks."""
+    """For each profile, a short list of commands that together reproduce all its violations."""
     for profile in profiles:
         left = {name for each in by_profile[profile] for name in each["broken"]}
         while left:
@@ -346,7 +350,7 @@ def _where(by_profile: Mapping[str, Sequence[Any]], profiles: Sequence[str]) -> 
 
 
 def _candidates(by_profile: Mapping[str, Sequence[Any]]) -> Iterator[str]:
-    """What became of the suspicions about SGLang."""
+    """The page's section on the suspected bugs in SGLang, with the verdict on each."""
     yield "## Suspected bugs in SGLang 0.5.23"
     for each in tomllib.loads(CANDIDATES.read_text(encoding="utf-8"))["candidate"]:
         verdict, evidence = each.get("verdict"), each.get("evidence", "").strip()
@@ -378,7 +382,7 @@ def _settled(candidate: Mapping[str, Any], by_profile: Mapping[str, Sequence[Any
 
 
 def main(folder: Path, names: Sequence[str]) -> None:
-    """Make it, or go on with it."""
+    """Compute or resume the matrix, and write its page. Exits with 1 if a counterexample did not replay."""
     matrix = make(folder, names or names_available("small"), os.cpu_count() or 1)
     (folder / "matrix.md").write_text(page(matrix), encoding="utf-8")
     dreamt = [each for each in matrix["found"] if each.get("not_played")]

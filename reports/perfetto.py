@@ -89,5 +89,5 @@ def _slices(timeline: Timeline) -> Iterator[tuple[int, int, str, str, str]]:
 
 
 def _text(text: str) -> str:
-    """Protobuf refuses lone surrogates, which an undecodable file name can bring."""
+    """Replace lone surrogates, which an undecodable file name can contain and protobuf refuses."""
     return text.encode(errors="replace").decode()

@@ -32,10 +32,10 @@ class Bar(NamedTuple):
 
 
 class Arrow(NamedTuple):
-    """Something on its way. kind: "message", "request" (HTTP, there and back) or "write".
+    """A message, HTTP request (with its response) or write. kind: "message", "request" or "write".
 
-    outcome: "arrived", "lost", "failed" or "pending" (the trace ends first; end_s is then the trace's end).
-    own: False for another try at the same room, or for a write of somebody else into this request's pages.
+    * outcome: "arrived", "lost", "failed" or "pending" (the trace ends first; end_s is then the trace's end).
+    * own: False for another attempt at the same room, or for another request's write into this one's pages.
     """
 
     kind: str
@@ -60,7 +60,7 @@ class Fault(NamedTuple):
 
 
 class Mark(NamedTuple):
-    """A point on a lane. label: what a line of text below the panel says of it, or nothing."""
+    """A point on a lane. label: its note below the panel, or ""."""
 
     kind: str
     node: str
@@ -115,14 +115,17 @@ class Story(NamedTuple):
 
 
 NOBODY: Final[Pair] = (-1, -1)
-"""The request that a trace without requests is drawn for."""
+"""The placeholder pair for a trace without requests."""
 
 REQUESTS_LIMIT: Final = 24
-"""HTTP requests drawn one by one; beyond that, a heartbeat is shown by its first and last try."""
+"""The most HTTP requests that are all drawn. Beyond it, only the first and last of each kind are."""
 
 
 def bars(events: Sequence[Any], pair: Pair) -> list[Bar]:
-    """Poll and lease states of ``pair`` on every rank, each with the time it lasted, in order of their end."""
+    """The poll and lease states of the request ``pair``, (room, attempt), on every rank, in order of their end.
+
+    events: a trace's events in time order. Each ``Bar`` has its begin and end in seconds.
+    """
     return _bars(Timeline(events), pair)
 
 
@@ -163,9 +166,9 @@ def _arrows(timeline: Timeline, pair: Pair) -> Iterator[Arrow]:
 
 
 def lanes(events: Sequence[Any], pair: Pair) -> tuple[str, ...]:
-    """Nodes that took part in the request, top to bottom.
+    """The nodes that took part in the request, top to bottom.
 
-    So do the bootstrap servers that they called, and whoever wrote into the request's pages (S1).
+    They include the bootstrap servers that were called, and any rank that wrote into the request's pages (S1).
     """
     return _lanes(Timeline(events), pair)
 
@@ -197,7 +200,11 @@ def _everybody(events: Sequence[Any]) -> tuple[str, ...]:
 
 
 def story(events: Sequence[Any], focus: Pair | None = None) -> Story:
-    """Extract the ``Story`` of one request from a trace's events; of all nodes, if the trace has no request."""
+    """Extract the ``Story`` of one request from a trace's events, which must be in time order.
+
+    focus: the request's (room, attempt); the default is that of ``pick_focus``. If the trace has no request, the story
+    covers all nodes.
+    """
     pair = focus if focus is not None else pick_focus(events)
     if not events:
         return Story(pair, 0.0, 1.0, (), [], [], [], [], [], [], None)
@@ -229,7 +236,7 @@ def story(events: Sequence[Any], focus: Pair | None = None) -> Story:
 def _window(
     events: Sequence[Any], pair: Pair, drawn: Sequence[Arrow], violations: Sequence[Any]
 ) -> tuple[float, float]:
-    """From the first to the last thing that concerns the request; set-up before it only while it is short."""
+    """The time range to draw, in seconds: the request's events, and earlier HTTP requests if there are few."""
     times = [e.t for e in events if pair_of(e) == pair] + [event.t for event in violations]
     begin_s, end_s = min(times, default=events[0].t), max(times, default=events[-1].t)
     settled = [a.end_s for a in drawn if a.kind != "request" and a.own and a.outcome != "pending"]
@@ -311,7 +318,7 @@ _SHARED_LEAST: Final = 0.45
 
 
 def axes_of(stories: Sequence[Story]) -> list[Warp]:
-    """One warp a panel; the same one for all of them unless that would leave a panel mostly empty."""
+    """The time axis of each panel. All share one, unless that would leave a panel mostly empty."""
     joint = warp(t for told in stories for t in told.anchors)
     if all(joint(told.end_s) - joint(told.begin_s) >= _SHARED_LEAST for told in stories):
         return [joint] * len(stories)
@@ -319,7 +326,7 @@ def axes_of(stories: Sequence[Story]) -> list[Warp]:
 
 
 def findings(told: Story, most: int = 6) -> list[str]:
-    """The violations in words, alike ones counted, not repeated; at most ``most``, then how many more."""
+    """One line per violated invariant and node, with a count of repeats. Lines beyond ``most`` are only counted."""
     first: dict[tuple[str, str], Any] = {}
     count: dict[tuple[str, str], int] = defaultdict(int)
     for event in told.violations:

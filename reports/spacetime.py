@@ -31,9 +31,11 @@ from kvpoll.spec.trace import Pair
 
 
 class Panel(NamedTuple):
-    """One space-time diagram: events of a whole trace in order of time, and the (room, attempt) to show.
+    """The input of one space-time diagram.
 
-    focus None shows the pair of the first violation that has one, else the first request of the trace.
+    * title, subtitle: the text above it.
+    * events: the events of a whole trace, in time order.
+    * focus: the (room, attempt) to show. None selects that of the first violation that has one, else the first request.
     """
 
     title: str
@@ -43,7 +45,7 @@ class Panel(NamedTuple):
 
 
 ExtraRow = Callable[[Axes, Panel], None]
-"""Draws one panel's share of a row of ordinary axes below the diagrams, for example a gauge."""
+"""A function (axes, panel) that draws one panel's part of an extra row below the diagrams; see ``gauge_row``."""
 
 
 _GUTTER: Final = 18.0
@@ -54,7 +56,7 @@ _BAR: Final = 6.5
 _LEASE: Final = (8.0, 12.0)
 """Top and bottom of the lease bar, below the middle of its lane."""
 _EDGE: Final = 9.0
-"""Room at both ends of the time axis, so that a mark at the first instant is whole."""
+"""Padding at both ends of the time axis, so that a mark at the first instant is whole."""
 _EXTRA_ROW: Final = 134.0
 _ALIKE: Final = 4.0
 """Extra rows share the length of their x axis while the longest is at most this many times the shortest."""
@@ -99,7 +101,7 @@ Corner = tuple[float, float, float]
 
 
 class _Frame:
-    """Where one panel's times and lanes are on the sheet, and what room is taken there."""
+    """Where one panel's times and lanes are on the sheet, and which areas are occupied."""
 
     def __init__(self, sheet: Sheet, told: Story, time: Warp, lane_names: list[str], at: Corner) -> None:
         self.sheet, self.told, self.time = sheet, told, time
@@ -118,7 +120,7 @@ class _Frame:
 
 
 class _Legend:
-    """What the figure has used and must therefore explain; numbers stand for labels that found no room."""
+    """The symbols that the figure uses, for its legend. Labels that did not fit are replaced by numbers."""
 
     def __init__(self) -> None:
         self.polls: set[str] = set()
@@ -135,12 +137,15 @@ class _Legend:
 def draw(
     panels: Sequence[Panel], out: Path, title: str, extra: Sequence[ExtraRow] | None = None, by_order: bool = False
 ) -> Path:
-    """Draw the panels side by side with common lanes into ``out`` (.png, .svg or .pdf) and return its path.
+    """Draw 1 to 4 panels side by side, with common lanes, into ``out`` (.png, .svg or .pdf). Returns its path.
 
-    extra: each callable is one more row of ordinary axes, called once a panel with (axes, panel); see
-    ``gauges.gauge_row``. The file holds no date and no version, so the same traces give the same bytes.
-    by_order: space the instants evenly, whatever time lies between them.
-    Raises ValueError (one line) for no panels, more than four, or a target that cannot be written.
+    * title: the heading of the figure.
+    * extra: each callable adds a row of ordinary axes, and is called with (axes, panel) for each panel; see
+      ``gauge_row``.
+    * by_order: space the instants evenly, whatever time lies between them.
+
+    The file holds no date and no version, so the same traces give the same bytes. Raises ValueError for no panels, more
+    than four, another suffix, or a folder that does not exist.
     """
     out = style.check_target(out)
     if not 1 <= len(panels) <= 4:
@@ -210,7 +215,7 @@ def _lane_labels(frame: _Frame, roles: dict[str, str], width: float) -> None:
 
 
 def _panel(frame: _Frame, legend: _Legend) -> None:
-    """Everything of one panel but the words on its arrows; what must be legible claims its room first."""
+    """Draw one panel except for its arrow labels. What must be legible claims its space first."""
     for _, path in frame.segments:
         for segment in path:
             frame.places.cross(segment)
@@ -258,7 +263,7 @@ def _lives(frame: _Frame, name: str) -> Iterator[tuple[float, float]]:
 
 
 def _beside(frame: _Frame, x: float, y: float, words: str, colour: str) -> None:
-    """Words just right of x, else just left of it, else nowhere."""
+    """Draw a label just right of x, or else just left of it. It is omitted if neither fits."""
     width = style.text_width_pt(words) + 4
     boxes = [(x + 2, y - 5, x + 2 + width, y + 5), (x - 2 - width, y - 5, x - 2, y + 5)]
     box = frame.places.best(boxes, crossings=99)
@@ -280,7 +285,7 @@ def _axis(frame: _Frame) -> None:
 
 
 def _break(frame: _Frame, begin_s: float, end_s: float) -> None:
-    """A cut through the lanes where idle time is left out, with the time that it stands for above."""
+    """Draw a cut through the lanes where idle time is left out, with the gap's duration above it."""
     sheet, x = frame.sheet, (frame.x(begin_s) + frame.x(end_s)) / 2
     top, floor = frame.top + _HEADROOM, frame.floor
     sheet.rectangle((x - 2.2, top, x + 2.2, floor), style.PAPER, zorder=3)
@@ -301,7 +306,7 @@ def _span(seconds: float) -> str:
 
 
 def _ticks(frame: _Frame) -> list[tuple[float, str]]:
-    """The times that get a label: ends and breaks first, then violations, then whatever finds room."""
+    """The times that get a label: ends and breaks first, then violations, then any others that fit."""
     told = frame.told
     wanted = [told.begin_s, told.end_s]
     wanted += [t for gap in frame.time.breaks for t in gap if told.begin_s <= t <= told.end_s]
@@ -341,7 +346,7 @@ def _bars(frame: _Frame, legend: _Legend) -> None:
 
 
 def _bar_name(frame: _Frame, box: Box, state: str, look: style.Look) -> None:
-    """The state's name, or its short name, in its bar: where there is room and least is crossed."""
+    """Write the state's name, or its short name, in its bar, where it fits and the fewest arrows cross it."""
     for words in (state, look.short):
         width = style.text_width_pt(words) + 4
         spots = [
@@ -377,7 +382,7 @@ def _marks_on(frame: _Frame, legend: _Legend) -> None:
 
 
 def _beats_on(frame: _Frame, legend: _Legend) -> None:
-    """Collectives as ticks below the lease; where a poll loop beats fast, one tick stands for many."""
+    """Draw collectives as ticks below the lease bar. Those that are too close together share a tick."""
     last: dict[tuple[str, bool], float] = {}
     for beat in frame.told.beats:
         x, y = frame.x(beat.at_s), frame.y(beat.node) + _LEASE[1] + 1.5
@@ -496,10 +501,10 @@ def _arrow_colour(arrow: Arrow) -> str:
 
 
 def _arrow_labels(frame: _Frame, places: Places, wordless: set[str], legend: _Legend | None) -> set[str]:
-    """Words beside an arrow where there is room, else a number that the legend explains; one for a bundle.
+    """Label each bundle of arrows: with text where it fits, else with a number that the legend explains.
 
-    Returns the labels that found no room for their words. Without a legend nothing is drawn: the first round
-    only learns which labels must be numbers, so that in the second every arrow of a kind is labelled alike.
+    Returns the labels whose text did not fit. Without a legend nothing is drawn: that first pass only finds the labels
+    that must be numbers, so that the second labels every arrow of a kind alike.
     """
     failed: set[str] = set()
     for arrow, path in _bundled(frame.segments):

@@ -2,7 +2,7 @@
 
 The colours come from ``palette``. A figure is 11 inches wide at 150 dots per inch and is read at 900 pixels in a
 README, where 8 point type is about 9 pixels high: no text is smaller than that. A ``Sheet`` is measured in points,
-``Places`` knows what room on it is taken, ``warp`` makes the time axis, and ``save`` writes files that are
+``Places`` tracks its occupied areas, ``warp`` makes the time axis, and ``save`` writes files that are
 byte-identical when nothing has changed.
 """
 
@@ -170,7 +170,7 @@ class Sheet:
         self._windows: list[tuple[Axes, Box]] = []
 
     def text(self, x: float, y: float, words: str, colour: str = INK, size_pt: float = SMALL_PT, **how: Any) -> None:
-        """Words that start at x, their middle at y, unless ``how`` says otherwise."""
+        """Draw text that starts at x and is vertically centred on y, unless ``how`` overrides that."""
         how = {"ha": "left", "va": "center", "zorder": 8, **how}
         self.axes.text(x, y, words, color=colour, fontsize=size_pt, parse_math=False, **how)
 
@@ -223,7 +223,7 @@ class Sheet:
         return axes
 
     def finish(self, height: float) -> Figure:
-        """Cut the sheet to its height; only now do points become positions."""
+        """Set the sheet's final height in points, position its windows, and return the figure."""
         self.figure.set_size_inches(WIDTH_IN, height / POINTS_PER_INCH)
         self.axes.set_xlim(0, self.width)
         self.axes.set_ylim(height, 0)
@@ -233,7 +233,7 @@ class Sheet:
 
 
 class Places:
-    """What room is taken on one panel, and by which arrows it is crossed."""
+    """The occupied areas of one panel and the arrows that cross it, for placing labels."""
 
     def __init__(self, bounds: Box) -> None:
         self._bounds = bounds
@@ -241,7 +241,7 @@ class Places:
         self._segments: list[Segment] = []
 
     def copy(self) -> Places:
-        """The same room, to try something out on."""
+        """An independent copy, for a trial layout."""
         other = Places(self._bounds)
         other._boxes, other._segments = [*self._boxes], [*self._segments]
         return other
@@ -255,7 +255,7 @@ class Places:
         self._segments.append(segment)
 
     def free(self, box: Box) -> bool:
-        """Inside the panel, and over nothing that is claimed?"""
+        """Whether the box is inside the panel and overlaps nothing that is claimed."""
         x0, y0, x1, y1 = self._bounds
         inside = box[0] >= x0 and box[1] >= y0 and box[2] <= x1 and box[3] <= y1
         return inside and not any(overlap(box, other) for other in self._boxes)
@@ -298,7 +298,7 @@ def centred(x: float, y: float, width: float, height: float) -> Box:
 
 
 def flow(sheet: Sheet, name: str, items: Sequence[tuple[str, Picture]], y: float, indent: float) -> float:
-    """A row of a legend: a sample and its words, again and again, broken where the sheet ends."""
+    """Draw one legend row of samples with their labels, wrapped at the sheet's edge. Returns the y below it."""
     sheet.text(MARGIN, y, name, QUIET, weight="bold")
     x = indent
     for words, picture in items:
@@ -324,9 +324,10 @@ _BREAK_SHARE: Final = 0.09
 
 
 class Warp(NamedTuple):
-    """A map from seconds to [0, 1]: piecewise linear, strictly increasing between its knots, clamped outside.
+    """A time axis: maps seconds to [0, 1], piecewise linear, strictly increasing between its knots, clamped outside.
 
-    breaks: the idle gaps (begin_s, end_s) that were cut short and need a // on the axis.
+    * times_s, places: the knots in seconds, and their positions on the axis.
+    * breaks: the idle gaps (begin_s, end_s) that were shortened and need a // on the axis.
     """
 
     times_s: tuple[float, ...]

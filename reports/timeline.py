@@ -157,7 +157,7 @@ class Timeline:
 
     @cached_property
     def roles(self) -> dict[str, str]:
-        """Every process in lane order, with its role; "" where the trace does not tell it."""
+        """Every process in lane order, with its role; "" where the trace does not show it."""
         roles = {event.node: "" for event in self.events if not isinstance(event, _ABOUT_A_TARGET)}
         for _, event in self._of(trace.Stepped):
             roles[event.node] = "prefill" if event.role == "sender" else "decode"
@@ -334,7 +334,10 @@ def _begin(each: Link | Hold | Span) -> int:
 
 
 def pick_focus(events: Iterable[Any]) -> Pair | None:
-    """The pair of the first violation that has one, else of the first request, else None."""
+    """The (room, attempt) to show for a trace's events.
+
+    It is that of the first violation that has one, else that of the first request, else None.
+    """
     first = None
     for event in events:
         pair = pair_of(event)

@@ -1,7 +1,7 @@
-"""The tables of one profile as the TLA+ module that ``spec/tla/Pair.tla`` reads.
+"""Writes the tables of one profile as the TLA+ module that ``spec/tla/Pair.tla`` reads.
 
-Written anew for each run of TLC and never kept: so TLC and the ranks decide from the same rows, and from nothing else
-in common. What a guard, an update or an action means is said a second time in Pair.tla, by hand.
+The module is generated for each run of TLC and never committed, so TLC and the ranks use the same rows and share
+nothing else. Pair.tla implements the guards, updates and actions a second time, by hand.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ HEAD = """\
 
 
 def tables(profile: Profile, faults: Iterable[str]) -> str:
-    """The module. ``faults``: the kinds of which one may come."""
+    """The text of the TLA+ module. faults: the fault kinds, of which one may occur."""
     said = {
         "Faults": {*faults},
         "Poll": POLL_NUMBERS,
@@ -54,7 +54,7 @@ def _row(row: Row, role: Role) -> dict[str, Any]:
 
 
 def written(value: Any) -> str:
-    """A value as TLA+ writes it; a record of records has a line for each."""
+    """A value in TLA+ syntax. A record of records has one line per field."""
     match value:
         case bool() | int():
             return str(value).upper()

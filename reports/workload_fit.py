@@ -68,7 +68,7 @@ def tick_s(arrivals: Sequence[Arrival]) -> float:
 
 
 def recorded(arrivals: Sequence[Arrival]) -> Sample:
-    """A trace on its own ticks. Rounded, because its stamps wander a few milliseconds about the tick."""
+    """The ``Sample`` of a recorded trace. Times are rounded, because they lie a few milliseconds off the ticks."""
     step_s = tick_s(arrivals)
     return _sample(arrivals, step_s, (round(arrival.t / step_s) for arrival in arrivals))
 
@@ -89,7 +89,7 @@ def dispersion(counts: Sequence[int]) -> float:
 
 
 def dispersion_about_trend(counts: Sequence[int]) -> float:
-    """The same about a straight line instead of the mean, so that a rising load does not count as bursts."""
+    """Like ``dispersion``, but about a fitted line instead of the mean, so a rising load does not count as bursts."""
     line = linear_regression(range(len(counts)), counts)
     squares = sum((count - line.intercept - line.slope * x) ** 2 for x, count in enumerate(counts))
     return squares / (len(counts) - 2) * len(counts) / sum(counts)
@@ -276,7 +276,7 @@ def _tidy(axes: Any) -> None:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Fit, write, compare, draw. Returns 0, or 2 on bad input, which gets one line on standard error."""
+    """Fit the model, write it, print the comparison and draw it. Returns 0, or 2 after reporting bad input."""
     options = _options(arguments)
     try:
         _run(options)
