@@ -98,7 +98,7 @@ def _check_peer(arguments: argparse.Namespace, screen: Screen) -> int:
 
 
 def _secret(path: Path | None) -> bytes | None:
-    """Read as the engines' option ``secret_file`` is."""
+    """Read the cluster's secret from a file, as the engines' option ``secret_file`` does. Raises BadInput."""
     try:
         secret = None if path is None else path.read_bytes().strip()
     except OSError as error:

@@ -25,7 +25,7 @@ from kvpoll.staging.incident import LOOKS_S, SIDES, Result
 from kvpoll.staging.signals import hearing
 
 SHOWN: Final = 30
-"""So many requests are shown one by one."""
+"""The most requests that are listed individually; more are grouped by result."""
 
 
 def act(prepared: Prepared, arguments: argparse.Namespace, screen: Screen) -> int:
@@ -39,7 +39,7 @@ def act(prepared: Prepared, arguments: argparse.Namespace, screen: Screen) -> in
     check(scenario, prepared.faults(arguments.seed), pair_class(engine), connector)
     result = Result(scenario.name, engine, connector)
     with contextlib.ExitStack() as stack:
-        stack.enter_context(hearing(signal.default_int_handler, signal.SIGTERM))  # else the servers would outlive this
+        stack.enter_context(hearing(signal.default_int_handler, signal.SIGTERM))  # so that SIGTERM stops the servers
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix=f"kvpoll-{engine}-")))
         tell = stack.enter_context(screen.status(f"{scenario.name} on {engine}"))
         pair, inside = stack.enter_context(serving(engine, connector, folder, tell, scenario.topology))

@@ -1,4 +1,4 @@
-"""``kvpoll explore``: every order in which a small scenario can happen, and the shortest that breaks each invariant."""
+"""``kvpoll explore``: checks every interleaving of a small scenario, and writes the shortest counterexamples."""
 
 from __future__ import annotations
 

@@ -58,7 +58,7 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
 
 
 def _backend(given: str) -> Any:
-    """What MODULE:NAME or FILE.py:NAME stands for; any other text is the name of a built-in backend."""
+    """Load the object that MODULE:NAME or FILE.py:NAME names. Any other text is returned as a built-in's name."""
     where, _, name = given.rpartition(":")
     if not where:
         return given
@@ -125,7 +125,7 @@ def _counts(report: Report) -> str:
 
 
 def _save(finding: Finding, folder: Path, backend: str) -> Path:
-    """Save under a name that no file has yet."""
+    """Save a finding in ``folder`` under an unused file name, and return its path."""
     name, count = finding.name or "holds", 1
     while (path := folder / f"{name}{f'-{count}' * (count > 1)}.jsonl").exists():
         count += 1

@@ -113,7 +113,7 @@ def _cell(value: Any) -> str:
 
 
 def entries(section: str, protocol: Protocol, profile: Profile) -> list[dict[str, Any]]:
-    """What one section has, a column for each key. What a profile has is under its name."""
+    """The rows of one section, each as column -> value. The profile's values are in a column named after it."""
     own = profile.name
     match section:
         case "scenarios":

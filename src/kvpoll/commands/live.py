@@ -1,4 +1,4 @@
-"""What ``kvpoll up`` shows while its cluster runs: every process, how its requests stand, and what happens to it."""
+"""The live display of ``kvpoll up``: every process, the states of its requests, and its faults."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from kvpoll.staging.cluster_metrics import ClusterMetrics
 from kvpoll.staging.supervised import Supervised
 
 REFRESH_S, LINE_S = 0.25, 3.0
-"""How often the table is drawn, or where there is no terminal a line said."""
+"""Seconds between redraws of the table and, without a terminal, between summary lines."""
 
 ZERO: Final = "\u00b7" if (sys.stdout.encoding or "utf").lower().startswith("utf") else "."
 """Stands for a count of zero."""
@@ -149,7 +149,7 @@ def watch(prepared: Prepared, arguments: argparse.Namespace, line: str, screen: 
 
 
 def _observers(prepared: Prepared, arguments: argparse.Namespace, stack: ExitStack) -> list[Callable[[Watched], None]]:
-    """What --metrics and --picture need to see of the running cluster. Raises BadInput."""
+    """The callbacks that implement --metrics and --picture on the running cluster. Raises BadInput."""
     observers: list[Callable[[Watched], None]] = []
     if getattr(arguments, "metrics", None) is not None:
         metrics = ClusterMetrics()

@@ -16,7 +16,7 @@ MOMENT_S: Final = 6.0
 
 
 def draw(path: Path) -> None:
-    """Run the cluster, and write its table as it is at ``MOMENT_S``."""
+    """Run ``LINE``, and write its table as SVG one second after the kill."""
     verbs.perform([*LINE.split(), "--picture", str(path)])
 
 

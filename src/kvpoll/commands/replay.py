@@ -38,7 +38,7 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
-    """Say whether the repeat is identical, or show the first line that differs."""
+    """Print whether the repeat is identical, or show the first line that differs."""
     name = arguments.trace
     if name.split()[:2] != ["kvpoll", "run"]:
         given = parse_recorded(recorded_line(Path(name)), name, arguments)
@@ -71,7 +71,7 @@ def _compare(given: argparse.Namespace, name: str, arguments: argparse.Namespace
         screen.say(f"{name}:{number}: differs", "red")
         screen.say(f"  recorded: {_shown(old)}")
         screen.say(f"  repeated: {_shown(new)}")
-        if number == 1 and old and new:  # a header that differs says why nothing else can be the same
+        if number == 1 and old and new:  # a changed header explains why the rest differs
             was, now = json.loads(old), json.loads(new)
             changed = [name for name in sorted({*was, *now} - {"stall_s"}) if was.get(name) != now.get(name)]
             screen.say(f"  since the recording: {'; '.join(MEANINGS.get(name, f'{name} differs') for name in changed)}")

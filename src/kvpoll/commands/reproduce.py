@@ -47,7 +47,7 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
-    """Run, print the table, and say whether all is as expected."""
+    """Run the races, print the results, and return the exit status."""
     check_company(arguments)
     rows, line = play(arguments, screen), _line(arguments)
     if arguments.json:
@@ -59,7 +59,7 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
 
 
 def status(rows: Sequence[Row]) -> int:
-    """0 when every row is exactly as its scenario says."""
+    """The exit status: 0 if every run matches its scenario's expectation."""
     if any(row.outcome.interrupted for row in rows):
         return INTERRUPTED
     return VIOLATED if any(row.deviations for row in rows) else HOLDS
@@ -69,7 +69,7 @@ def status(rows: Sequence[Row]) -> int:
 
 
 def play(arguments: argparse.Namespace, screen: Screen) -> list[Row]:
-    """Run them one after the other. An interrupt ends with the run that it hit, marked as interrupted."""
+    """Run the selected scenarios in sequence. After Ctrl-C, the last row is the interrupted run."""
     runs = []
     if arguments.all and arguments.names:
         raise BadInput("--all cannot be combined with scenario names; leave out one or the other")
@@ -169,7 +169,7 @@ def show_surprises(rows: Sequence[Row], screen: Screen) -> None:
 
 
 def _cells(row: Row) -> dict[str, str]:
-    """What stands under each heading."""
+    """The table cells of one run, by column heading."""
     outcome = row.outcome
     shown, following = in_order(outcome, row.said)
     names = " ".join(shown) + (f" (+{' '.join(following)})" if following else "")

@@ -52,7 +52,7 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """The options that decide what a run does; a line that repeats a run has no others."""
+    """Declare the options that determine a run. The command that repeats a run has no others."""
     parser.add_argument(
         "scenario", nargs="?", default=MAIN, metavar="SCENARIO", help=f"scenario name or path (default: {MAIN})"
     )
@@ -80,7 +80,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
-    """One seed in full, simulated or on real processes, or many with a line each."""
+    """Run one seed (simulated, on real processes or on an engine), or many seeds with one line of output each."""
     plan = plan_of(arguments)
     check_company(arguments)
     if arguments.seeds is not None:
@@ -143,7 +143,7 @@ def status(outcome: Outcome) -> int:
 
 
 def show(prepared: Prepared, outcome: Outcome, record: Path | None, screen: Screen) -> None:
-    """Everything about one run, the line that repeats it last. record: where its trace is."""
+    """Print the report of one run, ending with the command that repeats it. record: the path of its trace."""
     scenario = prepared.scenario
     screen.prose(f"{scenario.name}: {scenario.title}")
     lasts = f"{scenario.timing.hostile_s:g} s of requests and faults"

@@ -40,7 +40,7 @@ class Screen:
         self.drawing = False
 
     def say(self, text: str = "", style: str | None = None) -> None:
-        """One line; never broken, so that it can be copied."""
+        """Print one line without wrapping it, so that it can be copied."""
         if self.out is None:
             print(text, flush=True)
             return
@@ -55,7 +55,7 @@ class Screen:
         self.say(wrapper.fill(text), style)
 
     def prose(self, text: str) -> None:
-        """A sentence that a terminal may wrap at words."""
+        """Print text that may be wrapped at words on a terminal."""
         print(text) if self.out is None else self.out.print(text)
 
     def json(self, value: Any) -> None:
@@ -65,9 +65,9 @@ class Screen:
     def table(
         self, columns: Sequence[str], rows: Sequence[Sequence[str]], right: Sequence[str] = (), line: str | None = None
     ) -> None:
-        """A table. ``right`` columns are numbers. ``line`` is a column whose cells must stay in one piece.
+        """Print a table. right: the right-aligned columns. line: a column whose cells must not be wrapped.
 
-        On a terminal that is too narrow its cells are listed below the table instead, in the same order.
+        If the terminal is too narrow, the cells of ``line`` are listed below the table instead, in the same order.
         """
         widths = [max(len(row[place]) for row in [columns, *rows]) for place in range(len(columns))]
         if self.out is None:
@@ -86,7 +86,7 @@ class Screen:
 
     @contextlib.contextmanager
     def status(self, label: str) -> Iterator[Callable[[str], None]]:
-        """What is being done, on standard error of a terminal. Yields what changes the text."""
+        """Show a spinner with a label on a terminal's standard error. Yields the function that changes the label."""
         if self.err is None:
             yield lambda text: None
             return
@@ -105,7 +105,7 @@ class Screen:
 
 
 def _console(stream: TextIO) -> Any:
-    """What draws on a terminal; None for a pipe, a file, or where rich is missing."""
+    """A rich console for a terminal; None for a pipe or a file, or if rich is missing."""
     if not (stream.isatty() or os.environ.get("FORCE_COLOR")) or find_spec("rich") is None:
         return None
     from rich.console import Console
@@ -132,7 +132,7 @@ def _drawn(
 
 
 def seconds(value: float | None) -> str:
-    """A time for people: "-" for none."""
+    """Format a time in seconds, or "-" for None."""
     return "-" if value is None else f"{value:,.3f} s" if value < 10 else f"{value:,.1f} s"
 
 

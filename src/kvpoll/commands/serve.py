@@ -45,7 +45,7 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
-    """Listen, say where, and serve until SIGINT or SIGTERM. Raises BadInput before anything is started."""
+    """Print the address, and serve until SIGINT or SIGTERM. Raises BadInput before anything is started."""
     protocol, ends = load(), {signal.SIGINT, signal.SIGTERM}
     profile = protocol.profile(arguments.profile)
     token = None if arguments.token_file is None else _read_token(arguments.token_file)

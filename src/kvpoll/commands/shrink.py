@@ -1,4 +1,4 @@
-"""``kvpoll shrink``: from a run that breaks an invariant to the smallest that still does, as a scenario file."""
+"""``kvpoll shrink``: minimizes a run that violates an invariant, and writes it as a scenario file."""
 
 from __future__ import annotations
 
@@ -113,7 +113,7 @@ def _given(arguments: argparse.Namespace) -> argparse.Namespace:
 
 
 def _is_trace(path: Path) -> bool:
-    """A trace begins with an object, which no TOML file does."""
+    """Whether a file is a trace, which begins with a JSON object as no TOML file does."""
     try:
         with path.open("rb") as file:
             return file.read(1) == b"{"

@@ -18,7 +18,7 @@ from kvpoll.spec.protocol import Profile, Protocol, load
 from kvpoll.spec.source import BadInput, nearest
 
 SHOWN: Final = 4
-"""So many profiles are named that would explain an event; --json has all."""
+"""The most profiles that are listed as explaining an event; --json has all."""
 
 
 def add(parser: argparse.ArgumentParser) -> None:
@@ -69,7 +69,7 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
 
 
 def _profile(protocol: Protocol, trace: Trace | Traces, arguments: argparse.Namespace) -> Profile:
-    """That of the options, or else that which the trace names. Raises BadInput."""
+    """The profile from --profile, or else from the trace's header. Raises BadInput."""
     try:
         named = arguments.profile or recorded_profile(trace.header)
         return chosen_profile(protocol, str(named), arguments.defects, adapter=str(trace.header.get("adapter", "")))
@@ -80,7 +80,7 @@ def _profile(protocol: Protocol, trace: Trace | Traces, arguments: argparse.Name
 
 
 def show(trace: Trace | Traces, verdict: Verdict, screen: Screen) -> None:
-    """The first event that is not explained, then every invariant that broke."""
+    """Print the first unexplained event, then every violated invariant and a summary."""
     found = verdict.first
     if found is not None:
         screen.say(f"{verdict.trace}:{verdict.line}: {found.event}", "red")

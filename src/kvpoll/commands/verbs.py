@@ -151,7 +151,7 @@ def parser_of(verb: str) -> Parser:
 
 
 def _implementation(verb: str) -> Any:
-    """What has the ``add`` and ``act`` of a subcommand."""
+    """The module or namespace that provides a subcommand's ``add`` and ``act``."""
     if verb in VERBS:
         return import_module(f"kvpoll.commands.{verb}")
     if verb in ("campaign", "convert"):

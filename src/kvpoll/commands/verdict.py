@@ -31,7 +31,7 @@ def show_view_command(command: str, screen: Screen) -> None:
 
 
 def show_answers(causes: dict[str, int], ttft_s: Sequence[float], screen: Screen) -> None:
-    """Why requests failed, and how soon the others had their first token."""
+    """Print the failure causes, and the percentiles of the time to first token."""
     if causes:
         rows = [[cause, f"{count:,}"] for cause, count in by_count(causes).items()]
         screen.table(["first cause of failure", "requests"], rows, right=["requests"])

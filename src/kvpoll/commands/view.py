@@ -21,7 +21,7 @@ FIGURES: Final = (".png", ".svg", ".pdf")
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """The options of ``kvpoll run`` that decide what happens, and those of the output."""
+    """Declare the options of ``kvpoll view``: those that determine a run, and those of the output."""
     add_arguments(parser)
     inputs, profile = (action for action in parser._actions if action.dest in ("scenario", "profile"))
     inputs.dest, inputs.metavar, inputs.nargs, inputs.required = "inputs", "INPUT", "+", True

@@ -44,7 +44,7 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
 
 
 class _ReleasedKeys(Screen):
-    """Prints the JSON of a campaign with the keys that it had."""
+    """A screen that adds the keys of release 324105f to a campaign's JSON."""
 
     def json(self, value: Any) -> None:
         super().json(value | _released_summary(value["runs"]) | {"runs": list(map(row_of_record, value["runs"]))})

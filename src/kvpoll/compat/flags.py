@@ -26,7 +26,7 @@ TAKE_SPEC: Final = (*TAKE_DEFECTS, "reproduce", "serve")
 
 
 def rewritten(verb: str, words: Sequence[str]) -> list[str]:
-    """The words after a subcommand, as today's parser takes them. Raises BadInput."""
+    """Translate a subcommand's arguments from release 324105f for the current parser. Raises BadInput."""
     rest = [_renamed(verb, word) for word in words]
     if verb in TAKE_SPEC:
         rest = _spec(verb, rest)
@@ -71,7 +71,7 @@ def _spec(verb: str, words: list[str]) -> list[str]:
 
 
 def _run(words: list[str]) -> list[str]:
-    """--out DIR kept the results of --seeds, or the traces of --real."""
+    """Translate ``run --out DIR`` to --store (with --seeds) or --record (with --real)."""
     folders, rest = _take("run", words, "--out")
     if not folders:
         return words

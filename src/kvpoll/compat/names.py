@@ -20,7 +20,10 @@ HOMES: Final = {
 
 
 def find(name: str) -> Any:
-    """One of those names. ``judge`` is a package today, which can be called as the function was."""
+    """Resolve a top-level name of release 324105f. Raises AttributeError for any other.
+
+    ``judge`` was a function and is now a package, which can be called in the same way.
+    """
     if name == "__all__":
         return [*HOMES, "judge", "load", "__version__"]
     if name in HOMES:
@@ -31,7 +34,11 @@ def find(name: str) -> Any:
 
 
 def load(path: Path | str | None = None) -> Any:
-    """The protocol that comes with kvpoll, or today's with the edits of a spec file of 324105f."""
+    """Load the bundled protocol.
+
+    path: a spec file of release 324105f, whose edits are applied to it. Raises BadInput if that file is invalid, or has
+    an edit that cannot be converted.
+    """
     if path is None:
         return import_module("kvpoll.spec.protocol").load()
     return import_module("kvpoll.compat.spec_files").SpecFile(path).protocol()

@@ -22,7 +22,7 @@ from kvpoll.sim.campaigns.seed_store import Section
 from kvpoll.spec.source import BadInput
 
 Opened = tuple[dict[int, Record], list[Section], Callable[[Mapping[str, Any]], Any]]
-"""As ``seed_file.open_store`` returns it: this run's results, other sections, and what appends a result."""
+"""As from ``seed_file.open_store``: this run's results, the other sections, and a function that appends a result."""
 
 APPLICATION_ID: Final = 0x6B76706C
 RESULTS: Final = "results.jsonl"
@@ -47,7 +47,7 @@ PRAGMA user_version = 1;
 
 
 def open_released_store(name: str | None, prepared: Prepared) -> Opened | None:
-    """Open a store of that release; None if ``name`` is one of today's. A folder is that of ``--out``."""
+    """Open a seed store of release 324105f: a SQLite file or an ``--out`` folder. Returns None for anything else."""
     if name is not None and Path(name).is_dir() and (Path(name) / RESULTS).is_file():
         return _open_folder(Path(name) / RESULTS, _key(prepared))
     return Database(Path(name)).open_for(prepared) if name is not None and _is_sqlite(Path(name)) else None
@@ -90,7 +90,7 @@ class Database:
             ]
 
     def open_for(self, prepared: Prepared) -> Opened:
-        """The results of this plan and simulator, those of all other campaigns, and what adds a result."""
+        """The results of this plan and simulator, those of all other campaigns, and a function that adds a result."""
         identity, key = prepared.identity, _key(prepared)
         name, _, digest = identity["scenario"].rpartition(" ")
         self._insert(

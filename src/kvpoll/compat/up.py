@@ -1,4 +1,4 @@
-"""The cluster and load flags of ``kvpoll up`` in 324105f, as the scenario file that describes both today."""
+"""Translates the cluster and load flags of ``kvpoll up`` in release 324105f to a generated scenario file."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def rewritten(words: list[str]) -> list[str]:
 
 
 def _without_restart(words: list[str]) -> list[str]:
-    """Each --kill without a --for of its own lasts until the load has ended."""
+    """Translate --no-restart: each --kill without its own --for lasts until the load has ended."""
     starts = [place for place, word in enumerate(words) if word in ("--kill", "--stop", "--restart")]
     for start, end in reversed(list(zip(starts, [*starts[1:], len(words)], strict=False))):
         if words[start] == "--kill" and "--for" not in words[start:end]:

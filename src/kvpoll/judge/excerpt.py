@@ -27,7 +27,7 @@ class Salvaged(Trace):
 
 
 class Excerpt:
-    """Collects events. Of more than ``limit`` it keeps the last ones, but ends soon after the first violation."""
+    """Keeps the last ``limit`` events. If there are more, it stops collecting soon after the first violation."""
 
     def __init__(self, limit: int = EVENTS_MAX) -> None:
         self.events: deque[Any] = deque(maxlen=limit)

@@ -98,8 +98,8 @@ def merged(paths: Iterable[Path]) -> Iterator[Any]:
 class Traces:
     """Finished traces of several processes on one machine, merged by time and read like one ``Trace``.
 
-    Raises BadInput if a trace has no start time or was recorded with another clock. ``name`` and ``line`` give the
-    position of the latest event.
+    traces: the open traces. Event times are in seconds since the earliest one began. ``name`` and ``line`` give the
+    position of the latest event. Raises BadInput if a trace has no start time or was recorded with another clock.
     """
 
     def __init__(self, traces: Sequence[Trace]) -> None:

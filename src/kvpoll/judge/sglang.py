@@ -9,7 +9,7 @@ the profile does not explain the event. The check tolerates the following, becau
 * Success may turn Failed before the room is cleared, if the profile has such a row.
 * A prefill rank's room may begin as WaitingForInput, by the metadata that comes before its scheduler opens it.
 * A decode rank's table forgets a room while its memory is still held for a drain.
-* Which prefill ranks a decode rank waits for is not in the trace; as many as had answered when it succeeded.
+* Which prefill ranks a decode rank waits for is not in the trace; those that answered before Success are assumed.
 
 Pages, timers, queues and all actions except the acknowledgement of an abort are not in the trace, and are not checked.
 SGLang's messages carry only a room number, so a profile whose facts carry incarnations (``identity``) diverges at the

@@ -31,7 +31,7 @@ UNSEEN: Final[dict[Any, str]] = {
 }
 
 TICK: Final = 1 << 16
-"""Lines between two calls of ``progress``."""
+"""The number of lines between two calls of ``progress``."""
 
 
 class Broken(NamedTuple):
