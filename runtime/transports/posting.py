@@ -40,7 +40,7 @@ Sizes = Annotated[list[Size], msgspec.Meta(min_length=1)]
 """Bytes of each region, in the order in which they were registered."""
 
 Places = list[tuple[Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)], Size]]
-"""(address, bytes) of each region: where a writer's engine finds it."""
+"""(address, bytes) of each region, as the writer's transfer engine addresses it."""
 
 
 class Body(msgspec.Struct):
@@ -92,13 +92,13 @@ def _mark(transport: str) -> bytes:
     return f"kvpoll-transport/{VERSION} {transport} ".encode()
 
 
-# -- how a writer greets an owner
+# -- the handshake from a writer to the owner of the memory
 
 SECRET_BYTES: Final = 32
 NODE_BYTES_MAX: Final = 255
 
 Secret = Annotated[bytes, msgspec.Meta(min_length=SECRET_BYTES, max_length=SECRET_BYTES)]
-"""Admits a writer. Each instance of an owner has a new one."""
+"""The secret that authenticates a writer. Each process instance of an owner has a new one."""
 
 
 class Hello(msgspec.Struct, array_like=True, frozen=True):
@@ -124,7 +124,7 @@ MISHEARD: Final = "the hello was not understood: run the same kvpoll on both sid
 
 
 def refusal_of(hello: Hello, secrets: Iterable[bytes]) -> str | None:
-    """Why an owner does not let this writer in, or None. Epochs are not compared: a predecessor may be draining."""
+    """Why an owner rejects this writer, or None. Epochs are not compared: a predecessor may still be draining."""
     if not any(hmac.compare_digest(hello.secret, known) for known in secrets):
         return "the secret is wrong: fetch the owner's descriptor again"
     return None
@@ -146,11 +146,14 @@ def heard(message: bytes, kind: type[M]) -> M | None:
 
 @dataclass(slots=True, eq=False)
 class Write:
-    """One posted write. ``plan`` is dropped when it has drained; ``aborted`` is read by the thread that performs it.
+    """One posted write.
 
-    holds: how many threads or parts may still be placing bytes of it. parts: of the plan, where several threads
-    perform it; each takes the next one. dropped: how many of the holds are parts whose agent has been destroyed.
-    stop: its one byte is set when the write has failed, for native code to see.
+    * plan: the ranges to copy; dropped once the write has drained.
+    * parts: the parts of the plan, if several threads perform it. Each takes the next one.
+    * holds: how many threads or parts may still be placing its bytes.
+    * dropped: how many of the holds are parts whose agent has been destroyed.
+    * aborted: set by ``abort``, and read by the thread that performs the write.
+    * stop: one byte that is set when the write has failed, for native code to read.
     """
 
     tag: Tag
@@ -174,11 +177,11 @@ W = TypeVar("W", bound=Write)
 
 
 class PostedWrites:
-    """All writes of one transport that are not forgotten, by handle; the only place where a write changes its state.
+    """The writes of one transport by handle, until they are forgotten. Only this class changes a write's state.
 
     Two facts change independently and each only once: pending becomes done or failed, and drained becomes true. The
-    first reason is kept. A failed write has drained when nobody holds it any more: a hold is a thread, or a part that
-    an engine was given, that may still be placing bytes. Safe to use from any thread.
+    first reason is kept. A failed write has drained when it has no holds left: a hold is a thread, or a part that an
+    engine was given, that may still be placing bytes. Safe to use from any thread.
     """
 
     def __init__(self, wake: Wake) -> None:
@@ -193,7 +196,7 @@ class PostedWrites:
     # -- called by the transport's user
 
     def add(self, write: W) -> W:
-        """Enter a new write; it gets its handle."""
+        """Register a new write and assign its handle."""
         with self.lock:
             self._last += 1
             write.handle = self._last
@@ -214,7 +217,10 @@ class PostedWrites:
         return self._writes[handle].progress
 
     def is_dropped(self, handle: int) -> bool:
-        """Is it held only by parts whose agent was destroyed? Then it reads nothing, but its bytes may still arrive."""
+        """Whether only parts whose agent was destroyed hold the write.
+
+        Such a write no longer reads its source, but its bytes may still arrive.
+        """
         with self.lock:
             write = self._writes[handle]
             return 0 < write.holds == write.dropped
@@ -261,7 +267,7 @@ class PostedWrites:
             self.tell()
 
     def drop(self, write: Write) -> None:
-        """The agent that broke off one of its parts has been destroyed."""
+        """Record that the agent of one of the write's interrupted parts has been destroyed."""
         with self.lock:
             write.dropped += 1
         self.tell()
@@ -282,7 +288,10 @@ class PostedWrites:
             self.tell()
 
     def fail_all(self, reason: str, *, drained: bool = False) -> None:
-        """The transport closes: what is pending fails. drained: nobody holds any write any more."""
+        """Fail the pending writes when the transport closes. drained: also drop all holds.
+
+        Writes with dropped parts are left as they are.
+        """
         with self.lock:
             held = [write for write in self._writes.values() if not write.progress.drained and not write.dropped]
         self.fail_each(held, reason, drained=drained)
@@ -295,7 +304,10 @@ class PostedWrites:
             threads.note(error, "the transport's wake function")
 
     def _changed(self, write: Write, after: Progress) -> bool:
-        """Let the write end as ``after`` if it was pending, else let it drain if nobody holds it. The lock is held."""
+        """Set a pending write's progress to ``after``, or mark an ended one as drained if it has no holds.
+
+        Returns whether the transport's user must be woken. The caller holds the lock.
+        """
         before = write.progress
         write.progress = after if write.is_pending else before._replace(drained=before.drained or write.holds == 0)
         write.stop[0] = write.progress.state == "failed"

@@ -28,10 +28,12 @@ _Packed = tuple[tuple[tuple[_Side, _Side, int], ...], bytes, bytes, bytes]
 
 
 class Sent(NamedTuple):
-    """What one call of ``WholePlan.send`` has done.
+    """The result of one call of ``WholePlan.send``.
 
-    frames: how many it began. heard: the bytes of answers that were given to it, and those that it received. error: of
-    the connection. addresses, nbytes, done: the last frame, and how much of it was sent, unless that is all.
+    * frames: how many frames it began.
+    * heard: the response bytes that were passed in, and those that it received.
+    * error: the connection's error, if any.
+    * addresses, nbytes, done: the ranges of the last frame and how much of it was sent, if it is incomplete.
     """
 
     frames: int
@@ -43,21 +45,21 @@ class Sent(NamedTuple):
 
 
 class WholePlan:
-    """Checked ranges. Native code remembers how far they have been moved, so a plan is moved only once."""
+    """A validated copy plan in native code, which tracks its progress. A plan can be moved only once."""
 
     def __init__(self, native: Any, total: int, packed: _Packed, source: Space, target: Space) -> None:
         self._native, self.total, self._packed, self._spaces = native, total, packed, (source, target)
 
     def until_taken(self) -> Iterator[WholePlan]:
-        """Itself, as long as there are ranges that no call has begun to move."""
+        """Yield this plan repeatedly, while it has ranges that no call has begun to move."""
         while memcpy.compiled.plan_left(self._native):
             yield self
 
     def copy(self, mapped: Space, connection: socket.socket, stop: bytearray) -> bool:
-        """Copy into the target's regions, which this process has at the addresses of ``mapped``.
+        """Copy into the target's regions, which this process has mapped at the addresses of ``mapped``.
 
-        It returns within a millisecond or so of ``stop[0]`` being set. False: it stopped because the connection, on
-        which nothing more is expected, has become readable.
+        It returns within about a millisecond of ``stop[0]`` being set. Returns False if it stopped because the
+        connection, on which nothing more is expected, became readable.
         """
         return bool(memcpy.compiled.copy_plan(self._native, mapped.table, connection.fileno(), stop))
 
@@ -114,7 +116,7 @@ def _in_python(copies: Copies | CompactCopies, source: Space, target: Space) -> 
 
 
 def _packed(copies: Copies | CompactCopies) -> _Packed | None:
-    """None unless all columns are int64 arrays."""
+    """Pack the copies for native code. Returns None unless all columns are one-dimensional int64 arrays."""
     grids, rest = copies if isinstance(copies, CompactCopies) else ((), copies)
     try:
         packed = tuple((_side(grid.source), _side(grid.target), grid.nbytes) for grid in grids if grid.ranges)
