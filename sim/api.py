@@ -65,10 +65,17 @@ def run(
     progress: Progress | None = None,
     **options: Unpack[Options],
 ) -> RunResult:
-    """Simulate one seed of a scenario and check the invariants. Raises BadInput for input that cannot be run.
+    """Simulate one seed of a scenario and check the invariants.
 
-    record: an open text file that receives the trace. events: a list that receives its events. progress: called with
-    the simulated seconds so far and in all. Ctrl-C ends the run early, with ``interrupted`` set in the result.
+    * scenario: a bundled scenario's name, a file's path, or its content as a dictionary.
+    * seed: determines the run; the same seed repeats it.
+    * record: an open text file that receives the trace.
+    * events: a list that receives the trace's events.
+    * progress: called with the simulated seconds so far and in total.
+    * options: see ``Options``.
+
+    Ctrl-C ends the run early, with ``interrupted`` set in the result. Raises BadInput for input that cannot be run, and
+    TypeError for an unknown option.
     """
     prepared = _prepared(scenario, options)
     prepared.require_requests([seed])
@@ -87,11 +94,18 @@ def explore(
     progress: Callable[[SearchProgress], bool | None] | None = None,
     **options: Unpack[Options],
 ) -> ExploreResult:
-    """Check every interleaving of a small scenario, up to a number of states and an amount of memory.
+    """Check every interleaving of a small scenario.
 
-    only: check just these invariants. depth: stop after so many steps. first: stop at the first depth at which anything
-    breaks. liveness: False saves the memory of the state graph, and checks safety only.
-    ``progress`` is called during the search and stops it by returning True. Raises BadInput.
+    * scenario, options: as for ``run``. The scenario must list its requests.
+    * states, memory_gib: stop after this many distinct states, or at this much memory in GiB.
+    * only: the ids of the invariants to check; the default is all.
+    * depth: stop after this many steps.
+    * first: stop at the first depth with a violation.
+    * liveness: False checks safety only, and saves the memory of the state graph.
+    * progress: called during the search, which it stops by returning True.
+
+    Raises BadInput for an unknown invariant or a scenario that cannot be explored, and TypeError for an option that is
+    unknown or applies only to runs.
     """
     for name in options.keys() & {"workload", "time_unit", "minutes", "faults"}:
         raise TypeError(f"explore() takes no {name!r}: it uses the scenario's listed requests and fault budget")
@@ -126,10 +140,14 @@ def shrink(
     progress: Tell | None = None,
     **options: Unpack[Options],
 ) -> ShrinkResult:
-    """Minimize a failing run: a result of ``run``, or the arguments for one. Raises BadInput if it does not fail.
+    """Minimize a failing run.
 
-    invariant: the one that must stay violated; default: the first to break. budget_s: return the smallest run so far
-    after this time. progress: called with what is being tried, the runs so far, and the smallest scenario so far.
+    * failure: a result of ``run``, or a scenario to run with ``seed`` and ``options``.
+    * invariant: the id of the one that must stay violated; the default is the first to break.
+    * budget_s: return the smallest run so far after this many seconds.
+    * progress: called with what is being tried, the number of runs so far, and the smallest scenario so far.
+
+    Raises BadInput if the run does not fail, and TypeError for an unknown option or for options given with a result.
     """
     if isinstance(failure, RunResult):
         seed, failure = int(failure.outcome.seed), failure.prepared

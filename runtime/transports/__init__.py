@@ -26,6 +26,7 @@ _CLASSES: Final = {
 """The class of each transport, in the module of its name."""
 
 NAMES: Final = tuple(name for name in _CLASSES if name != "memory")  # that one is a test double
+"""The names of the transports that ``make`` accepts, without the test double."""
 
 
 def make(kind: str | type, node: str, epoch: int, wake: Wake, on_death: Death, **options: Any) -> Transport:
@@ -54,7 +55,10 @@ def checked(kind: str | type, options: Iterable[str]) -> Any:
 
 
 def allocate(kind: str | type, nbytes: int) -> Region | None:
-    """Allocate ``nbytes`` that this transport can share with other processes. Returns None if any memory will do."""
+    """Allocate ``nbytes`` that this transport can share with other processes. Returns None if any memory will do.
+
+    kind: as for ``make``. Raises BadInput for an unknown name, and TransportError if the memory is not available.
+    """
     made = getattr(_class(kind), "allocate", None)
     region: Region | None = made(nbytes) if made is not None else None
     return region

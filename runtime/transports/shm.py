@@ -425,7 +425,10 @@ _CLOSE_LIMIT_S: Final = 2.0
 
 
 class ShmTransport(PostingTransport[ShmPeer]):
-    """The shared-memory transport, as writer, owner or both. It has no options."""
+    """The shared-memory transport, as writer, owner or both. It has no options.
+
+    node, epoch: the name and the process instance of this rank. wake, on_death: callbacks; see ``interface``.
+    """
 
     name = "shm"
     caps = Caps(one_sided=True, proves_death=True, memory=frozenset({"host"}))

@@ -82,7 +82,9 @@ def address_of(buffer: Any) -> int:
 
 
 def as_array(region: Region) -> NDArray[np.uint8]:
-    """The region's bytes as uint8[nbytes], a view that keeps the region alive. Host memory only."""
+    """A numpy view of the region, uint8[nbytes], that keeps it alive. Raises TransportError unless it is
+    host memory.
+    """
     if region.kind != "host":
         raise TransportError(f"a region of {region.kind} memory has no view for numpy: use the tensor it came from")
     buffer = (ctypes.c_ubyte * region.nbytes).from_address(region.address)
@@ -92,7 +94,7 @@ def as_array(region: Region) -> NDArray[np.uint8]:
 
 
 def as_tensor(region: Region) -> Any:
-    """The region's bytes as a torch tensor, uint8[nbytes], a view that keeps the region alive."""
+    """Like ``as_array``, as a torch tensor. Needs torch, and raises TransportError unless the region is host memory."""
     import torch
 
     return torch.from_numpy(as_array(region))

@@ -23,8 +23,17 @@ Arguments = TypeVarTuple("Arguments")
 Method = TypeVar("Method", bound=Callable[..., Any])
 
 Side = Literal["prefill", "decode"]
+"""The side of a transfer that a rank or a request's leg belongs to."""
 Poll = Literal["Failed", "Bootstrapping", "WaitingForInput", "Transferring", "Success"]
+"""The name of a ``KVPoll`` state."""
 Outcome = Literal["completed", "failed", "settled", "dropped"]
+"""What the transport reports about a write.
+
+* "completed": all its bytes have landed.
+* "failed": it has failed, and bytes may still land.
+* "settled": a failed write has ended, and no more bytes will land.
+* "dropped": its agent was destroyed, and bytes may still land.
+"""
 
 
 def step(method: Method) -> Method:

@@ -111,7 +111,7 @@ class RunResult:
 
 @dataclass(frozen=True)
 class Counterexample:
-    """The shortest interleaving that violates an invariant."""
+    """The shortest interleaving that violates an invariant. steps: its moves, as lines of a scenario's ``order``."""
 
     violation: Violation
     steps: tuple[str, ...]

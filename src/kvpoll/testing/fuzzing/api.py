@@ -33,10 +33,15 @@ def fuzz(
 ) -> Report:
     """Search a backend for violations of the invariants, in a network namespace of its own.
 
-    backend: "mooncake", "nixl" or "kvpoll"; a ``BackendClasses``; a subclass of ``BackendConformance``; or a driver.
-    budget_s: no run starts after this time. until: stop at the first finding for which this is true. progress: is
-    called after each case. log: the file for the backend's output. Ctrl-C ends the search and returns its report.
-    Raises BadInput if the backend cannot be imported or serves no request.
+    * backend: "mooncake", "nixl" or "kvpoll"; a ``BackendClasses``; a subclass of ``BackendConformance``; or a driver.
+    * budget_s: no run starts after this many seconds.
+    * seed: selects the generated cases.
+    * until: stop at the first finding for which this returns true.
+    * progress: called with the report after each case.
+    * log: the file for the backend's output.
+
+    Ctrl-C ends the search and returns its report. Raises BadInput if the backend cannot be imported or serves no
+    request.
     """
     began, driver, report = time.monotonic(), driver_of(backend), Report()
 
@@ -62,9 +67,13 @@ def fuzz(
 
 
 def replay(backend: Any, case: Case | Path | str, *, real_time: bool = False, log: Path | None = None) -> Finding:
-    """Run a case, or the case of a saved finding, once. The result has no violations if all invariants hold.
+    """Run one case once. The result has no violations if all invariants hold.
 
-    real_time: leave all clocks alone. Raises BadInput.
+    * backend, log: as for ``fuzz``.
+    * case: a ``Case``, or the path of a saved finding.
+    * real_time: use the real clocks instead of controlling them.
+
+    Raises BadInput if the file is invalid or the backend cannot be imported.
     """
     (finding,) = replay_all(backend, [case], real_time=real_time, log=log)
     return finding
