@@ -30,7 +30,7 @@ PYTEST = $(RUN) pytest -n $(WORKERS) --dist worksteal
 # Some container images set this. Each of the hundreds of processes that the tests start would recompile kvpoll.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo test test-slow engines backends upstream test-upstream serve-vllm test-vllm serve-sglang test-sglang test-deployments test-newest test-dynamo test-pythons incidents lint format bench attack soak soak-hosts test-rdma test-gpu delays threads differential figures docs matrix mutants reductions tlc clean
+.PHONY: help demo test test-slow engines backends upstream test-upstream serve-vllm test-vllm serve-sglang test-sglang test-deployments test-newest test-dynamo test-pythons incidents lint format bench attack soak soak-hosts test-rdma test-gpu delays threads differential figures docs matrix mutants generated reductions tlc clean
 
 help:
 	@echo 'make demo          install what the demo needs and run it'
@@ -284,7 +284,7 @@ backends: $(SGLANG)/.installed $(SGLANG)/releases/1.0.1/.unpacked
 
 UPSTREAM_RELEASES := 0.5.10rc0 0.5.10 0.5.11 0.5.12 0.5.13
 upstream: $(UPSTREAM_RELEASES:%=$(SGLANG)/releases/%/.unpacked)
-	@$(SGLANG)/bin/python -P tests/upstream/upstream_table.py $(ARGS)
+	@$(SGLANG)/bin/python tests/upstream/upstream_table.py $(ARGS)
 
 test-upstream: $(SGLANG)/releases/0.5.11/.unpacked $(SGLANG)/releases/0.5.12/.unpacked
 	@PYTHONWARNINGS=ignore $(SGLANG)/bin/python -P -m pytest -m engines tests/upstream $(ARGS)

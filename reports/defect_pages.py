@@ -82,7 +82,7 @@ def _methods(kind: type[hooks.Hooks]) -> str:
     found = []
     for heading, is_step in (("Step", True), ("Action or value", False)):
         rows = [
-            (f"`{_signature(name, member)}`", str(member.__doc__).replace("``", "`"))
+            (f"`{_signature(name, member)}`", " ".join(str(member.__doc__).split()).replace("``", "`"))
             for name, member in members.items()
             if (name in steps_of(kind)) == is_step
         ]

@@ -227,7 +227,7 @@ class Protocol:
         return profile.with_values({key: value for key, value in read.items() if profile.values[key] != value})
 
     def _with_rule(self, profile: Profile, rule: str, value: str) -> Profile:
-        """Apply a rule of release 324105f to a profile, which adds or removes one defect. Raises BadInput."""
+        """Apply a rule of the first release to a profile, which adds or removes one defect. Raises BadInput."""
         if value not in RULES[rule]:
             raise BadInput(f"{rule} cannot be {value!r}{nearest(value, RULES[rule])}")
         wanted = RULES[rule][value]

@@ -1,4 +1,4 @@
-"""Maps the rules of release 324105f to defects, for ``--set``, a scenario's ``rules`` and ``Settings(rules=)``.
+"""Maps the rules of the first release to defects, for ``--set``, a scenario's ``rules`` and ``Settings(rules=)``.
 
 All other rules kept their names and values, as decisions, timeouts and limits.
 """
@@ -41,7 +41,7 @@ STILL_DECISIONS: Final = {"liveness_probe": ("rank_epoch", "server_health"), "pa
 
 
 def rules_among(values: Mapping[str, object]) -> dict[str, str]:
-    """The entries of ``values`` that are rules of release 324105f and not current settings."""
+    """The entries of ``values`` that are rules of the first release and not current settings."""
     return {
         name: str(value)
         for name, value in values.items()

@@ -25,7 +25,7 @@ from kvpoll.spec.trace_migration import BEGINNINGS, Upgrader
 from kvpoll.spec.vocabulary import Incarnation
 
 TraceError = BadInput
-"""The name that release 324105f gave the errors of this module."""
+"""The name that the first release gave the errors of this module."""
 
 WITH_ASSIGNED: Final = 3
 VERSIONS: Final = (1, WITH_ASSIGNED)

@@ -1,4 +1,4 @@
-"""Migrates trace events of release 324105f. Its header equals the next format's, so each line is detected by form."""
+"""Migrates trace events of the first release. Its header equals the next format's, so each line is detected by form."""
 
 from __future__ import annotations
 

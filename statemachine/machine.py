@@ -133,10 +133,14 @@ class Room(NamedTuple):
 
 
 ABSENT: Final = Local()
+"""The state of a room of which nothing is known."""
 
 
 class Machine:
-    """One role's table under one profile. States are NamedTuples whose first field is the state's name."""
+    """One role's table under one profile. States are NamedTuples whose first field is the state's name.
+
+    role: the name of a table in ``spec/protocol.toml``, such as "sender".
+    """
 
     def __init__(self, role: str, profile: Profile) -> None:
         self.role = profile.roles[role]

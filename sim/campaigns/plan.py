@@ -123,7 +123,7 @@ class Prepared:
     def run(self, seed: int, **more: Any) -> Run:
         """The run of one seed; ``more`` are further fields of Run (trace, record, collect, progress)."""
         if self.scenario.has_moves:
-            problem = "the moves of [schedule] belong to the hand-written models of release 324105f, which are gone"
+            problem = "the moves of [schedule] belong to the hand-written models of the first release, which are gone"
             fix = f"`kvpoll explore {shlex.quote(self.plan.scenario)}` finds this counterexample again and writes it"
             raise self.scenario.source.error(("schedule",), f"{problem}; {fix} as a scenario that runs")
         line = self.plan.line(seed)

@@ -105,7 +105,7 @@ class Scenario:
         simulated run draws one schedule.
     order: the steps of the run, if they are fixed (``sim/inputs/order.py``).
     analogue: how the scenario differs from its upstream report, if it shares only the symptom.
-    has_moves: the file is a counterexample of release 324105f, which only that release's models could execute.
+    has_moves: the file is a counterexample of the first release, which only that release's models could execute.
     model: optional behaviour of the engines.
     """
 

@@ -7,7 +7,8 @@ import os
 import runpy
 import sys
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -19,16 +20,24 @@ def run_file(option: str, reference: str) -> tuple[dict[str, Any], str]:
     file, _, name = (reference, "", "") if reference.endswith(".py") else reference.rpartition(":")
     if not file.endswith(".py") or not Path(file).is_file():
         raise BadInput(f"{option} {reference}: no such Python file; expected FILE.py or FILE.py:NAME")
-    search_path = list(sys.path)
-    sys.path[:0] = [str(Path(file).resolve().parent), str(Path.cwd())]  # as under `python -m pytest`
     try:
-        return runpy.run_path(file, run_name="kvpoll_user_file"), name
+        with importing_from(Path(file).resolve().parent, Path.cwd()):  # as under `python -m pytest`
+            return runpy.run_path(file, run_name="kvpoll_user_file"), name
     except (Exception, SystemExit) as error:
         lines = [each.lineno for each in traceback.extract_tb(error.__traceback__) if each.filename == file]
         where = f" ({file}:{lines[-1]})" if lines else ""  # a SyntaxError names its line itself
         raise BadInput(f"{option} {reference}: the file raised {type(error).__name__}: {error}{where}") from error
+
+
+@contextmanager
+def importing_from(*folders: Path) -> Iterator[None]:
+    """Search these folders for modules first, and afterwards last: the user's functions may import when called."""
+    search_path, own = list(sys.path), list(dict.fromkeys(map(str, folders)))
+    sys.path[:0] = own
+    try:
+        yield
     finally:
-        sys.path[:] = search_path
+        sys.path[:] = [*search_path, *(each for each in own if each not in search_path)]
 
 
 def reference_of(file: str, name: str) -> str:

@@ -38,7 +38,10 @@ class Watch:
         only: Iterable[str] | None = None,
         known: Mapping[str, Invariant] = INVARIANTS,
     ) -> None:
-        """Subscribe the monitors of all ``known`` invariants, or of ``only``. Raises InvariantError for a wrong id."""
+        """Subscribe to ``stream`` the monitors of all ``known`` invariants, or of the ids in ``only``.
+
+        bounds: the time limits that they enforce. Raises InvariantError for an unknown id.
+        """
         self.violations: list[Violated] = []
         self.counts: dict[str, int] = {}
         self.first: dict[str, Violated] = {}

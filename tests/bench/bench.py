@@ -4,7 +4,7 @@
 
 A part is a function that takes ``Rounds`` and yields rows. To measure something new, write one and name it in PARTS.
 Speeds of one machine say little about another, ratios more: every round measures all subjects in turn, and a figure is the
-median of the rounds. Nothing fails because a machine is slow; a figure below its bar is shown as such.
+median of the rounds. Nothing fails because a machine is slow; a figure that misses its target is shown as such.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ HOUSE: Final = Path(__file__).resolve().parents[2]
 STORE: Final = HOUSE / "reports" / "bench.json"
 PAGE: Final = HOUSE / "docs" / "benchmarks.md"
 BEGIN, END = "<!-- written by kvpoll bench --save -->", "<!-- end of the figures -->"
-COLUMNS: Final = ("figure", "measured", "bar", "note")
+COLUMNS: Final = ("figure", "measured", "target", "note")
 
 Part = dict[str, Any]
 """One part as it is kept: "on" which machine, in how many "rounds", and its "rows"."""

@@ -12,7 +12,7 @@ ENGINES: Final = Path(__file__).resolve().parents[2] / ".venv-sglang" / "bin" / 
 
 
 class Row(NamedTuple):
-    """One figure. value: None where it stays open, and ``note`` says why. least, most: its bar."""
+    """One figure. value: None where it stays open, and ``note`` says why. least, most: its target."""
 
     what: str
     value: float | None
@@ -23,7 +23,7 @@ class Row(NamedTuple):
 
     @property
     def cells(self) -> list[str]:
-        """What people see: figure, measured, bar, note."""
+        """What people see: figure, measured, target, note."""
         shown = "open" if self.value is None else f"{number(self.value)}{self.unit}"
         bar = self.least if self.most is None else self.most
         if bar is None:

@@ -5,6 +5,7 @@ import contextlib
 import json
 import queue
 import socket
+import sys
 import threading
 import time
 from pathlib import Path
@@ -200,3 +201,52 @@ def test_a_bad_file_gets_one_line(tmp_path, capsys, text, problem):
     assert perform(["fuzz", f"{__file__}:Toy", "--replay", str(path)]) == 2
     (line,) = capsys.readouterr().err.splitlines()
     assert problem in line
+
+
+OWN_BACKEND = """
+from {module} import Toy
+
+class Own(Toy):
+    @classmethod
+    def prepare(cls):
+        import own_classes
+"""
+
+
+@pytest.mark.parametrize("given", ["own_backend:Own", "own_backend.py:Own"])
+@pytest.mark.parametrize(
+    ("classes", "status", "printed"),
+    [
+        ("", 0, "every invariant holds"),
+        ("\nmissing", 2, "NameError: name 'missing' is not defined ({folder}/own_classes.py:2)\n"),
+        ("import missing", 2, "No module named 'missing' ({folder}/own_classes.py:1)\n"),
+    ],
+)
+def test_a_backend_may_import_its_neighbours_late(tmp_path, monkeypatch, capsys, given, classes, status, printed):
+    (tmp_path / "own_backend.py").write_text(OWN_BACKEND.format(module=__name__))
+    (tmp_path / "own_classes.py").write_text(classes)
+    (tmp_path / "case.json").write_text('{"kvpoll_fuzz": 1, "case": {}}')
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    assert perform(["fuzz", given, "--replay", "case.json"]) == status
+    sys.modules.pop("own_backend", None)
+    assert printed.format(folder=tmp_path) in "".join(capsys.readouterr())
+
+
+def test_a_replay_warns_if_it_checks_less_than_the_run_that_was_saved(tmp_path, capsys):
+    (path := tmp_path / "case.json").write_text('{"kvpoll_fuzz": 1, "case": {}, "invariants": ["S7", "L4"]}')
+    assert perform(["fuzz", f"{__file__}:Toy", "--replay", str(path)]) == 0
+    assert "did not check S7, unlike the saved one; add --schedulers" in capsys.readouterr().err
+
+
+def test_progress_is_reported_during_a_long_step():
+    class Stuck(Toy):
+        @classmethod
+        def prepare(cls):
+            time.sleep(600)
+
+    def interrupt(report):
+        assert report.runs == 0 and report.elapsed_s >= 1
+        raise KeyboardInterrupt
+
+    assert fuzz(Stuck, progress=interrupt).interrupted

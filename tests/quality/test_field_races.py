@@ -53,3 +53,4 @@ def test_a_profile_lists_the_races_that_its_release_has_not_fixed(capsys):
     assert old - new == {"sglang-24159", "sglang-28651", "sglang-29725"} and new < old
     assert "smg-2463" in new, "prefill reports an abort in 1.0.1, but still not a timeout"
     assert "sglang-21299" in listed("before-sglang-21299") - old
+    assert listed("vllm-0.32") - listed("vllm-0.35") == {"vllm-21570-paused"}

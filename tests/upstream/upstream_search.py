@@ -13,8 +13,6 @@ from importlib.metadata import version
 from pathlib import Path
 
 import msgspec
-
-sys.path.insert(0, str(Path(__file__).parent))
 from upstream_races import RACES
 
 from kvpoll.testing import fuzz

@@ -14,8 +14,6 @@ import sys
 from pathlib import Path
 
 import msgspec
-
-sys.path.insert(0, str(Path(__file__).parent))
 from upstream_races import RACES
 from upstream_search import BUDGET_S, FOLDER, driver, store, stored
 
@@ -54,7 +52,7 @@ generator for all races and is not told what to look for.
 
 def in_release(release, script, *words):
     environment = os.environ | {"PYTHONPATH": str(RELEASES / release), "PYTHONWARNINGS": "ignore"}
-    subprocess.run([sys.executable, "-P", Path(__file__).with_name(script), *words], env=environment, check=True)
+    subprocess.run([sys.executable, Path(__file__).with_name(script), *words], env=environment, check=True)
 
 
 def found_cases(results):
@@ -118,9 +116,10 @@ def row(number, results):
 def page():
     results = {number: each for number in RACES if (each := stored(number)).keys() >= {"before", "after"}}
     text = HEAD + "".join(row(number, each) for number, each in results.items())
-    if any(len(each["searches"]) < SEEDS for each in results.values()):
-        seeds = "; ".join(f"#{number}: {', '.join(each['searches'])}" for number, each in results.items())
-        text += f"\nFewer than {SEEDS} seeds were run, so this does not show how reliably a race is found. Seeds: {seeds}.\n"
+    if few := [f"#{number}" for number, each in results.items() if len(each["searches"]) < SEEDS]:
+        text += (
+            f"\nSeeds count from 0. For {' and '.join(few)}, too few were run to show how reliably the race is found.\n"
+        )
     for number, each in results.items():
         topology, *steps = describe(found_cases(each)[0])
         text += (

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import runpy
 import shlex
 import sys
 from importlib import import_module
@@ -12,7 +11,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from kvpoll.commands.options import folder_to_write, lasting, whole
 from kvpoll.commands.screen import HOLDS, INTERRUPTED, VIOLATED, Screen, plural
-from kvpoll.spec.source import BadInput
+from kvpoll.sim.inputs.user_files import importing_from, run_file
+from kvpoll.spec.source import BadInput, nearest
 
 if TYPE_CHECKING:
     from kvpoll.testing.fuzzing.finding import Finding
@@ -60,16 +60,24 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
 def _backend(given: str) -> Any:
     """Load the object that MODULE:NAME or FILE.py:NAME names. Any other text is returned as a built-in's name."""
     where, _, name = given.rpartition(":")
+    if given.endswith(".py"):
+        raise BadInput(f"{given}: name the backend's class too, as in {given}:MyBackend")
     if not where:
         return given
     import_module("kvpoll.staging.servers.cpu_stubs")  # the module may import SGLang
-    try:
-        found = runpy.run_path(where) if where.endswith(".py") else vars(import_module(where))
-    except Exception as error:
-        raise BadInput(f"{where} cannot be imported: {type(error).__name__}: {error}") from None
+    found = run_file("backend", given)[0] if where.endswith(".py") else _module(where)
     if name not in found:
-        raise BadInput(f"{where} has no {name!r}")
+        raise BadInput(f"{where} has no {name!r}{nearest(name, [each for each in found if each[0] != '_'])}")
     return found[name]
+
+
+def _module(name: str) -> dict[str, Any]:
+    """What a module defines. It may be in the working directory."""
+    try:
+        with importing_from(Path.cwd()):
+            return vars(import_module(name))
+    except Exception as error:
+        raise BadInput(f"{name} cannot be imported: {type(error).__name__}: {error}") from None
 
 
 def _search(api: Any, backend: Any, arguments: argparse.Namespace, screen: Screen) -> int:
@@ -108,6 +116,9 @@ def _replay(api: Any, backend: Any, arguments: argparse.Namespace, screen: Scree
     folder = arguments.out and folder_to_write(Path(arguments.out))
     with screen.status(f"replaying {arguments.replay}"):
         finding = api.replay(backend, arguments.replay, real_time=arguments.real_time, log=arguments.log)
+    if unchecked := [each for each in api.checked_in(Path(arguments.replay)) if each not in finding.invariants]:
+        remedy = f"{'leave out' if arguments.schedulers else 'add'} --schedulers to run it as it was found"
+        print(f"kvpoll: this run did not check {', '.join(unchecked)}, unlike the saved one; {remedy}", file=sys.stderr)
     path = _save(finding, folder, arguments.backend) if folder else None
     if arguments.json:
         screen.json(_as_json(finding, path))

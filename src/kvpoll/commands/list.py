@@ -7,7 +7,7 @@ import shlex
 from typing import Any, Final
 
 from kvpoll.commands.options import add_changes, add_profile
-from kvpoll.commands.screen import HOLDS, Screen
+from kvpoll.commands.screen import HOLDS, Screen, plural
 from kvpoll.sim.campaigns.plan import chosen_profile
 from kvpoll.sim.campaigns.races import FIELD
 from kvpoll.sim.inputs.faults import engine_kinds, kinds
@@ -95,8 +95,8 @@ def _races(words: list[str], profile: Profile, as_json: bool, screen: Screen) ->
             screen.wrap(race.cause + (f" An analogue: {race.analogue}." if race.analogue else ""), 4, 4)
             screen.say(f"    {link(race.upstream)}\n    {race.command}\n")
     if not is_all:
-        matching = f" and match {shlex.join(words)}" if words else ""
-        screen.say(f"\n{len(found)} known races follow from the defects of {profile.name}{matching}.")
+        matching = f" matching {shlex.join(words)}" if words else ""
+        screen.say(f"\nThe defects of {profile.name} cause {plural(len(found), 'known race')}{matching}.")
         screen.wrap(
             "The other races need defects that the profile does not list; the release may still have some.", 0, 0
         )

@@ -107,7 +107,7 @@ def _given(arguments: argparse.Namespace) -> argparse.Namespace:
         is_same_code = name in ("checks", "hooks") and sorted(getattr(arguments, name)) == sorted(getattr(found, name))
         is_repeated = name == "scenario" or is_same_code
         if not is_repeated and getattr(arguments, name) != arguments.parser.get_default(name):
-            option = {"changes": "set", "checks": "check"}.get(name, name.replace("_", "-"))
+            option = {"changes": "set", "checks": "check", "defects": "defect"}.get(name, name.replace("_", "-"))
             raise BadInput(f"--{option} cannot be combined with a quoted command or a trace, which sets all options")
     return found
 

@@ -54,7 +54,8 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
     profile = _profile(protocol, trace, arguments)
     with screen.progress(f"validating {trace.name}", " bytes") as advance:
         verdict = judge(trace, protocol, profile, advance, None, arguments.only, arguments.max_violations)
-    line = shlex.join(["kvpoll", "validate", *arguments.traces, "--profile", profile.name])
+    files = [word for defect in arguments.defects if defect.endswith(".toml") for word in ("--defect", defect)]
+    line = shlex.join(["kvpoll", "validate", *arguments.traces, "--profile", profile.name, *files])
     scope = ["--no-invariants"] if arguments.only == [] else [f"--invariant {name}" for name in arguments.only or ()]
     whole = " ".join([line, *scope, *["--part"] * arguments.part, *["--news-only"] * arguments.news_only])
     if arguments.json:
@@ -62,8 +63,7 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
     else:
         show(trace, verdict, screen)
         if not verdict.holds:
-            files = [word for defect in arguments.defects if defect.endswith(".toml") for word in ("--defect", defect)]
-            show_view_command(f"{line} {shlex.join(files)}".rstrip(), screen)
+            show_view_command(line, screen)
         screen.say(whole)
     return INTERRUPTED if verdict.interrupted else HOLDS if verdict.holds else VIOLATED
 

@@ -1,4 +1,4 @@
-"""Translates what the first release, commit 324105f, made public onto the current code. See docs/compatibility.md.
+"""Translates what the first release made public onto the current code. See docs/compatibility.md.
 
 ``spec_files`` and ``stores`` read formats that only that release had. ``flags``, ``verbs``, ``campaign`` and ``up``
 provide its command line, and ``names`` and ``runtime`` its Python API. No protocol decision is made here.

@@ -1,4 +1,4 @@
-"""``kvpoll campaign``: ``kvpoll run --seeds N --swarm`` with the options, store and JSON keys of 324105f."""
+"""``kvpoll campaign``: ``kvpoll run --seeds N --swarm`` with the options, store and JSON keys of the first release."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
 
 
 class _ReleasedKeys(Screen):
-    """A screen that adds the keys of release 324105f to a campaign's JSON."""
+    """A screen that adds the keys of the first release to a campaign's JSON."""
 
     def json(self, value: Any) -> None:
         super().json(value | _released_summary(value["runs"]) | {"runs": list(map(row_of_record, value["runs"]))})

@@ -1,4 +1,4 @@
-"""``kvpoll convert``: writes a model, scenario or spec file of 324105f in today's formats, and keeps the original."""
+"""``kvpoll convert``: copies a model, scenario or spec file of the first release into today's formats."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
     if arguments.json:
         screen.json(found)
     else:
-        screen.table(["in 324105f", "today"], list(found.items()))
+        screen.table(["first release", "today"], list(found.items()))
     return HOLDS
 
 

@@ -1,4 +1,4 @@
-"""Rewrites the flags and arguments of 324105f that today's subcommands spell differently. They stay out of --help."""
+"""Rewrites the first release's flags and arguments that are now spelled differently. They stay out of --help."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ TAKE_SPEC: Final = (*TAKE_DEFECTS, "reproduce", "serve")
 
 
 def rewritten(verb: str, words: Sequence[str]) -> list[str]:
-    """Translate a subcommand's arguments from release 324105f for the current parser. Raises BadInput."""
+    """Translate a subcommand's arguments from the first release for the current parser. Raises BadInput."""
     rest = [_renamed(verb, word) for word in words]
     if verb in TAKE_SPEC:
         rest = _spec(verb, rest)

@@ -1,4 +1,4 @@
-"""The names that ``import kvpoll`` offered in 324105f. ``kvpoll/__init__.py`` looks them up here on first use."""
+"""The first release's top-level names, which ``kvpoll/__init__.py`` looks up here on first use."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ HOMES: Final = {
 
 
 def find(name: str) -> Any:
-    """Resolve a top-level name of release 324105f. Raises AttributeError for any other.
+    """Resolve a top-level name of the first release. Raises AttributeError for any other.
 
     ``judge`` was a function and is now a package, which can be called in the same way.
     """
@@ -36,8 +36,8 @@ def find(name: str) -> Any:
 def load(path: Path | str | None = None) -> Any:
     """Load the bundled protocol.
 
-    path: a spec file of release 324105f, whose edits are applied to it. Raises BadInput if that file is invalid, or has
-    an edit that cannot be converted.
+    path: a spec file of the first release, whose edits are applied to it. Raises BadInput if that file is invalid, or
+    has an edit that cannot be converted.
     """
     if path is None:
         return import_module("kvpoll.spec.protocol").load()

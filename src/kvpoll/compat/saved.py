@@ -1,4 +1,4 @@
-"""Files that stand in for a flag of 324105f. They are kept, because the command that repeats a run names them."""
+"""Files that stand in for a flag of the first release. They are kept for the command that repeats a run."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Spec files (``kvpoll.toml``) of 324105f, converted to changes of today's protocol.
+"""Spec files (``kvpoll.toml``) of the first release, converted to changes of today's protocol.
 
 A user's file is a copy of the released one with edits. ``released_spec.json`` holds what the released file decided, so
 the edits can be found. Those of rules become part of a profile's label, and those of rows become a defect.
@@ -81,7 +81,7 @@ class SpecFile:
     def __init__(self, path: Path | str) -> None:
         self.source = source = Source(path)
         if source.data.get("version") != 1:
-            raise source.error(("version",), "a spec file of release 324105f, with `version = 1`, was expected")
+            raise source.error(("version",), "a spec file of the first release, with `version = 1`, was expected")
         try:
             self._own = essence(source.data)
             self.profiles = {name: self._convert(name) for name in self._own["profiles"]}

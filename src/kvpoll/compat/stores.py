@@ -1,4 +1,4 @@
-"""The seed stores of 324105f: ``campaign.sqlite`` and the ``results.jsonl`` of ``kvpoll run --out``.
+"""The seed stores of the first release: ``campaign.sqlite`` and the ``results.jsonl`` of ``kvpoll run --out``.
 
 Both are read and extended in their own format. Results of another simulator stay where they are, and are reported
 apart as sections, like those of today's store.
@@ -47,7 +47,7 @@ PRAGMA user_version = 1;
 
 
 def open_released_store(name: str | None, prepared: Prepared) -> Opened | None:
-    """Open a seed store of release 324105f: a SQLite file or an ``--out`` folder. Returns None for anything else."""
+    """Open a seed store of the first release: a SQLite file or an ``--out`` folder. Returns None for anything else."""
     if name is not None and Path(name).is_dir() and (Path(name) / RESULTS).is_file():
         return _open_folder(Path(name) / RESULTS, _key(prepared))
     return Database(Path(name)).open_for(prepared) if name is not None and _is_sqlite(Path(name)) else None

@@ -1,4 +1,4 @@
-"""Translates the cluster and load flags of ``kvpoll up`` in release 324105f to a generated scenario file."""
+"""Translates the cluster and load flags of ``kvpoll up`` in the first release to a generated scenario file."""
 
 from __future__ import annotations
 

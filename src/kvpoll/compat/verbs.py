@@ -1,4 +1,4 @@
-"""The subcommands ``check``, ``matrix``, ``mutants``, ``report`` and ``diagram`` of 324105f, on today's tools."""
+"""The first release's subcommands ``check``, ``matrix``, ``mutants``, ``report`` and ``diagram``."""
 
 from __future__ import annotations
 
@@ -133,7 +133,7 @@ MUTANT_IDS: Final[dict[str, str]] = {
 
 
 def _add_mutants(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("ids", nargs="*", metavar="ID", help="mutants of 324105f; each selects those of its invariant")
+    parser.add_argument("ids", nargs="*", metavar="ID", help="old mutant ids; each selects those of its invariant")
     parser.add_argument("--invariant", metavar="ID", help="only the mutants that this invariant must catch")
     parser.add_argument("--file", metavar="FILE", help="replaced by defect files; see docs/compatibility.md")
 

@@ -20,7 +20,7 @@ __all__ = ["Broken", "Finding", "Trace", "Traces", "Verdict", "judge"]
 
 
 class _Callable(ModuleType):
-    """In release 324105f, ``kvpoll.judge`` was the function that checks a list of events."""
+    """In the first release, ``kvpoll.judge`` was the function that checks a list of events."""
 
     __call__ = staticmethod(invariants.judge)
 

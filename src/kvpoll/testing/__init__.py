@@ -40,7 +40,7 @@ _HOMES = {
 }
 
 NotConforming = AssertionError
-"""What a failed conformance check raises. Release 324105f had a class of its own for it."""
+"""What a failed conformance check raises. The first release had a class of its own for it."""
 
 
 def __getattr__(name: str) -> Any:

@@ -166,7 +166,7 @@ class Party:
 
     def accept(self, incarnation: Incarnation) -> None:
         """Publish all memory for this incarnation."""
-        if hasattr(self._made, "accept"):  # a transport written for release 324105f accepts everything
+        if hasattr(self._made, "accept"):  # a transport written for the first release accepts everything
             self._made.accept(incarnation, lambda target, nbytes: True)
 
     def revoke(self, incarnation: Incarnation) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import time
+import traceback
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -15,6 +16,7 @@ from kvpoll.testing.fuzzing.backend_driver import driver_of
 from kvpoll.testing.fuzzing.case import Case
 from kvpoll.testing.fuzzing.cluster import Cluster
 from kvpoll.testing.fuzzing.finding import Finding, read_case
+from kvpoll.testing.fuzzing.finding import checked_in as checked_in
 from kvpoll.testing.fuzzing.namespace import isolated
 from kvpoll.testing.fuzzing.player import play
 from kvpoll.testing.fuzzing.processes import prepare_to_fork
@@ -37,7 +39,7 @@ def fuzz(
     * budget_s: no run starts after this many seconds.
     * seed: selects the generated cases.
     * until: stop at the first finding for which this returns true.
-    * progress: called with the report after each case.
+    * progress: called with the report after each case, and once a second during a long step.
     * log: the file for the backend's output.
 
     Ctrl-C ends the search and returns its report. Raises BadInput if the backend cannot be imported or serves no
@@ -51,8 +53,12 @@ def fuzz(
             yield replace(each, findings=[]), each.findings[sent:], [finding.seen for finding in each.findings]
             sent = len(each.findings)
 
+    def tick() -> None:
+        if progress:
+            progress(replace(report, elapsed_s=time.monotonic() - began))
+
     try:
-        with contextlib.closing(isolated(search, log)) as updates:
+        with contextlib.closing(isolated(search, log, tick)) as updates:
             for counts, new, seen in updates:
                 report = replace(counts, findings=report.findings + new)
                 for finding, count in zip(report.findings, seen, strict=True):
@@ -95,9 +101,19 @@ def replay_all(
 def _prepared(driver: type[Cluster], real_time: bool = False) -> type[Cluster]:
     try:
         driver.prepare()
-    except ImportError as error:
-        raise BadInput(f"the backend cannot be imported: {error}; run this in SGLang's environment") from None
+    except BadInput:
+        raise
+    except Exception as error:
+        raise BadInput(f"the backend cannot be imported: {type(error).__name__}: {error}{_hint(error)}") from None
     if not real_time:
         clock.install()
     prepare_to_fork()
     return driver
+
+
+def _hint(error: Exception) -> str:
+    """What to do about an error in the backend's import, or else where it was raised."""
+    if isinstance(error, ImportError) and (error.name or "").partition(".")[0] in ("sglang", "torch"):
+        return "; run this in SGLang's environment"
+    frames = [each for each in traceback.extract_tb(error.__traceback__) if not each.filename.startswith("<")]
+    return f" ({frames[-1].filename}:{frames[-1].lineno})"

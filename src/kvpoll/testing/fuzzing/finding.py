@@ -89,7 +89,21 @@ class Finding:
 
 
 def read_case(path: Path) -> Case:
-    """The case in a finding's file. Only the header is read, which may span several lines. Raises BadInput."""
+    """The case in a finding's file. Raises BadInput."""
+    try:
+        return msgspec.convert(_header(path)["case"], Case)
+    except msgspec.ValidationError as error:
+        raise BadInput(f"{path}: invalid case: {str(error).replace('`$', '`case')}") from None
+
+
+def checked_in(path: Path) -> list[str]:
+    """The invariants that were checked when a finding was saved; none for a hand-written file. Raises BadInput."""
+    names = _header(path).get("invariants")
+    return list(map(str, names)) if isinstance(names, list) else []
+
+
+def _header(path: Path) -> dict[str, Any]:
+    """The header of a finding's file, which may span several lines. The events are not read."""
     try:
         with path.open("rb") as file:
             data = file.read(HEADER_BYTES_MAX)
@@ -102,7 +116,4 @@ def read_case(path: Path) -> Case:
         raise BadInput(f'{path}: the header needs "kvpoll_fuzz" and "case"; give a file of `kvpoll fuzz`')
     if header["kvpoll_fuzz"] != FORMAT:
         raise BadInput(f"{path}: has format {header['kvpoll_fuzz']!r}, and this kvpoll reads only the number {FORMAT}")
-    try:
-        return msgspec.convert(header["case"], Case)
-    except msgspec.ValidationError as error:
-        raise BadInput(f"{path}: invalid case: {str(error).replace('`$', '`case')}") from None
+    return header

@@ -23,9 +23,11 @@ from kvpoll.testing.fuzzing.processes import die_with_parent
 Item = TypeVar("Item")
 
 
-def isolated(produce: Callable[[], Iterable[Item]], log: Path | None = None) -> Generator[Item, None, None]:
+def isolated(
+    produce: Callable[[], Iterable[Item]], log: Path | None = None, tick: Callable[[], None] = lambda: None
+) -> Generator[Item, None, None]:
     """Yield what ``produce`` yields in the namespace. Its output goes to ``log``. Closing this kills all its processes,
-    and removes its temporary files.
+    and removes its temporary files. tick: called after each second without an item.
 
     Raises BadInput if no namespace can be made or ``produce`` raises it, and RuntimeError for its other exceptions.
     """
@@ -40,6 +42,8 @@ def isolated(produce: Callable[[], Iterable[Item]], log: Path | None = None) -> 
     theirs.close()
     try:
         while True:
+            while not ours.poll(1):
+                tick()
             try:
                 kind, value = ours.recv()
             except EOFError:

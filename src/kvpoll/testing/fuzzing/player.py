@@ -66,7 +66,9 @@ class Run(NamedTuple):
 def play(driver: type[Cluster], case: Case, *, real_time: bool = False) -> Run:
     """Run a case once. Raises BadInput if the cluster cannot start although nothing was done to it."""
     if not driver.accepts(case.topology):
-        raise BadInput(f"this backend cannot be run with {describe(case)[0]}")
+        needs_schedulers = not driver.pipelines and max(case.topology.prefill.pp, case.topology.decode.pp) > 1
+        remedy = "add --schedulers" if needs_schedulers else "change the case's topology"
+        raise BadInput(f"this backend cannot be run with {describe(case)[0]}; {remedy}")
     processes = Processes(Clock() if real_time else VirtualClock())
     try:
         cluster = driver(case, processes)
