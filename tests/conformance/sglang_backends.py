@@ -32,6 +32,7 @@ a CPU and on loopback. Mooncake {mooncake} uses TCP and NIXL {nixl} uses UCX, bo
 There is no router. In a deployment, a router that cancels the other leg of a failed request hides some of the abort failures.
 Timeouts are SGLang's defaults, so a side that is still waiting here would fail after 300 s.
 After an abort in Success, kvpoll's adapter polls Failed, as SGLang 0.5.23's backends do, although its own transfer stays Success.
+On decode, that poll is SGLang's only way to drop the aborted request.
 
 """
 
