@@ -37,16 +37,19 @@ strangers = pytest.fixture(making_strangers)
 
 def test_ten_thousand_names_do_not_grow_the_table(planes: Any, strangers: Any) -> None:
     """R2: the one that was silent for longest is forgotten first."""
-    plane = planes(senders_max=100)
+    plane = planes(senders_max=100, channels_max=1)
     stranger = strangers(plane)
     for number in range(10_000):
         stranger.letter(numbered(number), serial=1, node=f"D{number}")
         if number % 50 == 0:
             stranger.letter(numbered(0), serial=number // 50 + 1, node="regular")
     read(plane, 10_200)
-    assert len(plane._senders) == 100
-    assert "regular" in dict(plane._senders.keys())
-    assert plane._channels == {}
+    stranger.letter(numbered(0), serial=200, node="regular")
+    for number in reversed(range(9_900, 10_000)):
+        stranger.letter(numbered(number), serial=1, node=f"D{number}")
+    assert bodies(read(plane, 101)) == [numbered(9_900)], "only a forgotten sender can repeat itself"
+    assert drops(plane) == {"duplicate": 100}
+    assert plane.send(plane.endpoint, "P0", 0, Ping(1)), "the only channel is still free"
 
 
 def test_whoever_was_silent_for_longest_is_forgotten_first(planes: Any, strangers: Any) -> None:
@@ -55,10 +58,10 @@ def test_whoever_was_silent_for_longest_is_forgotten_first(planes: Any, stranger
     for number, node in enumerate(("A", "B", "C", "A", "D"), start=1):
         stranger.letter(Goodbye(), serial=number if node != "A" else 1 + number // 4, node=node)
     read(plane, 5)
-    assert [node for node, _ in plane._senders] == ["C", "A", "D"]
-    stranger.letter(Goodbye(), serial=2, node="A")
-    read(plane, 1)
-    assert drops(plane) == {"duplicate": 1}
+    for node in "CADBC":  # B is new again, and takes the place of C
+        stranger.letter(Goodbye(), serial=1, node=node)
+    assert [envelope.node for envelope, _ in read(plane, 5)] == ["B", "C"]
+    assert drops(plane) == {"duplicate": 3}
 
 
 def test_memory_does_not_grow_with_traffic(planes: Any, strangers: Any) -> None:
@@ -89,8 +92,7 @@ def test_pings_from_anywhere_open_no_more_channels_than_allowed(planes: Any, str
     for number in range(20):
         stranger.letter(Ping(number), serial=1, node=f"X{number}", endpoint=f"tcp://127.0.0.1:{number + 1}")
     read(plane, 20)
-    assert len(plane._channels) == 4
-    assert friend.endpoint in plane._channels
+    assert plane.send(friend.endpoint, "D0", 0, numbered(2)), "there would be no room to open its channel again"
     assert drops(plane) == {"too_many_peers": 17}
 
 
@@ -139,7 +141,7 @@ def test_connections_that_say_nothing_make_room(planes: Any) -> None:
         while not all(map(has_ended, clients[:9])):
             assert time.monotonic() < end_s
             plane.wait(0.01)
-        assert len(plane._silent) == SILENT_MAX
+        assert not any(map(has_ended, clients[9:]))
         friend.send(plane.endpoint, "P0", 0, Ping(2))
         assert bodies(read(plane, 1)) == [Ping(2)]
 
@@ -169,7 +171,8 @@ def test_the_quietest_channel_makes_room_but_no_busy_one(planes: Any) -> None:
     assert drops(plane) == {"too_many_peers": 1}
     clock.now += 9.5
     assert plane.send(third, "D2", 0, numbered(1))
-    assert set(plane._channels) == {second, third}
+    assert not plane.send(first, "D0", 0, numbered(2))
+    assert plane.send(second, "D1", 0, numbered(2)) and plane.send(third, "D2", 0, numbered(2))
 
 
 def test_a_channel_forgotten_altogether_goes_on_above_all_serials(planes: Any) -> None:
@@ -196,10 +199,10 @@ def test_a_channel_forgotten_altogether_goes_on_above_all_serials(planes: Any) -
     ],
 )
 def test_an_endpoint_that_is_none_is_refused(planes: Any, endpoint: str) -> None:
-    plane = planes()
+    plane = planes(channels_max=1)
     assert plane.send(endpoint, "D0", 0, Ping(1)) is False
     assert drops(plane) == {"unusable_endpoint": 1}
-    assert plane._channels == {}
+    assert plane.send(plane.endpoint, "P0", 0, Ping(1)), "the only channel is still free"
 
 
 def test_what_cannot_be_encoded_is_counted_and_known_to_the_peer(planes: Any) -> None:

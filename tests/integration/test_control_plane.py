@@ -44,7 +44,7 @@ def test_two_planes_talk(planes: Any) -> None:
     assert prefill.send(envelope.endpoint, envelope.node, envelope.epoch, Status(ROOM, 0, "Failed", "why not"))
     assert bodies(read(decode, 1)) == [Status(ROOM, 0, "Failed", "why not")]
     assert (prefill.sent, prefill.received, drops(prefill)) == (1, 1, {})
-    assert (list(prefill._channels), list(decode._channels)) == ([decode.endpoint], [prefill.endpoint])
+    assert prefill.serial_of(decode.endpoint) == decode.serial_of(prefill.endpoint) == 1
 
 
 def test_it_listens_on_loopback_and_says_where(planes: Any) -> None:
@@ -236,7 +236,6 @@ def test_random_frames_end_nothing(planes: Any, strangers: Any) -> None:
     inbox = read(plane, 2001)
     assert inbox[-1][1] == numbered(1)
     assert drops(plane)["malformed"] > 500
-    assert len(plane._senders) < 2000
 
 
 def test_bytes_that_are_not_zeromq_end_nothing(planes: Any) -> None:

@@ -3,14 +3,10 @@
 from __future__ import annotations
 
 import math
-import re
-from pathlib import Path
 
 import pytest
 from unreduced import PROTOCOL, compared, scenario_of
 
-from kvpoll import spec, statemachine
-from kvpoll.sim import schedulers
 from kvpoll.sim.campaigns.mutants import MUTANTS, made
 from kvpoll.sim.explorer import frozen, native
 from kvpoll.sim.explorer.counterexample import write
@@ -83,13 +79,13 @@ def test_a_proof_stops_at_its_limits_and_when_it_is_asked_to() -> None:
     assert found.stopped == "interrupted" and "did not end" in found.unjudged["L1"]
 
 
-def test_no_decision_tells_the_causes_apart_that_proofs_merge() -> None:
-    """A cause may be named where it arises. The one decision that names one treats it like the others."""
-    folders = [Path(str(package.__file__)).parent for package in (spec, statemachine, schedulers)]
-    paths = [path for folder in folders for path in folder.rglob("*.py") if path.name != "trace_migration.py"]
-    texts = [path.read_text(encoding="utf-8") for path in paths]  # the reader of old traces takes no part in a run
-    named = [line for text in texts for line in text.splitlines() if any(f'"{c}"' in line for c in INTERCHANGEABLE)]
-    compared_in = [line for line in named if not re.search(r"\b(abort|mark|GivenUp)\(", line)]
-    assert len(compared_in) == 2 and all("client_left" in line for line in compared_in), compared_in
+@pytest.mark.parametrize("cause", sorted(INTERCHANGEABLE))
+def test_no_decision_tells_the_causes_apart_that_proofs_merge(cause: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Whichever of them stands for all, the same graph is visited."""
+    merged = explored("a pair", DEEP)
+    for module in ("reductions", "moves"):
+        monkeypatch.setattr(f"kvpoll.sim.explorer.{module}.INJECTED", cause)
+    named = explored("a pair", DEEP)
+    assert named.holds and (named.states, named.edges, named.marks) == (merged.states, merged.edges, merged.marks)
     reference = PROTOCOL.profile("reference")
-    assert all(tells_failure(reference, Local("Failed", cause=cause)) for cause in (INJECTED, *INTERCHANGEABLE))
+    assert all(tells_failure(reference, Local("Failed", cause=each)) for each in (INJECTED, cause))

@@ -20,6 +20,8 @@ from urllib.parse import unquote
 
 import pytest
 
+from kvpoll.sim.simulator.collector import collecting_rarely
+
 ROOT = Path(__file__).resolve().parents[3]
 PACKAGES = ("spec", "statemachine", "sim", "runtime", "reports")
 FUNCTION_LINES_MAX = 70
@@ -36,8 +38,19 @@ def python_files(*folders: str) -> list[PurePosixPath]:
     return sorted(PurePosixPath(path.relative_to(ROOT).as_posix()) for path in found)
 
 
-parse = functools.lru_cache(maxsize=None)(ast.parse)
-"""Several rules look at every file."""
+@functools.cache
+def nodes(text: str) -> list[ast.AST]:
+    """Every node of a file, the module first. Several rules look at every file."""
+    return list(ast.walk(ast.parse(text)))
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _forget_nodes() -> Iterator[None]:
+    """The garbage collector would look through a million nodes, here and in every later test."""
+    with collecting_rarely():
+        yield
+        nodes.cache_clear()
+
 
 SOURCES = python_files(*PACKAGES, "src/kvpoll")
 TESTS = python_files("tests")
@@ -56,7 +69,7 @@ def module_of(path: PurePosixPath) -> str:
 def imports(path: PurePosixPath, text: str) -> Iterator[tuple[int, str]]:
     """(line, dotted name) of everything a file imports; relative and importlib imports are spelled out."""
     package = module_of(path) if path.name == "__init__.py" else module_of(path).rpartition(".")[0]
-    for node in ast.walk(parse(text)):
+    for node in nodes(text):
         match node:
             case ast.Import(names=names):
                 yield from ((node.lineno, name.name) for name in names)
@@ -85,7 +98,7 @@ def call_name(node: ast.Call) -> str:
 def long_functions(path: PurePosixPath, text: str) -> list[str]:
     """Functions longer than a screen, by name, with their length."""
     complaints = []
-    for node in ast.walk(parse(text)):
+    for node in nodes(text):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             lines = (node.end_lineno or node.lineno) - node.lineno + 1
             if lines > FUNCTION_LINES_MAX:
@@ -105,6 +118,29 @@ def empty_name(path: PurePosixPath, text: str) -> list[str]:
     return [f"{path}: the name {word} says nothing: name the idea inside" for word in empty]
 
 
+# --- rule: the runtime starts threads in one way ----------------------------------------------------
+
+STARTS_THREADS = {
+    "Timer",
+    "ThreadPoolExecutor",
+    "ProcessPoolExecutor",
+    "to_thread",
+    "run_in_executor",
+    "start_http_server",
+}
+
+
+def unwatched_threads(path: PurePosixPath, text: str) -> list[str]:
+    """Threads other than those of ``runtime/threads.py``, whose exceptions would not reach the endpoint's health."""
+    lines = [line for line, name in imports(path, text) if name.startswith("threading.")]
+    for node in nodes(text):
+        if isinstance(node, ast.Call) and (
+            call_name(node) in STARTS_THREADS or ast.unparse(node.func) == "threading.Thread"
+        ):
+            lines.append(node.lineno)
+    return [f"{path}:{line}: use kvpoll.runtime.threads.Thread" for line in lines]
+
+
 # --- rule: every test can fail --------------------------------------------------------------------
 
 CHECKING_CALLS = {"raises", "warns", "fail", "RaisesGroup"}
@@ -122,10 +158,9 @@ def checks_something(node: ast.AST) -> bool:
 
 def toothless_tests(path: PurePosixPath, text: str) -> list[str]:
     """Test files and tests that assert nothing, themselves or through a function of the same file."""
-    tree = parse(text)
-    if not checks_something(tree):
+    if not checks_something(nodes(text)[0]):
         return [f"{path}: asserts nothing"]
-    functions = [node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)]
+    functions = [node for node in nodes(text) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)]
     checkers = {function.name for function in functions if checks_something(function)}
     return [
         f"{path}:{function.lineno}: {function.name} asserts nothing"
@@ -230,6 +265,10 @@ def test_names_say_what_is_inside() -> None:
     assert_none(complaints_of(empty_name, SOURCES + TESTS))
 
 
+def test_the_runtime_starts_threads_in_one_way_only() -> None:
+    assert_none(complaints_of(unwatched_threads, python_files("runtime")))
+
+
 def test_every_test_can_fail() -> None:
     assert_none(complaints_of(toothless_tests, TEST_FILES))
 
@@ -249,6 +288,13 @@ def test_a_long_function_is_named_with_its_length() -> None:
     text = "class Rank:\n    async def drain(self):\n" + "        pass\n" * 70
     assert long_functions(PurePosixPath("sim/a.py"), text) == ["sim/a.py:2: drain has 71 lines, over 70"]
     assert long_functions(PurePosixPath("sim/a.py"), "def f():\n" + "    pass\n" * 69) == []
+
+
+@pytest.mark.parametrize("text", ["threading.Thread(target=f)", "from threading import Thread", "asyncio.to_thread(f)"])
+def test_an_unwatched_thread_is_named(text: str) -> None:
+    path = PurePosixPath("runtime/a.py")
+    assert unwatched_threads(path, text) == ["runtime/a.py:1: use kvpoll.runtime.threads.Thread"]
+    assert unwatched_threads(path, "threads.Thread('name', f)") == []
 
 
 def test_a_long_file_is_named_with_its_length() -> None:

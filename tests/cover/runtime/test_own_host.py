@@ -102,5 +102,5 @@ def test_an_endpoint_listens_everywhere_with_a_secret_and_an_address_to_tell() -
         DecodeEndpoint(Settings(LAYOUT, host="0.0.0.0", advertise="127.0.0.9"))
     where = {"host": "0.0.0.0", "advertise": "127.0.0.9", "secret": b"of the cluster", "transport": "tcp"}
     with DecodeEndpoint(Settings(LAYOUT, **where)) as endpoint:
-        assert endpoint._plane.endpoint.startswith("tcp://127.0.0.9:")
+        assert endpoint.host.plane.endpoint.startswith("tcp://127.0.0.9:")
         assert b'"127.0.0.9"' in endpoint.transport.invite("P0", Incarnation(1, 0, 1))

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import itertools
 import queue
-import re
 import socket
 import threading
 import urllib.error
 import urllib.request
 from collections.abc import Callable
-from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -91,12 +89,16 @@ def status_of(url: str) -> int | None:
         return None
 
 
-def test_the_runtime_starts_threads_in_one_way_only() -> None:
-    other_ways = re.compile(
-        r"threading\.(Thread|Timer)\(|from threading import|PoolExecutor|to_thread|run_in_executor|start_http_server"
-    )
-    files = sorted(Path(threads.__file__).parent.rglob("*.py"))
-    assert len(files) > 30 and [path.name for path in files if other_ways.search(path.read_text())] == []
+@pytest.mark.parametrize("transport", ["tcp", "shm"])
+def test_every_thread_that_serves_a_request_reports_its_defects(
+    transport: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    started, start = [], threading.Thread.start
+    monkeypatch.setattr(threading.Thread, "start", lambda thread: (started.append(thread), start(thread)))
+    with Stage(transport=transport) as stage:
+        stage.served()
+        assert status_of(f"http://127.0.0.1:{stage.decode.serve_metrics(0)}/metrics") == 200
+    assert len(started) > 5 and [thread.name for thread in started if not isinstance(thread, threads.Thread)] == []
 
 
 @pytest.mark.parametrize("recover", [None, lambda reason: [][0]])

@@ -312,16 +312,16 @@ def test_a_call_is_not_repeated_unasked(scheduler: Scheduler, caller: Caller) ->
 
 
 def test_closing_cancels_a_call(scheduler: Scheduler, caller: Caller) -> None:
-    called = threading.Event()
+    called: queue.Queue[threading.Thread] = queue.Queue()
 
     async def hang(client: BootstrapClient) -> Reply:
-        called.set()
+        called.put(threading.current_thread())
         return await asyncio.Future()
 
     caller.submit("a:1", hang, scheduler.hear("late"))
-    assert called.wait(WAIT_S)
+    thread = called.get(timeout=WAIT_S)
     caller.close()
-    assert not caller._thread.is_alive() and not caller.submit("a:1", hang, scheduler.hear("late"))
+    assert not thread.is_alive() and not caller.submit("a:1", hang, scheduler.hear("late"))
     assert scheduler.posted.empty(), "nobody hears of it"
 
 

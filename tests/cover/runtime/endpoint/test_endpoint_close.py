@@ -5,6 +5,7 @@ from __future__ import annotations
 import multiprocessing
 import os
 import pkgutil
+import queue
 import socket
 import sys
 import threading
@@ -13,8 +14,15 @@ from typing import Any
 
 import pytest
 from support.endpoint_stage import LAYOUT, LIMIT_S, Stage, until
+from support.own_process import listening
 
 from kvpoll.runtime import DecodeEndpoint, KVPoll, Settings, TransferError
+
+
+def thread_of(endpoint: DecodeEndpoint) -> threading.Thread:
+    found: queue.Queue[threading.Thread] = queue.Queue()
+    endpoint.do(lambda: found.put(threading.current_thread()))
+    return found.get(timeout=LIMIT_S)
 
 
 class Interrupted(dict[Any, Any]):
@@ -59,11 +67,11 @@ def test_a_signal_handler_closes_while_its_thread_writes_a_log_line(caplog: pyte
     endpoint = DecodeEndpoint(Settings(LAYOUT))
     target = endpoint.admit(1, "127.0.0.1:9")
     until(lambda: endpoint.rank.rooms, "its room being open")
-    lock = caplog.handler.lock
+    lock, thread = caplog.handler.lock, thread_of(endpoint)
     assert lock is not None
     with lock:
         endpoint.close()
-        assert not endpoint._thread.is_alive() and target.failure == "endpoint_closed"
+        assert not thread.is_alive() and target.failure == "endpoint_closed"
     assert "cause=endpoint_closed" in caplog.text, "it is said afterwards"
 
 
@@ -72,13 +80,14 @@ def test_close_ends_all_threads_beside_a_router_that_names_ever_new_engines() ->
     threads = set(threading.enumerate())
     endpoint = DecodeEndpoint(Settings(LAYOUT))
     hundreds = threading.Event()
+    thread = thread_of(endpoint)
 
     def route() -> None:
         for room in range(1, 1 << 40):
             endpoint.admit(room, f"127.0.{room >> 8 & 255}.{room & 255}:9")
             if room == 500:
                 hundreds.set()
-            if not endpoint._thread.is_alive():
+            if not thread.is_alive():
                 return
 
     router = threading.Thread(target=route, daemon=True)
@@ -171,12 +180,14 @@ def test_close_ends_the_thread_although_a_request_cannot_be_given_up(monkeypatch
         raise LookupError("a defect")
 
     endpoint = DecodeEndpoint(Settings(LAYOUT))
+    thread, address = thread_of(endpoint), ("127.0.0.1", int(endpoint.host.plane.endpoint.rpartition(":")[2]))
+    assert address in listening()
     transfer = endpoint.admit(1, "127.0.0.1:9")
     monkeypatch.setattr(endpoint.rank, "abort", raises)
     monkeypatch.setattr(endpoint.host, "close", raises)
     endpoint.close()
     endpoint.close()
-    assert not endpoint._thread.is_alive() and endpoint._plane._closed
+    assert not thread.is_alive() and address not in listening()
     assert transfer.poll() == KVPoll.Failed
 
 

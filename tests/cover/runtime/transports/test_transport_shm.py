@@ -15,6 +15,7 @@ from pathlib import Path
 import msgspec
 import numpy as np
 import pytest
+from support.own_process import sockets
 from support.slow_transports import SlowShm
 from support.transport_stage import LIMIT_S, eventually
 
@@ -165,13 +166,11 @@ def test_a_writer_that_cannot_take_the_files_is_not_taken_for_dead(
     def refuse(*given: object) -> None:
         raise OSError(errno.EMFILE, "Too many open files")
 
-    made = writer()
+    made, before = writer(), sockets()
     with monkeypatch.context() as context:
         context.setattr("kvpoll.runtime.transports.shm.Mapping", refuse)
         assert write(made, owner, one(0, 8)).state == "failed"
-    assert owner.transport._listener is not None
-    clients = owner.transport._listener._clients
-    assert eventually(lambda: not clients)
+    assert eventually(lambda: sockets() <= before), "both ends have closed the connection"
     assert owner.deaths == [] and write(made, owner, one(0, 8)).state == "done"
     made.close()
 
@@ -264,14 +263,14 @@ def test_memory_that_cannot_be_used_is_named() -> None:
 
 
 def test_disconnecting_an_instance_does_not_feign_a_death(owner: Owner) -> None:
-    made = writer()
+    made, before = writer(), sockets()
     assert write(made, owner, one(0, 8)).state == "done"
     older = made.connect(owner.descriptor, "decode0", 1)
     assert made.connect(owner.descriptor, "decode0", 1) is older
     made.connect(descriptors.encode("shm", msgspec.structs.replace(owner.body, epoch=2)), "decode0", 2)
     assert write(made, owner, one(0, 8)).state == "done", "a predecessor may still be draining"
     made.disconnect("decode0", 1)
-    assert eventually(lambda: owner.transport._listener and not owner.transport._listener._clients)
+    assert eventually(lambda: sockets() <= before), "both ends have closed the connection"
     progress = made.poll(made.post(older, one(0, 8), Tag(ROOM, 2)))
     assert progress.drained and "was disconnected" in str(progress.reason)
     made.close()

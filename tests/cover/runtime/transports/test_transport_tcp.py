@@ -16,6 +16,7 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from support.own_process import listening
 from support.transport_stage import LIMIT_S, eventually
 
 from kvpoll.runtime.pools.layout import Layout
@@ -193,9 +194,9 @@ def test_a_writer_that_vanishes_in_the_middle_of_a_frame_leaves_only_what_it_sen
     raw = owner.greeted()
     raw.sendall(frame((0, 100)) + b"\xee" * 60)
     assert eventually(lambda: owner.changed == 60)
+    raw.shutdown(socket.SHUT_WR)
+    assert is_closed(raw)
     raw.close()
-    receiver = owner.transport._receiver
-    assert eventually(lambda: receiver is not None and not receiver._open)
     assert owner.changed == 60
 
 
@@ -401,7 +402,7 @@ def test_a_long_write_ends_when_both_of_its_connections_are_through(
     assert eventually(lambda: writer.poll(handle).drained)
     assert (writer.poll(handle) == DONE) == np.array_equal(as_array(source), as_array(owner.pool)) == (not is_cut)
     writer.close()
-    assert not peer._second._thread.is_alive()
+    assert not [thread for thread in threading.enumerate() if thread.name.startswith("kvpoll-tcp-to-decode0")]
 
 
 # --- silence --------------------------------------------------------------------------------------
@@ -430,6 +431,11 @@ class SilentOwner:
             self.welcomes.acquire()
             connection.sendall(wire.pack(wire.Answer(None)))
             self.greeted += 1
+
+    def has_frame(self) -> bool:
+        """Whether anything has arrived after the hello, so that a write is under way."""
+        unread = self.connections[0].recv(NBYTES, socket.MSG_PEEK)
+        return len(unread) > 4 + int.from_bytes(unread[:4], "little")
 
     def close(self) -> None:
         self.listener.shutdown(socket.SHUT_RDWR)
@@ -471,7 +477,7 @@ def test_silence_ends_the_connection_and_who_is_let_go_has_no_thread(
 def test_an_owner_that_stands_still_keeps_an_aborted_write_for_a_moment_only(silent: SilentOwner) -> None:
     """Its source pages and aux row are wanted by others, who would wait for as long as a connection may stall."""
     writer, handle = writer_to(silent)
-    assert eventually(lambda: writer.writes._writes[handle].holds)
+    assert eventually(silent.has_frame)
     writer.abort(handle)
     assert eventually(lambda: writer.poll(handle).drained)
     writer.close()
@@ -479,10 +485,9 @@ def test_an_owner_that_stands_still_keeps_an_aborted_write_for_a_moment_only(sil
 
 def test_an_abort_fails_at_once_and_waits_for_the_owner_s_word(silent: SilentOwner) -> None:
     writer, handle = writer_to(silent)
-    assert eventually(lambda: writer.writes._writes[handle].holds)
+    assert eventually(silent.has_frame)
     writer.abort(handle)
     assert writer.poll(handle) == Progress("failed", False, "aborted by its user")
-    assert eventually(lambda: len(silent.connections[0].recv(NBYTES * 2, socket.MSG_PEEK)) > 0)
     silent.connections[0].sendall(wire.pack(wire.Answer("stopped", handle + 1)))  # of a write that nobody waits for
     silent.connections[0].sendall(wire.pack(wire.Answer("stopped", handle)))
     assert eventually(lambda: writer.poll(handle).drained)
@@ -492,7 +497,7 @@ def test_an_abort_fails_at_once_and_waits_for_the_owner_s_word(silent: SilentOwn
 
 def test_the_end_of_the_connection_drains(silent: SilentOwner) -> None:
     writer, handle = writer_to(silent)
-    assert eventually(lambda: writer.writes._writes[handle].holds)
+    assert eventually(silent.has_frame)
     silent.connections[0].close()
     assert eventually(lambda: writer.poll(handle).drained) and writer.poll(handle).state == "failed"
     writer.close()
@@ -500,7 +505,7 @@ def test_the_end_of_the_connection_drains(silent: SilentOwner) -> None:
 
 def test_an_answer_that_is_none_ends_the_connection(silent: SilentOwner) -> None:
     writer, handle = writer_to(silent)
-    assert eventually(lambda: writer.writes._writes[handle].holds)
+    assert eventually(silent.has_frame)
     silent.connections[0].sendall(b"HTTP/1.1 400 Bad Request")
     assert eventually(lambda: writer.poll(handle).drained) and "malformed response" in str(writer.poll(handle).reason)
     writer.close()
@@ -508,7 +513,7 @@ def test_an_answer_that_is_none_ends_the_connection(silent: SilentOwner) -> None
 
 def test_close_does_not_wait_for_the_silent(silent: SilentOwner) -> None:
     writer, handle = writer_to(silent)
-    assert eventually(lambda: writer.writes._writes[handle].holds)
+    assert eventually(silent.has_frame)
     writer.close()
     progress = writer.poll(handle)
     assert progress.state == "failed" and progress.drained, "its thread has ended"
@@ -531,8 +536,7 @@ def test_nobody_at_the_address_fails_the_write_with_nothing_sent() -> None:
 
 
 def test_it_listens_on_loopback_only_unless_told_otherwise(owner: Owner) -> None:
-    receiver = owner.transport._receiver
-    assert receiver is not None and receiver._listener.getsockname()[0] == "127.0.0.1"
+    assert [host for host, port in listening() if port == owner.body.port] == ["127.0.0.1"]
     with pytest.raises(TransportError, match="advertise="):
         transport("decode0", host="0.0.0.0")
 
