@@ -10,6 +10,7 @@ import argparse
 import ast
 import contextlib
 import enum
+import functools
 import inspect
 import io
 import json
@@ -324,6 +325,7 @@ def failure_causes() -> list[str]:
     return sorted(named & set(CAUSES.split()))
 
 
+@functools.cache
 def _strings() -> set[str]:
     """Every string literal in the package."""
     folders = [Path(kvpoll.__path__[0], each.name) for each in pkgutil.iter_modules(kvpoll.__path__) if each.ispkg]

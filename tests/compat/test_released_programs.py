@@ -42,6 +42,10 @@ PRINTS["64d13b9/programs/toy_engine.py"] = [
 ]
 
 
+SLOW = {"fe572e7/programs/embedding.py", "64d13b9/programs/library_4.py", *RACES}
+"""They import torch, draw many scenarios, or are further versions of the toy engine."""
+
+
 def name_of(path: Path) -> str:
     return path.relative_to(HERE).as_posix()
 
@@ -54,7 +58,15 @@ def python(*words: str | Path, cwd: Path, **environment: str) -> str:
     return done.stdout
 
 
-@pytest.mark.parametrize("program", [path for path in PROGRAMS if path not in CONFORMANCE], ids=name_of)
+@pytest.mark.parametrize(
+    "program",
+    [
+        pytest.param(path, marks=[pytest.mark.slow] * (name_of(path) in SLOW))
+        for path in PROGRAMS
+        if path not in CONFORMANCE
+    ],
+    ids=name_of,
+)
 def test_a_released_program_runs(program: Path, tmp_path: Path) -> None:
     text, copy = program.read_text(encoding="utf-8"), tmp_path / program.name
     if name_of(program) in RACES:

@@ -19,7 +19,9 @@ EPISODES = {
 }
 
 
-@pytest.mark.parametrize("settings", SETTINGS)
+@pytest.mark.parametrize(
+    "settings", [pytest.param(each, marks=[pytest.mark.slow] * (each != "reference")) for each in SETTINGS]
+)
 def test_requests_end_as_in_the_simulator(settings: str) -> None:
     found = compare(generate(SETTINGS.index(settings), EPISODES[settings]), settings)
     assert found.differences == []

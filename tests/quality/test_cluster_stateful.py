@@ -233,6 +233,7 @@ BOUNDED = settings(
 )
 
 
+@pytest.mark.slow
 def test_the_reference_holds_whatever_happens() -> None:
     """And nearly every kind of fault did something meanwhile; a pipeline stage, say, is not aborted in each story."""
     STRUCK.clear()

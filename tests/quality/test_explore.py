@@ -6,6 +6,7 @@ import dataclasses
 import functools
 import math
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
@@ -22,7 +23,7 @@ from kvpoll.spec.source import BadInput, Source
 PROTOCOL = load()
 QUICK = (
     "one-room-small", "notices", "shared-room-small", "two-rooms-small", "peer-restart-small", "dp-plain-replicas",
-    "drain", "prefill-first", "any-call", "false-suspicion", "write-unsettled",
+    "drain", "prefill-first", "false-suspicion", "write-unsettled",
 )  # fmt: skip
 BROKEN = (("one-room-small", "before-sglang-24772"), ("shared-room-small", "sglang-0.5.23"))
 BROKEN_GROUP = ("tp-small", "sglang-0.5.23+set-up-overwrites-failed")
@@ -37,7 +38,9 @@ def explored(name: str, profile: str = "reference") -> Explored:
     return explore(load_scenario(find(name), PROTOCOL), PROTOCOL, PROTOCOL.profile(profile), limits)
 
 
-@pytest.mark.parametrize("name", [*QUICK, pytest.param("stale-resume", marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "name", [*QUICK, *(pytest.param(name, marks=pytest.mark.slow) for name in ("any-call", "stale-resume"))]
+)
 def test_the_reference_holds_in_every_order(name: str) -> None:
     found = explored(name)
     assert not found.stopped and {name: each.text for name, each in found.broken.items()} == {}
@@ -115,7 +118,14 @@ LARGER_WITHOUT = {
 }  # fmt: skip
 
 
-def of_shape(shape: str, profile: str, reductions: frozenset[str]) -> Explored:
+class Verdict(NamedTuple):
+    states: int
+    stopped: str
+    broken: set[str]
+
+
+@functools.cache
+def of_shape(shape: str, profile: str, reductions: frozenset[str]) -> Verdict:
     """One request, which a client may leave if each side has a single rank, and a pipeline stage may abort."""
     faults = {"plain": "[faults]\nclient_abort = 1", "a stage aborts": "[faults]\npp_abort = 1"}.get(shape, "")
     faults = "[faults]\nbootstrap_late = 1" if shape == "a late server" else faults
@@ -129,16 +139,22 @@ requests = [{{ at_s = 1, input_tokens = 512, output_tokens = 2 }}]
 probes = 0
 {faults}"""
     scenario = parse_scenario(Source("here.toml", text), PROTOCOL, shape)
-    return explore(scenario, PROTOCOL, PROTOCOL.profile(profile), Limits(breadth_first=math.inf), reductions=reductions)
+    found = explore(
+        scenario, PROTOCOL, PROTOCOL.profile(profile), Limits(breadth_first=math.inf), reductions=reductions
+    )
+    return Verdict(found.states, found.stopped, set(found.broken))
 
 
-@pytest.mark.parametrize("reduction", sorted(ALL - OF_PROOFS))
+@pytest.mark.parametrize(
+    "reduction",
+    [pytest.param(each, marks=[pytest.mark.slow] * (each == "statuses")) for each in sorted(ALL - OF_PROOFS)],
+)
 def test_a_reduction_leaves_states_out_and_changes_no_verdict(reduction: str) -> None:
     """Running it found an order that no clock allows: the last token before the first."""
     shape = LARGER_WITHOUT[reduction]
     for profile in ("reference", "before-sglang-24772"):
         reduced, whole = of_shape(shape, profile, ALL), of_shape(shape, profile, ALL - {reduction})
-        assert not whole.stopped and reduced.broken.keys() == whole.broken.keys()
+        assert not whole.stopped and reduced.broken == whole.broken
         assert profile != "reference" or (reduced.states < whole.states and not reduced.broken)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import math
 
 import pytest
@@ -24,16 +25,22 @@ def explored(cluster: str, limits: Limits, reductions: frozenset[str] = ALL, lab
     return explore(scenario_of(cluster), PROTOCOL, PROTOCOL.profile(label), limits, reductions=reductions)
 
 
+@functools.cache
+def proof(cluster: str, reductions: frozenset[str] = ALL) -> Explored:
+    """The depth-first search of unchanged code, which several tests compare with."""
+    return explored(cluster, DEEP, reductions)
+
+
 @pytest.mark.parametrize("cluster", ["a pair", pytest.param("a late server", marks=pytest.mark.slow)])
 def test_both_searches_visit_the_same_graph(cluster: str) -> None:
-    deep, broad = (explored(cluster, limits, ALL - OF_PROOFS) for limits in (DEEP, BROAD))
+    deep, broad = proof(cluster, ALL - OF_PROOFS), explored(cluster, BROAD, ALL - OF_PROOFS)
     assert deep.holds and broad.holds and not deep.stopped
     assert (deep.states, deep.edges, deep.marks) == (broad.states, broad.edges, broad.marks)
     assert (deep.unjudged, deep.unfired) == (broad.unjudged, broad.unfired)
 
 
 def test_without_a_compiler_the_same_graph_is_visited(monkeypatch: pytest.MonkeyPatch) -> None:
-    fast = explored("a pair", DEEP, ALL - OF_PROOFS)
+    fast = proof("a pair", ALL - OF_PROOFS)
     monkeypatch.setattr(native, "compiled", None)
     monkeypatch.setattr(frozen, "compiled", None)
     monkeypatch.setattr(frozen, "_LASTING", frozen.new_freezer())
@@ -44,7 +51,7 @@ def test_without_a_compiler_the_same_graph_is_visited(monkeypatch: pytest.Monkey
 @pytest.mark.parametrize("reduction", sorted(OF_PROOFS))
 def test_a_reduction_of_proofs_leaves_states_out(reduction: str) -> None:
     cluster = "a stage aborts" if reduction == "relays" else "a pair"
-    reduced, whole = explored(cluster, DEEP), explored(cluster, DEEP, ALL - {reduction})
+    reduced, whole = proof(cluster), explored(cluster, DEEP, ALL - {reduction})
     assert reduced.holds and whole.holds and reduced.states < whole.states
     assert reduced.marks == whole.marks
 
@@ -82,7 +89,7 @@ def test_a_proof_stops_at_its_limits_and_when_it_is_asked_to() -> None:
 @pytest.mark.parametrize("cause", sorted(INTERCHANGEABLE))
 def test_no_decision_tells_the_causes_apart_that_proofs_merge(cause: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Whichever of them stands for all, the same graph is visited."""
-    merged = explored("a pair", DEEP)
+    merged = proof("a pair")
     for module in ("reductions", "moves"):
         monkeypatch.setattr(f"kvpoll.sim.explorer.{module}.INJECTED", cause)
     named = explored("a pair", DEEP)

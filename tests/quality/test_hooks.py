@@ -1,5 +1,6 @@
 """Hooks: the examples of public reports, every step under every kind of change, and a user's mistakes."""
 
+import functools
 import inspect
 import json
 import re
@@ -228,14 +229,21 @@ def trace_of(scenario, *classes):
     return others
 
 
+@functools.cache
+def usual_trace(name):
+    """The events of a bundled scenario without hooks, or by default of EVERY_STEP."""
+    return trace_of(name or EVERY_STEP)
+
+
 DECODE_PREEMPTS = (hooks.DecodeHooks, "preempt")
 
 
 @pytest.mark.parametrize(("part", "name"), [(part, name) for part in PARTS for name in steps_of(part)])
 def test_every_step_can_be_kept_skipped_repeated_and_delayed(part, name):
-    scenario = "sglang-31473" if name == "give_way" else EVERY_STEP
+    bundled = "sglang-31473" if name == "give_way" else None
+    scenario = bundled or EVERY_STEP
     kept = trace_of(scenario, changed(part, name, "keep"))
-    assert kept == trace_of(scenario)
+    assert kept == usual_trace(bundled)
     returns = name in ("poll", "allocate", "load_prefix", "check_row")
     leaves_no_trace = (
         name in ("begin_turn", "end_turn", "launched", "malformed", "clear_row") or (part, name) == DECODE_PREEMPTS

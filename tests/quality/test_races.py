@@ -14,7 +14,7 @@ import random
 import subprocess
 import sys
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from typing import Any, NamedTuple
 
@@ -102,6 +102,13 @@ def expectation(name: str, label: str) -> Expectation:
 def play(name: str, label: str) -> Played:
     """One scenario under one of its profiles, at seed 0."""
     return play_changed(SCENARIOS[name], expectation(name, label))
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _forget_runs() -> Iterator[None]:
+    """The garbage collector would look through their events in every later test."""
+    yield
+    play.cache_clear()
 
 
 def play_changed(scenario: Scenario, said: Expectation, **fields: Any) -> Played:
@@ -533,9 +540,11 @@ REPEATED: Sequence[tuple[str, str]] = [
 
 IN_A_FRESH_PROCESS = """
 import sys
-sys.path[:0] = {path!r}
-from test_races import digest
-print(digest({name!r}, {label!r}))
+from kvpoll.sim.inputs.scenario import find, load_scenario
+from kvpoll.sim.simulator.run import Run
+from kvpoll.spec.protocol import load
+scenario = load_scenario(find(sys.argv[1]), load())
+print(Run(load(), scenario, scenario.expectation(sys.argv[2]).profile, 0, record=True)().digest)
 """
 
 
@@ -558,14 +567,13 @@ def test_watching_a_run_changes_nothing(name: str, said: Expectation) -> None:
 
 @pytest.mark.parametrize("name, label", REPEATED)
 def test_a_repeat_is_byte_identical(name: str, label: str) -> None:
-    assert digest(name, label) == digest(name, label)
-    assert digest(name, label, seed=1) != digest(name, label)
+    assert digest(name, label) == digest(name, label) != digest(name, label, seed=1)
 
 
 @pytest.mark.parametrize("hash_seed", ["1", "4242"])
 def test_a_fresh_process_with_other_hashes_writes_the_same_bytes(hash_seed: str) -> None:
     name, label = REPEATED[0]
-    code = IN_A_FRESH_PROCESS.format(path=[os.path.dirname(__file__)], name=name, label=label)  # noqa: PTH120
+    command = [sys.executable, "-P", "-c", IN_A_FRESH_PROCESS, name, label]
     environment = {**os.environ, "PYTHONHASHSEED": hash_seed}
-    done = subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, text=True, check=True)
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=True)
     assert done.stdout.strip() == digest(name, label)

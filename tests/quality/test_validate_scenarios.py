@@ -6,7 +6,6 @@ the profile that it was recorded under, and the invariants that break in it are 
 
 from __future__ import annotations
 
-import functools
 import tempfile
 
 import pytest
@@ -26,7 +25,6 @@ SAID = [
 ]
 
 
-@functools.cache
 def recorded(name: str, label: str) -> tuple[Outcome, Profile, str]:
     """A run of seed 0, its profile, and its trace."""
     scenario: Scenario = SCENARIOS[name]
@@ -47,7 +45,7 @@ def verdict(text: str, profile: Profile) -> Verdict:
 
 
 @pytest.mark.parametrize(("name", "label"), SAID, ids=lambda value: value)
-def test_a_run_is_explained_by_its_own_profile(name: str, label: str) -> None:
+def test_a_run_is_explained_by_its_own_profile_and_by_the_reference_only_if_that_is_it(name: str, label: str) -> None:
     outcome, profile, text = recorded(name, label)
     judged = verdict(text, profile)
     assert judged.first is None, judged.first
@@ -55,10 +53,6 @@ def test_a_run_is_explained_by_its_own_profile(name: str, label: str) -> None:
     assert {name: broken.violated.t for name, broken in judged.broken.items()} == {
         name: violated.t for name, violated in outcome.violations.items()
     }
-
-
-@pytest.mark.parametrize(("name", "label"), SAID, ids=lambda value: value)
-def test_reference_explains_no_run_of_another_profile(name: str, label: str) -> None:
-    _, profile, text = recorded(name, label)
-    first = verdict(text, PROTOCOL.profile("reference")).first
+    reference = PROTOCOL.profile("reference")
+    first = (judged if profile == reference else verdict(text, reference)).first
     assert (first is None) == profile.name.startswith("reference"), "dp_lookup is no rule of a room"

@@ -562,6 +562,7 @@ def test_seed_lines_stay_whole_beside_a_progress_bar(tell: Any, monkeypatch: pyt
 # --- verbs that hand over ---------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_demo_shows_the_races_and_a_run(tell: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(demo, "RUN", ("run", "--minutes", "0.2"))
     told = tell("demo", "--verbose")

@@ -47,7 +47,7 @@ def test_a_program_that_calls_main_gets_escapes_and_paths_that_can_be_pasted(ter
     assert status == 0 and rb"Zo\xeb \u9884" in out and "kvpoll run 'é.toml'".encode() in out
 
 
-@pytest.mark.parametrize("how", [PROGRAM, LIBRARY])
+@pytest.mark.parametrize("how", [PROGRAM, pytest.param(LIBRARY, marks=pytest.mark.slow)])
 @pytest.mark.parametrize(
     ("line", "status"),
     [

@@ -14,6 +14,7 @@ from kvpoll.cli import main
 from kvpoll.commands import demo, reference, reproduce
 from kvpoll.commands.screen import Screen
 from kvpoll.commands.verbs import EXAMPLES, VERBS, parser_of, read
+from kvpoll.sim.campaigns.plan import MAIN, Plan
 from kvpoll.sim.outcomes.symptoms import SYMPTOMS
 from kvpoll.spec.invariants import INVARIANTS
 
@@ -36,6 +37,10 @@ def test_the_demo_is_narrow_and_leads_with_the_five_races_in_words(
 ) -> None:
     monkeypatch.delenv("FORCE_COLOR", raising=False)
     monkeypatch.setattr(demo, "RUN", ("run", "--minutes", "0.2"))
+    # The runs with each adapter's settings have their full length in test_cli.py.
+    monkeypatch.setattr(
+        demo, "Plan", lambda name, *more, **named: Plan(name, *more, **named, minutes=0.2 if name == MAIN else None)
+    )
     assert main(["demo"]) == 0
     out = capsys.readouterr().out
     assert max(map(len, out.splitlines())) <= 100

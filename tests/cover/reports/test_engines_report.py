@@ -6,6 +6,8 @@ import shutil
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from kvpoll.reports.engines import main, said
 
 REPORTS = Path(__file__).resolve().parents[3] / "reports"
@@ -36,9 +38,16 @@ def test_a_cell_says_what_clients_got_and_what_was_held() -> None:
     assert said({"why_not": "no"}).look == said(None).look == "none"
 
 
-def test_page_and_picture_are_those_of_the_measurements(tmp_path: Path) -> None:
-    (tmp_path / "figures").mkdir()
+def test_the_page_is_that_of_the_measurements(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvpoll.reports.engines.draw", lambda cells, out: None)
     shutil.copy(REPORTS / "engines.json", tmp_path)
     main(tmp_path)
     assert (tmp_path / "engines.md").read_text() == (REPORTS / "engines.md").read_text()
+
+
+@pytest.mark.slow
+def test_the_measurements_are_drawn(tmp_path: Path) -> None:
+    (tmp_path / "figures").mkdir()
+    shutil.copy(REPORTS / "engines.json", tmp_path)
+    main(tmp_path)
     assert (tmp_path / "figures" / "engines.png").read_bytes()[:4] == b"\x89PNG"

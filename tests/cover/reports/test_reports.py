@@ -551,6 +551,7 @@ def race() -> list[Panel]:
     ]
 
 
+@pytest.mark.slow
 def test_a_race_is_drawn_before_and_mended_with_its_gauge(tmp_path: Path, race: list[Panel]) -> None:
     drawn = draw(race, tmp_path / "race.png", "sglang#26912", extra=[gauge_row(QUEUE)])
     width, height = size_of(drawn)

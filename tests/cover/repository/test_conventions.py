@@ -433,6 +433,7 @@ def test_the_wheel_holds_every_data_file(wheel_names: set[str], package: str) ->
     assert data - wheel_names == set()
 
 
+@pytest.mark.slow
 def test_a_source_distribution_of_a_checkout_without_symbolic_links_builds_the_same_wheel(
     wheel_names: set[str], tmp_path_factory: pytest.TempPathFactory
 ) -> None:

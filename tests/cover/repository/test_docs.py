@@ -17,6 +17,7 @@ import pytest
 
 from kvpoll.engines import options
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, Layout, Settings
+from kvpoll.sim.simulator.collector import collecting_rarely
 from kvpoll.spec.protocol import load
 from kvpoll.statemachine.decisions import MISMATCH
 
@@ -183,6 +184,7 @@ def texts(node: ast.AST | None, constants: dict[object, ast.AST | None]) -> list
     return []
 
 
+@collecting_rarely()
 def causes_in(sources: list[str]) -> set[str]:
     """Causes without their details, which follow a colon."""
     trees = [ast.parse(source) for source in sources]

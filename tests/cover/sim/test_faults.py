@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import random
 from collections.abc import Callable
 from pathlib import Path
@@ -94,6 +95,7 @@ def test_each_kind_begins_acts_ends_and_breaks_nothing(name: str) -> None:
     assert run.outcome.violations == {}
     probes = [event for event in run.of(trace.Resulted) if event.rid.startswith("probe")]
     assert [event.ok for event in probes] == [True] * 4
+    assert name not in SEEN or SEEN[name](run), "those whom it hits see it"
 
 
 def test_what_a_fault_severs_is_what_it_cuts_off() -> None:
@@ -413,11 +415,14 @@ def free_write_s(run: Played) -> float:
     )
 
 
-CALM = Played(TRAFFIC)
+@functools.cache
+def calm() -> Played:
+    return Played(TRAFFIC)
+
 
 SEEN: dict[str, Callable[[Played], bool]] = {
-    "slow_rank": lambda run: ttft_s(run) > 1.5 * ttft_s(CALM),
-    "slow_link": lambda run: 2.5 < free_write_s(run) / free_write_s(CALM) < 3.5,
+    "slow_rank": lambda run: ttft_s(run) > 1.5 * ttft_s(calm()),
+    "slow_link": lambda run: 2.5 < free_write_s(run) / free_write_s(calm()) < 3.5,
     "pp_abort": lambda run: "stage_abort" in run.outcome.causes,
     "client_abort": lambda run: run.outcome.causes.keys() == {"client_left"},
     "prefill_abort": lambda run: "prefill_abort" in run.outcome.causes,
@@ -436,11 +441,9 @@ SEEN: dict[str, Callable[[Played], bool]] = {
 }
 
 
-@pytest.mark.parametrize("name", SEEN)
-def test_a_fault_is_seen_by_those_whom_it_hits(name: str) -> None:
-    run = Played(TRAFFIC + fault_text(kinds()[name]))
-    assert SEEN[name](run)
-    assert share_ok(CALM) == 1.0
+def test_the_effects_are_looked_for_in_traffic_that_succeeds_without_a_fault() -> None:
+    assert SEEN.keys() <= {kind.name for kind in drawable(Topology())}
+    assert share_ok(calm()) == 1.0
 
 
 WAITING = """

@@ -143,6 +143,7 @@ def test_the_functions_survive_the_import_of_the_modules_of_the_same_names():
     assert subprocess.run([sys.executable, "-P", "-c", program], capture_output=True, text=True).stdout == "True Run\n"
 
 
+@pytest.mark.slow
 def test_a_users_repository_with_the_manuals_examples_and_the_plugin(capsys):
     for number, example in enumerate(EXAMPLES):
         Path(f"test_manual_{number}.py").write_text(example.replace("max_examples=20", "max_examples=3"))

@@ -543,7 +543,9 @@ def test_a_fault_that_can_never_come_is_refused(more: str, told: str) -> None:
     assert refused(text) == f"here.toml:{len(text.splitlines())}: {told}"
 
 
-@pytest.mark.parametrize("name", ["happy", "sglang-26912", "sglang-22901", "storm"])
+@pytest.mark.parametrize(
+    "name", ["happy", "sglang-26912", "sglang-22901", pytest.param("storm", marks=pytest.mark.slow)]
+)
 def test_whatever_has_happened_can_be_waited_for(name: str) -> None:
     read, events = load_scenario(find(name), PROTOCOL), []
     for said in read.expectations:

@@ -10,6 +10,7 @@ import tomllib
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any, cast
+from unittest import mock
 
 import pytest
 from hypothesis import given, settings
@@ -25,6 +26,7 @@ from kvpoll.sim.inputs.topology import Topology
 from kvpoll.sim.inputs.workload import Arrival
 from kvpoll.sim.outcomes.run_document import document_of, expected_of
 from kvpoll.sim.simulator.run import Run
+from kvpoll.spec.protocol import Protocol
 from kvpoll.spec.source import Source
 from kvpoll.spec.trace import Delivered, Violated
 from kvpoll.spec.vocabulary import Incarnation
@@ -53,10 +55,21 @@ def lines(numbers: Iterable[int]) -> list[str]:
     return [f"R dispatches: r{number}" for number in numbers]
 
 
+READ: dict[str, Scenario] = {}
+
+
+def read_once(document: Document, protocol: Protocol) -> Scenario:
+    """Most of a search without runs is spent on reading candidates, and the examples of a property share many."""
+    if (key := repr(document)) not in READ:
+        READ[key] = read(document, protocol)
+    return READ[key]
+
+
 def shrunk(numbers: Iterable[int], fails: Callable[[set[str]], bool]) -> set[str]:
     """The lines of an order that are left of those with these numbers."""
     question = Question({"order": lines(numbers)}, lambda document: fails({*document.get("order", ())}))
-    found = shrink(cast(Judge, question))
+    with mock.patch("kvpoll.sim.campaigns.shrink.read", read_once):
+        found = shrink(cast(Judge, question))
     assert (found.ended, found.crashed, found.tried) == (DONE, 0, len(question.asked))
     assert len(question.asked) == len(set(question.asked)), "nothing is tried twice"
     return {*found.document.get("order", ())}
@@ -279,7 +292,11 @@ they are queued in another order on each decode rank (sglang#21299).
 """
 
 
-@pytest.mark.parametrize("name, label, invariant, story", RACES, ids=[f"{race[0]} {race[2]}" for race in RACES])
+@pytest.mark.parametrize(
+    "name, label, invariant, story",
+    [pytest.param(*race, marks=[pytest.mark.slow] * (race[0] == "sglang-26912")) for race in RACES],
+    ids=[f"{race[0]} {race[2]}" for race in RACES],
+)
 def test_a_known_race_is_told_in_few_steps(name: str, label: str, invariant: str, story: int) -> None:
     scenario = load_scenario(find(name), PROTOCOL)
     said = scenario.expectation(label)

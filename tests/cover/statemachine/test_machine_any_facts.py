@@ -184,6 +184,7 @@ def test_source_pages_are_not_quiet_in_sglang_and_the_search_says_so() -> None:
     assert found[-1][1] == "Failed"
 
 
+@pytest.mark.slow
 def test_destination_pages_are_not_quiet_in_sglang_and_the_search_says_so() -> None:
     found = counterexample(SGLANG.receiver, quiet_destination)
     assert found[-1] == ("DeadlineReached", "Failed") and len(found) == 7
@@ -195,6 +196,7 @@ def test_destination_pages_are_not_quiet_without_the_rule_and_the_search_says_so
     assert found[-1][1] == "Failed" and len(found) == 6
 
 
+@pytest.mark.slow
 def test_a_mutant_that_releases_twice_is_found() -> None:
     """No profile does this; the judge must all the same be able to say no."""
     assert TEXT.count(" QuarantinePages,") == 1
