@@ -19,7 +19,7 @@ from kvpoll.commands.plan import Plan, Prepared, prepare, simulator_digest
 from kvpoll.commands.seeds import summary
 from kvpoll.sim.campaigns.swarm import draw_swarm
 
-HOUSE = Path(__file__).resolve().parents[3]
+HOUSE = Path(__file__).resolve().parents[4]
 SMALL = """\
 title = "a small cluster"
 [workload]

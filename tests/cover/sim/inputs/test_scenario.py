@@ -639,7 +639,7 @@ def test_no_file_that_was_cut_off_ends_in_a_traceback(length: int) -> None:
 
 
 def test_the_page_about_scenarios_has_every_key_and_its_default() -> None:
-    page = Path(__file__).parents[3].joinpath("docs", "scenarios.md").read_text(encoding="utf-8")
+    page = Path(__file__).parents[4].joinpath("docs", "scenarios.md").read_text(encoding="utf-8")
     small, whole, budget = re.findall(r"```toml\n(.*?)```", page, re.DOTALL)
     plain, read, said = parse(small), parse(whole), Source("here.toml", whole).data
     assert (read.topology, read.timing) == (replace(plain.topology, groups=(CacheGroup("window"),)), plain.timing)

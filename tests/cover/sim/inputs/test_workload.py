@@ -13,7 +13,7 @@ from kvpoll.reports import workload_fit
 from kvpoll.sim.inputs import workload
 from kvpoll.sim.inputs.workload import Arrival, Lengths, Table
 
-PROJECT = Path(__file__).resolve().parents[3]
+PROJECT = Path(__file__).resolve().parents[4]
 TRACE = PROJECT.parent / "shared" / "traces" / "mooncake_conversation.jsonl"
 needs_trace = pytest.mark.skipif(not TRACE.exists(), reason="the recorded hour does not lie beside the project")
 
