@@ -6,6 +6,7 @@ import random
 from itertools import product
 from pathlib import Path
 
+import pytest
 from real_cluster import MOMENTS, Play
 
 from kvpoll.spec.trace import Marked, Resulted, Stepped
@@ -58,6 +59,7 @@ def give_up(play: Play, request: Request, side: str) -> None:
         play.engine("P0").ranks[side].give_up(request, "stage_abort")
 
 
+@pytest.mark.slow
 def test_an_abort_storm_over_two_engines_of_each_side(tmp_path: Path) -> None:
     """Sixty requests in three seconds, four in five given up within moments by whoever; nothing is left of them."""
     engines = EngineShape(count=2, kv_pages=64, rows=16)
@@ -101,6 +103,7 @@ def test_one_pipeline_stage_gives_up_a_request(tmp_path: Path) -> None:
     assert verdict.broken == {}
 
 
+@pytest.mark.slow
 def test_rooms_are_reused_while_their_former_requests_live_and_after(tmp_path: Path) -> None:
     """Half of forty requests get the room of an earlier one; a living room's second request is refused, no more."""
     rng, rooms = random.Random(11), list[int]()

@@ -185,6 +185,7 @@ def test_who_places_the_bytes_can_refuse_them_and_needs_no_word_of_a_paused_writ
 @pytest.mark.parametrize(
     ("defect", "transport"), [("pages-reused-at-once", "tcp"), ("pages-reused-after-timeout", "shm")]
 )
+@pytest.mark.slow
 def test_without_proof_the_same_writer_overwrites_the_pages_of_another_request(
     defect: str, transport: str, tmp_path: Path
 ) -> None:

@@ -27,6 +27,7 @@ def test_the_bootstrap_server_comes_after_the_first_request(tmp_path: Path) -> N
     assert any(isinstance(event, Marked) and event.mark == "registration_retried" for event in verdict.events)
 
 
+@pytest.mark.slow
 def test_a_prefill_engine_and_its_bootstrap_server_die_and_come_back_together(tmp_path: Path) -> None:
     """As when the server lives in the engine's process tree: the new server is empty, and decode asks it anew."""
     with Play(tmp_path) as play:
@@ -52,6 +53,7 @@ def test_a_prefill_engine_and_its_bootstrap_server_die_and_come_back_together(tm
     assert verdict.broken == {}
 
 
+@pytest.mark.slow
 def test_a_server_that_lost_its_memory_while_prefill_stood_still_is_told_again(tmp_path: Path) -> None:
     """C5: a decode rank that is new, too, asks a server that knows nobody until prefill goes on and notices."""
     with Play(tmp_path) as play:
@@ -79,6 +81,7 @@ FORGETFUL = "reference+lost-messages-stay-lost"
 
 
 @pytest.mark.parametrize(("profile", "result"), [("reference", (True, None)), (FORGETFUL, (False, "waiting_timeout"))])
+@pytest.mark.slow
 def test_a_status_is_lost_with_its_connection_and_is_sent_again(
     profile: str, result: tuple[bool, str | None], tmp_path: Path
 ) -> None:

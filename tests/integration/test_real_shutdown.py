@@ -108,6 +108,7 @@ play.past(1e6)
 """
 
 
+@pytest.mark.slow
 def test_the_launcher_itself_is_killed(tmp_path: Path) -> None:
     """SIGKILL leaves it no moment to clean up: the kernel ends its processes, even one that stands still."""
     command = [sys.executable, "-P", "-c", DOOMED, str(tmp_path)]

@@ -39,6 +39,7 @@ def test_a_reaper_that_waits_for_traffic_keeps_the_lease_of_a_restarted_reader(t
     }
 
 
+@pytest.mark.slow
 def test_a_read_that_outlasts_its_lease_is_discarded(tmp_path):
     """No lease can keep the holder from reusing pages under a stalled read (S1), but the reader must not use them."""
     assert broken(with_faults(pause=1), tmp_path, profile="reference", values=PULL) == {"S1"}

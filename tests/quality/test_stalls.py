@@ -37,6 +37,7 @@ def test_the_original_races_break_nothing_with_an_adapters_settings(race, adapte
         assert result.outcome.succeeded == result.outcome.requests
 
 
+@pytest.mark.slow
 def test_generated_scenarios_and_swarm_seeds_break_nothing():
     assert [line for run in runs(15, 3) for line in violations(run)] == []
 
@@ -140,6 +141,7 @@ def test_decode_finds_a_successor_at_another_address_after_one_missed_heartbeat(
     assert outcome.holds and marked["successor_listed"] == marked["peer_died"] < 3.6
 
 
+@pytest.mark.slow
 def test_the_explorer_runs_the_lookup_after_a_missed_heartbeat(monkeypatch):
     answers, real = set(), Successors._checked
 

@@ -293,6 +293,7 @@ def test_no_thread_switch_harms_a_request(seed: int) -> None:
     assert run.is_served() and run.switcher.history
 
 
+@pytest.mark.slow
 def test_a_seed_repeats_its_switches_and_they_reach_the_calls_and_callbacks() -> None:
     histories = [[Run(seed).switcher.history for seed in range(8)] for _ in range(2)]
     assert histories[0] == histories[1] and histories[0][0] != histories[0][1]

@@ -104,6 +104,7 @@ def test_millions_of_ranges_arrive_in_little_memory(transport, is_compiled, monk
         assert np.array_equal(target[:, published], source[:, sent]) and peak < 40 << 20
 
 
+@pytest.mark.slow
 def test_a_burst_of_long_prompts_may_be_published_before_prefill_has_admitted_any():
     pages, count = 1 << 19, 8
     layout = Layout(
