@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
+import functools
 import math
-import re
-from pathlib import Path
 
 import pytest
 from unreduced import PROTOCOL, compared, scenario_of
 
-from kvpoll import spec, statemachine
-from kvpoll.sim import schedulers
 from kvpoll.sim.campaigns.mutants import MUTANTS, made
 from kvpoll.sim.explorer import frozen, native
 from kvpoll.sim.explorer.counterexample import write
@@ -28,16 +25,22 @@ def explored(cluster: str, limits: Limits, reductions: frozenset[str] = ALL, lab
     return explore(scenario_of(cluster), PROTOCOL, PROTOCOL.profile(label), limits, reductions=reductions)
 
 
+@functools.cache
+def proof(cluster: str, reductions: frozenset[str] = ALL) -> Explored:
+    """The depth-first search of unchanged code, which several tests compare with."""
+    return explored(cluster, DEEP, reductions)
+
+
 @pytest.mark.parametrize("cluster", ["a pair", pytest.param("a late server", marks=pytest.mark.slow)])
 def test_both_searches_visit_the_same_graph(cluster: str) -> None:
-    deep, broad = (explored(cluster, limits, ALL - OF_PROOFS) for limits in (DEEP, BROAD))
+    deep, broad = proof(cluster, ALL - OF_PROOFS), explored(cluster, BROAD, ALL - OF_PROOFS)
     assert deep.holds and broad.holds and not deep.stopped
     assert (deep.states, deep.edges, deep.marks) == (broad.states, broad.edges, broad.marks)
     assert (deep.unjudged, deep.unfired) == (broad.unjudged, broad.unfired)
 
 
 def test_without_a_compiler_the_same_graph_is_visited(monkeypatch: pytest.MonkeyPatch) -> None:
-    fast = explored("a pair", DEEP, ALL - OF_PROOFS)
+    fast = proof("a pair", ALL - OF_PROOFS)
     monkeypatch.setattr(native, "compiled", None)
     monkeypatch.setattr(frozen, "compiled", None)
     monkeypatch.setattr(frozen, "_LASTING", frozen.new_freezer())
@@ -48,7 +51,7 @@ def test_without_a_compiler_the_same_graph_is_visited(monkeypatch: pytest.Monkey
 @pytest.mark.parametrize("reduction", sorted(OF_PROOFS))
 def test_a_reduction_of_proofs_leaves_states_out(reduction: str) -> None:
     cluster = "a stage aborts" if reduction == "relays" else "a pair"
-    reduced, whole = explored(cluster, DEEP), explored(cluster, DEEP, ALL - {reduction})
+    reduced, whole = proof(cluster), explored(cluster, DEEP, ALL - {reduction})
     assert reduced.holds and whole.holds and reduced.states < whole.states
     assert reduced.marks == whole.marks
 
@@ -83,13 +86,13 @@ def test_a_proof_stops_at_its_limits_and_when_it_is_asked_to() -> None:
     assert found.stopped == "interrupted" and "did not end" in found.unjudged["L1"]
 
 
-def test_no_decision_tells_the_causes_apart_that_proofs_merge() -> None:
-    """A cause may be named where it arises. The one decision that names one treats it like the others."""
-    folders = [Path(str(package.__file__)).parent for package in (spec, statemachine, schedulers)]
-    paths = [path for folder in folders for path in folder.rglob("*.py") if path.name != "trace_migration.py"]
-    texts = [path.read_text(encoding="utf-8") for path in paths]  # the reader of old traces takes no part in a run
-    named = [line for text in texts for line in text.splitlines() if any(f'"{c}"' in line for c in INTERCHANGEABLE)]
-    compared_in = [line for line in named if not re.search(r"\b(abort|mark|GivenUp)\(", line)]
-    assert len(compared_in) == 2 and all("client_left" in line for line in compared_in), compared_in
+@pytest.mark.parametrize("cause", sorted(INTERCHANGEABLE))
+def test_no_decision_tells_the_causes_apart_that_proofs_merge(cause: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Whichever of them stands for all, the same graph is visited."""
+    merged = proof("a pair")
+    for module in ("reductions", "moves"):
+        monkeypatch.setattr(f"kvpoll.sim.explorer.{module}.INJECTED", cause)
+    named = explored("a pair", DEEP)
+    assert named.holds and (named.states, named.edges, named.marks) == (merged.states, merged.edges, merged.marks)
     reference = PROTOCOL.profile("reference")
-    assert all(tells_failure(reference, Local("Failed", cause=cause)) for cause in (INJECTED, *INTERCHANGEABLE))
+    assert all(tells_failure(reference, Local("Failed", cause=each)) for each in (INJECTED, cause))
