@@ -157,12 +157,22 @@ class RankClient:
         del self._arriving[transfer]
         if is_free:
             self.log("admitted", pair, rid=transfer.rid)
+            had_room = pair[0] in self.rank.rooms
             self.contained(transfer, begin, arguments)
+            if had_room:
+                self._adopt_poll(transfer)
         else:
             transfer.pending.is_refused = True
             del self._admitted[transfer.pair]
             self._move(transfer, KVPoll.Failed, "room_in_use")
             self.note_failure("room_in_use", pair, transfer.rid)
+
+    def _adopt_poll(self, transfer: Transfer) -> None:
+        """Under a defect, a request joins a room that is already open, and the rank has no change of poll to report."""
+        pair = transfer.pending.pair
+        entry = self.rank.entries.get(pair)
+        if entry is not None and not entry.is_parked and transfer.pending.poll is KVPoll.Bootstrapping:
+            self.polled(pair, self.rank.poll(entry), self.rank.report(entry).cause)
 
     def _choose_pair(self, transfer: Transfer) -> Pair:
         room, attempt = transfer.pending.pair
