@@ -21,7 +21,6 @@ pytest.importorskip("aiohttp")
 pytest.importorskip("zmq")
 
 from kvpoll.cli import main
-from kvpoll.sim.inputs.scenario import find
 
 KVPOLL = (sys.executable, "-P", "-m", "kvpoll")
 LIMIT_S = 120.0
@@ -131,19 +130,15 @@ def test_on_a_terminal_a_pid_can_be_read_and_killed_and_two_ctrl_c_end_everythin
 
 
 @pytest.mark.slow
-def test_a_race_is_reproduced_for_real_beside_its_simulation(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_a_race_is_reproduced_for_real_beside_its_simulation(capsys: pytest.CaptureFixture[str]) -> None:
     """sglang#27028: later pipeline stages kept aborted requests for ever; so do real processes under those rules.
 
-    Under before-sglang-27028 a stage leaks only if an abort reaches it after the ring has, which real processes at ten
-    times the speed miss on a busy machine. With this decision it always leaks.
+    A stage leaks only if an abort reaches it after the ring has. The low speed keeps the ring ahead on a busy machine.
     """
-    profile, path = "after-sglang-27028+pp_decision=consensus_good_only", tmp_path / "leak.toml"
-    path.write_text(find("sglang-26912").read_text("utf-8").replace("before-sglang-27028", profile), "utf-8")
-    words = ["reproduce", str(path), "--profile", profile, "--real", "--speed", "10"]
+    profile = "before-sglang-27028"
+    words = ["reproduce", "sglang-26912", "--profile", profile, "--real", "--speed", "2"]
     main([*words, "--verbose"])  # more may break on a busy machine than the file says
     out = capsys.readouterr().out.splitlines()
     assert out[0].split()[:6] == ["race", "profile", "simulated", "verdict", "invariants", "first"]
     assert out[1].split()[:8] == ["sglang#26912", profile, "O1", "R1", "S7", "breaks", "O1", "R1"]
-    assert out[-1] == f"kvpoll {' '.join(words[:4])} --real --speed 10 --seed 0"
+    assert out[-1] == f"kvpoll {' '.join(words[:4])} --real --speed 2 --seed 0"

@@ -691,10 +691,11 @@ def test_a_transfer_sees_metadata_that_arrived_before_it_was_admitted(profile):
     """Under the defect the room is WaitingForInput already, so opening it is no change of its poll."""
     with Stage(profile=profile) as stage:
         target = stage.decode.admit(7, stage.address)
-        target.wait(KVPoll.WaitingForInput, LIMIT_S)
+        target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S)
         target.publish([1, 2])
-        until(lambda: stage.prefill.read(lambda: 7 in stage.prefill.rank.rooms), "the metadata")
+        until(lambda: 7 in stage.prefill.rank.rooms, "the metadata")
         source = stage.prefill.admit(7)
-        assert source.wait(KVPoll.WaitingForInput, 5) == KVPoll.WaitingForInput and source.wanted == 2
+        assert source.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput
+        assert source.wanted == 2
         source.send([3, 4], last=True)
         assert target.wait(timeout_s=LIMIT_S) == KVPoll.Success
