@@ -104,16 +104,11 @@ def test_bad_input_is_one_line(options: tuple[str, ...], told: str, capsys: pyte
     assert said.out == "" and said.err.count("\n") == 1 and told in said.err
 
 
-def test_without_its_packages_it_names_the_mend(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    monkeypatch.setitem(sys.modules, "aiohttp", None)
-    for name in [
-        name for name in sys.modules if name.startswith(("kvpoll.runtime.bootstrap", "kvpoll.commands.serve"))
-    ]:
-        monkeypatch.delitem(sys.modules, name)
-    assert verbs.perform(["serve"]) == BAD_INPUT
-    assert (
-        capsys.readouterr().err
-        == "kvpoll: `kvpoll serve` needs aiohttp, which is not installed: pip install '/path/to/kvpoll[sim]'\n"
+def test_without_aiohttp_it_says_what_to_install() -> None:
+    """In a process of its own: importing the package a second time would break other tests."""
+    program = "import sys; sys.modules['aiohttp'] = None; from kvpoll.cli import main; sys.exit(main(['serve']))"
+    done = subprocess.run([sys.executable, "-P", "-c", program], capture_output=True, text=True, timeout=60)
+    assert (done.returncode, done.stderr) == (
+        BAD_INPUT,
+        "kvpoll: `kvpoll serve` needs aiohttp, which is not installed: pip install '/path/to/kvpoll[sim]'\n",
     )
