@@ -43,7 +43,7 @@ generator for all races and is not told what to look for.
   has also had {BUDGET_S} s of CPU time.
 - **Replays**: how many of the seeds' cases show the race again in the first release, and in the second.
 - **Time**: median and maximum over the seeds that found it, including the import of SGLang. Two searches ran at a time
-  on a two-core machine, so CPU seconds are given too.
+  on a two-core machine, those of the schedulers beside much other work, so CPU seconds are given too.
 
 | Race | Releases | Predicted before | Observed before | Predicted after | Observed after | Real clock | Found | Replays | Time | CPU time |
 |---|---|---|---|---|---|---|---|---|---|---|
