@@ -2,6 +2,10 @@
 
 It runs before the adapter is imported, so that a missing name gives one clear error and no ``ImportError``. The names
 that the adapter imports are read from its source. Those that it only uses at run time are listed by the adapter.
+
+Only what every server needs can refuse a release. The rest belongs to a ``Feature``, which a missing name turns off:
+a server that uses the feature is refused (``require``), and any other one starts. The adapter asks ``has`` before it
+touches a feature that it can do without. A name that tells whether a feature is in use is never part of that feature.
 """
 
 from __future__ import annotations
@@ -22,6 +26,21 @@ from kvpoll.spec.source import BadInput
 Members = Mapping[str, Sequence[str]]
 
 
+@dataclass(frozen=True, eq=False)
+class Feature:
+    """A part of an adapter that only some servers need.
+
+    name: in messages, such as "LoRA adapters". remedy: how to run without it, such as "drop --enable-lora"; "" for a
+    feature that no server requires. members, if_present: as in ``Internals``. A name that is listed here does not
+    refuse the release even if a file of the adapter imports it, so import that file only if the feature is there.
+    """
+
+    name: str
+    remedy: str
+    members: Members
+    if_present: Mapping[str, Members] = field(default_factory=dict)
+
+
 @dataclass(frozen=True)
 class Internals:
     """What an adapter needs from its engine.
@@ -29,7 +48,8 @@ class Internals:
     engine: its name in messages. package: its import name, with which the adapter's files begin. tested: the releases
     that have run. members: "module:Class.member" -> the parameters that it must start with, or () for any member.
     Members that differ between releases are written as alternatives: "module:old|module:new". if_present: members
-    that are needed only by a release that has the member under which they are listed.
+    that are needed only by a release that has the member under which they are listed. features: the parts that
+    a missing name turns off.
     """
 
     engine: str
@@ -37,28 +57,56 @@ class Internals:
     tested: tuple[str, ...]
     members: Members = field(default_factory=dict)
     if_present: Mapping[str, Members] = field(default_factory=dict)
+    features: Sequence[Feature] = ()
+    _lacking: dict[Feature, list[str]] = field(default_factory=dict, init=False, repr=False, compare=False)
 
     def check(self, version: str, log: logging.Logger, problems: Iterable[str] = ()) -> None:
-        """Raises BadInput, naming everything that is missing and these further problems. Warns about a release that
-        has all of it but is untested.
+        """Raises BadInput, naming everything that is missing for any server, and these further problems. Warns about
+        each feature that is off, and about a release that is untested.
         """
-        needed = dict.fromkeys(self.imports(), ()) | dict(self.members)
-        for feature, members in self.if_present.items():
-            needed |= members if _problem(feature, ()) is None else {}
-        found = [problem for name, parameters in needed.items() if (problem := _problem(name, parameters))]
+        optional = {name for feature in self.features for names in feature.members for name in names.split("|")}
+        imported = dict.fromkeys((name for name in self.imports() if name not in optional), ())
+        found = [*_problems(imported | dict(self.members), self.if_present), *problems]
+        self._lacking.clear()
+        off = [feature for feature in self.features if not self.has(feature)]
         _source.cache_clear()
-        if found := [*found, *problems]:
+        if found:
             raise self.refusal(version, found)
+        for feature in off:
+            text = "kvpoll runs without support for %s in %s %s: %s"
+            log.warning(text, feature.name, self.engine, version, "; ".join(self.lacks(feature)))
         if not any(re.match(rf"{re.escape(each)}(?!\d)", version) for each in self.tested):
-            text = "kvpoll has not been tested with %s %s, but found every internal that it needs; tested: %s"
-            log.warning(text, self.engine, version, ", ".join(self.tested))
+            text = "kvpoll has not been tested with %s %s, but found every internal that it needs%s; tested: %s"
+            log.warning(text, self.engine, version, " for a plain model" * bool(off), ", ".join(self.tested))
+
+    def lacks(self, feature: Feature) -> list[str]:
+        """What is wrong with the members of a feature. Looked up once after each ``check``."""
+        if feature not in self._lacking:
+            self._lacking[feature] = _problems(feature.members, feature.if_present)
+        return self._lacking[feature]
+
+    def has(self, feature: Feature) -> bool:
+        """Does the installed release have everything that this feature needs?"""
+        return not self.lacks(feature)
+
+    def require(self, version: str, used: Iterable[Feature]) -> None:
+        """Raises BadInput, with cause and remedy, if any of the features that a server uses is off."""
+        refused = [
+            f"{feature.name}, because {' and '.join(self.lacks(feature))} ({feature.remedy})"
+            for feature in dict.fromkeys(used)
+            if not self.has(feature)
+        ]
+        if refused:
+            raise BadInput(
+                f"kvpoll cannot run in {self.engine} {version} with {', or with '.join(refused)}; {self._install()}"
+            )
 
     def refusal(self, version: str, problems: Iterable[str]) -> BadInput:
         """The error for a release that kvpoll cannot run in."""
-        tested = f"{', '.join(self.tested[:-1])} or {self.tested[-1]}"
-        return BadInput(
-            f"kvpoll cannot run in {self.engine} {version}: {'; '.join(problems)}; install {self.engine} {tested}"
-        )
+        return BadInput(f"kvpoll cannot run in {self.engine} {version}: {'; '.join(problems)}; {self._install()}")
+
+    def _install(self) -> str:
+        return f"install {self.engine} {', '.join(self.tested[:-1])} or {self.tested[-1]}"
 
     def imports(self) -> Iterator[str]:
         """Each "module:name" that a file of the adapter imports from the engine unconditionally."""
@@ -66,6 +114,14 @@ class Internals:
             for node in ast.parse(path.read_bytes()).body:
                 if isinstance(node, ast.ImportFrom) and (node.module or "").partition(".")[0] == self.package:
                     yield from (f"{node.module}:{each.name}" for each in node.names)
+
+
+def _problems(members: Members, if_present: Mapping[str, Members]) -> list[str]:
+    """What is wrong with these members, and with those that are listed under a member that the release has."""
+    needed = dict(members)
+    for present, more in if_present.items():
+        needed |= more if _problem(present, ()) is None else {}
+    return [problem for name, parameters in needed.items() if (problem := _problem(name, parameters))]
 
 
 def _problem(alternatives: str, parameters: Sequence[str]) -> str | None:
@@ -81,6 +137,8 @@ def _problem(alternatives: str, parameters: Sequence[str]) -> str | None:
         except ImportError as error:
             is_own = f"{shown}.".startswith(f"{error.name}.")
             problems.append(f"{shown} is missing" if is_own else f"{shown} cannot be imported ({error})")
+        except Exception as error:  # an engine's module runs any code when it is imported
+            problems.append(f"{shown} cannot be imported ({type(error).__name__}: {error})")
         else:
             if found[: len(parameters)] == tuple(parameters):
                 return None

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from kvpoll.engines.internals import Internals
+from kvpoll.engines.internals import Feature, Internals
 from kvpoll.spec.source import BadInput
 
 CORE = """
@@ -22,7 +22,7 @@ class Request:
 @pytest.fixture(autouse=True)
 def engine(tmp_path, monkeypatch):
     (tmp_path / "toy").mkdir()
-    for name, text in {"__init__": "", "core": CORE, "broken": "import a_missing_dependency"}.items():
+    for name, text in {"__init__": "", "core": CORE, "broken": "import a_missing_dependency", "bad": "1 / 0"}.items():
         (tmp_path / "toy" / f"{name}.py").write_text(text)
     monkeypatch.syspath_prepend(tmp_path)
     yield
@@ -64,3 +64,30 @@ def test_members_of_a_newer_release_are_needed_only_where_it_is_installed():
     needs = {"toy.core:Request.step": {"toy.core:Request.steps": ()}, "toy.core:Newer": {"toy.core:Newer.field": ()}}
     with pytest.raises(BadInput, match=r"Toy 1\.0: toy\.core\.Request\.steps is missing; install"):
         Internals("Toy", "toy", ("0.3", "1.0"), if_present=needs).check("1.0", logging.getLogger("toy"))
+
+
+STEPS = Feature("steps", "drop --steps", {"toy.core:Request.step": ("self", "count")})
+IMAGES = Feature("images", "drop --images", {"toy.core:Request.images": ()})
+DRAFTS = Feature("drafts", "drop --draft", {}, {"toy.core:Request": {"toy.bad:Draft": ()}})
+
+
+def test_a_missing_internal_turns_off_only_the_feature_that_needs_it(caplog):
+    internals = Internals("Toy", "toy", ("0.3", "1.0"), features=(STEPS, IMAGES, DRAFTS))
+    internals.check("2.0.dev7", logging.getLogger("toy"))
+    assert [internals.has(each) for each in internals.features] == [True, False, False]
+    assert "without support for images in Toy 2.0.dev7: toy.core.Request.images is missing" in caplog.text
+    assert "steps" not in caplog.text
+    internals.require("2.0.dev7", [STEPS])
+    with pytest.raises(BadInput) as error:
+        internals.require("2.0.dev7", internals.features)
+    assert str(error.value) == (
+        "kvpoll cannot run in Toy 2.0.dev7 with images, because toy.core.Request.images is missing (drop --images), "
+        "or with drafts, because toy.bad.Draft cannot be imported (ZeroDivisionError: division by zero) "
+        "(drop --draft); install Toy 0.3 or 1.0"
+    )
+
+
+def test_an_import_that_a_feature_lists_does_not_refuse_the_release(monkeypatch):
+    monkeypatch.setattr(Internals, "imports", lambda self: iter(["toy.core:Request.images", "toy.core:Gone"]))
+    with pytest.raises(BadInput, match=r"Toy 1\.0: toy\.core\.Gone is missing; install"):
+        Internals("Toy", "toy", ("0.3", "1.0"), features=[IMAGES]).check("1.0", logging.getLogger("toy"))
