@@ -39,6 +39,8 @@ COUNTEREXAMPLES = {
     "counterexample-late-write.toml": ("S1", "late-write --defect pages-reused-at-once --states 20000"),
 }
 
+FINDINGS = ("fuzz/mooncake-cleared-room-returns", "fuzz/nixl-late-server", "fuzz/nixl-same-room", "upstream/27028")
+
 BRIEF = """\
 title = "one request, and a prefill that crashes while decode looks for it"
 
@@ -64,7 +66,7 @@ def blocks(page: Path, language: str) -> list[str]:
 
 def copy_programs(programs: Path) -> None:
     programs.mkdir(parents=True, exist_ok=True)
-    shutil.copytree(SOURCE / "examples", programs, dirs_exist_ok=True)
+    shutil.copytree(SOURCE / "examples", programs, dirs_exist_ok=True, ignore=shutil.ignore_patterns("*.yml"))
     for name, page in (("readme", "README.md"), ("library", "docs/library.md")):
         for number, text in enumerate(blocks(SOURCE / page, "python"), 1):
             (programs / f"{name}_{number}.py").write_text(text, encoding="utf-8")
@@ -108,10 +110,12 @@ def write_traces() -> list[dict[str, Any]]:
     """Traces of the simulator and of two endpoints. Returns what `kvpoll validate` reports for them."""
     run_json("run", "./brief.toml", "--record", "simulator-holds.jsonl")
     run_json("run", "./counterexample-setup.toml", "--record", "simulator-breaks.jsonl")
+    run_json("run", "./brief.toml", "--adapter", "sglang", "--record", "simulator-adapter.jsonl")
     record_endpoints()
     sides = ["endpoint-prefill.jsonl", "endpoint-decode.jsonl"]
     found = []
-    for files in (["simulator-holds.jsonl"], ["simulator-breaks.jsonl"], sides[:1], sides[1:], sides):
+    simulated = [[f"simulator-{name}.jsonl"] for name in ("holds", "breaks", "adapter")]
+    for files in (*simulated, sides[:1], sides[1:], sides):
         printed = run_json("validate", *files)[1]
         assert printed["unexplained"] == 0, printed
         counts = {"lines": printed["lines"], "steps": printed["steps"], "notes": len(printed["notes"])}
@@ -156,11 +160,26 @@ def write_stores() -> list[dict[str, Any]]:
     return [{"file": name, "run": words} for name, words in stores.items()]
 
 
+def copy_findings() -> list[dict[str, Any]]:
+    """Files of `kvpoll fuzz`. Returns the steps of each, and what `kvpoll validate` reports for it."""
+    from kvpoll.testing.fuzzing.case import describe
+    from kvpoll.testing.fuzzing.finding import read_case
+
+    found = []
+    for name in FINDINGS:
+        path = Path(shutil.copy(SOURCE / "reports" / f"{name}.jsonl", f"finding-{Path(name).name}.jsonl"))
+        printed = run_json("validate", path.name)[1]
+        steps = len(describe(read_case(path))) - 1
+        found.append({"file": path.name, "steps": steps, "lines": printed["lines"], "breaks": sorted(broken(printed))})
+    return found
+
+
 def pin(release: Path) -> None:
     copy_programs(release / "programs")
     (release / "files").mkdir()
     with contextlib.chdir(release / "files"):
         manifest = {"scenarios": write_scenarios(), "traces": write_traces(), "stores": write_stores()}
+        manifest["findings"] = copy_findings()
     with tempfile.TemporaryDirectory() as scratch, contextlib.chdir(scratch):
         interface = snapshot.take()
     assert {route["status"] for route in interface["http_routes"].values()} == {200}, interface["http_routes"]

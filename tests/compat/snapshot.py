@@ -46,6 +46,7 @@ PUBLIC = {
     "kvpoll.runtime.transports.interface": "Caps Copies Death Progress Region Tag Transport TransportError Wake",
     "kvpoll.runtime.transports.shm": "*",
     "kvpoll.sim": "*",
+    "kvpoll.sim.hooks": "*",
     "kvpoll.spec.invariants": "*",
     "kvpoll.spec.protocol": "load Profile Protocol",
     "kvpoll.spec.source": "BadInput",
@@ -55,6 +56,8 @@ PUBLIC = {
     "kvpoll.statemachine.agreement": "Decision Report decide_bootstrap decide_transfer free_in_group merge_by_request",
     "kvpoll.statemachine.view": "as_transitions",
     "kvpoll.testing": "*",
+    "kvpoll.testing.fuzzing.api": "fuzz replay schedulers_over Case Finding Report",
+    "kvpoll.testing.fuzzing.case": "Abort Case Engine Fault Request Topology Wait",
     "kvpoll.testing.strategies": "*",
 }
 """Public names by module; "*" stands for the module's `__all__`."""
@@ -65,6 +68,7 @@ INTERNAL = {
     "Protocol": "__init__",
     "Profile": "__init__",
     **dict.fromkeys(("ExploreResult", "Outcome", "RunResult", "Scenario", "ShrinkResult"), "__init__"),
+    **dict.fromkeys(("Finding", "Hooks", "Job", "Message", "Write"), "__init__"),
 }
 """Members without an underscore, and constructors, that only kvpoll itself calls; also in subclasses."""
 
@@ -72,7 +76,7 @@ ATTRIBUTES = {
     "endpoint": "callback_errors epoch metrics name node pool settings transfers violations",
     "metrics": "registry text",
     "transfer": "endpoint on_pages_free on_poll pair rid",
-    "prefill transfer": "wanted",
+    "prefill transfer": "wanted wanted_by_group",
     "server": "address epoch host port",
     "run": "outcome",
     "outcome": "causes requests succeeded ttft_s unfired",
@@ -97,7 +101,7 @@ Those that the code assembles, such as topology_mismatch, are only checked by pr
 """
 
 SUBCOMMANDS = """
-    bench demo doctor explore list replay reproduce run serve shrink up validate view
+    bench demo doctor explore fuzz list replay reproduce run serve shrink up validate view
     campaign check convert diagram matrix mutants report
 """
 

@@ -1,4 +1,4 @@
-"""An endpoint of 64d13b9 and one of today, each in its own process, in both roles."""
+"""An endpoint of an earlier release and one of today, each in its own process, in both roles."""
 
 from __future__ import annotations
 
@@ -20,21 +20,21 @@ ROLES = ("prefill", "decode")
 RECEIVERS = {"Metadata": "prefill", "Status": "decode"}
 
 CASES = [
-    *[(old, transport, "none") for old in ROLES for transport in ("tcp", "shm")],
-    *[(old, "tcp", message) for old in ROLES for message in RECEIVERS],
-    ("decode", "tcp", "until Metadata"),
-    ("prefill", "tcp", "until Status"),
+    *[(commit, old, kind, "none") for commit in ("64d13b9", "5966bdc") for old in ROLES for kind in ("tcp", "shm")],
+    *[("64d13b9", old, "tcp", message) for old in ROLES for message in RECEIVERS],
+    ("64d13b9", "decode", "tcp", "until Metadata"),
+    ("64d13b9", "prefill", "tcp", "until Status"),
 ]
-"""(the role of 64d13b9, transport, loss). Only today's ranks notice that all first frames of a channel are lost."""
+"""(release, its role, transport, loss). 64d13b9 does not notice that all first frames of a channel are lost."""
 
 
-@pytest.fixture(scope="module")
-def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return unpacked("64d13b9", tmp_path_factory.mktemp("release")) / "src"
+@pytest.fixture
+def released(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return unpacked(request.param, tmp_path_factory.mktemp("release")) / "src"
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("old", "transport", "loss"), CASES)
+@pytest.mark.parametrize(("released", "old", "transport", "loss"), CASES, indirect=["released"])
 def test_requests_succeed_and_fail_alike_on_both_sides(released: Path, old: str, transport: str, loss: str) -> None:
     message, protocol = loss.removeprefix("until "), load()
     with ExitStack() as stack:

@@ -16,6 +16,7 @@ from snapshot import run_json
 
 from kvpoll.spec.protocol import load
 from kvpoll.spec.trace import encode, read_trace
+from kvpoll.testing.fuzzing.finding import read_case
 
 Json = dict[str, Any]
 MANIFESTS = sorted(Path(__file__).parent.glob("*/manifest.json"))
@@ -26,7 +27,7 @@ def each(kind: str, prefix: str = "") -> pytest.MarkDecorator:
     cases = {
         f"{path.parent.name}/{'+'.join(entry.get('files') or [entry['file']])}": (path.parent, entry)
         for path in MANIFESTS
-        for entry in json.loads(path.read_text(encoding="utf-8"))[kind]
+        for entry in json.loads(path.read_text(encoding="utf-8")).get(kind, ())
     }
     chosen = [pytest.param(case, id=name) for name, case in cases.items() if f"/{prefix}" in name]
     assert chosen
@@ -101,6 +102,14 @@ def test_a_trace_with_a_violation_can_be_shrunk(case: Json) -> None:
     status, printed = run_json("shrink", *case["files"], "--invariant", "S3", "--out", "smaller.toml")
     assert status in (0, 1) and printed["invariant"] == "S3"
     assert "S3" in broken(run_json("run", "./smaller.toml")[1])
+
+
+@each("findings")
+def test_a_finding_of_the_fuzzer_keeps_its_steps_and_its_violations(case: Json) -> None:
+    assert len(read_case(Path(case["file"])).steps) == case["steps"]
+    status, printed = run_json("validate", case["file"])
+    assert (status, printed["lines"]) == (1, case["lines"]) and broken(printed) >= set(case["breaks"])
+    assert run_json("view", case["file"], "--out", "page.html")[0] == 0
 
 
 @each("stores")

@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from snapshot import run_json
 
 from kvpoll.runtime import BootstrapServer
 from kvpoll.spec.protocol import load
@@ -37,13 +38,14 @@ PRINTS = {
     ],
 }
 PRINTS |= {name.replace("fe572e7", "324105f"): lines for name, lines in PRINTS.items()}
-PRINTS["64d13b9/programs/toy_engine.py"] = [
+PRINTS["64d13b9/programs/toy_engine.py"] = PRINTS["5966bdc/programs/toy_engine.py"] = [
     line for line in PRINTS["fe572e7/programs/toy_engine.py"] if "104" not in line
 ]
 
 
 SLOW = {"fe572e7/programs/embedding.py", "64d13b9/programs/library_4.py", *RACES}
-"""They import torch, draw many scenarios, or are further versions of the toy engine."""
+SLOW |= {f"5966bdc/programs/{name}.py" for name in ("library_4", "own_fuzzing", "toy_engine")}
+"""They import torch, search or draw many scenarios, or are further versions of the toy engine."""
 
 
 def name_of(path: Path) -> str:
@@ -78,6 +80,12 @@ def test_a_released_program_runs(program: Path, tmp_path: Path) -> None:
         copy.write_text(text.replace(README_ADDRESS, server.address), encoding="utf-8")
         printed = python(*["-m", "pytest"] * ("\ndef test_" in text), copy, cwd=tmp_path)
     assert [line for line in PRINTS.get(name_of(program), []) if line not in printed] == []
+
+
+@pytest.mark.parametrize("scenario", sorted(HERE.glob("*/programs/hooks/*.toml")), ids=name_of)
+def test_released_hooks_reproduce_their_race(scenario: Path) -> None:
+    hooks = scenario.with_name(f"{scenario.stem.replace('-', '_')}.py")
+    assert run_json("reproduce", str(scenario), "--hooks", str(hooks))[0] == 0
 
 
 @pytest.mark.parametrize("project", sorted(HERE.glob("*/programs/pytest_project")), ids=name_of)
