@@ -68,7 +68,7 @@ INTERNAL = {
     "Protocol": "__init__",
     "Profile": "__init__",
     **dict.fromkeys(("ExploreResult", "Outcome", "RunResult", "Scenario", "ShrinkResult"), "__init__"),
-    **dict.fromkeys(("Finding", "Hooks", "Job", "Message", "Write"), "__init__"),
+    **dict.fromkeys(("Hooks", "Job", "Message", "Write"), "__init__"),
 }
 """Members without an underscore, and constructors, that only kvpoll itself calls; also in subclasses."""
 
