@@ -418,6 +418,7 @@ class PrefillTransfer(Transfer):
         payload: bytes = b"",
         after: Any = None,
         optional_payload: bytes = b"",
+        stamp: aux_row.Stamp | None = None,
     ) -> bool:
         """Send the next pages of the prompt. Returns False, and takes no pages, if the transfer has failed.
 
@@ -435,13 +436,17 @@ class PrefillTransfer(Transfer):
         * payload: the engine's own data, at most ``layout.row_bytes - 64`` bytes. If decode's row is too small for it,
           the transfer fails.
         * optional_payload: appended to ``payload`` only if decode's row has room for both.
+        * stamp: the weights that have computed the KV, which decode reads with ``stamp()``. Give it if and only if the
+          layout has ``stamped``.
 
         Raises TransferError before WaitingForInput, after the last pages and after ``release``; for no pages or a page
         outside the pool; and for aux data that does not fit its field or row, or a layout without rows.
         """
         given = numbers(pages)
         row = None
-        if first_token is not None or prompt_tokens or cached_tokens or payload or optional_payload:
+        if last and (stamp is None) == bool(self.endpoint.settings.layout.stamped):
+            raise TransferError(f"send: give the last pages of {self.rid} a stamp if and only if the layout is stamped")
+        if first_token is not None or prompt_tokens or cached_tokens or payload or optional_payload or stamp:
             if not last:
                 raise TransferError(f"send: what {self.rid} says beside its KV goes with the last pages; set last")
             if not self.endpoint.settings.layout.rows:
@@ -451,7 +456,7 @@ class PrefillTransfer(Transfer):
             )
             try:  # validate now, so that the caller gets the error
                 whole = row._replace(payload=row.payload + optional_payload) if optional_payload else row
-                aux_row.pack(whole, self.endpoint.settings.layout.row_bytes)
+                aux_row.pack(whole, self.endpoint.settings.layout.row_bytes - len(stamp.packed() if stamp else b""))
             except BadInput as error:
                 raise TransferError(f"send: {error}") from None
         if not last and not given:
@@ -463,7 +468,7 @@ class PrefillTransfer(Transfer):
                 return False
             self._sent_last = last
             self._give(given)
-        aux = aux_row.Offer(row, bytes(optional_payload)) if row is not None and optional_payload else row
+        aux = aux_row.Offer(row, bytes(optional_payload), stamp) if row and (optional_payload or stamp) else row
         self._order(self._rank.send, given, last, aux, getattr(after, "query", after))
         return True
 
@@ -543,6 +548,13 @@ class DecodeTransfer(Transfer):
         """
         shown = self._shown
         return self._read_row(shown.row) if shown.poll == KVPoll.Success and not shown.returned else None
+
+    def stamp(self) -> bytes | None:
+        """Return the data of prefill's stamp, for as long as ``aux`` is valid. None if prefill's layout has no
+        ``stamped``; b"" if the stamp cannot be read.
+        """
+        row = self.aux()
+        return b"" if row is None else aux_row.unpack_stamp(self.endpoint.pool.get_row(self._shown.row), row)
 
     def has_expected_payload(self, index: int) -> bool:
         """Whether the payload in aux row ``index``, which was just filled, starts as ``publish`` expected."""

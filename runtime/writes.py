@@ -210,11 +210,12 @@ class Writes:
         if row is None or destination.row is None:
             return peer, plan(pages, targets)
         (room, attempt, _), data = destination.incarnation, aux or _EMPTY_ROW
+        trailer = data.trailer(bool(known.target.stamped)) if isinstance(data, Offer) else b""
         if isinstance(data, Offer):
-            data = data.fitted(known.row_bytes)
+            data = data.fitted(known.row_bytes - len(trailer))
         tokens = data.first_token, data.prompt_tokens, data.cached_tokens
         whole = AuxRow(room, attempt, *tokens, sent, self.rank.unique_index, data.payload)
-        self.pool.put_row(row, pack(whole, known.row_bytes))
+        self.pool.put_row(row, pack(whole, known.row_bytes - len(trailer)) + trailer)
         return peer, plan(pages, targets, (row, destination.row))
 
     # -- outcomes

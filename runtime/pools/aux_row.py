@@ -13,6 +13,7 @@
     56      4      length of the payload
     60      4      CRC-32 of the 60 bytes before it and of the payload
     64             payload: bytes of the engine's own
+    then    4 + 4  only between layouts with ``stamped``: the length and the CRC-32 of the stamp, which follows
 
 All little-endian. 64 bytes is the smallest efficient RDMA write, according to SGLang's MetadataBuffers.
 The row names its request, so decode can tell its own row from one that an older request left or overwrote
@@ -26,6 +27,7 @@ import zlib
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from kvpoll.spec import RELEASE
 from kvpoll.spec.source import BadInput
 
 if TYPE_CHECKING:
@@ -34,6 +36,10 @@ if TYPE_CHECKING:
     from kvpoll.statemachine.ranks.finder import PeerRank
 
 ROW_BYTES: Final = 64
+STAMP_BYTES: Final = 192
+"""What a layout with ``stamped`` adds to its ``row_bytes``."""
+
+_STAMP: Final = struct.Struct("<II")
 _MAGIC: Final = b"KVAX"
 _VERSION: Final = 4
 _NO_TOKEN: Final = -1
@@ -67,11 +73,34 @@ class AuxRow(NamedTuple):
         return self.room, self.attempt
 
 
+class Stamp(NamedTuple):
+    """The engine's description of the weights that have computed a request's KV.
+
+    is_required: they are not those of the layout any more, so a decode that reads no stamps must not get the KV.
+    """
+
+    data: bytes
+    is_required: bool = False
+
+    def packed(self) -> bytes:
+        """The bytes behind the payload. Raises BadInput if they are more than ``STAMP_BYTES``."""
+        if not 0 < len(self.data) <= STAMP_BYTES - _STAMP.size:
+            raise BadInput(f"a stamp has 1 to {STAMP_BYTES - _STAMP.size} bytes, not {len(self.data)}")
+        return _STAMP.pack(len(self.data), zlib.crc32(self.data)) + self.data
+
+
 class Offer(NamedTuple):
-    """A row, and bytes that follow its payload only where decode's row has room for all of them."""
+    """A row, bytes that follow its payload only where decode's row has room for all of them, and a stamp."""
 
     row: AuxRow
     optional: bytes
+    stamp: Stamp | None = None
+
+    def trailer(self, reads_stamps: bool) -> bytes:
+        """What follows the payload for a decode that reads stamps, or does not. Raises BadInput if it has to."""
+        if self.stamp is not None and self.stamp.is_required and not reads_stamps:
+            raise BadInput(lacks_stamps("decode", "prefill"))
+        return self.stamp.packed() if self.stamp is not None and reads_stamps else b""
 
     def fitted(self, row_bytes: int) -> AuxRow:
         """What is written to a row of this size."""
@@ -108,6 +137,22 @@ def unpack(data: bytes | bytearray | memoryview) -> AuxRow | None:
     if not is_ours or checksum != zlib.crc32(payload, zlib.crc32(data[: _FIELDS.size])):
         return None
     return AuxRow._make((room, attempt, None if token == _NO_TOKEN else token, *counts, writer, payload))
+
+
+def unpack_stamp(data: bytes | bytearray | memoryview, row: AuxRow) -> bytes | None:
+    """The stamp behind the row that was unpacked from ``data``. None if there is none, and b"" if it is torn."""
+    rest = bytes(data[ROW_BYTES + len(row.payload) :])
+    length, checksum = _STAMP.unpack_from(rest.ljust(_STAMP.size, b"\0"))
+    stamp = rest[_STAMP.size : _STAMP.size + length]
+    return None if not length else stamp if zlib.crc32(stamp) == checksum else b""
+
+
+def lacks_stamps(peer: str, side: str) -> str:
+    """Why a side whose weights were updated refuses a peer without stamps."""
+    return (
+        f"the weights of {side} were updated, and {peer} runs kvpoll 0.2.0 or older, which cannot compare them; "
+        f"{side} runs {RELEASE}: upgrade {peer}"
+    )
 
 
 def read_row(memory: KVPool, row: int, routes: Iterable[PeerRank]) -> tuple[Pair | None, str | None]:

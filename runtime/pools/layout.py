@@ -82,6 +82,8 @@ class Layout:
     * model, weights: human-readable descriptions.
     * traits: further settings, as (name, value).
     * per_rank_traits: the names of the traits that describe one TP rank. They are compared only at equal TP sizes.
+    * stamped: for an engine that sends a stamp with each transfer, the names of the traits that describe weights. If
+      both sides have some, these traits and ``weights`` are not compared, since the weights may have been updated.
 
     Cache groups:
     * more: the layouts of the further groups.
@@ -117,6 +119,7 @@ class Layout:
     segments: tuple[int, ...] = ()
     optional_layers: tuple[int, ...] = ()
     per_rank_traits: tuple[str, ...] = ()
+    stamped: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "layers", tuple(map(int, self.layers)))  # also of a list, a range, an array
@@ -366,6 +369,8 @@ def mismatch(prefill: Layout, decode: Layout) -> str | None:
 
     Dtypes are compared by name, as in SGLang: an equal size is not enough.
     """
+    if prefill.stamped and decode.stamped:
+        prefill = _without_weights(prefill, prefill.stamped)
     if (problem := _differing_trait(prefill, decode) or unmatched(prefill.outline, decode.outline, False)) is not None:
         return problem
     for (_, here), (_, there) in paired(prefill, decode):
@@ -387,6 +392,12 @@ def paired(prefill: Layout, decode: Layout) -> list[tuple[tuple[int, Layout], tu
 def is_resharded(prefill: Layout, decode: Layout) -> bool:
     """Is this group copied segment by segment?"""
     return bool(prefill.segments and decode.segments) and prefill.tp_size != decode.tp_size
+
+
+def _without_weights(layout: Layout, stamped: tuple[str, ...]) -> Layout:
+    traits = tuple(each for each in layout.traits if each[0] not in stamped)
+    more = tuple(_without_weights(each, stamped) for each in layout.more)
+    return replace(layout, weights="", traits=traits, more=more)
 
 
 def _differing_trait(prefill: Layout, decode: Layout) -> str | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import socket
 import sys
 from collections.abc import Callable, Mapping, Sequence
@@ -24,6 +25,7 @@ OPTIONS: Final = (
     *AS_THEY_ARE,
     "name",
     "model",
+    "skip_checks",
     "secret_file",
     "token_file",
     "monitored",
@@ -32,6 +34,9 @@ OPTIONS: Final = (
     "metrics_host",
     "stage",
 )
+
+CHECKS: Final = ("weights", "images", "layers")
+"""What the option ``skip_checks`` may list."""
 
 HOSTS: Final = ("host", "advertise", "metrics_host")
 
@@ -69,6 +74,9 @@ def check(given: Mapping[str, Any], where: str, *more: str) -> None:
         raise BadInput(f'{where}: numbers is {given["numbers"]!r}; write {{"waiting_timeout_s": 30}}')
     if type(given.get("metrics_port", 0)) is not int:
         raise BadInput(f"{where}: metrics_port is {given['metrics_port']!r}; give a port number, without quotes")
+    skipped = given.get("skip_checks", [])
+    if not isinstance(skipped, list | tuple) or any(each not in CHECKS for each in skipped):
+        raise BadInput(f"{where}: skip_checks is {skipped!r}; give a list with any of {json.dumps(CHECKS)}")
     known = (*OPTIONS, *more)
     for name in given:
         if name not in known:
