@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
+import math
 import socket
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -30,6 +32,8 @@ OPTIONS: Final = (
     "token_file",
     "monitored",
     "trace",
+    "port",
+    "ready_port",
     "metrics_port",
     "metrics_host",
     "stage",
@@ -37,6 +41,9 @@ OPTIONS: Final = (
 
 CHECKS: Final = ("weights", "images", "layers")
 """What the option ``skip_checks`` may list."""
+
+PORTS: Final = ("port", "ready_port", "metrics_port")
+PORT_MAX: Final = 65_535
 
 HOSTS: Final = ("host", "advertise", "metrics_host")
 
@@ -55,6 +62,7 @@ class Place(NamedTuple):
     """The position of a rank in its server. Its TP rank is in its layout.
 
     epoch: the same on all ranks of the engine. replica: the DP rank, if each one is an engine of its own (vLLM).
+    replicas: how many such engines the server has. has_both_roles: each rank has a prefill and a decode endpoint.
     """
 
     sizes: Sizes
@@ -64,6 +72,18 @@ class Place(NamedTuple):
     follows_room: bool = True
     replica: int = 0
     cp: int = 0
+    replicas: int = 1
+    has_both_roles: bool = False
+
+    @property
+    def ranks(self) -> int:
+        """How many ranks the server has."""
+        return math.prod(self.sizes) * max(self.replicas, self.replica + 1)
+
+    def rank(self, tp: int) -> int:
+        """The number of a rank in its server. It counts TP ranks first, then CP ranks, stages and DP ranks."""
+        stage = (self.dp + self.replica) * self.sizes.pp + self.pp
+        return (stage * self.sizes.cp + self.cp) * self.sizes.tp + tp
 
 
 def check(given: Mapping[str, Any], where: str, *more: str) -> None:
@@ -72,8 +92,12 @@ def check(given: Mapping[str, Any], where: str, *more: str) -> None:
     """
     if not isinstance(given.get("numbers", {}), dict):
         raise BadInput(f'{where}: numbers is {given["numbers"]!r}; write {{"waiting_timeout_s": 30}}')
-    if type(given.get("metrics_port", 0)) is not int:
-        raise BadInput(f"{where}: metrics_port is {given['metrics_port']!r}; give a port number, without quotes")
+    if not isinstance(given.get("options", {}), dict):
+        raise BadInput(f'{where}: options is {given["options"]!r}; write {{"port": 7200}}')
+    ports = {name: given[name] for name in PORTS if name in given}
+    for name, port in (ports | {"port in options": given.get("options", {}).get("port", 0)}).items():
+        if type(port) is not int or not (name == "ready_port") <= port <= PORT_MAX:
+            raise BadInput(f"{where}: {name} is {port!r}; give a port number, without quotes")
     skipped = given.get("skip_checks", [])
     if not isinstance(skipped, list | tuple) or any(each not in CHECKS for each in skipped):
         raise BadInput(f"{where}: skip_checks is {skipped!r}; give a list with any of {json.dumps(CHECKS)}")
@@ -116,6 +140,7 @@ def settings(
     secret, tp = read(given, "secret"), pool.layout.tp_rank
     place = place or Place(Sizes())
     more = {option: given[option] for option in AS_THEY_ARE if option in given}
+    more |= _ports(given, place, tp, is_decode=not bootstrap)
     name = "" if bootstrap else given.get("name", name)
     trace = Path(given["trace"]) if given.get("trace") else None
     indices = {"dp": place.dp + place.replica, "pp": place.pp, "cp": place.cp, "tp": tp}
@@ -140,6 +165,23 @@ def settings(
     )
 
 
+def _ports(given: Mapping[str, Any], place: Place, tp: int, is_decode: bool) -> dict[str, Any]:
+    """The settings for the fixed ports of one endpoint. Raises BadInput if the server's ports do not fit."""
+    firsts = {name: given.get(name) for name in PORTS} | {"port in options": given.get("options", {}).get("port")}
+    counts = {"port": place.ranks * (1 + place.has_both_roles), "ready_port": 1}
+    blocks = sorted((first, first + counts.get(name, place.ranks) - 1, name) for name, first in firsts.items() if first)
+    for (first, last, name), (next_first, _, other) in pairwise([*blocks, (PORT_MAX + 1, 0, "the last port")]):
+        if last >= next_first:
+            text = f"{name}: this server's {place.ranks} ranks need the ports {first} to {last}"
+            raise BadInput(f"{text}, which reach {other} ({min(next_first, PORT_MAX)}); choose others")
+    found: dict[str, Any] = {}
+    if first := firsts["port"]:
+        found["port"] = first + place.rank(tp) + place.ranks * (place.has_both_roles and is_decode)
+    if first := firsts["port in options"]:
+        found["options"] = {**given["options"], "port": first + place.rank(tp)}
+    return found
+
+
 def begin(endpoints: Sequence[Endpoint], given: Mapping[str, Any], place: Place) -> Admin | None:
     """Start what runs beside a rank's endpoints: fault injection, and the operator's HTTP interface, which is returned.
 
@@ -153,8 +195,7 @@ def begin(endpoints: Sequence[Endpoint], given: Mapping[str, Any], place: Place)
             endpoint.do(stage_hook, endpoint.host, given["stage"])
     if "metrics_port" not in given:
         return None
-    stage = (place.dp + place.replica) * place.sizes.pp + place.pp
-    rank = (stage * place.sizes.cp + place.cp) * place.sizes.tp + endpoints[0].settings.tp
+    rank = place.rank(endpoints[0].settings.tp)
     return Admin(endpoints, read(given, "token"), given["metrics_port"] + rank, host(given, "metrics_host"))
 
 

@@ -1,0 +1,164 @@
+"""One answer for a whole server to the question whether it can serve: every one of its ranks must be healthy.
+
+Each rank runs a ``Reporter``, which posts ``Endpoint.health()["ok"]`` to the server's ``Board``. The board answers
+probes from what it has, so a probe never waits for a rank. A rank that stops reporting counts as not ready. Peers of
+the server play no part.
+"""
+
+from __future__ import annotations
+
+import hmac
+import http.client
+import json
+import logging
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from http import HTTPStatus
+from typing import Any, Final
+
+import msgspec
+
+from kvpoll.runtime import threads
+from kvpoll.runtime.addresses import Address
+from kvpoll.runtime.endpoint import Endpoint
+from kvpoll.runtime.metrics_server import MetricsServer
+from kvpoll.spec.source import BadInput
+
+REPORT_S, SICK_REPORT_S = 1.0, 0.25
+"""The interval of a rank's reports while it is ready, and while it is not or its last report was lost."""
+
+SILENCE_S: Final = 10.0
+"""A rank is not ready after this long without a report."""
+
+POST_LIMIT_S: Final = 2.0
+BODY_BYTES_MAX: Final = 4096
+RANKS_MAX: Final = 65_536
+PROBES: Final = ("/ready", "/health")
+
+_log = logging.getLogger("kvpoll.runtime")
+
+
+class _Report(msgspec.Struct):
+    """The body of ``POST /report``. ranks: how many the server has. problem: "" if the rank is ready."""
+
+    rank: int
+    ranks: int
+    problem: str
+
+
+class Board:
+    """Serves ``GET /ready`` (200 or 503, without a token) from a background thread, until ``close``.
+
+    token: what the reporters must show. port: the real one, where 0 asked for any. Raises BadInput if it cannot listen.
+    """
+
+    def __init__(self, address: Address, token: str, clock: Callable[[], float] = time.monotonic) -> None:
+        self._token, self._clock = token, clock
+        self._ranks = 1
+        self._reports: dict[int, tuple[float, str]] = {}
+        try:
+            server = MetricsServer(self._answer, *address, None)
+        except OSError as error:
+            raise BadInput(f"ready_port: cannot listen on {address}: {error.strerror}; choose another port") from None
+        self.port, self.close = server.port, server.close
+
+    def problems(self) -> dict[str, str]:
+        """Why the server is not ready, by the number of the rank; empty if it is. Any thread; never blocks."""
+        now_s, found = self._clock(), {}
+        for rank in range(self._ranks):
+            at_s, problem = self._reports.get(rank, (now_s, "has not reported yet"))
+            if now_s - at_s > SILENCE_S:
+                problem = f"has not reported for {now_s - at_s:.0f} s"
+            if problem:
+                found[f"rank {rank}"] = problem
+        return found
+
+    def _answer(self, request: dict[str, Any], start: Callable[..., Any]) -> list[bytes]:
+        method, path = request["REQUEST_METHOD"], request["PATH_INFO"]
+        body: dict[str, Any]
+        if method in ("GET", "HEAD") and path in PROBES:
+            problems = self.problems()
+            status = HTTPStatus.SERVICE_UNAVAILABLE if problems else HTTPStatus.OK
+            body = {"ok": not problems, "problems": problems}
+        elif (method, path) == ("POST", "/report"):
+            status, body = self._take(request), {}
+        else:
+            status, body = HTTPStatus.NOT_FOUND, {"error": f"use GET {PROBES[0]}"}
+        start(f"{status.value} {status.phrase}", [("Content-Type", "application/json")])
+        return [] if method == "HEAD" else [json.dumps(body).encode() + b"\n"]
+
+    def _take(self, request: dict[str, Any]) -> HTTPStatus:
+        try:
+            length = min(max(0, int(request.get("CONTENT_LENGTH") or 0)), BODY_BYTES_MAX)
+            report = msgspec.json.decode(request["wsgi.input"].read(length), type=_Report)
+        except (ValueError, msgspec.MsgspecError):
+            return HTTPStatus.BAD_REQUEST
+        if not hmac.compare_digest(request.get("HTTP_AUTHORIZATION", "").encode(), _bearer(self._token).encode()):
+            return HTTPStatus.UNAUTHORIZED
+        if not 0 <= report.rank < report.ranks <= RANKS_MAX:
+            return HTTPStatus.BAD_REQUEST
+        self._ranks = max(self._ranks, report.ranks)
+        self._reports[report.rank] = self._clock(), report.problem
+        return HTTPStatus.OK
+
+
+class Reporter:
+    """Reports the endpoints of one rank to the board at this address, from a background thread, until ``close``.
+
+    rank: its number among the ``ranks`` of the server, from 0. The board may start later.
+    """
+
+    def __init__(self, endpoints: Sequence[Endpoint], board: Address, token: str, rank: int, ranks: int) -> None:
+        self._endpoints, self._board, self._token = endpoints, board, token
+        self._rank, self._ranks = rank, ranks
+        self._closed = threading.Event()
+        self._heard_s, self._has_warned = time.monotonic(), False
+        self._thread = threads.Thread("kvpoll-readiness", self._run)
+        self._thread.start()
+
+    def close(self) -> None:
+        """Report that the rank is not ready, and stop."""
+        self._closed.set()
+        self._thread.join(2 * POST_LIMIT_S)
+
+    def _run(self) -> None:
+        threads.repeat(self._step, lambda: not self._closed.is_set())
+        self._post("closed")
+
+    def _step(self) -> None:
+        problem = "; ".join(filter(None, (problem_of(each.health()) for each in self._endpoints)))
+        if (lost := self._post(problem)) is None:
+            self._heard_s, self._has_warned = time.monotonic(), False
+        elif time.monotonic() > self._heard_s + SILENCE_S and not self._has_warned:
+            self._has_warned = True
+            text = "rank %d cannot report its readiness to %s: %s; check the options host, ready_port and token_file"
+            _log.warning(text, self._rank, self._board, lost)
+        self._closed.wait(SICK_REPORT_S if problem or lost else REPORT_S)
+
+    def _post(self, problem: str) -> str | None:
+        """Returns why the report was lost, or None."""
+        connection = http.client.HTTPConnection(*self._board, timeout=POST_LIMIT_S)
+        body = msgspec.json.encode(_Report(self._rank, self._ranks, problem[:512]))
+        try:
+            connection.request("POST", "/report", body, {"Authorization": _bearer(self._token)})
+            answer = connection.getresponse()
+            answer.read()
+        except (OSError, http.client.HTTPException) as error:
+            return f"{type(error).__name__}: {error}"
+        finally:
+            connection.close()
+        return None if answer.status == HTTPStatus.OK else f"HTTP {answer.status}"
+
+
+def problem_of(health: Mapping[str, Any]) -> str:
+    """An endpoint's health in a few words that name no peer and no request; "" if it is ok."""
+    if health["ok"]:
+        return ""
+    flags = [name for name, value in health.items() if value is True or (name == "broken_threads" and value)]
+    return ", ".join([health["state"], *flags, *(f"used up: {each}" for each in health["used_up"])])
+
+
+def _bearer(token: str) -> str:
+    """A token may hold any bytes, and a header may not."""
+    return f"Bearer {token.encode(errors='surrogateescape').hex()}"
