@@ -30,7 +30,7 @@ PYTEST = $(RUN) pytest -n $(WORKERS) --dist worksteal
 # Some container images set this. Each of the hundreds of processes that the tests start would recompile kvpoll.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo test test-slow engines backends upstream test-upstream serve-vllm test-vllm serve-sglang test-sglang test-deployments test-newest test-dynamo test-pythons incidents lint format bench attack soak soak-hosts test-rdma test-gpu delays threads differential figures docs matrix mutants generated reductions tlc clean
+.PHONY: help demo test test-slow engines backends upstream test-upstream serve-vllm test-vllm serve-sglang test-sglang test-deployments test-newest check-newest test-dynamo test-pythons incidents lint format bench attack soak soak-hosts test-rdma test-gpu delays threads differential figures docs matrix mutants generated reductions tlc clean
 
 help:
 	@echo 'make demo          install what the demo needs and run it'
@@ -45,6 +45,7 @@ help:
 	@echo 'make test-deployments  every supported deployment of both engines, on real servers'
 	@echo 'make test-sglang   test the SGLang adapter with real servers'
 	@echo 'make test-newest   real servers on the other supported releases (VLLM_RELEASES=0.35.0 SGLANG_RELEASES= selects)'
+	@echo 'make check-newest  the newest wheel of each engine, whatever its version: the startup check and a pair of servers'
 	@echo 'make test-dynamo   both engines behind Dynamo, with the commands of docs/dynamo.md'
 	@echo 'make test-pythons  the wheel in Python 3.11 to 3.14 from conda-forge (needs micromamba; PYTHONS=3.14 selects)'
 	@echo 'make incidents     every incident on both engines, with kvpoll and built-in connectors (an hour)'
@@ -168,10 +169,11 @@ test-sglang: $(SGLANG)/.installed
 
 # Other releases of the engines, and Dynamo, are unpacked beside the installed ones and use their dependencies.
 # $(call ON_VLLM,0.35.0) and $(call ON_SGLANG,1.0.1) set the environment in which a release is imported.
-VLLM_RELEASES ?= 0.31.0 0.33.0 0.34.0 0.35.0
+VLLM_RELEASES ?= 0.31.0 0.33.0 0.34.0 0.35.0 0.36.0
 SGLANG_RELEASES ?= 0.5.21 1.0.1
 BESIDE := -m pip install -qq --disable-pip-version-check --no-deps --upgrade --target
 ON_VLLM = EXPECTED_RELEASE=$(1) TRITON_INTERPRET=1 PYTHONPATH='$(abspath $(VLLM))'/releases/$(1)
+SGLANG_IMPORTS := kvpoll.staging.servers.cpu_stubs sglang.srt.entrypoints.http_server sglang.srt.managers.scheduler
 ON_SGLANG = PYTHONWARNINGS=ignore PYTHONPATH='$(abspath $(SGLANG))'/releases/$(1)
 
 $(VLLM)/releases/%/.unpacked: tests/engines/vllm_release.py | $(VLLM)/.installed
@@ -214,6 +216,21 @@ test-newest: $(VLLM_RELEASES:%=$(VLLM)/releases/%/.unpacked) $(SGLANG_RELEASES:%
 	@for release in $(SGLANG_RELEASES); do echo "+ SGLang $$release"; \
 	    $(call ON_SGLANG,$$release) $(SGLANG)/bin/python -P -m pytest tests/engines/test_sglang.py tests/engines/test_sglang_releases.py \
 	    $(ARGS) || exit 1; done
+
+# Fails if a feature is off, or if a plain model does not serve. NEWEST_OF=vllm selects one engine.
+NEWEST_OF ?= vllm sglang
+check-newest: $(NEWEST_OF:%=check-newest-%)
+
+check-newest-vllm: $(VLLM)/.installed
+	@release=$$($(VLLM)/bin/python tests/engines/wheels.py newest vllm) && echo "+ vLLM $$release" && \
+	    $(MAKE) --no-print-directory $(VLLM)/releases/$$release/.unpacked && \
+	    $(call ON_VLLM,$$release) $(VLLM)/bin/python -P -m pytest tests/engines/test_releases_vllm.py -k 'no_feature_is_off or attention' $(ARGS)
+
+check-newest-sglang: $(SGLANG)/.installed
+	@release=$$($(SGLANG)/bin/python tests/engines/wheels.py newest sglang) && echo "+ SGLang $$release" && \
+	    $(MAKE) --no-print-directory $(SGLANG)/releases/$$release/.unpacked && \
+	    $(SGLANG)/bin/python tests/engines/wheels.py complete sglang $(SGLANG)/releases/$$release $(SGLANG_IMPORTS) && \
+	    $(call ON_SGLANG,$$release) $(SGLANG)/bin/python -P -m pytest tests/engines/test_newest_sglang.py $(ARGS)
 
 test-dynamo: $(VLLM)/releases/0.31.0/.unpacked $(SGLANG)/releases/0.5.21/.unpacked $(VLLM)/dynamo/.unpacked $(SGLANG)/dynamo/.unpacked
 	@$(call ON_SGLANG,0.5.21):'$(abspath $(SGLANG))/dynamo' $(ALONE) $(SGLANG)/bin/python -P -m pytest tests/engines/test_dynamo.py $(ARGS)

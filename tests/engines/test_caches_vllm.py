@@ -11,12 +11,14 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
 from unittest import mock
 
+import moved_internals
 import pytest
 import torch
 import vllm_cache_sets as sets
@@ -30,7 +32,7 @@ from vllm_without_model import UNWRITTEN, Engine, Pair
 
 from kvpoll.engines import identity
 from kvpoll.engines.vllm import caches as vllm_caches
-from kvpoll.engines.vllm import internals
+from kvpoll.engines.vllm import internals, releases
 from kvpoll.runtime import Layout
 from kvpoll.runtime.metrics_export import Exporter
 from kvpoll.runtime.pools.layout import mismatch
@@ -71,6 +73,9 @@ CASES = {
 }
 if not hasattr(kv_cache_interface, "FullAttentionSpec"):
     CASES["kimi-k3-index-and-dflash"] = Case(sets.index_and_draft_window, "mla-mtp", (2, 1), ("eagle", "eagle"))
+if hasattr(kv_cache_interface.KVCacheSpec, "slice_for_tp_transfer"):
+    CASES["described-state-tp2-to-tp1"] = Case(sets.described_state, "llama", (2, 1))
+    CASES["described-kv-tp1-to-tp2"] = Case(sets.described_kv, "llama", (1, 2))
 
 NIXL_CANNOT = {name for name, case in CASES.items() if case.drafts[0] != case.drafts[1]} | {
     "kimi-k2-eagle-tp2-to-tp1",
@@ -227,6 +232,30 @@ def test_an_abort_between_two_groups_leaves_no_block_held_or_overwritten(
 def test_states_that_do_not_fit_are_named(start: Start, case: Case, conv: str, reason: str) -> None:
     prefill, decode = start(case).prefill, start(case._replace(tp=(1, 2)), conv=conv).decode
     assert reason in mismatch(layout_of(prefill), layout_of(decode))
+
+
+@pytest.mark.parametrize(
+    ("feature", "name"),
+    [
+        (releases.STATES, "mamba2-tp2-to-tp1"),
+        (releases.SHORTENING, "deepseek-v4-tp1-to-tp2"),
+        (releases.SPECULATION, "dsa-mtp-tp2-to-tp1"),
+        (releases.TENSOR_PARALLEL, "kimi-k3-tp2-to-tp1"),
+        (releases.CONTEXT_PARALLEL, "kimi-k3-dcp2"),
+    ],
+    ids=lambda each: each if isinstance(each, str) else "",
+)
+def test_a_moved_internal_refuses_only_the_servers_that_need_it(
+    start: Start, feature: Any, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    moved_internals.move([feature], monkeypatch)
+    monkeypatch.setattr(releases, "INTERNALS", replace(releases.INTERNALS))
+    with pytest.raises(
+        BadInput, match=rf"with {feature.name}, because vllm.* is missing \({feature.remedy}\); install"
+    ):
+        start(CASES[name])
+    pair = start(CASES["dsa"])
+    assert pair.hand_over("plain", PROMPTS["long"]) and not wrong_layers(pair, "plain")
 
 
 def layout_of(engine: Engine) -> Layout:

@@ -12,6 +12,7 @@ import requests
 from asking import alone, answered, counting
 from deployments import BEGIN, COUNT, MODELS, PROMPTS, running, served
 
+from kvpoll.engines.vllm import releases
 from kvpoll.staging.servers.model import make
 from kvpoll.staging.servers.vllm import VLLMPair
 
@@ -32,7 +33,24 @@ def test_a_kind_of_cache_is_transferred(kind: str, tmp_path: Path) -> None:
         with counting(pair.decode, {"ok": 2 * len(PROMPTS) + 1}):
             assert served(pair) == wanted
             assert answered(pair, BEGIN, COUNT) == alone(pair, BEGIN, COUNT)
-        assert "has not been tested" not in pair.decode.log.read_text()
+        is_tested = ".".join(version.split(".")[:2]) in releases.INTERNALS.tested
+        assert ("has not been tested" not in pair.decode.log.read_text()) == is_tested
+
+
+def test_no_feature_is_off() -> None:
+    releases.check()
+    assert {
+        each.name: releases.INTERNALS.lacks(each) for each in releases.INTERNALS.features if not releases.has(each)
+    } == {}
+
+
+def test_a_plain_model_serves_on_a_build_that_has_moved_the_internals_of_every_feature(
+    model: Path, tmp_path: Path
+) -> None:
+    """With the policy "fail", decode cannot hide a failed transfer. ``served`` compares the bytes."""
+    with running(VLLMPair(model, tmp_path, "nightly_connector:KvpollConnector", policy="fail")) as pair:
+        assert served(pair) == [alone(pair, each, COUNT) for each in PROMPTS]
+        assert "kvpoll_transfers" not in requests.get(f"{pair.decode.url}/metrics", timeout=30).text
 
 
 def test_another_release_is_checked_before_the_connector_is_imported() -> None:
@@ -50,6 +68,7 @@ from kvpoll.engines.vllm import KvpollConnector
     done = subprocess.run([sys.executable, "-P", "-c", code], env=environment, capture_output=True, text=True)
     assert "kvpoll has not been tested with vLLM 0.99.0" in done.stdout + done.stderr
     error = done.stderr.splitlines()[-1]
-    assert error.startswith("kvpoll.spec.source.BadInput: kvpoll cannot run in vLLM 0.99.0: ") and "0.35" in error
-    for name in ("parallel_state.get_pp_group", "interface.PauseState", "RequestStatus.FINISHED_STOPPED"):
+    assert error.startswith("kvpoll.spec.source.BadInput: kvpoll cannot run in vLLM 0.99.0: ") and "0.36" in error
+    for name in ("parallel_state.get_pp_group", "RequestStatus.FINISHED_STOPPED"):
         assert f"{name} is missing" in error
+    assert "PauseState" not in error, "only one feature needs it"

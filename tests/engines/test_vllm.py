@@ -47,9 +47,11 @@ NOT_NEEDED = {
     "get_external_cache_hit_sources", "register_finished_partial_tail", "take_events", "has_pending_block_frees",
     "requires_piecewise_for_cudagraph", "get_finished_count", "set_xfer_handshake_metadata", "reset_cache",
     "supports_transfer_polling", "supports_lookahead_block_hashes", "only_restores_canonical_kv", "on_kv_cache_ready",
-    "requests_sliding_window_replay", "may_load_async",
+    "requests_sliding_window_replay", "may_load_async", "has_unordered_loads", "supports_checkpoint", "checkpoint_prepare",
+    "checkpoint_restore", "get_loaded_kv_cache_group_ids_for_prefix", "get_loadable_window_group_ids",
+    "supports_load_range", "load_range_alignment", "update_state_after_alloc_for_range",
 }  # fmt: skip
-"""The hooks of vLLM 0.31 to 0.35 whose default is right for the connector."""
+"""The hooks of vLLM 0.31 to 0.36 whose default is right for the connector."""
 
 
 def hooks_in(source: str) -> dict[str, list[str]]:
@@ -95,7 +97,10 @@ def test_what_is_not_supported_is_refused_by_name(monkeypatch: pytest.MonkeyPatc
     monkeypatch.delattr(KVConnectorBase_V1, "unregister_kv_caches", raising=False)
     config = mock.Mock(**{"kv_transfer_config.kv_role": "kv_consumer"})
     config.parallel_config = SimpleNamespace(
-        pipeline_parallel_size=2, decode_context_parallel_size=1, prefill_context_parallel_size=2
+        tensor_parallel_size=1,
+        pipeline_parallel_size=2,
+        decode_context_parallel_size=1,
+        prefill_context_parallel_size=2,
     )
     config.speculative_config.method = "eagle"
     spec = type("CrossAttentionSpec", (), {"block_size": 16, "prefix_cacheable": True})()

@@ -6,12 +6,14 @@ from the attributes that its cache depends on.
 
 from __future__ import annotations
 
+from dataclasses import dataclass, fields, replace
 from types import SimpleNamespace
 from typing import Any
 
 import torch
 from vllm.model_executor.layers.attention.attention import Attention
 from vllm.model_executor.layers.attention.mla_attention import MLAAttention
+from vllm.model_executor.layers.mamba import mamba_utils
 from vllm.model_executor.layers.mamba.abstract import MambaBase
 from vllm.model_executor.layers.mamba.mamba_utils import MambaStateShapeCalculator
 from vllm.model_executor.models.deepseek_v2 import DeepseekV32IndexerCache
@@ -69,6 +71,13 @@ def _state(config: Any, name: str, kind: str, shapes: Any, projections: tuple[in
         get_state_shape=lambda self: shapes,
         get_state_dtype=lambda self: (torch.bfloat16, torch.float32),
     )
+    if hasattr(mamba_utils, "create_conv_temporal_state_spec"):  # from 0.36 on, as vLLM's own layers do
+        layer, size = (
+            config.compilation_config.static_forward_context[name],
+            config.parallel_config.tensor_parallel_size,
+        )
+        whole, parts = layer.get_kv_cache_spec, {str(at): width // size for at, width in enumerate(projections)}
+        layer.get_kv_cache_spec = lambda config: mamba_utils.create_conv_temporal_state_spec(whole(config), parts)
 
 
 def _pad_states(config: Any, attention_bytes_per_token: int) -> None:
@@ -194,3 +203,28 @@ def mamba2(config: Any) -> None:
     size = config.parallel_config.tensor_parallel_size
     shapes = MambaStateShapeCalculator.mamba2_state_shape(size, 512, 2, 8, 64, 16, 4)
     _hybrid(config, "MAMBA2", shapes, (512, 32, 32))
+
+
+def described_state(config: Any) -> None:
+    """A state with projections of three widths, which only its spec's description can split (from vLLM 0.36 on)."""
+    size = config.parallel_config.tensor_parallel_size
+    conv = (448 // size, 3) if mamba_utils.is_conv_state_dim_first() else (3, 448 // size)
+    _hybrid(config, "SHORT_CONV", (conv, (4 // size, 64, 16)), (64, 256, 128))
+
+
+def described_kv(config: Any) -> None:
+    """A spec class that the adapter has never seen, with all keys before all values, as in FlashInfer's NVFP4 page."""
+    from vllm.v1.kv_cache_interface import AttentionSpec, MultiComponentSpec
+
+    @dataclass(frozen=True, kw_only=True)
+    class KeysThenValuesSpec(AttentionSpec, MultiComponentSpec):
+        slice_for_tp_transfer = MultiComponentSpec.slice_for_tp_transfer
+
+    for name in (f"{layer}.self_attn.attn" for layer in _layers(config)):
+        _attention(config, name, 4)
+        layer = config.compilation_config.static_forward_context[name]
+        plain = layer.get_kv_cache_config(config)
+        halves = tuple((side, replace(plain.spec, head_size_v=0)) for side in "kv")
+        given = {each.name: getattr(plain.spec, each.name) for each in fields(plain.spec)}
+        own = replace(plain, spec=KeysThenValuesSpec(**given, component_specs=halves))
+        layer.get_kv_cache_config, layer.halves = lambda config, own=own: own, 2

@@ -8,6 +8,7 @@ interprets the remaining kernels. Its scheduler, cache classes and model runner 
 from __future__ import annotations
 
 import compileall
+import re
 import shutil
 import subprocess
 import sys
@@ -15,6 +16,10 @@ import tempfile
 import zipfile
 from importlib.util import find_spec
 from pathlib import Path
+
+from wheels import complete
+
+IMPORTED = ["vllm.entrypoints.launchers.api_server.entry", "vllm.v1.engine.core"]
 
 CPU_BUILDS = ("0.31.0", "0.32.0")
 
@@ -42,9 +47,11 @@ def adapt(wheel: zipfile.ZipFile, version: str, folder: Path) -> None:
     for name, text in APPENDED.items():
         path = folder / "vllm" / name
         path.write_text(f"{path.read_text(encoding='utf-8')}\n\n{text}\n", encoding="utf-8")
-    metadata = folder / f"vllm-{version}+cpu.dist-info" / "METADATA"  # vLLM picks its platform by this suffix
+    own = f"{version.partition('+')[0]}+cpu"  # vLLM picks its platform by this suffix
+    theirs = wheel.read(next(name for name in wheel.namelist() if name.endswith(".dist-info/METADATA"))).decode()
+    metadata = folder / f"vllm-{own}.dist-info" / "METADATA"
     metadata.parent.mkdir()
-    metadata.write_text(f"Metadata-Version: 2.1\nName: vllm\nVersion: {version}+cpu\n", encoding="utf-8")
+    metadata.write_text(re.sub(r"(?m)^Version: .*", f"Version: {own}", theirs, count=1), encoding="utf-8")
 
 
 def unpack(version: str, folder: Path) -> None:
@@ -56,6 +63,8 @@ def unpack(version: str, folder: Path) -> None:
         with zipfile.ZipFile(path) as wheel:
             wheel.extractall(folder) if has_cpu_build else adapt(wheel, version, folder)
     compileall.compile_dir(folder / "vllm", quiet=2)
+    if not has_cpu_build:
+        complete("vllm", folder, IMPORTED)
 
 
 if __name__ == "__main__":

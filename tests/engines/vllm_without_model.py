@@ -92,7 +92,11 @@ class Rank:
             each.view(torch.uint8).fill_(UNWRITTEN)
         self.connector = KVConnectorFactory.create_connector(self.config, KVConnectorRole.WORKER, caches)
         with mock.patch.object(kv_connector, "get_kv_transfer_group", lambda: self.connector):
-            self.hooks = kv_connector.ActiveKVConnector(self.config, self.tensors)
+            takes_more = (
+                "kv_cache_config" in inspect.signature(kv_connector.ActiveKVConnector).parameters
+            )  # from 0.36 on
+            arguments = (caches, self.tensors, None) if takes_more else (self.tensors,)
+            self.hooks = kv_connector.ActiveKVConnector(self.config, *arguments)
 
     def get_kv_connector_handshake_metadata(self) -> dict[tuple[int, int], Any] | None:
         found = self.connector.get_handshake_metadata()
@@ -115,6 +119,9 @@ class Rank:
             conv = conv if mamba_utils.is_conv_state_dim_first() else conv.transpose(0, 1)
             recurrent = share(self.size, (page.numel() - conv.numel()) * self.size)
             return torch.cat([conv.flatten(), recurrent]).view(page.shape)
+        if hasattr(layer, "halves"):
+            heads, width = layer.heads_of_model, page[0].numel() // layer.halves
+            return torch.cat([share(heads, heads, width) for _ in range(layer.halves)]).view(page.shape)
         if hasattr(layer, "heads_of_model"):
             return share(layer.heads_of_model, layer.heads_of_model, *page.shape[1:])
         shards = self.config.parallel_config.decode_context_parallel_size

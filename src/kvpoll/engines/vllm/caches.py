@@ -14,9 +14,6 @@ from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
 import torch
-from vllm.model_executor.layers.mamba.mamba_utils import is_conv_state_dim_first
-from vllm.model_executor.models.utils import extract_layer_index
-from vllm.v1.kv_cache_interface import is_quantized_kv_cache
 
 from kvpoll.engines import identity
 from kvpoll.engines.vllm import kinds, releases
@@ -31,6 +28,9 @@ ROWS: Final = 1024
 
 DRAFT: Final = "draft_model."
 """How the layer names of a separate draft model begin. It counts its layers from 0 again."""
+
+UNQUANTIZED: Final = ("auto", "float16", "bfloat16", "float32")
+"""The values of ``--kv-cache-dtype`` that the dtype of a tensor describes fully."""
 
 STATE: Final = "Mamba state"
 """The trait with the shapes of one rank's state."""
@@ -82,8 +82,8 @@ class Caches:
             self._parts.append(_Part(layout, key.group, first, max(1, layout.pages // config.num_blocks)))
             self._planes |= {(numbers[each], layout.parts[0]): view for each, view in views.items()}
         kind = vllm_config.cache_config.cache_dtype.removesuffix("_e4m3")
-        quantized = f"{kind} KV, " if is_quantized_kv_cache(kind) else ""
-        count = vllm_config.model_config.get_total_num_hidden_layers()
+        quantized = f"{kind} KV, " if kind not in UNQUANTIZED else ""
+        count = releases.layer_count(vllm_config.model_config)
         self._layout = replace(
             self._parts[0].layout,
             more=tuple(each.layout for each in self._parts[1:]),
@@ -139,7 +139,9 @@ class Caches:
             names = [name for name in group.specs if name in tensors]
             for name in {tensors[name].data_ptr(): name for name in reversed(names)}.values():
                 spec = group.specs[name]
-                shape, view = self._describe(name, tensors[name], spec, kinds.BY_NAME[group.kind_of(spec)])
+                kind = kinds.kind_of(group, spec)
+                assert kind is not None, "the start-up check refuses unknown kinds"
+                shape, view = self._describe(name, tensors[name], spec, kind)
                 alike.setdefault(_Alike(at, shape), {})[name] = view
         return alike
 
@@ -167,21 +169,23 @@ class Caches:
             )
         (rank, size), (pages, heads, tokens, content) = self._tp, tensor.shape
         dtype = str(tensor.dtype).removeprefix("torch.")
+        as_bytes = tensor.view(torch.uint8)
         if kind.split == "segments":
-            is_dim_first = is_conv_state_dim_first()
+            is_dim_first = releases.is_state_dim_first()
             self._traits["order of Mamba's state (VLLM_SSM_CONV_STATE_LAYOUT)"] = "DS" if is_dim_first else "SD"
             self._traits["dtypes of Mamba's state"] = identity.described({"dtypes": spec.dtypes})
             tokens = self._config.num_speculative_tokens
             self._traits["number of speculative tokens (they widen Mamba's state)"] = str(tokens)
             self._traits[STATE] = identity.described({"shapes": spec.shapes, "dtypes": spec.dtypes})
-            return self._whole(view, order, STATE, kinds.segments(spec, is_dim_first))
-        if spec.dcp_sharded and self._config.parallel_config.decode_context_parallel_size > 1:
+            segments = kinds.described_segments(spec, as_bytes) or kinds.segments(spec, is_dim_first)
+            return self._whole(view, order, STATE, segments)
+        if self._config.parallel_config.decode_context_parallel_size > 1 and spec.dcp_sharded:
             return self._whole(view, order, "context-parallel KV")
         if kind.split == "latent" and heads == 1:
             return Layout((0,), pages, tokens, 1, content, dtype, "mla", order, rank, size), view
-        if spec.num_head_slots not in (None, spec.num_kv_heads):
-            return self._whole(view, order, "packed KV")
-        total = heads * size if heads > 1 else min(size, self._total_heads(name))
+        if not kinds.is_made_of_heads(spec, as_bytes):
+            return self._whole(view, order, "packed KV", kinds.described_segments(spec, as_bytes))
+        total = heads * size if heads > 1 or size == 1 else min(size, self._total_heads(name, spec))
         return Layout((0,), pages, tokens, total, content, dtype, "kv", order, rank, size), view
 
     def _whole(self, view: Any, order: Any, what: str, segments: tuple[int, ...] = ()) -> tuple[Layout, Any]:
@@ -192,8 +196,10 @@ class Caches:
         layout = Layout((0,), len(view), 1, size, view[0].nbytes, "uint8", "kv", order, rank, size, segments=segments)
         return layout, view.view(torch.uint8)
 
-    def _total_heads(self, name: str) -> int:
-        """The KV heads of the model that a layer belongs to."""
+    def _total_heads(self, name: str, spec: Any) -> int:
+        """The KV heads of a layer on all ranks: as its spec has them, or else those of the model that it belongs to."""
+        if (shards := getattr(spec, "max_tp_shards", None)) is not None:
+            return int(shards)
         config = self._config
         model = config.speculative_config.draft_model_config if name.startswith(DRAFT) else config.model_config
         return int(model.get_total_num_kv_heads())
@@ -203,16 +209,14 @@ def is_draft(name: str, vllm_config: Any) -> bool:
     """Is this a layer of the draft model? EAGLE and most MTP modules continue the target's layer numbers."""
     if not releases.has_draft_layers(vllm_config.speculative_config):
         return False
-    number, count = re.search(r"\.(\d+)\.", name), vllm_config.model_config.get_total_num_hidden_layers()
+    number, count = re.search(r"\.(\d+)\.", name), releases.layer_count(vllm_config.model_config)
     return name.startswith(DRAFT) or "mtp" in name or (number is not None and int(number[1]) >= count)
 
 
 def _layer_numbers(names: list[str]) -> dict[str, int]:
     """A number for each cache that is the same on all ranks: its layer's, or if layers have several, a hash."""
-    try:
-        numbers = {name: extract_layer_index(name) + LAYERS_MAX * name.startswith(DRAFT) for name in names}
-    except AssertionError:
-        numbers = {}
+    parts = {name: [int(part) for part in name.split(".") if part.isdecimal()] for name in names}
+    numbers = {name: own[0] + LAYERS_MAX * name.startswith(DRAFT) for name, own in parts.items() if len(own) == 1}
     if len(set(numbers.values())) < len(names):
         return {name: zlib.crc32(name.encode()) >> 1 for name in names}
     return numbers

@@ -30,7 +30,6 @@ import re
 import socket
 import threading
 import time
-import traceback
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -46,7 +45,6 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
     SupportsHMA,
 )
 from vllm.distributed.parallel_state import get_pp_group, get_tp_group
-from vllm.v1.core.sched.interface import PauseState, SchedulerInterface
 from vllm.v1.request import RequestStatus
 
 from kvpoll.engines import identity, options
@@ -96,6 +94,7 @@ class Bootstrap(KVConnectorHandshakeMetadata):
     address: str
 
 
+@internals.fitted
 class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
     """The connector. Every public method is a hook of vLLM; ``KVConnectorBase_V1`` documents when each is called.
 
@@ -104,7 +103,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
     * choice, pins: which rooms may be used, and which blocks must stay allocated. ``statemachine`` decides both.
     """
 
-    _cache_hit_source = releases.cache_hit_source()
+    _cache_hit_source = releases.cache_hit_source() or getattr(KVConnectorBase_V1, "_cache_hit_source", None)
 
     def __init__(self, vllm_config: Any, role: KVConnectorRole, kv_cache_config: Any) -> None:
         super().__init__(vllm_config, role, kv_cache_config)
@@ -124,7 +123,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         self.rooms: dict[str, int] = {}
         self.families: dict[str, int] = {}
         self.choice = RoomChoice()
-        self.scheduler = _scheduler_under_construction()
+        self.scheduler = releases.scheduler_under_construction()
         self.block_pool: Any = None
         self.pins: Pins[str, int] = Pins()
         self.sender: PrefillWorker | None = None
@@ -147,14 +146,8 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
     @classmethod
     def kv_cache_access(cls, kv_transfer_config: Any) -> Any:
         """How vLLM must allocate the cache so that the transport can reach it."""
-        from vllm.config.kv_transfer import KVCacheAccess
-
-        transport = kv_transfer_config.kv_connector_extra_config.get("transport", ADAPTERS["vllm"].transport)
-        if transport in internals.IN_PROCESS:
-            return KVCacheAccess.IN_PROCESS
-        if transport == "nixl":
-            return KVCacheAccess.REGISTERS | KVCacheAccess.EXPORTS_FABRIC
-        return KVCacheAccess.REGISTERS if transport == "mooncake" else KVCacheAccess.LEGACY_IPC
+        extra = kv_transfer_config.kv_connector_extra_config
+        return internals.cache_access(extra.get("transport", ADAPTERS["vllm"].transport))
 
     def _listens_at(self) -> Address:
         """The address of the bootstrap server. Each DP rank has its own, at the next port.
@@ -235,9 +228,9 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         """Take the tokens that are left to decode off a prompt. Returns False for a prompt that has to stay whole."""
         tokens = request.num_prompt_tokens - self.held_back
         if self.held_back:
-            media = [each.mm_position for each in request.mm_features]
+            media = [each.mm_position for each in releases.media(request)]
             media_end = max((each.offset + each.length for each in media), default=1)
-            if tokens < media_end or request.prompt_embeds is not None or releases.skips_loads(request):
+            if tokens < media_end or releases.embeddings(request) is not None or releases.skips_loads(request):
                 return False
             releases.truncate(request, tokens, self._vllm_config, self._kv_cache_config)
             request.max_tokens = 1
@@ -281,10 +274,10 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
 
     def _prompt(self, request: Any, lists: Any, tokens: int) -> tuple[list[kinds.Block], bytes]:
         """The blocks of the first tokens of a request, and a digest of everything that their contents depend on."""
-        more: list[str | bytes] = [each.mm_hash or each.identifier for each in request.mm_features]
-        if (lora := request.lora_request) is not None:
+        more: list[str | bytes] = [each.mm_hash or each.identifier for each in releases.media(request)]
+        if (lora := releases.lora(request)) is not None:
             more.append(identity.adapter(lora.lora_name, lora.lora_path, lora.lora_int_id))
-        if request.prompt_embeds is not None:
+        if releases.embeddings(request) is not None:
             more.append(request.prompt_embeds[:tokens].contiguous().view(torch.uint8).numpy().tobytes())
         blocks = kinds.prompt_blocks(self.groups, lists, tokens)
         return blocks, identity.digest((request.prompt_token_ids or ())[:tokens], more)
@@ -297,7 +290,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
     @contained()
     def _describe_step(self, orders: Orders, scheduler_output: Any) -> None:
         orders.has_forward = scheduler_output.total_num_scheduled_tokens > 0
-        orders.is_paused = self.scheduler is not None and self.scheduler.pause_state != PauseState.UNPAUSED
+        orders.is_paused = releases.is_paused(self.scheduler)
 
     def request_finished(self, request: Any, block_ids: list[int]) -> tuple[bool, dict[str, Any] | None]:
         """Called instead of the next one inside a MultiConnector that has a member with only one group."""
@@ -531,9 +524,3 @@ def _family(request: Any) -> str | None:
     """The id of the request of which this one is a sample, if ``n`` > 1."""
     found = SAMPLE.fullmatch(request.request_id)
     return found[1] if found else None
-
-
-def _scheduler_under_construction() -> Any:
-    """The scheduler that is creating the connector; None in a worker. No hook reports that it is paused."""
-    callers = (frame.f_locals.get("self") for frame, _ in traceback.walk_stack(None))
-    return next((each for each in callers if isinstance(each, SchedulerInterface)), None)

@@ -1,15 +1,18 @@
 """The kinds of cache that can be transferred, as a table, and which blocks of a request each one needs.
 
-To support another kind, add its row to ``KINDS``. A kind without a row is refused at startup.
+To support another kind, add its row to ``KINDS``. A kind without a row is refused at startup. From vLLM 0.36 on, a
+spec describes how it is split over TP ranks (``described_segments``), so only its manager needs a row.
 """
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections.abc import Sequence
 from typing import Any, Final, Literal, NamedTuple
 
 from kvpoll.engines.vllm.releases import Group
+from kvpoll.runtime.pools.layout import SEGMENTS_MAX
 
 
 class Kind(NamedTuple):
@@ -47,6 +50,9 @@ KINDS: Final = (
 
 BY_NAME: Final = {name: kind for kind in KINDS for name in (kind.name, *kind.managed)}
 
+BY_MANAGER: Final = {name.rpartition(" ")[2]: kind for kind in reversed(KINDS) for name in kind.managed}
+"""The first row of each manager."""
+
 VALUES_AT: Final = {"MAMBA2": 0, "GDN_ATTN": 2}
 """By ``mamba_type``: which of the three projections in the convolution's state is the one that the recurrent state
 has heads of. The other two are equally wide: B and C in Mamba2, queries and keys in gated delta networks.
@@ -61,16 +67,35 @@ class Block(NamedTuple):
     number: int
 
 
+def kind_of(group: Group, spec: Any) -> Kind | None:
+    """The row of one layer's cache, or None."""
+    found = BY_NAME.get(group.kind_of(spec))
+    if found is None and hasattr(spec, "slice_for_tp_transfer") and (found := BY_MANAGER.get(group.manager)):
+        bases = {each.__name__ for each in type(spec).__mro__}
+        split: Any = "segments" if "MambaSpec" in bases else "latent" if "MLAAttentionSpec" in bases else "heads"
+        return found._replace(split=split)
+    return found
+
+
 def unsupported(groups: Sequence[Group]) -> list[str]:
     """The caches that cannot be transferred, by vLLM's names."""
-    unknown = sorted({name for group in groups for name in group.kinds} - BY_NAME.keys())
+    unknown = sorted({each.kind_of(spec) for each in groups for spec in each.distinct if not kind_of(each, spec)})
     on_host = ["KV caches in host memory (turn HiSparse off)"] * any(each.is_on_host for each in groups)
     return [f"KV caches of type {name}" for name in unknown] + on_host
 
 
 def keeps(group: Group) -> str:
     """What a group keeps. Its layers share its blocks, so they agree."""
-    return BY_NAME[min(group.kinds)].keeps
+    return _kinds(group)[0].keeps
+
+
+def is_recurrent(group: Group) -> bool:
+    """Does a group hold the state of Mamba or of linear attention?"""
+    return any(kind.split == "segments" for kind in _kinds(group))
+
+
+def _kinds(group: Group) -> list[Kind]:
+    return [kind for spec in group.distinct if (kind := kind_of(group, spec))]
 
 
 def held_back(vllm_config: Any, groups: Sequence[Group]) -> int:
@@ -80,7 +105,8 @@ def held_back(vllm_config: Any, groups: Sequence[Group]) -> int:
     a state would take it in twice. Multi-module MTP leaves its last positions unfinished.
     """
     is_partial = any(keeps(group) != "prompt" for group in groups)
-    return max(int(is_partial), int(vllm_config.num_prefill_lookahead_tokens) - 1)
+    lookahead = 0 if vllm_config.speculative_config is None else int(vllm_config.num_prefill_lookahead_tokens)
+    return max(int(is_partial), lookahead - 1)
 
 
 def prompt_blocks(groups: Sequence[Group], lists: Sequence[Sequence[int | None]], tokens: int) -> list[Block]:
@@ -98,8 +124,40 @@ def prompt_blocks(groups: Sequence[Group], lists: Sequence[Sequence[int | None]]
     return sorted(found)
 
 
+def described_segments(spec: Any, pages: Any) -> tuple[int, ...]:
+    """The bytes of each piece of a page that is split evenly over TP ranks, as the spec describes them; none if it does
+    not, or if a piece is not made of heads. pages: the layer's cache as bytes, [blocks, heads, tokens, content].
+
+    Each view of ``slice_for_tp_transfer`` is split along its dimension 1. One of size 1 can also stand for a part whose
+    split vLLM does not know. A part of which ranks hold copies gives unequal totals, which ``mismatch`` refuses.
+    """
+    if not hasattr(spec, "slice_for_tp_transfer"):
+        return ()
+    pieces = []
+    for view in spec.slice_for_tp_transfer(pages[:1]).values():
+        heads, step = view.shape[1], view.stride(1)
+        axes = [(size, stride) for size, stride in zip(view.shape[2:], view.stride()[2:], strict=True) if size > 1]
+        outer = [range(0, size * stride, stride) for size, stride in axes if stride > step]
+        is_dense = math.prod(size for size, stride in axes if stride <= step) == step
+        if heads == 1 or not is_dense or math.prod(map(len, outer)) > SEGMENTS_MAX:
+            return ()
+        first = view.storage_offset() - pages.storage_offset()
+        pieces += [(first + sum(offsets), heads * step) for offsets in itertools.product(*outer)]
+    starts, sizes = zip(*sorted(pieces), strict=True)
+    is_gapless = starts == tuple(itertools.accumulate(sizes[:-1], initial=0))
+    return sizes if is_gapless and len(sizes) <= SEGMENTS_MAX else ()
+
+
+def is_made_of_heads(spec: Any, pages: Any) -> bool:
+    """Does dimension 1 of a cache count its KV heads? pages: as in ``described_segments``."""
+    if not hasattr(spec, "slice_for_tp_transfer"):
+        return bool(pages.shape[1] == getattr(spec, "num_kv_heads", None))
+    return [view.shape for view in spec.slice_for_tp_transfer(pages[:1]).values()] == [pages[:1].shape]
+
+
 def segments(spec: Any, is_dim_first: bool) -> tuple[int, ...]:
-    """The bytes of each piece of a ``MambaSpec``'s page that is split evenly over TP ranks; none if that is not known.
+    """The bytes of each piece of a ``MambaSpec``'s page that is split evenly over TP ranks, for a spec that does
+    not describe them; none if that is not known.
 
     The page is the convolution's state, [steps, projections] or transposed, and then the recurrent state.
     """

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any
-
-from vllm.distributed.kv_transfer.kv_connector.v1.metrics import KVConnectorPromMetrics, KVConnectorStats
+from typing import TYPE_CHECKING, Any
 
 from kvpoll.engines.containment import contained
+from kvpoll.engines.vllm import releases
 from kvpoll.runtime.metrics_export import LATENCY, Exporter
+
+if TYPE_CHECKING or releases.has(releases.METRICS):
+    from vllm.distributed.kv_transfer.kv_connector.v1.metrics import KVConnectorPromMetrics, KVConnectorStats
+else:  # the connector then has no hook that uses these classes
+    KVConnectorPromMetrics = KVConnectorStats = object
 
 
 @dataclass

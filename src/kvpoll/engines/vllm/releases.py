@@ -2,89 +2,173 @@
 
 This module imports nothing from vLLM that a release could lack, so the check can run before the rest of the adapter
 is imported. Differences are detected by feature, not by version number.
+
+``INTERNALS.members`` is what every server needs, with the settings that tell which features it uses. All other names
+belong to a ``Feature``, so a build that has moved one of them still serves the models that do without it.
 """
 
 from __future__ import annotations
 
 import logging
+import traceback
 from collections.abc import Mapping
 from importlib import import_module
-from importlib.util import find_spec
 from typing import Any, Final, NamedTuple
 
-from kvpoll.engines.internals import Internals
+from kvpoll.engines.internals import Feature, Internals
 
 _GROUP: Final = "vllm.v1.kv_cache_interface:KVCacheGroup"
 _REQUEST: Final = "vllm.v1.request:Request"
+_CONNECTOR: Final = "distributed.kv_transfer.kv_connector.v1.base:KVConnectorBase_V1"
 
 
 def _members(owner: str, names: str) -> dict[str, tuple[str, ...]]:
     return {f"vllm.{owner}.{name}": () for name in names.split()}
 
 
-INTERNALS: Final = Internals(
-    "vLLM",
-    "vllm",
-    ("0.31", "0.32", "0.33", "0.34", "0.35"),
+MEDIA: Final = Feature(
+    "images and other media",
+    "serve a text model",
     {
-        **_members(
-            "v1.request:Request",
-            "request_id kv_transfer_params status prompt_token_ids _all_token_ids num_prompt_tokens max_tokens "
-            "prompt_embeds mm_features lora_request",
-        ),
-        f"{_REQUEST}.skip_reading_external_kv|{_REQUEST}.skip_reading_prefix_cache": (),
-        **_members("v1.request:RequestStatus", "FINISHED_LENGTH_CAPPED FINISHED_STOPPED"),
+        f"{_REQUEST}.mm_features": (),
         **_members("multimodal.inputs:MultiModalFeatureSpec", "mm_position mm_hash identifier"),
-        **_members("lora.request:LoRARequest", "lora_name lora_path lora_int_id"),
-        **_members("v1.core.block_pool:BlockPool", "blocks null_block touch free_blocks"),
-        **_members("v1.core.kv_cache_utils:KVCacheBlock", "block_id block_hash is_null"),
-        **_members("v1.core.kv_cache_manager:KVCacheBlocks", "blocks"),
-        **_members("v1.core.sched.interface:SchedulerInterface", "pause_state"),
-        **_members("v1.core.sched.interface:PauseState", "UNPAUSED"),
-        **_members("v1.core.sched.output:SchedulerOutput", "total_num_scheduled_tokens"),
-        **_members("v1.outputs:KVConnectorOutput", "kv_connector_worker_meta finished_recving failed_recving"),
-        **_members("distributed.kv_transfer.kv_connector.v1.base:KVConnectorTransferResults", "failed_recving"),
-        **_members("config:VllmConfig", "num_prefill_lookahead_tokens num_speculative_tokens"),
-        **_members(
-            "config:ParallelConfig",
-            "data_parallel_index decode_context_parallel_size prefill_context_parallel_size "
-            "cp_kv_cache_interleave_size",
-        ),
-        **_members("config:ModelConfig", "enable_sleep_mode get_total_num_hidden_layers get_total_num_kv_heads"),
-        **_members("config:SpeculativeConfig", "method draft_model_config"),
-        **_members("v1.kv_cache_interface:KVCacheConfig", "kv_cache_groups num_blocks"),
-        **_members("v1.kv_cache_interface:AttentionSpec", "block_size num_head_slots num_kv_heads dcp_sharded"),
-        **_members(
-            "v1.kv_cache_interface:MambaSpec", "shapes dtypes mamba_type tp_replicated state_content_size_bytes"
-        ),
-        f"{_GROUP}.manager_config|{_GROUP}Spec.kv_cache_spec": (),
     },
-    if_present={
-        f"{_GROUP}Spec": {
-            **_members("v1.kv_cache_interface:KVCacheGroupSpec", "layer_names host_resident"),
-            **_members("v1.kv_cache_interface:MambaSpec", "num_speculative_blocks"),
-        },
-        f"{_GROUP}.manager_config": {
-            **_members("v1.kv_cache_interface:KVCacheGroup", "kv_cache_specs distinct_specs block_size host_resident"),
-            **_members("v1.kv_cache_interface:ManagerConfig", "manager_cls params"),
-            **_members("v1.core.single_type_kv_cache_manager:MambaManager.Params", "num_speculative_blocks"),
-        },
-        f"{_REQUEST}.truncate_block_hashes": {
+)
+EMBEDDINGS: Final = Feature("prompt embeddings", "drop --enable-prompt-embeds", {f"{_REQUEST}.prompt_embeds": ()})
+LORA: Final = Feature(
+    "LoRA adapters",
+    "drop --enable-lora",
+    {f"{_REQUEST}.lora_request": (), **_members("lora.request:LoRARequest", "lora_name lora_path lora_int_id")},
+)
+SHORTENING: Final = Feature(
+    "sliding windows, recurrent state and multi-module MTP",
+    "serve a model with full attention only",
+    {
+        **_members("v1.request:Request", "_all_token_ids max_tokens"),
+        f"{_REQUEST}.skip_reading_external_kv|{_REQUEST}.skip_reading_prefix_cache": (),
+    },
+    {
+        # From 0.34 on. A release with managers that lacks the method has moved it, and would keep a stale hash.
+        f"{_REQUEST}.truncate_block_hashes|{_GROUP}.manager_config": {
             f"{_REQUEST}.truncate_block_hashes": ("self", "hash_block_size", "num_hash_lookahead_tokens"),
             **_members("v1.kv_cache_interface:KVCacheConfig", "hash_block_size"),
             **_members("config:VllmConfig", "num_hash_lookahead_tokens"),
-        },
-        "vllm.v1.metrics:cache_hit_source": _members("v1.metrics.cache_hit_source:CacheHitSource", "P2P"),
-        "vllm.distributed.kv_transfer.kv_connector.v1.base:KVConnectorBase_V1.kv_cache_access": _members(
+        }
+    },
+)
+STATES: Final = Feature(
+    "recurrent state",
+    "serve a model without Mamba or linear attention",
+    {
+        "vllm.model_executor.layers.mamba.mamba_utils:is_conv_state_dim_first": (),
+        **_members("config:VllmConfig", "num_speculative_tokens"),
+        **_members(
+            "v1.kv_cache_interface:MambaSpec", "shapes dtypes mamba_type tp_replicated state_content_size_bytes"
+        ),
+        "vllm.v1.kv_cache_interface:MambaSpec.num_speculative_blocks"
+        "|vllm.v1.core.single_type_kv_cache_manager:MambaManager.Params.num_speculative_blocks": (),
+    },
+)
+SPECULATION: Final = Feature(
+    "speculative decoding",
+    "drop --speculative-config",
+    {
+        **_members("config:VllmConfig", "num_prefill_lookahead_tokens"),
+        **_members("config:ModelConfig", "get_total_num_hidden_layers"),
+        **_members("config:SpeculativeConfig", "method draft_model_config"),
+    },
+)
+TENSOR_PARALLEL: Final = Feature(
+    "tensor parallelism", "use --tensor-parallel-size 1", _members("config:ModelConfig", "get_total_num_kv_heads")
+)
+CONTEXT_PARALLEL: Final = Feature(
+    "decode context parallelism",
+    "drop --decode-context-parallel-size",
+    {
+        **_members("config:ParallelConfig", "cp_kv_cache_interleave_size"),
+        **_members("v1.kv_cache_interface:AttentionSpec", "dcp_sharded"),
+    },
+)
+REGISTERING: Final = Feature(
+    "transports that register the KV cache",
+    'use "transport": "tcp"',
+    {},
+    {
+        f"vllm.{_CONNECTOR}.kv_cache_access": _members(
             "config.kv_transfer:KVCacheAccess", "IN_PROCESS REGISTERS EXPORTS_FABRIC LEGACY_IPC"
+        )
+    },
+)
+PAUSES: Final = Feature(
+    "telling a paused scheduler from an idle one",
+    "",
+    {
+        **_members("v1.core.sched.interface:SchedulerInterface", "pause_state"),
+        **_members("v1.core.sched.interface:PauseState", "UNPAUSED"),
+    },
+)
+METRICS: Final = Feature(
+    "its metrics on vLLM's /metrics",
+    "",
+    {
+        "vllm.distributed.kv_transfer.kv_connector.v1.metrics:KVConnectorStats": (),
+        "vllm.distributed.kv_transfer.kv_connector.v1.metrics:KVConnectorPromMetrics": (),
+        f"vllm.{_CONNECTOR}.get_kv_connector_stats": ("self",),
+        f"vllm.{_CONNECTOR}.build_kv_connector_stats": ("data",),
+        f"vllm.{_CONNECTOR}.build_prom_metrics": (
+            "vllm_config",
+            "metric_types",
+            "labelnames",
+            "per_engine_labelvalues",
         ),
     },
 )
+
+INTERNALS: Final = Internals(
+    "vLLM",
+    "vllm",
+    ("0.31", "0.32", "0.33", "0.34", "0.35", "0.36"),
+    {
+        **_members("v1.request:Request", "request_id kv_transfer_params status prompt_token_ids num_prompt_tokens"),
+        **_members("v1.request:RequestStatus", "FINISHED_LENGTH_CAPPED FINISHED_STOPPED"),
+        **_members("v1.core.block_pool:BlockPool", "blocks null_block touch free_blocks"),
+        **_members("v1.core.kv_cache_utils:KVCacheBlock", "block_id block_hash is_null"),
+        **_members("v1.core.kv_cache_manager:KVCacheBlocks", "blocks"),
+        **_members("v1.core.sched.output:SchedulerOutput", "total_num_scheduled_tokens"),
+        **_members("v1.outputs:KVConnectorOutput", "kv_connector_worker_meta finished_recving failed_recving"),
+        **_members("distributed.kv_transfer.kv_connector.v1.base:KVConnectorTransferResults", "failed_recving"),
+        **_members("config:VllmConfig", "lora_config speculative_config"),
+        **_members("config:ModelConfig", "is_multimodal_model enable_prompt_embeds"),
+        **_members(
+            "config:ParallelConfig", "data_parallel_index decode_context_parallel_size prefill_context_parallel_size"
+        ),
+        **_members("v1.kv_cache_interface:KVCacheConfig", "kv_cache_groups num_blocks"),
+        f"{_GROUP}.manager_config|{_GROUP}Spec.kv_cache_spec": (),
+    },
+    if_present={
+        f"{_GROUP}Spec": _members("v1.kv_cache_interface:KVCacheGroupSpec", "layer_names"),
+        f"{_GROUP}.manager_config": {
+            **_members("v1.kv_cache_interface:KVCacheGroup", "kv_cache_specs block_size"),
+            **_members("v1.kv_cache_interface:ManagerConfig", "manager_cls"),
+        },
+    },
+    features=(
+        MEDIA, EMBEDDINGS, LORA, SHORTENING, STATES, SPECULATION, TENSOR_PARALLEL, CONTEXT_PARALLEL, REGISTERING,
+        PAUSES, METRICS,
+    ),
+)  # fmt: skip
 
 NEWER_HOOKS: Final = frozenset(
     {"get_loaded_kv_cache_group_ids", "kv_cache_access", "unregister_kv_caches", "restore_kv_caches"}
 )
 """Hooks of the connector that older releases do not have."""
+
+DISPENSABLE_HOOKS: Final = frozenset(
+    {"wait_for_layer_load", "save_kv_layer", "wait_for_save", "request_finished", "get_required_kvcache_layout"}
+)
+"""Hooks that vLLM may drop: they do nothing, stand in for another one, or state a preference."""
+
+METRICS_HOOKS: Final = ("get_kv_connector_stats", "build_kv_connector_stats", "build_prom_metrics")
 
 DRAFT_METHODS: Final = ("eagle", "eagle3", "mtp", "dflash", "dspark", "draft_model")
 """The methods of speculation that add layers with a KV cache."""
@@ -102,11 +186,7 @@ class Group(NamedTuple):
     block_size: int
     scratch_blocks: int
     is_on_host: bool
-
-    @property
-    def kinds(self) -> set[str]:
-        """The names of its kinds of cache."""
-        return {self.kind_of(spec) for spec in self.distinct}
+    is_prefix_cached: bool
 
     def kind_of(self, spec: Any) -> str:
         """The name of one layer's kind of cache."""
@@ -123,10 +203,19 @@ def check() -> None:
     INTERNALS.check(version(), logging.getLogger("vllm.kvpoll"))
 
 
+def has(feature: Feature) -> bool:
+    """Does this release have what the feature needs?"""
+    return INTERNALS.has(feature)
+
+
 def groups(config: Any, vllm_config: Any) -> list[Group]:
     """The groups of a ``KVCacheConfig``."""
     shards = vllm_config.parallel_config.decode_context_parallel_size
-    found = [(_managed if hasattr(each, "manager_config") else _plain)(each) for each in config.kv_cache_groups]
+    of_all_stages = getattr(config, "global_kv_cache_groups", None) or config.kv_cache_groups  # from 0.36 on
+    found = [
+        _managed(own, whole) if hasattr(own, "manager_config") else _plain(own)
+        for own, whole in zip(config.kv_cache_groups, of_all_stages, strict=True)
+    ]
     return [
         each._replace(block_size=each.block_size * shards) if shards > 1 and each.distinct[0].dcp_sharded else each
         for each in found
@@ -137,15 +226,66 @@ def _plain(group: Any) -> Group:
     spec = group.kv_cache_spec
     by_layer = getattr(spec, "kv_cache_specs", None) or dict.fromkeys(group.layer_names, spec)
     specs = {name: by_layer[name] for name in group.layer_names if name in by_layer}
-    distinct = tuple({type(each): each for each in by_layer.values()}.values()) or (spec,)
+    distinct = _one_of_each_class(by_layer) or (spec,)
     scratch = getattr(distinct[0], "num_speculative_blocks", 0)
-    return Group(specs, distinct, "", distinct[0].block_size, scratch, group.host_resident)
+    is_cached = all(getattr(each, "prefix_cacheable", True) for each in distinct)
+    return Group(specs, distinct, "", distinct[0].block_size, scratch, _is_on_host(group), is_cached)
 
 
-def _managed(group: Any) -> Group:
-    manager, policy = group.manager_config.manager_cls.__name__, group.manager_config.params
-    scratch = getattr(policy, "num_speculative_blocks", 0)
-    return Group(group.kv_cache_specs, group.distinct_specs, manager, group.block_size, scratch, group.host_resident)
+def _managed(group: Any, whole: Any) -> Group:
+    manager, policy = group.manager_config.manager_cls.__name__, getattr(group.manager_config, "params", None)
+    distinct = getattr(group, "distinct_specs", None) or _one_of_each_class(whole.kv_cache_specs)
+    scratch, is_cached = getattr(policy, "num_speculative_blocks", 0), getattr(group, "prefix_cacheable", True)
+    return Group(group.kv_cache_specs, distinct, manager, group.block_size, scratch, _is_on_host(group), is_cached)
+
+
+def _one_of_each_class(specs: Mapping[str, Any]) -> tuple[Any, ...]:
+    return tuple({type(each): each for each in specs.values()}.values())
+
+
+def _is_on_host(group: Any) -> bool:
+    return bool(getattr(group, "host_resident", False))
+
+
+def layer_count(model_config: Any) -> int:
+    """The layers of the target model, on all pipeline stages."""
+    if hasattr(model_config, "get_total_num_hidden_layers"):
+        return int(model_config.get_total_num_hidden_layers())
+    return int(getattr(model_config.hf_text_config, "num_hidden_layers", 0))
+
+
+def is_state_dim_first() -> bool:
+    """Is the state of a convolution stored as [channels, steps]? Needs ``STATES``."""
+    return bool(import_module("vllm.model_executor.layers.mamba.mamba_utils").is_conv_state_dim_first())
+
+
+def media(request: Any) -> Any:
+    """A request's images and other media. Without ``MEDIA`` the model takes none."""
+    return request.mm_features if has(MEDIA) else ()
+
+
+def embeddings(request: Any) -> Any:
+    """A request's prompt embeddings, or None. Without ``EMBEDDINGS`` the server takes none."""
+    return request.prompt_embeds if has(EMBEDDINGS) else None
+
+
+def lora(request: Any) -> Any:
+    """A request's LoRA adapter, or None. Without ``LORA`` the server has none."""
+    return request.lora_request if has(LORA) else None
+
+
+def scheduler_under_construction() -> Any:
+    """The scheduler that is creating the connector; None in a worker, or without ``PAUSES``."""
+    if not has(PAUSES):
+        return None
+    kind = import_module("vllm.v1.core.sched.interface").SchedulerInterface
+    callers = (frame.f_locals.get("self") for frame, _ in traceback.walk_stack(None))
+    return next((each for each in callers if isinstance(each, kind)), None)
+
+
+def is_paused(scheduler: Any) -> bool:
+    """Is the result of ``scheduler_under_construction`` paused? No hook reports that."""
+    return scheduler is not None and scheduler.pause_state.name != "UNPAUSED"
 
 
 def has_draft_layers(speculation: Any) -> bool:
@@ -172,6 +312,8 @@ def truncate(request: Any, tokens: int, vllm_config: Any, kv_cache_config: Any) 
 
 
 def cache_hit_source() -> Any:
-    """How vLLM's metrics label the tokens that the connector loads; None before 0.32."""
-    module = "vllm.v1.metrics.cache_hit_source"
-    return import_module(module).CacheHitSource.P2P if find_spec(module) else None
+    """How vLLM's metrics label the tokens that the connector loads; None in a release without that label."""
+    try:
+        return import_module("vllm.v1.metrics.cache_hit_source").CacheHitSource.P2P
+    except (ImportError, AttributeError):
+        return None

@@ -1,0 +1,24 @@
+"""A plain model on whichever SGLang is importable. ``make check-newest`` runs this on the newest wheel."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from asking import alone, answered, is_free
+from deployments import COUNT, PROMPTS, running
+from sglang_legs import traced, until
+
+pytest.importorskip("sglang")
+
+from kvpoll.staging.servers.sglang import SGLangPair
+
+
+def test_a_plain_model_serves_and_no_feature_is_off(model: Path, tmp_path: Path) -> None:
+    with running(SGLangPair(model, tmp_path)) as pair:
+        for each in PROMPTS:
+            assert answered(pair, each, COUNT) == alone(pair, each, COUNT)
+        until(lambda: len(traced(pair.folder, "decode", "Committed")) >= len(PROMPTS))
+        assert is_free(pair.prefill) and is_free(pair.decode)
+        logs = pair.prefill.log.read_text() + pair.decode.log.read_text()
+    assert [line for line in logs.splitlines() if "kvpoll runs without support" in line] == []
