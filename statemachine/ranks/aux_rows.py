@@ -35,13 +35,21 @@ class LastChunk(NamedTuple):
     aux: Any
 
 
+User = tuple[str, int]
+"""Who takes rows: one process instance of a decode TP group. Its ranks have the same requests, so they count as one."""
+
+
+def _user(destination: Destination) -> User:
+    return destination.node.partition("/tp")[0], destination.epoch
+
+
 class RowWrite:
     """A posted write that holds an aux row. The host reports its end here, and not to the rank (``Writer``)."""
 
-    __slots__ = ("epoch", "has_failed", "node", "own", "row", "rows", "target", "unique_index")
+    __slots__ = ("epoch", "has_failed", "node", "own", "row", "rows", "target", "unique_index", "user")
 
-    def __init__(self, rows: AuxRows, row: int, own: Incarnation, target: str) -> None:
-        self.rows, self.row, self.own, self.target = rows, row, own, target
+    def __init__(self, rows: AuxRows, row: int, own: Incarnation, target: str, user: User) -> None:
+        self.rows, self.row, self.own, self.target, self.user = rows, row, own, target, user
         self.node, self.epoch, self.unique_index = rows.rank.node, rows.rank.epoch, rows.rank.unique_index
         self.has_failed = False
 
@@ -54,7 +62,7 @@ class RowWrite:
 class AuxRows:
     """The aux rows of one prefill rank.
 
-    in_use: the write that holds each row. waiting: writes without a row, by decode rank. waiting_count: their number.
+    in_use: the write that holds each row. waiting: writes without a row, by ``User``. waiting_count: their number.
     is_starved: every row is held by a failed write that has not settled, so no request can finish. Any thread may read
     the last two.
     """
@@ -62,7 +70,7 @@ class AuxRows:
     def __init__(self, rank: Owner, size: int) -> None:
         self.rank, self.size = rank, size
         self.in_use: dict[int, RowWrite] = {}
-        self.waiting: dict[str, deque[LastChunk]] = {}
+        self.waiting: dict[User, deque[LastChunk]] = {}
         self.waiting_count = 0
         self.is_starved = False
         self._reserved = size // 4 or int(size > 1)
@@ -75,22 +83,22 @@ class AuxRows:
 
     def post(self, write: LastChunk) -> None:
         """Post a write now if it can have a row, or else when it can."""
-        target = write.destination.node
-        if target not in self.waiting and self._has_row_for(target):
+        user = _user(write.destination)
+        if user not in self.waiting and self._has_row_for(user):
             self._start(write)
         else:
-            self.waiting.setdefault(target, deque()).append(write)
+            self.waiting.setdefault(user, deque()).append(write)
             self.waiting_count += 1
             self.rank.host.mark(self.rank.node, "prefill_rows_full")
 
-    def _has_row_for(self, target: str) -> bool:
-        """The last quarter of the rows is for decode ranks that hold none, so that a paused one cannot take all."""
+    def _has_row_for(self, user: User) -> bool:
+        """The last quarter of the rows is for users that hold none, so that an unreachable one cannot take all."""
         free = self.size - len(self.in_use)
-        return free > self._reserved or (free > 0 and all(each.target != target for each in self.in_use.values()))
+        return free > self._reserved or (free > 0 and all(each.user != user for each in self.in_use.values()))
 
     def _start(self, write: LastChunk) -> None:
         row = heappop(self._returned) if self._returned else len(self.in_use)
-        writer = self.in_use[row] = RowWrite(self, row, write.own, write.destination.node)
+        writer = self.in_use[row] = RowWrite(self, row, write.own, write.destination.node, _user(write.destination))
         self.rank.host.post(writer, *write)
 
     def ended(self, write: RowWrite, outcome: str) -> None:
@@ -108,16 +116,16 @@ class AuxRows:
             self.rank.client.health_changed()
 
     def _start_waiting(self) -> None:
-        for target in [] if self.rank.stopped else list(self.waiting):
-            while target in self.waiting and self._has_row_for(target):
-                self._start(self._take(self.waiting[target][0]))
+        for user in [] if self.rank.stopped else list(self.waiting):
+            while user in self.waiting and self._has_row_for(user):
+                self._start(self._take(self.waiting[user][0]))
 
     def _take(self, write: LastChunk) -> LastChunk:
-        queue = self.waiting[write.destination.node]
+        queue = self.waiting[user := _user(write.destination)]
         queue.remove(write)
         self.waiting_count -= 1
         if not queue:
-            del self.waiting[write.destination.node]
+            del self.waiting[user]
         return write
 
     def cancel(self, own: Incarnation) -> None:

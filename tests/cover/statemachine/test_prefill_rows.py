@@ -25,10 +25,10 @@ class Scene(Stage):
         world.send = lambda *message: None
         self.rank: Any = self.cluster().rank("P0")
 
-    def send(self, target: str, room: int, row: int | None = 0) -> None:
+    def send(self, target: str, room: int, row: int | None = 0, epoch: int = 0) -> None:
         own = Incarnation(room, 0, 0)
         self.rank.admit(own.pair)
-        self.rank.receive("Metadata", own, Destination(target, own, 0, (room,), row))
+        self.rank.receive("Metadata", own, Destination(target, own._replace(epoch=epoch), 0, (room,), row))
         self.rank.send(own.pair, (room,), True)
 
     def end(self, room: int, outcome: str) -> None:
@@ -53,6 +53,24 @@ def test_a_paused_peer_leaves_the_last_quarter_of_the_rows_to_the_others() -> No
         assert len(set(rows)) == len(rows) and all(row < 8 for row in rows)
     assert [room for room in scene.posted if room != 100] == list(range(1, 21))
     assert scene.counts() == (0, 0) and scene.rank.is_quiet
+
+
+def test_the_ranks_of_an_unreachable_tp_group_take_no_more_rows_than_one() -> None:
+    scene = Scene(rows=8)
+    for room in range(1, 21):
+        scene.send(f"D0/dp0/tp{room % 4}", room)
+    for room in range(21, 25):
+        scene.send(f"D0/dp0/tp{room - 17}", room)
+    scene.send("D0/dp1/tp0", 100)
+    assert list(scene.posted) == [1, 2, 3, 4, 5, 6, 100]
+
+
+def test_a_restarted_peer_does_not_wait_for_the_rows_of_its_predecessor() -> None:
+    scene = Scene(rows=8)
+    for room in range(1, 7):
+        scene.send("D0", room)
+    scene.send("D0", 100, epoch=1)
+    assert list(scene.posted) == [1, 2, 3, 4, 5, 6, 100]
 
 
 def test_a_write_that_waits_for_a_row_is_given_up_with_its_request() -> None:
