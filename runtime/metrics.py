@@ -38,6 +38,7 @@ CAUSES_MAX: Final = 64
 
 OWN_CAUSES: Final = frozenset(
     {DECLINED, OTHER_PROMPT.partition(":")[0], "client_left", "internal_error", "not_computed", "recompute_failed"}
+    | {"bad_params", "blocks_quarantined", "first_token_appended", "inputs_missing"}
 )
 """Causes that kvpoll and its adapters give to ``abort``. Any other text of an engine is counted as "aborted"."""
 

@@ -9,7 +9,7 @@ import os
 from pathlib import Path
 
 from kvpoll.engines import identity
-from kvpoll.engines.vllm import caches, params
+from kvpoll.engines.vllm import caches, loads, params
 from kvpoll.engines.vllm import connector as vllm
 from kvpoll.engines.vllm.connector import KvpollConnector
 from kvpoll.runtime import DecodeEndpoint, DecodeTransfer, PrefillEndpoint, PrefillTransfer
@@ -19,7 +19,7 @@ from kvpoll.staging.servers.server import DELAY
 __all__ = ["KvpollConnector"]
 
 TARGETS = [
-    (params, "read"), (params, "for_decode"), (KvpollConnector, "_awaits_blocks"), (identity, "digest"),
+    (params, "read"), (params, "for_decode"), (loads.Loads, "awaits_blocks"), (identity, "digest"),
     (caches.Caches, "pages"), (PrefillEndpoint, "admit"), (DecodeEndpoint, "admit"), (PrefillTransfer, "computed"),
     (PrefillTransfer, "send"), (PrefillTransfer, "release"), (DecodeTransfer, "publish"), (DecodeTransfer, "commit"),
     (DecodeEndpoint, "progressed"), (vllm, "snapshot"), (Exporter, "apply"),

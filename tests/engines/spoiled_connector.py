@@ -12,7 +12,7 @@ class SpoiledConnector(KvpollConnector):
 
     def request_finished_all_groups(self, request: Any, block_ids: Any) -> Any:
         rid = request.request_id
-        room = self.rooms.get(rid, 0)
+        room = self.offers.offers[rid].room if rid in self.offers.offers else 0
         answer = super().request_finished_all_groups(request, block_ids)
         if rid in self.orders.send:
             blocks, prompt = self.orders.send[rid]

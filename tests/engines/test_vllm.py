@@ -149,11 +149,13 @@ def schedulers_half(extra: dict[str, str]) -> Any:
     from kvpoll.engines.vllm.connector import KvpollConnector
 
     sizes = dict.fromkeys((f"{name}_parallel_size" for name in ("pipeline", "decode_context", "prefill_context")), 1)
+    sizes["tensor_parallel_size"] = 1
     config = SimpleNamespace(
         kv_transfer_config=SimpleNamespace(kv_role="kv_producer", kv_connector_extra_config=extra),
         parallel_config=SimpleNamespace(data_parallel_index=1, **sizes),
         speculative_config=None,
-        model_config=SimpleNamespace(enable_sleep_mode=False),
+        lora_config=None,
+        model_config=SimpleNamespace(enable_sleep_mode=False, is_multimodal_model=False, enable_prompt_embeds=False),
         num_prefill_lookahead_tokens=0,
     )
     return KvpollConnector(config, None, SimpleNamespace(kv_cache_groups=[]))

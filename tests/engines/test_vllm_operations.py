@@ -58,7 +58,7 @@ def test_every_request_is_transferred_behind_a_proxy(pair: VLLMPair, numbers: st
 
 FAILING = [
     "prefill.read", "prefill.digest", "prefill.for_decode", "prefill.admit", "prefill.computed", "prefill.pages",
-    "prefill.send", "decode.read", "decode._awaits_blocks", "decode.digest", "decode.admit", "decode.pages",
+    "prefill.send", "decode.read", "decode.awaits_blocks", "decode.digest", "decode.admit", "decode.pages",
     "decode.publish", "decode.commit",
 ]  # fmt: skip
 AFTER_THE_TRANSFER = ["prefill.release", "decode.progressed", "decode.snapshot", "decode.apply"]

@@ -44,6 +44,7 @@ from kvpoll.staging.servers.server import Tokens
 CACHE_BYTES = 48 << 20
 UNWRITTEN = 0xA5
 LIMIT_S = 30.0
+EXTRA = "kv_connector_extra_config"
 
 CONNECTORS = {
     "kvpoll": {"kv_connector": "KvpollConnector", "kv_connector_module_path": "kvpoll.engines.vllm"},
@@ -176,6 +177,8 @@ def _nixl_without_threads() -> Any:
 class Engine:
     """One engine. caches: of ``vllm_cache_sets``. options: of the connector. arguments: of ``EngineArgs``.
 
+    Among the arguments, ``policy`` is the failure policy, and ``partner`` a connector beside this one in a MultiConnector.
+
     loaded, computed: by request, what decode's blocks held before its first pass, and what they should have held.
     """
 
@@ -186,12 +189,10 @@ class Engine:
         self.computed: dict[str, Pieces] = {}
         self.ended: dict[str, Any] = {}
         extra = {"bootstrap": f"127.0.0.1:{free_port()}"} if connector == "kvpoll" else {"num_threads": 0}
-        transfer = KVTransferConfig(
-            **CONNECTORS[connector],
-            kv_role=role,
-            kv_load_failure_policy="fail",
-            kv_connector_extra_config=extra | options,
-        )
+        own = {**CONNECTORS[connector], "kv_role": role, EXTRA: extra | options}
+        if partner := arguments.pop("partner", None):
+            own = {"kv_connector": "MultiConnector", "kv_role": role, EXTRA: {"connectors": [own, partner]}}
+        transfer = KVTransferConfig(**own, kv_load_failure_policy=arguments.pop("policy", "fail"))
         with (
             mock.patch.dict(os.environ, VLLM_NIXL_SIDE_CHANNEL_PORT=str(free_port())),
             mock.patch.multiple(core, freeze_gc_heap=mock.DEFAULT, enable_envs_cache=mock.DEFAULT),
@@ -217,10 +218,11 @@ class Engine:
         self.pool = self.scheduler.kv_cache_manager.block_pool
         self.core.model_executor.forward = self._forward
 
-    def add(self, rid: str, prompt: Tokens, params: dict[str, Any]) -> None:
-        """Start a request for one token."""
+    def add(self, rid: str, prompt: Tokens, params: dict[str, Any], **more: Any) -> None:
+        """Start a request for one token. more: arguments of vLLM's ``Request``."""
         sampling = SamplingParams(max_tokens=1, extra_args={"kv_transfer_params": dict(params)})
-        self.scheduler.add_request(Request(rid, [*prompt], sampling, None, block_hasher=self.core.request_block_hasher))
+        hasher = self.core.request_block_hasher
+        self.scheduler.add_request(Request(rid, [*prompt], sampling, None, block_hasher=hasher, **more))
 
     def step(self) -> None:
         """One step of the scheduler and the workers, if there is work."""

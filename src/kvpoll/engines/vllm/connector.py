@@ -1,8 +1,9 @@
 """kvpoll as a KV connector of vLLM, which needs no change for it (``docs/vllm.md``).
 
-vLLM makes two objects of ``KvpollConnector``, in two processes. The one beside the scheduler writes down orders; the
-one in the worker owns the endpoints (``workers``). An order travels with the metadata of the next step, and what
-became of it comes back through ``get_transfer_results``, ``get_block_ids_with_load_errors`` and ``Quarantine``.
+vLLM makes two objects of ``KvpollConnector``, in two processes. The one beside the scheduler writes down orders
+(``offers`` on prefill, ``loads`` on decode); the one in the worker owns the endpoints (``workers``). An order travels
+with the metadata of the next step, and what became of it comes back through ``get_transfer_results``,
+``get_block_ids_with_load_errors`` and ``Quarantine``.
 
 No timeout runs out while a request is healthy. Prefill admits it as computing, so its wait for decode starts when the
 prompt is complete. Decode admits it on arrival, so keep-alives flow while it waits for a slot or for blocks.
@@ -26,7 +27,6 @@ releases.check()
 
 import logging
 import os
-import re
 import socket
 import threading
 import time
@@ -45,15 +45,16 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
     SupportsHMA,
 )
 from vllm.distributed.parallel_state import get_pp_group, get_tp_group
-from vllm.v1.request import RequestStatus
 
 from kvpoll.engines import identity, options
-from kvpoll.engines.containment import contained
+from kvpoll.engines.containment import contained, logged
 from kvpoll.engines.vllm import caches as vllm_caches
-from kvpoll.engines.vllm import dynamo, internals, kinds, timeouts
+from kvpoll.engines.vllm import dynamo, internals, timeouts
 from kvpoll.engines.vllm import params as vllm_params
+from kvpoll.engines.vllm.loads import Loads
 from kvpoll.engines.vllm.metrics import PromMetrics, Stats
-from kvpoll.engines.vllm.params import Params
+from kvpoll.engines.vllm.offers import Offers, without_room
+from kvpoll.engines.vllm.scheduler import Scheduler
 from kvpoll.engines.vllm.workers import DecodeWorker, Orders, PrefillWorker, Quarantine, logger
 from kvpoll.runtime import BootstrapServer, logs
 from kvpoll.runtime.addresses import WILDCARDS, Address, advertised, parse_address
@@ -62,29 +63,17 @@ from kvpoll.runtime.bootstrap.server import PORT
 from kvpoll.runtime.metrics_export import Snapshot, snapshot
 from kvpoll.runtime.own_host import next_epoch
 from kvpoll.spec.adapters import ADAPTERS
-from kvpoll.spec.bounded import put_newest
 from kvpoll.spec.source import BadInput
 from kvpoll.statemachine.mapping import Sizes
-from kvpoll.statemachine.pins import Pins
-from kvpoll.statemachine.ranks.receiver import DECLINED
-from kvpoll.statemachine.room_choice import KNOWN_MAX, RoomChoice
+from kvpoll.statemachine.room_choice import RoomChoice
 
 dynamo.register("KvpollConnector")
 
 STATS_S: Final = 1.0
 """Metrics go out in every step in which a transfer ends, and otherwise at this interval."""
 
-SAMPLE: Final = re.compile(r"\d+_(.+)")
-LATER_PROMPT: Final = re.compile(r"(?:\d+_)?cmpl-.+-[1-9]\d*-[0-9a-f]{8}")
-"""vLLM's ids of one of ``n`` samples, and of a prompt other than the first of a list. A response has room for one set
-of ``kv_transfer_params``, so blocks that were kept for these would never be fetched.
-"""
-
 IDLE_S: Final = 0.002
 """vLLM steps without work while blocks await a transfer. Such a step waits this long for news instead of spinning."""
-
-DONE: Final = (RequestStatus.FINISHED_LENGTH_CAPPED, RequestStatus.FINISHED_STOPPED)
-"""The statuses with which a request ends on prefill when its KV is complete."""
 
 
 @dataclass
@@ -96,12 +85,7 @@ class Bootstrap(KVConnectorHandshakeMetadata):
 
 @internals.fitted
 class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
-    """The connector. Every public method is a hook of vLLM; ``KVConnectorBase_V1`` documents when each is called.
-
-    * rooms: the room of each request that prefill computes.
-    * families: the room of the first sample of each request with ``n`` > 1.
-    * choice, pins: which rooms may be used, and which blocks must stay allocated. ``statemachine`` decides both.
-    """
+    """The connector. Every public method is a hook of vLLM; ``KVConnectorBase_V1`` documents when each is called."""
 
     _cache_hit_source = releases.cache_hit_source() or getattr(KVConnectorBase_V1, "_cache_hit_source", None)
 
@@ -117,15 +101,12 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         internals.check_settings(vllm_config, kv_cache_config, self.extra["transport"])
         self.extra["numbers"] = timeouts.numbers(self.extra.get("numbers", {}))
         self.groups = releases.groups(kv_cache_config, vllm_config)
-        self.held_back = kinds.held_back(vllm_config, self.groups)
         self.bootstrap = "" if self.kv_role == "kv_consumer" else self._reachable(self._listens_at().port)
-        self.orders = Orders()
-        self.rooms: dict[str, int] = {}
-        self.families: dict[str, int] = {}
-        self.choice = RoomChoice()
-        self.scheduler = releases.scheduler_under_construction()
-        self.block_pool: Any = None
-        self.pins: Pins[str, int] = Pins()
+        self.orders, self.scheduler = Orders(), Scheduler()
+        shared = (vllm_config, kv_cache_config), self.orders, self.scheduler, RoomChoice()
+        self.offers = Offers(*shared)
+        self.loads = Loads(*shared, self.extra["numbers"]["admission_timeout_s"])
+        self._device = torch.device("cpu")
         self.sender: PrefillWorker | None = None
         self.receiver: DecodeWorker | None = None
         self.workers: list[PrefillWorker | DecodeWorker] = []
@@ -172,81 +153,51 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         if isinstance(first := metadata.get((0, 0)), Bootstrap):
             self.bootstrap = first.address
 
-    def _params(self, request: Any) -> Params:
-        """A request's ``kv_transfer_params``. If they are invalid, it is served as if it had none."""
-        try:
-            return vllm_params.read(request.kv_transfer_params, self.kv_role)
-        except BadInput as error:
-            self._drop(request, 0, f"bad_params: {error}")
-            return Params()
-
-    def _drop(self, request: Any, room: int, cause: str) -> None:
-        """Go on with a request without a transfer. The workers end its transfer, or else log and count the cause."""
-        request.kv_transfer_params = {}
-        self.orders.give_up.setdefault(request.request_id, (room, cause))
-
     def _abandon(self, cause: str, request: Any, blocks: Any = None, num_external_tokens: int = 0) -> None:
-        """After an exception in a hook, forget the request. If vLLM now waits for its load, that load fails."""
+        """Go on with a request without a transfer. The workers end its transfer, or else log and count the cause."""
         rid = request.request_id
-        claimed = self.choice.abandon(rid)
         self.orders.send.pop(rid, None)
-        if num_external_tokens > 0:
-            self.orders.receive[rid] = [], b""
-        self._drop(request, self.rooms.pop(rid, claimed), cause)
+        rooms = self.offers.abandon(rid), self.loads.abandon(rid, num_external_tokens > 0)
+        self.orders.give_up.setdefault(rid, (max(rooms), cause))
 
     def _abandon_load(self, cause: str, request: Any, *rest: Any, **more: Any) -> tuple[int, bool]:
         self._abandon(cause, request)
         return 0, False
 
-    def _abandon_blocks(self, cause: str, request: Any, *rest: Any, **more: Any) -> tuple[bool, None]:
+    def _abandon_blocks(self, cause: str, request: Any, *rest: Any, **more: Any) -> tuple[bool, dict[str, Any] | None]:
         self._abandon(cause, request)
-        return False, None
+        return request.request_id in self.loads.discarded, contained()(without_room)(request)
 
     @contained(_abandon)
     def on_new_request(self, request: Any) -> None:
-        """Decode claims the room at once; the other hooks are not called while the request waits for a slot.
-
-        Of several samples of one prompt the first loads; the others find it cached, or compute it. So does a request
-        whose room was used before: prefill has forgotten it.
-        """
-        (sends, loads, room, bootstrap), rid = self._params(request), request.request_id
-        if sends:
-            self._offer(request, room)
-        elif loads and self.choice.claim(room, rid):
-            self.orders.expect[rid] = room, bootstrap
-
-    def _offer(self, request: Any, room: int) -> None:
-        """Choose the room of a request on prefill. A request that gets none is served, and decode computes alone."""
-        rid, family = request.request_id, _family(request)
-        if family in self.families or LATER_PROMPT.fullmatch(rid) or not self.bootstrap or not self._shorten(request):
+        """A request whose ``kv_transfer_params`` are invalid is served as if it had none."""
+        given = request.kv_transfer_params
+        is_from_prefill = isinstance(given, dict) and (given.get("do_remote_prefill") or given.get("kv_media"))
+        if (self.kv_role == "kv_consumer" or is_from_prefill) and not getattr(request, "abort_immediately", False):
+            self._check_inputs(request)
+        try:
+            params = vllm_params.read(given, self.kv_role)
+        except BadInput as error:
+            self._abandon(f"bad_params: {error}", request)
+            request.kv_transfer_params = {}
             return
-        self.rooms[rid] = room = self.choice.offer(room, vllm_params.draw_room)
-        if family is not None:
-            put_newest(self.families, family, room, KNOWN_MAX)
+        if params.sends and self.bootstrap:
+            self.offers.arrive(request, params.room)
+        elif params.loads:
+            self.loads.arrive(request, params)
 
-    def _shorten(self, request: Any) -> bool:
-        """Take the tokens that are left to decode off a prompt. Returns False for a prompt that has to stay whole."""
-        tokens = request.num_prompt_tokens - self.held_back
-        if self.held_back:
-            media = [each.mm_position for each in releases.media(request)]
-            media_end = max((each.offset + each.length for each in media), default=1)
-            if tokens < media_end or releases.embeddings(request) is not None or releases.skips_loads(request):
-                return False
-            releases.truncate(request, tokens, self._vllm_config, self._kv_cache_config)
-            request.max_tokens = 1
-        return True
-
-    def _awaits_blocks(self, request: Any) -> bool:
-        """Has this request claimed a room, and neither started nor declined its load?"""
-        params = self._params(request)
-        return params.loads and self.choice.has_claimed(params.room, request.request_id)
+    @contained(lambda self, cause, request: self.loads.refuse(request.request_id, cause))
+    def _check_inputs(self, request: Any) -> None:
+        """A request of which it is not known whether decode has its inputs must not be computed."""
+        try:
+            self.loads.check_inputs(request)
+        except BadInput as error:
+            self.loads.refuse(request.request_id, f"bad_params: {error}")
 
     @contained(_abandon_load)
     def get_num_new_matched_tokens(self, request: Any, num_computed_tokens: int) -> tuple[int | None, bool]:
-        if not self._awaits_blocks(request):
-            return 0, False
-        count = len(request.prompt_token_ids or ()) - self.held_back - num_computed_tokens
-        return max(0, count), count > 0
+        count = self.loads.matched(request, num_computed_tokens)
+        return count, bool(count)
 
     def get_loaded_kv_cache_group_ids(self, request: Any) -> tuple[int, ...]:
         """A load fills every group, also those without a prefix cache. vLLM would zero or recompute any other."""
@@ -254,43 +205,17 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
 
     @contained(_abandon)
     def update_state_after_alloc(self, request: Any, blocks: Any, num_external_tokens: int) -> None:
-        params, rid = self._params(request), request.request_id
-        if rid in self.rooms:
-            self.orders.admit[rid] = self.rooms[rid]  # again after a preemption, which the worker ignores
-        if not params.loads:
-            return
-        if not self._awaits_blocks(request):
-            if _family(request) is None and not LATER_PROMPT.fullmatch(rid):
-                self.orders.give_up[rid] = params.room, "room_in_use: another request had these kv_transfer_params"
-        elif num_external_tokens > 0:
-            new = [
-                [None if each.is_null or each.block_hash else each.block_id for each in group]
-                for group in blocks.blocks
-            ]
-            self.orders.receive[rid] = self._prompt(request, new, request.num_prompt_tokens - self.held_back)
-        else:
-            self.orders.give_up[rid] = params.room, DECLINED
-        request.kv_transfer_params["do_remote_prefill"] = False  # this is called again when the KV is there
-
-    def _prompt(self, request: Any, lists: Any, tokens: int) -> tuple[list[kinds.Block], bytes]:
-        """The blocks of the first tokens of a request, and a digest of everything that their contents depend on."""
-        more: list[str | bytes] = [each.mm_hash or each.identifier for each in releases.media(request)]
-        if (lora := releases.lora(request)) is not None:
-            more.append(identity.adapter(lora.lora_name, lora.lora_path, lora.lora_int_id))
-        if releases.embeddings(request) is not None:
-            more.append(request.prompt_embeds[:tokens].contiguous().view(torch.uint8).numpy().tobytes())
-        blocks = kinds.prompt_blocks(self.groups, lists, tokens)
-        return blocks, identity.digest((request.prompt_token_ids or ())[:tokens], more)
+        self.offers.allocated(request.request_id)
+        self.loads.allocated(request, blocks, num_external_tokens)
 
     def build_connector_meta(self, scheduler_output: Any) -> Orders:
-        orders, self.orders = self.orders, Orders()
-        self._describe_step(orders, scheduler_output)
-        return orders
-
-    @contained()
-    def _describe_step(self, orders: Orders, scheduler_output: Any) -> None:
-        orders.has_forward = scheduler_output.total_num_scheduled_tokens > 0
-        orders.is_paused = releases.is_paused(self.scheduler)
+        for half in (self.loads, self.offers):
+            with logged("planning a step"):
+                half.scheduled(scheduler_output.num_scheduled_tokens)
+        with logged("describing a step"):
+            self.orders.has_forward = scheduler_output.total_num_scheduled_tokens > 0
+            self.orders.is_paused = self.scheduler.is_paused
+        return self.orders.take()
 
     def request_finished(self, request: Any, block_ids: list[int]) -> tuple[bool, dict[str, Any] | None]:
         """Called instead of the next one inside a MultiConnector that has a member with only one group."""
@@ -298,51 +223,27 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
 
     @contained(_abandon_blocks)
     def request_finished_all_groups(self, request: Any, block_ids: Any) -> tuple[bool, dict[str, Any] | None]:
-        room, rid = self._params(request).room, request.request_id
-        if self._awaits_blocks(request):
-            self.orders.give_up[rid] = room, DECLINED
-        self.choice.finish(room, rid)
-        own = self.rooms.pop(rid, None)
-        named = own or self.families.get(_family(request) or "")
-        if named is None or request.status not in DONE:
-            return False, None  # the worker learns of it from ``get_finished``
-        if own is not None:
-            null = self.block_pool.null_block.block_id
-            kept = [[None if number == null else number for number in group] for group in block_ids]
-            self.orders.send[rid] = self._prompt(request, kept, request.num_prompt_tokens)
-        return own is not None, vllm_params.for_decode(named, self.bootstrap)
+        if self.loads.finish(request.request_id):
+            return True, None
+        return self.offers.finish(request, block_ids, self.bootstrap)
 
     def bind_gpu_block_pool(self, gpu_block_pool: Any) -> None:
-        self.block_pool = gpu_block_pool
+        self.loads.pool, self.offers.null_block = gpu_block_pool, gpu_block_pool.null_block.block_id
 
     @contained()
     def update_connector_output(self, connector_output: Any) -> None:
-        """Pin and unpin blocks. vLLM calls this before it frees the blocks of the loads that the same step finished.
-
-        If pinning raises, it is retried in later steps. Until then vLLM must not learn that a failed load is over.
-        """
-        if (reported := connector_output.kv_connector_worker_meta) is not None:
-            self.pins.add(reported.pin, reported.unpin)
-        self._change_pins()
-        finished, failed = connector_output.finished_recving or set(), connector_output.failed_recving
-        connector_output.finished_recving = self.pins.finished(finished, failed)
-
-    @contained()
-    def _change_pins(self) -> None:
-        pool = self.block_pool
-        self.pins.change(
-            lambda number: pool.touch([pool.blocks[number]]), lambda number: pool.free_blocks([pool.blocks[number]])
-        )
+        self.loads.reported(connector_output)
 
     def has_pending_push_work(self) -> bool:
         """Keep an idle engine stepping while blocks are pinned: workers can report only in a step."""
-        return self.pins.has_work
+        return self.loads.pins.has_work
 
     # -- in the worker
 
     def register_kv_caches(self, kv_caches: dict[str, Any]) -> None:
         config, tp, pp = self._vllm_config, get_tp_group(), get_pp_group()
         ranks = tp.rank_in_group, tp.world_size
+        self._device = next((each.device for each in kv_caches.values()), self._device)
         caches = vllm_caches.Caches(kv_caches, config, self._kv_cache_config, self._identify(), ranks)
         first = self._lead() if tp.rank_in_group == pp.rank_in_group == 0 else None
         epoch, machine, pid, self.bootstrap = pp.broadcast_object(tp.broadcast_object(first))
@@ -357,7 +258,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         self.place = place
         if self.kv_role != "kv_consumer":
             settings = options.settings(self.extra, caches.pool(), self.bootstrap, place=place)
-            self.sender = PrefillWorker(settings, caches, self.news)
+            self.sender = PrefillWorker(settings, caches, self.news, self._mark)
         if self.kv_role != "kv_producer":
             settings = options.settings(self.extra, caches.pool(), name=name, place=place)
             self.receiver = DecodeWorker(settings, caches, self.news)
@@ -365,6 +266,14 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
                 logger.warning("vLLM's KV memory cannot be shared, so it is written over tcp in place of shm")
         self.workers = [each for each in (self.sender, self.receiver) if each is not None]
         self.admin = options.begin([each.endpoint for each in self.workers], self.extra, place)
+
+    def _mark(self) -> Any:
+        """An event behind the work that the model's stream has got so far; None on a CPU."""
+        if self._device.type != "cuda":
+            return None
+        event = torch.cuda.Event()  # type: ignore[no-untyped-call, unused-ignore]
+        event.record(torch.cuda.current_stream(self._device))
+        return event
 
     def _close_workers(self) -> None:
         for each in filter(None, [*(worker.endpoint for worker in self.workers), self.admin]):
@@ -444,10 +353,13 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         """No-op: a load is complete before its request is scheduled."""
 
     def save_kv_layer(self, layer_name: str, kv_layer: Any, attn_metadata: Any, **kwargs: Any) -> None:
-        """No-op: blocks are sent when the request has ended."""
+        """No-op: blocks are sent when the prompt is complete."""
 
+    @contained()
     def wait_for_save(self) -> None:
-        """No-op: vLLM keeps the blocks until they are sent."""
+        """Waits for nothing: vLLM keeps the blocks until they are sent. It calls this after the draft model."""
+        if self.sender is not None:
+            self.sender.forward_enqueued()
 
     @contained(lambda *arguments, **more: (None, None))
     def get_finished(self, finished_req_ids: set[str]) -> tuple[set[str] | None, set[str] | None]:
@@ -466,6 +378,8 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
 
     def _finished(self, ended: set[str]) -> tuple[set[str] | None, set[str] | None]:
         sent, received = (None if each is None else each.finished(ended) for each in (self.sender, self.receiver))
+        if self.receiver is not None and self.receiver.discarding:
+            sent = (sent or set()) | self.receiver.discarded()
         return sent, received
 
     def get_transfer_results(self, finished_req_ids: set[str]) -> KVConnectorTransferResults:
@@ -518,9 +432,3 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         if self.bootstrap_server is not None:
             self.bootstrap_server.close()
         self.bootstrap_server = None
-
-
-def _family(request: Any) -> str | None:
-    """The id of the request of which this one is a sample, if ``n`` > 1."""
-    found = SAMPLE.fullmatch(request.request_id)
-    return found[1] if found else None

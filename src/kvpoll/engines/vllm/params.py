@@ -3,12 +3,20 @@
 Routers decode and encode this JSON again. Go and JavaScript keep numbers as 64-bit floats, protobuf's ``Struct`` also
 prints them as floats, and Lua keeps 14 digits. So the room travels as text (``room_id``). It is also given as a number
 (``room``), which is all that a decode of 0.1.0 reads, and prefill draws rooms that survive as one.
+
+From 0.3.0 on, prefill also describes what it has computed. An older decode ignores these keys:
+
+* ``kv_tokens``: how many tokens of the prompt the KV covers;
+* ``kv_media``: the inputs other than tokens, each as "offset:length:hash", also if there is no room;
+* ``more_room_ids``: the rooms of further samples of the prompt;
+* ``early_token``: what prefill has generated, if it had shortened the prompt.
 """
 
 from __future__ import annotations
 
 import re
 import secrets
+from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
 from kvpoll.spec.source import BadInput
@@ -22,12 +30,28 @@ ADDRESS_MAX: Final = 300
 
 
 class Params(NamedTuple):
-    """What a request asks of the connector. room: 0 if it names none."""
+    """What a request asks of the connector. room: 0 if it names none. tokens: 0 if prefill has not given them."""
 
     sends: bool = False
     loads: bool = False
     room: int = 0
     bootstrap: str = ""
+    tokens: int = 0
+    more_rooms: tuple[int, ...] = ()
+    early_token: int | None = None
+
+
+class Item(NamedTuple):
+    """An input other than tokens, such as an image, and the positions that it fills in the prompt."""
+
+    offset: int
+    length: int
+    hash: str
+
+    @property
+    def end(self) -> int:
+        """The position behind it."""
+        return self.offset + self.length
 
 
 def draw_room() -> int:
@@ -39,6 +63,29 @@ def for_decode(room: int, bootstrap: str) -> dict[str, Any]:
     """The parameters of prefill's response."""
     where = {"room": room, "room_id": str(room), "bootstrap": bootstrap}
     return {"do_remote_prefill": True, "do_remote_decode": False, **where}
+
+
+def of_prompt(tokens: int, items: Sequence[Item]) -> dict[str, Any]:
+    """The parameters that describe what prefill has computed."""
+    described = [f"{each.offset}:{each.length}:{each.hash}" for each in items]
+    return {"kv_tokens": tokens, **({"kv_media": described} if described else {})}
+
+
+def of_samples(more_rooms: Sequence[int], early_token: int | None) -> dict[str, Any]:
+    """The parameters that only some responses have."""
+    found: dict[str, Any] = {"more_room_ids": [str(each) for each in more_rooms]} if more_rooms else {}
+    return found if early_token is None else found | {"early_token": str(early_token)}
+
+
+def media(given: Any) -> list[Item] | None:
+    """The items that prefill has computed; None if the parameters do not say. Raises BadInput."""
+    if not isinstance(given, dict) or not (given.get("kv_media") or given.get("kv_tokens")):
+        return None
+    texts = _list(given, "kv_media")
+    found = [re.fullmatch(r"([0-9]{1,9}):([0-9]{1,9}):(.*)", str(each), re.DOTALL) for each in texts]
+    if not all(found):
+        raise BadInput(f"kv_media is {str(texts)[:40]!r}; pass it on as prefill has returned it")
+    return [Item(int(each[1]), int(each[2]), each[3]) for each in found if each]
 
 
 def read(given: Any, role: str) -> Params:
@@ -55,14 +102,34 @@ def read(given: Any, role: str) -> Params:
         raise BadInput(f"bootstrap is {str(bootstrap)[:40]!r}, not HOST:PORT")
     if loads and not (room and bootstrap):
         raise BadInput("room or bootstrap is missing; pass on everything that kvpoll's prefill has returned")
-    return Params(sends, loads, room, bootstrap or "")
+    more_rooms = tuple(_room(each) for each in _list(given, "more_room_ids") if each is not None)
+    tokens, early_token = _count(given, "kv_tokens"), _count(given, "early_token")
+    return Params(sends, loads, room, bootstrap or "", tokens or 0, more_rooms, early_token)
 
 
 def _room(given: Any) -> int:
     if given is None:
         return 0
-    is_digits = type(given) is str and re.fullmatch(r"[0-9]{1,20}", given)
-    is_exact = type(given) is float and given.is_integer() and given < FLOAT_EXACT_MAX
-    if not (type(given) is int or is_digits or is_exact) or not 0 < int(given) <= ROOM_MAX:
+    if not _is_whole(given) or not 0 < int(given) <= ROOM_MAX:
         raise BadInput(f"room is {str(given)[:40]!r}, not a whole number from 1 to 2^64 - 1")
     return int(given)
+
+
+def _count(given: dict[str, Any], key: str) -> int | None:
+    if (found := given.get(key)) is None:
+        return None
+    if not _is_whole(found) or int(found) < 0:
+        raise BadInput(f"{key} is {str(found)[:40]!r}, not a whole number; pass it on as prefill has returned it")
+    return int(found)
+
+
+def _list(given: dict[str, Any], key: str) -> list[Any]:
+    if not isinstance(found := given.get(key) or [], list):
+        raise BadInput(f"{key} is {str(found)[:40]!r}, not a list; pass it on as prefill has returned it")
+    return found
+
+
+def _is_whole(given: Any) -> bool:
+    is_digits = type(given) is str and re.fullmatch(r"[0-9]{1,20}", given) is not None
+    is_exact = type(given) is float and given.is_integer() and given < FLOAT_EXACT_MAX
+    return type(given) is int or is_digits or is_exact

@@ -31,7 +31,8 @@ MEDIA: Final = Feature(
     "serve a text model",
     {
         f"{_REQUEST}.mm_features": (),
-        **_members("multimodal.inputs:MultiModalFeatureSpec", "mm_position mm_hash identifier"),
+        **_members("multimodal.inputs:MultiModalFeatureSpec", "mm_position mm_hash identifier data"),
+        **_members("v1.request:Request", "cache_salt block_hashes update_block_hashes"),
     },
 )
 EMBEDDINGS: Final = Feature("prompt embeddings", "drop --enable-prompt-embeds", {f"{_REQUEST}.prompt_embeds": ()})
@@ -44,7 +45,7 @@ SHORTENING: Final = Feature(
     "sliding windows, recurrent state and multi-module MTP",
     "serve a model with full attention only",
     {
-        **_members("v1.request:Request", "_all_token_ids max_tokens"),
+        **_members("v1.request:Request", "_all_token_ids max_tokens output_token_ids"),
         f"{_REQUEST}.skip_reading_external_kv|{_REQUEST}.skip_reading_prefix_cache": (),
     },
     {
@@ -130,11 +131,13 @@ INTERNALS: Final = Internals(
     ("0.31", "0.32", "0.33", "0.34", "0.35", "0.36"),
     {
         **_members("v1.request:Request", "request_id kv_transfer_params status prompt_token_ids num_prompt_tokens"),
-        **_members("v1.request:RequestStatus", "FINISHED_LENGTH_CAPPED FINISHED_STOPPED"),
+        **_members("v1.request:Request", "arrival_time client_index num_computed_tokens num_tokens"),
+        **_members("v1.request:RequestStatus", "FINISHED_LENGTH_CAPPED FINISHED_STOPPED FINISHED_ERROR"),
+        **_members("v1.core.sched.interface:SchedulerInterface", "finish_requests update_from_output"),
         **_members("v1.core.block_pool:BlockPool", "blocks null_block touch free_blocks"),
         **_members("v1.core.kv_cache_utils:KVCacheBlock", "block_id block_hash is_null"),
         **_members("v1.core.kv_cache_manager:KVCacheBlocks", "blocks"),
-        **_members("v1.core.sched.output:SchedulerOutput", "total_num_scheduled_tokens"),
+        **_members("v1.core.sched.output:SchedulerOutput", "num_scheduled_tokens total_num_scheduled_tokens"),
         **_members("v1.outputs:KVConnectorOutput", "kv_connector_worker_meta finished_recving failed_recving"),
         **_members("distributed.kv_transfer.kv_connector.v1.base:KVConnectorTransferResults", "failed_recving"),
         **_members("config:VllmConfig", "lora_config speculative_config"),
@@ -275,9 +278,7 @@ def lora(request: Any) -> Any:
 
 
 def scheduler_under_construction() -> Any:
-    """The scheduler that is creating the connector; None in a worker, or without ``PAUSES``."""
-    if not has(PAUSES):
-        return None
+    """The scheduler that is creating the connector; None in a worker."""
     kind = import_module("vllm.v1.core.sched.interface").SchedulerInterface
     callers = (frame.f_locals.get("self") for frame, _ in traceback.walk_stack(None))
     return next((each for each in callers if isinstance(each, kind)), None)
@@ -285,7 +286,7 @@ def scheduler_under_construction() -> Any:
 
 def is_paused(scheduler: Any) -> bool:
     """Is the result of ``scheduler_under_construction`` paused? No hook reports that."""
-    return scheduler is not None and scheduler.pause_state.name != "UNPAUSED"
+    return scheduler is not None and has(PAUSES) and scheduler.pause_state.name != "UNPAUSED"
 
 
 def has_draft_layers(speculation: Any) -> bool:

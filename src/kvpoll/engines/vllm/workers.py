@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import threading
 from abc import ABC, abstractmethod
-from dataclasses import dataclass, field
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorMetadata, KVConnectorWorkerMetadata
@@ -15,6 +16,7 @@ from kvpoll.engines.vllm.caches import Caches
 from kvpoll.engines.vllm.kinds import Block
 from kvpoll.runtime import DecodeEndpoint, KVPoll, PrefillEndpoint, Settings
 from kvpoll.statemachine.pins import FailedLoads
+from kvpoll.statemachine.ranks.receiver import DECLINED
 
 logger = init_logger("vllm.kvpoll")
 
@@ -26,21 +28,30 @@ CLIENT_LEFT: Final = "client_left"
 class Orders(KVConnectorMetadata):
     """From the scheduler to the worker, by vLLM's request id.
 
-    Prefill. admit: rooms of requests that are being computed. send: blocks whose KV is whole, and the prompt's digest.
+    Prefill. admit: rooms of requests that are being computed. offer: blocks whose KV this step completes, and the
+    prompt's digest. send: the same for requests that have ended, whose blocks vLLM keeps until they are reported.
 
     Decode. expect: room and bootstrap address of requests that have arrived. receive: blocks that decode lacks, and the
-    digest.
+    digest. discard: requests that have ended during their load. They are reported as sent when that is over.
 
     give_up: room and cause of requests that go on without a transfer. This or ``receive`` follows ``expect``.
     """
 
     admit: dict[str, int] = field(default_factory=dict)
+    offer: dict[str, tuple[list[Block], bytes]] = field(default_factory=dict)
     send: dict[str, tuple[list[Block], bytes]] = field(default_factory=dict)
     expect: dict[str, tuple[int, str]] = field(default_factory=dict)
     receive: dict[str, tuple[list[Block], bytes]] = field(default_factory=dict)
+    discard: set[str] = field(default_factory=set)
     give_up: dict[str, tuple[int, str]] = field(default_factory=dict)
     has_forward: bool = True
     is_paused: bool = False
+
+    def take(self) -> Orders:
+        """Return the orders so far, and start again with none."""
+        taken = replace(self)
+        self.__dict__.update(vars(Orders()))
+        return taken
 
 
 @dataclass
@@ -144,21 +155,49 @@ class Worker(ABC):
 
 
 class PrefillWorker(Worker):
-    """Blocks go out when they are computed and decode has published, whichever comes last."""
+    """Blocks go out when they are computed and decode has published, whichever comes last.
 
-    def __init__(self, settings: Settings, caches: Caches, news: threading.Event) -> None:
+    mark: returns an event for the device's work so far, or None on a CPU. vLLM can answer a request before the draft
+    model's kernels have run. offers: those of the current step. written: the event of each request that has its blocks.
+    """
+
+    def __init__(self, settings: Settings, caches: Caches, news: threading.Event, mark: Callable[[], Any]) -> None:
         super().__init__(caches, news)
         self.endpoint = PrefillEndpoint(settings)
+        self.mark = mark
+        self.offers: dict[str, tuple[list[Block], bytes]] = {}
+        self.written: dict[str, Any] = {}
 
     def carry_out(self, orders: Orders) -> None:
-        self.awaited |= orders.send
-        self.unsent |= orders.send
         for rid, room in orders.admit.items():
+            if rid in self.live and self.live[rid].room != room:
+                self._withdraw(rid, DECLINED)
             if rid not in self.live:
                 self._open(rid, room, computing=True)
-        for rid in orders.send:
+        self.offers = orders.offer
+        self.awaited |= orders.send
+        for rid, blocks in orders.send.items():
             self._computed(rid)
-            self._hand_over(rid)
+            if rid not in self.written:
+                self._provide(rid, blocks)
+
+    def forward_enqueued(self) -> None:
+        """The device has all the work of this step, so its offers can be sent once that is done."""
+        offers, self.offers = self.offers, {}
+        for rid in offers.keys() & self.live.keys():
+            self._provide(rid, offers[rid])
+
+    @contained(lambda self, cause, rid, blocks: self._abort(cause, rid))
+    def _provide(self, rid: str, blocks: tuple[list[Block], bytes]) -> None:
+        self.written[rid] = self.mark()
+        self.unsent[rid] = blocks
+        self._hand_over(rid)
+
+    def _withdraw(self, rid: str, cause: str) -> None:
+        self.unsent.pop(rid, None)
+        self.written.pop(rid, None)
+        if rid in self.live:
+            self.give_up(rid, 0, cause)
 
     @contained(Worker._abort)
     def _computed(self, rid: str) -> None:
@@ -167,12 +206,16 @@ class PrefillWorker(Worker):
 
     def _give(self, transfer: Any, blocks: list[Block], prompt: bytes) -> None:
         """Send the pages that decode lacks. An MLA rank of which it needs nothing sends none."""
-        transfer.send(self.caches.pages(blocks, transfer.wanted_by_group), last=True, payload=prompt)
+        pages = self.caches.pages(blocks, transfer.wanted_by_group)
+        transfer.send(pages, last=True, payload=prompt, after=self.written.get(transfer.rid))
 
     def finished(self, ended: set[str]) -> set[str]:
-        for rid in ended & self.live.keys() - self.awaited.keys():  # aborted: nothing was sent
-            self.give_up(rid, 0, "aborted")
-        return self._settled()
+        for rid in ended - self.awaited.keys():  # no response has named the room, so nothing was sent
+            self._withdraw(rid, "aborted")
+        done = self._settled()
+        for rid in done:
+            self.written.pop(rid, None)
+        return done
 
     def _settle(self, rid: str, transfer: Any) -> bool:
         """Release a transfer that has ended. vLLM may continue when its pages are free."""
@@ -185,7 +228,7 @@ class DecodeWorker(Worker):
     """Admits a request when it arrives, and publishes its blocks when vLLM has allocated them and prefill is found.
 
     loads: the failed ones whose blocks are not free yet. failed, lost: the requests and the blocks of failed loads, for
-    the next report.
+    the next report. discarding: see ``Orders.discard``.
     """
 
     def __init__(self, settings: Settings, caches: Caches, news: threading.Event) -> None:
@@ -194,6 +237,7 @@ class DecodeWorker(Worker):
         self.loads: FailedLoads[Any, int] = FailedLoads()
         self.failed: set[str] = set()
         self.lost: set[int] = set()
+        self.discarding: set[str] = set()
 
     @property
     def is_waiting(self) -> bool:
@@ -201,6 +245,7 @@ class DecodeWorker(Worker):
         return bool(self.live or self.loads.pinned)
 
     def carry_out(self, orders: Orders) -> None:
+        self.discarding |= orders.discard
         self.awaited |= orders.receive
         self.unsent |= {rid: load for rid, load in orders.receive.items() if rid not in orders.give_up}
         for rid, (room, bootstrap) in orders.expect.items():
@@ -216,6 +261,12 @@ class DecodeWorker(Worker):
             self._abort(CLIENT_LEFT, rid)
         self.loads.unpin_free(lambda transfer: transfer.pages_free)
         return self._settled()
+
+    def discarded(self) -> set[str]:
+        """Take the requests of ``Orders.discard`` whose load is over."""
+        done = self.discarding - self.awaited.keys()
+        self.discarding -= done
+        return done
 
     def _settle(self, rid: str, transfer: Any) -> bool:
         """Commit a load that has succeeded, or report one that has failed."""

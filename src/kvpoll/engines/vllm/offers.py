@@ -1,0 +1,150 @@
+"""Prefill, beside vLLM's scheduler: which requests get a room, and when the workers learn their blocks.
+
+With asynchronous scheduling, vLLM has queued the next step before it learns that a request has ended. An order that is
+given then waits for that step's forward pass. So the blocks are offered with the step that completes the prompt. Until
+the request has ended vLLM can still take them away, but no decode can ask for them: only the response names the room.
+That does not hold for a room that the client has chosen, so its blocks go to the workers when the request has ended.
+
+A response has one set of ``kv_transfer_params``: those of the first prompt of a list, and of the sample that ends last.
+vLLM gives all prompts and samples of one call the same arrival time, which makes them a *family*.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from vllm.v1.request import RequestStatus
+
+from kvpoll.engines.vllm import kinds, params, prompts, releases
+from kvpoll.engines.vllm.scheduler import Scheduler
+from kvpoll.engines.vllm.workers import Orders
+from kvpoll.spec.bounded import put_newest
+from kvpoll.statemachine.room_choice import KNOWN_MAX, RoomChoice
+
+DONE: Final = (RequestStatus.FINISHED_LENGTH_CAPPED, RequestStatus.FINISHED_STOPPED)
+"""The statuses with which a request ends on prefill when its KV is complete."""
+
+
+@dataclass
+class Family:
+    """The samples of a call's first prompt. digest: of its KV. rooms: of those that have ended, for decode to fetch."""
+
+    digest: bytes
+    rooms: list[int] = field(default_factory=list)
+    early_token: int | None = None
+
+
+@dataclass
+class Offer:
+    """A sample on prefill.
+
+    tokens: how many the KV covers. room: 0 if decode gets this sample's KV from its prefix cache. is_secret: no client
+    knows the room yet. blocks: those that the workers have been offered.
+    """
+
+    request: Any
+    family: Family
+    tokens: int
+    room: int = 0
+    is_secret: bool = False
+    blocks: list[kinds.Block] | None = None
+
+
+class Offers:
+    """The requests that prefill computes for a decode. offers: by request id. unoffered: the running ones among them
+    whose blocks are still to be offered. families: by client and arrival time.
+    """
+
+    def __init__(self, configs: tuple[Any, Any], orders: Orders, scheduler: Scheduler, choice: RoomChoice) -> None:
+        self._configs, self._orders, self._scheduler, self._choice = configs, orders, scheduler, choice
+        self._groups = releases.groups(configs[1], configs[0])
+        self._held_back = kinds.held_back(configs[0], self._groups)
+        self.null_block = 0
+        self.offers: dict[str, Offer] = {}
+        self.unoffered: dict[str, Offer] = {}
+        self.families: dict[tuple[int, float], Family] = {}
+
+    def arrive(self, request: Any, named: int) -> None:
+        """Choose the room of a request. named: the one that it asks for, or 0. Without one, decode computes alone."""
+        tokens, media = request.num_prompt_tokens - self._held_back, prompts.items(request)
+        if self._held_back and (tokens < max((each.end for each in media), default=1) or releases.skips_loads(request)):
+            return
+        digest, key = prompts.digest(request, tokens, media), (request.client_index, request.arrival_time)
+        first = self.families.get(key)
+        if first is not None and first.digest != digest:
+            return
+        if self._held_back:
+            releases.truncate(request, tokens, *self._configs)
+            request.max_tokens = 1
+        offer = self.offers[request.request_id] = Offer(request, first or Family(digest), tokens)
+        put_newest(self.families, key, offer.family, KNOWN_MAX)
+        # Decode's prefix cache has neither the state after a prompt, nor media that end in its last block.
+        if first is None or self._held_back or media or not self._configs[0].cache_config.enable_prefix_caching:
+            offer.room = self._choice.offer(named, params.draw_room)
+            offer.is_secret = offer.room != named
+
+    def allocated(self, rid: str) -> None:
+        """A request starts to run, for the first time or in other blocks after a preemption."""
+        if (offer := self.offers.get(rid)) is not None and offer.room:
+            self._orders.admit[rid] = offer.room
+            if offer.is_secret:
+                self.unoffered[rid] = offer
+
+    def scheduled(self, counts: dict[str, int]) -> None:
+        """Offer the blocks of the prompts that this step completes. counts: its tokens, by request."""
+        for rid in self.unoffered.keys() & counts.keys():
+            offer = self.unoffered[rid]
+            if offer.request.num_computed_tokens + counts[rid] >= offer.tokens:
+                del self.unoffered[rid]
+                offer.blocks = self._blocks(offer, self._scheduler.blocks(rid))
+                self._orders.offer[rid] = offer.blocks, offer.family.digest
+
+    def finish(self, request: Any, lists: Any, bootstrap: str) -> tuple[bool, dict[str, Any] | None]:
+        """Whether vLLM must keep the blocks of a request that has ended, and the parameters of its response."""
+        offer, rid = self.offers.get(request.request_id), request.request_id
+        if offer is None or request.status not in DONE:
+            self.abandon(rid)  # the worker learns of it from ``get_finished``
+            return False, without_room(request)
+        family = offer.family
+        rooms = family.rooms
+        if offer.room:
+            blocks = self._blocks(offer, lists)
+            if offer.blocks is not None and not self._ends_with(offer.blocks, blocks):
+                offer.room = self._orders.admit[rid] = self._choice.offer(0, params.draw_room)
+            self._orders.send[rid] = blocks, family.digest
+            rooms = [*rooms, offer.room]
+        if self._held_back and family.early_token is None:
+            family.early_token = next(iter(request.output_token_ids), None)
+        told = without_room(request)
+        if rooms:
+            told = params.for_decode(rooms[0], bootstrap) | params.of_prompt(offer.tokens, prompts.items(request))
+            told |= params.of_samples(rooms[1:], family.early_token)
+        family.rooms = rooms
+        return bool(self.abandon(rid)), told
+
+    def abandon(self, rid: str) -> int:
+        """Forget a request. Returns its room, or 0."""
+        self.unoffered.pop(rid, None)
+        offer = self.offers.pop(rid, None)
+        return 0 if offer is None else offer.room
+
+    def _blocks(self, offer: Offer, lists: Any) -> list[kinds.Block]:
+        kept = [[None if number == self.null_block else number for number in group] for group in lists]
+        return kinds.prompt_blocks(self._groups, kept, offer.tokens)
+
+    def _ends_with(self, offered: Sequence[kinds.Block], kept: Sequence[kinds.Block]) -> bool:
+        """Has vLLM kept the offered blocks, except for those that have left a window?"""
+        for group in range(len(self._groups)):
+            before, after = ([each for each in blocks if each.group == group] for blocks in (offered, kept))
+            if before[len(before) - len(after) :] != after:
+                return False
+        return True
+
+
+def without_room(request: Any) -> dict[str, Any] | None:
+    """The parameters of a response without a transfer. Decode must still learn which inputs it needs."""
+    asks = isinstance(request.kv_transfer_params, dict) and request.kv_transfer_params.get("do_remote_decode")
+    media = prompts.items(request) if asks else []
+    return params.of_prompt(request.num_prompt_tokens, media) if media else None

@@ -1,0 +1,113 @@
+"""What the KV of a prompt depends on, and which of those inputs a decode server lacks.
+
+vLLM lets a router give decode the expanded token ids without the images, and Dynamo gives it constant embeddings in
+their place. Decode can then use prefill's KV. It cannot compute those positions itself: that gives wrong tokens.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple
+
+import torch
+
+from kvpoll.engines import identity
+from kvpoll.engines.vllm import releases
+from kvpoll.engines.vllm.params import Item
+from kvpoll.spec import RELEASE
+
+EMBEDDINGS: Final = "prompt_embeds"
+"""The hash of the item that stands for a request's ``prompt_embeds``. The digest covers their bytes."""
+
+PLACEHOLDER_KEYS: Final = [f"{kind}_token_{key}" for kind in ("image", "video", "audio") for key in ("id", "index")]
+"""Where Hugging Face configurations name the tokens that stand for media."""
+
+EXPANDED_MIN: Final = 4
+"""So many placeholder tokens in a row are an expanded item. Fewer can be text that quotes the token."""
+
+REMEDY: Final = "send the request to prefill again, or give decode the same inputs"
+
+
+class Inputs(NamedTuple):
+    """The inputs of a request on decode.
+
+    items: its own, and prefill's for those that it lacks. missing_end: decode cannot compute the positions before
+    this one; 0 if it has every input. why: the cause, should it have to.
+    """
+
+    items: Sequence[Item]
+    missing_end: float = 0
+    why: str = ""
+
+
+def items(request: Any) -> list[Item]:
+    """A request's inputs other than tokens."""
+    found = [_item(each) for each in releases.media(request)]
+    return found if releases.embeddings(request) is None else [*found, Item(0, len(request.prompt_embeds), EMBEDDINGS)]
+
+
+def digest(request: Any, tokens: int, media: Sequence[Item]) -> bytes:
+    """A digest of everything that the KV of a request's first tokens depends on, beside the model."""
+    more: list[str | bytes] = [each.hash for each in media if each.offset < tokens and each.hash != EMBEDDINGS]
+    if (lora := releases.lora(request)) is not None:
+        more.append(identity.adapter(lora.lora_name, lora.lora_path, lora.lora_int_id))
+    if releases.embeddings(request) is not None:
+        more.append(request.prompt_embeds[:tokens].contiguous().view(torch.uint8).numpy().tobytes())
+    return identity.digest((request.prompt_token_ids or ())[:tokens], more)
+
+
+def inputs(request: Any, computed: Sequence[Item] | None, model_config: Any) -> Inputs:
+    """Compare a request on decode with the items that prefill has computed. computed: None if they are not known."""
+    own = items(request)
+    fakes = {_item(each) for each in releases.media(request) if _is_stand_in(each)}
+    real = [each for each in own if each not in fakes]
+    if computed is None:
+        end = max([0 if real or fakes else _placeholders_end(request, model_config), *(each.end for each in fakes)])
+        why = (
+            "the prompt has media that decode lacks, and kv_transfer_params do not describe them; pass on all that "
+            f"prefill returns, which needs kvpoll 0.3.0 there (0.2.0 returns less; decode has {RELEASE})"
+        )
+        return Inputs(own, end, why)
+    if not fakes and len(real) >= len(computed):
+        return Inputs(own)
+    offsets = {each.offset for each in real}
+    missing = [each for each in computed if each.offset not in offsets]
+    if {each.offset for each in missing} - {each.offset for each in fakes} and _places_by_shape(model_config):
+        why = "this model takes its positions (M-RoPE) from the sizes of the media, which only prefill has got"
+        return Inputs(own, math.inf, f"{why}; give decode the same media")
+    end = max((each.end for each in (*missing, *fakes)), default=0)
+    why = f"decode would have to compute positions before {end}, and only prefill has their media; {REMEDY}"
+    return Inputs(sorted([*real, *missing]), end, why)
+
+
+def separate_cache(request: Any, media: Sequence[Item]) -> None:
+    """Keep the blocks of a request apart from those of the same tokens with other media, in vLLM's prefix cache."""
+    described = identity.digest(None, (f"{each.offset}:{each.hash}" for each in media)).hex()
+    request.cache_salt = f"kvpoll:{described}:{request.cache_salt or ''}"
+    request.block_hashes.clear()
+    request.update_block_hashes()
+
+
+def _item(feature: Any) -> Item:
+    return Item(feature.mm_position.offset, feature.mm_position.length, feature.mm_hash or feature.identifier)
+
+
+def _is_stand_in(feature: Any) -> bool:
+    """Does this item consist of embeddings that all have one value?"""
+    fields = {} if feature.data is None else feature.data
+    found = [each.data for key, each in fields.items() if key.endswith("_embeds") and torch.is_tensor(each.data)]
+    return any(each.numel() > 1 and bool(each.min() == each.max()) for each in found)
+
+
+def _placeholders_end(request: Any, model_config: Any) -> int:
+    """The position behind the last expanded item in a prompt's tokens, or 0."""
+    config, tokens = model_config.hf_config, request.prompt_token_ids or []
+    marks = [mark for key in PLACEHOLDER_KEYS if type(mark := getattr(config, key, None)) is int and mark in tokens]
+    ends = range(len(tokens), EXPANDED_MIN - 1, -1) if marks else ()
+    runs = [[mark] * EXPANDED_MIN for mark in marks]
+    return next((end for end in ends if tokens[end - EXPANDED_MIN : end] in runs), 0)
+
+
+def _places_by_shape(model_config: Any) -> bool:
+    return bool(getattr(model_config, "uses_mrope", False))

@@ -1,0 +1,67 @@
+"""What the connector needs from vLLM's scheduler, and no hook offers."""
+
+from __future__ import annotations
+
+from importlib import import_module
+from typing import Any
+
+from vllm.v1.engine import EngineCoreOutput, EngineCoreOutputs, FinishReason
+from vllm.v1.request import RequestStatus
+
+from kvpoll.engines.containment import logged
+from kvpoll.engines.vllm import releases
+from kvpoll.engines.vllm.workers import logger
+
+
+class Scheduler:
+    """The scheduler that is creating the connector. own: vLLM's object; None in a worker.
+
+    refused: the requests to end with an error in the next step, with their causes.
+    """
+
+    def __init__(self) -> None:
+        self.own = releases.scheduler_under_construction()
+        self.refused: dict[str, str] = {}
+        if self.own is not None:
+            self._update, self.own.update_from_output = self.own.update_from_output, self._update_and_refuse
+
+    @property
+    def is_paused(self) -> bool:
+        """Is generation paused, as for an update of the weights?"""
+        return releases.is_paused(self.own)
+
+    def refuse(self, rid: str, cause: str) -> None:
+        """End a request with an error, whatever the failure policy. What it generates from now on is dropped."""
+        if rid not in self.refused:
+            logger.error("%s has failed: %s", rid, cause)
+            self.refused[rid] = cause
+
+    def _update_and_refuse(self, *arguments: Any, **more: Any) -> Any:
+        """vLLM fails a request for a connector only after a load, and only under the policy "fail"."""
+        causes, self.refused = self.refused, {}
+        ended = self.own.finish_requests(causes, RequestStatus.FINISHED_ERROR) if causes else ()
+        outputs = self._update(*arguments, **more)
+        for request in ended:
+            output = EngineCoreOutput(request.request_id, [], finish_reason=FinishReason.ERROR)
+            outputs.setdefault(request.client_index, EngineCoreOutputs()).outputs.append(output)
+            if hasattr(output, "error"):  # from 0.36 on, the client gets the cause
+                with logged("describing an error"):
+                    output.error = import_module("vllm.outputs").RequestError("kvpoll", causes[request.request_id])
+        return outputs
+
+    def blocks(self, rid: str) -> Any:
+        """The numbers of a request's blocks, by group."""
+        return self.own.kv_cache_manager.get_block_ids(rid)
+
+    def uncache(self, rid: str) -> None:
+        """Take a request's blocks out of the prefix cache."""
+        self.own.kv_cache_manager.evict_blocks({number for group in self.blocks(rid) for number in group})
+
+    def unreserve(self, request: Any) -> None:
+        """After a failed load vLLM frees the request's blocks, but starts no other load that would need them."""
+        getattr(self.own, "_inflight_prefills", set()).discard(request)
+        getattr(self.own, "_unreserve_parked", lambda request: None)(request)  # from 0.36 on
+
+    def forget_loads(self, rids: set[str]) -> None:
+        """From 0.36 on, vLLM counts aborted loads towards its limit until they are reported as received."""
+        getattr(self.own, "_aborted_kv_loads", set()).difference_update(rids)

@@ -1,0 +1,292 @@
+"""The connector in vLLM's real scheduler, without a model: failed loads in a full pool, partners, samples and offers."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+import saving_connector
+import vllm_cache_sets as sets
+from vllm.model_executor.layers.attention import Attention
+from vllm.v1.engine import FinishReason
+from vllm.v1.request import RequestStatus
+from vllm_without_model import LIMIT_S, Engine
+
+from kvpoll.staging.servers.server import Tokens, prompt
+
+BLOCK = 32
+THERE = {"do_remote_decode": True}
+
+Start = Callable[..., Engine]
+
+
+def layers(*windows: int | None) -> Callable[[Any], None]:
+    def build(config: Any) -> None:
+        for at, window in enumerate(windows):
+            more = {"cache_config": config.cache_config, "per_layer_sliding_window": window}
+            heads = 2 // config.parallel_config.tensor_parallel_size
+            Attention(heads, 64, 1.0, heads, prefix=f"model.layers.{at}.self_attn.attn", **more).heads_of_model = 2
+
+    return build
+
+
+CACHES = {"full": layers(None, None), "windows": layers(None, 64), "state": sets.qwen3_5}
+
+
+@pytest.fixture
+def start(model: Path) -> Iterator[Start]:
+    """Starts "prefill" or "decode". Every engine steps in ``run``."""
+
+    def engine(side: str, caches: str = "full", options: Any = None, **arguments: Any) -> Engine:
+        role = "kv_producer" if side == "prefill" else "kv_consumer"
+        ENGINES.append(Engine(model, CACHES[caches], "kvpoll", role, options or {}, block_size=BLOCK, **arguments))
+        return ENGINES[-1]
+
+    yield engine
+    while ENGINES:
+        ENGINES.pop().close()
+
+
+ENGINES: list[Engine] = []
+
+
+def run(is_done: Callable[[], Any], *only: Engine) -> None:
+    until_s = time.monotonic() + LIMIT_S
+    while not is_done():
+        assert time.monotonic() < until_s
+        for each in only or ENGINES:
+            each.step()
+        time.sleep(0.001)
+
+
+def steps(count: int) -> None:
+    left = iter(range(count))
+    run(lambda: next(left, None) is None)
+
+
+def computed(prefill: Engine, rid: str, asked: Tokens, **more: Any) -> dict[str, Any]:
+    prefill.add(rid, asked, THERE, **more)
+    run(lambda: rid in prefill.ended, prefill)
+    return prefill.ended[rid].kv_transfer_params
+
+
+def own(rank: Any) -> Any:
+    """A rank's kvpoll connector."""
+    return getattr(rank.connector, "sub_connectors", [rank.connector])[0]
+
+
+@contextmanager
+def holding_writes(prefill: Engine) -> Iterator[list[Any]]:
+    """Prefill's endpoint blocks in its next write. Yields the writes that it has begun."""
+    transport, posted, may_go_on = own(prefill.ranks[0]).sender.endpoint.transport, [], threading.Event()
+    post = transport.post
+
+    def post_late(*write: Any) -> Any:
+        posted.append(write)
+        may_go_on.wait(2 * LIMIT_S)
+        return post(*write)
+
+    with mock.patch.object(transport, "post", post_late):
+        try:
+            yield posted
+        finally:
+            may_go_on.set()
+
+
+def fail_load(decode: Engine, rid: str) -> None:
+    for rank in decode.ranks:
+        own(rank).receiver.live[rid].abort("prefill_lost")
+
+
+def without_fence(decode: Engine) -> None:
+    for rank in decode.ranks:
+        own(rank).receiver.endpoint.host.refuse = lambda *room: False
+
+
+def is_loading(decode: Engine, *rids: str) -> bool:
+    return all(decode.scheduler.requests[rid].status == RequestStatus.WAITING_FOR_REMOTE_KVS for rid in rids)
+
+
+def is_served(decode: Engine, rid: str) -> bool:
+    """Has the request got its token, from the right bytes?"""
+    return decode.ended[rid].finish_reason == FinishReason.LENGTH and decode.loaded[rid] == decode.computed[rid]
+
+
+def transfers(engine: Engine) -> dict[str, float]:
+    endpoint = own(engine.ranks[0]).workers[0].endpoint
+    endpoint.status()
+    samples = (each for family in endpoint.metrics.registry.collect() for each in family.samples)
+    return {
+        each.labels["cause"]: each.value for each in samples if each.name == "kvpoll_transfers_total" and each.value
+    }
+
+
+@pytest.mark.parametrize("order", ["fcfs", "priority"])
+def test_a_failed_load_that_needs_more_blocks_than_are_free_blocks_no_other_load(start: Start, order: str) -> None:
+    """vllm#57841. A window takes more blocks to compute than to load."""
+    sick, healthy = start("prefill", "windows"), start("prefill", "windows")
+    decode = start("decode", "windows", policy="recompute", num_gpu_blocks_override=100, scheduling_policy=order)
+    others = {f"other-{at}": prompt(300, at) for at in range(2)}
+    told = {rid: computed(healthy, rid, asked) for rid, asked in others.items()}
+    with holding_writes(healthy):
+        with holding_writes(sick) as posted:
+            decode.add("long", prompt(1900), computed(sick, "long", prompt(1900)))
+            for rid, asked in others.items():
+                decode.add(rid, asked, told[rid])
+            run(lambda: posted and is_loading(decode, "long", *others))
+            fail_load(decode, "long")
+            run(lambda: not is_loading(decode, "long"))
+        steps(20)
+        assert not decode.ended and not decode.scheduler.running, "it fits, so this test shows nothing"
+    run(lambda: len(decode.ended) == 3 and not decode.held)
+    assert all(is_served(decode, rid) for rid in decode.ended) and list(decode.ended)[-1] == "long"
+
+
+@pytest.mark.parametrize("caches", ["full", "windows"])
+@pytest.mark.parametrize("policy", ["recompute", "fail"])
+def test_requests_pass_those_that_do_not_fit_beside_pinned_blocks(start: Start, policy: str, caches: str) -> None:
+    sick, healthy = start("prefill", caches), start("prefill", caches)
+    decode = start("decode", caches, policy=policy, num_gpu_blocks_override=90)
+    without_fence(decode)
+    with holding_writes(sick) as posted:
+        decode.add("lost", prompt(1700), computed(sick, "lost", prompt(1700)))
+        run(lambda: posted)
+        fail_load(decode, "lost")
+        run(lambda: "lost" in decode.ended or not is_loading(decode, "lost"))
+        decode.add("long load", prompt(1701), computed(healthy, "long load", prompt(1701)))
+        decode.add("long plain", prompt(1702), {})
+        decode.add("load", prompt(300), computed(healthy, "load", prompt(300)))
+        decode.add("plain", prompt(301), {})
+        run(lambda: {"load", "plain"} <= decode.ended.keys())
+        assert is_served(decode, "load") and decode.loaded["load"] and is_served(decode, "plain")
+        assert decode.held > 50 and not {"long load", "long plain"} & decode.ended.keys()
+    run(lambda: len(decode.ended) == 5 and not decode.held)
+    assert is_served(decode, "long load") and decode.loaded["long load"] and is_served(decode, "long plain")
+    assert decode.ended["lost"].finish_reason == (FinishReason.ERROR if policy == "fail" else FinishReason.LENGTH)
+
+
+def test_a_request_fails_if_the_pinned_blocks_that_it_needs_stay_away(start: Start) -> None:
+    sick, options = start("prefill"), {"numbers": {"admission_timeout_s": 1}}
+    decode = start("decode", "full", options, policy="recompute", num_gpu_blocks_override=90)
+    without_fence(decode)
+    with holding_writes(sick) as posted:
+        decode.add("lost", prompt(1700), computed(sick, "lost", prompt(1700)))
+        run(lambda: posted)
+        fail_load(decode, "lost")
+        run(lambda: "lost" in decode.ended and "blocks_quarantined" in transfers(decode))
+        assert decode.ended["lost"].finish_reason == FinishReason.ERROR and decode.held == 54
+    run(lambda: not decode.held)
+
+
+@pytest.mark.parametrize("first", ["load", "save"])
+@pytest.mark.parametrize("end", ["client leaves", "load fails"])
+def test_blocks_that_a_partner_keeps_too_are_freed_once_when_both_are_done(start: Start, end: str, first: str) -> None:
+    """vllm#43226. vLLM frees a request's blocks at the first report, and exits at the second."""
+    prefill, decode = start("prefill"), start("decode", partner=saving_connector.CONFIG, tensor_parallel_size=2)
+    savers = [rank.connector.sub_connectors[1] for rank in decode.ranks]
+    for each in savers:
+        each.is_slow = first == "load"
+    if first == "save":
+        without_fence(decode)
+    with holding_writes(prefill) as posted:
+        decode.add("r", prompt(300), computed(prefill, "r", prompt(300)))
+        run(lambda: posted)
+        fail_load(decode, "r") if end == "load fails" else decode.core.abort_requests(["r"])
+        run(lambda: not any(own(rank).receiver.live for rank in decode.ranks))
+        steps(20)
+        assert decode.held == 10
+    for each in savers:
+        each.is_slow = False
+    run(lambda: not decode.held and not prefill.held and not decode.scheduler.requests)
+    decode.add("next", prompt(301), computed(prefill, "next", prompt(301)))
+    run(lambda: "next" in decode.ended and not decode.held)
+    assert is_served(decode, "next") and decode.loaded["next"]
+
+
+@pytest.mark.parametrize("caches", CACHES)
+def test_decode_gets_the_kv_without_another_step_of_prefill(start: Start, caches: str) -> None:
+    """With asynchronous scheduling, the step after a response has been planned before it."""
+    prefill, decode = start("prefill", caches), start("decode", caches)
+    decode.add("r", prompt(843), computed(prefill, "r", prompt(843)))
+    run(lambda: "r" in decode.ended, decode)
+    assert is_served(decode, "r") and decode.loaded["r"]
+    run(lambda: not prefill.held)
+    assert transfers(prefill) == {"ok": 1}
+
+
+def test_blocks_are_not_read_before_the_device_has_written_them(start: Start) -> None:
+    prefill, decode, event = start("prefill"), start("decode"), mock.Mock(**{"query.return_value": False})
+    own(prefill.ranks[0]).sender.mark = lambda: event
+    decode.add("r", prompt(100), computed(prefill, "r", prompt(100)))
+    run(lambda: event.query.call_count > 3)
+    assert is_loading(decode, "r")
+    event.query.return_value = True
+    run(lambda: "r" in decode.ended)
+    assert is_served(decode, "r")
+
+
+def test_a_room_that_the_client_has_named_is_served_only_when_vllm_keeps_the_blocks(start: Start) -> None:
+    """A decode can ask for such a room while prefill may still preempt the request."""
+    prefill = start("prefill")
+    prefill.add("r", prompt(100), THERE | {"room": 7})
+    run(lambda: "r" in prefill.ended)
+    sender = own(prefill.ranks[0]).sender
+    assert not sender.unsent
+    prefill.step()
+    assert list(sender.unsent) == ["r"]
+
+
+def test_blocks_that_have_moved_since_their_offer_get_another_room(start: Start) -> None:
+    prefill, decode = start("prefill"), start("decode")
+    with mock.patch.object(prefill.scheduler.connector.scheduler, "blocks", lambda rid: ([90, 91, 92, 93],)):
+        decode.add("r", prompt(100), computed(prefill, "r", prompt(100)))
+    run(lambda: "r" in decode.ended and not prefill.held)
+    assert is_served(decode, "r") and transfers(prefill) == {"declined": 1, "ok": 1}
+
+
+@pytest.mark.parametrize("rid", ["cmpl-req-42-0a1b2c3d", "3_cmpl-a-1-0a1b2c3d", "1_job"])
+def test_the_id_of_a_request_means_nothing(start: Start, rid: str) -> None:
+    prefill, decode = start("prefill"), start("decode")
+    for at, each in enumerate((rid, f"2{rid[1:]}")):
+        decode.add(each, prompt(100, at), computed(prefill, each, prompt(100, at)) or {})
+    run(lambda: len(decode.ended) == 2 and not prefill.held)
+    assert transfers(prefill) == {"ok": 2}
+
+
+@pytest.mark.parametrize(("caches", "on_prefill", "loads"), [("full", 3, 1), ("full", 1, 1), ("state", 3, 3), ("windows", 3, 3)])  # fmt: skip
+def test_no_sample_computes_the_prompt_on_decode(start: Start, caches: str, on_prefill: int, loads: int) -> None:
+    prefill, decode, asked = start("prefill", caches), start("decode", caches), prompt(600)
+    for at in range(on_prefill):
+        prefill.add(f"sample {at}", asked, THERE, arrival_time=1.0)
+    run(lambda: len(prefill.ended) == on_prefill)
+    for at in range(3):
+        decode.add(f"sample {at}", asked, [*prefill.ended.values()][-1].kv_transfer_params, arrival_time=2.0)
+    forward, counts = decode.core.model_executor.forward, []
+    decode.core.model_executor.forward = lambda step: counts.append(step.total_num_scheduled_tokens) or forward(step)
+    run(lambda: len(decode.ended) == 3 and not prefill.held and not decode.held)
+    assert sum(counts) < 3 * BLOCK and transfers(decode) == {"ok": loads}
+    assert all(is_served(decode, rid) for rid in decode.ended)
+
+
+@pytest.mark.parametrize("caches", CACHES)
+@pytest.mark.parametrize(("length", "more"), [(100, 1), (128, 1), (127, 70)])
+def test_decode_may_have_more_tokens_than_prefill(start: Start, caches: str, length: int, more: int) -> None:
+    """vllm#50558: a proxy appends the first token."""
+    prefill, decode = start("prefill", caches), start("decode", caches)
+    decode.add("r", prompt(length) + [8] * more, computed(prefill, "r", prompt(length)))
+    run(lambda: "r" in decode.ended)
+    assert is_served(decode, "r") and transfers(decode) == {"ok": 1}
+
+
+def test_the_token_of_a_shortened_prompt_must_not_be_appended(start: Start) -> None:
+    prefill, decode = start("prefill", "windows"), start("decode", "windows", policy="recompute")
+    told = computed(prefill, "r", prompt(100))
+    decode.add("r", prompt(100) + prefill.ended["r"].new_token_ids, told)
+    run(lambda: "r" in decode.ended and not prefill.held)
+    assert decode.ended["r"].finish_reason == FinishReason.ERROR and transfers(decode) == {"first_token_appended": 1}
