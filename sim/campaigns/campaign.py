@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
 import multiprocessing
 import signal
 from collections import Counter
-from collections.abc import Generator, Mapping, Sequence
-from concurrent.futures import ProcessPoolExecutor, as_completed
+from collections.abc import Generator, Iterator, Mapping, Sequence
+from concurrent.futures import Future, ProcessPoolExecutor
 from concurrent.futures.process import BrokenProcessPool
+from itertools import islice, takewhile
+from queue import SimpleQueue
+from threading import current_thread, main_thread
 from typing import Any, Final
 
 from kvpoll.sim.campaigns.plan import Prepared
@@ -34,17 +38,45 @@ def played(prepared: Prepared, seeds: Sequence[int], jobs: int) -> Generator[Rec
     """
     if not seeds:
         return
-    executor = ProcessPoolExecutor(jobs, multiprocessing.get_context("fork"), _begin, (prepared,))
+    ended: SimpleQueue[Future[Record] | None] = SimpleQueue()
+    with _deferring_interrupts(ended) as interrupts:
+        executor = ProcessPoolExecutor(jobs, multiprocessing.get_context("fork"), _begin, (prepared,))
+        try:
+            for seed in takewhile(lambda _: not interrupts, seeds):
+                executor.submit(_one, seed).add_done_callback(ended.put)
+            for future in islice(iter(ended.get, None), len(seeds)):
+                yield future.result()
+        except BrokenProcessPool:
+            cause = "a process was killed from outside (out of memory?)"
+            raise BadInput(f"{cause}: use fewer --jobs; what is in the --store is kept") from None
+        finally:
+            for worker in multiprocessing.active_children():
+                worker.terminate()
+            executor.shutdown(cancel_futures=True)
+
+
+@contextlib.contextmanager
+def _deferring_interrupts(wake: SimpleQueue[Any]) -> Iterator[list[int]]:
+    """Turn Ctrl-C into None on a queue and an entry of the yielded list, and raise KeyboardInterrupt at the end.
+
+    Raised at any other place, it can leave a lock of the executor held or released twice.
+    """
+    interrupts: list[int] = []
+
+    def note(number: int, frame: object) -> None:
+        interrupts.append(number)
+        wake.put(None)
+
+    is_ours = current_thread() is main_thread() and signal.getsignal(signal.SIGINT) is signal.default_int_handler
+    if is_ours:
+        signal.signal(signal.SIGINT, note)
     try:
-        for future in as_completed([executor.submit(_one, seed) for seed in seeds]):
-            yield future.result()
-    except BrokenProcessPool:
-        cause = "a process was killed from outside (out of memory?)"
-        raise BadInput(f"{cause}: use fewer --jobs; what is in the --store is kept") from None
+        yield interrupts
     finally:
-        for worker in multiprocessing.active_children():
-            worker.terminate()
-        executor.shutdown(cancel_futures=True)
+        if is_ours:
+            signal.signal(signal.SIGINT, signal.default_int_handler)
+        if interrupts:
+            raise KeyboardInterrupt
 
 
 def record_of(prepared: Prepared, seed: int) -> Record:

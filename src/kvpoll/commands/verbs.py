@@ -87,7 +87,7 @@ def perform(words: list[str]) -> int:
     """Execute a command line and return the exit status. Only KeyboardInterrupt is passed on."""
     escape_unprintable()
     try:
-        return _act(words)
+        return _interruptibly(words)
     except BadInput as error:
         return _complain(_one_line(error), BAD_INPUT)
     except BrokenPipeError:
@@ -107,6 +107,19 @@ def perform(words: list[str]) -> int:
             traceback.print_exc()
         told = f"internal error: {type(error).__name__}: {_one_line(error)}"
         return _complain(f"{told}; please report it with the output of KVPOLL_DEBUG=1", DEFECT)
+
+
+def _interruptibly(words: list[str]) -> int:
+    """Ctrl-C can break the cleanup of the code that it interrupts. That error is no internal error."""
+    try:
+        return _act(words)
+    except Exception as error:
+        earlier = error.__context__
+        while earlier is not None and not isinstance(earlier, KeyboardInterrupt):
+            earlier = earlier.__context__
+        if earlier is None:
+            raise
+    raise KeyboardInterrupt
 
 
 def _act(words: list[str]) -> int:

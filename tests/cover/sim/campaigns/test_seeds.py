@@ -9,6 +9,8 @@ import shutil
 import signal
 import subprocess
 import sys
+import threading
+from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -172,6 +174,24 @@ def test_without_a_store_an_interrupt_says_that_the_next_call_starts_anew(
     status, lines, _ = tell("run", "small.toml", "--seeds", "99", "--jobs", "1")
     assert status == 130 and lines[0].startswith("seed 0 ")
     assert lines[-2].endswith("of 99 seeds; to start again (add --store FILE to be able to resume):")
+
+
+def test_an_interrupt_inside_the_process_pool_ends_with_130(tell: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    def submit(self: ProcessPoolExecutor, function: Any, seed: int) -> Any:
+        with threading.Condition(
+            lock := threading.Lock()
+        ):  # as in Condition.wait, which releases its lock for a moment
+            lock.release()
+            if seed == 2:
+                signal.raise_signal(signal.SIGINT)
+            lock.acquire()
+        return whole(self, function, seed)
+
+    whole = ProcessPoolExecutor.submit
+    monkeypatch.setattr(ProcessPoolExecutor, "submit", submit)
+    status, lines, _ = tell("run", "small.toml", "--seeds", "99", "--jobs", "1")
+    assert status == 130 and lines[-2].startswith("interrupted after ")
+    assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
 
 
 def test_a_seed_that_crashes_the_simulator_is_told_and_tried_again(tell: Any, monkeypatch: pytest.MonkeyPatch) -> None:
