@@ -122,7 +122,7 @@ COMMANDS = {
 }
 """Commands whose `--json` output is described. They run in this order, in one directory."""
 
-KEYED_BY_DATA = {"broken", "failed_by_first_cause", "marks", "parameters", "trigger", "unjudged"}
+KEYED_BY_DATA = {"broken", "failed_by_first_cause", "marks", "parameters", "peer_versions", "trigger", "unjudged"}
 """JSON objects whose keys are results, not field names."""
 
 

@@ -52,7 +52,8 @@ def broken(printed: Json) -> set[str]:
 
 def is_from_another_protocol(trace: str) -> bool:
     header = records(trace)[0]
-    return header["spec"] != load().profile(header["profile"]).digest
+    profile = load().profile(header["profile"])
+    return header["spec"] != profile.with_adapter(header.get("adapter", "")).digest
 
 
 @each("scenarios")
