@@ -58,7 +58,7 @@ help:
 	@echo 'make test-rdma     NIXL and Mooncake over Soft-RoCE in a QEMU guest (RDMA_DEVICES=mlx5_0,mlx5_1 uses real NICs)'
 	@echo 'make test-gpu      check and time every transport on a GPU, with the torch of PYTHON'
 	@echo 'make delays        quick and slow tests with random thread delays (DELAY_S=0.3, OF=engines)'
-	@echo 'make generated     2,000 generated scenarios and 1,000 swarm seeds with the settings of each adapter'
+	@echo 'make generated     2,000 generated scenarios and 2,000 swarm seeds as each adapter (ARGS="--first-seed 5000")'
 	@echo 'make threads       500 seeds of forced thread switches in two endpoints (THREAD_SEEDS=17:18 selects)'
 	@echo 'make differential  compare generated scenarios in the simulator and on real endpoints (SEEDS="0 20", ten minutes)'
 	@echo 'make figures       draw every race before and after its fix, into reports/figures (needs chromium)'

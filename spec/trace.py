@@ -28,8 +28,11 @@ TraceError = BadInput
 """The name that the first release gave the errors of this module."""
 
 WITH_ASSIGNED: Final = 3
-VERSIONS: Final = (1, WITH_ASSIGNED)
-"""The values of ``kvpoll_trace``. The third format adds ``Assigned``; a trace that cannot have that event keeps 1."""
+WITH_PEERS: Final = 4
+VERSIONS: Final = (1, WITH_ASSIGNED, WITH_PEERS)
+"""The values of ``kvpoll_trace``. The third format adds ``Assigned``, and the fourth ``FaultBegan.peer``. A trace has
+the lowest number that can hold it.
+"""
 
 Pair = tuple[int, int]
 """(room, attempt): identifies one request on both the prefill and the decode side."""
@@ -371,12 +374,16 @@ class Resulted(Event, frozen=True):
     ttft_s: float | None
 
 
-class FaultBegan(Event, frozen=True):
-    """An injected fault took effect on ``node``. severs: the targets that it makes unreachable (see ``covers``)."""
+class FaultBegan(Event, frozen=True, omit_defaults=True):
+    """An injected fault took effect on ``node``. severs: the targets that it makes unreachable (see ``covers``).
+
+    peer: from where they are unreachable, if not from everywhere.
+    """
 
     fault: str
     kind: str
     severs: tuple[str, ...]
+    peer: str = "*"
 
 
 class FaultEnded(Event, frozen=True):

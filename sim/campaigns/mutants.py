@@ -143,19 +143,6 @@ target = "P0"
 for_s = 5
 share = 1.0
 """,
-    "prefill gives up while decode's answer is on its way": ONE + """
-[[fault]]
-kind = "message_delay"
-target = "D0"
-trigger = { event = "Stepped", node = "D0", fact = "SetupFinished" }
-for_s = 10
-delay_s = 1.0
-[[fault]]
-kind = "prefill_abort"
-for_s = 10
-share = 1.0
-after_s = 0.5
-""",
     "one of two prefill ranks has a slow link": ONE + """
 [topology.prefill]
 tp = 2
@@ -173,13 +160,15 @@ for_s = 5
 share = 1.0
 late_s = 300
 """,
-    "prefill gives up while decode waits for memory": TWO + """
+    "prefill fails a request for which decode has no memory": TWO + """
+[topology]
+adapter = "vllm"
 [[fault]]
-kind = "prefill_abort"
+kind = "pp_abort"
+target = "P0"
 at_s = 1.4
 for_s = 10
-share = 1.0
-after_s = 0.1
+after_s = 1.5
 """,
     "the bootstrap server loses its memory": ONE.replace("1.0", "15.0") + """
 [[fault]]
@@ -213,6 +202,70 @@ slow_s = 2
 """,
     "decode has no memory for two minutes": TWO.replace("= 200", "= 4500") + "[timing]\nhostile_s = 160\n",
     "decode has no memory for an hour": TWO.replace("= 200", "= 120_000") + "[timing]\nhostile_s = 4000\n",
+    "decode aborts thousands of requests that prefill never gets": """
+[topology]
+adapter = "sglang"
+prefill = { idle_s = 0.05 }
+[workload]
+kind = "poisson"
+rate_per_s = 250
+input_tokens = 100
+output_tokens = 1
+until_s = 18
+[[fault]]
+kind = "prefill_rejection"
+for_s = 17.5
+share = 1.0
+after_s = 0.1
+""",
+    "one of two decode engines is paused": """
+[topology]
+decode = { count = 2 }
+[workload]
+kind = "poisson"
+rate_per_s = 1
+input_tokens = 4000
+output_tokens = 16
+[timing]
+hostile_s = 40
+[[fault]]
+kind = "pause"
+target = "D1"
+at_s = 2
+""",
+    "a partition outlasts decode's tombstone": ONE + """
+[topology]
+adapter = "vllm"
+[timing]
+hostile_s = 40
+[[fault]]
+kind = "partition"
+target = "P0"
+peer = "D0"
+[[fault]]
+kind = "client_abort"
+share = 1.0
+after_s = 1.0
+""",
+    "decode is paused for longer than prefill's tombstone": ONE + """
+[timing]
+hostile_s = 400
+[[fault]]
+kind = "pause"
+target = "D0"
+trigger = { event = "Addressed" }
+""",
+    "decode gets a request after its DP rank has expired": ONE + """
+[topology]
+adapter = "sglang"
+load_balance = "total_requests"
+prefill = { dp = 2 }
+[timing]
+hostile_s = 270
+[[fault]]
+kind = "pause"
+target = "D0"
+""",
     "prefill never hears of a request": ONE + """
 [timing]
 hostile_s = 200
@@ -334,10 +387,9 @@ def answer_ok(self: Router, request: Any, state: Any, ok: bool) -> None:
     REAL["answer"](self, request, state, True)
 
 
-def cancel_prefill(self: Router, request: Any, side: str | None, cause: str) -> None:
-    """Cancel only the prefill leg of a request."""
-    if side == "prefill":
-        REAL["cancel"](self, request, side, cause)
+def pick_in_order(self: Any, free_pages: int) -> Any:
+    """Let a request that waits for its decode hold back all others."""
+    return () if self.queue("Bootstrap") else REAL["pick"](self, free_pages)
 
 
 def ring_the_first_only(self: Any, name: str, at: float) -> None:
@@ -392,11 +444,6 @@ def unregister_at_once(self: Sender) -> None:
     self.registrar.register("LeaveRequested")
 
 
-def forget_at_once(profile: Any) -> dict[str, float]:
-    """Keep no tombstone of a cleared room."""
-    return {**REAL["prefill_timers"](profile), "tombstone": 0.0}
-
-
 def keep_failed_rows(self: Any, write: Any, outcome: str) -> None:
     """Keep the aux row of a failed write after it has settled."""
     if outcome != "settled":
@@ -441,8 +488,8 @@ _ROWS: tuple[tuple[str, str, str, str, Callable[..., Any]], ...] = (
      "statemachine.machine.RoomMachine._take_foreign", take_the_fact),
     ("S3", "the end of a failed write brings its room back", "writes fail",
      "update uncount_write", revive),
-    ("S4", "nothing is remembered of a cleared room", "prefill gives up while decode's answer is on its way",
-     RANKS + "sender.prefill_timers", forget_at_once),
+    ("S4", "a room is forgotten with its tombstone", "decode is paused for longer than prefill's tombstone",
+     RANKS + "uses.Uses.remember", nothing),
     ("S5", "one prefill rank's Success completes the room", "one of two prefill ranks has a slow link",
      "guard response_completes", lambda state, detail, profile: detail[1] == "Success"),
     ("S5", "a stage without the first token fills the aux row", "two pipeline stages",
@@ -477,8 +524,10 @@ _ROWS: tuple[tuple[str, str, str, str, Callable[..., Any]], ...] = (
      RANKS + "rank.Rank._renew", renew_for_ever),
     ("L1", "a rank renews its requests although its scheduler hangs", "a scheduler hangs for ten minutes",
      RANKS + "rank.Rank.progressed", nothing),
-    ("L2", "the router does not cancel decode's leg", "prefill gives up while decode waits for memory",
-     RANKS + "router.Router._cancel", cancel_prefill),
+    ("L2", "decode does not say that it waits for memory", "prefill fails a request for which decode has no memory",
+     RANKS + "memory_waits.Introductions.add", nothing),
+    ("L2", "an abort that nobody has received is forgotten", "a partition outlasts decode's tombstone",
+     RANKS + "untold.Untold.keeps", no),
     ("L3", "a request that was computed ahead of decode never gives way", "sglang-31473",
      "sim.simulator.mechanisms.prefill.DetailedPrefill._yield", nothing),
     ("L4", "nobody registers again with a server that lost its memory", "the bootstrap server loses its memory",
@@ -501,6 +550,12 @@ _ROWS: tuple[tuple[str, str, str, str, Callable[..., Any]], ...] = (
      RANKS + "sender.Sender.restored", nothing),
     ("L9", "a restarted server is not told the DP ranks", "the bootstrap server forgets a DP rank",
      RANKS + "registration.Registrar._resend_all", nothing),
+    ("L9", "a DP rank is not registered again", "decode gets a request after its DP rank has expired",
+     RANKS + "registration.Registrar._refresh", no),
+    ("L10", "aborted rooms keep their quota", "decode aborts thousands of requests that prefill never gets",
+     RANKS + "backlog.Backlog.mark_over", nothing),
+    ("L10", "prefill computes nothing while a request waits for decode", "one of two decode engines is paused",
+     "sim.schedulers.prefill.PrefillScheduler._pick", pick_in_order),
     ("R1", "a finished transfer keeps its source pages", "one request",
      RANKS + "sender.Sender.release_pages", nothing),
     ("R1", "a failed write keeps its aux row for ever", "writes fail",

@@ -108,7 +108,7 @@ def explore(
     known = protocol.invariants
     wanted = known.keys() & (limits.only or known)
     shares = reuses_rooms(asks, scenario.budget) and not scenario.topology.counts_attempts
-    judged = judges(protocol.bounds_of(profile)._replace(reuses_rooms=shares), tuple(wanted), known)
+    judged = judges(protocol.bounds_of(profile)._replace(reuses_rooms=shares, has_clock=False), tuple(wanted), known)
     if known.keys() - INVARIANTS.keys():  # a user's invariant may depend on the cause
         reductions -= {"causes"}
     began = time.monotonic()

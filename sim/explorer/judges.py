@@ -26,6 +26,7 @@ NOT_JUDGED: Final = {
     "L5": "overdue timers need a clock",
     "L6": "how long a step waits needs a clock",
     "L7": "which of two timers is longer needs a clock",
+    "L10": "how long ago a fault has ended needs a clock",
 }
 """The invariants that need a clock, with the reason. Only the simulator checks them."""
 

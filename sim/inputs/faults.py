@@ -11,7 +11,7 @@ import functools
 import math
 import random
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -34,7 +34,7 @@ EFFECT_NAMES: Final = (
     "process_down", "pause", "pause_activity", "server_slow", "server_errors", "delay_messages", "duplicate_messages",
     "sever", "refuse_connections", "lose_messages", "strike_writes", "slow_rank", "slow_link", "fail_allocations",
     "abort_requests", "stage_abort", "override_dp", "reuse_rooms", "jump_clock", "suspect_falsely", "replace_process",
-    "drain", "call_early",
+    "drain", "call_early", "reject_legs",
 )  # fmt: skip
 """The effects that a kind of fault may name. ``sim.simulator.injector.EFFECTS`` implements them."""
 
@@ -82,6 +82,11 @@ class Fault:
     for_s: float
     parameters: Mapping[str, Any]
     trigger: Mapping[str, Any] | None = None
+
+    @property
+    def peer(self) -> str:
+        """The other end of the links that it cuts; "*" if it is not limited to some."""
+        return str(self.parameters.get("peer", "*"))
 
     @property
     def pauses_scheduler(self) -> bool:
@@ -144,6 +149,12 @@ def draw_fault(
         target, parameters["peer"] = _link(rng, topology)
     at_s = values.get("at_s", round(rng.uniform(1.0, until_s * 0.95), 3))
     return Fault(kind.name, kind, target, at_s, values["for_s"], parameters)
+
+
+def prolonged(rng: random.Random, fault: Fault, until_s: float) -> Fault:
+    """The same fault, lasting up to ``until_s``. Each order of magnitude is as likely, so it can outlast any timer."""
+    factor = max(1.0, (until_s - fault.at_s) / fault.for_s) ** rng.random()
+    return replace(fault, for_s=round(fault.for_s * factor, 4))
 
 
 def _value(rng: random.Random, value: Any, topology: Topology, part: tuple[float, float]) -> Any:

@@ -49,6 +49,9 @@ ANY = "*"
 
 SIDES = ("client", "prefill", "decode", "both")
 
+WIDENED: Final = ("L8", "L9", "L10")
+"""The invariants that see more than those of a release did, so that its files could not list them."""
+
 
 @dataclass(frozen=True)
 class Expectation:
@@ -69,8 +72,8 @@ class Expectation:
     label: str = ""
 
     def allows(self, invariant: str) -> bool:
-        """Whether this invariant may be violated. L9 may follow any violation, because older files cannot list it."""
-        return invariant in self.violates or ANY in self.violates or (invariant == "L9" and bool(self.violates))
+        """Whether this invariant may be violated. Those in ``WIDENED`` may follow any violation."""
+        return invariant in self.violates or ANY in self.violates or (invariant in WIDENED and bool(self.violates))
 
 
 @dataclass(frozen=True)

@@ -30,6 +30,7 @@ SYMPTOMS: Final = {
     "L7": "a timeout blamed a peer that could not have acted yet",
     "L8": "a request failed although nothing had gone wrong",
     "L9": "a request stalled although both sides were up and connected",
+    "L10": "a request failed or stalled because of a fault elsewhere",
     "R1": "requests or pages leaked on an idle node",
     "R2": "state piled up for rooms that no request owns",
     "R3": "control requests were retried too often",

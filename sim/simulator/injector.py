@@ -78,7 +78,7 @@ class Injector:
         whole = engine_of(fault.target) if fault.kind.effect in OF_ENGINES or fault.pauses_scheduler else fault.target
         severs = (whole,) if fault.kind.severs else ()
         world = self.world
-        world.emit(FaultBegan(world.now, fault.target, fault.id, _traced_kind(fault), severs))
+        world.emit(FaultBegan(world.now, fault.target, fault.id, _traced_kind(fault), severs, fault.peer))
         effect = iter([None]) if fault.kind.effect == CONSULTED else EFFECTS[fault.kind.effect](self, fault)
         next(effect)
         self.active[fault.id] = (fault, effect)
@@ -343,12 +343,26 @@ def _abort_requests(injector: Injector, fault: Fault) -> Iterator[None]:
     return _each_dispatch(injector, fault, give_up)
 
 
+def _reject_legs(injector: Injector, fault: Fault) -> Iterator[None]:
+    router, world = injector.cluster.router, injector.world
+
+    def hook(request: Request) -> None:
+        if injector.rng.random() < fault.parameters["share"]:
+            injector.fired(fault)
+            router.withhold_from_prefill(request, fault.kind.name)
+            world.after(fault.parameters["after_s"], router.leg_answered, request, "prefill", fault.kind.name)
+
+    router.before_dispatch.append(hook)
+    yield
+    router.before_dispatch.remove(hook)
+
+
 def _stage_abort(injector: Injector, fault: Fault) -> Iterator[None]:
     """One pipeline stage fails a request by itself, as a worker error or a rank-local check does."""
 
     def give_up(request: Request) -> None:
         engine = injector.cluster.prefill[request.prefill]
-        if not engine.up:
+        if not engine.up or (fault.target.startswith("P") and engine_of(fault.target) != engine.name):
             return
         for node in engine.groups[request.prefill_dp, int(fault.parameters["stage"])]:
             if engine.workers[node].give_up(request, "stage_abort"):
@@ -498,6 +512,7 @@ EFFECTS: Final[dict[str, Effect]] = {
     "slow_link": _slow_link,
     "fail_allocations": _fail_allocations,
     "abort_requests": _abort_requests,
+    "reject_legs": _reject_legs,
     "stage_abort": _stage_abort,
     "override_dp": _override_dp,
     "reuse_rooms": _reuse_rooms,

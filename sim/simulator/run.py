@@ -27,7 +27,7 @@ from kvpoll.sim.simulator.world import Enough as Enough
 from kvpoll.sim.simulator.world import World
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.source import BadInput
-from kvpoll.spec.trace import WITH_ASSIGNED, Healed, Stream, Violated, encode
+from kvpoll.spec.trace import WITH_ASSIGNED, WITH_PEERS, Healed, Stream, Violated, encode
 from kvpoll.statemachine.ranks.engine import remembered_s
 from kvpoll.statemachine.ranks.rank import EXPIRY_CHECK_S
 
@@ -234,8 +234,9 @@ class Run:
             "stall_s": stall_s != self.protocol.bounds.stall_s and stall_s,
         }
         more["hook_defects"] = [each.name for each in self.profile.defects if each.has_only_hooks]
+        has_peers = any(fault.peer != "*" for fault in self.schedule)
         return {key: value for key, value in more.items() if value} | {
-            "kvpoll_trace": 1 if topology.counts_attempts else WITH_ASSIGNED,
+            "kvpoll_trace": WITH_PEERS if has_peers else 1 if topology.counts_attempts else WITH_ASSIGNED,
             "spec": self.profile.digest,
             "scenario": self.scenario.name,
             "scenario_digest": self.scenario.digest,
@@ -309,6 +310,8 @@ def settle(
         cluster.router.submit(f"probe{number}", *PROBE)
         advance(world.now + PROBE_GAP_S)
     _wait_until_quiet(world, timing, advance)
+    if cluster.router.active and not world.watch.violations:  # a renewal may have moved L1's deadline past this time
+        advance(world.now + world.bounds.end_s)
     cluster.survey()
     world.watch.finish(world.now)
 

@@ -6,8 +6,9 @@ from dataclasses import dataclass
 from typing import Final, Literal
 
 from kvpoll.spec.invariants.cycles import NoCycle
+from kvpoll.spec.invariants.isolation import Isolated, Served
 from kvpoll.spec.invariants.leak import BoundedMaps, QuiesceZero, RetryBudget
-from kvpoll.spec.invariants.liveness import BoundedEnd, HonestTimer, NonBlocking, ReaperFree, Recover, Served
+from kvpoll.spec.invariants.liveness import BoundedEnd, HonestTimer, NonBlocking, ReaperFree, Recover
 from kvpoll.spec.invariants.memory import CompleteSuccess, Conservation, PageLifetime, ProducerReady
 from kvpoll.spec.invariants.monitor import Monitor
 from kvpoll.spec.invariants.observability import HealthTruth, MetricTruth
@@ -184,7 +185,7 @@ INVARIANTS: Final[dict[str, Invariant]] = {
             "no-needless-failure",
             "liveness",
             Served,
-            "With no fault and within the cluster's capacity, no request fails unless it was aborted.",
+            "No request fails unless it was aborted, met a fault on its own ranks or links, or waited out an overload.",
         ),
         Invariant(
             "L9",
@@ -192,6 +193,13 @@ INVARIANTS: Final[dict[str, Invariant]] = {
             "liveness",
             NoStall,
             "A request moves on within seconds unless it waits for memory, computation, a write or an absent peer.",
+        ),
+        Invariant(
+            "L10",
+            "isolation",
+            "liveness",
+            Isolated,
+            "A request whose ranks and links are healthy neither fails nor stalls for an earlier or distant fault.",
         ),
         Invariant(
             "R1",

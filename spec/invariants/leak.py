@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections import defaultdict, deque
+from collections.abc import Collection
 from typing import Final
 
 from kvpoll.spec import trace
-from kvpoll.spec.invariants.monitor import GONE, OPENING, Kind, Monitor, Recent, TimedMonitor
+from kvpoll.spec.invariants.monitor import GONE, OPENING, Cut, Kind, Monitor, Recent, TimedMonitor, with_servers
 from kvpoll.spec.invariants.progress import PatientMonitor
 from kvpoll.spec.trace import Pair
 
@@ -21,23 +22,12 @@ class _Holding:
     writes: the number of its unsettled writes.
     keeps: the ranks that may keep using their pages.
     since, due: after the client's response, when the clock last started and when it is checked next.
-    is_hindered, was_hindered: a fault stops the clock, or has stopped it.
+    is_hindered: a fault stops the clock.
     is_unfound: decode failed the request before it had found prefill.
-    is_untold: for another reason, a rank may never learn that the request has ended.
+    is_untold: a rank may never learn that the request has ended.
     """
 
-    __slots__ = (
-        "due",
-        "holders",
-        "is_hindered",
-        "is_unfound",
-        "is_untold",
-        "keeps",
-        "ranks",
-        "since",
-        "was_hindered",
-        "writes",
-    )
+    __slots__ = ("due", "holders", "is_hindered", "is_unfound", "is_untold", "keeps", "ranks", "since", "writes")
 
     def __init__(self, event: trace.Admitted) -> None:
         self.ranks = (*event.prefill, *event.decode)
@@ -46,19 +36,23 @@ class _Holding:
         self.writes = 0
         self.since = 0.0
         self.due: float | None = None
-        self.is_hindered = self.was_hindered = self.is_unfound = self.is_untold = False
+        self.is_hindered = self.is_unfound = self.is_untold = False
+
+    @property
+    def needs(self) -> Collection[str]:
+        """Its ranks, and the bootstrap server if decode still has to find prefill there."""
+        return with_servers(self.ranks) if self.is_unfound else self.ranks
 
 
 class QuiesceZero(PatientMonitor):
     """R1. On Surveyed: every table of the node has 0 entries.
 
     Also, within ``stall_s`` of a request's answer, and of its last write, its KV pages are Released: on prefill, and on
-    decode if it has failed. While one of its ranks or servers is down, cut off or slowed, nothing is due; the clock
-    starts again when that ends.
+    decode if it has failed. While one of its ranks is down, cut off or slowed, nothing is due; the clock starts again
+    when that ends. The same goes for a bootstrap server in which decode has not found prefill yet.
 
     The bound is ``end_s`` instead if no rank may be able to report the end, so that only a timeout frees the pages: one
-    of its ranks has stopped; decode had to refuse its room, and so cannot name it to prefill; or under such a fault
-    decode never found prefill.
+    of its ranks has stopped, or decode had to refuse its room, and so cannot name it to prefill.
     """
 
     invariant = "R1"
@@ -71,15 +65,14 @@ class QuiesceZero(PatientMonitor):
         holding = _Holding(event)
         if self._faults or self._down:
             holding.is_hindered, holding.is_untold = (
-                self.is_hindered(holding.ranks),
+                self.is_hindered(holding.needs),
                 bool(self._down & {*holding.ranks}),
             )
         self._holdings.remember(event.pair, holding)
 
-    def hindrance_changed(self, t: float) -> None:
+    def hindrance_changed(self, t: float, cut: Cut) -> None:
         for pair, holding in self._holdings.items():
-            was_hindered, holding.is_hindered = holding.is_hindered, self.is_hindered(holding.ranks)
-            holding.was_hindered |= was_hindered
+            was_hindered, holding.is_hindered = holding.is_hindered, self.is_hindered(holding.needs)
             if was_hindered and not holding.is_hindered and holding.due is not None:
                 self._wait(t, pair, holding)
 
@@ -90,6 +83,7 @@ class QuiesceZero(PatientMonitor):
     def on_stepped(self, event: trace.Stepped) -> None:
         if holding := self._holdings.get(self.request_of(event.node, event.incarnation)):
             holding.is_unfound = True
+            holding.is_hindered = self.is_hindered(holding.needs)
 
     def on_node_stopped(self, event: trace.NodeStopped) -> None:
         """Forget the pages and writes of a stopped node."""
@@ -148,8 +142,7 @@ class QuiesceZero(PatientMonitor):
         if holding is None or holding.due != deadline or holding.writes or holding.is_hindered:
             return
         late = sorted(holding.holders.difference(holding.keeps))
-        is_untold = holding.is_untold or (holding.is_unfound and holding.was_hindered)
-        bound_s = self.bounds.end_s if is_untold else self.bounds.stall_s
+        bound_s = self.bounds.end_s if holding.is_untold else self.bounds.stall_s
         if late and deadline < holding.since + bound_s:
             holding.due = self.allow(deadline, pair)
             return

@@ -1,4 +1,4 @@
-"""The time limits: L1 bounded-end, L4 recover, L5 reaper-free, L6 non-blocking, L7 honest-timer, and L8."""
+"""The time limits: L1 bounded-end, L4 recover, L5 reaper-free, L6 non-blocking and L7 honest-timer."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import math
 
 from kvpoll.spec import trace
 from kvpoll.spec.invariants.monitor import (
-    DRAIN,
     LIVE_POLLS,
     RENEWALS,
     SCHEDULER_PAUSE,
@@ -25,12 +24,13 @@ from kvpoll.spec.vocabulary import TERMINAL_POLLS
 class _Ending:
     """An admitted request that has not ended everywhere; pending: node -> has it opened the room there?"""
 
-    __slots__ = ("admitted_t", "pending", "renewed", "resulted", "router")
+    __slots__ = ("admitted_t", "pending", "ranks", "renewed", "resulted", "router", "since_t")
 
     def __init__(self, event: trace.Admitted) -> None:
-        self.admitted_t = event.t
+        self.admitted_t = self.since_t = event.t
         self.router = event.node
-        self.pending = dict.fromkeys((*event.prefill, *event.decode), False)
+        self.ranks = (*event.prefill, *event.decode)
+        self.pending = dict.fromkeys(self.ranks, False)
         self.resulted = self.renewed = False
 
 
@@ -38,11 +38,14 @@ class BoundedEnd(RequestMonitor, MortalMonitor, TimedMonitor):
     """L1. Within ``end_s`` of Admitted every prefill and decode rank of it has come to an end for the pair: Success,
     Failed, Retired, or from a numbered poll to Absent; and the client has its answer. The violation is at the deadline,
     on the rank, or on the router. A request whose timeout was renewed in that time gets another ``end_s``, until it is
-    older than ``limit_s``. A keep-alive does not count as a renewal once the scheduler of a rank that still has the
+    older than ``limit_s``. Only a completed write counts as a renewal once the scheduler of a rank that still has the
     request has been paused for ``engine_stall_s``.
 
     A rank that is down or stopped since the admission is excused. So is one that never opened the room, once the client
     has its answer: the request can no longer reach it.
+
+    While a fault cuts an engine off from the router, the request cannot reach it, nor its answer the client. For those
+    two the time counts from the end of that fault. A rank that has the request must end it on time all the same.
     """
 
     invariant = "L1"
@@ -59,6 +62,9 @@ class BoundedEnd(RequestMonitor, MortalMonitor, TimedMonitor):
     def on_fault_ended(self, event: trace.FaultEnded) -> None:
         super().on_fault_ended(event)
         self._stalls.pop((engine_of(event.node), event.fault), None)
+
+    def _cut_until(self, ending: _Ending) -> float:
+        return self.cut_off_until(ending.ranks, from_router=True)
 
     def _is_stalled(self, ending: _Ending, t: float) -> bool:
         """Is one of its engines paused for too long? One that has restarted since is not."""
@@ -85,9 +91,15 @@ class BoundedEnd(RequestMonitor, MortalMonitor, TimedMonitor):
         if ending is None or event.node not in ending.pending:
             return
         if opened:
+            if self._cut_t and not ending.pending[event.node] and self._cut_until(ending) >= ending.admitted_t:
+                ending.since_t, ending.renewed = (
+                    event.t,
+                    ending.renewed or event.t > ending.admitted_t + self.bounds.stall_s,
+                )
             ending.pending[event.node] = True
             if "RenewDeadline" in event.actions:
-                ending.renewed |= event.fact != "KeepAliveReceived" or not self._is_stalled(ending, event.t)
+                has_written = event.fact == "ProgressMade" and event.poll_after == "Transferring"
+                ending.renewed |= has_written or not self._is_stalled(ending, event.t)
         elif ends(event):
             del ending.pending[event.node]
             if not ending.pending and ending.resulted:
@@ -105,7 +117,9 @@ class BoundedEnd(RequestMonitor, MortalMonitor, TimedMonitor):
         pair, ending = expected
         if self._endings.get(pair) is not ending:
             return
-        if ending.renewed and deadline - ending.admitted_t < self.bounds.limit_s + self.bounds.end_s / 2:
+        is_renewed = ending.renewed and deadline - ending.since_t < self.bounds.limit_s + self.bounds.end_s / 2
+        is_open = any(opened and not self.excuse(node, ending.admitted_t) for node, opened in ending.pending.items())
+        if is_renewed or (not is_open and self._cut_until(ending) >= deadline - self.bounds.end_s):
             ending.renewed = False
             self.expect(deadline + self.bounds.end_s, expected)
             return
@@ -302,95 +316,3 @@ class HonestTimer(RequestMonitor, MortalMonitor):
         for table in (self._addressed, self._opened_t):
             for key in [key for key in table if key[0] == event.node]:
                 del table[key]
-
-
-class _Load:
-    """The load of one rank. was_full: it has been over capacity since it was last idle."""
-
-    __slots__ = ("shares", "total", "was_full")
-
-    def __init__(self) -> None:
-        self.shares: dict[Pair, float] = {}
-        self.total = 0.0
-        self.was_full = False
-
-    def drop(self, pair: Pair) -> None:
-        self.total -= self.shares.pop(pair, 0.0)
-        if not self.shares:
-            self.total, self.was_full = 0.0, False
-
-
-class Served(RequestMonitor):
-    """L8. A request fails only for a reason: it was GivenUp, its room was reused, a fault has occurred, a rank has
-    stopped, or one of its ranks has been over capacity since it was last idle.
-
-    Load excuses no timeout before ``limit_s``, because a queued request is healthy. A drain does not count as a fault
-    for the requests that were admitted before it. After a fault, L4 applies instead.
-
-    A rank's load is the sum of ``share`` over the requests admitted to it. Each counts until the rank has Released its
-    pages or the client has received its failure.
-    """
-
-    invariant = "L8"
-
-    def begin(self) -> None:
-        self._disturbed = False
-        self._loads: dict[str, _Load] = {}
-        self._given_up: set[Pair] = set()
-        self._admitted_t: dict[Pair, float] = {}
-        self._draining: set[str] = set()
-
-    def on_admitted(self, event: trace.Admitted) -> None:
-        if self._disturbed or not event.share:
-            return
-        room, attempt = event.pair
-        self._admitted_t[event.pair] = event.t
-        if attempt:
-            rival = (room, attempt - 1)
-            self._given_up |= {event.pair, *(rival for load in self._loads.values() if rival in load.shares)}
-        for node in (*event.prefill, *event.decode):
-            load = self._loads.get(node)
-            if load is None:
-                load = self._loads[node] = _Load()
-            load.shares[event.pair] = event.share
-            load.total += event.share
-            load.was_full = load.was_full or load.total > 1.0
-
-    def on_released(self, event: trace.Released) -> None:
-        if event.pool == "kv" and (load := self._loads.get(event.node)) is not None:
-            load.drop(self.request_of(event.node, event.incarnation))
-
-    def on_given_up(self, event: trace.GivenUp) -> None:
-        self._given_up.add(event.pair)
-
-    def on_resulted(self, event: trace.Resulted) -> None:
-        pair = event.pair
-        admitted_t = self._admitted_t.pop(pair, None)
-        if not event.ok:
-            loads = [load for load in self._loads.values() if pair in load.shares]
-            is_timeout = str(event.cause).partition(":")[0].endswith("_timeout")
-            is_early = is_timeout and admitted_t is not None and event.t - admitted_t < self.bounds.limit_s
-            is_unloaded = bool(loads) and not any(load.was_full for load in loads)
-            if pair not in self._given_up and (is_early or is_unloaded):
-                text = f"request {event.rid} failed ({event.cause}), and nothing had been done to it"
-                self.violate(event.t, event.node, pair, text)
-            for load in loads:
-                load.drop(pair)
-        self._given_up.discard(pair)
-
-    def on_fault_began(self, event: trace.FaultBegan) -> None:
-        if event.kind == DRAIN:
-            self._disturbed = True  # later requests may meet the engine while it is down
-            self._draining.add(event.node)
-        else:
-            self._disturb()
-
-    def on_node_stopped(self, event: trace.NodeStopped) -> None:
-        is_server = event.node.startswith("B")
-        if not any(covers(engine, "P" + event.node[1:] if is_server else event.node) for engine in self._draining):
-            self._disturb()
-
-    def _disturb(self) -> None:
-        self._disturbed = True
-        self._loads.clear()
-        self._admitted_t.clear()

@@ -7,7 +7,7 @@ import re
 from abc import ABC, abstractmethod
 from bisect import insort
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from itertools import islice
 from operator import attrgetter, itemgetter
 from typing import Any, ClassVar, Final, NamedTuple, TypeVar
@@ -24,6 +24,7 @@ from kvpoll.spec.trace import (
     Stepped,
     Violated,
     covers,
+    engine_of,
 )
 from kvpoll.spec.vocabulary import POLL_NUMBERS, TERMINAL_POLLS, Incarnation
 
@@ -75,6 +76,7 @@ class Bounds(NamedTuple):
     engine_stall_s: how long keep-alives may renew a request whose scheduler is paused (L1); 0 is no limit.
     heartbeat_s: how long a lost message may go unnoticed (L2).
     reuses_rooms: two requests may have the same room (S9).
+    has_clock: false in the explorer, where no keep-alive is sent and no fault lies far in the past (L2, L8).
     """
 
     end_s: float
@@ -90,6 +92,24 @@ class Bounds(NamedTuple):
     engine_stall_s: float = 0.0
     heartbeat_s: float = 2.0
     reuses_rooms: bool = True
+    has_clock: bool = True
+
+
+class Cut(NamedTuple):
+    """Where a fault acts: on these targets (see ``covers``), and with a peer only on their links to it."""
+
+    targets: tuple[str, ...]
+    peer: str = "*"
+
+    def hits(self, nodes: Collection[str]) -> bool:
+        """Does it act on a request that needs these nodes, and the router?"""
+        ends = [self.targets] if self.peer in ("*", "R") else [self.targets, (self.peer,)]
+        return all(any(covers(target, node) for target in end for node in nodes) for end in ends)
+
+
+def with_servers(ranks: Collection[str]) -> set[str]:
+    """These ranks, and the bootstrap servers of those that belong to prefill."""
+    return {*ranks, *("B" + engine_of(rank)[1:] for rank in ranks if rank.startswith("P"))}
 
 
 def shows_prefill_first(fact: str, poll: str) -> bool:
@@ -239,10 +259,11 @@ class RequestMonitor(Monitor):
 
 
 class MortalMonitor(Monitor):
-    """A monitor that tracks which nodes were down or paused, and when, so that it can excuse them."""
+    """A monitor that tracks which nodes were down, paused or cut off, and when, so that it can excuse them."""
 
     def __init__(self, *arguments: Any) -> None:
         self._pauses: set[tuple[str, str]] = set()
+        self._cut_t: dict[tuple[str, str], tuple[Cut, float]] = {}  # the faults that sever, and when each has ended
         self._went_on_t: dict[str, float] = {}
         self._down: set[str] = set()
         self._stopped_at: dict[str, float] = {}
@@ -254,15 +275,28 @@ class MortalMonitor(Monitor):
         self._stopped_at[event.node] = event.t
 
     def on_fault_began(self, event: FaultBegan) -> None:
-        """Record a pause. A paused process receives nothing, and its peers cannot know that."""
+        """Record a pause or a cut. A paused process receives nothing, and its peers cannot know that."""
         if event.kind in PAUSES:
             self._pauses.add((event.node, event.fault))
+        if event.severs:
+            cut = Cut((event.peer,), "R") if event.node == "R" else Cut(event.severs, event.peer)
+            self._cut_t[event.node, event.fault] = cut, math.inf
 
     def on_fault_ended(self, event: FaultEnded) -> None:
-        """Record the end of a pause, after which the node is late with its work."""
+        """Record the end of a pause or a cut, after which the node is late with its work."""
         if (event.node, event.fault) in self._pauses:
             self._pauses.discard((event.node, event.fault))
             self._went_on_t[event.node] = event.t
+        self._cut_t = {
+            key: (cut, event.t if key == (event.node, event.fault) else end_t)
+            for key, (cut, end_t) in self._cut_t.items()
+            if end_t > event.t - self.bounds.end_s
+        }
+
+    def cut_off_until(self, nodes: Collection[str], from_router: bool = False) -> float:
+        """When a fault has last cut these nodes off from each other, or from the router: inf if it still does."""
+        cuts = [each for each in self._cut_t.values() if not from_router or each[0].peer in ("*", "R")]
+        return max([end_t for cut, end_t in cuts if cut.hits(nodes)], default=-math.inf)
 
     def on_node_started(self, event: NodeStarted) -> None:
         """Record that a node is up again."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from abc import abstractmethod
-from collections.abc import Iterable
+from collections.abc import Collection
 from typing import Any, Final
 
 from kvpoll.spec import trace
@@ -13,12 +13,14 @@ from kvpoll.spec.invariants.monitor import (
     LIVE_POLLS,
     OPENING,
     REJECTION,
+    Cut,
     Kind,
     Recent,
     RequestMonitor,
     TimedMonitor,
+    with_servers,
 )
-from kvpoll.spec.trace import Pair, covers, engine_of
+from kvpoll.spec.trace import Pair, engine_of
 
 SLOWING: Final = ("slow_rank", "message_delay", "message_reorder")
 """Kinds of faults under which their target may take any time."""
@@ -31,7 +33,7 @@ class PatientMonitor(RequestMonitor, TimedMonitor):
     """
 
     def __init__(self, *arguments: Any) -> None:
-        self._faults: dict[tuple[str, str], tuple[str, ...]] = {}
+        self._faults: dict[tuple[str, str], Cut] = {}
         self._down: set[str] = set()
         super().__init__(*arguments)
 
@@ -44,36 +46,41 @@ class PatientMonitor(RequestMonitor, TimedMonitor):
             deadlines.append((due, pair))
         return due
 
-    def is_hindered(self, ranks: Iterable[str]) -> bool:
-        """Is one of these ranks, or its bootstrap server, down, cut off or slowed?"""
-        if not self._faults and not self._down:
-            return False
-        nodes = {*ranks, *("B" + engine_of(rank)[1:] for rank in ranks if rank.startswith("P"))}
-        targets = [*self._down, *(target for each in self._faults.values() for target in each)]
-        return any(covers(target, node) for target in targets for node in nodes)
+    def is_hindered(self, nodes: Collection[str]) -> bool:
+        """Is one of these nodes down, slowed, or cut off from the others?"""
+        return not self._down.isdisjoint(nodes) or any(cut.hits(nodes) for cut in self._faults.values())
 
     @abstractmethod
-    def hindrance_changed(self, t: float) -> None:
-        """A fault has begun or ended, or a node has stopped or started."""
+    def hindrance_changed(self, t: float, cut: Cut) -> None:
+        """A fault has begun or ended here, or a node has stopped or started."""
 
     def on_fault_began(self, event: trace.FaultBegan) -> None:
         targets = ("*",) if event.kind == HELD_BACK else (event.node,) if event.kind in SLOWING else event.severs
         if targets:
-            self._faults[event.node, event.fault] = targets
-            self.hindrance_changed(event.t)
+            cut = self._faults[event.node, event.fault] = Cut(targets, event.peer)
+            self.hindrance_changed(event.t, cut)
 
     def on_fault_ended(self, event: trace.FaultEnded) -> None:
-        if self._faults.pop((event.node, event.fault), None):
-            self.hindrance_changed(event.t)
+        if cut := self._faults.pop((event.node, event.fault), None):
+            self.hindrance_changed(event.t, cut)
+
+    def on_health_reported(self, event: trace.HealthReported) -> None:
+        """A prefill engine that is not ready may not be listed, which is as if its bootstrap server were down."""
+        key = event.node, "unready"
+        if event.node.startswith("P") and event.healthy == (key in self._faults):
+            cut = Cut(("B" + engine_of(event.node)[1:],))
+            if self._faults.pop(key, None) is None:
+                self._faults[key] = cut
+            self.hindrance_changed(event.t, cut)
 
     def on_node_stopped(self, event: trace.NodeStopped) -> None:
         self._down.add(event.node)
-        self.hindrance_changed(event.t)
+        self.hindrance_changed(event.t, Cut((event.node,)))
 
     def on_node_started(self, event: trace.NodeStarted) -> None:
         if event.node in self._down:
             self._down.remove(event.node)
-            self.hindrance_changed(event.t)
+            self.hindrance_changed(event.t, Cut((event.node,)))
 
 
 class _Moving:
@@ -90,6 +97,13 @@ class _Moving:
         self.computed: set[str] = set()
         self.due = 0.0
 
+    @property
+    def needs(self) -> Collection[str]:
+        """Its ranks, and the bootstrap server until every decode rank has found prefill."""
+        ranks = (*self.prefill, *self.decode)
+        is_found = all(self.states.get(node, "Bootstrapping") != "Bootstrapping" for node in self.decode)
+        return ranks if is_found else with_servers(ranks)
+
 
 class NoStall(PatientMonitor):
     """L9. A request that every rank has opened, and none has failed, takes its next step within ``stall_s`` whenever
@@ -97,15 +111,15 @@ class NoStall(PatientMonitor):
     to write what it has computed, and decode learns of prefill's success.
 
     Waiting for memory, for a computation or for a write that has started is no stall. Nothing is due while one of the
-    request's ranks or its bootstrap server is down, cut off or slowed by a fault, or while prefill reports that it is
-    not ready. A request ends here when one of its ranks stops; L1 remains.
+    request's ranks is down, slowed or cut off from the others; nor, until decode has found prefill, while that holds
+    for its bootstrap server or prefill reports that it is not ready. A request ends here when one of its ranks stops;
+    L1 remains.
     """
 
     invariant = "L9"
 
     def begin(self) -> None:
         self._moving: Recent[Pair, _Moving] = Recent()
-        self._unready: set[str] = set()
 
     def on_admitted(self, event: trace.Admitted) -> None:
         self._moving.remember(event.pair, _Moving(event))
@@ -147,26 +161,21 @@ class NoStall(PatientMonitor):
             moving.computed.add(event.node)
             moving.due = self.allow(event.t, pair)
 
-    def on_health_reported(self, event: trace.HealthReported) -> None:
-        if event.node.startswith("P") and event.healthy == (event.node in self._unready):
-            self._unready ^= {event.node}
-            self.hindrance_changed(event.t)
-
     def on_node_stopped(self, event: trace.NodeStopped) -> None:
         for pair in [pair for pair, each in self._moving.items() if event.node in (*each.prefill, *each.decode)]:
             del self._moving[pair]
         super().on_node_stopped(event)
 
-    def hindrance_changed(self, t: float) -> None:
+    def hindrance_changed(self, t: float, cut: Cut) -> None:
         for pair, moving in self._moving.items():
-            moving.due = self.allow(t, pair)
+            if cut.hits(moving.needs):
+                moving.due = self.allow(t, pair)
 
     def lapse(self, deadline: float, pair: Pair) -> None:
         moving = self._moving.get(pair)
         if moving is None or moving.due != deadline or (stall := _stall_of(moving)) is None:
             return
-        is_unready = any(covers(name, node) for name in self._unready for node in moving.prefill)
-        if not is_unready and not self.is_hindered((*moving.prefill, *moving.decode)):
+        if not self.is_hindered(moving.needs):
             self.violate(deadline, stall[0], pair, f"no progress for {self.bounds.stall_s:g} s: {stall[1]}")
 
 

@@ -5,8 +5,17 @@ from __future__ import annotations
 import math
 
 from kvpoll.spec import trace
-from kvpoll.spec.invariants.monitor import LIVE_POLLS, Kind, Recent, RequestMonitor, TimedMonitor, shows_prefill_first
-from kvpoll.spec.trace import Pair, covers, engine_of
+from kvpoll.spec.invariants.monitor import (
+    LIVE_POLLS,
+    Cut,
+    Kind,
+    Recent,
+    RequestMonitor,
+    TimedMonitor,
+    shows_prefill_first,
+    with_servers,
+)
+from kvpoll.spec.trace import Pair
 
 
 class Propagate(RequestMonitor, TimedMonitor):
@@ -20,8 +29,8 @@ class Propagate(RequestMonitor, TimedMonitor):
     nodes knew of (L1 still applies). When a message about the room is Lost, the clock starts again ``heartbeat_s``
     later, when the next heartbeat reveals the loss; and again if that is Lost.
 
-    With prefill first no router relays a failure, so the clock starts only when the sides can reach each other: for
-    prefill when decode has found it, for decode when it has published.
+    With prefill first no router relays a failure, so the clock starts only when decode has found prefill. Without a
+    clock there are no keep-alives, and decode's starts only when it has published.
     """
 
     invariant = "L2"
@@ -32,9 +41,9 @@ class Propagate(RequestMonitor, TimedMonitor):
         self._failed: Recent[Pair, dict[str, set[str]]] = Recent()
         self._noticed_t: dict[int, float] = {}  # by room: when its last loss will be noticed
         self._owed: dict[tuple[Pair, str], float] = {}
-        self._severing: dict[tuple[str, str], tuple[str, ...]] = {}
+        self._severing: dict[tuple[str, str], Cut] = {}
         self._searching: dict[Pair, set[str]] = {}
-        self._unrelayed: Recent[Pair, set[str]] = Recent()  # with the decode ranks that have published
+        self._unrelayed: Recent[Pair, set[str]] = Recent()  # with the decode ranks that prefill can reach
 
     def on_admitted(self, event: trace.Admitted) -> None:
         """Record the ranks that a failure of this request must reach."""
@@ -65,7 +74,9 @@ class Propagate(RequestMonitor, TimedMonitor):
         if event.role == "receiver" and event.poll_after != "Bootstrapping":
             if searching := self._searching.get(pair):
                 searching.discard(event.node)
-            if event.fact == "MetadataSent" and pair in self._unrelayed:
+            is_found = self.bounds.has_clock and event.poll_before == "Bootstrapping"
+            is_published = not self.bounds.has_clock and event.fact == "MetadataSent"
+            if (is_found or is_published) and pair in self._unrelayed:
                 self._unrelayed[pair].add(event.node)
                 for owed in [each for each in self._owed if each[0] == pair]:
                     self._owe(event.t, *owed)
@@ -119,7 +130,7 @@ class Propagate(RequestMonitor, TimedMonitor):
         if self._owed.get(expected) != deadline:
             return
         pair, node = expected
-        if self._is_out_of_reach(pair, node) or any(self._touches(each, pair) for each in self._severing.values()):
+        if self._is_out_of_reach(pair, node) or any(cut.hits(self._ranks(pair)) for cut in self._severing.values()):
             self._owed[expected] = math.inf
             return
         if deadline < (noticed_t := self._noticed_t.get(pair[0], -math.inf)) + self.bounds.propagate_s:
@@ -134,11 +145,8 @@ class Propagate(RequestMonitor, TimedMonitor):
     def _ranks(self, pair: Pair) -> set[str]:
         ranks = {*self._admitted.get(pair, ()), *self._holders.get(pair, ())}
         if self._searching.get(pair):
-            ranks |= {"B" + engine_of(node)[1:] for node in ranks if node.startswith("P")}
+            ranks = with_servers(ranks)
         return ranks.union(*self._failed.get(pair, {}).values())
-
-    def _touches(self, severs: tuple[str, ...], pair: Pair) -> bool:
-        return any(covers(target, node) for node in self._ranks(pair) for target in severs)
 
     def on_lost(self, event: trace.Lost) -> None:
         """Extend the deadline after a lost message. One without a room may have been the heartbeat or its response."""
@@ -148,12 +156,12 @@ class Propagate(RequestMonitor, TimedMonitor):
 
     def on_fault_began(self, event: trace.FaultBegan) -> None:
         if event.severs:
-            self._severing[event.node, event.fault] = event.severs
+            self._severing[event.node, event.fault] = Cut(event.severs, event.peer)
 
     def on_fault_ended(self, event: trace.FaultEnded) -> None:
         """Restart the clock of the requests that the fault had cut off."""
-        severs = self._severing.pop((event.node, event.fault), ())
-        for pair, node in [each for each in self._owed if self._touches(severs, each[0])]:
+        cut = self._severing.pop((event.node, event.fault), Cut(()))
+        for pair, node in [each for each in self._owed if cut.hits(self._ranks(each[0]))]:
             self._owe(event.t, pair, node)
 
     def on_node_started(self, event: trace.NodeStarted) -> None:

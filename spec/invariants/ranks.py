@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import math
 from collections import defaultdict, deque
 from typing import Any, Final
 
 from kvpoll.spec import trace
 from kvpoll.spec.invariants.monitor import Kind, Monitor, MortalMonitor, Recent, RequestMonitor, TimedMonitor, ends
-from kvpoll.spec.trace import Pair, covers, engine_of
+from kvpoll.spec.trace import Pair, engine_of
 
 AGREEMENT_WINDOW: Final = 4_096
 """How far, in decisions, one rank may lag behind its group and still be compared."""
@@ -47,7 +46,6 @@ class RightPeer(RequestMonitor, MortalMonitor, TimedMonitor):
     def begin(self) -> None:
         self._waiting: Recent[Pair, _Waiting] = Recent()
         self._epochs: dict[str, int] = {}
-        self._severed_t: dict[tuple[str, tuple[str, ...]], float] = {}  # by fault and what it severs: until when
 
     def on_admitted(self, event: trace.Admitted) -> None:
         self._waiting.remember(event.pair, _Waiting(event))
@@ -96,30 +94,13 @@ class RightPeer(RequestMonitor, MortalMonitor, TimedMonitor):
     def lapse(self, deadline: float, expected: tuple[str, Pair, _Waiting, str]) -> None:
         node, pair, waiting, mistake = expected
         left = sorted(rank for rank in waiting.decode if not self.excuse(rank, waiting.admitted_t))
-        ranks = (*waiting.prefill, *left)
-        severed = [
-            t for (_, targets), t in self._severed_t.items() if any(covers(a, b) for a in targets for b in ranks)
-        ]
-        later = min(max(severed, default=-math.inf), deadline) + self.bounds.propagate_s
+        later = min(self.cut_off_until((*waiting.prefill, *left)), deadline) + self.bounds.propagate_s
         if left and later > deadline:
             self.expect_sooner(later, expected)
         elif left:
             right = ", ".join(waiting.prefill)
             text = f"{mistake}, the request runs on {right}, and {left[0]} has not ended"
             self.violate(deadline, node, pair, text)
-
-    def on_fault_began(self, event: trace.FaultBegan) -> None:
-        super().on_fault_began(event)
-        if event.severs:
-            self._severed_t[event.fault, event.severs] = math.inf
-
-    def on_fault_ended(self, event: trace.FaultEnded) -> None:
-        super().on_fault_ended(event)
-        self._severed_t = {
-            key: min(t, event.t) if key[0] == event.fault else t
-            for key, t in self._severed_t.items()
-            if t > event.t - 2 * self.bounds.propagate_s
-        }
 
     def on_node_started(self, event: trace.NodeStarted) -> None:
         super().on_node_started(event)

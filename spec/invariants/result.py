@@ -53,9 +53,10 @@ class TruthfulResult(RequestMonitor, MortalMonitor):
     Success: every decode rank of the admission has Committed, and no rank of the pair has Failed.
 
     Failure: the reported cause is the first one, or arose within ``propagate_s`` of it, while the first could still be
-    in transit. A cause is an abort from outside, a rank refusing the room, a rank that stopped or was down, or the
-    cause of a rank that failed before learning of a failure on the other side. With prefill first any of these may be
-    reported, because no router relays the first one and so its delivery has no time limit.
+    in transit. Nothing is in transit while a fault cuts off one of the request's own ranks. A cause is an abort from
+    outside, a rank refusing the room, a rank that stopped or was down, or the cause of a rank that failed before
+    learning of a failure on the other side. With prefill first any of these may be reported, because no router relays
+    the first one and so its delivery has no time limit.
 
     Ranks without attempt numbers cannot distinguish two requests with the same room, so a cause of the other request
     counts too, from when a rank receives it.
@@ -162,9 +163,9 @@ class TruthfulResult(RequestMonitor, MortalMonitor):
         if not causes:
             return f"the client was told {told!r}, but nothing had failed by itself"
         first_t, first = min(causes)
-        # A paused process reports its own cause when it resumes.
-        is_untimed = self._pauses or self.bounds.pulls or not running.is_relayed
-        heard_at = math.inf if is_untimed else max([first_t, *self._went_on_t.values()]) + self.bounds.propagate_s
+        sent_t = max(first_t, self.cut_off_until((*admitted.prefill, *admitted.decode)))
+        is_untimed = self.bounds.pulls or not running.is_relayed
+        heard_at = math.inf if is_untimed else sent_t + self.bounds.propagate_s
         if any(cause == _head(told) and t <= heard_at for t, cause in causes):
             return None
         return f"the client was told {told!r}, but the first cause was {first}"

@@ -6,7 +6,7 @@ from collections import defaultdict
 from typing import Final
 
 from kvpoll.spec.invariants.monitor import GONE, LIVE_POLLS, OPENING, REJECTION, Kind, Monitor, Recent, said
-from kvpoll.spec.trace import NodeStopped, Pair, Stepped
+from kvpoll.spec.trace import Assigned, NodeStopped, Pair, Stepped
 from kvpoll.spec.vocabulary import POLL_NUMBERS, TERMINAL_POLLS
 
 RIVALRY: Final = "RivalOpened"
@@ -110,6 +110,11 @@ class NoResurrection(Monitor):
         if pair in self._cleared.get(event.node, ()):
             text = f"{event.fact} brought a cleared room back as {after}"
             self.violate(event.t, event.node, pair, text)
+
+    def on_assigned(self, event: Assigned) -> None:
+        """A rank that counts attempts itself starts again at 0 when a room is reused much later, for a new request."""
+        if event.incarnation.attempt < event.request[1] and self.bounds.has_clock:
+            self._cleared[event.node].pop(event.incarnation[:2], None)
 
     def on_node_stopped(self, event: NodeStopped) -> None:
         """Forget what a stopped process had cleared."""

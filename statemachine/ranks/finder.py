@@ -25,7 +25,7 @@ from kvpoll.statemachine.groups import required_layers
 from kvpoll.statemachine.machine import Local
 from kvpoll.statemachine.mapping import Mapping, map_ranks, unwritten_layers
 from kvpoll.statemachine.ranks.client import Entry
-from kvpoll.statemachine.ranks.host import Listing, Plan, Reply, contacts
+from kvpoll.statemachine.ranks.host import Listing, Plan, Reply, contacts, is_of
 from kvpoll.statemachine.ranks.rank import Rank
 from kvpoll.statemachine.ranks.rejections import Rivals
 from kvpoll.statemachine.roles import Resolution
@@ -89,6 +89,10 @@ class Finder:
         tables: tuple[dict[Any, Any], ...] = (self._asking, self._unanswered, self._fetching)
         rivals = 0 if self.rivals is None else len(self.rivals.routes)
         return rivals + sum(len(waiting) for table in tables for waiting in table.values())
+
+    def is_asking(self, engine: str) -> bool:
+        """Does a lookup wait for this engine's topology, or for the endpoint of one of its ranks?"""
+        return engine in self._asking or any(is_of(node, engine) for node, _ in self._fetching)
 
     def mapping(self, engine: str) -> Mapping:
         """The ranks that this rank contacts in a prefill engine whose topology is known."""

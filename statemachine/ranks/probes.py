@@ -75,6 +75,7 @@ class ServerWatch:
         """Take the result of one check: an HTTP status, "refused" or "timeout", and the server's epoch if given."""
         rank, host = self.rank, self.rank.host
         step = ("ProbeAnswered", epoch or 0) if status in (200, NOT_LISTED) else ("ProbeMissed", None)
+        was_down = self.is_down
         self.state, orders = host.machines.peer.step(self.state, *step)
         for order, _ in orders:
             is_lost = order == "DeclareSuspected"
@@ -85,3 +86,6 @@ class ServerWatch:
                 rank.registrar.register("ServerRestarted")
         if status == NOT_LISTED and isinstance(rank, Sender) and rank.registrar.state == "Registered":
             rank.registrar.register("ServerRestarted")
+        if self.is_down != was_down and isinstance(rank, Sender) and rank.timers.has_clock:
+            rank.is_server_down = self.is_down
+            rank.client.health_changed()

@@ -281,6 +281,7 @@ class Rank(ABC):
             if poll == "Absent":
                 self.rooms.pop(number, None)
                 self.former.pop(number, None)
+                self.deleted(room)
                 self.forget(own)
                 self._forget_number(own)
             else:
@@ -327,6 +328,9 @@ class Rank(ABC):
     @abstractmethod
     def poll_changed(self, own: Incarnation, poll: str, cause: str | None) -> None:
         """React to a new poll state, and report it to the client."""
+
+    def deleted(self, room: Room) -> None:  # noqa: B027  (only a sender's rooms can be created by a message)
+        """A room is about to be forgotten, with no later attempt in its place."""
 
     @abstractmethod
     def forget(self, incarnation: Incarnation) -> None:

@@ -17,9 +17,11 @@ from kvpoll.statemachine.ranks.engine import decode_timers
 from kvpoll.statemachine.ranks.fence import Generations
 from kvpoll.statemachine.ranks.finder import Finder, PeerRank
 from kvpoll.statemachine.ranks.host import Destination, Host, PeerInstance, engine_of, is_of
+from kvpoll.statemachine.ranks.memory_waits import Introductions
 from kvpoll.statemachine.ranks.pool import Pool
 from kvpoll.statemachine.ranks.rank import LIVE, Rank
 from kvpoll.statemachine.ranks.successors import Successors
+from kvpoll.statemachine.ranks.untold import Untold
 
 WRITERS_MAY_WRITE: Final = ("Draining", "Quarantined")
 """The leases of failed rooms whose pages are still exposed."""
@@ -69,6 +71,8 @@ class Receiver(Rank):
         self.rowless: deque[tuple[Entry, tuple[int, ...]]] = deque()
         self.finder = Finder(self, self._found)
         self.successors = Successors(self)
+        self.introductions = Introductions(self)
+        self.untold = Untold(self, self.finder.is_asking)
         self._taken: set[int] = set()  # all pages in ``held``
         self._fences = fences(host.profile)
         self.is_starved = False
@@ -84,6 +88,8 @@ class Receiver(Rank):
             | {"peers": len(self.routes), "searches": searches, "aux_rows": rows}
             | {
                 "rowless": len(self.rowless),
+                "introductions": len(self.introductions.due),
+                "untold": len(self.untold.failures),
                 "ungranted": len(self.ungranted or ()),
                 "exposed": 0 if self.generations is None else len(self.generations.exposed),
             }
@@ -189,6 +195,8 @@ class Receiver(Rank):
             self.deliver("AbortRequested", incarnation, OTHER_PROMPT)
         else:
             self.deliver("StatusReceived", incarnation, (index, outcome, cause))
+        if self.untold.failures and cause not in MISROUTED:
+            self.untold.told(incarnation, index)
 
     def _is_of_another_prompt(self, own: Incarnation, index: int) -> bool:
         """Has the rank that fills the aux row computed another prompt? Without attempt numbers, nothing else tells two
@@ -201,6 +209,7 @@ class Receiver(Rank):
 
     def receive_ack(self, incarnation: Incarnation, index: int, epoch: int) -> None:
         """A prefill instance has no write of this room left. It cannot speak for another instance of its rank."""
+        self.untold.told(incarnation, index)
         routes = [each for each in self.routes.get(self.key(incarnation), ()) if each.bit == index]
         if all(each.epoch == epoch or self.peers.is_quiet(each.node, each.epoch) for each in routes):
             self.deliver("AbortAcknowledged", incarnation, index)
@@ -215,6 +224,7 @@ class Receiver(Rank):
 
     def receive_keep_alive(self, incarnation: Incarnation) -> None:
         """A prefill rank still holds the request."""
+        self.introductions.answered(incarnation)
         self.deliver("KeepAliveReceived", incarnation)
 
     def receive_leaving(self, incarnation: Incarnation, node: str, epoch: int) -> None:
@@ -238,6 +248,8 @@ class Receiver(Rank):
             self._index(each.node, own.room)
         if self.finder.rivals is not None:
             self.finder.rivals.notify(own.room)
+        if self._renewal_s:
+            self.introductions.add(own)
         if own.attempt and own.room in self.uses and self._renewal_s and (entry := self.entries.get(own[:2])):
             self.host.later(self.host.profile.number("reuse_wait_s") / 2, self._confirm_retry, entry)
 
@@ -249,6 +261,8 @@ class Receiver(Rank):
     def forget(self, incarnation: Incarnation) -> None:
         for each in self.routes.pop(self.key(incarnation), ()):
             self._unindex(each.node, incarnation.room)
+        if self.untold.failures:
+            self.untold.failures.pop(incarnation, None)
         if self.finder.rivals is not None:
             self.finder.rivals.forget(incarnation.room)
 
@@ -258,6 +272,8 @@ class Receiver(Rank):
             self.finder.rivals.notify(own.room)
         if self.generations is not None and poll == "Success":
             self.generations.withdraw(own)
+        if poll == "Failed" and (entry := self.entries.get(own[:2])) is not None:
+            self.untold.add(entry)
         if poll == "Failed" and self.rowless:
             for waiting in [each for each in self.rowless if each[0].incarnation == own]:
                 self.rowless.remove(waiting)
@@ -355,6 +371,10 @@ class Receiver(Rank):
         self.deliver("WritesRefused", own)
 
     def _deadline(self, incarnation: Incarnation, name: str) -> None:
+        if name == "tombstone" and self.untold.failures and self.untold.keeps(incarnation):
+            self.host.mark(self.node, "tombstone_extended")
+            self.timers.arm(incarnation, name)
+            return
         entry = self.entries.get(incarnation.pair)
         if name == "waiting" and entry is not None:  # the route may lead to a predecessor that is still running
             self.finder.drop(entry.engine)
@@ -376,6 +396,12 @@ class Receiver(Rank):
         """A failed room counts for as long as it is remembered: prefill may not have received the abort."""
         rooms = self.rooms_of(name, epoch)
         return any(room.local.poll != "Retired" or room.local.cause is not None for room in rooms)
+
+    def restored(self, name: str) -> None:
+        super().restored(name)
+        for room in self.rooms_of(name) if self._renewal_s else ():
+            if (room.local.poll, room.local.lease) == ("WaitingForInput", "Unreserved"):
+                self.introductions.add(room.incarnation)
 
     def rerouted(self, name: str) -> None:
         self.finder.drop(engine_of(name))

@@ -5,23 +5,28 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine import decisions
 from kvpoll.statemachine.ranks.rank import Rank
 from kvpoll.statemachine.roles import Registration
 
+REFRESHES: Final = 4
+"""How often the DP ranks of waiting requests are checked during ``dp_entry_timeout_s``."""
+
 
 class Registrar:
     """Drives the registration machine of one sender. ``on_left`` is called when it has unregistered.
 
+    is_found: has a decode rank sent a message about this request?
     unsent, accepted: the requests' DP ranks that the server has not accepted yet, and those that it has, for as long as
     decode may query them.
     """
 
-    def __init__(self, rank: Rank, on_left: Callable[[], None]) -> None:
+    def __init__(self, rank: Rank, on_left: Callable[[], None], is_found: Callable[[Incarnation], bool]) -> None:
         self.rank = rank
+        self._is_found = is_found
         self.registration = Registration()
         self.unsent: dict[Incarnation, int] = {}
         self.accepted: dict[Incarnation, int] = {}
@@ -79,6 +84,7 @@ class Registrar:
         if status == 200:
             if self._is_sought(own):
                 self.accepted[own] = dp
+                self.rank.timers.repeat(host.profile.number("dp_entry_timeout_s") / REFRESHES, self._refresh)
             self._send_next()
         elif decisions.registers_until_heard(host.profile):
             self.unsent[own] = dp
@@ -91,6 +97,18 @@ class Registrar:
         if self.accepted and decisions.registers_until_heard(self.rank.host.profile):
             self.unsent, self.accepted = self.accepted | self.unsent, {}
             self._send_next()
+
+    def _refresh(self) -> bool:
+        """Register again the DP ranks of requests that have waited long for decode, before the server drops them."""
+        rank, profile = self.rank, self.rank.host.profile
+        before_s = rank.timers.clock_s() - profile.number("dp_entry_timeout_s") / REFRESHES
+        for own in list(self.accepted) if decisions.registers_until_heard(profile) else ():
+            entry = rank.entries.get(own[:2])
+            if entry is not None and entry.admitted_s <= before_s and not self._is_found(own):
+                self.unsent[own] = self.accepted.pop(own)
+        if not self._is_retry_armed:
+            self._send_next()
+        return bool(self.accepted)
 
     def _is_sought(self, own: Incarnation) -> bool:
         """May decode still ask where this request runs?"""

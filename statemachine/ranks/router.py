@@ -64,6 +64,7 @@ class Router:
         self.attempts: dict[int, int] = {}
         self.override: Callable[[Request], int] | None = None
         self.reuse_room: Callable[[], int | None] | None = None
+        self._is_withheld = False
         self.before_dispatch: list[Callable[[Request], None]] = []
         self.admitted = 0
         self.succeeded = 0
@@ -107,9 +108,15 @@ class Router:
             if self.draining and self._engine(side, request) in self.draining:
                 host.emit(GivenUp(host.now, "R", pair, "endpoint_draining"))
                 host.after(0.0, self.leg_answered, request, side, "endpoint_draining")
-            elif side == "prefill" or not fleet.prefill_first:
+            elif not (self._is_withheld if side == "prefill" else fleet.prefill_first):
                 self._send(side, request, "Request", ("open", request))
+        self._is_withheld = False
         return request
+
+    def withhold_from_prefill(self, request: Request, cause: str) -> None:
+        """For ``before_dispatch``: prefill's scheduler never gets this request. The caller answers that leg."""
+        self.host.emit(GivenUp(self.host.now, "R", request.pair, cause))
+        self._is_withheld = True
 
     def drain(self, engine: str) -> None:
         """Send an engine no new requests, and order its replicas to drain once they have all those admitted before."""

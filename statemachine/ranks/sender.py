@@ -17,7 +17,7 @@ from kvpoll.statemachine.ranks.client import Client, Entry, RankConfig
 from kvpoll.statemachine.ranks.engine import prefill_timers
 from kvpoll.statemachine.ranks.fence import Dropped
 from kvpoll.statemachine.ranks.host import Destination, Host, Listing, PeerInstance, unique_index
-from kvpoll.statemachine.ranks.rank import LIVE, Rank
+from kvpoll.statemachine.ranks.rank import KEYS, LIVE, Rank
 from kvpoll.statemachine.ranks.registration import Registrar
 from kvpoll.statemachine.ranks.rejections import CONFLICT_CHECK_S, Conflicts
 from kvpoll.statemachine.ranks.uses import unless_taken, use_of
@@ -32,6 +32,9 @@ BY_BIT: Final = attrgetter("bit")
 
 EPOCH_CONFLICT: Final = "epoch_conflict"
 
+SHED_PAGES: Final = 64
+"""A longer page list is dropped when its room is over, and not kept until the tombstone expires."""
+
 READY_PAUSE_S: Final = 0.0005
 """The interval at which a chunk is checked for being computed."""
 
@@ -40,7 +43,8 @@ class Sender(Rank):
     """One prefill rank. The engine calls ``admit``, ``send``, ``abort``, ``release`` and ``drain``.
 
     destinations: what each decode rank has published for a room. askers: the decode ranks that have aborted it.
-    unique_index: the bit by which decode ranks count this rank.
+    waiters: those that had no pages yet when they sent a keep-alive (``memory_waits.py``).
+    unique_index: the bit by which decode ranks count this rank. is_server_down: its bootstrap server does not answer.
     """
 
     role = "sender"
@@ -64,7 +68,8 @@ class Sender(Rank):
         self.unique_index = unique_index(config.sizes, config.pp, config.tp, config.cp)
         self.destinations: dict[tuple[int, ...], dict[int, Destination]] = {}
         self.askers: dict[tuple[int, ...], dict[int, tuple[str, Incarnation]]] = {}
-        self.registrar = Registrar(self, self._part)
+        self.waiters: dict[tuple[int, ...], dict[str, Incarnation]] = {}
+        self.registrar = Registrar(self, self._part, self._is_found)
         self.backlog = Backlog()
         self.dropped: Dropped | None = None
         self.conflicts: Conflicts | None = None
@@ -72,6 +77,8 @@ class Sender(Rank):
             self.conflicts = Conflicts(self, self.backlog, self._fail_decode)
         self.rows = AuxRows(self, config.rows)
         self._writes = self._unsent_chunks = 0
+        self.is_server_down = False
+        self._admits_first = False  # decode gets a request only after this rank has admitted it
         self._counts_pages = decisions.counts_pages(host.profile)
         self._stops_writes = decisions.stops_writes(host.profile)
 
@@ -79,6 +86,7 @@ class Sender(Rank):
         return super().kept() | {
             "destinations": len(self.destinations),
             "askers": len(self.askers),
+            "waiters": len(self.waiters),
             "early": self.backlog.early_count,
             "announced": len(self.backlog.announced),
             "untold": len(self.registrar.unsent) + len(self.registrar.accepted),
@@ -87,7 +95,8 @@ class Sender(Rank):
         }
 
     def can_serve(self) -> bool:
-        return self.registrar.state == "Registered" and not self.stopped and not self.is_starved
+        is_listed = self.registrar.state == "Registered" and not self.is_server_down
+        return is_listed and not self.stopped and not self.is_starved
 
     @property
     def is_starved(self) -> bool:
@@ -108,6 +117,7 @@ class Sender(Rank):
         """
         entry = self._admit(pair, self.config.engine, prefill_dp)
         entry.is_computing = is_computing
+        self._admits_first = is_computing and self.timers.has_clock
         return entry
 
     def computed(self, pair: Pair) -> None:
@@ -126,9 +136,12 @@ class Sender(Rank):
         if self.backlog.announced:
             self._await_retry_confirmation(entry)
             self.backlog.refund(own.room)
+        if self.uses.is_forgotten(own):
+            self.reject_request(own, None, None)
+            return
         if not self.deliver("RequestOpened", own, required):
             return
-        for destination in known if entry.rejected is None else ():
+        for destination in known if known and entry.rejected is None and self.poll(entry) in LIVE else ():
             self._check(own, destination)
         if config.sizes.dp == 1:
             return
@@ -141,6 +154,9 @@ class Sender(Rank):
                 self.conflicts.report(own, dp)
         elif decisions.must_register(profile, config.sizes.dp, config.follows_room) and not self.unique_index:
             self.registrar.register_dp_rank(own, dp)
+
+    def _is_found(self, own: Incarnation) -> bool:
+        return self.key(own) in self.waiters or self.key(own) in self.destinations
 
     def _await_retry_confirmation(self, entry: Entry) -> None:
         """Handle a request whose room decode has already aborted, where the engine gives no attempt numbers.
@@ -447,14 +463,24 @@ class Sender(Rank):
     def receive_keep_alive(self, addressed: Incarnation, node: str, theirs: Incarnation, has_published: bool) -> None:
         """A decode rank still holds a request. This creates no room, and does not decide which attempt is meant."""
         room = self.rooms.get(addressed.room)
-        if room is not None and self._renewal_s and not self.is_stalled:
-            own = self.uses.peek(room, addressed, use_of(node, theirs))
-            if own == room.incarnation:
-                self.peers.meet(node, Listing(theirs.epoch))
-                if (entry := self.entries.get(own[:2])) is not None:
-                    entry.earlier_abort = None
-                if not (has_published and self._waits_for(node, own)):
-                    self.deliver("KeepAliveReceived", own, self._is_busy_since(own.room), (node, theirs))
+        if room is None:
+            self._refuses_late("KeepAlive", addressed, node, theirs)
+        if room is None or not self._renewal_s:
+            return
+        own = self.uses.peek(room, addressed, use_of(node, theirs))
+        if own != room.incarnation:
+            return
+        self.peers.meet(node, Listing(theirs.epoch))
+        if room.local.poll in ("Failed", "Retired"):
+            self.deliver("KeepAliveReceived", own, False, (node, theirs))
+            return
+        if not has_published and self.timers.has_clock:
+            self.waiters.setdefault(self.key(own), {})[node] = theirs
+        if not self.is_stalled:
+            if (entry := self.entries.get(own[:2])) is not None:
+                entry.earlier_abort = None
+            if not (has_published and self._waits_for(node, own)):
+                self.deliver("KeepAliveReceived", own, self._is_busy_since(own.room), (node, theirs))
 
     def _waits_for(self, node: str, own: Incarnation) -> bool:
         """Does this rank lack the pages, or the grant, of a decode rank that has published?
@@ -485,7 +511,11 @@ class Sender(Rank):
     ) -> Incarnation | None:
         """The local incarnation that a message of decode is about. None if it was refused, or has to wait."""
         room = self.rooms.get(addressed.room)
-        if (room is None or not room.local.owned) and not self.backlog.has_room(node, nbytes):
+        if room is None and self._refuses_late(message, addressed, node, theirs):
+            return None
+        # The abort of a known room is never refused: it would be acknowledged, and its pages written all the same.
+        is_new = room is None or (message == "Metadata" and not room.local.owned)
+        if is_new and not self._make_room(addressed.room, node, nbytes):
             self.host.dropped("too_many_rooms", f"{message} of {node} for room {theirs.room}")
             self._refuse(message, node, theirs, "too_many_rooms")
             return None
@@ -506,20 +536,50 @@ class Sender(Rank):
             self.host.mark(self.node, "attempt_ahead")
         return None
 
+    def _refuses_late(self, message: str, addressed: Incarnation, node: str, theirs: Incarnation) -> bool:
+        """Answer a message that is about a room which has been deleted. Returns whether it is."""
+        cause = self.uses.cause_if_late(addressed, may_be_new=message != "Abort" and not self._admits_first)
+        if cause is not None:
+            self.host.mark(self.node, "late_message_refused")
+            self._refuse(message, node, theirs, cause)
+        return cause is not None
+
+    def _make_room(self, number: int, node: str, nbytes: int) -> bool:
+        """May a peer announce this room? Its announcements that are over are evicted as needed."""
+        while not self.backlog.has_room(number, node, nbytes):
+            oldest = self.backlog.pop_oldest_over(node)
+            if oldest is None:
+                return False
+            if oldest != number:
+                self.host.mark(self.node, "room_evicted")
+                self.deliver("RoomEvicted", self.rooms[oldest].incarnation)
+        return True
+
     def _refuse(self, message: str, node: str, theirs: Incarnation, cause: str) -> None:
-        """Answer decode's metadata with a failure, or acknowledge its abort, without keeping anything."""
+        """Acknowledge decode's abort, or answer another message with a failure, without keeping anything."""
         self.peers.meet(node, Listing(theirs.epoch))
-        if message == "Metadata":
+        if message != "Abort":
             self.host.send(self.node, node, "Status Failed", theirs, self.unique_index, "Failed", cause)
         else:
             self._acknowledge(node, theirs)
 
     def _announced(self, room: Room, node: str, nbytes: int) -> None:
         self.backlog.charge(room.incarnation.room, node, nbytes, self.timers.clock_s())
+        if room.local.cause is not None:
+            self._shed(room.incarnation)
         if self.is_draining:
             self._never_open(room)
         elif self.conflicts is not None:
             self.timers.repeat(CONFLICT_CHECK_S, self.conflicts.check)
+
+    def _shed(self, own: Incarnation) -> None:
+        """A room will write nothing more. Keep one page of each destination, which tells it from a dummy."""
+        if self.backlog.announced:
+            self.backlog.mark_over(own.room)
+        known = self.destinations.get(self.key(own), {})
+        for bit, each in known.items():
+            if len(each.pages) > SHED_PAGES:
+                known[bit] = each._replace(pages=each.pages[:1])
 
     def _check(self, own: Incarnation, destination: Destination, is_replaced: bool = False) -> None:
         """Fail a request at once, not after its KV is computed, if this rank cannot write to its destination."""
@@ -558,21 +618,36 @@ class Sender(Rank):
         elif self.backlog.early_count and poll in ("Retired", "Absent"):
             for message in self.backlog.resume(own.room):
                 self.host.after(0.0, self.receive, *message)
+        if poll == "Retired" and self.key is KEYS[True]:
+            self._shed(own)
         if self.is_draining:
             self._withdraw()
+
+    def deleted(self, room: Room) -> None:
+        """Remember a room unless every decode rank has certainly got its Success. Tombstones must exist for that."""
+        is_kept = self.timers.has_clock and room.local.poll in ("Announced", "Retired") and self.key is KEYS[True]
+        if is_kept and (room.local.cause or not all(map(self._answers, self.others(room)))):
+            self.uses.remember(room.incarnation, room.local.cause)
+
+    def _answers(self, destination: Destination) -> bool:
+        peer = self.peers.find(destination.node, destination.epoch)
+        return peer is not None and not peer.state.misses
 
     def forget(self, incarnation: Incarnation) -> None:
         key, number = self.key(incarnation), incarnation.room
         for destination in self.destinations.pop(key, {}).values():
             self._unindex(destination.node, number)
         self.askers.pop(key, None)
+        self.waiters.pop(key, None)
         self.backlog.refund(number)
 
     def _send_status(self, destination: Destination, outcome: str, own: Incarnation) -> None:
         if destination.pages:
-            cause = None if outcome == "Success" else self.host.why(own.pair, self.cause_of(own) or self._unknown(own))
-            status = (destination.incarnation, self.unique_index, outcome, cause)
-            self.host.send(self.node, destination.node, f"Status {outcome}", *status)
+            self._report(destination.node, destination.incarnation, outcome, own)
+
+    def _report(self, node: str, theirs: Incarnation, outcome: str, own: Incarnation) -> None:
+        cause = None if outcome == "Success" else self.host.why(own.pair, self.cause_of(own) or self._unknown(own))
+        self.host.send(self.node, node, f"Status {outcome}", theirs, self.unique_index, outcome, cause)
 
     def _fail_decode(self, own: Incarnation, cause: str) -> None:
         """Report a failure to the decode ranks of a room that was never opened here. They answer with an abort."""
@@ -587,14 +662,20 @@ class Sender(Rank):
         return "room_in_use" if room is not None and room.incarnation.attempt > own.attempt else "room_lost"
 
     def notify_decode(self, own: Incarnation, about: Any, origin: Any) -> None:
-        """Action: send the outcome to every decode rank that has published a destination."""
-        for destination in self.destinations.get(self.key(own), {}).values():
+        """Action: send the outcome to every decode rank that has published a destination, and a failure to waiters."""
+        known = self.destinations.get(self.key(own), {}).values()
+        for destination in known:
             self._send_status(destination, about, own)
+        for node, theirs in self.waiters.get(self.key(own), {}).items() if about == "Failed" else ():
+            if all(each.node != node for each in known):
+                self._report(node, theirs, about, own)
 
     def answer_decode(self, own: Incarnation, about: Any, origin: Any) -> None:
-        """Action: send the outcome to the decode rank whose metadata has just arrived."""
+        """Action: send the outcome to the decode rank whose metadata or keep-alive has just arrived."""
         if isinstance(origin, Destination):
             self._send_status(origin, about[0], own)
+        elif origin is not None:
+            self._report(origin[0], origin[1], about[0], own)
 
     def acknowledge_abort(self, own: Incarnation, about: Any, origin: Any) -> None:
         """Action: report to decode that no write of this room is running and none will start."""
@@ -667,4 +748,5 @@ class Sender(Rank):
         for room in self.rooms_of(name, epoch):
             if any(each.pages for each in self.others(room)):
                 self.deliver("PeerDied", room.incarnation)
+            self.backlog.mark_over(room.incarnation.room)
         self._settle_if_ended(name, epoch)

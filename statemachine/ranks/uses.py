@@ -16,6 +16,9 @@ from kvpoll.statemachine.machine import Room
 ENDED_MAX: Final = 131_072
 """With the default tombstone of prefill, this is enough for 870 requests per second and rank."""
 
+FORGOTTEN_MAX: Final = 16_384
+"""How many rooms prefill can recognize after their tombstones, if decode may not know that they have ended."""
+
 Use = tuple[str, Incarnation]
 """One use of a room on decode: the replica that has it, and its incarnation there."""
 
@@ -47,6 +50,9 @@ class Uses:
     keep_s: how long a number is remembered after its room is gone, so that an attempt number is not used again while a
     peer remembers it. At most ``ENDED_MAX`` such numbers are. Without a clock they never expire, and are not counted.
     on_change: if set, it is called with each number for which ``upcoming`` may have changed.
+
+    A pause or a partition can delay a message or a request for longer than any tombstone lasts. So prefill remembers
+    the last attempt of some rooms that it has deleted (``remember``), and never opens that attempt again (S4).
     """
 
     on_change: Callable[[int], None] | None = None
@@ -56,6 +62,8 @@ class Uses:
         self._last: dict[int, int] = {}
         self._ended: OrderedDict[int, float] = OrderedDict()  # a dict is slow to find its first key after deletions
         self._mapped: dict[int, dict[Use, int]] = {}
+        self._forgotten: OrderedDict[int, tuple[int, str | None]] = OrderedDict()  # with attempt and cause
+        self._engine_counts = False
 
     def __contains__(self, number: int) -> bool:
         """Does this rank count the uses of this room number, because its engine does not?"""
@@ -72,11 +80,12 @@ class Uses:
         """
         if room is not None and room.local.poll == "Announced":
             return room.incarnation.attempt + (room.local.cause is not None)
-        return self._last.get(number, -1) + 1
+        return self._last.get(number, self._last_forgotten(number)) + 1
 
     def begin(self, number: int, room: Room | None) -> int:
         """Give a new request the ``upcoming`` attempt number."""
         attempt = self._last[number] = self.upcoming(number, room)
+        self._engine_counts = False
         if number in self._ended:
             del self._ended[number]
         if self.on_change is not None:
@@ -85,6 +94,7 @@ class Uses:
 
     def counted(self, number: int) -> None:
         """Stop counting the uses of a room number, because the engine has given an attempt number."""
+        self._engine_counts = self._has_clock
         if number in self._last:
             self._ended.pop(number, None)
             self._drop(number)
@@ -102,6 +112,31 @@ class Uses:
             self._drop(self._ended.popitem(last=False)[0])
         return True
 
+    def remember(self, last: Incarnation, cause: str | None) -> None:
+        """A room is deleted, and messages about it may still come."""
+        self._forgotten.pop(last.room, None)
+        self._forgotten[last.room] = last.attempt, cause
+        evicted = self._forgotten.popitem(last=False)[:1] if len(self._forgotten) > FORGOTTEN_MAX else ()
+        if self.on_change is not None:
+            for number in (last.room, *evicted):
+                self.on_change(number)
+
+    def is_forgotten(self, own: Incarnation) -> bool:
+        """Is this attempt, or a later one, known to have been deleted?"""
+        return bool(self._forgotten) and own.room in self._forgotten and own.attempt <= self._last_forgotten(own.room)
+
+    def _last_forgotten(self, number: int) -> int:
+        return self._forgotten.get(number, (-1, None))[0]
+
+    def cause_if_late(self, addressed: Incarnation, may_be_new: bool) -> str | None:
+        """How a deleted room has ended, if a message is certainly about that room; else None.
+
+        may_be_new: without attempt numbers, the message could also belong to a request that has not been admitted yet.
+        """
+        if not self.is_forgotten(addressed) or (may_be_new and not self._engine_counts):
+            return None
+        return self._forgotten[addressed.room][1] or "room_lost"
+
     def expire(self, now_s: float) -> bool:
         """Drop the numbers whose time is over. Returns whether others remain."""
         while self._ended and next(iter(self._ended.values())) <= now_s:
@@ -117,7 +152,10 @@ class Uses:
         """Map decode's attempt number (``addressed``) to the local one, and remember the mapping."""
         mapped = self._mapped.get(addressed.room, {})
         if use not in mapped:
-            attempt = addressed.attempt if room is None else self._attempt(room, message, use, mapped)
+            if room is not None:
+                attempt = self._attempt(room, message, use, mapped)
+            else:
+                attempt = max(addressed.attempt, self._last_forgotten(addressed.room) + 1)
             mapped = {each: ours for each, ours in mapped.items() if ours >= attempt - 1} | {use: attempt}
             self._mapped[addressed.room] = mapped
         return addressed if addressed.attempt == mapped[use] else addressed._replace(attempt=mapped[use])
@@ -133,6 +171,8 @@ class Uses:
         if attempt is None:
             is_waiting = addressed.room in self and room.local.poll == "Bootstrapping"
             attempt = room.incarnation.attempt if is_waiting else addressed.attempt
+            if room.local.cause is not None and attempt in self._mapped.get(addressed.room, {}).values():
+                attempt = -1  # that failure is another use's
         return addressed._replace(attempt=attempt)
 
     def _attempt(self, room: Room, message: str, use: Use, mapped: dict[Use, int]) -> int:

@@ -1,36 +1,49 @@
 """Run generated scenarios and swarm seeds with each adapter's settings; exit status 1 if any invariant breaks.
 
-`make generated` runs 2,000 scenarios and 1,000 seeds per adapter. The arguments are those two numbers.
+Half of the runs have faults that may outlast every timeout. Each run that breaks an invariant is saved as a scenario.
 """
 
+import argparse
 import multiprocessing
 import random
 import sys
+from functools import partial
+from pathlib import Path
 
 from hypothesis import HealthCheck, Phase, given, seed, settings
+from hypothesis import strategies as st
 
 from kvpoll import sim
+from kvpoll.sim.campaigns.swarm import draw_swarm
+from kvpoll.sim.inputs.faults import prolonged
+from kvpoll.sim.inputs.scenario_text import fault_entry, read, write
 from kvpoll.spec.adapters import ADAPTERS
+from kvpoll.spec.protocol import load
 from kvpoll.testing import strategies
 
+BUSY_S = 15
+"""Most requests arrive, and all faults of a swarm begin, before this time."""
 
-def scenarios(count):
-    """So many scenarios of ``kvpoll.testing.strategies``, always the same."""
-    drawn = []
+LONGEST_S = 2500
+"""Longer than request_timeout_s and a tombstone together."""
 
-    @seed(0)
+
+def scenarios(count, first_seed):
+    """So many scenarios of ``kvpoll.testing.strategies``, the same for the same seed."""
+    drawn, topology = [], strategies.topologies(max_engines=2)
+
+    @seed(first_seed)
     @settings(max_examples=count, database=None, phases=[Phase.generate], suppress_health_check=list(HealthCheck))
-    @given(strategies.scenarios(topology=strategies.topologies(max_engines=2)))
+    @given(st.one_of([strategies.scenarios(topology=topology, longest_s=each) for each in (0, LONGEST_S)]))
     def collect(scenario):
         drawn.append(scenario)
 
-    collect()
+    if count:
+        collect()
     return drawn
 
 
-def swarm_cluster(number):
-    """The cluster and the traffic of one swarm seed."""
-    draw = random.Random(number)
+def swarm_topology(draw):
     topology = {"load_balance": draw.choice(["follow_bootstrap_room", "total_requests"])}
     for side in ("prefill", "decode"):
         topology[side] = {"dp": draw.choice([1, 2]), "count": draw.choice([1, 1, 2])}
@@ -43,28 +56,63 @@ def swarm_cluster(number):
     if draw.random() < 0.25:
         draft = {"optional": True, "last_stage": True, "on": draw.choice(["both", "prefill", "decode"])}
         topology["groups"] = {"window": {"tokens": 2048}, "state": {"tokens": 1}, "draft": draft}
-    workload = {"kind": "poisson", "rate_per_s": 2, "input_tokens": draw.choice([4000, 12000]), "output_tokens": 8}
-    return {"title": "a swarm seed", "topology": topology, "timing": {"hostile_s": 15}, "workload": workload}
+    if draw.random() < 0.25:  # a pool for two to six prompts
+        topology[draw.choice(["prefill", "decode"])]["kv_pages"] = 50
+    return topology
 
 
-def runs(generated, swarms):
-    drawn = scenarios(generated)
-    for adapter in ADAPTERS:
-        yield from ((f"scenario {number}", each, {"adapter": adapter}) for number, each in enumerate(drawn))
-        for number in range(swarms):
-            yield f"swarm {number}", swarm_cluster(number), {"adapter": adapter, "faults": "swarm", "seed": number}
+def swarm(number):
+    """The cluster, traffic and faults of one swarm seed. Under an odd seed, traffic thins out and faults last long."""
+    draw = random.Random(number)
+    topology, tokens = (
+        swarm_topology(draw),
+        {"input_tokens": draw.choice([4000, 12000]), "output_tokens": draw.choice([8, 8, 100])},
+    )
+    times = [draw.uniform(0, BUSY_S) for _ in range(2 * BUSY_S)]
+    scenario = {"title": f"swarm seed {number}", "format": 3, "seed": number, "topology": topology}
+    scenario |= {"timing": {"hostile_s": BUSY_S}, "workload": {"kind": "requests", "requests": []}}
+    faults = draw_swarm(number, read(scenario, load())).faults
+    if number % 2:
+        share = draw.choice([0.1, 0.3, 1.0])
+        faults = [prolonged(draw, each, LONGEST_S) if draw.random() < share else each for each in faults]
+        until_s = scenario["timing"]["hostile_s"] = max(BUSY_S, *(each.at_s + each.for_s for each in faults)) + 10
+        times += [BUSY_S * (until_s / BUSY_S) ** draw.random() for _ in range(10)]
+    scenario["workload"]["requests"] = [{"at_s": round(at_s, 3), **tokens} for at_s in sorted(times)]
+    return scenario | {"fault": list(map(fault_entry, faults))}
 
 
-def violations(run):
-    name, scenario, options = run
-    found = sim.run(scenario, **options).violations
-    return [f"{name} as {options['adapter']}: {each.invariant} on {each.node}: {each.text}" for each in found]
+def runs(generated, swarms, first_seed):
+    cases = {f"scenario-{first_seed}-{number}": each for number, each in enumerate(scenarios(generated, first_seed))}
+    cases |= {f"swarm-{number}": number for number in range(first_seed, first_seed + swarms)}
+    return [(name, case, adapter) for name, case in cases.items() for adapter in ADAPTERS]
 
 
-def main(generated="2000", swarms="1000"):
-    todo, broken = list(runs(int(generated), int(swarms))), 0
-    with multiprocessing.get_context("fork").Pool() as pool:
-        for done, found in enumerate(pool.imap_unordered(violations, todo, 10), 1):
+def violations(out, run):
+    name, scenario, adapter = run
+    scenario = swarm(scenario) if isinstance(scenario, int) else scenario
+    found = sim.run(scenario, adapter=adapter).violations
+    if not found:
+        return []
+    path = out / f"{name}-{adapter}.toml"
+    path.write_text(write({"title": name, "format": 3} | scenario), encoding="utf-8")
+    return [
+        f"kvpoll run {path} --adapter {adapter}",
+        *(f"  {each.invariant} on {each.node}: {each.text}" for each in found),
+    ]
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("scenarios", type=int, nargs="?", default=2000, help="generated scenarios per adapter")
+    parser.add_argument("swarms", type=int, nargs="?", default=2000, help="swarm seeds per adapter")
+    parser.add_argument("--first-seed", type=int, default=0, help="selects the scenarios, and is the first swarm seed")
+    parser.add_argument("--jobs", type=int, help="processes (default: one per core)")
+    parser.add_argument("--out", type=Path, default=Path("out/generated"), help="folder for the runs that break")
+    given = parser.parse_args()
+    given.out.mkdir(parents=True, exist_ok=True)
+    todo, broken = runs(given.scenarios, given.swarms, given.first_seed), 0
+    with multiprocessing.get_context("fork").Pool(given.jobs) as pool:
+        for done, found in enumerate(pool.imap_unordered(partial(violations, given.out), todo, 10), 1):
             broken += bool(found)
             print("".join(f"\r{line}\n" for line in found), end="", flush=True)
             print(f"\r{done} of {len(todo)}", end="", file=sys.stderr)
@@ -73,4 +121,4 @@ def main(generated="2000", swarms="1000"):
 
 
 if __name__ == "__main__":
-    sys.exit(main(*sys.argv[1:]))
+    sys.exit(main())

@@ -38,8 +38,8 @@ def test_the_original_races_break_nothing_with_an_adapters_settings(race, adapte
 
 
 @pytest.mark.slow
-def test_generated_scenarios_and_swarm_seeds_break_nothing():
-    assert [line for run in runs(15, 3) for line in violations(run)] == []
+def test_generated_scenarios_and_swarm_seeds_break_nothing(tmp_path):
+    assert [line for run in runs(15, 15, 0) for line in violations(tmp_path, run)] == []
 
 
 def test_a_number_that_is_set_wins_over_the_adapters_even_if_it_is_the_default():

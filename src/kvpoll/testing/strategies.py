@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from hypothesis import strategies as st
 
-from kvpoll.sim.inputs.faults import draw_fault, drawable
+from kvpoll.sim.inputs.faults import draw_fault, drawable, prolonged
 from kvpoll.sim.inputs.faults import kinds as all_kinds
 from kvpoll.sim.inputs.scenario_text import Document, fault_entry, read
 from kvpoll.sim.inputs.topology import CHOICES, TRANSPORTS, Topology
@@ -73,12 +73,14 @@ def faults(
     min_faults: int = 0,
     max_faults: int = 3,
     duration_s: float = DURATION_S,
+    longest_s: float = 0.0,
 ) -> st.SearchStrategy[list[Document]]:
     """``[[fault]]`` lists for a ``[topology]`` table (default: one rank on each side), drawn for ``duration_s``
     simulated seconds.
 
     kinds: names from `kvpoll list faults`; default: all that apply. Raises BadInput for a kind that is unknown or
     cannot occur in the topology.
+    longest_s: faults may last until this time, beyond their usual durations, so that they outlast the timeouts.
     """
     cluster = _cluster(topology or {})
     possible = {kind.name: kind for kind in drawable(cluster)}
@@ -89,7 +91,8 @@ def faults(
             raise BadInput(f"the fault {name!r} {told}")
 
     def entry(name: str, seed: int) -> Document:
-        return fault_entry(draw_fault(random.Random(seed), possible[name], cluster, duration_s))
+        rng = random.Random(seed)
+        return fault_entry(prolonged(rng, draw_fault(rng, possible[name], cluster, duration_s), longest_s))
 
     fault = st.builds(entry, st.sampled_from(names), st.integers(0, 2**32))
     return st.lists(fault, min_size=min_faults, max_size=max_faults)
@@ -104,18 +107,22 @@ def scenarios(
     kinds: Iterable[str] | None = None,
     max_faults: int = 3,
     duration_s: float = DURATION_S,
+    longest_s: float = 0.0,
 ) -> Document:
     """Whole scenarios, for ``kvpoll.sim.run``.
 
-    topology, workload: strategies that replace ``topologies()`` and ``workloads()``. kinds, max_faults: as for
-    ``faults``. duration_s: simulated seconds of requests and faults.
+    topology, workload: strategies that replace ``topologies()`` and ``workloads()``. kinds, max_faults, longest_s:
+    as for ``faults``. duration_s: simulated seconds in which requests arrive and faults begin.
     """
     cluster = draw(topologies() if topology is None else topology)
+    traffic = draw(workloads(duration_s=duration_s) if workload is None else workload)
+    drawn = draw(faults(cluster, kinds=kinds, max_faults=max_faults, duration_s=duration_s, longest_s=longest_s))
+    ends_s = [min(longest_s, each["at_s"] + each["for_s"]) for each in drawn]
     return {
         "topology": cluster,
-        "workload": draw(workloads(duration_s=duration_s) if workload is None else workload),
-        "fault": draw(faults(cluster, kinds=kinds, max_faults=max_faults, duration_s=duration_s)),
-        "timing": {"hostile_s": duration_s},
+        "workload": traffic,
+        "fault": drawn,
+        "timing": {"hostile_s": max([duration_s, *ends_s])},
         "seed": draw(st.integers(0, 2**16)),
     }
 

@@ -245,16 +245,17 @@ def test_what_a_peer_announces_is_bounded(monkeypatch: pytest.MonkeyPatch) -> No
 
         say(wire.Metadata, 1000, wire.pack_pages(range(1_000_000)), 0, b"", b"")
         for room in range(1001, 1050):
-            say(wire.Abort, room, "never asked for")
+            say(wire.Metadata, room, wire.pack_pages([0]), 0, b"", b"")
         until(lambda: prefill.host.plane.dropped["too_many_rooms"] == 30, "the others being refused")
         (announced,) = prefill.rank.destinations[1000, 0].values()
         assert len(announced.pages) == LAYOUT.page_count + 1
         assert len(prefill.rank.rooms) == 20 and prefill.health()["used_up"] == ["too_many_rooms"]
-        heard: list[Any] = []
-        until(lambda: heard.extend(odd.receive()) or len(heard) >= 49, "every abort being acknowledged")
-        prefill.admit(1000)  # what was asked for does not count any more
-        say(wire.Abort, 2000, "never asked for")
-        until(lambda: 2000 in prefill.rank.rooms, "another one being remembered")
+        say(wire.Abort, 1001, "at_the_limit")  # to refuse it would let prefill write to pages that decode has freed
+        until(lambda: prefill.rank.rooms[1001].local.cause == "at_the_limit", "the abort of a known room")
+        for room in range(2000, 2050):
+            say(wire.Abort, room, "never asked for")
+        until(lambda: 2049 in prefill.rank.rooms, "each aborted room making way for the next")
+        assert len(prefill.rank.rooms) == 20 and prefill.host.plane.dropped["too_many_rooms"] == 30
         stage.served(room=1)
         assert prefill.health()["ok"]
 

@@ -61,7 +61,7 @@ def fault_text(kind: faults.Kind, **more: Any) -> str:
 
 def test_every_kind_of_the_file_has_an_effect_and_every_effect_a_kind() -> None:
     assert {kind.effect for kind in kinds().values()} == EFFECTS.keys() == set(faults.EFFECT_NAMES)
-    assert len(kinds()) == 36
+    assert len(kinds()) == 37
     for kind in kinds().values():
         assert kind.says and kind.draw
         drawn = kind.draw.keys() - {"target", "at_s", "for_s"}

@@ -136,11 +136,11 @@ def test_where_it_is_not_told_prefill_waits_for_its_own_deadline() -> None:
     assert "L2" in story.world.watch.counts
 
 
-def test_it_looks_no_longer_than_it_remembers_the_request() -> None:
+def test_it_looks_no_longer_than_prefill_may_hold_the_request() -> None:
     story = decode_gives_up()
-    story.until(60.0)
+    story.until(200.0)
     last_t, _ = story.asked()[-1]
-    assert 3 + 20 - 2 <= last_t <= 3 + 20 + 1
+    assert 3 + 120 - 2 <= last_t <= 3 + 120 + 20 + 1
     assert not any(still_looks(story.world.profile, room.local) for room in decode_rooms(story))
     assert decode_rooms(story) == []
     assert is_at_rest(story)

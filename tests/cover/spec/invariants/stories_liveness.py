@@ -1,4 +1,4 @@
-"""Everything ends in time: L1 to L9."""
+"""Everything ends in time: L1 to L10."""
 
 from __future__ import annotations
 
@@ -215,8 +215,14 @@ STORIES: dict[str, list[Story]] = {
             [admitted(0, share=0.4), admitted(0, B, share=0.7), resulted(1, True), *gave_back(2, A),
              resulted(3, False, "timeout", B), *gave_back(3, B), admitted(4, share=0.4), resulted(5, False, "timeout")],
             [("L8", 5, "R", A)]),
-        Story("more was asked than fits",
-            [admitted(0, share=0.4), admitted(0, B, share=0.7), resulted(1, False, "timeout")], []),
+        Story("more was asked than fits, which is no reason to fail",
+            [admitted(0, share=0.4), admitted(0, B, share=0.7), resulted(1, False, "timeout")], [("L8", 1, "R", A)]),
+        Story("a rank that is over capacity says so",
+            [admitted(0, share=0.4), admitted(0, B, share=0.7), resulted(1, False, "too_many_rooms")], []),
+        Story("both ranks have released before the client hears of it",
+            [admitted(0, share=0.1), *gave_back(1, A), resulted(1, False, "transfer_error")], [("L8", 1, "R", A)]),
+        Story("the fault is long over",
+            [severed(1), restored(2), admitted(30, share=0.1), resulted(31, False, "lost")], [("L8", 31, "R", A)]),
         Story("its client left",
             [admitted(0, share=0.1), trace.GivenUp(1, "R", A, "client_left"), resulted(1, False, "client_left")],
             []),
@@ -234,5 +240,13 @@ STORIES: dict[str, list[Story]] = {
         Story("the clock starts when the link is back",
             [admitted(0), *both(0), severed(1, "P0"), restored(30), end(50)], [("L9", 40, "D0", A)]),
         Story("prefill has died", [admitted(0), *both(0), stopped(1, "P0"), end(50)], []),
+    ],
+    "L10": [
+        Story("it stalls while another engine is cut off", [severed(0, "D1"), admitted(1, share=0.1), end(50)], [("L10", 11, "R", A)]),
+        Story("it fails after another request was aborted",
+            [admitted(0, B, share=0.1), trace.GivenUp(1, "R", B, "aborted"), admitted(2, share=0.1), resulted(3, False, "too_many_rooms")],
+            [("L10", 3, "R", A)]),
+        Story("it waits for a full pool", [severed(0, "D1"), admitted(1, B, share=0.7), admitted(1, share=0.7), end(50)], []),
+        Story("its own link is cut", [admitted(1, share=0.1), severed(2, "P0"), end(50)], []),
     ],
 }  # fmt: skip

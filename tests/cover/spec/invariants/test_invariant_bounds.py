@@ -51,7 +51,8 @@ DELAY = trace.FaultBegan(1, "P0", "cut", "message_delay", ())
         ([posted(0, 1), stopped(1, "P0"), FAILS, started(30, "P0")], 130),
         ([trace.GivenUp(1, "D0", A, "room_in_use"), FAILS], 102),
         ([failed(1, "D0"), FAILS], 12),
-        ([severed(0, "B0"), failed(1, "D0"), FAILS, restored(30)], 130),
+        ([severed(0, "B0"), failed(1, "D0"), FAILS, restored(30)], 40),
+        ([severed(0, "B0"), FAILS, restored(30)], 12),
         ([stopped(1, "D0"), FAILS, started(30, "D0")], None),
     ],
     ids=[
@@ -64,6 +65,7 @@ DELAY = trace.FaultBegan(1, "P0", "cut", "message_delay", ())
         "refused room",
         "unfound",
         "no server",
+        "a server that is not needed",
         "the holder dies",
     ],
 )
