@@ -51,7 +51,7 @@ from kvpoll.runtime.bootstrap.client import BootstrapClient, ask, checked_addres
 from kvpoll.runtime.bootstrap.rows import Coordinate, RankInfo, Topology
 from kvpoll.runtime.control.plane import ControlPlane
 from kvpoll.runtime.host import Host
-from kvpoll.runtime.lookups import rank_info
+from kvpoll.runtime.lookups import UNLISTED_LAYERS, rank_info
 from kvpoll.runtime.loop import Loop
 from kvpoll.runtime.memory import Memory
 from kvpoll.runtime.metrics import EndpointMetrics, serve
@@ -431,6 +431,8 @@ class Endpoint(RankClient, ABC):
 
     def _problem(self, topology: Topology) -> str | None:
         """Return why a prefill engine cannot serve this rank, and the fix; or None."""
+        if topology.pp_size > 1 and topology.server_epoch is None and "layers" not in self.settings.skip_checks:
+            return UNLISTED_LAYERS
         own = replace(self.settings.layout, more=(), offsets=(), stride=0, segments=())
         theirs: dict[str, Any] = {"page_tokens": topology.page_size or 0, "dtype": topology.kv_cache_dtype or own.dtype}
         if own.name:  # the server reports prefill's first group, which may be another one

@@ -30,6 +30,11 @@ if TYPE_CHECKING:
 ENTRIES_MAX: Final = 4096
 """The limit of the tables of features and misfits; the oldest entry is evicted."""
 
+UNLISTED_LAYERS: Final = (
+    "prefill has pipeline stages, and SGLang's own bootstrap server does not list their layers, so a layer of decode "
+    'could stay unwritten; use `kvpoll serve`, or give both sides the same layers and set skip_checks to ["layers"]'
+)
+
 _log = logging.getLogger("kvpoll.runtime")
 
 
@@ -112,6 +117,11 @@ class Lookups:
         else:
             for engine in self._servers:
                 self.watch_server(engine)
+
+    def dp_ranks(self, engine: str) -> int:
+        """How many DP ranks a prefill engine had at its latest lookup; 0 before the first. Any thread."""
+        plan = self.plans.get(engine)
+        return 0 if plan is None else plan.sizes.dp
 
     # -- health checks
 

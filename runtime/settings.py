@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
@@ -58,6 +59,7 @@ class Settings:
     * profile: the protocol variant. Keep "reference" unless you have a reason.
     * numbers: overrides of timeouts and limits by name (``kvpoll list numbers``). Names that end in ``_s`` are in
       seconds.
+    * skip_checks: with "layers", decode accepts a prefill pipeline whose bootstrap server does not list its layers.
     * monitored: check the protocol's invariants on this rank at run time; see ``Endpoint.violations``.
     * trace: a JSON Lines file for this rank's events. If it exists, a numbered file beside it is used.
 
@@ -91,6 +93,7 @@ class Settings:
     rules: dict[str, Any] = field(default_factory=dict)
     destinations: int = 1
     http_port: int | None = None
+    skip_checks: Sequence[str] = ()
 
     def __post_init__(self) -> None:
         if self.rules:

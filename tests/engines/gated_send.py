@@ -1,6 +1,7 @@
 """Fault for prefill in either engine: while the file ``gate`` exists, a transfer stops halfway through its last pages.
 
-The first half is written as usual, and the endpoint's thread goes on. The files are in the folder of the trace.
+``gate.ROOM`` does the same to one request, and ``held`` appears when a transfer has stopped. The first half is written
+as usual, and the endpoint's thread goes on. The files are in the folder of the trace.
 """
 
 from __future__ import annotations
@@ -15,9 +16,12 @@ send = PrefillTransfer.send
 
 def send_gated(self: PrefillTransfer, pages: Any, last: bool = False, **more: Any) -> bool:
     gate, pages = Path(self.endpoint.settings.trace).with_name("gate"), numbers(pages)
+    if (own := gate.with_name(f"gate.{self.room}")).exists():
+        gate = own
     if not last or len(pages) < 2 or not gate.exists():
         return send(self, pages, last, **more)
     send(self, pages[: len(pages) // 2], after=more.get("after"))
+    gate.with_name("held").touch()
     return send(self, pages[len(pages) // 2 :], True, **more | {"after": lambda: not gate.exists()})
 
 

@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+import psutil
 import requests
 
 from kvpoll.staging.servers.server import Pair, Refused, Server, Tokens
@@ -22,7 +23,14 @@ ADMIN_KEY = ["--admin-api-key", "sesame"]
 def administer(server: Server, route: str, **body: Any) -> None:
     """Post to a server that was started with ADMIN_KEY."""
     key = {"Authorization": f"Bearer {ADMIN_KEY[1]}"}
-    requests.post(f"{server.url}/{route}", json=body, headers=key, timeout=30).raise_for_status()
+    answer = requests.post(f"{server.url}/{route}", json=body, headers=key, timeout=60)
+    if not answer.ok:
+        raise requests.HTTPError(f"{route}: {answer.status_code} {answer.text}")
+
+
+def load(server: Server) -> dict[str, Any]:
+    """The load of a server's first DP rank."""
+    return requests.get(f"{server.url}/v1/loads", timeout=30).json()["loads"][0]
 
 
 def leg(pair: Pair, server: Any, asked: Tokens, count: int, **more: Any) -> Tokens | str:
@@ -45,6 +53,18 @@ def traced(folder: Path, side: str, event: str) -> list[dict[str, Any]]:
     """The events of one kind in kvpoll's traces of "prefill" or "decode", of all its ranks and process instances."""
     lines = (line for file in folder.glob(f"{side}*.jsonl") for line in file.read_text().split("\n")[:-1])
     return [each for each in map(json.loads, lines) if each.get("event") == event]
+
+
+def has_traced(folder: Path, side: str, room: int) -> bool:
+    """Whether a rank of "prefill" or "decode" has heard of a room with a long number."""
+    return any(str(room) in file.read_text() for file in folder.glob(f"{side}*.jsonl"))
+
+
+def listening(server: Server) -> set[int]:
+    """The TCP ports of a server's processes, on all its nodes."""
+    mains = [psutil.Process(each.pid) for each in (server, *server.nodes)]
+    sockets = (each for main in mains for process in (main, *main.children(True)) for each in process.net_connections())
+    return {each.laddr.port for each in sockets if each.status == psutil.CONN_LISTEN}
 
 
 def metric(url: str, begin: str) -> float:

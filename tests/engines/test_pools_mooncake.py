@@ -188,7 +188,7 @@ def moved(tmp_path, monkeypatch):
     monkeypatch.setattr(sglang_rank.Rank, "hand_over", hand_over, raising=False)
     monkeypatch.setattr(sglang_rank.Rank, "contents", contents, raising=False)
 
-    def run(suite, tokens):
+    def run(suite, tokens, fails=False):
         cluster = Cluster(suite, tmp_path)
         try:
             cluster.start("bootstrap", "prefill", "decode")
@@ -196,6 +196,9 @@ def moved(tmp_path, monkeypatch):
             for side in ("decode", "prefill"):
                 request.wait(side, "WaitingForInput")
                 request.call(side, "hand_over", tokens)
+                if fails:
+                    request.wait("decode", "Failed")
+                    return request.call("decode", "cause")
             request.wait("decode", "Success")
             return request.call("decode", "contents")
         finally:
@@ -214,6 +217,24 @@ def test_decode_holds_what_mooncake_moves_also_of_the_mtp_layer(moved, pools, to
     assert all(all(each) or (name.startswith("c128") and tokens == 768) for name, each in wanted.items())
     assert moved(Pools("kvpoll", pools), tokens) == wanted
     assert moved(Pools("kvpoll", pools, lost), tokens) != wanted
+
+
+def test_deepseek_v4_with_mtp_on_decode_only_is_told_to_enable_it_on_prefill(moved, monkeypatch):
+    def pools():
+        context = import_module("sglang.srt.runtime_context")
+        if context.get_disagg().disaggregation_mode == "prefill":
+            return deepseek_v4()[:1]
+        context.get_spec()._set("speculative_algorithm", "EAGLE")
+        context.get_spec()._set("speculative_num_draft_tokens", 4)
+        return deepseek_v4()
+
+    monkeypatch.setattr(sglang_rank.Rank, "cause", cause, raising=False)
+    assert "enable MTP on prefill too" in moved(Pools("kvpoll", pools), 700, fails=True)
+
+
+def cause(rank, number):
+    """In a rank's process: why a request has failed."""
+    return rank.requests[number].transfer.transfer.failure
 
 
 class Slices:

@@ -269,6 +269,7 @@ def test_page_numbers_that_are_still_on_the_gpu_are_awaited_beside_the_scheduler
     with ThreadPoolExecutor(1) as copies:
         manager = SimpleNamespace(endpoint=endpoint, prefill_dp=None, copies=copies, rows=rows)
         manager.pages = Pages(Layout((0,), 9, 1, 1, 1), [Source(None)])
+        manager.weights = SimpleNamespace(stamp=lambda mark, adapter: "stamp")
         kept, aborted = Sender(manager, "", 1), Sender(manager, "", 2)
         pages = torch.zeros(2, dtype=torch.int32)
         for sender in (kept, aborted):
@@ -279,7 +280,7 @@ def test_page_numbers_that_are_still_on_the_gpu_are_awaited_beside_the_scheduler
         pages[:] = torch.tensor([7, 8])
         assert kept.supports_host_tensor_indices and sent == []
         copied.set()
-    assert sent == [([7, 8], True, {"payload": bytes(3), "optional_payload": b"", "after": forward})]
+    assert sent == [([7, 8], True, {"payload": bytes(3), "optional_payload": b"", "stamp": "stamp", "after": forward})]
 
 
 def test_a_mistake_of_the_client_is_http_400(pair: Pair) -> None:

@@ -175,7 +175,7 @@ def test_an_exception_in_the_page_number_thread_fails_its_request_and_the_thread
     endpoint = mock.Mock(admit=mock.Mock(side_effect=[broken, working]))
     rows = SimpleNamespace(read=lambda row: (b"", b""))
     with ThreadPoolExecutor(1) as copies:
-        manager = SimpleNamespace(endpoint=endpoint, prefill_dp=None, copies=copies, rows=rows)
+        manager = SimpleNamespace(endpoint=endpoint, prefill_dp=None, copies=copies, rows=rows, weights=mock.Mock())
         manager.pages = Pages(Layout((0,), 9, 1, 1, 1), [Source(None)])
         first, second = Sender(manager, "", 1), Sender(manager, "", 2)
         for sender in (first, second):

@@ -20,9 +20,9 @@ if find_spec("sglang") is None:
 import requests
 from asking import alone, answered, is_free
 from deployments import running
-from sglang_legs import ADMIN_KEY, administer, leg, traced, until
+from sglang_legs import ADMIN_KEY, administer, leg, load, traced, until
 
-from kvpoll.staging.servers.server import Server, Tokens, prompt
+from kvpoll.staging.servers.server import Tokens, prompt
 from kvpoll.staging.servers.sglang import SGLangPair
 
 COUNT = 8
@@ -44,10 +44,6 @@ def sent_pages(pair: SGLangPair, room: int) -> int:
     """How many pages prefill has computed and handed to kvpoll."""
     chunks = traced(pair.folder, "prefill", "Computed")
     return sum(len(each["pages"]) for each in chunks if each["incarnation"][0] == room)
-
-
-def load(server: Server) -> dict[str, Any]:
-    return requests.get(f"{server.url}/v1/loads", timeout=30).json()["loads"][0]
 
 
 class TestRenewal:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
+import re
 import sys
 from collections import defaultdict
 from contextlib import closing
@@ -20,11 +21,16 @@ import pytest
 if find_spec("sglang") is None:
     pytest.skip("needs SGLang: make test-sglang", allow_module_level=True)
 
+from asking import answered
+from deployments import running
+from sglang_legs import ADMIN_KEY, administer
+
 from kvpoll.engines.sglang import plugin, releases
 from kvpoll.spec.source import BadInput
 from kvpoll.staging.cluster.launcher import free_port
+from kvpoll.staging.servers.model import ROUNDING, shortfall
 from kvpoll.staging.servers.server import prompt
-from kvpoll.staging.servers.sglang import SGLang
+from kvpoll.staging.servers.sglang import SGLang, SGLangPair
 
 
 def manager_class() -> Any:
@@ -138,11 +144,38 @@ def test_a_real_server_of_an_unfit_release_refuses_kvpoll_and_serves_without_it(
     with kvpoll_prefill(model, tmp_path, mistake="untested_sglang") as prefill, pytest.raises(RuntimeError):
         prefill.wait_ready()
     log = prefill.log.read_text()
-    for part in ("cannot run in SGLang 9.9.9", "KVTransferMetric is missing", "build_rebootstrap_payload is missing"):
+    for part in ("cannot run in SGLang 9.9.9", "KVTransferMetric is missing", "detach_kv is missing"):
         assert part in log
     with closing(SGLang("single", model, tmp_path, [], {}, "untested_sglang")) as single:
         single.wait_ready()
         assert len(asyncio.run(single.complete(prompt(20), 4))["output_ids"]) == 4
+
+
+def test_a_release_without_the_internals_of_features_serves_a_plain_model(model: Path, tmp_path: Path) -> None:
+    """Weight updates cannot be followed there, so they need a version."""
+    more = {"mistake": "nightly_sglang", "arguments": {"prefill": ADMIN_KEY, "decode": ADMIN_KEY}, "has_single": False}
+    with running(SGLangPair(model, tmp_path, **more)) as pair:
+        wanted = answered(pair, prompt(40), 4)
+        assert shortfall(model, prompt(40), wanted) < ROUNDING
+        off = re.findall("runs without support for (.*) in SGLang", pair.decode.log.read_text())
+        assert {each.split()[0] for each in off} == {"pipeline", "Mamba", "LoRA", "weight", "computing", "reporting"}
+        administer(pair.prefill, "update_weights_from_disk", model_path=str(model))
+        assert "prefill has unknown weights" in answered(pair, prompt(40), 4)
+        for each in pair.servers:
+            administer(each, "update_weights_from_disk", model_path=str(model), weight_version="2")
+        assert answered(pair, prompt(40), 4) == wanted
+
+
+def test_a_server_that_uses_a_missing_feature_is_refused_with_a_remedy(monkeypatch: pytest.MonkeyPatch) -> None:
+    from sglang.srt.lora.lora_manager import LoRAManager
+
+    with monkeypatch.context() as nightly:
+        nightly.delattr(LoRAManager, "load_lora_adapter_from_tensors")
+        releases.check()
+    releases.require(["pipeline", "dp", "prefix cache", "mamba", "images"])
+    with pytest.raises(BadInput, match=r"with LoRA adapters, because .*from_tensors is missing \(drop --enable-lora"):
+        releases.require(["lora"])
+    releases.check()
 
 
 @pytest.mark.skipif(version("sglang") != "0.5.21", reason="later releases serve pipelines")

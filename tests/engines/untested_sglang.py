@@ -5,4 +5,4 @@ from sglang.srt.disaggregation.base import conn
 from sglang.srt.managers.schedule_batch import Req
 
 sglang.__version__ = "9.9.9"
-del conn.KVTransferMetric, Req.build_rebootstrap_payload
+del conn.KVTransferMetric, Req.detach_kv

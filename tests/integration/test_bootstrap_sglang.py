@@ -14,6 +14,7 @@ import pytest
 import requests
 from support.bootstrap_stage import Client
 
+from kvpoll.runtime import DecodeEndpoint, KVPoll, Layout, Settings
 from kvpoll.runtime.bootstrap.client import Reply
 from kvpoll.runtime.bootstrap.rows import Coordinate, Endpoint, RankInfo, Topology
 from kvpoll.runtime.bootstrap.server import BootstrapServer
@@ -36,7 +37,7 @@ def environment() -> dict[str, str]:
 @pytest.fixture(scope="module")
 def real_servers() -> Iterator[dict[str, int]]:
     """Ports of SGLang's own servers, one for each test below, in a process of their own."""
-    names = ("client", "reference", "sglang-0.5.23")
+    names = ("client", "reference", "sglang-0.5.23", "pipeline")
     process = subprocess.Popen(
         [sys.executable, str(SCRIPTS / "real_server.py"), str(len(names))],
         env=environment(),
@@ -118,6 +119,19 @@ def test_sglangs_dp_ranks_go_through_our_server(seen: Any) -> None:
 def test_sglangs_retry_does_not_make_our_server_ready(seen: Any) -> None:
     """The same ranks make SGLang's own server ready one registration too early (candidate C1)."""
     assert seen["two"] == {"ready": [False, False, False, True], "poll": "WaitingForInput", "contacted": 2}
+
+
+def test_a_pipeline_at_sglangs_server_is_refused_because_its_layers_are_unknown(real_servers: dict[str, int]) -> None:
+    address, layout = f"127.0.0.1:{real_servers['pipeline']}", Layout((0, 1, 2), 4, 16, 1, 8)
+    client = Client(address, PROTOCOL.profile("reference"))
+    for stage in range(2):
+        assert client.register(rank(0, attn_tp_size=1, pp_size=2, pp_rank=stage, layers=(stage,))) == Reply(200, None)
+    with DecodeEndpoint(Settings(layout)) as decode:
+        transfer = decode.admit(5, address)
+        assert transfer.wait(timeout_s=LIMIT_S) == KVPoll.Failed
+        assert "use `kvpoll serve`" in str(transfer.failure) and 'skip_checks to ["layers"]' in str(transfer.failure)
+    with DecodeEndpoint(Settings(layout, skip_checks=["layers"])) as decode:
+        decode.check(address)
 
 
 def test_our_client_works_against_sglangs_server(real_servers: dict[str, int]) -> None:

@@ -20,14 +20,13 @@ from kvpoll.spec.protocol import REFERENCE, load
 from kvpoll.spec.source import BadInput, nearest
 from kvpoll.statemachine.mapping import Sizes
 
-AS_THEY_ARE: Final = ("transport", "options", "numbers", "host", "advertise")
+AS_THEY_ARE: Final = ("transport", "options", "numbers", "host", "advertise", "skip_checks")
 """The options that are passed to ``Settings`` under the same name."""
 
 OPTIONS: Final = (
     *AS_THEY_ARE,
     "name",
     "model",
-    "skip_checks",
     "secret_file",
     "token_file",
     "monitored",

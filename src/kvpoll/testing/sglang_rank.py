@@ -72,6 +72,7 @@ def server_arguments(side: str, port: int, folder: Path, place: Place) -> Any:
     os.environ |= {"SGLANG_HOST_IP": "127.0.0.1", "HF_HUB_OFFLINE": "1"}
     model = Path(tempfile.mkdtemp(prefix="model-", dir=folder))
     (model / "config.json").write_text(json.dumps(MODEL), encoding="utf-8")
+    (model / "weights.pt").write_bytes(b"never loaded")  # a backend may compare the two sides' files
     options = {
         "host": "127.0.0.1",
         "model_path": str(model),

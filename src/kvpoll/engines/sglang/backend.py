@@ -30,10 +30,11 @@ from dataclasses import replace
 from http import HTTPStatus
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import torch
 import torch.distributed as dist
+from sglang.srt.configs.model_config import ModelConfig
 from sglang.srt.disaggregation.base.conn import BaseKVBootstrapServer, BaseKVManager
 from sglang.srt.environ import envs
 from sglang.srt.runtime_context import (
@@ -46,20 +47,24 @@ from sglang.srt.runtime_context import (
     get_serving,
 )
 
-from kvpoll.engines import identity, options
+from kvpoll.engines import identity, options, readiness
 from kvpoll.engines.containment import logged
-from kvpoll.engines.sglang import caches, dynamo, hooks, recompute, releases, timeouts
+from kvpoll.engines.sglang import caches, dynamo, health, hooks, recompute, releases, timeouts
 from kvpoll.engines.sglang.groups import STATES
 from kvpoll.engines.sglang.quarantine import Quarantine
-from kvpoll.engines.sglang.stages import Stages
 from kvpoll.engines.sglang.transfers import Receiver, Sender, Transfer
+from kvpoll.engines.sglang.updates import Updates
 from kvpoll.runtime import DecodeEndpoint, PrefillEndpoint, logs
-from kvpoll.runtime.addresses import Address, advertised
+from kvpoll.runtime.addresses import Address, advertised, parse_address
+from kvpoll.runtime.bootstrap.client import checked_address
 from kvpoll.runtime.metrics_export import Exporter, snapshot
 from kvpoll.runtime.transports.cuda_device import selector
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.source import BadInput
 from kvpoll.statemachine.mapping import Sizes
+
+if TYPE_CHECKING:
+    from kvpoll.engines.sglang.stages import Stages
 
 logger = logging.getLogger(__name__)
 
@@ -100,26 +105,23 @@ class Manager(BaseKVManager):
         self._has_prefix_cache = get_disagg().disaggregation_decode_enable_radix_cache
         given, parallel = read_options(), get_parallel()
         is_mla = bool(is_mla_backend or args.is_hybrid_mla_backend)
-        pool, self.pages = caches.adopt(args, server_args, given, is_mla)
+        model = ModelConfig.from_server_args(server_args)
+        _check_features(args, server_args, model, given)
+        self.weights = caches.weights_of(args, server_args, model, given)
+        self.updates = Updates(self.weights, self._before_update, self._after_update)
+        self.updates.name(getattr(get_serving(), "weight_version", None))
+        self._has_new_adapters = bool(server_args.enable_lora or server_args.lora_paths)
+        pool, self.pages = caches.adopt(args, server_args, model, given, is_mla)
         self.is_dummy_cp_rank = parallel.attn_cp_rank > 0  # it has the same cache as the first one, which sends
         on_cpu = get_device().device == "cpu"
         self.copies = None if on_cpu else ThreadPoolExecutor(1, "kvpoll page numbers", selector(pool.regions()))
         self.recomputes = ThreadPoolExecutor(recompute.AT_ONCE, "kvpoll recompute")
         self.group = _scheduler_group()
         self.quarantine = Quarantine(self.group)
-        self.stages = Stages(self.group) if parallel.pp_size > 1 else None
-        hooks.install(
-            self.quarantine.hooks
-            | {
-                hooks.CREATE_SENDER: self._create_sender,
-                hooks.CREATE_RECEIVER: self._create_receiver,
-                hooks.INGEST_REQUESTS: self._begin_step,
-                hooks.PREPARE_ABORT: self._prepare_abort,
-                hooks.RETIRE_TRANSFERS: releases.relay_failures,
-                **releases.match_prefix_hook(self._prefix_limit),
-            }
-        )
-        epoch, machine, name, port, address = parallel.world_group.broadcast_object(_of_first_rank(given), src=0)
+        self.stages = _stages(self.group)
+        hooks.install(self._hooks())
+        first = parallel.world_group.broadcast_object(_of_first_rank(given), src=0)
+        epoch, machine, name, port, address, board = first
         options.check_node(given, machine)
         place = _place(args, epoch)
         self.endpoint: Any
@@ -130,6 +132,10 @@ class Manager(BaseKVManager):
             self.endpoint = DecodeEndpoint(options.settings(given, pool, name=name, place=place))
         logging.getLogger(logs.NAME).setLevel(logging.WARNING)  # SGLang has a line for each request already
         self.admin = options.begin([self.endpoint], given, place)
+        if board:
+            readiness.report([self.endpoint], given, place, parse_address(board))
+        elif "ready_port" in given:
+            raise BadInput("ready_port: SGLang's main process has not started this scheduler; use metrics_port instead")
         if get_observability().enable_metrics:
             threading.Thread(target=self._export_metrics, name="kvpoll metrics", daemon=True).start()
         logger.info("%s moves KV: %d pages of %d tokens", self.endpoint.node, pool.layout.pages, args.page_size)
@@ -163,6 +169,18 @@ class Manager(BaseKVManager):
 
     # -- hooks
 
+    def _hooks(self) -> dict[str, Callable[..., Any]]:
+        found = self.quarantine.hooks | self.updates.hooks(self._has_new_adapters)
+        found |= {
+            hooks.CREATE_SENDER: self._create_sender,
+            hooks.CREATE_RECEIVER: self._create_receiver,
+            hooks.INGEST_REQUESTS: self._begin_step,
+            hooks.PREPARE_ABORT: self._prepare_abort,
+        }
+        if self.stages is not None:
+            found[hooks.RETIRE_TRANSFERS] = releases.relay_failures
+        return found | (releases.match_prefix_hook(self._prefix_limit) if self._has_prefix_cache else {})
+
     def _create_sender(self, create: Callable[..., Any], queue: Any, req: Any, *rest: Any, **more: Any) -> Any:
         """Prefill gives a request its sender, unless it refuses the request."""
         self.prefill_dp = req.disagg_prefill_dp_rank
@@ -172,10 +190,21 @@ class Manager(BaseKVManager):
 
     def _create_receiver(self, create: Callable[..., Any], queue: Any, req: Any, *rest: Any, **more: Any) -> Any:
         """Decode gives a request its receiver."""
+        if more.get("is_rebootstrap", any(rest[:1])) and req.disagg_prefill_dp_rank is None:
+            with logged("choosing the DP rank for a retracted request"):
+                req.disagg_prefill_dp_rank = self._recomputing_dp(req)
         self.prefill_dp = req.disagg_prefill_dp_rank
         if created := create(queue, req, *rest, **more):
             self._attach(queue, req, created.kv_receiver)
         return created
+
+    def _recomputing_dp(self, req: Any) -> int | None:
+        """Prefill gets a retracted request only after decode has published its pages, and decode must know the DP rank
+        before that. So decode chooses the rank, and SGLang names it in the request to prefill.
+        """
+        engine = checked_address(f"{req.bootstrap_host}:{req.bootstrap_port}")
+        ranks = self.endpoint.host.lookups.dp_ranks(engine)
+        return req.bootstrap_room % ranks if ranks > 1 else None
 
     def _attach(self, queue: Any, req: Any, transfer: Any) -> None:
         if not isinstance(transfer, Transfer):  # warm-up and health checks use SGLang's fake backend
@@ -188,6 +217,18 @@ class Manager(BaseKVManager):
                 hidden = queue.metadata_buffers.output_hidden_states
                 self.rows = caches.Rows(self.kv_args, hidden.device.type, hidden.data_ptr())
             transfer.prompt = prompt_digest(req, queue.scheduler)
+            if req.lora_id is not None:
+                transfer.adapter = self.updates.adapter(_loras(queue.scheduler).lora_refs[req.lora_id])
+
+    def _before_update(self) -> None:
+        for req, transfer in self.quarantine.watched():
+            if isinstance(transfer, Sender) and transfer.mark is None and req.kv.holds_kv:
+                transfer.mark = self.weights.mark
+
+    def _after_update(self) -> None:
+        for _, transfer in self.quarantine.watched():
+            if isinstance(transfer, Receiver):
+                transfer.compare_weights_again()
 
     def _begin_step(self, ingest: Callable[..., Any], scheduler: Any, *rest: Any, **more: Any) -> Any:
         """Every scheduler loop reads its input once per step, even while it is paused."""
@@ -195,7 +236,13 @@ class Manager(BaseKVManager):
             self.unreleased.popleft().release()
         with logged("checking quarantined pages"):
             self.quarantine.release_free()
+        if self._has_new_adapters:  # those of the command line, which are loaded before the hooks exist
+            self._has_new_adapters = False
+            with logged("finding the LoRA adapters"):
+                self.updates.describe_adapters(_loras(scheduler))
         received = ingest(scheduler, *rest, **more)
+        with logged("looking for weight updates"):
+            self.updates.step(received)
         with logged("reporting the scheduler's progress"):
             if not releases.is_paused(scheduler):
                 self.endpoint.progressed()
@@ -221,7 +268,7 @@ class Manager(BaseKVManager):
         *rest: Any,
         **more: Any,
     ) -> None:
-        """SGLang reports every failed transfer as HTTP 500.
+        """SGLang reports every failed transfer as HTTP 500, on prefill also one that decode has aborted.
 
         In a decode pipeline it also marks an aborted request at once. A later stage would drop that request although
         stage 0 has just given it pages, and stage 0 would wait for ever. The receiver's failure ends it on all stages.
@@ -230,6 +277,8 @@ class Manager(BaseKVManager):
         is_waiting_for_pages = isinstance(transfer, Receiver) and transfer.was_dropped and not transfer.was_given_pages
         if self.stages is not None and is_waiting_for_pages and status_code is None:
             return
+        if isinstance(transfer, Sender) and status_code == HTTPStatus.INTERNAL_SERVER_ERROR:
+            status_code = None if transfer.was_aborted_by_decode else status_code
         is_client_error = isinstance(transfer, Transfer) and transfer.is_client_error
         prepare(req, error_message, HTTPStatus.BAD_REQUEST if is_client_error else status_code, *rest, **more)
 
@@ -282,7 +331,7 @@ def prompt_digest(req: Any, scheduler: Any) -> bytes:
 
 def _beside_tokens(req: Any, scheduler: Any) -> Iterator[str | bytes]:
     if req.lora_id is not None:  # the id is the server's own
-        lora = scheduler.tp_worker.model_runner.lora_manager.lora_refs[req.lora_id]
+        lora = _loras(scheduler).lora_refs[req.lora_id]
         yield identity.adapter(lora.lora_name, lora.lora_path, req.lora_id)
     if req.multimodal_inputs is not None and not envs.SGLANG_MM_SKIP_COMPUTE_HASH.get():  # then hashes are random
         yield from (str(item.hash) for item in req.multimodal_inputs.mm_items)
@@ -290,15 +339,28 @@ def _beside_tokens(req: Any, scheduler: Any) -> Iterator[str | bytes]:
         yield torch.as_tensor(req.input_embeds, dtype=torch.float32).cpu().numpy().tobytes()
 
 
-def _of_first_rank(given: dict[str, Any]) -> tuple[int, str, str, int | None, str]:
+def _loras(scheduler: Any) -> Any:
+    return scheduler.tp_worker.model_runner.lora_manager
+
+
+def _stages(group: Any) -> Stages | None:
+    """A collective. The module is imported only for a pipeline, since it needs more of SGLang."""
+    if get_parallel().pp_size == 1:
+        return None
+    from kvpoll.engines.sglang.stages import Stages
+
+    return Stages(group)
+
+
+def _of_first_rank(given: dict[str, Any]) -> tuple[int, str, str, int | None, str, str | None]:
     """What the ranks of all nodes take from the first one: the epoch, its host name, decode's default name, the API
-    port (a Dynamo worker has none), and the address of the bootstrap server.
+    port (a Dynamo worker has none), and the addresses of the bootstrap server and of the readiness board.
     """
     host = advertised(options.host(given), given.get("advertise"))
     address = Address(host, get_disagg().disaggregation_bootstrap_port)
     machine, worker = socket.gethostname(), dynamo.worker_id()
     port = None if worker else get_serving().port
-    return _parent_start_us(), machine, f"{machine}:{worker or port}", port, str(address)
+    return _parent_start_us(), machine, f"{machine}:{worker or port}", port, str(address), os.environ.get(health.BOARD)
 
 
 def _parent_start_us() -> int:
@@ -313,7 +375,7 @@ def _place(args: Any, epoch: int) -> options.Place:
     sizes = Sizes(releases.dp_size(parallel), parallel.pp_size, parallel.attn_tp_size, parallel.attn_cp_size)
     dp = parallel.attn_dp_rank if parallel.attn_dp_size > 1 else args.system_dp_rank or 0
     follows_room = parallel.load_balance_method == "follow_bootstrap_room"
-    is_queried = envs.SGLANG_DISAGGREGATION_FORCE_QUERY_PREFILL_DP_RANK.get()
+    is_queried = sizes.dp > 1 and envs.SGLANG_DISAGGREGATION_FORCE_QUERY_PREFILL_DP_RANK.get()
     place = options.Place(sizes, epoch if sizes != Sizes() else None, dp, args.pp_rank, follows_room and not is_queried)
     return place._replace(cp=parallel.attn_cp_rank)
 
@@ -328,6 +390,25 @@ def _scheduler_group() -> Any:
     dist.all_gather_object(places, own, group=parallel.world_group.cpu_group)
     members = {place: [rank for rank, each in enumerate(places) if each == place] for place in places}
     return {place: dist.new_group(ranks, backend="gloo") for place, ranks in members.items()}[own]
+
+
+def _check_features(args: Any, server_args: Any, model: Any, given: dict[str, Any]) -> None:
+    """Raises BadInput if the server uses a feature that this SGLang release lacks, or one that cannot be checked."""
+    parallel = get_parallel()
+    used = {
+        "pipeline": parallel.pp_size > 1,
+        "dp": releases.dp_size(parallel) > 1,
+        "prefix cache": get_disagg().disaggregation_decode_enable_radix_cache,
+        "mamba": any(each.value == "mamba" for each in args.state_types),
+        "lora": server_args.enable_lora or server_args.lora_paths,
+        "images": model.is_multimodal,
+    }
+    releases.require(name for name, is_used in used.items() if is_used)
+    if model.is_multimodal and envs.SGLANG_MM_SKIP_COMPUTE_HASH.get() and "images" not in given.get("skip_checks", ()):
+        raise BadInput(
+            "with SGLANG_MM_SKIP_COMPUTE_HASH, kvpoll cannot check that prefill has computed a request's own images; "
+            'unset it, or give each request its own room and set the option skip_checks to ["images"]'
+        )
 
 
 def _check(args: Any) -> None:

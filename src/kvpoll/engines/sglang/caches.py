@@ -11,7 +11,6 @@ from typing import Any, Final
 import torch
 from sglang import version
 from sglang.srt.configs.model_config import ModelConfig
-from sglang.srt.distributed import get_pp_indices
 from sglang.srt.runtime_context import get_device, get_parallel, get_spec
 
 from kvpoll.engines import identity
@@ -43,17 +42,33 @@ PADDING_DEVICES: Final = ("cpu",)
 PLACEHOLDER_BYTES: Final = 64
 """The size of the hidden state in the metadata row of a server without a draft model."""
 
+SPECULATION: Final = (
+    "speculative decoding (it sizes DeepSeek-V4's compressor state, so enable MTP on prefill too, or on neither server)"
+)
+"""A trait. Without it, the servers would differ only in a page size."""
+
 Planes = dict[tuple[int, str], torch.Tensor]
 
 
-def adopt(args: Any, server_args: Any, given: dict[str, Any], is_mla: bool) -> tuple[KVPool, Pages]:
+def weights_of(args: Any, server_args: Any, model: Any, given: dict[str, Any]) -> identity.Weights:
+    """The weights of the model and of its draft, as they are at the start. Raises BadInput."""
+    more = server_args.download_dir, str(getattr(server_args.load_format, "value", server_args.load_format))
+    found = identity.Weights(given, model.model_path, model.revision, *more)
+    if getattr(args, "kvpoll_draft_pool", None) is not None:
+        draft = _draft_model(server_args)
+        found.draft = identity.Weights(given, draft.model_path, draft.revision, *more, is_draft=True)
+    return found
+
+
+def adopt(args: Any, server_args: Any, model: Any, given: dict[str, Any], is_mla: bool) -> tuple[KVPool, Pages]:
     """The pool of one rank, and where SGLang names the pages of each group. Raises BadInput."""
-    model, parallel = ModelConfig.from_server_args(server_args), get_parallel()
+    parallel = get_parallel()
     weights, traits = _identity(given, model, server_args)
     tp = parallel.attn_tp_rank, parallel.attn_tp_size
     if args.mla_compression_ratios:  # DeepSeek-V4 has buffers of several sizes, and none per layer
         groups, planes = [*_paged(KV, _own(args), None, args, Source(None))], Planes()
         traits += (("KV byte layout", str(getattr(args, "kv_layout", None))),)
+        traits += ((SPECULATION, "none" if get_spec().speculative_algorithm is None else "a draft"),)
     else:
         # SGLang's attention backends share a few cache layouts, so the servers may use different backends.
         order = _order(args.kvpoll_pool)
@@ -67,10 +82,11 @@ def adopt(args: Any, server_args: Any, given: dict[str, Any], is_mla: bool) -> t
         groups[0].layout,
         more=tuple(each.layout for each in groups[1:]),
         rows=args.aux_data_lens[0] // args.aux_item_lens[0],
-        row_bytes=ROW_BYTES + identity.DIGEST_BYTES + sum(args.aux_item_lens),
+        row_bytes=ROW_BYTES + identity.DIGEST_BYTES + sum(args.aux_item_lens) + identity.STAMP_BYTES,
         weights=weights,
         model=f"{model.num_hidden_layers} layers, SGLang {version.__version__}",
         traits=traits,
+        stamped=identity.STAMPED,
     )
     return KVPool.adopt(layout, planes), Pages(layout, [each.source for each in groups])
 
@@ -97,6 +113,10 @@ def _layers(args: Any, count: int) -> list[int]:
 
 def _in_stage(model: Any, layers: Sequence[int]) -> list[int]:
     """Those of the model's layers that this stage has. A window pool's own ``start_layer`` is 0 before SGLang 1.0."""
+    if get_parallel().pp_size == 1:
+        return list(layers)
+    from sglang.srt.distributed import get_pp_indices
+
     first, end = get_pp_indices(model.num_hidden_layers, get_parallel().pp_rank, get_parallel().pp_size)
     return [each for each in layers if first <= each < end]
 
@@ -148,15 +168,19 @@ def _draft_state_addresses(args: Any) -> set[int]:
     return draft - target
 
 
+def _draft_model(server_args: Any) -> Any:
+    spec = get_spec()
+    return ModelConfig.from_server_args(
+        server_args, spec.speculative_draft_model_path, spec.speculative_draft_model_revision, is_draft_model=True
+    )
+
+
 def _draft(args: Any, server_args: Any, given: dict[str, Any]) -> Iterator[Group]:
     """The groups of the draft model. They are optional: a draft without its cache only proposes worse tokens."""
     pool, first = getattr(args, "kvpoll_draft_pool", None), len(args.kv_data_ptrs) - args.num_draft_entries
     if pool is None:
         return
-    spec = get_spec()
-    model = ModelConfig.from_server_args(
-        server_args, spec.speculative_draft_model_path, spec.speculative_draft_model_revision, is_draft_model=True
-    )
+    spec, model = get_spec(), _draft_model(server_args)
     weights, _ = _identity(given, model, server_args)
     traits = ("speculative algorithm", str(spec.speculative_algorithm)), ("draft KV dtype", str(pool.dtype))
     columns = args.kv_data_ptrs, args.kv_data_lens, args.kv_item_lens

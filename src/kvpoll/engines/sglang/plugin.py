@@ -14,14 +14,15 @@ from functools import cache
 from typing import Any, Final
 
 from kvpoll.engines.containment import logged
-from kvpoll.engines.sglang import releases
+from kvpoll.engines.sglang import hooks, releases
 from kvpoll.spec.source import BadInput
 
 logger = logging.getLogger(__name__)
 
 BACKEND: Final = "kvpoll"
 PLACE: Final = "sglang.srt.disaggregation.utils"
-NORMALIZE: Final = "sglang.srt.managers.io_struct.GenerateReqInput.normalize_batch_and_arguments"
+FAKE_HOST: Final = "2.2.2.2"
+"""The bootstrap host with which a request asks for SGLang's fake backend."""
 
 
 def register() -> None:
@@ -41,7 +42,10 @@ def register() -> None:
     HookRegistry.register(f"{PLACE}.TransferBackend", backends, HookType.REPLACE)
     HookRegistry.register(f"{PLACE}.get_kv_class", kv_class, HookType.AROUND)
     HookRegistry.register(f"{PLACE}.setup_state_kv_args", note_pool, HookType.AROUND)
-    HookRegistry.register(NORMALIZE, refuse_samples, HookType.AROUND)
+    if releases.plugin_has(releases.SAMPLES):
+        HookRegistry.register(f"{hooks.PACKAGE}.{hooks.NORMALIZE}", refuse_samples, HookType.AROUND)
+    if releases.plugin_has(releases.HEALTH):
+        HookRegistry.register(f"{hooks.PACKAGE}.{hooks.LAUNCH_SCHEDULERS}", open_board, HookType.AROUND)
 
 
 def kv_class(original: Callable[..., Any], transfer_backend: Any, class_type: Any, *rest: Any, **more: Any) -> Any:
@@ -69,11 +73,27 @@ def note_pool(original: Callable[..., Any], *arguments: Any, **more: Any) -> Any
 
 
 def refuse_samples(original: Callable[..., Any], request: Any, *rest: Any, **more: Any) -> Any:
-    """Answer ``n`` > 1 with HTTP 400. SGLang gives all samples the same room, so no backend can serve them."""
+    """Answer ``n`` > 1 with HTTP 400 if it needs a transfer: SGLang gives all samples the same room."""
     result = original(request, *rest, **more)
     if getattr(request, "parallel_sample_num", 1) > 1 and _is_selected():
-        raise ValueError("n > 1 is not supported with prefill/decode disaggregation; send n requests instead")
+        places = zip(_listed(request.bootstrap_host), _listed(request.bootstrap_room), strict=False)
+        if any(host not in (None, FAKE_HOST) and room is not None for host, room in places):
+            raise ValueError("n > 1 is not supported with prefill/decode disaggregation; send n requests instead")
     return result
+
+
+def _listed(value: Any) -> list[Any]:
+    return value if isinstance(value, list) else [value]
+
+
+def open_board(original: Callable[..., Any], engine: Any, server_args: Any, *rest: Any, **more: Any) -> Any:
+    """Before a server starts its schedulers, open the board to which they report their health. Raises BadInput."""
+    if _is_selected():
+        _classes()
+        from kvpoll.engines.sglang import backend, health
+
+        health.start(backend.read_options(), server_args)
+    return original(engine, server_args, *rest, **more)
 
 
 def _is_selected() -> bool:

@@ -67,6 +67,10 @@ class Quarantine:
         """Record which sender or receiver will use the pages of an SGLang request."""
         self._users[req] = user
 
+    def watched(self) -> list[tuple[Any, PageUser]]:
+        """The requests that SGLang still has, each with its latest sender or receiver."""
+        return list(self._users.items())
+
     def user_of(self, req: Any) -> PageUser | None:
         """The sender or receiver of a request, if it is kvpoll's."""
         with logged("looking up a request"):

@@ -9,15 +9,16 @@ from __future__ import annotations
 import inspect
 import logging
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from enum import Enum
+from functools import cache
 from importlib import import_module
 from importlib.util import find_spec
 from pkgutil import resolve_name
 from typing import Any, Final
 
 from kvpoll.engines.containment import logged
-from kvpoll.engines.internals import Internals
+from kvpoll.engines.internals import Feature, Internals
 from kvpoll.engines.sglang import hooks
 
 logger = logging.getLogger(__name__)
@@ -43,8 +44,6 @@ PLUGIN_MEMBERS: Final = {
     "disaggregation.utils.TransferBackend": (),
     "disaggregation.utils.get_kv_class": ("transfer_backend", "class_type"),
     hooks.SETUP_STATE: ("kv_args",),
-    "managers.io_struct.GenerateReqInput.normalize_batch_and_arguments": ("self",),
-    "managers.io_struct.GenerateReqInput.parallel_sample_num": (),
     "plugins.hook_registry.HookRegistry.register": ("target", "hook", "hook_type"),
     "plugins.hook_registry.HookType.AROUND": (),
     "plugins.hook_registry.HookType.REPLACE": (),
@@ -57,17 +56,12 @@ ATTRIBUTES: Final = {
     "disaggregation.base.conn.BaseKVSender": "init send poll failure_exception get_transfer_metric clear abort",
     "disaggregation.base.conn.KVArgs": "aux_data_ptrs aux_data_lens aux_item_lens kv_data_ptrs kv_data_lens "
     "kv_item_lens kv_layer_ids kv_cache_dtype_str state_types state_data_ptrs state_data_lens state_item_lens "
-    "state_layer_ids page_size pp_rank system_dp_rank num_draft_entries is_hybrid_mla_backend "
-    "state_dim_per_tensor state_slice_outer_counts state_conv_shard_groups mla_compression_ratios",
+    "page_size pp_rank system_dp_rank num_draft_entries is_hybrid_mla_backend mla_compression_ratios",
     "disaggregation.base.conn.KVTransferMetric": "transfer_total_bytes",
     "disaggregation.decode.DecodePreallocQueue": "scheduler metadata_buffers",
     "disaggregation.decode.DecodeRequest": "req kv_receiver",
     "disaggregation.prefill.PrefillBootstrapQueue": "scheduler metadata_buffers",
     "disaggregation.utils.MetadataBuffers": "output_hidden_states",
-    "environ.envs": "SGLANG_DISAGGREGATION_BOOTSTRAP_TIMEOUT SGLANG_DISAGGREGATION_WAITING_TIMEOUT "
-    "SGLANG_DISAGGREGATION_HEARTBEAT_INTERVAL SGLANG_DISAGGREGATION_HEARTBEAT_MAX_FAILURE "
-    "SGLANG_DISAGGREGATION_FORCE_QUERY_PREFILL_DP_RANK SGLANG_MM_SKIP_COMPUTE_HASH",
-    "managers.io_struct.AbortReq": "rid abort_message",
     "managers.schedule_batch.Req": "kv session disagg_kv_sender disagg_prefill_dp_rank origin_input_ids "
     "origin_input_ids_unpadded output_ids lora_id multimodal_inputs input_embeds",
 }
@@ -79,11 +73,9 @@ MEMBERS: Final = {
     hooks.RELEASE_KV: ("req", "tree_cache"),
     hooks.INGEST_REQUESTS: ("self",),
     hooks.IS_FULLY_IDLE: ("self", "for_health_check"),
-    hooks.RETIRE_TRANSFERS: ("self", "release_rids"),
     hooks.PREPARE_ABORT: ("req", "error_message", "status_code"),
     "configs.model_config.ModelConfig.from_server_args": ("server_args",),
     "configs.model_config.ModelConfig.get_total_num_kv_heads": ("self",),
-    "managers.schedule_batch.Req.build_rebootstrap_payload": ("self",),
     "managers.schedule_batch.Req.detach_kv": ("self",),
     "managers.schedule_batch.ReqKvInfo.holds_kv|managers.req.ReqKvInfo.holds_kv": (),
     "managers.scheduler.Scheduler._engine_paused|managers.scheduler_components.pause_state.PauseState.paused": (),
@@ -91,7 +83,105 @@ MEMBERS: Final = {
     "plugins.hook_registry.HookRegistry.apply_hooks": (),
     **{f"{kind}.{name}": () for kind, names in ATTRIBUTES.items() for name in names.split()},
 }
-"""What the backend hooks or uses at run time. Alternatives are separated by "|"."""
+"""What the backend hooks or uses at run time in every server. Alternatives are separated by "|"."""
+
+
+# -- what only some servers need
+
+
+def _qualified(members: dict[str, Any]) -> dict[str, Any]:
+    """Rewrite names below ``sglang.srt`` as ``Internals`` takes them. A name with a colon is complete."""
+    return {
+        "|".join(each if ":" in each else f"sglang.srt:{each}" for each in name.split("|")): value
+        for name, value in members.items()
+    }
+
+
+def _feature(name: str, remedy: str, members: dict[str, Any], **attributes: str) -> Feature:
+    """attributes: of the classes in ``OWNERS``, separated by spaces."""
+    plain = {f"{OWNERS[owner]}.{each}": () for owner, names in attributes.items() for each in names.split()}
+    return Feature(name, remedy, _qualified(members | plain))
+
+
+OWNERS: Final = {
+    "envs": "environ.envs",
+    "args": "disaggregation.base.conn.KVArgs",
+    "abort": "managers.io_struct.AbortReq",
+    "generate": "managers.io_struct.GenerateReqInput",
+}
+
+SAMPLES: Final = _feature(
+    "answering n > 1 with HTTP 400",
+    "",
+    {hooks.NORMALIZE: ("self",)},
+    generate="parallel_sample_num bootstrap_host bootstrap_room",
+)
+HEALTH: Final = _feature("reporting through /health and ready_port", "", {hooks.LAUNCH_SCHEDULERS: ("server_args",)})
+
+
+def _features() -> dict[str, Feature]:
+    """The backend's features, by the names that ``has`` and ``require`` take."""
+    prefix = {f"{MATCH_PREFIX_0_5_21}|{MATCH_PREFIX}": ("tree_cache", "req", "token_ids")}
+    if match_prefix_target() == MATCH_PREFIX:
+        prefix = {MATCH_PREFIX: ("req", "tree_cache", "token_ids")}
+    pipeline = {
+        hooks.RETIRE_TRANSFERS: ("self", "release_rids"),
+        "distributed.get_pp_indices": (),
+        "sglang.srt.managers.io_struct:AbortReq": (),
+    }
+    if _has_stage_store():
+        pipeline["disaggregation.pp_consensus_store.PPConsensusStore"] = ("pp_size", "pp_rank", "pp_group")
+        pipeline["disaggregation.pp_consensus_store.PPConsensusStore.collect"] = ()
+    updates = {
+        **dict.fromkeys((hooks.BEGIN_UPDATE, hooks.END_UPDATE, hooks.CHECK_WEIGHTS), ("self", "recv_req")),
+        f"{hooks.UPDATER}.update_weights_from_disk": ("self", "recv_req"),
+        f"{hooks.UPDATER}._select_runners": ("self", "selector"),
+        hooks.RECORD_VERSION: ("self", "new_version"),
+    }
+    lora = {
+        hooks.LOAD_LORA: ("self",),
+        hooks.LOAD_LORA_TENSORS: ("self", "lora_ref", "tensors", "config_dict"),
+        "lora.lora_manager.LoRAManager.lora_refs": (),
+    }
+    retraction = {"managers.schedule_batch.Req.build_rebootstrap_payload": ("self",)}
+    mamba = "state_layer_ids state_dim_per_tensor state_slice_outer_counts state_conv_shard_groups"
+    limits = ("BOOTSTRAP_TIMEOUT", "WAITING_TIMEOUT", "HEARTBEAT_INTERVAL", "HEARTBEAT_MAX_FAILURE")
+    variables = " ".join(f"SGLANG_DISAGGREGATION_{each}" for each in limits)
+    return {
+        "pipeline": _feature("pipeline stages", "use --pp-size 1", pipeline, abort="rid abort_message"),
+        "dp": _feature("DP ranks", "use --dp-size 1", {}, envs="SGLANG_DISAGGREGATION_FORCE_QUERY_PREFILL_DP_RANK"),
+        "prefix cache": _feature("decode's prefix cache", "drop --disaggregation-decode-enable-radix-cache", prefix),
+        "mamba": _feature("Mamba state", "serve a model without it", {}, args=mamba),
+        "lora": _feature("LoRA adapters", "drop --enable-lora and --lora-paths", lora),
+        "images": _feature("multimodal models", "serve a text model", {}, envs="SGLANG_MM_SKIP_COMPUTE_HASH"),
+        "updates": _feature("weight updates that have no weight version", "", updates),
+        "retraction": _feature("computing a retracted request again", "", retraction),
+        "timeouts": _feature("SGLang's timeout variables", "", {}, envs=variables),
+    }
+
+
+@cache
+def _internals() -> tuple[Internals, dict[str, Feature]]:
+    features = _features()
+    every = [*features.values(), SAMPLES, HEALTH]
+    return Internals("SGLang", "sglang", TESTED, _qualified(MEMBERS), features=every), features
+
+
+def has(feature: str) -> bool:
+    """Does the installed release have everything that this feature of the backend needs?"""
+    internals, features = _internals()
+    return internals.has(features[feature])
+
+
+def require(used: Iterable[str]) -> None:
+    """Raises BadInput, with cause and remedy, if the installed release lacks something for one of these features."""
+    internals, features = _internals()
+    internals.require(_version(), [features[each] for each in used])
+
+
+def plugin_has(feature: Feature) -> bool:
+    """``has`` for ``SAMPLES`` and ``HEALTH``. It imports nothing that only the backend needs."""
+    return Internals("SGLang", "sglang", TESTED).has(feature)
 
 
 # -- the start-up check
@@ -116,25 +206,15 @@ def check_plugin() -> None:
 
 
 def check() -> None:
-    """Raises BadInput, naming every internal that the backend lacks. Logs a warning if the release is untested."""
-    members: dict[str, tuple[str, ...]] = dict(MEMBERS)
-    if match_prefix_target() == MATCH_PREFIX:
-        members[MATCH_PREFIX] = ("req", "tree_cache", "token_ids")
-    else:
-        members[f"{MATCH_PREFIX_0_5_21}|{MATCH_PREFIX}"] = ("tree_cache", "req", "token_ids")
-    if _has_stage_store():
-        members["disaggregation.pp_consensus_store.PPConsensusStore"] = ("pp_size", "pp_rank", "pp_group")
-        members["disaggregation.pp_consensus_store.PPConsensusStore.collect"] = ()
-    Internals("SGLang", "sglang", TESTED, _qualified(members)).check(_version(), logger, _event_problems())
+    """Raises BadInput, naming every internal that all servers need and this release lacks. Logs a warning for each
+    feature that is off, and if the release is untested.
+    """
+    _internals.cache_clear()
+    _internals()[0].check(_version(), logger, _event_problems())
 
 
 def _version() -> str:
     return str(getattr(import_module("sglang"), "__version__", "(unknown version)"))
-
-
-def _qualified(members: dict[str, Any]) -> dict[str, Any]:
-    """Rewrite names below ``sglang.srt`` as ``Internals`` takes them."""
-    return {"|".join(f"sglang.srt:{each}" for each in name.split("|")): value for name, value in members.items()}
 
 
 def _event_problems() -> list[str]:

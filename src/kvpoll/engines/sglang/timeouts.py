@@ -34,12 +34,12 @@ def numbers(given: Mapping[str, Any]) -> dict[str, Any]:
     own = {name: load().value(name, value) for name, value in given.items()}
     bootstrap_s = own.get("bootstrap_timeout_s")
     if bootstrap_s is None:
-        bootstrap_s = _timeout(envs.SGLANG_DISAGGREGATION_BOOTSTRAP_TIMEOUT, "bootstrap_timeout_s")
+        bootstrap_s = _timeout("BOOTSTRAP_TIMEOUT", "bootstrap_timeout_s")
         if (admission_s := float(own.get("admission_timeout_s", 0))) >= bootstrap_s:
             bootstrap_s = admission_s / ADMISSION_SHARE
     waiting_s = own.get("waiting_timeout_s")
     if waiting_s is None:
-        waiting_s = _timeout(envs.SGLANG_DISAGGREGATION_WAITING_TIMEOUT, "waiting_timeout_s")
+        waiting_s = _timeout("WAITING_TIMEOUT", "waiting_timeout_s")
     timeouts = {
         "bootstrap_timeout_s": bootstrap_s,
         "admission_timeout_s": float(bootstrap_s) * ADMISSION_SHARE,
@@ -50,20 +50,26 @@ def numbers(given: Mapping[str, Any]) -> dict[str, Any]:
     return {**ADAPTERS["sglang"].defaults(chosen), **timeouts, **chosen}
 
 
-def _timeout(variable: Any, name: str) -> float:
+def _variable(name: str) -> Any:
+    """The value of ``SGLANG_DISAGGREGATION_<name>``; None if it is not set, or this release has no such variable."""
+    variable = getattr(envs, f"SGLANG_DISAGGREGATION_{name}", None)
+    return variable.get() if variable is not None and variable.is_set() else None
+
+
+def _timeout(variable: str, name: str) -> float:
     """The seconds in one of SGLang's variables, or the default of the number ``name``."""
-    seconds = float(variable.get() if variable.is_set() else DEFAULTS[name])
+    seconds = float(DEFAULTS[name] if (value := _variable(variable)) is None else value)
     if seconds <= 0:
-        raise BadInput(f"{variable.name} is {seconds:g}; set it to a positive number of seconds")
+        raise BadInput(f"SGLANG_DISAGGREGATION_{variable} is {seconds:g}; set it to a positive number of seconds")
     return seconds
 
 
 def _heartbeats() -> dict[str, float]:
     """SGLang's heartbeat variables, only where they are set: its defaults would report a killed peer later."""
-    interval, failures = envs.SGLANG_DISAGGREGATION_HEARTBEAT_INTERVAL, envs.SGLANG_DISAGGREGATION_HEARTBEAT_MAX_FAILURE
+    interval, failures = _variable("HEARTBEAT_INTERVAL"), _variable("HEARTBEAT_MAX_FAILURE")
     found: dict[str, float] = {}
-    if interval.is_set():
-        found["heartbeat_interval_s"] = max(interval.get(), HEARTBEAT_INTERVAL_MIN_S)
-    if failures.is_set():
-        found["heartbeat_max_failure"] = max(failures.get(), 1)
+    if interval is not None:
+        found["heartbeat_interval_s"] = max(interval, HEARTBEAT_INTERVAL_MIN_S)
+    if failures is not None:
+        found["heartbeat_max_failure"] = max(failures, 1)
     return found

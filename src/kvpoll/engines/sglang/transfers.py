@@ -22,13 +22,14 @@ from kvpoll.statemachine.verdicts import Verdict, own_verdict
 
 logger = logging.getLogger(__name__)
 
+ABORTED: Final = "aborted"
 ELSEWHERE: Final = "failed on another pipeline stage, whose log has the cause"
 SAME_ROOM: Final = ": another request has it; give each request a bootstrap_room of its own"
 
 CLIENT_ERRORS: Final = ("room_in_use", "bad_room", "bad_address", "dp_conflict", OTHER_PROMPT)
 """Causes that lie in the request. They get HTTP 400, which a router neither retries nor holds against the server."""
 
-ADAPTER_CAUSES: Final = ("internal_error", "not_computed", "recompute_failed", "layout_mismatch: metadata row")
+ADAPTER_CAUSES: Final = ("internal_error", "not_computed", "recompute_failed", "layout_mismatch")
 """Causes that arise in the adapter. They are counted even if the endpoint has no live transfer to count them for."""
 
 
@@ -36,7 +37,8 @@ class Transfer:
     """What sender and receiver have in common. A defect of kvpoll costs this one request:
     no method that SGLang calls raises, except ``failure_exception``.
 
-    prompt: its digest. verdict: of all pipeline stages, if there are several; the scheduler then sees only that.
+    prompt: its digest. adapter: the weights of its LoRA adapter. verdict: of all pipeline stages, if there are several;
+    the scheduler then sees only that.
     """
 
     def __init__(self, manager: Any, room: int, *where: str) -> None:
@@ -44,6 +46,7 @@ class Transfer:
         self.room = self.bootstrap_room = room
         self.row = -1
         self.prompt = b""
+        self.adapter: str | None = None
         self.cause: str | None = None
         self.verdict: Verdict | None = None
         self.transfer: Any = None
@@ -169,7 +172,7 @@ class Transfer:
     def abort(self) -> None:
         """Abort the transfer: the client has disconnected, or SGLang will not serve the request."""
         self.was_dropped = True
-        self.give_up("aborted")
+        self.give_up(ABORTED)
 
     def clear(self) -> None:
         """SGLang is done with the transfer."""
@@ -180,7 +183,7 @@ class Transfer:
 
 
 class Sender(Transfer, BaseKVSender):
-    """A request on prefill."""
+    """A request on prefill. mark: ``Weights.mark`` before the first update that found a part of it computed."""
 
     def __init__(
         self,
@@ -191,6 +194,8 @@ class Sender(Transfer, BaseKVSender):
         **unused: Any,
     ) -> None:
         self.pages = self.sent = 0
+        self.mark: int | None = None
+        self._is_own_abort = False
         self.supports_host_tensor_indices = mgr.copies is not None
         super().__init__(mgr, bootstrap_room)
 
@@ -214,9 +219,13 @@ class Sender(Transfer, BaseKVSender):
         self.contained(partial(self._order, kv_indices, state_indices, indices_event))
 
     def _order(self, pages: Any, state_indices: Any, copied: Any) -> None:
-        """Take what the scheduler may change after this call: the metadata row, and the event of the forward pass."""
+        """Take what the scheduler may change after this call: the metadata row, the weights, and the GPU's event."""
         first, self.sent = self.sent, self.sent + len(pages)
-        row = self.kv_mgr.rows.read(self.row) if self.sent == self.pages else None
+        row = None
+        if self.sent == self.pages:
+            payload, for_draft = self.kv_mgr.rows.read(self.row)
+            stamp = self.kv_mgr.weights.stamp(self.mark, self.adapter)
+            row = {"payload": self.prompt + payload, "optional_payload": for_draft, "stamp": stamp}
         after = next(filter(None, [self.__dict__.pop(name, None) for name in hooks.WAIT_EVENTS]), None)
         send = partial(self._send, first, pages, state_indices, row, after)
         if self.kv_mgr.copies is None:
@@ -232,16 +241,32 @@ class Sender(Transfer, BaseKVSender):
             self.give_up(f"not_computed: {type(error).__name__}: {error}")
         self.contained(send)
 
-    def _send(self, first: int, pages: Any, state_indices: Any, row: tuple[bytes, bytes] | None, after: Any) -> None:
+    def _send(self, first: int, pages: Any, state_indices: Any, row: dict[str, Any] | None, after: Any) -> None:
         """Send the pages that decode lacks, which are the last ones. row: None before the last chunk."""
         wanted = self.transfer.wanted_by_group
         if wanted is None:  # it failed before decode published
             return
         new = self.kv_mgr.pages.sent(wanted, pages, self.pages - first, state_indices if row else None)
         if row:
-            self.transfer.send(new, True, payload=self.prompt + row[0], optional_payload=row[1], after=after)
+            self.transfer.send(new, True, **row, after=after)
         elif new:
             self.transfer.send(new, after=after)
+
+    def abort(self) -> None:
+        """As ``Transfer.abort``. SGLang also calls it for failures of its own, which keep their status."""
+        self._is_own_abort |= not self.failed_by_requested_abort()
+        super().abort()
+
+    @property
+    def was_aborted_by_decode(self) -> bool:
+        """True if the request has ended because decode has aborted it."""
+        return self.cause == ABORTED and not self._is_own_abort
+
+    def failed_by_requested_abort(self) -> bool:
+        """True if either server has aborted the request. SGLang 1.0 then counts no failed transfer."""
+        with self.failing_on_error():
+            return bool((self.cause or self.transfer.failure) == ABORTED)
+        return False
 
     def get_transfer_metric(self) -> Any:
         """The size of a transfer that has succeeded. SGLang leaves an unknown size out of its metrics."""
@@ -259,6 +284,7 @@ class Receiver(Transfer, BaseKVReceiver):
 
     def __init__(self, mgr: Any, bootstrap_addr: str, bootstrap_room: int | None = None) -> None:
         self.has_reported_success, self.bootstrap_addr = False, bootstrap_addr
+        self._stamp: bytes | None = None
         super().__init__(mgr, bootstrap_room or 0, bootstrap_addr)
 
     def init(self, prefill_dp_rank: int) -> None:
@@ -288,6 +314,13 @@ class Receiver(Transfer, BaseKVReceiver):
             if not self.has_reported_success:
                 self.give_up(defect if defect else f"recompute_failed: {problem}")
 
+    def compare_weights_again(self) -> None:
+        """Fail the request if its KV has arrived, the scheduler has not taken it yet, and the weights have changed."""
+        with self.failing_on_error():
+            is_waiting = self.has_reported_success and not self.transfer.is_released
+            if is_waiting and (problem := self.kv_mgr.weights.problem(self._stamp, self.adapter)):
+                self.give_up(problem)
+
     def _own_poll(self) -> int:
         poll = super()._own_poll()
         if poll == KVPoll.Success and not self.has_reported_success:
@@ -298,7 +331,10 @@ class Receiver(Transfer, BaseKVReceiver):
 
     def _tell(self) -> None:
         rows, data = self.kv_mgr.rows, self.transfer.aux().payload[identity.DIGEST_BYTES :]
-        if problem := rows.problem(data):
+        self._stamp = self.transfer.stamp()
+        if problem := self.kv_mgr.weights.problem(self._stamp, self.adapter):
+            self.give_up(problem)
+        elif problem := rows.problem(data):
             self.give_up(f"layout_mismatch: {problem}")
         else:
             rows.write(self.row, data)

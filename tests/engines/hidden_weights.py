@@ -1,0 +1,5 @@
+"""Makes kvpoll find no weight files, as for a model that the engine streams from an object store."""
+
+from kvpoll.engines import checkpoints
+
+checkpoints.ranges = lambda *where: []
