@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from campaigns import campaigns
-from engines import engines
+from engines import busy_prefill, engines
 from exploring import exploring
 from handshakes import costs, handshakes, watching
 from long_prompts import long_prompts
@@ -45,6 +45,7 @@ PARTS: Final[dict[str, Callable[[Rounds], Iterator[Row]]]] = {
     "costs": costs,
     "peers": peers,
     "engines": engines,
+    "busy-prefill": busy_prefill,
 }
 
 HOUSE: Final = Path(__file__).resolve().parents[2]

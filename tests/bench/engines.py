@@ -5,6 +5,7 @@ in the environments that ``make incidents`` has made, and in a network namespace
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -47,3 +48,21 @@ def engines(rounds: Rounds) -> Iterator[Row]:
         yield Row(
             f"{name}: 200 requests, 8 at once, beside {other}", one / two, "x the time", note=note, most=SLOWER_MAX
         )
+
+
+def busy_prefill(rounds: Rounds) -> Iterator[Row]:
+    """vLLM with asynchronous scheduling, its default on a GPU: ``tests/engines/busy_prefill.py``."""
+    what, environment = "vLLM: hand-over from a busy prefill, beside NixlConnector", HOUSE / ".venv-vllm"
+    if not (environment / "nixl" / ".unpacked").exists():
+        yield Row(what, None, "x", note="vLLM or NIXL is not installed: make .venv-vllm/nixl/.unpacked")
+        return
+    rounds.tell("two vLLM servers, and then two others, two minutes")
+    script = HOUSE / "tests" / "engines" / "busy_prefill.py"
+    command = [*LONELY, str(environment / "bin" / "python"), str(script), str(rounds.count)]
+    with_nixl = os.environ | {"PYTHONPATH": str(environment / "nixl")}
+    ran = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True, env=with_nixl)
+    ours, theirs = json.loads(ran.stdout.splitlines()[-1]).values()
+    one, two = median(ours), median(theirs)
+    slowest = f"the slowest of {len(ours)}: {max(ours) * 1000:,.0f} and {max(theirs) * 1000:,.0f} ms"
+    note = f"{one * 1000:,.1f} ms against {two * 1000:,.1f} ms; {slowest}"
+    yield Row(what, one / two, "x the time", note=note, most=1.0)

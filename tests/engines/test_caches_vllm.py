@@ -315,6 +315,8 @@ def test_the_layouts_fit_those_of_release_64d13b9(start: Start, name: str, monke
     arguments = rank.tensors, rank.config, rank.connector._kv_cache_config, identity.Identity("", ()), (0, 2)
     before, now = (each.Caches(*arguments).pool().layout for each in (old_caches, vllm_caches))
     assert mismatch(before, now) is mismatch(now, before) is None
-    assert old.mismatch(*(old.Layout.from_bytes(each.to_bytes()) for each in (before, now))) is None
+    as_read = [old.Layout.from_bytes(each.to_bytes()) for each in (before, now)]
+    assert old.mismatch(*as_read).startswith("aux row size"), "that prefill has no room for the weights' stamp"
+    assert old.mismatch(as_read[0], replace(as_read[1], row_bytes=before.row_bytes)) is None
     places = [[(first, each.layers, each.starts) for first, each in layout.groups] for layout in (before, now)]
     assert places[0] == places[1]

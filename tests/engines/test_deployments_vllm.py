@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import shutil
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -151,6 +152,36 @@ def test_a_lora_adapter_must_have_the_same_weights_on_both_sides(models: Models,
             with pytest.raises(Refused):
                 serve(*names)
         assert pair.decode.log.read_text().count("its KV did not arrive: prefill has computed another prompt") == 2
+
+
+def test_a_lora_adapter_is_compared_as_it_was_last_loaded(models: Models, tmp_path: Path, monkeypatch: Any) -> None:
+    """Both servers read one folder, whose contents change."""
+    start, allowed = VLLM.start, {"VLLM_ALLOW_RUNTIME_LORA_UPDATING": "1"}
+    monkeypatch.setattr(VLLM, "start", lambda self, main, flags, more: start(self, main, flags, more | allowed))
+    folder, newer = write_adapter(tmp_path / "adapter", 1), write_adapter(tmp_path / "newer", 2)
+    flags = ["--dtype", "bfloat16", "--enable-lora", "--lora-modules", f"tuned={folder}"]
+    with deployed(models, "llama", tmp_path, flags, flags) as pair:
+
+        def serve(salt: str) -> Any:
+            more = {"model": "tuned", "cache_salt": salt}
+            first = asyncio.run(pair.prefill.complete(PROMPTS[1], 1, {"do_remote_decode": True}, **more))
+            return pair.tokens(
+                asyncio.run(pair.decode.complete(PROMPTS[1], COUNT, first["kv_transfer_params"], **more))
+            )
+
+        def load_again(server: VLLM) -> None:
+            body = {"lora_name": "tuned", "lora_path": folder, "load_inplace": True}
+            requests.post(f"{server.url}/v1/load_lora_adapter", json=body, timeout=120).raise_for_status()
+
+        old = serve("old")
+        shutil.copytree(newer, folder, dirs_exist_ok=True)
+        assert serve("only the files") == old
+        load_again(pair.prefill)
+        with pytest.raises(Refused):
+            serve("only prefill")
+        assert "the LoRA adapter differs" in pair.decode.log.read_text()
+        load_again(pair.decode)
+        assert serve("both") != old
 
 
 def test_an_image_is_handed_over_and_the_kv_of_another_image_is_not_used(tmp_path: Path) -> None:

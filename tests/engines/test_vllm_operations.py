@@ -89,9 +89,12 @@ def serve_released(arguments: list[str], source: str) -> None:
     os.execve(sys.executable, [sys.executable, "-P", "-c", code, *arguments], os.environ | {"PYTHONPATH": path})
 
 
-def test_a_server_of_release_64d13b9_works_on_either_side(pair: VLLMPair, tmp_path: Path, monkeypatch: Any) -> None:
-    """Its rooms need all 62 bits, so as prefill it still needs a proxy that keeps them."""
-    archive = subprocess.run(["git", "-C", CHECKOUT, "archive", "64d13b9"], stdout=subprocess.PIPE, check=True).stdout
+@pytest.mark.parametrize(("commit", "lacks"), [("64d13b9", "room_id"), ("5966bdc", "kv_tokens")])
+def test_a_released_server_works_beside_this_one(
+    pair: VLLMPair, tmp_path: Path, monkeypatch: Any, commit: str, lacks: str
+) -> None:
+    """Except as a prefill of 64d13b9, which refuses aux rows of another size. Decode then computes the prompt."""
+    archive = subprocess.run(["git", "-C", CHECKOUT, "archive", commit], stdout=subprocess.PIPE, check=True).stdout
     subprocess.run(["tar", "-x", "-C", tmp_path], input=archive, check=True)
     start = VLLM.start
     monkeypatch.setattr(VLLM, "start", lambda self, _, *rest: start(self, serve_released, *rest, str(tmp_path / "src")))
@@ -103,10 +106,11 @@ def test_a_server_of_release_64d13b9_works_on_either_side(pair: VLLMPair, tmp_pa
     with closing(VLLM("released", pair.model, tmp_path, transfer, [])) as released:
         released.wait_ready()
         first = asyncio.run(released.complete(prompt(20), 1, {"do_remote_decode": True}))
-        assert "room_id" not in first["kv_transfer_params"], "this is not the released code"
+        assert lacks not in first["kv_transfer_params"], "this is not the released code"
         for prefill, decode, numbers in ((pair.prefill, released, "go"), (released, pair.decode, "exact")):
-            prompts = [prompt(70, f"released{numbers}{at}") for at in range(3)]
-            with counting(decode, {"ok": len(prompts)}):
+            prompts = [prompt(70, f"{commit}{numbers}{at}") for at in range(3)]
+            cause = "layout_mismatch" if prefill is released and commit == "64d13b9" else "ok"
+            with counting(decode, {cause: len(prompts)}):
                 got = [through_proxy(prefill, decode, numbers, each) for each in prompts]
             assert got == [alone(pair, each, COUNT) for each in prompts]
 

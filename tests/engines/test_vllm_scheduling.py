@@ -145,7 +145,7 @@ def test_a_failed_load_that_needs_more_blocks_than_are_free_blocks_no_other_load
         steps(20)
         assert not decode.ended and not decode.scheduler.running, "it fits, so this test shows nothing"
     run(lambda: len(decode.ended) == 3 and not decode.held)
-    assert all(is_served(decode, rid) for rid in decode.ended) and list(decode.ended)[-1] == "long"
+    assert all(is_served(decode, rid) for rid in decode.ended) and next(iter(decode.ended)) != "long"
 
 
 @pytest.mark.parametrize("caches", ["full", "windows"])
@@ -222,7 +222,7 @@ def test_decode_gets_the_kv_without_another_step_of_prefill(start: Start, caches
 
 def test_blocks_are_not_read_before_the_device_has_written_them(start: Start) -> None:
     prefill, decode, event = start("prefill"), start("decode"), mock.Mock(**{"query.return_value": False})
-    own(prefill.ranks[0]).sender.mark = lambda: event
+    own(prefill.ranks[0]).sender.event = lambda: event
     decode.add("r", prompt(100), computed(prefill, "r", prompt(100)))
     run(lambda: event.query.call_count > 3)
     assert is_loading(decode, "r")

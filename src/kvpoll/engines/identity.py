@@ -61,7 +61,7 @@ SAMPLED: Final = 256
 STAMPED: Final = ("weights of the model",)
 """For ``Layout.stamped``: the traits of ``identify`` that a stamp replaces. An adapter adds its own ones."""
 
-NOT_FROM_FILES: Final = ("remote", "remote_instance")
+NOT_FROM_FILES: Final = ("remote", "remote_instance", "modelexpress", "tensorizer")
 """The load formats with which an engine's weights need not be those of its model's folder."""
 
 DERIVED_TENSOR: Final = "inv_freq"

@@ -32,6 +32,9 @@ DRAFT: Final = "draft_model."
 UNQUANTIZED: Final = ("auto", "float16", "bfloat16", "float32")
 """The values of ``--kv-cache-dtype`` that the dtype of a tensor describes fully."""
 
+DRAFT_WEIGHTS: Final = "draft model (--speculative-config)"
+"""The trait by which release 0.2.0 compares the draft model."""
+
 STATE: Final = "Mamba state"
 """The trait with the shapes of one rank's state."""
 
@@ -88,7 +91,8 @@ class Caches:
             self._parts[0].layout,
             more=tuple(each.layout for each in self._parts[1:]),
             rows=ROWS,
-            row_bytes=ROW_BYTES + identity.DIGEST_BYTES,
+            row_bytes=ROW_BYTES + identity.DIGEST_BYTES + identity.STAMP_BYTES,
+            stamped=(*identity.STAMPED, DRAFT_WEIGHTS),
             weights=model.weights,
             model=f"{count} layers, {quantized}vLLM {releases.version()}",
             traits=(*model.traits, *self._traits.items()),

@@ -32,7 +32,6 @@ import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import partial
 from typing import Any, Final
 
 import torch
@@ -49,7 +48,7 @@ from vllm.distributed.parallel_state import get_pp_group, get_tp_group
 from kvpoll.engines import identity, options
 from kvpoll.engines.containment import contained, logged
 from kvpoll.engines.vllm import caches as vllm_caches
-from kvpoll.engines.vllm import dynamo, internals, timeouts
+from kvpoll.engines.vllm import dynamo, health, internals, timeouts, weights
 from kvpoll.engines.vllm import params as vllm_params
 from kvpoll.engines.vllm.loads import Loads
 from kvpoll.engines.vllm.metrics import PromMetrics, Stats
@@ -68,6 +67,7 @@ from kvpoll.statemachine.mapping import Sizes
 from kvpoll.statemachine.room_choice import RoomChoice
 
 dynamo.register("KvpollConnector")
+health.join_route()
 
 STATS_S: Final = 1.0
 """Metrics go out in every step in which a transfer ends, and otherwise at this interval."""
@@ -106,6 +106,10 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         shared = (vllm_config, kv_cache_config), self.orders, self.scheduler, RoomChoice()
         self.offers = Offers(*shared)
         self.loads = Loads(*shared, self.extra["numbers"]["admission_timeout_s"])
+        if (core := releases.caller_with("collective_rpc", "step")) is not None and self.scheduler.own is not None:
+            weights.follow_engine_core(core)
+            health.answer_in_engine_core(core)
+        self.readiness: health.Readiness | None = None
         self._device = torch.device("cpu")
         self.sender: PrefillWorker | None = None
         self.receiver: DecodeWorker | None = None
@@ -244,30 +248,47 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         config, tp, pp = self._vllm_config, get_tp_group(), get_pp_group()
         ranks = tp.rank_in_group, tp.world_size
         self._device = next((each.device for each in kv_caches.values()), self._device)
+        updates = weights.Updates(self.extra, config)
         caches = vllm_caches.Caches(kv_caches, config, self._kv_cache_config, self._identify(), ranks)
-        first = self._lead() if tp.rank_in_group == pp.rank_in_group == 0 else None
-        epoch, machine, pid, self.bootstrap = pp.broadcast_object(tp.broadcast_object(first))
+        self.readiness = readiness = health.Readiness(self.extra, config.parallel_config)
+        first = (*self._lead(), readiness.open_board()) if tp.rank_in_group == pp.rank_in_group == 0 else None
+        epoch, machine, pid, self.bootstrap, board = pp.broadcast_object(tp.broadcast_object(first))
         options.check_node(self.extra, machine)
-        sizes, replica = Sizes(pp=pp.world_size, tp=tp.world_size), config.parallel_config.data_parallel_index
-        place = options.Place(sizes, epoch, pp=pp.rank_in_group, replica=replica)
-        self._reopen = partial(self._open_workers, caches, f"decode@{machine}:{pid}")
-        self._reopen(place)
+        sizes, parallel = Sizes(pp=pp.world_size, tp=tp.world_size), config.parallel_config
+        replicas = {"replica": parallel.data_parallel_index, "replicas": parallel.data_parallel_size}
 
-    def _open_workers(self, caches: vllm_caches.Caches, name: str, place: options.Place) -> None:
+        def reopen(place: options.Place) -> None:
+            self._open_workers(caches, updates, f"decode@{machine}:{pid}", place)
+            readiness.report([each.endpoint for each in self.workers], place, board)
+
+        self._reopen = reopen
+        reopen(options.Place(sizes, epoch, pp=pp.rank_in_group, **replicas))
+
+    def _open_workers(
+        self, caches: vllm_caches.Caches, updates: weights.Updates, name: str, place: options.Place
+    ) -> None:
         """Open this rank's endpoints. name: of decode."""
         self.place = place
         if self.kv_role != "kv_consumer":
-            settings = options.settings(self.extra, caches.pool(), self.bootstrap, place=place)
-            self.sender = PrefillWorker(settings, caches, self.news, self._mark)
+            settings = options.settings(self._options(place, 0), caches.pool(), self.bootstrap, place=place)
+            self.sender = PrefillWorker(settings, caches, updates, self.news, self._event)
         if self.kv_role != "kv_producer":
-            settings = options.settings(self.extra, caches.pool(), name=name, place=place)
-            self.receiver = DecodeWorker(settings, caches, self.news)
+            settings = options.settings(self._options(place, 1), caches.pool(), name=name, place=place)
+            self.receiver = DecodeWorker(settings, caches, updates, self.news)
             if settings.transport == "shm":
                 logger.warning("vLLM's KV memory cannot be shared, so it is written over tcp in place of shm")
         self.workers = [each for each in (self.sender, self.receiver) if each is not None]
         self.admin = options.begin([each.endpoint for each in self.workers], self.extra, place)
 
-    def _mark(self) -> Any:
+    def _options(self, place: options.Place, role: int) -> dict[str, Any]:
+        """The options of prefill's endpoint (0) or decode's (1). With both, each DP rank takes two ports for each of
+        its ranks: the workers of a dense model do not know how many DP ranks there are.
+        """
+        if self.kv_role != "kv_both" or not self.extra.get("port"):
+            return self.extra
+        return self.extra | {"port": self.extra["port"] + (place.replica + role) * place.sizes.pp * place.sizes.tp}
+
+    def _event(self) -> Any:
         """An event behind the work that the model's stream has got so far; None on a CPU."""
         if self._device.type != "cuda":
             return None
@@ -276,6 +297,8 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         return event
 
     def _close_workers(self) -> None:
+        if self.readiness is not None:
+            self.readiness.endpoints.clear()
         for each in filter(None, [*(worker.endpoint for worker in self.workers), self.admin]):
             each.close()
         self.admin = None
@@ -317,7 +340,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         def backends(names: list[str]) -> str:
             return ", ".join(sorted({each.get_name() for each in get_current_attn_backends(config, names)}))
 
-        weights, traits = identify(config.model_config)
+        digest, traits = identify(config.model_config)
         layers = list(config.compilation_config.static_forward_context)
         target = backends([name for name in layers if not vllm_caches.is_draft(name, config)])
         everything = backends(layers)
@@ -325,8 +348,9 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         more["attention backend of the target model"] = target
         if releases.has_draft_layers(speculation):
             draft = f"{speculation.method} {identify(speculation.draft_model_config).weights}"
-            more["draft model (--speculative-config)"] = draft[:200]
-        return identity.Identity(weights, (*traits, *more.items()))
+            more[vllm_caches.DRAFT_WEIGHTS] = draft[:200]
+            more["method of the draft model (--speculative-config)"] = str(speculation.method)
+        return identity.Identity(digest, (*traits, *more.items()))
 
     def get_handshake_metadata(self) -> Bootstrap | None:
         return Bootstrap(self.bootstrap) if self.bootstrap else None
@@ -428,6 +452,8 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
 
     @contained()
     def shutdown(self) -> None:
+        if self.readiness is not None:
+            self.readiness.close()
         self._close_workers()
         if self.bootstrap_server is not None:
             self.bootstrap_server.close()

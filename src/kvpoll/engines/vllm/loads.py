@@ -146,6 +146,7 @@ class Loads:
             media = self.lacking[rid][1].items if rid in self.lacking else prompts.items(request)
             digest = prompts.digest(request, load.tokens, media)
             self._orders.receive[rid] = kinds.prompt_blocks(self._groups, new, load.tokens), digest
+            self._orders.name_adapter(request)
             load.stage = Stage.LOADING
         elif load.complaint:
             self._orders.give_up[rid], load.complaint = (load.room, load.complaint), ""

@@ -89,6 +89,7 @@ class Offers:
         """A request starts to run, for the first time or in other blocks after a preemption."""
         if (offer := self.offers.get(rid)) is not None and offer.room:
             self._orders.admit[rid] = offer.room
+            self._orders.name_adapter(offer.request)
             if offer.is_secret:
                 self.unoffered[rid] = offer
 
@@ -113,6 +114,7 @@ class Offers:
             blocks = self._blocks(offer, lists)
             if offer.blocks is not None and not self._ends_with(offer.blocks, blocks):
                 offer.room = self._orders.admit[rid] = self._choice.offer(0, params.draw_room)
+                self._orders.name_adapter(request)
             self._orders.send[rid] = blocks, family.digest
             rooms = [*rooms, offer.room]
         if self._held_back and family.early_token is None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import torch
@@ -51,7 +52,7 @@ def digest(request: Any, tokens: int, media: Sequence[Item]) -> bytes:
     """A digest of everything that the KV of a request's first tokens depends on, beside the model."""
     more: list[str | bytes] = [each.hash for each in media if each.offset < tokens and each.hash != EMBEDDINGS]
     if (lora := releases.lora(request)) is not None:
-        more.append(identity.adapter(lora.lora_name, lora.lora_path, lora.lora_int_id))
+        more.append(identity.adapter(lora.lora_name, lora.lora_path, (lora.lora_int_id, _changed(lora.lora_path))))
     if releases.embeddings(request) is not None:
         more.append(request.prompt_embeds[:tokens].contiguous().view(torch.uint8).numpy().tobytes())
     return identity.digest((request.prompt_token_ids or ())[:tokens], more)
@@ -87,6 +88,11 @@ def separate_cache(request: Any, media: Sequence[Item]) -> None:
     request.cache_salt = f"kvpoll:{described}:{request.cache_salt or ''}"
     request.block_hashes.clear()
     request.update_block_hashes()
+
+
+def _changed(folder: str) -> int:
+    """When an adapter's files were last written. A server that starts later would read them as they are now."""
+    return max((each.stat().st_mtime_ns for each in Path(folder).glob("adapter_*")), default=0)
 
 
 def _item(feature: Any) -> Item:

@@ -10,6 +10,7 @@ belong to a ``Feature``, so a build that has moved one of them still serves the 
 from __future__ import annotations
 
 import logging
+import sys
 import traceback
 from collections.abc import Mapping
 from importlib import import_module
@@ -108,6 +109,15 @@ PAUSES: Final = Feature(
         **_members("v1.core.sched.interface:PauseState", "UNPAUSED"),
     },
 )
+HEALTH: Final = Feature(
+    "reporting its health through /health",
+    "",
+    {
+        "vllm.entrypoints.serve.instrumentator.health:engine_client": ("request",),
+        "vllm.v1.engine.exceptions:EngineDeadError": (),
+        **_members("v1.engine.core_client:AsyncMPClient", "core_engines _call_utility_async"),
+    },
+)
 METRICS: Final = Feature(
     "its metrics on vLLM's /metrics",
     "",
@@ -157,7 +167,7 @@ INTERNALS: Final = Internals(
     },
     features=(
         MEDIA, EMBEDDINGS, LORA, SHORTENING, STATES, SPECULATION, TENSOR_PARALLEL, CONTEXT_PARALLEL, REGISTERING,
-        PAUSES, METRICS,
+        PAUSES, HEALTH, METRICS,
     ),
 )  # fmt: skip
 
@@ -282,6 +292,12 @@ def scheduler_under_construction() -> Any:
     kind = import_module("vllm.v1.core.sched.interface").SchedulerInterface
     callers = (frame.f_locals.get("self") for frame, _ in traceback.walk_stack(None))
     return next((each for each in callers if isinstance(each, kind)), None)
+
+
+def caller_with(*methods: str) -> Any:
+    """The innermost object with these methods among those that are calling the connector, or None."""
+    callers = (frame.f_locals.get("self") for frame, _ in traceback.walk_stack(sys._getframe()))
+    return next((each for each in callers if all(hasattr(type(each), name) for name in methods)), None)
 
 
 def is_paused(scheduler: Any) -> bool:

@@ -12,9 +12,12 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorMetadat
 from vllm.logger import init_logger
 
 from kvpoll.engines.containment import contained
+from kvpoll.engines.vllm import releases
 from kvpoll.engines.vllm.caches import Caches
 from kvpoll.engines.vllm.kinds import Block
+from kvpoll.engines.vllm.weights import Adapter, Mark, Updates
 from kvpoll.runtime import DecodeEndpoint, KVPoll, PrefillEndpoint, Settings
+from kvpoll.runtime.pools.aux_row import Stamp
 from kvpoll.statemachine.pins import FailedLoads
 from kvpoll.statemachine.ranks.receiver import DECLINED
 
@@ -35,6 +38,7 @@ class Orders(KVConnectorMetadata):
     digest. discard: requests that have ended during their load. They are reported as sent when that is over.
 
     give_up: room and cause of requests that go on without a transfer. This or ``receive`` follows ``expect``.
+    adapters: of the requests in ``admit`` and ``receive`` that have one.
     """
 
     admit: dict[str, int] = field(default_factory=dict)
@@ -44,8 +48,14 @@ class Orders(KVConnectorMetadata):
     receive: dict[str, tuple[list[Block], bytes]] = field(default_factory=dict)
     discard: set[str] = field(default_factory=set)
     give_up: dict[str, tuple[int, str]] = field(default_factory=dict)
+    adapters: dict[str, Adapter] = field(default_factory=dict)
     has_forward: bool = True
     is_paused: bool = False
+
+    def name_adapter(self, request: Any) -> None:
+        """Give the workers a request's LoRA adapter, if it has one."""
+        if (lora := releases.lora(request)) is not None:
+            self.adapters[request.request_id] = Adapter.of(lora)
 
     def take(self) -> Orders:
         """Return the orders so far, and start again with none."""
@@ -77,11 +87,12 @@ class Worker(ABC):
 
     endpoint: Any
 
-    def __init__(self, caches: Caches, news: threading.Event) -> None:
+    def __init__(self, caches: Caches, updates: Updates, news: threading.Event) -> None:
         self.live: dict[str, Any] = {}
         self.awaited: dict[str, tuple[list[Block], bytes]] = {}
         self.unsent: dict[str, tuple[list[Block], bytes]] = {}
-        self.caches, self.news = caches, news
+        self.adapters: dict[str, Adapter | None] = {}
+        self.caches, self.updates, self.news = caches, updates, news
 
     @property
     def is_waiting(self) -> bool:
@@ -139,7 +150,7 @@ class Worker(ABC):
         """Remove and return the awaited requests with which vLLM may continue."""
         done = {rid for rid in list(self.awaited) if self._is_over(rid)}
         for rid in done:
-            for table in (self.live, self.awaited, self.unsent):
+            for table in (self.live, self.awaited, self.unsent, self.adapters):
                 table.pop(rid, None)
         return done
 
@@ -157,47 +168,54 @@ class Worker(ABC):
 class PrefillWorker(Worker):
     """Blocks go out when they are computed and decode has published, whichever comes last.
 
-    mark: returns an event for the device's work so far, or None on a CPU. vLLM can answer a request before the draft
-    model's kernels have run. offers: those of the current step. written: the event of each request that has its blocks.
+    event: returns an event for the device's work so far, or None on a CPU. vLLM can answer a request before the draft
+    model's kernels have run. step: the orders of the current one. begun: the weights of each request's first pass.
+    written: the event and the stamp of each request that has its blocks.
     """
 
-    def __init__(self, settings: Settings, caches: Caches, news: threading.Event, mark: Callable[[], Any]) -> None:
-        super().__init__(caches, news)
+    def __init__(
+        self, settings: Settings, caches: Caches, updates: Updates, news: threading.Event, event: Callable[[], Any]
+    ) -> None:
+        super().__init__(caches, updates, news)
         self.endpoint = PrefillEndpoint(settings)
-        self.mark = mark
-        self.offers: dict[str, tuple[list[Block], bytes]] = {}
-        self.written: dict[str, Any] = {}
+        self.event = event
+        self.step = Orders()
+        self.begun: dict[str, Mark] = {}
+        self.written: dict[str, tuple[Any, Stamp]] = {}
 
     def carry_out(self, orders: Orders) -> None:
+        self.step = orders
         for rid, room in orders.admit.items():
+            self.adapters[rid] = orders.adapters.get(rid)
             if rid in self.live and self.live[rid].room != room:
-                self._withdraw(rid, DECLINED)
+                self.written.pop(rid, None)
+                self.unsent.pop(rid, None)
+                self.give_up(rid, 0, DECLINED)
             if rid not in self.live:
                 self._open(rid, room, computing=True)
-        self.offers = orders.offer
         self.awaited |= orders.send
         for rid, blocks in orders.send.items():
             self._computed(rid)
-            if rid not in self.written:
+            if rid in self.live and rid not in self.written:
                 self._provide(rid, blocks)
 
     def forward_enqueued(self) -> None:
         """The device has all the work of this step, so its offers can be sent once that is done."""
-        offers, self.offers = self.offers, {}
-        for rid in offers.keys() & self.live.keys():
-            self._provide(rid, offers[rid])
+        step, self.step = self.step, Orders()
+        for rid in step.admit.keys() & self.live.keys():
+            self._begin(rid)
+        for rid in step.offer.keys() & self.live.keys():
+            self._provide(rid, step.offer[rid])
+
+    @contained(Worker._abort)
+    def _begin(self, rid: str) -> None:
+        self.begun[rid] = self.updates.mark(self.adapters.get(rid))
 
     @contained(lambda self, cause, rid, blocks: self._abort(cause, rid))
     def _provide(self, rid: str, blocks: tuple[list[Block], bytes]) -> None:
-        self.written[rid] = self.mark()
+        self.written[rid] = self.event(), self.updates.stamp(self.begun[rid], self.adapters.get(rid))
         self.unsent[rid] = blocks
         self._hand_over(rid)
-
-    def _withdraw(self, rid: str, cause: str) -> None:
-        self.unsent.pop(rid, None)
-        self.written.pop(rid, None)
-        if rid in self.live:
-            self.give_up(rid, 0, cause)
 
     @contained(Worker._abort)
     def _computed(self, rid: str) -> None:
@@ -207,14 +225,17 @@ class PrefillWorker(Worker):
     def _give(self, transfer: Any, blocks: list[Block], prompt: bytes) -> None:
         """Send the pages that decode lacks. An MLA rank of which it needs nothing sends none."""
         pages = self.caches.pages(blocks, transfer.wanted_by_group)
-        transfer.send(pages, last=True, payload=prompt, after=self.written.get(transfer.rid))
+        event, stamp = self.written[transfer.rid]
+        transfer.send(pages, last=True, payload=prompt, after=event, stamp=stamp)
 
     def finished(self, ended: set[str]) -> set[str]:
-        for rid in ended - self.awaited.keys():  # no response has named the room, so nothing was sent
-            self._withdraw(rid, "aborted")
+        aborted = ended - self.awaited.keys()  # no response has named their rooms, so nothing was sent
+        for rid in aborted & self.live.keys():
+            self.give_up(rid, 0, "aborted")
         done = self._settled()
-        for rid in done:
-            self.written.pop(rid, None)
+        for rid in aborted | done:
+            for table in (self.unsent, self.adapters, self.begun, self.written):
+                table.pop(rid, None)
         return done
 
     def _settle(self, rid: str, transfer: Any) -> bool:
@@ -231,8 +252,8 @@ class DecodeWorker(Worker):
     the next report. discarding: see ``Orders.discard``.
     """
 
-    def __init__(self, settings: Settings, caches: Caches, news: threading.Event) -> None:
-        super().__init__(caches, news)
+    def __init__(self, settings: Settings, caches: Caches, updates: Updates, news: threading.Event) -> None:
+        super().__init__(caches, updates, news)
         self.endpoint = DecodeEndpoint(settings)
         self.loads: FailedLoads[Any, int] = FailedLoads()
         self.failed: set[str] = set()
@@ -251,6 +272,7 @@ class DecodeWorker(Worker):
         for rid, (room, bootstrap) in orders.expect.items():
             self._open(rid, room, bootstrap)
         for rid in orders.receive:
+            self.adapters[rid] = orders.adapters.get(rid)
             self._hand_over(rid)
 
     def _give(self, transfer: Any, blocks: list[Block], prompt: bytes) -> None:
@@ -270,7 +292,12 @@ class DecodeWorker(Worker):
 
     def _settle(self, rid: str, transfer: Any) -> bool:
         """Commit a load that has succeeded, or report one that has failed."""
-        if transfer is not None and transfer.poll() == KVPoll.Success and transfer.given_up_as is None:
+        has_arrived = transfer is not None and transfer.poll() == KVPoll.Success and transfer.given_up_as is None
+        if has_arrived and transfer.is_released:  # committed in an earlier step
+            return bool(transfer.pages_free)
+        if has_arrived and (problem := self.updates.problem(transfer.stamp(), self.adapters.get(rid))):
+            transfer.abort(problem)
+        elif has_arrived:
             if transfer.absent_layers:
                 self.caches.clear(self.awaited[rid][0], transfer.absent_layers)
             transfer.commit()

@@ -1,0 +1,75 @@
+"""vLLM's connector, in a server whose weights a test can change in each of vLLM's ways, without a GPU."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass
+from typing import Any
+
+from safetensors.torch import load_file
+from vllm.distributed.kv_transfer import get_kv_transfer_group
+from vllm.distributed.weight_transfer import base, factory
+from vllm.model_executor.model_loader.reload import finalize_layerwise_reload, initialize_layerwise_reload
+
+from kvpoll.engines.vllm.connector import KvpollConnector
+
+__all__ = ["KvpollConnector"]
+
+os.environ["VLLM_SERVER_DEV_MODE"] = "1"
+
+
+def tensors(folder: str) -> list[Any]:
+    return list(load_file(f"{folder}/model.safetensors").items())
+
+
+@dataclass
+class Half(base.WeightTransferUpdateInfo):
+    folder: str
+    half: int
+
+
+class FromFiles(base.WeightTransferEngine):
+    """Stands in for NCCL. Each call brings the layers of a checkpoint with even or with odd numbers."""
+
+    init_info_cls, update_info_cls = base.WeightTransferInitInfo, Half
+
+    def start_weight_update(self) -> None:
+        initialize_layerwise_reload(self.model)
+
+    def finish_weight_update(self) -> None:
+        finalize_layerwise_reload(self.model, self.model_config)
+
+    def update_weights(self, update_info: dict[str, Any]) -> None:
+        def is_odd(name: str) -> bool:
+            return ".layers.1." in name or ".layers.3." in name
+
+        self.model.load_weights(
+            [each for each in tensors(update_info["folder"]) if is_odd(each[0]) == update_info["half"]]
+        )
+
+    def ignore(self, *arguments: Any) -> None:
+        """It has no connection."""
+
+    init_transfer_engine = receive_weights = shutdown = ignore
+
+
+factory.WeightTransferEngineFactory.create_engine = staticmethod(FromFiles)
+
+
+class Extension:
+    """For ``--worker-extension-cls``, as trainers use it."""
+
+    def load_tensors(self: Any, folder: str) -> None:
+        initialize_layerwise_reload(model := self.get_model())  # a CPU keeps its weights in a packed form
+        model.load_weights(tensors(folder))
+        finalize_layerwise_reload(model, self.model_config)
+
+    def change_one_value(self: Any) -> None:
+        """In a place that no sample covers."""
+        self.get_model().model.embed_tokens.weight.data[100, 7] += 1
+
+    def use_backend(self: Any, name: str) -> None:
+        self.vllm_config.weight_transfer_config.backend = name
+
+    def close_bootstrap_server(self) -> None:
+        get_kv_transfer_group().bootstrap_server.close()
