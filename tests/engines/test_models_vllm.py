@@ -6,6 +6,7 @@ A lost draft cache changes no token, so each test also leaves out every layer in
 from __future__ import annotations
 
 import asyncio
+import re
 import signal
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -20,7 +21,7 @@ from deployments import COUNT, PROMPTS, ROOMS, running, served
 from page_probe import recorded
 from vllm_models import eagle, speculation
 
-from kvpoll.staging.servers.model import shortfall
+from kvpoll.staging.servers.model import ROUNDING, shortfall
 from kvpoll.staging.servers.server import Refused, prompt
 from kvpoll.staging.servers.vllm import VLLM, VLLMPair
 
@@ -189,6 +190,37 @@ def test_mamba2_from_tp2_to_tp1(tmp_path: Path) -> None:
 def test_a_pipeline_whose_stages_have_different_kinds_of_layer_and_eagle_on_decode(tmp_path: Path) -> None:
     with deployed("windows-first", tmp_path, ["--pipeline-parallel-size", "2"], eagle(tmp_path / "eagle")) as pair:
         assert_serves(pair, 6)
+
+
+def assert_tokens_depend_on_the_transfer(pair: Any) -> None:
+    """Decode does not compute the prompt itself: without the KV of one layer, it answers otherwise."""
+    asked = prompt(301, "control")
+    (pair.folder / "unsent").write_text("0")
+    got = answered(pair, asked, COUNT)
+    (pair.folder / "unsent").unlink()
+    assert isinstance(got, list) and got != alone(pair, asked, COUNT)
+
+
+def test_moe_with_data_and_expert_parallelism_on_both_sides(tmp_path: Path) -> None:
+    """Each DP rank has half of the experts, so all step together. float64 is the reference that has no ranks."""
+    flags = ["--data-parallel-size", "2", "--enable-expert-parallel"]
+    with deployed("moe", tmp_path, flags, flags, role="kv_both") as pair:
+        for each, got in zip(PROMPTS, served(pair), strict=True):
+            assert len(set(got)) > 2 and shortfall(pair.model, each, got) < ROUNDING
+        for server in (pair.prefill, pair.decode):
+            text = requests.get(f"{server.url}/metrics", timeout=30).text
+            served_by = re.findall(r'^vllm:request_success_total\{engine="(\d)".* [1-9]\S*$', text, re.MULTILINE)
+            assert set(served_by) == {"0", "1"}
+        assert_every_layer_is_compared(pair, 4)
+        assert_tokens_depend_on_the_transfer(pair)
+
+
+def test_an_fp8_kv_cache(tmp_path: Path) -> None:
+    flags = [*BFLOAT16, "--kv-cache-dtype", "fp8"]
+    with deployed("llama", tmp_path, flags, flags) as pair:
+        assert 'cache_dtype="fp8"' in requests.get(f"{pair.decode.url}/metrics", timeout=30).text
+        assert_serves(pair, 4)
+        assert_tokens_depend_on_the_transfer(pair)
 
 
 class InMultiConnector(VLLMPair):

@@ -37,6 +37,7 @@ MODELS: dict[str, dict[str, Any]] = SHARED | {
         "layer_types": ["sliding_attention"] * 3 + ["full_attention"] * 3,
         "num_hidden_layers": 6,
     },
+    "moe": {"kind": "qwen3_moe", "num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 256},
     "mla-mtp": SHARED["mla"] | {"first_k_dense_replace": 5, "num_nextn_predict_layers": 1},
 }
 

@@ -29,8 +29,13 @@ APPENDED = {
         "def apply_top_k_top_p_triton(logits, k, p, **more):  # the interpreter cannot run this kernel\n"
         "    return apply_top_k_top_p_pytorch(logits, k, p)"
     ),
+    "_cpu_ops.py": (
+        "def mamba_chunk_scan_fwd_cpu(*given):  # 0.36 adds two optional arguments, which the installed operator lacks\n"
+        "    assert len(given) == 10 or given[10] is None\n"
+        "    torch.ops._C.mamba_chunk_scan_fwd_cpu(*given[:10])"
+    ),
 }
-"""The only changes to the Python files of a GPU wheel."""
+"""The only changes to the Python files of a GPU wheel, as far as it has them."""
 
 
 def download(requirement: str, folder: str) -> Path:
@@ -45,8 +50,8 @@ def adapt(wheel: zipfile.ZipFile, version: str, folder: Path) -> None:
     for library in Path(find_spec("vllm").origin).parent.glob("*.so"):
         (folder / "vllm" / library.name).symlink_to(library)
     for name, text in APPENDED.items():
-        path = folder / "vllm" / name
-        path.write_text(f"{path.read_text(encoding='utf-8')}\n\n{text}\n", encoding="utf-8")
+        if (path := folder / "vllm" / name).exists():
+            path.write_text(f"{path.read_text(encoding='utf-8')}\n\n{text}\n", encoding="utf-8")
     own = f"{version.partition('+')[0]}+cpu"  # vLLM picks its platform by this suffix
     theirs = wheel.read(next(name for name in wheel.namelist() if name.endswith(".dist-info/METADATA"))).decode()
     metadata = folder / f"vllm-{own}.dist-info" / "METADATA"

@@ -44,7 +44,7 @@ ROUNDING: Final = 1e-3
 
 def shortfall(folder: Path, prompt: Tokens, answer: Tokens) -> float:
     """How far the logit of any token of an answer is below the best one, computed in float64 without an engine."""
-    model = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float64).eval()
+    model = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float64, experts_implementation="eager").eval()
     with torch.no_grad():
         logits = model(torch.tensor([prompt + answer[:-1]])).logits[0, len(prompt) - 1 :]  # [answer, words]
     return float((logits.amax(1) - logits[range(len(answer)), answer]).max())

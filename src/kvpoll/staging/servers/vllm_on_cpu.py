@@ -26,6 +26,9 @@ def install(arguments: Sequence[str]) -> None:
         _keep_async_scheduling()
     if "--enable-sleep-mode" in arguments:
         _release_memory_in_sleep()
+    if "--enable-expert-parallel" in arguments:
+        _add_uneven_collectives()
+        _skip_foreign_experts()
 
 
 def import_text_model(module: str) -> ModuleType:
@@ -57,6 +60,45 @@ def _keep_async_scheduling() -> None:
         config.scheduler_config.async_scheduling = True
 
     CpuPlatform.check_and_update_config = staticmethod(check_and_keep)
+
+
+def _add_uneven_collectives() -> None:
+    """Expert parallelism exchanges batches of unequal length, for which the CPU's communicator has no calls."""
+    import torch
+    from vllm.distributed.device_communicators.cpu_communicator import CpuCommunicator
+
+    def of_all_ranks(communicator: Any, own: Any) -> list[Any]:
+        found: list[Any] = [None] * communicator.world_size
+        torch.distributed.all_gather_object(found, own, communicator.cpu_group)
+        return found
+
+    def all_gatherv(communicator: Any, own: Any, dim: int = 0, sizes: Any = None) -> Any:
+        ranks = of_all_ranks(communicator, [each.clone() for each in (own if isinstance(own, list) else [own])])
+        joined = [torch.cat(parts, dim) for parts in zip(*ranks, strict=True)]
+        return joined if isinstance(own, list) else joined[0]
+
+    def reduce_scatterv(communicator: Any, own: Any, dim: int = -1, sizes: Any = None) -> Any:
+        total: Any = torch.stack(of_all_ranks(communicator, own.clone())).sum(0)
+        shares = total.chunk(communicator.world_size, dim) if sizes is None else total.split(sizes, dim)
+        return shares[communicator.rank_in_group]
+
+    CpuCommunicator.all_gatherv, CpuCommunicator.reduce_scatterv = all_gatherv, reduce_scatterv
+
+
+def _skip_foreign_experts() -> None:
+    """The CPU's kernel ignores ``expert_map``. So it gets local numbers, and no weight for another rank's experts."""
+    from vllm.model_executor.layers.fused_moe.experts.cpu_moe import CPUUnquantizedExperts
+
+    apply = CPUUnquantizedExperts.apply
+
+    def apply_own(experts: Any, *, topk_ids: Any, topk_weights: Any, expert_map: Any, **more: Any) -> Any:
+        if expert_map is not None:
+            topk_ids = expert_map.to(topk_ids.dtype)[topk_ids]
+            is_foreign = topk_ids < 0
+            topk_ids, topk_weights = topk_ids.masked_fill(is_foreign, 0), topk_weights.masked_fill(is_foreign, 0)
+        return apply(experts, topk_ids=topk_ids, topk_weights=topk_weights, expert_map=expert_map, **more)
+
+    CPUUnquantizedExperts.apply = apply_own
 
 
 def _release_memory_in_sleep() -> None:
