@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from kvpoll.runtime.host import Host
+from kvpoll.runtime.transports.open_files import can_open_file
+from kvpoll.runtime.transports.writer_thread import PostingTransport
 from kvpoll.spec import RELEASE
+from kvpoll.statemachine.ranks.host import engine_of
 from kvpoll.statemachine.ranks.receiver import Receiver
 from kvpoll.statemachine.ranks.sender import Sender
 
@@ -13,8 +17,8 @@ from kvpoll.statemachine.ranks.sender import Sender
 class Status(NamedTuple):
     """A rank and its host at one moment. ``report`` describes most fields.
 
-    last_answer: of a bootstrap server. rooms, writes: how many are kept. The fields from ``ending`` on do not depend
-    on the endpoint's thread, so they are current even if it is stuck or gone.
+    last_answer: of a bootstrap server. rooms, writes: how many are kept. The fields from ``ending`` to
+    ``broken_threads`` do not depend on the endpoint's thread, so they are current even if it is stuck or gone.
     """
 
     can_serve: bool
@@ -36,6 +40,7 @@ class Status(NamedTuple):
     transfers: int = 0
     defects: tuple[str, ...] = ()
     broken_threads: tuple[str, ...] = ()
+    obstacles: tuple[str, ...] = ()
 
 
 def measure(host: Host) -> Status:
@@ -59,7 +64,23 @@ def measure(host: Host) -> Status:
         rooms=len(rank.rooms),
         writes=len(host.writes),
         bytes_written=host.writes.bytes_done,
+        obstacles=tuple(_obstacles(host)),
     )
+
+
+def _obstacles(host: Host) -> Iterator[str]:
+    """Why the rank refuses or cannot advance work. What affects only some of its living peers is their fault."""
+    if isinstance(host.transport, PostingTransport) and (obstacle := host.transport.obstacle()) is not None:
+        yield obstacle
+    if not can_open_file():
+        yield "no file descriptor is left for a connection; raise ulimit -n"
+    if host.refusals or host.writes.outages:
+        peers = host.rank.peers.instances()
+        living = {engine_of(peer.name) for peer in peers if not peer.is_replaced and not peer.state.misses}
+        if host.refusals.affect_all(living):
+            yield "it refuses the requests of every peer at a limit; see used_up"
+        if host.writes.outages.affect_all(living):
+            yield f"KV transfers fail with all {len(living)} peer engines, although they answer heartbeats"
 
 
 def report(status: Status) -> dict[str, Any]:
@@ -70,6 +91,7 @@ def report(status: Status) -> dict[str, Any]:
     transfers, quarantined_pages, waiting_writes (for an aux row): counts.
     defects: the first unexpected exceptions in the endpoint's threads; each failed only the requests that it affected.
     broken_threads: threads that have died of one, or fail at every step.
+    obstacles: why this rank refuses or cannot advance work for any peer, in words.
     bootstrap_down: this prefill rank's bootstrap server does not answer, so no new decode rank can find it.
     used_up: "aux_rows"; "quarantine" if all aux rows or all pages wait for proof that a write has ended; and limits at
     which messages were just dropped. With "too_many_peers" there are no files left for another peer (``ulimit -n``).
@@ -79,14 +101,16 @@ def report(status: Status) -> dict[str, Any]:
     """
     is_stalled = status.is_stalled and status.transfers > 0
     is_able = status.can_serve and not status.is_blocked and not is_stalled and "too_many_peers" not in status.used_up
+    is_broken = bool(status.broken_threads or status.obstacles) or status.is_bootstrap_down
     return {
-        "ok": is_able and status.ending is None and not status.broken_threads and not status.is_bootstrap_down,
+        "ok": is_able and status.ending is None and not is_broken,
         "state": status.ending or status.state,
         "used_up": list(status.used_up),
         "transfers": status.transfers,
         "quarantined_pages": status.quarantined_pages,
         "defects": list(status.defects),
         "broken_threads": list(status.broken_threads),
+        "obstacles": list(status.obstacles),
         "bootstrap_down": status.is_bootstrap_down,
         "waiting_writes": status.waiting_writes,
         "waiting_for": [

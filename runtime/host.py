@@ -28,15 +28,18 @@ from kvpoll.runtime.lookups import server_name as server_name
 from kvpoll.runtime.loop import Loop
 from kvpoll.runtime.memory import Memory as Memory
 from kvpoll.runtime.memory import open_memory
+from kvpoll.runtime.outages import Outages
 from kvpoll.runtime.own_host import has_ended
 from kvpoll.runtime.peer_watch import PeerWatch
 from kvpoll.runtime.probes import Probes
+from kvpoll.runtime.silences import SILENT
+from kvpoll.runtime.transports.tcp_owner import REVOKED
 from kvpoll.runtime.writes import Writes
 from kvpoll.spec.bounded import put_newest
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.trace import Answered, Delivered, Lost, Marked, Requested, Sent, Stream
 from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.statemachine.ranks.host import Destination, Lengths, Listing, PeerInstance, Plan, Reply, Writer
+from kvpoll.statemachine.ranks.host import Destination, Lengths, Listing, PeerInstance, Plan, Reply, Writer, engine_of
 from kvpoll.statemachine.ranks.rank import Rank
 from kvpoll.statemachine.ranks.sender import Sender
 from kvpoll.statemachine.ranks.timers import Timers
@@ -119,7 +122,8 @@ class Host:
         self.why, self.explain = reasons.why, reasons.explain
         self._watch = watch
         self.log = moment
-        self.dropped = plane.drop
+        self.refusals = Outages(engines_min=1)
+        self._sender = ""
         self._ended: dict[tuple[str, int], float] = {}
         with ExitStack() as undo, loop.defects.collecting():
             self.transport, self.pool, self._behind, probe_at = open_memory(
@@ -140,6 +144,7 @@ class Host:
             if isinstance(self.rank, Sender):
                 self.writes.rank = self.rank
             self.peer_watch = PeerWatch(self.rank, profile, loop, is_decode=info is None)
+            self.peer_watch.on_lost = self.writes.forget  # its rooms may keep it watched for minutes
             self.lookups = Lookups(self.rank, profile, loop, self.pool.layout, servers, token, info, fits)
             self._codec = Codec(self.rank, self.writes, self.write_guard, reasons, self.lookups.features, self.presumed)
             undo.pop_all()
@@ -267,7 +272,22 @@ class Host:
             if self.stream.recording:
                 label = f"Status {message.outcome}" if kind is wire.Status else kind.__name__
                 self.emit(Delivered(self.now, self.node, names[-1], label, message.incarnation, envelope.serial))
+            if kind is wire.Status:
+                self._note_outcome(names[-1], message)
+            self._sender = names[-1]
             self._for_room(message.incarnation[0], self._codec.deliver, names[-1], envelope, kind.__name__, message)
+
+    def dropped(self, reason: str, detail: str) -> None:
+        """The rank has refused, at one of its limits, the message that it is handling."""
+        self.plane.drop(reason, detail)
+        self.refusals.failed(engine_of(self._sender), has_lasted=True)
+
+    def _note_outcome(self, name: str, status: wire.Status) -> None:
+        """Decode sees no write that fails to reach it, so it learns of its data path from prefill."""
+        if status.outcome == "Success":
+            self.writes.outages.worked(engine_of(name))
+        elif (cause := status.cause or "").startswith("transfer_error") and REVOKED not in cause:
+            self.writes.outages.failed(engine_of(name), SILENT in cause)
 
     def _for_room(self, room: int, function: Callable[..., None], *arguments: Any) -> None:
         """Handle a message or a deadline. If that raises, fail the room's requests, which would wait for it in vain."""

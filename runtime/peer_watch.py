@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from kvpoll.runtime.control import messages as wire
@@ -30,6 +31,7 @@ class PeerWatch:
     """The heartbeats of one rank. Only for the loop's thread, except ``peer_releases``.
 
     unsent: the peers to which a message was dropped. Without a channel, no gap in the serial numbers reveals that.
+    on_lost: is called with the name and the epoch of a peer that has just missed its last heartbeat.
     """
 
     def __init__(self, rank: Rank, profile: Profile, loop: Loop, is_decode: bool) -> None:
@@ -37,6 +39,7 @@ class PeerWatch:
         self._is_decode = is_decode
         self._releases: dict[tuple[str, int], str] = {}
         self.unsent: set[PeerInstance] = set()
+        self.on_lost: Callable[[str, int], None] = lambda name, epoch: None
         self.heartbeats = Heartbeats(profile.number("heartbeat_interval_s"), loop.now, self._ping, self._missed)
         self._retries = QuickRetries(rank, lambda peer: self._plane.is_refused(peer.address), self._missed)
 
@@ -94,7 +97,10 @@ class PeerWatch:
         is_refused = self._plane.is_refused(peer.address)
         if self._is_decode and not self.heartbeats.has_answered(peer):
             self._explain_silence(peer)
+        was_lost = peer.state.state == "Lost"
         self._rank.missed(peer, is_refused)
+        if peer.state.state == "Lost" and not was_lost:
+            self.on_lost(peer.name, peer.epoch)
 
     def _explain_silence(self, peer: PeerInstance) -> None:
         """Diagnose a prefill rank that has never answered, which points to a configuration error."""

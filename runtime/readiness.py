@@ -156,7 +156,9 @@ def problem_of(health: Mapping[str, Any]) -> str:
     if health["ok"]:
         return ""
     flags = [name for name, value in health.items() if value is True or (name == "broken_threads" and value)]
-    return ", ".join([health["state"], *flags, *(f"used up: {each}" for each in health["used_up"])])
+    return ", ".join(
+        [health["state"], *flags, *health.get("obstacles", ()), *(f"used up: {each}" for each in health["used_up"])]
+    )
 
 
 def _bearer(token: str) -> str:

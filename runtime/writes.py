@@ -2,30 +2,36 @@
 
 A write is reported as "completed"; or as "failed" and, perhaps much later, as "settled" once no byte can move any more
 (``transports.interface``). A write whose agent was destroyed is "dropped" instead. Until then it is kept here, and its
-source pages stay in use. The rank decides which write gets an aux row (``statemachine.ranks.aux_rows``).
+source pages stay in use. The rank decides which write gets an aux row (``statemachine.ranks.aux_rows``). Writes to a
+peer that has become unreachable are failed here (``silences``).
 """
 
 from __future__ import annotations
 
 import logging
 from functools import lru_cache
+from itertools import chain
+from time import monotonic
 from typing import Any, Final, NamedTuple, Protocol
 
+from kvpoll.runtime import silences
 from kvpoll.runtime.loop import Loop
+from kvpoll.runtime.outages import Outages
 from kvpoll.runtime.pools.aux_row import AuxRow, Offer, pack
 from kvpoll.runtime.pools.layout import Layout, mismatch
 from kvpoll.runtime.pools.plan import Copier
 from kvpoll.runtime.pools.pool import KVPool
 from kvpoll.runtime.transports.generations import AgentTransport
 from kvpoll.runtime.transports.interface import Progress, Tag, Transport, TransportError
-from kvpoll.runtime.transports.writer_thread import PostingTransport
+from kvpoll.runtime.transports.tcp_owner import REVOKED
+from kvpoll.runtime.transports.writer_thread import Peer, PostingTransport
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import WriteLanded, WritePosted, WriteSettled
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.groups import Group, required_layers
 from kvpoll.statemachine.mapping import unwritten_layers
 from kvpoll.statemachine.ranks.aux_rows import RowWrite
-from kvpoll.statemachine.ranks.host import Destination, Host, Writer
+from kvpoll.statemachine.ranks.host import Destination, Host, Writer, engine_of
 from kvpoll.statemachine.ranks.sender import Sender
 
 Pair = tuple[int, int]
@@ -60,10 +66,20 @@ class _Write(NamedTuple):
     pages: tuple[int, ...]
     writer: Writer
     nbytes: int
+    peer: Any
+    posted_s: float
+
+    @property
+    def instance(self) -> silences.Instance:
+        """The decode rank that it goes to."""
+        return self.destination.node, self.destination.epoch
 
 
 class Writes:
-    """Posts copies and polls them. Belongs to the loop's thread; ``wake`` may be called from any."""
+    """Posts copies and polls them. Belongs to the loop's thread; ``wake`` may be called from any.
+
+    outages: of the data path. With one peer alone, nothing tells whose fault they are.
+    """
 
     rank: Sender
     """The rank that has posted them."""
@@ -83,7 +99,10 @@ class Writes:
         self.groups_in = lru_cache(PEERS_KEPT)(_groups_in)
         self._checked_memory = lru_cache(PEERS_KEPT)(self._check_memory)
         self._given_up: set[int] = set()
-        self._is_polling = False
+        self._is_polling = self._is_looking = False
+        self._silences = silences.Silences()
+        self._departed: set[silences.Instance] = set()
+        self.outages = Outages(engines_min=2)
 
     def __len__(self) -> int:
         """Writes that have not settled."""
@@ -137,14 +156,21 @@ class Writes:
             self.transport.generations_closed(node, epoch, below)
 
     def forget(self, node: str, epoch: int) -> None:
-        """Disconnect from an instance that no room involves any more, unless a write to it has not settled."""
+        """Disconnect from an instance that is lost or has ended, as soon as all writes to it have settled."""
+        self._departed.add((node, epoch))
         self._poll()
-        writes = (*self._pending.values(), *self._unsettled.values())
-        busy = {write.destination.epoch for write in writes if write.destination.node == node}
-        if not busy:
-            self.transport.let_go(node)
-        elif epoch not in busy and (disconnect := getattr(self.transport, "disconnect", None)) is not None:
-            disconnect(node, epoch)
+        self._disconnect_if_idle((node, epoch))
+
+    def _disconnect_if_idle(self, instance: silences.Instance) -> None:
+        writes = self._pending.values(), self._unsettled.values()
+        if instance not in self._departed or any(write.instance == instance for write in chain(*writes)):
+            return
+        self._departed.remove(instance)
+        self._silences.forget(instance)
+        if (disconnect := getattr(self.transport, "disconnect", None)) is not None:
+            disconnect(*instance)
+        elif all(write.destination.node != instance[0] for write in chain(*writes)):
+            self.transport.let_go(instance[0])
 
     def post(
         self,
@@ -181,10 +207,33 @@ class Writes:
             host.explain(own, str(error))
             host.loop.soon(self._refused, writer, own, serial)
             return
-        write = self._pending[handle] = _Write(serial, own, destination, targets, writer, ranges.total)
+        write = self._pending[handle] = _Write(
+            serial, own, destination, targets, writer, ranges.total, peer, monotonic()
+        )
         progress = self.transport.poll(handle)
         if progress.state != "pending":  # it was small, and is over already
             host.loop.soon(self._ended, handle, write, progress)
+        elif not self._is_looking and isinstance(peer, Peer):  # others report no signs of life
+            self._look_later()
+
+    def _look_later(self) -> None:
+        self._is_looking = True
+        self.host.loop.after(silences.LOOK_S * self.host.loop.speed, self._fail_overdue, monotonic())
+
+    def _fail_overdue(self, looked_s: float) -> None:
+        """Fail the writes that have had their time with an unreachable peer."""
+        assert isinstance(self.transport, PostingTransport)
+        self._is_looking, now_s = False, monotonic()
+        if self._pending:
+            self._look_later()
+        heard_s: dict[silences.Instance, float] = {}
+        for peer, write in {write.peer: write for write in self._pending.values()}.items():
+            heard_s[write.instance] = max(heard_s.get(write.instance, 0.0), min(now_s, peer.heard_s))
+        unreachable = self._silences.look(heard_s, now_s - looked_s)
+        for handle, write in self._pending.items() if unreachable else ():
+            if write.instance in unreachable and now_s > write.posted_s + silences.GRACE_S:
+                cause = f"{write.destination.node} {silences.SILENT} for {silences.LIMIT_S:g} s"
+                self.transport.expire(handle, f"{cause}; check that its host accepts packets on all its ports")
 
     def _refused(self, writer: Writer, own: Incarnation, serial: int) -> None:
         """Nothing was sent, so nothing is in flight: failed and settled are one moment."""
@@ -259,16 +308,22 @@ class Writes:
         self._given_up.discard(handle)
         self.transport.forget(handle)
         self.bytes_done += write.nbytes
+        self._silences.forget(write.instance)
+        self.outages.worked(engine_of(destination.node))
         if host.wants(WriteLanded):
             host.emit(WriteLanded(host.now, destination.node, write.serial, destination.incarnation, (*write.pages,)))
         self._settle(write.serial, True)
         write.writer.write_ended(write.own, "completed")
+        if self._departed:
+            self._disconnect_if_idle(write.instance)
 
     def _failed(self, handle: int, write: _Write, reason: str | None, drained: bool) -> None:
         self.failed += 1
         level = logging.DEBUG if handle in self._given_up else logging.WARNING
         _log.log(level, "%s: write %d to %s failed: %s", self.host.node, write.serial, write.destination.node, reason)
         self._unsettled[handle] = write
+        if handle not in self._given_up and reason != REVOKED:
+            self.outages.failed(engine_of(write.destination.node), silences.SILENT in (reason or ""))
         if reason is not None:
             self.host.explain(write.own, reason)
         write.writer.write_ended(write.own, "failed")
@@ -282,6 +337,8 @@ class Writes:
         self.transport.forget(handle)
         self._settle(write.serial, False)
         write.writer.write_ended(write.own, outcome)
+        if self._departed:
+            self._disconnect_if_idle(write.instance)
 
     def _settle(self, serial: int, ok: bool) -> None:
         if self.host.wants(WriteSettled):

@@ -6,7 +6,8 @@ closes the old one when no healthy request uses it. The decode rank decides when
 A writer replaces its own agent to get its source pages back (``renewal.py``).
 
 The writer tests a connection that has been idle or broken with one small write before it sends pages. So a dead
-connection is replaced without failing a request, and an unreachable owner holds none of the writer's pages.
+connection is replaced without failing a request, and an unreachable owner holds none of the writer's pages. No
+call that waits for one owner may hold a lock of the agent, which all owners share.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ import time
 from abc import abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
 
 import numpy as np
@@ -43,6 +44,16 @@ SCRATCH_BYTES: Final = 64
 IDLE_S: Final = 0.5
 TEST_LIMIT_S: Final = 30.0
 TEST_ATTEMPTS: Final = 3
+"""A test is given up after this many errors, or after the limit."""
+
+FRESH_AFTER_S: Final = 5.0
+"""A test without an answer starts again on a new connection, since the pauses of TCP's retries grow to minutes. The
+first one after an answer gets twice as long.
+"""
+
+LOST_AFTER_S: Final = 60.0
+"""A part counts as broken off when the owner has been silent this long. NIXL itself would wait without a limit."""
+
 SLICE_BYTES: Final = 16 << 10
 """Ranges that are shorter on average are gathered, if that at least halves their number."""
 
@@ -84,6 +95,7 @@ class _Ticket:
     write: Write | None
     inner: Any = None
     bounce: Bounce | None = None
+    begun_s: float = field(default_factory=time.monotonic)
 
 
 class AgentPeer(EnginePeer):
@@ -98,31 +110,41 @@ class AgentPeer(EnginePeer):
         self._answered_s = -IDLE_S
         self._tickets: set[_Ticket] = set()
         self._agent: Agent | None = None
+        self._is_silent = False
         self._cut = self._parts_of
 
-    def begin(self, part: Plan, tag: Tag) -> _Ticket:
-        """Write a part, after a test of the connection if that is due."""
+    def connect(self) -> None:
+        """Test the connection if that is due."""
         is_busy = any(flight.write.is_pending for flight in self._flying)
         is_idle = time.monotonic() > self._answered_s + IDLE_S or self._agent is not self.transport.agent
         if self.body.scratch and not is_busy and is_idle:
             self._test()
+
+    def begin(self, part: Plan, tag: Tag) -> _Ticket:
+        """Write a part."""
         return self._write(part, self._current)
 
     def landed(self, ticket: _Ticket) -> bool:
         """Has the agent confirmed it? Raises Broken."""
         with self._watching(ticket):
             has_landed = ticket.agent.landed(ticket.inner)
+            if not has_landed and time.monotonic() > max(ticket.begun_s, self._heard_s) + LOST_AFTER_S:
+                raise Broken(f"{self._owner} has not answered for {LOST_AFTER_S:g} s")
         if has_landed:
-            self._answered_s = time.monotonic()
+            self._answered_s, self._is_silent = time.monotonic(), False
             self._give_back(ticket)
         return has_landed
 
     def close(self) -> None:
-        """Release the connection and the buffers."""
+        """Release the connection and the buffers. What the agent cannot release comes back when it is replaced."""
+        is_abandoned = bool(self._tickets) or self._is_silent
         for ticket in list(self._tickets):
             self._give_back(ticket)
         with contextlib.suppress(Exception):  # the transport may have closed
             self.transport.agent.disconnect(self.body)
+        used, self._agent, renewal = self._agent, None, self.transport.renewal
+        if used is not None and renewal is not None and (is_abandoned or self.transport.keeps_connections):
+            renewal.has_leftovers(used)
 
     def _write(self, part: Plan, write: Write | None) -> _Ticket:
         renewal = self.transport.renewal
@@ -150,10 +172,13 @@ class AgentPeer(EnginePeer):
             if self.transport.renewal is not None and ticket.write is not None and not isinstance(error, Refused):
                 self.transport.renewal.broke(ticket.agent, self, ticket.write)
             self._give_back(ticket)
-            if ticket.connection == self._connection:
-                self._connection, self._answered_s = self._connection + 1, -IDLE_S
-                ticket.agent.disconnect(self.body)
+            self._disconnect(ticket)
             raise
+
+    def _disconnect(self, ticket: _Ticket) -> None:
+        if ticket.connection == self._connection:
+            self._connection, self._answered_s = self._connection + 1, -IDLE_S
+            ticket.agent.disconnect(self.body)
 
     def _give_back(self, ticket: _Ticket) -> None:
         """Release a part's buffer and agent, once."""
@@ -167,34 +192,38 @@ class AgentPeer(EnginePeer):
     def _test(self) -> None:
         """Write to the owner's scratch memory, and wait. Raises Refused: no byte of a page was sent."""
         columns = self.transport.scratch.address, self.body.scratch, SCRATCH_BYTES, SCRATCH, SCRATCH
-        part, why = Plan(*(np.array([each]) for each in columns)), "the write was aborted"
-        for _ in range(TEST_ATTEMPTS):
-            try:
-                self._await(self._write(part, None))
-            except TimeoutError as error:
-                why = str(error)
-                break
-            except (Broken, Refused) as error:
-                why = one_line(error)
-                if self._is_wanted():
-                    continue
-            if self._is_wanted():
+        part, until_s, errors = Plan(*(np.array([each]) for each in columns)), time.monotonic() + TEST_LIMIT_S, 0
+        why = f"no answer within {TEST_LIMIT_S:g} s"
+        while errors < TEST_ATTEMPTS and time.monotonic() < until_s:
+            if not self._is_wanted():
                 return
-            break
+            try:
+                if self._is_answered(self._write(part, None)):
+                    return
+            except (Broken, Refused) as error:
+                why, errors = one_line(error), errors + 1
         raise Refused(f"{self._owner} cannot be reached: {why}")
 
-    def _await(self, ticket: _Ticket) -> None:
-        began_s = time.monotonic()
+    def _is_answered(self, ticket: _Ticket) -> bool:
+        """Wait for a test. A connection is kept while parts of failed writes may still land through it."""
+        until_s = ticket.begun_s + FRESH_AFTER_S * (1 if self._is_silent else 2)
         try:
-            while self._is_wanted() and not self.landed(ticket):
-                if time.monotonic() > began_s + TEST_LIMIT_S:
-                    raise TimeoutError(f"no answer within {TEST_LIMIT_S:g} s")
-                time.sleep(pause_s(began_s))
+            while not self.landed(ticket):
+                is_holding = self._current is not None and not self._current.is_pending
+                if time.monotonic() > until_s or self._gone is not None or is_holding:
+                    self._is_silent = True
+                    if not self._flying:
+                        self._disconnect(ticket)
+                    return False
+                self._look()
+                time.sleep(pause_s(ticket.begun_s))
+            return True
         finally:
             self._give_back(ticket)
 
     def _is_wanted(self) -> bool:
-        return self._gone is None and self._current is not None and self._current.is_pending
+        waiting = [self._current] if self._current is not None else self._queue.copy()
+        return self._gone is None and any(write.is_pending for write in waiting)
 
     def _parts_of(self, ranges: Planned) -> Iterator[Plan]:
         """Parts with one kind of memory on each side. Those that will be gathered fit a bounce buffer."""
@@ -247,11 +276,13 @@ class AgentTransport(EngineTransport):
 
     renewal: replaces the agent of a process that only writes. on_link_restored: called from any thread, repeatedly,
     while a link works that the newest agent has seen down. is_written_to: cleared before ``register`` on prefill.
+    keeps_connections: its agents cannot close a connection, so one to an owner that is gone lasts as long as they do.
     """
 
     peer = AgentPeer
     can_fence = False
     is_written_to = True
+    keeps_connections = False
 
     def __init__(self, node: str, epoch: int, wake: Wake, on_death: Death) -> None:
         super().__init__(node, epoch, wake, on_death)
@@ -271,6 +302,12 @@ class AgentTransport(EngineTransport):
     def agent(self) -> Agent:
         """The agent that this process writes through."""
         return self._newest if self.renewal is None else self.renewal.current
+
+    def obstacle(self) -> str | None:
+        """Without RDMA no new agent is accepted, and the old one reaches nobody."""
+        if self._nics and self._watch is not None and not self._watch.working:
+            return f"no link of {', '.join(sorted(self._nics))} is up"
+        return None
 
     # -- what an adapter provides
 

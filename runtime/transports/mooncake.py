@@ -14,11 +14,17 @@ What was measured and what is done about it:
 - Destroying the engine stops a write in flight, which is its fence. Its destructor frees the RDMA queues before it
   stops the thread that answers handshakes, and a writer that reconnects then crashes the process. So that port is taken
   away first.
+- The first write to an owner fetches its segment under a lock that every write takes, for up to a minute if the owner
+  drops packets. So the segment is fetched before, by a call without that lock.
+- It never closes a connection to an owner, and never notices that a writer's host has vanished. So a writer replaces
+  its engine after an owner has gone, and an owner's ports get TCP keep-alives.
 - GPU memory has not been tried.
 """
 
 from __future__ import annotations
 
+import contextlib
+import ctypes
 import fcntl
 import os
 import socket
@@ -32,13 +38,14 @@ from kvpoll.runtime.addresses import advertised, resolve
 from kvpoll.runtime.linux import leave_network as leave_network
 from kvpoll.runtime.transports.cuda_device import index_of
 from kvpoll.runtime.transports.engine import load_engine
-from kvpoll.runtime.transports.generations import AgentTransport
+from kvpoll.runtime.transports.generations import SCRATCH, AgentTransport
 from kvpoll.runtime.transports.interface import Caps, Death, Region, TransportError, Wake
-from kvpoll.runtime.transports.open_files import diverted
+from kvpoll.runtime.transports.open_files import diverted, listeners
 from kvpoll.runtime.transports.posting import Body, Places, one_line
 from kvpoll.runtime.transports.ranges import Plan
 from kvpoll.runtime.transports.retired import accepts_retired_options
-from kvpoll.runtime.transports.writer_thread import Broken
+from kvpoll.runtime.transports.tcp_owner import keep_alive
+from kvpoll.runtime.transports.writer_thread import Broken, Refused
 
 ISOLATE: Final = (
     "start the process in a namespace of its own: unshare -rn sh -c 'ip link set lo up; exec \"$@\"' - COMMAND"
@@ -83,19 +90,47 @@ MAPPING: Final = ("MC_FORCE_MNNVL", "MC_INTRANODE_NVLINK", "MC_CXL_DEV_PATH")
 
 
 class Descriptor(Body, omit_defaults=True):
-    """session: host:port of the owner's handshake. regions: [(address, nbytes)]. For the rest see ``generations``."""
+    """session: host:port of the owner's handshake. regions: [(address, nbytes)]. data_port: where it takes bytes over
+    TCP, or 0. For the rest see ``generations``.
+    """
 
     session: str
     regions: Places
     generation: int = 0
     scratch: int = 0
+    data_port: int = 0
+
+
+OPEN_SEGMENT: Final = "_ZN8mooncake14TransferEngine11openSegmentERKNSt7__cxx1112basic_stringIcSt11char_traitsIcESaIcEEE"
+"""``TransferEngine::openSegment(const std::string&)``. The name also fixes the layout of the string."""
+
+DIAL_LIMIT_S: Final = 2.0
+
+
+class _String(ctypes.Structure):
+    """A ``std::string`` of libstdc++ that is only read."""
+
+    _fields_ = (("data", ctypes.c_char_p), ("size", ctypes.c_size_t), ("capacity", ctypes.c_size_t * 2))
+
+
+def _segment_opener(module: Any) -> Any:
+    """The C++ call that fetches and caches a segment, or None if this build hides it. Mooncake's Python calls for that
+    hold either the shared lock or the GIL.
+    """
+    try:
+        function = ctypes.CDLL(module.__file__)[OPEN_SEGMENT]
+    except (OSError, AttributeError):
+        return None
+    function.argtypes, function.restype = (ctypes.c_void_p, ctypes.POINTER(_String)), ctypes.c_int64
+    return function if hasattr(module.TransferEngine, "get_engine_ptr") else None
 
 
 class MooncakeAgent:
     """One transfer engine. It releases the GIL while it writes."""
 
     def __init__(self, host: str, protocol: str, device: str) -> None:
-        self._engine = load_engine("mooncake.engine", "mooncake").TransferEngine()
+        module, before = load_engine("mooncake.engine", "mooncake"), listeners()
+        self._engine, self._open_segment = module.TransferEngine(), _segment_opener(module)
         name = f"[{host}]" if ":" in host else host
         status = self._engine.initialize(name, "P2PHANDSHAKE", protocol, device)
         if status != 0:
@@ -106,6 +141,12 @@ class MooncakeAgent:
         self._session = f"{name}:{self._port}"
         self._registered: list[int] = []
         self._native = weakref.ref(self._engine)
+        self._has_answered: dict[str, bool] = {}  # by session; False after a failure
+        others = {port: file for port, file in listeners().items() if port not in before and port != self._port}
+        self._data_port = next(iter(others)) if len(others) == 1 else 0
+        for file in others.values():
+            with contextlib.suppress(OSError), socket.socket(fileno=os.dup(file)) as listener:
+                keep_alive(listener)
 
     def register(self, regions: Sequence[Region]) -> None:
         """Mooncake finds out by itself which GPU an address is on."""
@@ -118,23 +159,52 @@ class MooncakeAgent:
             self._registered.append(region.address)
 
     def describe(self, regions: Sequence[Region], **common: Any) -> Descriptor:
-        return Descriptor(session=self._session, regions=[(each.address, each.nbytes) for each in regions], **common)
+        places = [(each.address, each.nbytes) for each in regions]
+        return Descriptor(session=self._session, regions=places, data_port=self._data_port, **common)
 
-    def write(self, body: Descriptor, part: Plan) -> None:
-        """Write in batches, and wait for each. Raises Broken unless the engine reports that all of it is placed."""
+    def write(self, body: Descriptor, part: Plan) -> int | None:
+        """Write in batches, and wait for each. Raises Broken unless the engine reports that all of it is placed.
+
+        A test of the connection is only started, and its batch is the ticket. Mooncake can poll a single range only.
+        """
+        if part.target_region[0] == SCRATCH:
+            return self._start_test(body, part)
         for first in range(0, len(part.nbytes), BATCH_RANGES):
             batch = [column[first : first + BATCH_RANGES].tolist() for column in part[:3]]
             number = self._engine.batch_transfer_async_write(body.session, *batch)
             status = self._engine.get_batch_transfer_status([number]) if number else -1
             if status != 0:
                 raise Broken(f"mooncake returned {status} for {len(batch[0])} ranges to {body.session}")
+        return None
 
-    def landed(self, ticket: None) -> bool:
-        """True: ``write`` has waited."""
-        return True
+    def _start_test(self, body: Descriptor, part: Plan) -> int:
+        has_answered = self._has_answered.get(body.session)
+        if has_answered is False and body.data_port:
+            _dial(body.session.rpartition(":")[0].strip("[]"), body.data_port)
+        if not has_answered and not self._fetch_segment(body.session):
+            raise Refused(f"mooncake gets no answer from {body.session}")
+        self._has_answered[body.session] = True
+        if number := self._engine.batch_transfer_async_write(body.session, *(column.tolist() for column in part[:3])):
+            return int(number)
+        raise Refused(f"mooncake does not take a write to {body.session}")
+
+    def _fetch_segment(self, session: str) -> bool:
+        """Without the C++ call, a probe shows at least that the owner answers."""
+        if self._open_segment is None:
+            return bool(self._engine.send_probe(session) == 0)
+        name = session.encode()
+        return bool(self._open_segment(self._engine.get_engine_ptr(), _String(name, len(name))) != -1)
+
+    def landed(self, ticket: int | None) -> bool:
+        """True for pages, for which ``write`` has waited."""
+        status = 1 if ticket is None else self._engine.transfer_check_status(ticket)
+        if status < 0:
+            raise Broken(f"mooncake returned {status} for a test of the connection")
+        return bool(status)
 
     def disconnect(self, body: Descriptor) -> None:
-        """No-op: Mooncake reconnects by itself."""
+        """Mooncake reconnects by itself, but the next test checks the way first."""
+        self._has_answered[body.session] = False
 
     def close(self) -> None:
         """Its destructor joins the threads that place bytes, and deregistering revokes the RDMA keys."""
@@ -157,6 +227,18 @@ class MooncakeAgent:
             raise TransportError(f"mooncake: its handshake port {port} cannot be closed: {one_line(error)}") from None
 
 
+def _dial(host: str, port: int) -> None:
+    """Raises Refused if a port drops packets. An attempt of Mooncake's own would block its connection for two minutes,
+    also after the port is open again. Other errors are left to Mooncake.
+    """
+    try:
+        socket.create_connection((host, port), DIAL_LIMIT_S).close()
+    except TimeoutError:
+        raise Refused(f"mooncake's data port {port} at {host} does not answer") from None
+    except OSError:
+        return
+
+
 class MooncakeTransport(AgentTransport):
     """One process's side of Mooncake.
 
@@ -170,6 +252,7 @@ class MooncakeTransport(AgentTransport):
     caps = Caps(one_sided=True, proves_death=False, memory=frozenset({"host", "cuda"}))
     form = Descriptor
     part_ranges = BATCH_RANGES
+    keeps_connections = True
 
     @accepts_retired_options
     def __init__(

@@ -40,11 +40,13 @@ def _read(path: Path) -> str:
 class LinkWatch:
     """Notices a link that comes back after the newest agent has seen it down. Mooncake would leave it unused for 30 s.
 
-    on_restored: called from the watch's thread, again and again until ``agent_started``.
+    on_restored: called from the watch's thread, again and again until ``agent_started``. working: the devices that
+    had a link at the last look.
     """
 
     def __init__(self, names: set[str], on_restored: Callable[[], None]) -> None:
         self._names, self._on_restored = names, on_restored
+        self.working = names
         self._was_down: set[str] = set()
         self._closed = threading.Event()
         self._thread = threads.Thread("kvpoll-link-watch", lambda: threads.repeat(self._look, self._pause))
@@ -63,7 +65,7 @@ class LinkWatch:
         return not self._closed.wait(WATCH_PAUSE_S)
 
     def _look(self) -> None:
-        working = active(self._names)
+        working = self.working = active(self._names)
         self._was_down |= self._names - working
         if self._was_down & working:
             self._on_restored()

@@ -6,6 +6,8 @@ What was measured, and what follows from it:
 - A transfer to a paused owner stays "PROC" without a timeout. It fails when it is aborted, and is still polled, because
   a late "DONE" proves that it has drained.
 - ``transfer`` may raise, or copy everything before it returns, so the peer's own thread calls it.
+- By default UCX connects over TCP with a blocking call, under the lock of the whole agent. If the peer drops packets,
+  that takes two minutes. So it is told not to block.
 - Without its progress thread, a target that is busy in Python receives nothing, so an owner always has one.
 - That thread has no CUDA context and can crash a process that writes from a GPU (ai-dynamo/nixl#2102). Such a process
   starts none: its peers' threads, which have selected the GPU, make progress when they poll.
@@ -21,9 +23,11 @@ from __future__ import annotations
 import contextlib
 import importlib.util
 import logging
+import math
 import os
 import secrets
 import threading
+import time
 import weakref
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -60,6 +64,12 @@ PROGRESS_PAUSE_US: Final = 1000
 """How long the progress thread may sleep without an event. NIXL's Python API sets 0, which keeps a core busy."""
 
 
+NON_BLOCKING: Final = "TCP_CONN_NB=y"
+"""``UCX_TCP_CONN_NB``, as UCX takes it from a program. A later setting of the user replaces it."""
+
+STUCK_S: Final = 10.0
+
+
 class Descriptor(Body, omit_defaults=True):
     """agent: the name that its metadata carries. metadata: of ``get_agent_metadata``. regions: [(address, nbytes)].
 
@@ -84,6 +94,21 @@ class _Ticket:
         self.handle = handle
 
 
+class _TimedLock:
+    """A lock that knows since when it is held."""
+
+    def __init__(self) -> None:
+        self._lock, self.taken_s = threading.Lock(), math.inf
+
+    def __enter__(self) -> None:
+        self._lock.acquire()
+        self.taken_s = time.monotonic()
+
+    def __exit__(self, *exception: object) -> None:
+        self.taken_s = math.inf
+        self._lock.release()
+
+
 class NixlAgent:
     """One NIXL agent. It has no locks of its own, so threads take turns."""
 
@@ -97,7 +122,7 @@ class NixlAgent:
         has_thread: bool = True,
     ) -> None:
         self.name, self._device = name, device
-        self._lock = threading.Lock()
+        self._lock = _TimedLock()
         self._registered: list[Any] = []
         self._kinds: dict[int, Kind] = {SCRATCH: "host"}
         self._remotes: set[str] = set()
@@ -109,6 +134,11 @@ class NixlAgent:
             self._agent.agent = api.nixlBind.nixlAgent(name, config)
         self._agent.create_backend(backend, parameters)
         self._native = weakref.ref(self._agent.agent)
+
+    @property
+    def is_stuck(self) -> bool:
+        """Has one call kept all others waiting for ``STUCK_S``?"""
+        return time.monotonic() > self._lock.taken_s + STUCK_S
 
     def register(self, regions: Sequence[Region]) -> None:
         if self._device is None:
@@ -254,8 +284,18 @@ class NixlTransport(AgentTransport):
 
     def _choose_transports(self, is_host_memory: bool) -> None:
         """For host memory, leave out cma, which would defeat the fence. UCX's environment variables take precedence."""
-        if self._backend == "UCX" and is_host_memory and "engine_config" not in self._parameters:
-            self._parameters["engine_config"] = "TLS=tcp,NET_DEVICES=lo" if self._is_local else "TLS=^cma"
+        if self._backend != "UCX":
+            return
+        own = ("TLS=tcp,NET_DEVICES=lo" if self._is_local else "TLS=^cma") if is_host_memory else ""
+        settings = [NON_BLOCKING, self._parameters.get("engine_config", own)]
+        self._parameters["engine_config"] = ",".join(filter(None, settings))
+
+    def obstacle(self) -> str | None:
+        """All writes take turns at the agent."""
+        agent = self.agent
+        if isinstance(agent, NixlAgent) and agent.is_stuck:
+            return f"a call into NIXL has not returned for {STUCK_S:g} s"
+        return super().obstacle()
 
     def _make_agent(self) -> NixlAgent:
         # Names must differ between agents, or an old one's metadata would be taken for the new one's.

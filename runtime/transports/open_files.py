@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import os
 import socket
 import struct
@@ -10,6 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+_WITH_GIL: Final = ctypes.PyDLL(None)
 _LISTEN: Final = "0A"
 _ACCEPT_LIMIT: Final = struct.pack("ll", 0, 20_000)
 """20 ms, as a timeval. A thread that accepts looks this often whether it should end."""
@@ -22,6 +24,14 @@ def open_files() -> set[tuple[int, str]]:
         with contextlib.suppress(OSError):
             found.add((int(path.name), str(path.readlink())))
     return found
+
+
+def can_open_file() -> bool:
+    """Is a descriptor left? Calls of ``os`` would release the GIL, which a busy engine returns after 5 ms."""
+    file: int = _WITH_GIL.eventfd(0, os.EFD_CLOEXEC)
+    if file >= 0:
+        _WITH_GIL.close(file)
+    return file >= 0
 
 
 def listeners() -> dict[int, int]:

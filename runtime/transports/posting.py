@@ -238,6 +238,10 @@ class PostedWrites:
         self.fail(write, "aborted by its user")
         return write.holds > 0
 
+    def fail_handle(self, handle: int, reason: str) -> None:
+        """``fail``, for a handle. Raises KeyError for an unknown one."""
+        self.fail(self._writes[handle], reason)
+
     def forget(self, handle: int) -> None:
         """Remove a handle. The thread that performs the write keeps its own reference."""
         with self.lock:

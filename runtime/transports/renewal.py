@@ -3,12 +3,15 @@
 After an error the library may go on reading the source pages, and a dead owner never reports a fence. So the writer
 starts a new agent for further writes, waits until the old one has no part in flight, and destroys it. The broken writes
 are then *dropped*: nothing reads their pages. That is less than drained, because what was sent may still arrive.
+
+The same frees the sockets and the memory that an agent keeps for owners that are gone, its *leftovers*.
 """
 
 from __future__ import annotations
 
 import logging
 import threading
+import time
 from collections import Counter
 from collections.abc import Callable
 from typing import Final, Generic, Protocol, TypeVar
@@ -20,6 +23,9 @@ from kvpoll.runtime.transports.writer_thread import Peer
 
 _log = logging.getLogger("kvpoll.runtime")
 _IDLE_PAUSE_S: Final = 0.05
+
+LEFTOVER_PAUSES: Final = 6
+"""Leftovers wait until their agent is this many times ``delay_s`` old, since a new one registers all memory."""
 
 
 class Closable(Protocol):
@@ -44,7 +50,8 @@ class Renewal(Generic[A]):
         self.former: list[A] = []
         self._in_flight: Counter[A] = Counter()
         self._broken: list[tuple[A, Peer, Write]] = []
-        self._is_stale = False
+        self._is_stale = self._has_leftovers = False
+        self._started_s = time.monotonic()
         self._lock = threading.Lock()
         self._asked, self._closed = threading.Event(), threading.Event()
         self._thread = threads.Thread("kvpoll-renewal", lambda: threads.repeat(self._step, self._is_open))
@@ -66,6 +73,11 @@ class Renewal(Generic[A]):
         with self._lock:
             self._broken.append((agent, peer, write))
 
+    def has_leftovers(self, agent: A) -> None:
+        """An agent keeps something for an owner that is gone."""
+        with self._lock:
+            self._has_leftovers |= agent is self.current
+
     def replace_now(self) -> None:
         """The current agent does not use all links that work."""
         self._is_stale = True
@@ -86,13 +98,15 @@ class Renewal(Generic[A]):
         waiting = self._held()
         self._asked.wait(self._delay_s)
         self._asked.clear()
-        is_due = self._is_stale or not waiting.isdisjoint(self._held())
+        is_old = time.monotonic() > self._started_s + LEFTOVER_PAUSES * self._delay_s
+        is_due = self._is_stale or not waiting.isdisjoint(self._held()) or (is_old and self._has_leftovers)
         try:
             if is_due and self._is_open():
                 fresh = self._start()
                 with self._lock:
                     self.former.append(self.current)
-                    self.current, self._is_stale = fresh, False
+                    self.current, self._started_s = fresh, time.monotonic()
+                    self._is_stale = self._has_leftovers = False
             for agent in list(self.former):
                 self._end_if_idle(agent)
         except TransportError as error:
@@ -103,10 +117,12 @@ class Renewal(Generic[A]):
         """The writes that the current agent has broken off, and that nothing else has settled."""
         with self._lock:
             self._broken = [each for each in self._broken if not each[2].progress.drained]
-            return {write for agent, _, write in self._broken if agent is self.current and not write.forgotten}
+            own = {write for agent, _, write in self._broken if agent is self.current}
+            self._has_leftovers |= any(write.forgotten for write in own)
+            return {write for write in own if not write.forgotten}
 
     def _end_if_idle(self, agent: A) -> None:
-        """A part to a paused owner may be in flight for long. Then the next step tries again."""
+        """A part to a paused owner may be in flight for a minute. Then the next step tries again."""
         for _ in range(round(self._delay_s / _IDLE_PAUSE_S)):
             if not self._in_flight[agent] or self._closed.wait(_IDLE_PAUSE_S):
                 break

@@ -331,13 +331,23 @@ class ShmPeer(Peer):
 
     # --- the thread --------------------------------------------------------------------------------
 
+    def connect(self) -> None:
+        """Map the owner's pool unless that is done. After a failure the next write tries again."""
+        if self._pool is None:
+            try:
+                self._pool = self._connect()
+            except (TransportError, OSError) as error:
+                raise Refused(f"{self._owner} cannot be reached: {error}") from None
+
     def begin(self, part: Plan | WholePlan, tag: Tag) -> None:
-        """Copy one part. It connects first if necessary; after a failure the next write tries again."""
+        """Copy one part."""
+        assert self._pool is not None
         try:
-            pool = self._pool = self._pool or self._connect()
-        except (TransportError, OSError) as error:
-            raise Refused(f"{self._owner} cannot be reached: {error}") from None
-        if not self._copy(part, pool):
+            self._heard_s = math.inf
+            has_owner = self._copy(part, self._pool)
+        finally:
+            self._heard_s = time.monotonic()
+        if not has_owner:
             # Its memory is mapped here only and goes with the mapping: whatever was placed, nobody can see it.
             self._take_no_more(f"{self._owner} has ended")
             raise Refused(f"{self._owner} has ended")

@@ -45,7 +45,9 @@ LONG_FRAME_BYTES: Final = 64 << 20
 RANGES_MAX: Final = 1 << 15
 _CONNECT_LIMIT_S: Final = wire.STALL_S
 _ADDRESS_LIMIT_S: Final = 2.0
-"""How long one address of a name may take to accept a connection before the next one is tried."""
+"""How long an address may take to accept a connection before the next one is tried, or the same one afresh: the
+kernel's own pauses between attempts grow to a minute.
+"""
 _ABORT_LIMIT_S: Final = 1.0
 """How long an unresponsive owner may take to answer once all writes in flight to it are aborted."""
 _TICK_S: Final = 0.5
@@ -115,16 +117,18 @@ class TcpPeer(Peer):
 
     # --- the thread --------------------------------------------------------------------------------
 
-    def begin(self, part: Plan | WholePlan, tag: Tag) -> range:
-        """Send frames. The first one connects; if it cannot, a later one may."""
+    def connect(self) -> None:
+        """Connect unless there is a connection. If that fails, a later write tries again."""
         if self._connection is None:
+            self._look()  # the writes of a lost connection do not wait for the next one
             try:
                 self._connection = self._connect()
             except (OSError, BadInput, _Lost) as error:  # nothing has been sent
-                reason = f"{self._owner} cannot be reached: {error}"
-                while self._queue:  # each of them would wait for as long
-                    self._writes.fail(self._queue.popleft(), reason)
-                raise Refused(reason) from None
+                raise Refused(f"{self._owner} cannot be reached: {error}") from None
+
+    def begin(self, part: Plan | WholePlan, tag: Tag) -> range:
+        """Send frames."""
+        assert self._connection is not None
         first = self._sent + 1
         if isinstance(part, WholePlan):
             out = self._send_whole(self._connection, part, tag.incarnation)
@@ -150,7 +154,12 @@ class TcpPeer(Peer):
         waits = plan.total > FRAME_BYTES and not self._queue  # which saves two waits for the GIL
         unanswered = sum(answer is None for answer in self._answers.values()) if waits else 0
         given = msgspec.msgpack.encode(room), self._sent + 1, _frame_limits(plan), bytes(self._heard), unanswered
-        sent = plan.send(connection, *given, waits, self._current.stop)
+        heard_s = self._heard_s
+        try:
+            self._heard_s = math.inf if plan.total > FRAME_BYTES else heard_s
+            sent = plan.send(connection, *given, waits, self._current.stop)
+        finally:
+            self._heard_s = heard_s
         self._answers |= dict.fromkeys(range(self._sent + 1, self._sent + 1 + sent.frames))
         self._sent += sent.frames
         self._heard[:], self._progress_s = sent.heard, time.monotonic()
@@ -209,6 +218,8 @@ class TcpPeer(Peer):
             if ready & ~select.POLLOUT:
                 self._note(self._hear(connection))
             while out and ready & select.POLLOUT:
+                if out[0].done:  # it had filled the kernel's buffer, which has room again only when bytes have arrived
+                    self._heard_s = time.monotonic()
                 out[0].move(connection, True, _NEVER)
                 if out[0].left:
                     break
@@ -237,6 +248,7 @@ class TcpPeer(Peer):
 
     def _note(self, answers: list[wire.Answer]) -> None:
         for answer in answers:
+            self._heard_s = time.monotonic()
             if answer.number in self._answers:
                 self._answers[answer.number] = answer
 
@@ -265,14 +277,14 @@ class TcpPeer(Peer):
         hosts = deque(resolve_all(self._descriptor.host))
         while True:
             host = hosts.popleft()
-            accept_by_s = min(until_s, time.monotonic() + _ADDRESS_LIMIT_S) if hosts else until_s
+            accept_by_s = min(until_s, time.monotonic() + _ADDRESS_LIMIT_S)
             try:
                 return self._connect_to(host, accept_by_s, until_s)
             except (OSError, _Lost) as error:
-                if not hosts or self._gone is not None or time.monotonic() >= until_s:
-                    raise
                 if isinstance(error, _Silent):
                     hosts.append(host)
+                if not hosts or self._gone is not None or time.monotonic() >= until_s:
+                    raise
 
     def _connect_to(self, host: str, accept_by_s: float, until_s: float) -> socket.socket:
         address = self._descriptor
@@ -314,6 +326,10 @@ class TwoConnections(TcpPeer):
     def __init__(self, owner: wire.Descriptor, hello: Hello, source: Bounces, writes: PostedWrites) -> None:
         super().__init__(owner, hello, source, writes)
         self._second = TcpPeer(owner, msgspec.structs.replace(hello, connection=1), source, writes)
+
+    @property
+    def heard_s(self) -> float:
+        return max(self._heard_s, self._second.heard_s)
 
     def submit(self, write: Write) -> None:
         if write.plan is not None and write.plan.total > FRAME_BYTES:

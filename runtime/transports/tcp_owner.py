@@ -119,11 +119,16 @@ def tune(connection: socket.socket) -> None:
     """Set the socket options of both ends: non-blocking, no delay of small frames, and keep-alives."""
     connection.setblocking(False)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    connection.setsockopt(socket.IPPROTO_TCP, linux.TCP_USER_TIMEOUT, int(STALL_S * 1000))
+    keep_alive(connection)
+
+
+def keep_alive(connection: socket.socket) -> None:
+    """Have the kernel end a connection to a host that has vanished. Accepted connections inherit it from a listener."""
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, int(STALL_S))
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, int(STALL_S / 4))
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 4)
-    connection.setsockopt(socket.IPPROTO_TCP, linux.TCP_USER_TIMEOUT, int(STALL_S * 1000))
 
 
 _HELLO_LIMIT_S: Final = 5.0

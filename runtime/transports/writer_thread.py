@@ -85,8 +85,8 @@ class Peer(ABC):
     """A writer's view of one owner: its offset space, its queue of writes, and the thread that performs them part by
     part.
 
-    A subclass moves the bytes, in ``begin``, ``landed`` and ``close``. The thread starts with the first write, and ends
-    once ``_gone`` holds the reason why no further write is taken.
+    A subclass moves the bytes, in ``connect``, ``begin``, ``landed`` and ``close``. The thread starts with the first
+    write, and ends once ``_gone`` holds the reason why no further write is taken.
 
     * name, owner: the thread's name, and the owner's name in failure reasons.
     * parts: cuts a write's plan into parts.
@@ -95,6 +95,8 @@ class Peer(ABC):
 
     generation = 0
     """The generation of the owner's agent that this peer writes to (``generations.py``)."""
+
+    _heard_s = 0.0
 
     def __init__(
         self,
@@ -124,9 +126,15 @@ class Peer(ABC):
 
     # --- for subclasses; only the thread calls these. Any exception but ``Refused`` counts as ``Broken``.
 
+    def connect(self) -> None:  # noqa: B027  # optional
+        """Make sure of a connection, before each part. May block. Raises Refused, which fails all writes that wait.
+
+        A write that has not begun has no hold meanwhile, so an abort frees its pages at once.
+        """
+
     @abstractmethod
     def begin(self, part: Any, tag: Tag) -> Any:
-        """Start one part, and return its ticket. May block. The first call connects."""
+        """Start one part, and return its ticket. May block."""
 
     def landed(self, ticket: Any) -> bool:
         """Whether every byte of the part is certainly placed. Never blocks. True if ``begin`` has waited for it."""
@@ -141,6 +149,14 @@ class Peer(ABC):
 
     # -----------------------------------------------------------------------------------------------
 
+    @property
+    def heard_s(self) -> float:
+        """When bytes of a write were last known to arrive; infinity during a call that lasts only while they do.
+
+        A new connection does not count: a path that drops only large packets allows one.
+        """
+        return self._heard_s
+
     def check(self, plan: Planned) -> None:  # noqa: B027  # optional
         """Raise BadRange for a write that this owner cannot take, although it is inside its regions."""
 
@@ -148,7 +164,7 @@ class Peer(ABC):
         """Queue a write; it fails at once when the owner is known to be gone or the queue is full."""
         with self._lock:
             reason = self._gone
-            if reason is None and len(self._queue) >= QUEUE_MAX:
+            if reason is None and len(self._queue) >= QUEUE_MAX and self._pending_count() >= QUEUE_MAX:
                 reason = f"{len(self._queue)} writes are queued for {self._owner} already"
             reason = reason or self._begin()
             if reason is None:
@@ -156,6 +172,10 @@ class Peer(ABC):
                 _WITH_GIL.eventfd_write(self._wake, _ONE)
         if reason is not None:
             self._writes.fail(write, reason)
+
+    def _pending_count(self) -> int:
+        """Writes that were aborted stay in the queue while the thread is blocked. They use up no place."""
+        return sum(write.is_pending for write in self._queue.copy())
 
     def nudge(self) -> None:
         """Wake the thread, because a write's state has changed."""
@@ -183,6 +203,8 @@ class Peer(ABC):
         """The agent that broke off a part of this write has been destroyed. From one other thread."""
         self._dropped += 1
         self._writes.drop(write)
+        if self._thread is not None and not self._thread.is_alive():
+            self._close_if_quiet()
 
     def join(self, limit_s: float) -> bool:
         """Wait for the thread's end; True when it has ended, and nothing moves any more."""
@@ -269,6 +291,8 @@ class Peer(ABC):
         if write is None:
             if not self._queue or self._gone is not None:
                 return False
+            if (first := self._queue[0]).is_pending and not (self._is_connected() and first.is_pending):
+                return True
             write = self._queue.popleft()
             if self._writes.begin(write):  # held by us until its last part is begun
                 self._current, self._parts = write, None
@@ -276,6 +300,8 @@ class Peer(ABC):
         if write.is_pending and sum(flight.write.is_pending for flight in self._flying) >= self._depth:
             return False
         part = self._next_part(write) if write.is_pending else None
+        if part is not None and not (self._is_connected() and write.is_pending):
+            part = None
         if part is None:
             self._current = None
             self._writes.release(write)
@@ -286,6 +312,17 @@ class Peer(ABC):
             self._flying.append(_Flight(write, self.begin(part, write.tag), time.monotonic()))
         except BaseException as error:
             self._part_failed(write, error)
+        return True
+
+    def _is_connected(self) -> bool:
+        """Connect. If that fails, so does every write that waits: each of them would wait for as long."""
+        try:
+            self.connect()
+        except BaseException as error:
+            reason = one_line(error) if isinstance(error, Refused) else threads.note(error)
+            waiting = [self._queue.popleft() for _ in range(len(self._queue))]
+            self._writes.fail_each([*filter(None, [self._current]), *waiting], reason)
+            return False
         return True
 
     def _next_part(self, write: Write) -> Any:
@@ -310,6 +347,7 @@ class Peer(ABC):
                     self._part_failed(flight.write, error)
                     continue
                 if has_landed:
+                    self._heard_s = time.monotonic()
                     self._part_over(flight.write)
                 else:
                     still.append(flight)
@@ -499,6 +537,15 @@ class PostingTransport(ABC, Generic[P]):
         if self.writes.abort(handle):
             for peer in self.peers:
                 peer.nudge()
+
+    def expire(self, handle: int, reason: str) -> None:
+        """``abort``, with this as the reason of the failure."""
+        self.writes.fail_handle(handle, reason)
+        self.abort(handle)
+
+    def obstacle(self) -> str | None:
+        """What keeps this transport from moving bytes for any peer, as far as it can tell by itself; or None."""
+        return None
 
     def forget(self, handle: int) -> None:
         """The user will not poll this handle again."""

@@ -10,7 +10,7 @@ from support.endpoint_stage import LIMIT_S, SOON, Stage, until
 from support.nixl_double import OPTIONS, Library
 
 from kvpoll.runtime import KVPoll
-from kvpoll.runtime.transports import mooncake, nics
+from kvpoll.runtime.transports import generations, mooncake, nics
 from kvpoll.runtime.transports.ranges import Plan
 from kvpoll.runtime.transports.writer_thread import Broken
 
@@ -62,6 +62,16 @@ def test_the_old_agent_lasts_until_its_other_writes_have_ended(library):
         assert slow.wait(timeout_s=LIMIT_S) == KVPoll.Success and broken.wait_pages_free(LIMIT_S)
 
 
+def test_a_write_that_nixl_never_ends_gives_its_pages_back(library, monkeypatch):
+    """As to a host that has vanished. Without a fence, nothing else would end it."""
+    monkeypatch.setattr(generations, "LOST_AFTER_S", 0.2)
+    with stage_of(fence=False) as stage:
+        first, (source, _) = stage.prefill.transport.agent.name, written(stage, library, "PROC")
+        assert source.wait(timeout_s=LIMIT_S) == KVPoll.Failed and "has not answered for 0.2 s" in source.failure
+        source.release()
+        assert source.wait_pages_free(LIMIT_S) and first not in library.agents
+
+
 @pytest.fixture
 def link(monkeypatch, tmp_path):
     """The state file of the one NIC, which every agent opens."""
@@ -83,6 +93,9 @@ def test_no_agent_is_accepted_while_the_link_is_down_and_both_sides_replace_thei
         source.release(), target.release()
         until(lambda: caplog.text.count("no link of mlx5_0 is up") >= 4, "attempts of both sides")
         assert set(library.agents) == first and not target.pages_free
+        assert [each.health()["obstacles"] for each in (stage.prefill, stage.decode)] == [
+            ["no link of mlx5_0 is up"]
+        ] * 2
         library.outcome = "DONE"
         link.write_text("4: ACTIVE\n")
         assert target.wait_pages_free(LIMIT_S) and source.wait_pages_free(LIMIT_S)

@@ -8,7 +8,7 @@ import pytest
 from support.endpoint_stage import LIMIT_S, SOON, Stage, until
 from support.nixl_double import OPTIONS, Library
 
-from kvpoll.runtime import KVPoll, Layout
+from kvpoll.runtime import DecodeEndpoint, KVPoll, Layout, Settings
 from kvpoll.runtime.pools.plan import Copier
 from kvpoll.runtime.pools.pool import bytes_of
 from kvpoll.runtime.transports import bounce, cuda_device, make, nics, payload
@@ -68,6 +68,24 @@ def test_success_comes_after_the_copies_through_small_buffers(machine, transport
     for device in machine.devices[1 : 2 + decode_on_device]:
         assert 0 < device.pinned_bytes <= 4 * bounce.BOUNCE_BYTES
         assert all(name.startswith("kvpoll-") for name in device.threads), "not in the protocol's thread"
+
+
+def test_owners_that_do_not_answer_hold_no_bounce_buffer(machine, monkeypatch):
+    monkeypatch.setattr(bounce, "BUFFERS_MAX", 1)
+    with (
+        Stage(transport="shm", layout=LAYOUT, prefill={"pool": machine.pool(LAYOUT, 1)[0]}) as stage,
+        DecodeEndpoint(Settings(LAYOUT, name="sick")) as sick,
+        sick.transport._listener._admitting,
+    ):
+        source, target = stage.prefill.admit(99), sick.admit(99, stage.address)
+        target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S)
+        target.publish([5])
+        source.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S)
+        source.send([5], last=True)
+        until(lambda: sick.transport._listener._clients, "prefill waiting for the answer")
+        writer, reader = stage.ready()
+        writer.send((0, 1), last=True)
+        assert reader.wait(timeout_s=LIMIT_S) is KVPoll.Success and source.poll() is KVPoll.Transferring
 
 
 def test_the_double_shows_wrong_bytes_if_events_are_not_awaited(machine):

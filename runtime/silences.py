@@ -1,0 +1,56 @@
+"""How long a decode rank may leave writes unanswered, whatever the transport and however many writes wait.
+
+Heartbeats cannot tell, because they use another port. A write holds its source pages and its aux row, so a peer whose
+data path is cut must not keep each new write for the whole limit: together they would fill prefill's memory.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Final
+
+Instance = tuple[str, int]
+"""The name and the epoch of a decode rank."""
+
+LIMIT_S: Final = 30.0
+"""A peer is unreachable once writes have waited this long in total since its last sign of life."""
+
+GRACE_S: Final = 2.0
+"""How long a write to an unreachable peer waits. That is enough for a new connection, so a repair shows at once."""
+
+LOOK_S: Final = 0.25
+"""The interval at which waiting writes are looked at."""
+
+SILENT: Final = "has not answered on its data path"
+"""In the reason of a write that has failed for this."""
+
+
+@dataclass
+class _Silence:
+    heard_s: float
+    lasted_s: float = 0.0
+
+
+class Silences:
+    """The silence of each peer. Only time counts in which a write waits for it and this process runs."""
+
+    def __init__(self) -> None:
+        self._of: dict[Instance, _Silence] = {}
+
+    def look(self, heard_s: Mapping[Instance, float], passed_s: float) -> set[Instance]:
+        """Which of the peers for which writes wait are unreachable?
+
+        heard_s: the time of each one's last sign of life. passed_s: since the last look.
+        """
+        for instance, last_s in heard_s.items():
+            silence = self._of.get(instance)
+            if silence is None or last_s > silence.heard_s:
+                self._of[instance] = _Silence(last_s)
+            else:
+                silence.lasted_s += min(passed_s, 2 * LOOK_S)
+        return {instance for instance in heard_s if self._of[instance].lasted_s >= LIMIT_S}
+
+    def forget(self, instance: Instance) -> None:
+        """A write to this peer has completed, or the peer is gone."""
+        self._of.pop(instance, None)

@@ -1,0 +1,193 @@
+"""Several prefill and decode processes in network namespaces, on any transport, whose data paths can be cut.
+
+``shm`` and ``cuda_ipc`` reach only one host, so their processes share a namespace. Host memory stands in for the GPU.
+"""
+
+import copy
+import ctypes
+import gc
+import itertools
+import re
+import subprocess
+from collections import Counter
+from pathlib import Path
+
+from kvpoll.runtime import KVPool, outages, silences
+from kvpoll.runtime.transports import generations, shm, tcp_owner
+from kvpoll.runtime.transports.bounce import BOUNCE_BYTES
+from kvpoll.runtime.transports.open_files import listeners, open_files
+from kvpoll.runtime.transports.posting import Write
+from kvpoll.runtime.transports.writer_thread import Peer
+from kvpoll.staging.harness.worker import Worker
+from support.host_device import HostDevice
+from support.host_engine import LAYOUT, HostEngine
+from support.host_network import LIMIT_S, Host, Network
+from support.host_soak import until
+
+TRANSPORTS = ("tcp", "shm", "cuda_ipc", "nixl", "mooncake")
+ONE_HOST = ("shm", "cuda_ipc")
+NUMBERS = {
+    "heartbeat_interval_s": 0.2, "heartbeat_max_failure": 10, "heartbeat_max_silent": 40, "drain_timeout_s": 0.3,
+}  # fmt: skip
+"""A peer is lost after 2 s if its connection is closed, and else after 8 s. Requests have their default timeouts."""
+
+MIDWAY = "midway"
+"""In place of a condition: the packets that follow the first part of a long write."""
+
+LIMITS = {"LIMIT_S": silences, "REMEMBERED_S": outages, "LOST_AFTER_S": generations, "STALL_S": tcp_owner}
+
+
+class FleetEngine(HostEngine):
+    """limits: values for the constants of ``LIMITS``."""
+
+    def __init__(self, report, side, transport, settings):
+        self.set_limits(settings.pop("limits"))
+        if transport in ONE_HOST:
+            settings |= {"transport": transport, "host": "127.0.0.1"}
+        if transport == "cuda_ipc":
+            pool = KVPool.on_host(LAYOUT, shm.allocate(LAYOUT.total_bytes))
+            settings |= {"options": {"device": HostDevice()}, "pool": pool}
+        super().__init__(report, side, "tcp" if transport in ONE_HOST else transport, settings)
+
+    def set_limits(self, limits):
+        for name, value in limits.items():
+            setattr(LIMITS[name], name, value)
+
+    def use_prefill(self, bootstrap):
+        self.bootstrap = bootstrap
+
+    def written(self):
+        """Have bytes arrived for any request that is open?"""
+        return any(self.pages.written(each.pages) for each in self.requests.values())
+
+    def ports(self):
+        return set(listeners())
+
+    def answer_writers(self, does):
+        """Block the thread that gives writers the shared memory, or let it go on. A Unix socket drops no packets."""
+        lock = self.endpoint.transport._listener._admitting
+        lock.release() if does else lock.acquire()
+
+    def usage(self):
+        """What this process holds. heap_kib: allocated by malloc, also by the libraries, without free bounce buffers."""
+        gc.collect()
+        status, rank = Path("/proc/self/status").read_text(), self.endpoint.rank
+        bounces = getattr(self.endpoint.transport, "bounces", None)
+        return {
+            "files": len(open_files()),
+            "threads": int(re.search(r"Threads:\s+(\d+)", status)[1]),
+            "shared_mappings": Path("/proc/self/maps").read_text().count("/memfd:"),
+            "objects": sum(issubclass(type(each), Peer | Write) for each in gc.get_objects()),
+            "peers": len(rank.peers.instances()),
+            "quota": len(rank.backlog.announced) if self.is_prefill else 0,
+            "heap_kib": (_heap_bytes() - BOUNCE_BYTES * len(bounces._free if bounces else ())) >> 10,
+        }
+
+
+def _heap_bytes():
+    class Info(ctypes.Structure):
+        _fields_ = (("fields", ctypes.c_size_t * 10),)
+
+    mallinfo = ctypes.CDLL(None).mallinfo2
+    mallinfo.restype = Info
+    fields = mallinfo().fields
+    return fields[4] + fields[7]  # in mappings of their own, and in the arenas
+
+
+class Member(Host):
+    """A process, and the namespace that it is in."""
+
+    engine = FleetEngine
+
+    def beside(self):
+        """Another process in this namespace."""
+        other = copy.copy(self)
+        other.worker = Worker(self.worker.name, self.worker.place, LIMIT_S)
+        return other
+
+    def drop(self, match):
+        chain = "add table inet cut; add chain inet cut input { type filter hook input priority 0; }"
+        self.sh(f"nft '{chain}; add rule inet cut input {match} counter drop'")
+
+    def has_dropped(self):
+        command = [*self.enter, "nft", "list", "table", "inet", "cut"]
+        return "counter packets 0 " not in subprocess.run(command, capture_output=True, text=True, check=True).stdout
+
+    def heal(self):
+        self.sh("nft delete table inet cut")
+
+
+class Fleet(Network):
+    """Has the outcomes of all requests on decode, by room."""
+
+    host = Member
+
+    def __init__(self, transport, numbers=None, **limits):
+        super().__init__()
+        self.transport, self.numbers, self.limits = transport, NUMBERS | (numbers or {}), limits
+        self.rooms, self._ports, self.control_ports = itertools.count(1), itertools.count(7000), set()
+        self.members, self.ended = [], {}
+
+    def add(self, side, prefill=None):
+        """Start a process on a host of its own. prefill: the one that a decode process uses first."""
+        if self.transport in ONE_HOST and self.hosts:
+            member = self.hosts[0].beside()
+        else:
+            member = self.add_host()
+            member.sh("echo 15 > /proc/sys/net/ipv4/tcp_retries2")  # Linux's default: a quarter of an hour
+        self.members.append(member)
+        member.address = "127.0.0.1" if self.transport in ONE_HOST else f"10.0.0.{len(self.hosts)}"
+        port, http_port = next(self._ports), next(self._ports)
+        self.control_ports |= {port, http_port}
+        member.bootstrap = f"{member.address}:{http_port}" if prefill is None else prefill.bootstrap
+        member.start(
+            side, self.transport, port=port, bootstrap=member.bootstrap, numbers=self.numbers, limits=self.limits
+        )
+        return member
+
+    def cut_data_path(self, member, condition=""):
+        """Drop the packets to a process that meet an nftables condition, except those of the control plane and HTTP."""
+        if condition == MIDWAY:  # cuda_ipc sends only the offsets
+            condition = "quota over 6 kbytes" if self.transport == "cuda_ipc" else "quota over 1 mbytes"
+        if self.transport == "shm":
+            member.call("answer_writers", False)
+        elif self.transport in ONE_HOST:
+            (port,) = member.call("ports") - self.control_ports
+            member.drop(f"tcp dport {port} {condition}")
+        else:
+            member.drop(f"tcp dport != 7000-7999 tcp sport != 7000-7999 {condition}")
+
+    def repair(self, member):
+        if self.transport == "shm":
+            member.call("answer_writers", True)
+        else:
+            assert member.has_dropped()
+            member.heal()
+
+    def admit(self, prefill, decode, count=1, pages=3):
+        """Start requests, and return their rooms."""
+        rooms = {next(self.rooms): pages for _ in range(count)}
+        decode.call("use_prefill", prefill.bootstrap)
+        for member in (prefill, decode):
+            member.call("admit", rooms)
+        return list(rooms)
+
+    def outcomes(self, decode, rooms):
+        """How many of these requests have ended so far, by cause."""
+        self.ended |= decode.call("collect")
+        return Counter(self.ended[room].partition(":")[0] for room in rooms if room in self.ended)
+
+    def finish(self, decode, rooms):
+        until(lambda: self.outcomes(decode, rooms).total() == len(rooms), lambda: self.outcomes(decode, rooms))
+        return self.outcomes(decode, rooms)
+
+    def serve(self, prefill, decode, count=1, pages=3):
+        """Requests one after the other, which must all succeed."""
+        for _ in range(count):
+            rooms = self.admit(prefill, decode, 1, pages)
+            assert self.finish(decode, rooms) == {"ok": 1}, self.ended[rooms[0]]
+
+    def __exit__(self, *exception):
+        for member in self.members:
+            member.kill()
+        super().__exit__(*exception)
