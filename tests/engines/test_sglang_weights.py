@@ -11,6 +11,7 @@ import pickle
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from importlib.metadata import version
 from importlib.util import find_spec
 from itertools import count
 from pathlib import Path
@@ -27,7 +28,7 @@ from asking import answered, is_free
 from deployments import running
 from safetensors.torch import load_file
 from sglang_legs import ADMIN_KEY, administer, leg, traced, until
-from sglang_models import lora
+from sglang_models import eagle, lora
 
 from kvpoll.staging.cluster.launcher import free_port
 from kvpoll.staging.servers.model import ROUNDING, make, shortfall
@@ -71,7 +72,7 @@ def serialized(value: Any, ranks: int) -> list[str]:
 
 def from_tensors(server: Server, tensors: dict[str, torch.Tensor], **more: Any) -> None:
     """One session, in two buckets."""
-    administer(server, "begin_weight_update")
+    administer(server, "begin_weight_update", selector=more.get("selector", "all"))
     for part in (list(tensors.items())[::2], list(tensors.items())[1::2]):
         payload = serialized(part, 1 + (server.name == "decode"))
         administer(server, "update_weights_from_tensor", serialized_named_tensors=payload, flush_cache=False, **more)
@@ -151,8 +152,8 @@ class TestUpdates:
         for route in ("begin_weight_update", "end_weight_update"):
             administer(pair.prefill, route)
         assert "prefill has unknown weights" in outcome(pair, model)
-        for each, version in ((pair.prefill, "2"), (pair.decode, "3")):
-            administer(each, "update_weight_version", new_version=version)
+        for each, name in ((pair.prefill, "2"), (pair.decode, "3")):
+            administer(each, "update_weight_version", new_version=name)
         assert "(version 2), decode has" in outcome(pair, model)
         administer(pair.decode, "update_weight_version", new_version="2")
         assert outcome(pair, model) == "right"
@@ -160,7 +161,7 @@ class TestUpdates:
         from_tensors(pair.decode, {"model.norm.weight": norm * 2}, load_format="direct")
         assert "decode has unknown weights" in outcome(pair, model)
 
-    def test_an_update_that_sglang_refuses_changes_nothing(self, pair: SGLangPair, model: Path, tmp_path: Path) -> None:
+    def test_an_update_that_sglang_refuses_changes_nothing(self, pair: SGLangPair, model: Path) -> None:
         with pytest.raises(requests.HTTPError, match="must run between"):
             administer(pair.prefill, "update_weights_from_tensor", serialized_named_tensors=serialized([], 1))
         assert outcome(pair, model) == "right"
@@ -206,6 +207,34 @@ class TestUpdates:
                 administer(server, "load_lora_adapter_from_tensors", lora_name=name, **more)
             got = answered(pair, prompt(40), COUNT, lora_path=name)
             assert len(got) == COUNT if name == "equal" else "the LoRA adapter differs" in got
+
+
+def test_an_update_of_the_draft_alone_is_followed(model: Path, tmp_path: Path) -> None:
+    flags = (
+        "--speculative-algorithm EAGLE --speculative-eagle-topk 1 --speculative-num-steps 2 "
+        "--speculative-num-draft-tokens 3 --speculative-draft-attention-backend intel_amx --speculative-draft-model-path"
+    )
+    arguments = {}
+    for seed, side in enumerate(("prefill", "decode")):
+        eagle(tmp_path / side, seed)
+        arguments[side] = [*ADMIN_KEY, *flags.split(), str(tmp_path / side)]
+    with running(SGLangPair(model, tmp_path, arguments=arguments, has_single=False)) as pair:
+        assert "cache group 'draft': weights of the model differs" in outcome(pair, model)
+        tensors = load_file(tmp_path / "decode" / "model.safetensors")
+        from_tensors(pair.prefill, tensors, selector="draft")
+        assert outcome(pair, model) == "right"
+        from_tensors(pair.prefill, {"fc.weight": tensors["fc.weight"] * 2, "fc.bias": tensors["fc.bias"]}, selector="draft")
+        assert "cache group 'draft': weights of the model differs" in outcome(pair, model)
+
+
+@pytest.mark.skipif(version("sglang") == "0.5.21", reason="it serves no pipelines")
+def test_a_prefill_pipeline_is_updated_like_one_stage(model: Path, new: Path, tmp_path: Path) -> None:
+    arguments = {"prefill": [*ADMIN_KEY, "--pp-size", "2"], "decode": ADMIN_KEY}
+    with running(SGLangPair(model, tmp_path, arguments=arguments, has_single=False)) as pair:
+        from_disk(pair.prefill, new)
+        assert DIFFERS in outcome(pair, new)
+        from_disk(pair.decode, new)
+        assert outcome(pair, new) == "right"
 
 
 def test_a_server_whose_weights_are_not_found_says_what_to_do(model: Path, tmp_path: Path) -> None:
