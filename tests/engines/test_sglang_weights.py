@@ -223,7 +223,9 @@ def test_an_update_of_the_draft_alone_is_followed(model: Path, tmp_path: Path) -
         tensors = load_file(tmp_path / "decode" / "model.safetensors")
         from_tensors(pair.prefill, tensors, selector="draft")
         assert outcome(pair, model) == "right"
-        from_tensors(pair.prefill, {"fc.weight": tensors["fc.weight"] * 2, "fc.bias": tensors["fc.bias"]}, selector="draft")
+        from_tensors(
+            pair.prefill, {"fc.weight": tensors["fc.weight"] * 2, "fc.bias": tensors["fc.bias"]}, selector="draft"
+        )
         assert "cache group 'draft': weights of the model differs" in outcome(pair, model)
 
 

@@ -61,7 +61,7 @@ class Place(NamedTuple):
     """The position of a rank in its server. Its TP rank is in its layout.
 
     epoch: the same on all ranks of the engine. replica: the DP rank, if each one is an engine of its own (vLLM).
-    replicas: how many such engines the server has. has_both_roles: each rank has a prefill and a decode endpoint.
+    replicas: how many such engines the server has.
     """
 
     sizes: Sizes
@@ -72,7 +72,6 @@ class Place(NamedTuple):
     replica: int = 0
     cp: int = 0
     replicas: int = 1
-    has_both_roles: bool = False
 
     @property
     def ranks(self) -> int:
@@ -139,7 +138,7 @@ def settings(
     secret, tp = read(given, "secret"), pool.layout.tp_rank
     place = place or Place(Sizes())
     more = {option: given[option] for option in AS_THEY_ARE if option in given}
-    more |= _ports(given, place, tp, is_decode=not bootstrap)
+    more |= _ports(given, place, tp)
     name = "" if bootstrap else given.get("name", name)
     trace = Path(given["trace"]) if given.get("trace") else None
     indices = {"dp": place.dp + place.replica, "pp": place.pp, "cp": place.cp, "tp": tp}
@@ -164,10 +163,10 @@ def settings(
     )
 
 
-def _ports(given: Mapping[str, Any], place: Place, tp: int, is_decode: bool) -> dict[str, Any]:
+def _ports(given: Mapping[str, Any], place: Place, tp: int) -> dict[str, Any]:
     """The settings for the fixed ports of one endpoint. Raises BadInput if the server's ports do not fit."""
     firsts = {name: given.get(name) for name in PORTS} | {"port in options": given.get("options", {}).get("port")}
-    counts = {"port": place.ranks * (1 + place.has_both_roles), "ready_port": 1}
+    counts = {"ready_port": 1}
     blocks = sorted((first, first + counts.get(name, place.ranks) - 1, name) for name, first in firsts.items() if first)
     for (first, last, name), (next_first, _, other) in pairwise([*blocks, (PORT_MAX + 1, 0, "the last port")]):
         if last >= next_first:
@@ -175,7 +174,7 @@ def _ports(given: Mapping[str, Any], place: Place, tp: int, is_decode: bool) -> 
             raise BadInput(f"{text}, which reach {other} ({min(next_first, PORT_MAX)}); choose others")
     found: dict[str, Any] = {}
     if first := firsts["port"]:
-        found["port"] = first + place.rank(tp) + place.ranks * (place.has_both_roles and is_decode)
+        found["port"] = first + place.rank(tp)
     if first := firsts["port in options"]:
         found["options"] = {**given["options"], "port": first + place.rank(tp)}
     return found

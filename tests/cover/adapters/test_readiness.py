@@ -81,15 +81,9 @@ def test_a_silent_rank_is_not_ready_and_reports_need_the_token() -> None:
 
 def test_each_endpoint_of_a_server_has_its_own_fixed_ports() -> None:
     given = {"transport": "tcp", "port": 7100, "options": {"port": 7200}}
-    places = [options.Place(Sizes(tp=2), 1, replica=at, replicas=2, has_both_roles=True) for at in range(2)]
-    found = [
-        options.settings(given, pool(tp), bootstrap, place=place)
-        for bootstrap in ("127.0.0.1:8998", "")
-        for place in places
-        for tp in range(2)
-    ]
-    assert [each.port for each in found] == list(range(7100, 7108))
-    assert [each.options["port"] for each in found[4:]] == list(range(7200, 7204))
+    places = [options.Place(Sizes(tp=2), 1, replica=at, replicas=2) for at in range(2)]
+    found = [options.settings(given, pool(tp), place=place) for place in places for tp in range(2)]
+    assert [(each.port, each.options["port"]) for each in found] == [(7100 + at, 7200 + at) for at in range(4)]
 
 
 @pytest.mark.parametrize(
