@@ -15,7 +15,9 @@ from importlib.metadata import version
 from importlib.util import find_spec
 from itertools import count
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -30,6 +32,7 @@ from safetensors.torch import load_file
 from sglang_legs import ADMIN_KEY, administer, leg, traced, until
 from sglang_models import eagle, lora
 
+from kvpoll.engines.identity import Weights
 from kvpoll.staging.cluster.launcher import free_port
 from kvpoll.staging.servers.model import ROUNDING, make, shortfall
 from kvpoll.staging.servers.server import Server, prompt
@@ -239,6 +242,24 @@ def test_a_prefill_pipeline_is_updated_like_one_stage(model: Path, new: Path, tm
         assert outcome(pair, new) == "right"
 
 
+def test_kv_that_has_arrived_fails_if_an_update_comes_before_the_scheduler_takes_it(model: Path) -> None:
+    """A paused decode pipeline polls, and takes nothing. The endpoint is a double."""
+    from kvpoll.engines.sglang.backend import Receiver
+
+    weights = Weights({}, str(model))
+    arrived = {"poll.return_value": 4, "stamp.return_value": weights.stamp().data, "aux.return_value.payload": b""}
+    manager = mock.Mock(weights=weights, **{"rows.problem.return_value": None})
+    manager.endpoint.admit.side_effect = [
+        mock.Mock(failure=None, is_released=each, **arrived) for each in (False, True)
+    ]
+    waiting, taken = Receiver(manager, "", 1), Receiver(manager, "", 2)
+    assert (waiting.poll(), taken.poll()) == (4, 4)
+    weights.overwritten()
+    for each in (waiting, taken):
+        each.compare_weights_again()
+    assert (waiting.poll(), taken.poll()) == (0, 4) and DIFFERS in str(waiting.cause)
+
+
 def test_a_server_whose_weights_are_not_found_says_what_to_do(model: Path, tmp_path: Path) -> None:
     flags = ["--disaggregation-transfer-backend", "kvpoll"]
     with closing(SGLang("decode", model, tmp_path, flags, {}, "hidden_weights")) as server, pytest.raises(RuntimeError):
@@ -249,9 +270,6 @@ def test_a_server_whose_weights_are_not_found_says_what_to_do(model: Path, tmp_p
 
 
 def test_images_without_hashes_are_refused_unless_that_check_is_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
-    from types import SimpleNamespace
-    from unittest import mock
-
     from kvpoll.engines.sglang import backend
     from kvpoll.spec.source import BadInput
 
