@@ -90,7 +90,7 @@ class Fleet:
 @contextmanager
 def started(model: Path, folder: Path, transport: str) -> Iterator[Fleet]:
     if transport != "tcp" and [name for _, name in socket.if_nameindex()] != ["lo"]:
-        pytest.skip("needs a network namespace: make engines")
+        pytest.skip("needs a network namespace that has only loopback: see ALONE in the Makefile")
     with ExitStack() as stack:
         pairs = []
         pool = stack.enter_context(ThreadPoolExecutor(16))
