@@ -7,9 +7,11 @@ import json
 import shutil
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 import requests
 import torch
@@ -117,6 +119,25 @@ def test_ipv6_and_the_operators_port(models: Models, tmp_path: Path) -> None:
         health = requests.get(f"http://127.0.0.1:{port}/health", headers={"Authorization": "Bearer sesame"}, timeout=30)
         assert [rank["state"] for rank in health.json()["ranks"].values()] == ["registered", "serving"]
         assert asyncio.run(pair.first(PROMPTS[0]))["bootstrap"].startswith("[::1]:")
+
+
+def test_dp_ranks_with_both_roles_have_fixed_ports_and_one_readiness_url(models: Models, tmp_path: Path) -> None:
+    first, ready = 19_000, free_port()
+    transfer = {"kv_connector": "KvpollConnector", "kv_connector_module_path": "kvpoll.engines.vllm"}
+    transfer |= {"kv_role": "kv_both", "kv_connector_extra_config": {"port": first, "ready_port": ready}}
+    with closing(VLLM("both", models.path("llama"), tmp_path, transfer, DP2)) as server:
+        server.wait_ready()
+        assert requests.get(f"http://127.0.0.1:{ready}/ready", timeout=30).json() == {"ok": True, "problems": {}}
+        processes = psutil.Process(server.pid).children(recursive=True)
+        ports = {each: {at.laddr.port for at in each.net_connections() if at.status == "LISTEN"} for each in processes}
+        [second] = [each for each in processes if {first + 2, first + 3} <= ports[each]]
+        assert any({first, first + 1, ready} <= each for each in ports.values())
+        second.suspend()
+        until_s = time.monotonic() + 60
+        while server.is_ready():
+            assert time.monotonic() < until_s
+            time.sleep(0.5)
+        assert list(requests.get(f"http://127.0.0.1:{ready}/ready", timeout=30).json()["problems"]) == ["rank 1"]
 
 
 def write_adapter(folder: Path, seed: int) -> str:

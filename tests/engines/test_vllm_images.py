@@ -24,7 +24,7 @@ from kvpoll.staging.servers.vllm import VLLMPair
 
 COUNT = 8
 THERE = {"do_remote_decode": True}
-SAMPLES = {"n": 3, "temperature": 1, "top_k": 1}
+SAMPLES = {"n": 3, "temperature": 1, "min_p": 1}
 
 
 @pytest.fixture(scope="module", params=["recompute", "fail"])

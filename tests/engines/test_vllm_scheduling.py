@@ -160,7 +160,7 @@ def test_requests_pass_those_that_do_not_fit_beside_pinned_blocks(start: Start, 
         fail_load(decode, "lost")
         run(lambda: "lost" in decode.ended or not is_loading(decode, "lost"))
         decode.add("long load", prompt(1701), computed(healthy, "long load", prompt(1701)))
-        decode.add("long plain", prompt(1702), {})
+        decode.add("long plain", prompt(1702), {}, prompt_logprobs=1)
         decode.add("load", prompt(300), computed(healthy, "load", prompt(300)))
         decode.add("plain", prompt(301), {})
         run(lambda: {"load", "plain"} <= decode.ended.keys())

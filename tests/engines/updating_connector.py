@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from dataclasses import dataclass
 from typing import Any
 
@@ -16,6 +17,8 @@ from kvpoll.engines.vllm.connector import KvpollConnector
 __all__ = ["KvpollConnector"]
 
 os.environ["VLLM_SERVER_DEV_MODE"] = "1"
+if lifecycle := sys.modules.get("vllm.model_executor.model_loader.reload.lifecycle"):
+    lifecycle.reloads_directly = lambda model: False  # vLLM 0.36's default refuses the packed weights of a CPU
 
 
 def tensors(folder: str) -> list[Any]:

@@ -219,8 +219,9 @@ class Engine:
         self.core.model_executor.forward = self._forward
 
     def add(self, rid: str, prompt: Tokens, params: dict[str, Any], **more: Any) -> None:
-        """Start a request for one token. more: arguments of vLLM's ``Request``."""
-        sampling = SamplingParams(max_tokens=1, extra_args={"kv_transfer_params": dict(params)})
+        """Start a request for one token. more: ``prompt_logprobs``, and arguments of vLLM's ``Request``."""
+        extra, logprobs = {"kv_transfer_params": dict(params)}, more.pop("prompt_logprobs", None)
+        sampling = SamplingParams(max_tokens=1, extra_args=extra, prompt_logprobs=logprobs)
         hasher = self.core.request_block_hasher
         self.scheduler.add_request(Request(rid, [*prompt], sampling, None, block_hasher=hasher, **more))
 

@@ -201,6 +201,8 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
     @contained(_abandon_load)
     def get_num_new_matched_tokens(self, request: Any, num_computed_tokens: int) -> tuple[int | None, bool]:
         count = self.loads.matched(request, num_computed_tokens)
+        if count is None:
+            self.scheduler.pass_over(request)
         return count, bool(count)
 
     def get_loaded_kv_cache_group_ids(self, request: Any) -> tuple[int, ...]:
@@ -213,6 +215,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         self.loads.allocated(request, blocks, num_external_tokens)
 
     def build_connector_meta(self, scheduler_output: Any) -> Orders:
+        self.scheduler.end_step()
         for half in (self.loads, self.offers):
             with logged("planning a step"):
                 half.scheduled(scheduler_output.num_scheduled_tokens)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from importlib import import_module
-from typing import Any
+from typing import Any, Final
 
 from vllm.v1.engine import EngineCoreOutput, EngineCoreOutputs, FinishReason
 from vllm.v1.request import RequestStatus
@@ -12,16 +12,25 @@ from kvpoll.engines.containment import logged
 from kvpoll.engines.vllm import releases
 from kvpoll.engines.vllm.workers import logger
 
+READS_EXTERNAL_KV: Final = {
+    "skip_reading_prefix_cache": False,
+    "prefix_cache_hit_limit": None,
+    "has_failed_kv_load": False,
+}
+"""The attributes by which some release ignores a connector's answer for a request, and values with which none does."""
+
 
 class Scheduler:
     """The scheduler that is creating the connector. own: vLLM's object; None in a worker.
 
-    refused: the requests to end with an error in the next step, with their causes.
+    refused: the requests to end with an error in the next step, with their causes. changed: the attributes that
+    ``pass_over`` has changed, with their own values.
     """
 
     def __init__(self) -> None:
         self.own = releases.scheduler_under_construction()
         self.refused: dict[str, str] = {}
+        self.changed: list[tuple[Any, str, Any]] = []
         if self.own is not None:
             self._update, self.own.update_from_output = self.own.update_from_output, self._update_and_refuse
 
@@ -48,6 +57,20 @@ class Scheduler:
                 with logged("describing an error"):
                     output.error = import_module("vllm.outputs").RequestError("kvpoll", causes[request.request_id])
         return outputs
+
+    def pass_over(self, request: Any) -> None:
+        """Have vLLM heed the answer None for a request, until ``end_step``.
+
+        It would take it for 0 if the request has ``prompt_logprobs``, and from 0.36 on after a failed load.
+        """
+        for name in READS_EXTERNAL_KV.keys() & vars(request).keys():
+            self.changed.append((request, name, getattr(request, name)))
+            setattr(request, name, READS_EXTERNAL_KV[name])
+
+    def end_step(self) -> None:
+        """vLLM has planned a step."""
+        while self.changed:
+            setattr(*self.changed.pop())
 
     def blocks(self, rid: str) -> Any:
         """The numbers of a request's blocks, by group."""

@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final, NamedTuple
+from weakref import WeakSet
 
 import torch
 from vllm.logger import init_logger
@@ -79,7 +80,9 @@ class Updates:
         self.session: tuple[identity.Weights, Any] | None = None
         self.adapters: dict[int, str] = {}
         self.checksums: list[tuple[int, Any]] | None = None
-        self._is_following = self._is_asleep = False
+        self._followed: list[identity.Weights | None] = []
+        self._wrapped: WeakSet[Any] = WeakSet()
+        self._is_asleep = False
         self._worker = releases.caller_with("get_model", "initialize_from_config")
         self._lora_manager: Any = getattr(getattr(self._worker, "model_runner", None), "lora_manager", None)
         if self._worker is None:
@@ -194,11 +197,12 @@ class Updates:
 
     def _follow_models(self) -> None:
         for weights, model in self._models():
-            if hasattr(model, "load_weights") and "load_weights" not in vars(model):
+            if hasattr(model, "load_weights") and model not in self._wrapped:
+                self._wrapped.add(model)
                 around(model, "load_weights", functools.partial(self._load_weights, weights, model))
 
     def _load_weights(self, weights: identity.Weights, model: Any, call: Any, *arguments: Any, **more: Any) -> Any:
-        if self._is_following:
+        if weights in self._followed or None in self._followed:
             return call(*arguments, **more)
         with self._update(weights, model) as update:
             update.is_refused = True  # a call without tensors changes nothing
@@ -239,17 +243,17 @@ class Updates:
 
     @contextmanager
     def _update(self, weights: identity.Weights, model: Any) -> Iterator[identity.Update]:
-        with self._following(), weights.update(model) as update:
+        with self._following(weights), weights.update(model) as update:
             yield update
 
     @contextmanager
-    def _following(self) -> Iterator[None]:
-        """The calls of ``load_weights`` in this block are accounted for."""
-        outer, self._is_following = self._is_following, True
+    def _following(self, weights: identity.Weights | None = None) -> Iterator[None]:
+        """The calls of ``load_weights`` in this block are accounted for: those for these weights, or for any."""
+        self._followed.append(weights)
         try:
             yield
         finally:
-            self._is_following = outer
+            self._followed.pop()
 
 
 def follow_engine_core(core: Any) -> None:
