@@ -8,8 +8,13 @@ from support.host_soak import settled, until
 
 pytestmark = pytest.mark.engines
 
-SHORT_MEMORY = {"announced_timeout_s": 10, "tombstone_timeout_s": 5, "decode_tombstone_timeout_s": 2}
-"""Prefill keeps a room that was only announced for the first two together, in case its request still comes."""
+SHORT_MEMORY = {
+    "announced_timeout_s": 10, "tombstone_timeout_s": 5, "decode_tombstone_timeout_s": 2, "admission_timeout_s": 15,
+    "bootstrap_timeout_s": 20,
+}  # fmt: skip
+"""Prefill keeps a room that was only announced for the first two together, in case its request still comes. Decode keeps
+a room, and watches its peer, for the last one if its abort is not acknowledged.
+"""
 
 SLACK = {"heap_kib": 2048, "objects": 2}
 """The heap has logs and bounded tables, and Mooncake never frees about 400 KiB of a batch that it has broken off. The
