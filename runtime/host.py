@@ -286,7 +286,7 @@ class Host:
         """Decode sees no write that fails to reach it, so it learns of its data path from prefill."""
         if status.outcome == "Success":
             self.writes.outages.worked(engine_of(name))
-        elif (cause := status.cause or "").startswith("transfer_error") and REVOKED not in cause:
+        elif (cause := status.cause) and cause.startswith("transfer_error") and REVOKED not in cause:
             self.writes.outages.failed(engine_of(name), SILENT in cause)
 
     def _for_room(self, room: int, function: Callable[..., None], *arguments: Any) -> None:
