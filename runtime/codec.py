@@ -82,7 +82,9 @@ class Codec:
             (destination,) = arguments
             pages = pack_pages(destination.pages)
             generation = (destination.generation,) if self._has_generations else ()
-            descriptor = self._transport.invite(peer.own_name, destination.incarnation, *generation)
+            descriptor = b""  # a rank that gets no pages needs no access
+            if destination.pages:
+                descriptor = self._transport.invite(peer.own_name, destination.incarnation, *generation)
             if destination.row is not None and not self._transport.caps.one_sided:
                 # The first rank that gets the page list fills the row; the others write to the same pages.
                 allows = Published(self._layout, destination.pages, destination.row)

@@ -98,6 +98,19 @@ at_s = 1.5
 """,
     "the first message is lost": ONE + LOSS.format("D0", "Metadata"),
     "the last message is lost": ONE + LOSS.format("P0", "Status"),
+    "the metadata for a rank that writes nothing is lost": ONE + """
+[topology]
+adapter = "vllm"
+mla = true
+prefill = { tp = 2 }
+[timing]
+hostile_s = 45
+[[fault]]
+kind = "partition"
+target = "P0/tp1"
+peer = "D0"
+at_s = 0.5
+""",
     "a grant is lost": ONE + LOSS.format("D0", "WriteGrant") + '[topology]\ntransport = "unfenced"\n',
     "the bootstrap server forgets a DP rank": ONE + """
 [topology]
@@ -549,7 +562,7 @@ _ROWS: tuple[tuple[str, str, str, str, Callable[..., Any]], ...] = (
     ("L9", "a grant is asked for only once", "a grant is lost",
      RANKS + "sender.Sender.restored", nothing),
     ("L9", "a restarted server is not told the DP ranks", "the bootstrap server forgets a DP rank",
-     RANKS + "registration.Registrar._resend_all", nothing),
+     "statemachine.decisions.registers_until_heard", no),
     ("L9", "a DP rank is not registered again", "decode gets a request after its DP rank has expired",
      RANKS + "registration.Registrar._refresh", no),
     ("L10", "aborted rooms keep their quota", "decode aborts thousands of requests that prefill never gets",
@@ -558,6 +571,8 @@ _ROWS: tuple[tuple[str, str, str, str, Callable[..., Any]], ...] = (
      "sim.schedulers.prefill.PrefillScheduler._pick", pick_in_order),
     ("R1", "a finished transfer keeps its source pages", "one request",
      RANKS + "sender.Sender.release_pages", nothing),
+    ("R1", "nothing is sent again after Success", "the metadata for a rank that writes nothing is lost",
+     RANKS + "receiver.Receiver._remind_dummies", nothing),
     ("R1", "a failed write keeps its aux row for ever", "writes fail",
      RANKS + "aux_rows.AuxRows.ended", keep_failed_rows),
     ("L4", "writes that wait for an aux row are never posted", "prefill-rows",

@@ -156,9 +156,10 @@ class Network:
     def _arrive(self, parcel: tuple[Any, ...]) -> None:
         node, to, message, incarnation, serial, epoch, deliver, arguments = parcel
         world = self.world
-        if self.paused and self.keeps((node, to), self._arrive, parcel):
-            return
         is_severed, engine = self.severed and self.is_severed(node, to), engine_of(to)
+        is_resent = is_severed and node == "R"  # it must not overtake those that the partition has dropped before
+        if self.paused and not is_resent and self.keeps((node, to), self._arrive, parcel):
+            return
         if not is_severed and (not world.alive.get(engine, True) or world.epochs.get(engine, 0) != epoch):
             world.emit(Lost(world.now, to, node, message, incarnation, serial))
             return
@@ -229,7 +230,7 @@ class Network:
     def _send_again(self) -> None:
         """Resend the messages between router and engines that a partition dropped. Nothing else repairs them."""
         unsent, self._unsent = self._unsent, []
-        for parcel in unsent:
+        for parcel in sorted(unsent, key=lambda parcel: parcel[4]):
             node, to, message, incarnation, _, epoch, deliver, arguments = parcel
             if self.is_severed(node, to):
                 self._unsent.append(parcel)

@@ -152,9 +152,16 @@ class Transport:
         engine = engine_of(target)
         if not world.alive[engine] or world.epochs[engine] != write.epochs[1]:
             return True
-        if self.refused and is_refused(write.destination, self.refused):
+        if self.refused and is_refused(write.destination, self.refused) and not self._is_reopened(write.destination):
             return True
         return world.network.is_severed(write.source.node, target)
+
+    def _is_reopened(self, destination: Destination) -> bool:
+        """Has a later request got the same attempt number? To publish pages lifts a refusal, as in ``tcp``."""
+        worker = self._worker(destination.node)
+        entry = None if worker is None else worker.rank.entries.get(destination.incarnation.pair)
+        is_waiting = worker is not None and entry is not None and worker.rank.poll(entry) == "WaitingForInput"
+        return is_waiting and not is_fenced(destination, self.refused)
 
     def is_writer_gone(self, write: Write) -> bool:
         """Did the writing process die meanwhile? Then nothing more is read, placed or reported."""

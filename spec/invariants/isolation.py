@@ -64,7 +64,7 @@ class HealthyRequests(RequestMonitor):
         self._was_disturbed = False
 
     def failed(self, event: trace.Resulted, admitted: trace.Admitted) -> None:
-        """A healthy request has failed, and load does not explain it."""
+        """A healthy request has failed, and neither load nor its room explains it."""
 
     def is_crowded(self, admitted: trace.Admitted) -> bool:
         """Has one of its ranks been over capacity since it was last idle before the admission?"""
@@ -119,7 +119,7 @@ class HealthyRequests(RequestMonitor):
         admitted = self._healthy.pop(event.pair, None)
         if event.ok:
             return
-        if admitted is not None and not self._is_due_to_load(event, admitted):
+        if admitted is not None and not self._is_explained(event, admitted):
             self.failed(event, admitted)
         if self.bounds.has_clock:
             self._unsettled.remember(event.pair[0], None)
@@ -127,11 +127,11 @@ class HealthyRequests(RequestMonitor):
             if event.pair in load.shares and (node, event.pair) not in self._holders:
                 load.drop(event.pair, event.t)
 
-    def _is_due_to_load(self, event: trace.Resulted, admitted: trace.Admitted) -> bool:
+    def _is_explained(self, event: trace.Resulted, admitted: trace.Admitted) -> bool:
         cause = str(event.cause).partition(":")[0]
-        if admitted.share > 1.0 and cause == "prompt_too_long":
+        if (cause == "prompt_too_long" and admitted.share > 1.0) or (cause == "room_in_use" and admitted.pair[1]):
             return True
-        return (cause == OVERLOADED or event.t - admitted.t >= self.bounds.limit_s) and self.is_crowded(admitted)
+        return (cause == OVERLOADED or event.t - admitted.t >= self.bounds.limit_s > 0) and self.is_crowded(admitted)
 
     # -- what harms requests
 
@@ -191,7 +191,7 @@ class Served(HealthyRequests):
     """L8. A healthy request (``HealthyRequests``) does not fail, at any time of a run.
 
     Load excuses only a prompt that can never fit, an explicit refusal by a rank that is over capacity, and a request
-    that has been queued until ``limit_s``.
+    that has been queued until ``limit_s``. A room that was used before may be refused as ``room_in_use``.
     """
 
     invariant = "L8"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Collection
 
 from kvpoll.spec import trace
 from kvpoll.spec.invariants.monitor import (
@@ -66,12 +67,12 @@ class BoundedEnd(RequestMonitor, MortalMonitor, TimedMonitor):
     def _cut_until(self, ending: _Ending) -> float:
         return self.cut_off_until(ending.ranks, from_router=True)
 
-    def _is_stalled(self, ending: _Ending, t: float) -> bool:
-        """Is one of its engines paused for too long? One that has restarted since is not."""
+    def _is_stalled(self, nodes: Collection[str], t: float) -> bool:
+        """Is the engine of one of these ranks paused for too long? One that has restarted since is not."""
         return any(
             covers(engine, node) and self.stopped_at(node) < stalled_t - self.bounds.engine_stall_s and stalled_t < t
             for (engine, _), stalled_t in self._stalls.items()
-            for node in ending.pending
+            for node in nodes
         )
 
     def on_admitted(self, event: trace.Admitted) -> None:
@@ -99,7 +100,8 @@ class BoundedEnd(RequestMonitor, MortalMonitor, TimedMonitor):
             ending.pending[event.node] = True
             if "RenewDeadline" in event.actions:
                 has_written = event.fact == "ProgressMade" and event.poll_after == "Transferring"
-                ending.renewed |= has_written or not self._is_stalled(ending, event.t)
+                renewers = [event.node] if event.fact == "ProgressMade" else ending.pending
+                ending.renewed |= has_written or not self._is_stalled(renewers, event.t)
         elif ends(event):
             del ending.pending[event.node]
             if not ending.pending and ending.resulted:
@@ -250,7 +252,8 @@ class HonestTimer(RequestMonitor, MortalMonitor):
     such a peer has found its ranks and waits only for its own memory.
 
     A receiver that was paused at any time since it opened the room is excused, because its own timeout, which would
-    have ended the request first, was paused too.
+    have ended the request first, was paused too. The same holds if a rank of the request was cut off in that time: the
+    receiver then waited for a message, or could not send its keep-alives.
     """
 
     invariant = "L7"
@@ -259,6 +262,14 @@ class HonestTimer(RequestMonitor, MortalMonitor):
         self._addressed: Recent[tuple[str, Pair], None] = Recent()
         self._holding: dict[Pair, set[str]] = {}
         self._opened_t: dict[tuple[str, Pair], float] = {}
+        self._ranks: Recent[Pair, tuple[str, ...]] = Recent()
+
+    def on_admitted(self, event: trace.Admitted) -> None:
+        self._ranks.remember(event.pair, event.prefill + event.decode)
+
+    def on_resulted(self, event: trace.Resulted) -> None:
+        if event.ok:
+            self._ranks.pop(event.pair, None)
 
     def on_addressed(self, event: trace.Addressed) -> None:
         """Record that prefill now knows where to write."""
@@ -296,7 +307,9 @@ class HonestTimer(RequestMonitor, MortalMonitor):
                 text = "gave up waiting for a peer that had not been told where to write"
                 self.violate(event.t, event.node, pair, text)
         elif event.detail == "bootstrap" and pair in self._holding:
-            held = {node for node in self._holding[pair] if not self.stood_still(node, self._opened_t[node, pair])}
+            cut_t = self.cut_off_until(self._ranks.get(pair, ()))
+            opened_t = {node: self._opened_t[node, pair] for node in self._holding[pair]}
+            held = {node for node, t in opened_t.items() if t > cut_t and not self.stood_still(node, t)}
             if held:
                 text = f"gave up on {', '.join(sorted(held))}, which was only waiting for its own memory"
                 self.violate(event.t, event.node, pair, text)

@@ -150,7 +150,7 @@ class Propagate(RequestMonitor, TimedMonitor):
 
     def on_lost(self, event: trace.Lost) -> None:
         """Extend the deadline after a lost message. One without a room may have been the heartbeat or its response."""
-        since, room = event.t - self.bounds.propagate_s, event.incarnation.room
+        since, room = event.t - self.bounds.propagate_s, self.request_of(event.node, event.incarnation)[0]
         self._noticed_t = {each: t for each, t in self._noticed_t.items() if t >= since}
         self._noticed_t |= dict.fromkeys([room] if room else self._noticed_t, event.t + self.bounds.heartbeat_s)
 

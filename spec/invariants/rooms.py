@@ -112,9 +112,10 @@ class NoResurrection(Monitor):
             self.violate(event.t, event.node, pair, text)
 
     def on_assigned(self, event: Assigned) -> None:
-        """A rank that counts attempts itself starts again at 0 when a room is reused much later, for a new request."""
+        """A rank that counts attempts itself may give an old number to a new request, which prefill then adopts."""
         if event.incarnation.attempt < event.request[1] and self.bounds.has_clock:
-            self._cleared[event.node].pop(event.incarnation[:2], None)
+            for cleared in self._cleared.values():
+                cleared.pop(event.incarnation[:2], None)
 
     def on_node_stopped(self, event: NodeStopped) -> None:
         """Forget what a stopped process had cleared."""

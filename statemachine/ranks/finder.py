@@ -190,10 +190,20 @@ class Finder:
         asking = {entry: state for entry, state in asking.items() if self._is_wanted(entry)}
         if not asking or self.rank.stopped:
             return
-        keys = tuple(entry_key(self.host.profile, entry.incarnation.pair) for entry in asking)
+        keys = tuple(
+            entry_key(self.host.profile, entry.incarnation.pair) for entry in asking if not self._yields(entry)
+        )
         answered = partial(self._dp_ranks_answered, engine, asking, repeat)
+        if not keys:
+            answered(200, {})
+            return
         asker = self.rank.config.engine, self.rank.config.dp, self.rank.epoch
         self._request(engine, "POST /query_dp_ranks", (keys, asker), repeat, answered)
+
+    def _yields(self, entry: Entry) -> bool:
+        """A rejected request does not ask before the one that holds its room, whose entry it could be given."""
+        holder = None if entry.rejected is None else self.rank.rooms.get(entry.incarnation.room)
+        return holder is not None and holder.local.poll == "Bootstrapping" and self.rank.timers.has_clock
 
     def _dp_ranks_answered(
         self, engine: str, asking: dict[Entry, Resolution], repeat: int, status: int | str, body: Any

@@ -281,7 +281,7 @@ class Rank(ABC):
             if poll == "Absent":
                 self.rooms.pop(number, None)
                 self.former.pop(number, None)
-                self.deleted(room)
+                self._deleted(room)
                 self.forget(own)
                 self._forget_number(own)
             else:
@@ -329,8 +329,18 @@ class Rank(ABC):
     def poll_changed(self, own: Incarnation, poll: str, cause: str | None) -> None:
         """React to a new poll state, and report it to the client."""
 
-    def deleted(self, room: Room) -> None:  # noqa: B027  (only a sender's rooms can be created by a message)
-        """A room is about to be forgotten, with no later attempt in its place."""
+    def _deleted(self, room: Room) -> None:
+        """A tombstone has expired or was evicted. Remember its attempt if messages or writes for it may still come."""
+        is_kept = self.timers.has_clock and room.local.poll in ("Announced", "Retired") and self.key is KEYS[True]
+        if is_kept and (
+            room.local.cause or self.uses.remembers(room[0][0]) or not all(map(self.answers, self.others(room)))
+        ):
+            self.uses.remember(room.incarnation, room.local.cause)
+
+    def answers(self, other: Counterpart) -> bool:
+        """Has this peer answered its last heartbeat?"""
+        peer = self.peers.find(other.node, other.epoch)
+        return peer is not None and not peer.state.misses
 
     @abstractmethod
     def forget(self, incarnation: Incarnation) -> None:

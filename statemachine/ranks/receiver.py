@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable
 from itertools import chain
+from operator import attrgetter
 from typing import Any, ClassVar, Final
 
 from kvpoll.spec.trace import Addressed, Fenced, Pair
@@ -25,6 +26,8 @@ from kvpoll.statemachine.ranks.untold import Untold
 
 WRITERS_MAY_WRITE: Final = ("Draining", "Quarantined")
 """The leases of failed rooms whose pages are still exposed."""
+
+IS_DUMMY: Final = attrgetter("dummy")
 
 DECLINED: Final = "declined"
 """The cause of a request that decode never started. It is not counted as a failure."""
@@ -89,7 +92,7 @@ class Receiver(Rank):
             | {
                 "rowless": len(self.rowless),
                 "introductions": len(self.introductions.due),
-                "untold": len(self.untold.failures),
+                "untold": len(self.untold.rooms),
                 "ungranted": len(self.ungranted or ()),
                 "exposed": 0 if self.generations is None else len(self.generations.exposed),
             }
@@ -195,7 +198,7 @@ class Receiver(Rank):
             self.deliver("AbortRequested", incarnation, OTHER_PROMPT)
         else:
             self.deliver("StatusReceived", incarnation, (index, outcome, cause))
-        if self.untold.failures and cause not in MISROUTED:
+        if self.untold.rooms and cause not in MISROUTED:
             self.untold.told(incarnation, index)
 
     def _is_of_another_prompt(self, own: Incarnation, index: int) -> bool:
@@ -261,8 +264,8 @@ class Receiver(Rank):
     def forget(self, incarnation: Incarnation) -> None:
         for each in self.routes.pop(self.key(incarnation), ()):
             self._unindex(each.node, incarnation.room)
-        if self.untold.failures:
-            self.untold.failures.pop(incarnation, None)
+        if self.untold.rooms:
+            self.untold.rooms.pop(incarnation, None)
         if self.finder.rivals is not None:
             self.finder.rivals.forget(incarnation.room)
 
@@ -272,7 +275,8 @@ class Receiver(Rank):
             self.finder.rivals.notify(own.room)
         if self.generations is not None and poll == "Success":
             self.generations.withdraw(own)
-        if poll == "Failed" and (entry := self.entries.get(own[:2])) is not None:
+        is_untold = poll == "Failed" or (poll == "Success" and any(map(IS_DUMMY, self.routes.get(self.key(own), ()))))
+        if is_untold and (entry := self.entries.get(own[:2])) is not None:
             self.untold.add(entry)
         if poll == "Failed" and self.rowless:
             for waiting in [each for each in self.rowless if each[0].incarnation == own]:
@@ -282,6 +286,9 @@ class Receiver(Rank):
     def send_metadata(self, own: Incarnation, about: Any, origin: Any) -> None:
         """Action: send the pages of a request to each of its prefill ranks. The first of them fills the aux row."""
         entry, host = self.entries.get(own[:2]), self.host
+        if self.rooms[own[0]][1].poll in ("Success", "Retired"):
+            self._remind_dummies(own)
+            return
         if entry is None or not entry.pages:
             return
         row: int | None = entry.row
@@ -295,6 +302,14 @@ class Receiver(Rank):
             destination = Destination(self.node, own, self.config.tp, pages, row, *rest)
             row = None
             host.send(self.node, each.node, "Metadata", Incarnation(own[0], own[1], each.epoch), destination)
+
+    def _remind_dummies(self, own: Incarnation) -> None:
+        """Success needs no answer from a rank that writes nothing. Without metadata, its group would keep the KV."""
+        for each in self.routes.get(self.key(own), ()):
+            if each.dummy and not self.peers.is_quiet(each.node, each.epoch):
+                siblings = self.finder.mapping(engine_of(each.node)).destinations_required
+                destination = Destination(self.node, own, self.config.tp, (), None, siblings, groups=self.config.groups)
+                self.host.send(self.node, each.node, "Metadata", own._replace(epoch=each.epoch), destination)
 
     def notify_prefill(self, own: Incarnation, about: Any, origin: Any) -> None:
         """Action: send an abort to each prefill rank of the room. A repeat is not sent to a rank's successor."""
@@ -371,7 +386,7 @@ class Receiver(Rank):
         self.deliver("WritesRefused", own)
 
     def _deadline(self, incarnation: Incarnation, name: str) -> None:
-        if name == "tombstone" and self.untold.failures and self.untold.keeps(incarnation):
+        if name == "tombstone" and self.untold.rooms and self.untold.keeps(incarnation):
             self.host.mark(self.node, "tombstone_extended")
             self.timers.arm(incarnation, name)
             return
@@ -393,9 +408,9 @@ class Receiver(Rank):
         return self.routes.get(self.key(room.incarnation), ())
 
     def concerns(self, name: str, epoch: int) -> bool:
-        """A failed room counts for as long as it is remembered: prefill may not have received the abort."""
-        rooms = self.rooms_of(name, epoch)
-        return any(room.local.poll != "Retired" or room.local.cause is not None for room in rooms)
+        """A room that is over counts for as long as it is remembered, if prefill may not know that."""
+        rooms, untold = self.rooms_of(name, epoch), self.untold.rooms
+        return any(room.local.poll != "Retired" or room.local.cause or room.incarnation in untold for room in rooms)
 
     def restored(self, name: str) -> None:
         super().restored(name)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from functools import partial
+from itertools import islice
 from typing import Any, Final
 
 from kvpoll.spec.vocabulary import Incarnation
@@ -12,8 +13,9 @@ from kvpoll.statemachine import decisions
 from kvpoll.statemachine.ranks.rank import Rank
 from kvpoll.statemachine.roles import Registration
 
-REFRESHES: Final = 4
-"""How often the DP ranks of waiting requests are checked during ``dp_entry_timeout_s``."""
+REFRESH_S: Final = 4.0
+REFRESH_CHECKS: Final = 64
+"""How often, and how many at a time, the requests that wait for decode are checked for a new registration."""
 
 
 class Registrar:
@@ -84,7 +86,8 @@ class Registrar:
         if status == 200:
             if self._is_sought(own):
                 self.accepted[own] = dp
-                self.rank.timers.repeat(host.profile.number("dp_entry_timeout_s") / REFRESHES, self._refresh)
+                if decisions.registers_until_heard(host.profile):
+                    self.rank.timers.repeat(REFRESH_S, self._refresh)
             self._send_next()
         elif decisions.registers_until_heard(host.profile):
             self.unsent[own] = dp
@@ -99,11 +102,14 @@ class Registrar:
             self._send_next()
 
     def _refresh(self) -> bool:
-        """Register again the DP ranks of requests that have waited long for decode, before the server drops them."""
-        rank, profile = self.rank, self.rank.host.profile
-        before_s = rank.timers.clock_s() - profile.number("dp_entry_timeout_s") / REFRESHES
-        for own in list(self.accepted) if decisions.registers_until_heard(profile) else ():
-            entry = rank.entries.get(own[:2])
+        """Register again, in turn, the DP ranks of requests that decode has not found.
+
+        The server drops an entry after ``dp_entry_timeout_s``, and gives it to another request with the same room.
+        """
+        rank, before_s = self.rank, self.rank.timers.clock_s() - REFRESH_S
+        for own in list(islice(self.accepted, REFRESH_CHECKS)) if not self.unsent and not rank.stopped else ():
+            entry, dp = rank.entries.get(own[:2]), self.accepted.pop(own)
+            self.accepted[own] = dp
             if entry is not None and entry.admitted_s <= before_s and not self._is_found(own):
                 self.unsent[own] = self.accepted.pop(own)
         if not self._is_retry_armed:

@@ -15,6 +15,7 @@ from kvpoll.statemachine.ranks.aux_rows import AuxRows, LastChunk
 from kvpoll.statemachine.ranks.backlog import Backlog
 from kvpoll.statemachine.ranks.client import Client, Entry, RankConfig
 from kvpoll.statemachine.ranks.engine import prefill_timers
+from kvpoll.statemachine.ranks.epochs import refuses_epochs
 from kvpoll.statemachine.ranks.fence import Dropped
 from kvpoll.statemachine.ranks.host import Destination, Host, Listing, PeerInstance, unique_index
 from kvpoll.statemachine.ranks.rank import KEYS, LIVE, Rank
@@ -29,8 +30,6 @@ Part = tuple[int, tuple[int, ...]]
 """One write: where its targets begin among the published pages, and its source pages."""
 
 BY_BIT: Final = attrgetter("bit")
-
-EPOCH_CONFLICT: Final = "epoch_conflict"
 
 SHED_PAGES: Final = 64
 """A longer page list is dropped when its room is over, and not kept until the tombstone expires."""
@@ -345,7 +344,7 @@ class Sender(Rank):
     def receive_metadata(self, addressed: Incarnation, destination: Destination) -> None:
         """A decode rank has published its pages."""
         node, theirs = destination[:2]
-        if destination.siblings > 1 and self._refuses_epochs(addressed.room, destination):
+        if destination.siblings > 1 and refuses_epochs(self, addressed[0], destination, self.destinations, self.askers):
             return
         own = self._local_incarnation("Metadata", addressed, node, theirs, (destination,), destination.nbytes)
         if own is None:
@@ -370,49 +369,6 @@ class Sender(Rank):
                 self._expire_announcement_soon(room, aborted)
         elif own[:2] in self.entries:
             self._check(own, destination, peer.is_replaced)
-
-    def _refuses_epochs(self, number: int, destination: Destination) -> bool:
-        """Fail a request whose decode ranks have different epochs. Each would be taken for another use of the room,
-        and wait for its siblings for ever. They cannot be merged: after a restart, the older one is really gone.
-        """
-        room = self.rooms.get(number)
-        if room is None or room.local.cause not in (None, EPOCH_CONFLICT):
-            return False
-        own, known = room.incarnation, self.destinations.get(self.key(room.incarnation), {})
-        askers = self.askers.get(self.key(own), {}) if room.local.cause else {}
-        aborted = [destination._replace(node=node, incarnation=its, bit=bit) for bit, (node, its) in askers.items()]
-        siblings = [each for each in (*known.values(), *aborted) if self._is_live_sibling(each, destination)]
-        odd = next((each for each in siblings if each.epoch != destination.epoch), None)
-        if destination.bit in known or not (odd or (siblings and room.local.cause)):
-            return False
-        self.peers.meet(destination.node, Listing(destination.epoch))
-        is_announced = room.local.poll == "Announced" and room.local.cause is None
-        if odd is not None:
-            epochs = f"{odd.node} has epoch {odd.epoch}, {destination.node} epoch {destination.epoch}"
-            self.host.explain(own, f"{epochs}; give all ranks of an engine the same epoch")
-        for each in (destination, *siblings) if is_announced else (destination,):
-            status = (self.unique_index, "Failed", self.host.why(own.pair, EPOCH_CONFLICT))
-            self.host.send(self.node, each.node, "Status Failed", each.incarnation, *status)
-        if is_announced:  # the request then fails when it is admitted
-            self.deliver("PeerAborted", own, (siblings[0].bit, EPOCH_CONFLICT), siblings[0][:2])
-        self.deliver("AbortRequested", own, EPOCH_CONFLICT)
-        return True
-
-    def _is_live_sibling(self, known: Destination, new: Destination) -> bool:
-        """Are both for the same attempt of one TP group, and is there no sign that ``known`` has restarted?
-
-        The ranks of a group may give their engine different names. So they count as one group, unless either is known
-        to have a sibling of its own in the other's place.
-        """
-        peer = self.peers.find(known.node, known.epoch)
-        if peer is None or peer.is_replaced or peer.state.misses:
-            return False
-        for one, other in ((known, new), (new, known)):
-            sibling = f"{one.node.rpartition('/tp')[0]}/tp{other.bit}", one.epoch
-            if sibling != (other.node, other.epoch) and self.peers.find(*sibling) is not None:
-                return False
-        is_same_replica = use_of(*known[:2])[0] == use_of(*new[:2])[0]
-        return is_same_replica and known.incarnation.attempt == new.incarnation.attempt
 
     def receive_abort(
         self, addressed: Incarnation, index: int, node: str, theirs: Incarnation, cause: str | None, reason: str = ""
@@ -622,16 +578,6 @@ class Sender(Rank):
             self._shed(own)
         if self.is_draining:
             self._withdraw()
-
-    def deleted(self, room: Room) -> None:
-        """Remember a room unless every decode rank has certainly got its Success. Tombstones must exist for that."""
-        is_kept = self.timers.has_clock and room.local.poll in ("Announced", "Retired") and self.key is KEYS[True]
-        if is_kept and (room.local.cause or not all(map(self._answers, self.others(room)))):
-            self.uses.remember(room.incarnation, room.local.cause)
-
-    def _answers(self, destination: Destination) -> bool:
-        peer = self.peers.find(destination.node, destination.epoch)
-        return peer is not None and not peer.state.misses
 
     def forget(self, incarnation: Incarnation) -> None:
         key, number = self.key(incarnation), incarnation.room

@@ -17,7 +17,7 @@ ENDED_MAX: Final = 131_072
 """With the default tombstone of prefill, this is enough for 870 requests per second and rank."""
 
 FORGOTTEN_MAX: Final = 16_384
-"""How many rooms prefill can recognize after their tombstones, if decode may not know that they have ended."""
+"""How many rooms a rank can recognize after their tombstones, if the other side may not know that they have ended."""
 
 Use = tuple[str, Incarnation]
 """One use of a room on decode: the replica that has it, and its incarnation there."""
@@ -51,8 +51,8 @@ class Uses:
     peer remembers it. At most ``ENDED_MAX`` such numbers are. Without a clock they never expire, and are not counted.
     on_change: if set, it is called with each number for which ``upcoming`` may have changed.
 
-    A pause or a partition can delay a message or a request for longer than any tombstone lasts. So prefill remembers
-    the last attempt of some rooms that it has deleted (``remember``), and never opens that attempt again (S4).
+    A pause or a partition can delay a message, a write or a request for longer than any tombstone lasts. So a rank
+    remembers the last attempt of some rooms that it has deleted (``remember``), and does not use it again (S4).
     """
 
     on_change: Callable[[int], None] | None = None
@@ -121,9 +121,13 @@ class Uses:
             for number in (last.room, *evicted):
                 self.on_change(number)
 
+    def remembers(self, number: int) -> bool:
+        """Is an earlier attempt at this room remembered? Then later ones must be too, as their numbers follow it."""
+        return number in self._forgotten
+
     def is_forgotten(self, own: Incarnation) -> bool:
         """Is this attempt, or a later one, known to have been deleted?"""
-        return bool(self._forgotten) and own.room in self._forgotten and own.attempt <= self._last_forgotten(own.room)
+        return own.room in self._forgotten and own.attempt <= self._last_forgotten(own.room)
 
     def _last_forgotten(self, number: int) -> int:
         return self._forgotten.get(number, (-1, None))[0]

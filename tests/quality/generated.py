@@ -33,14 +33,13 @@ def scenarios(count, first_seed):
     drawn, topology = [], strategies.topologies(max_engines=2)
 
     @seed(first_seed)
-    @settings(max_examples=count, database=None, phases=[Phase.generate], suppress_health_check=list(HealthCheck))
+    @settings(max_examples=count or 1, database=None, phases=[Phase.generate], suppress_health_check=list(HealthCheck))
     @given(st.one_of([strategies.scenarios(topology=topology, longest_s=each) for each in (0, LONGEST_S)]))
     def collect(scenario):
         drawn.append(scenario)
 
-    if count:
-        collect()
-    return drawn
+    collect()
+    return drawn[:count]
 
 
 def swarm_topology(draw):
