@@ -101,7 +101,7 @@ def report(status: Status) -> dict[str, Any]:
     """
     is_stalled = status.is_stalled and status.transfers > 0
     is_able = status.can_serve and not status.is_blocked and not is_stalled and "too_many_peers" not in status.used_up
-    is_broken = bool(status.broken_threads or status.obstacles) or status.is_bootstrap_down
+    is_broken = bool(status.broken_threads or status.obstacles)
     return {
         "ok": is_able and status.ending is None and not is_broken,
         "state": status.ending or status.state,

@@ -12,7 +12,7 @@ import logging
 from functools import lru_cache
 from itertools import chain
 from time import monotonic
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol, cast
 
 from kvpoll.runtime import silences
 from kvpoll.runtime.loop import Loop
@@ -222,7 +222,7 @@ class Writes:
 
     def _fail_overdue(self, looked_s: float) -> None:
         """Fail the writes that have had their time with an unreachable peer."""
-        assert isinstance(self.transport, PostingTransport)
+        transport = cast(PostingTransport, self.transport)  # or a wrapper that injects faults into one
         self._is_looking, now_s = False, monotonic()
         if self._pending:
             self._look_later()
@@ -233,7 +233,7 @@ class Writes:
         for handle, write in self._pending.items() if unreachable else ():
             if write.instance in unreachable and now_s > write.posted_s + silences.GRACE_S:
                 cause = f"{write.destination.node} {silences.SILENT} for {silences.LIMIT_S:g} s"
-                self.transport.expire(handle, f"{cause}; check that its host accepts packets on all its ports")
+                transport.expire(handle, f"{cause}; check that its host accepts packets on all its ports")
 
     def _refused(self, writer: Writer, own: Incarnation, serial: int) -> None:
         """Nothing was sent, so nothing is in flight: failed and settled are one moment."""

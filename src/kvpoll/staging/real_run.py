@@ -34,7 +34,7 @@ from kvpoll.staging.signals import hearing
 
 STAGEABLE: Final = frozenset({
     "process_down", "pause", "server_slow", "server_errors", "abort_requests", "stage_abort", "override_dp",
-    "reuse_rooms", "delay_messages", "duplicate_messages", "sever", "strike_writes", "slow_link",
+    "reuse_rooms", "delay_messages", "duplicate_messages", "sever", "strike_writes", "slow_link", "reject_legs",
 })  # fmt: skip
 """Effects of faults that can be staged on real processes."""
 

@@ -286,6 +286,12 @@ class StruckTransport:
         if real is not None:
             self.inner.abort(real)
 
+    def expire(self, handle: int, reason: str) -> None:
+        """``abort``, with a reason."""
+        real = self._real(handle)
+        if real is not None:
+            self.inner.expire(real, reason)
+
     def forget(self, handle: int) -> None:
         """Drop the records of a write."""
         real = self._real(handle)
