@@ -51,8 +51,12 @@ class HealthyRequests(RequestMonitor):
     A rank's load is the sum of ``share`` over the requests admitted to it. Each counts until the rank has Released its
     pages, or until the client has received its failure if the rank has none.
 
-    Without a clock no fault is ever long enough ago, so only the requests before the first one are followed.
+    Without a clock, or without ``isolates``, only the requests before the first fault are followed.
     """
+
+    @property
+    def _isolates(self) -> bool:
+        return self.bounds.isolates and self.bounds.has_clock
 
     def begin(self) -> None:
         self._healthy: Recent[Pair, trace.Admitted] = Recent()
@@ -74,7 +78,7 @@ class HealthyRequests(RequestMonitor):
     # -- requests
 
     def on_admitted(self, event: trace.Admitted) -> None:
-        if not event.share or (self._was_disturbed and not self.bounds.has_clock):
+        if not event.share or (self._was_disturbed and not self._isolates):
             return
         ranks = (*event.prefill, *event.decode)
         if not (event.pair[1] and self._meets_rival(event.pair)) and not (self._harms and self._meets_harm(event)):
@@ -93,7 +97,7 @@ class HealthyRequests(RequestMonitor):
         rivals = [each for load in self._loads.values() for each in load.shares if each[0] == pair[0]]
         for rival in rivals:
             self._healthy.pop(rival, None)
-        return bool(rivals) or pair[0] in self._unsettled or not self.bounds.has_clock
+        return bool(rivals) or pair[0] in self._unsettled or not self._isolates
 
     def _meets_harm(self, event: trace.Admitted) -> bool:
         self._harms = {key: harm for key, harm in self._harms.items() if harm[1] >= event.t}
@@ -101,7 +105,7 @@ class HealthyRequests(RequestMonitor):
         return any(cut.hits(nodes) for cut, _ in self._harms.values())
 
     def on_reserved(self, event: trace.Reserved) -> None:
-        if event.pool == "kv" and self.bounds.has_clock:
+        if event.pool == "kv" and self._isolates:
             self._holders.add((event.node, self.request_of(event.node, event.incarnation)))
 
     def on_released(self, event: trace.Released) -> None:
@@ -113,7 +117,7 @@ class HealthyRequests(RequestMonitor):
 
     def on_given_up(self, event: trace.GivenUp) -> None:
         self._healthy.pop(event.pair, None)
-        self._was_disturbed |= self.bounds.has_clock
+        self._was_disturbed |= self._isolates
 
     def on_resulted(self, event: trace.Resulted) -> None:
         admitted = self._healthy.pop(event.pair, None)
@@ -121,7 +125,7 @@ class HealthyRequests(RequestMonitor):
             return
         if admitted is not None and not self._is_explained(event, admitted):
             self.failed(event, admitted)
-        if self.bounds.has_clock:
+        if self._isolates:
             self._unsettled.remember(event.pair[0], None)
         for node, load in self._loads.items():
             if event.pair in load.shares and (node, event.pair) not in self._holders:
@@ -139,7 +143,7 @@ class HealthyRequests(RequestMonitor):
         if event.kind == DRAIN:
             self._draining.add(engine_of(event.node))
         self._was_disturbed = True
-        if event.kind not in OF_REQUESTS or not self.bounds.has_clock:
+        if event.kind not in OF_REQUESTS or not self._isolates:
             cut = Cut(("*",) if event.node == "R" else event.severs or (event.node,), event.peer)
             self._begin((event.node, event.fault), cut, spares_admitted=event.kind in OF_ARRIVALS)
 
@@ -156,7 +160,7 @@ class HealthyRequests(RequestMonitor):
         self._begin((node, "down"), Cut((node,)), spares_admitted=is_planned)
 
     def on_node_started(self, event: trace.NodeStarted) -> None:
-        if self.bounds.has_clock:
+        if self._isolates:
             self._draining.discard(engine_of(event.node))
             self._end((event.node, "down"), event.t)
 
@@ -172,7 +176,7 @@ class HealthyRequests(RequestMonitor):
             self._begin(key, Cut((event.node,)), spares_admitted=engine in self._draining)
 
     def _begin(self, key: tuple[str, str], cut: Cut, spares_admitted: bool) -> None:
-        if self.bounds.has_clock:
+        if self._isolates:
             self._harms[key] = cut, math.inf
         elif not (spares_admitted and self._draining):
             self._healthy.clear()

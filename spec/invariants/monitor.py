@@ -77,6 +77,7 @@ class Bounds(NamedTuple):
     heartbeat_s: how long a lost message may go unnoticed (L2).
     reuses_rooms: two requests may have the same room (S9).
     has_clock: false in the explorer, where no keep-alive is sent and no fault lies far in the past (L2, L8).
+    isolates: a fault excuses only the requests that it hits (L8). If false, it excuses all later ones too.
     """
 
     end_s: float
@@ -93,6 +94,7 @@ class Bounds(NamedTuple):
     heartbeat_s: float = 2.0
     reuses_rooms: bool = True
     has_clock: bool = True
+    isolates: bool = True
 
 
 class Cut(NamedTuple):

@@ -12,7 +12,9 @@ import pytest
 
 collect_ignore_glob = ["test_*vllm*.py"] if find_spec("vllm") is None else []
 collect_ignore_glob += (
-    ["test_sglang.py", "test_*s_sglang.py", "test_guide_sglang.py"] if find_spec("sglang") is None else []
+    ["test_sglang.py", "test_*s_sglang.py", "test_guide_sglang.py", "test_newest_sglang.py"]
+    if find_spec("sglang") is None
+    else []
 )
 if find_spec("sglang") is not None:  # before transformers, which remembers a missing torchvision that SGLang 1.0 needs
     import kvpoll.staging.servers.cpu_stubs  # noqa: F401

@@ -4,12 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import pytest
 from asking import alone, answered, is_free
 from deployments import COUNT, PROMPTS, running
 from sglang_legs import traced, until
-
-pytest.importorskip("sglang")
 
 from kvpoll.staging.servers.sglang import SGLangPair
 

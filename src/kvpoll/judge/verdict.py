@@ -142,7 +142,7 @@ def _of_fuzzer(trace: Trace | Traces) -> tuple[set[str], Bounds]:
     decided, bounds = trace.header.get("invariants"), trace.header.get("bounds")
     with contextlib.suppress(TypeError, AttributeError):
         if all(isinstance(value, int | float) for value in bounds.values()):  # type: ignore[union-attr]
-            return set(decided), Bounds(**bounds)  # type: ignore[arg-type]
+            return set(decided), Bounds(**{"isolates": False, **bounds})  # type: ignore[arg-type,dict-item]
     problem = f'{trace.name}:1: the header has no valid "invariants" and "bounds"'
     raise BadInput(f"{problem}; write the file again with `kvpoll fuzz BACKEND --replay FILE --out FOLDER`")
 

@@ -238,7 +238,7 @@ def test_run_tells_what_happened_and_how_to_repeat_it(tell: Any) -> None:
 def test_run_shows_each_violation_and_exits_with_1(tell: Any) -> None:
     told = tell("run", "sglang-24772", "--profile", CRASHING)
     assert told.status == 1
-    assert "breaks: 7 invariants" in told.out
+    assert "breaks: 8 invariants" in told.out
     assert "D0: SetupFinished moved the room from Failed back to WaitingForInput" in told.out
     assert told.out.splitlines()[-3] == "exactly as sglang-24772 expects"
 

@@ -79,7 +79,6 @@ def test_a_peer_is_let_go_when_nothing_is_written_to_it(stage: Stage) -> None:
     stage.writes.forget("slow", 1)
     assert stage.transport.left == []
     stage.settle(Progress("failed", True, "its end"))
-    stage.writes.forget("slow", 1)
     assert stage.transport.left == ["slow"] and stage.told[1] == ["failed", "settled"]
 
 

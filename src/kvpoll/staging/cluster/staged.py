@@ -290,7 +290,7 @@ class StruckTransport:
         """``abort``, with a reason."""
         real = self._real(handle)
         if real is not None:
-            self.inner.expire(real, reason)
+            self.__getattr__("expire")(real, reason)
 
     def forget(self, handle: int) -> None:
         """Drop the records of a write."""

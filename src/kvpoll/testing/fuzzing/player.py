@@ -84,7 +84,7 @@ def bounds_of(case: Case) -> Bounds:
     faults_s = sum(step.for_s for step in case.steps if isinstance(step, Fault))
     late_s = max((step.late_s for step in case.steps if isinstance(step, Request)), default=0.0)
     end_s = 2 * case.timeout_s + LOOKUP_S + faults_s + late_s
-    return load().bounds._replace(end_s=end_s, propagate_s=PROMPT_S, recover_s=GRACE_S, step_s=2.5)
+    return load().bounds._replace(end_s=end_s, propagate_s=PROMPT_S, recover_s=GRACE_S, step_s=2.5, isolates=False)
 
 
 @dataclass

@@ -213,7 +213,7 @@ STORIES: dict[str, list[Story]] = {
             [admitted(0, share=0.4), admitted(0, B, share=0.6), resulted(1, False, "dp_conflict")], [("L8", 1, "R", A)]),
         Story("a request fails after a crowd has gone",
             [admitted(0, share=0.4), admitted(0, B, share=0.7), resulted(1, True), *gave_back(2, A),
-             resulted(3, False, "timeout", B), *gave_back(3, B), admitted(4, share=0.4), resulted(5, False, "timeout")],
+             resulted(3, False, "too_many_rooms", B), *gave_back(3, B), admitted(4, share=0.4), resulted(5, False, "too_many_rooms")],
             [("L8", 5, "R", A)]),
         Story("more was asked than fits, which is no reason to fail",
             [admitted(0, share=0.4), admitted(0, B, share=0.7), resulted(1, False, "timeout")], [("L8", 1, "R", A)]),
