@@ -275,6 +275,8 @@ class Host:
             if kind is wire.Status:
                 self._note_outcome(names[-1], message)
             self._sender = names[-1]
+            if kind is wire.Status and message.cause:
+                message = self.peer_watch.with_releases(envelope, message)
             self._for_room(message.incarnation[0], self._codec.deliver, names[-1], envelope, kind.__name__, message)
 
     def dropped(self, reason: str, detail: str) -> None:

@@ -6,10 +6,13 @@ import logging
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
+import msgspec
+
 from kvpoll.runtime.control import messages as wire
 from kvpoll.runtime.control.heartbeat import Heartbeats
 from kvpoll.runtime.control.messages import Envelope
 from kvpoll.runtime.loop import Loop
+from kvpoll.spec import RELEASE
 from kvpoll.spec.bounded import put_newest
 from kvpoll.spec.protocol import Profile
 from kvpoll.statemachine.ranks.host import PeerInstance, Problem, engine_of
@@ -46,6 +49,13 @@ class PeerWatch:
     def note_release(self, envelope: Envelope, release: str) -> None:
         """Remember the kvpoll release that a process has reported in its Hello."""
         put_newest(self._releases, (envelope.node, envelope.epoch), release, RELEASES_MAX)
+
+    def with_releases(self, envelope: Envelope, status: wire.Status) -> wire.Status:
+        """Name both releases in a refusal of this rank's layout by another release. 0.1.0 sends no Hello."""
+        cause, theirs = status.cause or "", self._releases.get((envelope.node, envelope.epoch), "0.1.0")
+        if theirs == RELEASE or not cause.startswith("layout_mismatch: "):
+            return status
+        return msgspec.structs.replace(status, cause=f"{cause} (prefill runs kvpoll {theirs}, decode {RELEASE})")
 
     def watch(self, peer: PeerInstance) -> None:
         """Start to send heartbeats to a peer, and report this rank's release to it."""

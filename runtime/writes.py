@@ -222,7 +222,7 @@ class Writes:
 
     def _fail_overdue(self, looked_s: float) -> None:
         """Fail the writes that have had their time with an unreachable peer."""
-        transport = cast("PostingTransport[Any, Any]", self.transport)  # or a wrapper that injects faults into one
+        transport = cast("PostingTransport[Any]", self.transport)  # or a wrapper that injects faults into one
         self._is_looking, now_s = False, monotonic()
         if self._pending:
             self._look_later()

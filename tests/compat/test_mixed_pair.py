@@ -12,7 +12,8 @@ from pathlib import Path
 import pytest
 from release_source import unpacked
 
-from kvpoll.runtime import BootstrapServer
+import kvpoll
+from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, Layout, Settings
 from kvpoll.spec.protocol import load
 
 RANK = Path(__file__).with_name("mixed_rank.py")
@@ -63,3 +64,30 @@ def test_requests_succeed_and_fail_alike_on_both_sides(released: Path, old: str,
             assert found["decode"]["seconds"] < 10, "a loss is repaired by a heartbeat, not by a timeout"
             assert failure or (found["decode"]["token"], found["decode"]["is_whole"]) == (number, True)
         assert loss == "none" or message in found[RECEIVERS[message]]["lost"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("released", "version"), [("64d13b9", "0.1.0"), ("5966bdc", "0.2.0")], indirect=["released"])
+def test_a_refusal_by_an_older_prefill_names_both_releases(released: Path, version: str) -> None:
+    layout = Layout((0, 1), pages=8, page_tokens=4, heads=2, head_dim=32, rows=4)
+    with (
+        BootstrapServer(load(), load().profile("reference"), port=0) as server,
+        DecodeEndpoint(Settings(layout)) as decode,
+    ):
+        command = [sys.executable, "-P", RANK, "prefill", server.address, "shm", "none"]
+        with subprocess.Popen(
+            command,
+            text=True,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            env=os.environ | {"PYTHONPATH": str(released)},
+        ) as prefill:
+            try:
+                print(file=prefill.stdin, flush=True)
+                transfer = decode.admit(7, server.address)
+                transfer.wait(KVPoll.WaitingForInput, timeout_s=30)
+                transfer.publish([1, 2])
+                assert transfer.wait(timeout_s=30) == KVPoll.Failed
+            finally:
+                prefill.kill()
+        assert transfer.failure.endswith(f"(prefill runs kvpoll {version}, decode {kvpoll.__version__})")
