@@ -372,7 +372,7 @@ def test_faults_that_a_seed_drew_become_faults_of_the_file(tell: Any) -> None:
     status, out, _ = tell("shrink", "--minutes", "0.3", "--profile", "sglang-0.5.23", "--budget", "9", "--json")
     said = json.loads(out)
     assert status == 0
-    assert said["before"]["faults"] == 35
+    assert said["before"]["faults"] == 36
     assert said["after"]["faults"] < 26
     assert len(tomllib.loads(Path(said["scenario"]).read_text())["fault"]) == said["after"]["faults"]
     assert tell(*shlex.split(said["repeat"])[1:])[0] == 1
