@@ -43,6 +43,7 @@ help:
 	@echo 'make serve-sglang  the same with two SGLang servers'
 	@echo 'make test-vllm     test the vLLM adapter with real servers'
 	@echo 'make test-deployments  every supported deployment of both engines, on real servers'
+	@echo 'make test-isolation  both engines with a nearly full pool, a sick and a healthy peer, over each transport'
 	@echo 'make test-sglang   test the SGLang adapter with real servers'
 	@echo 'make test-newest   real servers on the other supported releases (VLLM_RELEASES=0.35.0 SGLANG_RELEASES= selects)'
 	@echo 'make check-newest  the newest wheel of each engine, whatever its version: the startup check and a pair of servers'
@@ -198,6 +199,15 @@ $(SGLANG)/.deployments: $(SGLANG)/.installed $(VLLM)/.installed
 $(VLLM)/nixl/.unpacked: | $(VLLM)/.installed
 	@$(VLLM)/bin/python $(BESIDE) $(@D) nixl-cu12==1.5.1 nixl==1.5.1
 	@touch $@
+
+$(VLLM)/mooncake/.unpacked: | $(VLLM)/.installed
+	@$(VLLM)/bin/python $(BESIDE) $(@D) $(firstword $(TRANSFER_ENGINES))
+	@touch $@
+
+.PHONY: test-isolation
+test-isolation: $(SGLANG)/.installed $(VLLM)/nixl/.unpacked $(VLLM)/mooncake/.unpacked
+	@PYTHONPATH='$(abspath $(VLLM))/nixl:$(abspath $(VLLM))/mooncake' $(ALONE) $(VLLM)/bin/python -P -m pytest tests/engines/test_vllm_isolation.py $(ARGS)
+	@PYTHONWARNINGS=ignore $(ALONE) $(SGLANG)/bin/python -P -m pytest tests/engines/test_sglang_isolation.py $(ARGS)
 
 # The second command runs the tests that the first one skips for want of NIXL.
 test-deployments: $(SGLANG)/.deployments $(SGLANG)/releases/1.0.1/.unpacked $(VLLM)/nixl/.unpacked

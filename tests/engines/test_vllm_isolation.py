@@ -1,8 +1,12 @@
-"""A nearly full decode server with a sick and a healthy prefill: other requests keep moving, and /health is true."""
+"""A nearly full decode server with a sick and a healthy prefill: other requests keep moving, and /health is true.
+
+NIXL and Mooncake listen on all interfaces, so they run only in a network namespace that has nothing but loopback.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import socket
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing
@@ -44,15 +48,18 @@ class Fleet(VLLMPair):
         return await ask_decode(self, asked, told)
 
 
-@pytest.fixture(scope="module")
-def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Fleet]:
+@pytest.fixture(scope="module", params=["tcp", "shm", "nixl", "mooncake"])
+def fleet(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Fleet]:
+    if request.param in ("nixl", "mooncake") and socket.if_nameindex() != [(1, "lo")]:
+        pytest.skip("needs a network namespace: make test-isolation")
+    options = {"numbers": NUMBERS, "transport": request.param}
     folder = tmp_path_factory.mktemp("fleet")
     make(folder / "model", **MODELS["some-windows"])
     flags = {"decode": ["--num-gpu-blocks-override", "150"]}
-    found = Fleet(folder / "model", folder, "gated_connector:GatedConnector", {"numbers": NUMBERS}, arguments=flags)
+    found = Fleet(folder / "model", folder, "gated_connector:GatedConnector", options, arguments=flags)
     config = found.transfer_config("prefill")
     config |= {"kv_connector": "KvpollConnector", "kv_connector_module_path": "updating_connector"}
-    config[EXTRA] = {"bootstrap": "127.0.0.1:0", "numbers": NUMBERS}
+    config[EXTRA] = {"bootstrap": "127.0.0.1:0", **options}
     extension = ["--worker-extension-cls", "updating_connector.Extension"]
     with running(found), closing(VLLM("healthy", found.model, folder, config, extension)) as found.healthy:
         found.healthy.wait_ready()
@@ -96,6 +103,8 @@ def test_failed_loads_that_fill_the_pool_are_all_computed(fleet: Fleet) -> None:
 
 
 def test_requests_pass_one_that_waits_for_its_pinned_blocks_and_decode_stays_ready(fleet: Fleet) -> None:
+    if fleet.options["transport"] in ("nixl", "mooncake"):
+        pytest.skip("their fence frees the blocks before the other requests are through")
     lost, others = prompt(1901), [prompt(200, f"passes {at}") for at in range(3)]
     wanted, before = [alone(fleet, each, COUNT) for each in (*others, lost)], failed_loads(fleet)
 
