@@ -131,6 +131,7 @@ class Waiting(NamedTuple):
 class OrderedWorld(World):
     """A world that holds back every delayed call between ``hold`` and ``release``."""
 
+    KEEPS_TIME = False  # an order is checked as the explorer, which finds it, checks it
     is_held = False
     waiting: list[Waiting]
 

@@ -10,7 +10,7 @@ import math
 from collections.abc import Callable, Container
 from heapq import heappop, heappush
 from random import Random
-from typing import Any, Final
+from typing import Any, ClassVar, Final
 from typing import Protocol as Interface
 
 import simpy
@@ -110,6 +110,7 @@ class Clock(simpy.Environment):
 class World(Simulated):
     """The host of all ranks in one run. ``now`` is in seconds since its start."""
 
+    KEEPS_TIME: ClassVar = True
     wants: Callable[..., object]
     emit: Callable[..., None]
 
@@ -133,7 +134,7 @@ class World(Simulated):
         self.observers = stream.observers
         self.wants = stream.wants
         self.emit = stream.emit  # to invariants and recorder
-        self.bounds = topology.bounds(protocol.bounds_of(profile))
+        self.bounds = topology.bounds(protocol.bounds_of(profile))._replace(has_clock=self.KEEPS_TIME)
         self.watch = Watch(stream, self.bounds, None if check else (), protocol.invariants)
         self.machines = Machines(protocol, profile, self.watch.heeds)
         self.network = Network(self)
