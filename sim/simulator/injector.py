@@ -283,11 +283,9 @@ class _Strike:
     def strike(self, transport: Transport, write: Write, duration_s: float) -> None:
         """Make a write that would take ``duration_s`` finish late, or land in part and fail."""
         self.injector.fired(self.fault)
-        world, late_s = self.injector.world, self.fault.parameters["late_s"]
-        if late_s:
-            world.after(duration_s + late_s, transport.finish, write)
-            return
-        world.after(duration_s, self._fail, transport, write)
+        late_s = self.fault.parameters["late_s"]
+        end = transport.finish if late_s else functools.partial(self._fail, transport)
+        transport.end_struck(write, duration_s + late_s, end)
 
     def _fail(self, transport: Transport, write: Write) -> None:
         world, parameters = self.injector.world, self.fault.parameters

@@ -54,6 +54,7 @@ class Transport:
         self.refused: set[tuple[str, Incarnation]] = set()
         self._busy: dict[str, float] = {}
         self._flying: dict[int, tuple[Write, float]] = {}
+        self._struck: dict[int, tuple[Write, float, Any]] = {}  # with the end that it would have had, and the fault
         self._serial = 0
         self._draw = world.random("writes")
         topology = world.topology
@@ -91,7 +92,23 @@ class Transport:
         if fault is None:
             self._begin(write)
         else:
-            fault.strike(self, write, self._end_s(write) - world.now)
+            self._strike(write, fault)
+
+    def _strike(self, write: Write, fault: Any) -> None:
+        """Let a fault decide how a write ends, given its duration at the current speed of the links."""
+        end_s = self._end_s(write)
+        self._struck[write.serial] = write, end_s, fault
+        fault.strike(self, write, end_s - self.world.now)
+
+    def end_struck(self, write: Write, delay_s: float, end: Callable[[Write], None]) -> None:
+        """For a fault: end a write in this way after a delay, unless it has been rescheduled by then."""
+        self.world.after(delay_s, self._end_struck, self._struck[write.serial], end)
+
+    def _end_struck(self, struck: tuple[Write, float, Any], end: Callable[[Write], None]) -> None:
+        write = struck[0]
+        if self._struck.get(write.serial) is struck:
+            del self._struck[write.serial]
+            end(write)
 
     def _begin(self, write: Write) -> None:
         """Schedule the end of a write, at the current speed of the links."""
@@ -111,6 +128,9 @@ class Transport:
         self._busy.clear()
         for write, _ in list(self._flying.values()):
             self._begin(write)
+        for write, end_s, fault in list(self._struck.values()):
+            if end_s > self.world.now:
+                self._strike(write, fault)
 
     def _duration_s(self, source: str, target: str, pages: int) -> float:
         topology = self.world.topology

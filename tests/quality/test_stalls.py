@@ -152,3 +152,11 @@ def test_the_explorer_runs_the_lookup_after_a_missed_heartbeat(monkeypatch):
     monkeypatch.setattr(Successors, "_checked", _checked)
     scenario = {"workload": requests(input_tokens=512), "faults": {"total": 1, "rank_crash": 1, "false_suspicion": 1}}
     assert sim.explore(scenario | {"timing": {"probes": 0}}).holds and answers == {200, "refused"}
+
+
+@pytest.mark.parametrize("fault", [{"kind": "write_late", "late_s": 1}, {"kind": "write_fail"}])
+def test_a_slow_link_that_has_recovered_no_longer_delays_a_write_with_a_fault(fault):
+    slow = {"kind": "slow_link", "target": "P0", "for_s": 5, "factor": 1e6}
+    faults = [slow, fault | {"target": "P0", "for_s": 5, "share": 1.0}]
+    outcome = sim.run({"workload": requests(), "fault": faults}).outcome
+    assert (outcome.violations, outcome.unfired) == ({}, []) and "transfer_timeout" not in outcome.causes
