@@ -52,8 +52,8 @@ class PeerWatch:
 
     def with_releases(self, envelope: Envelope, status: wire.Status) -> wire.Status:
         """Name both releases in a refusal of this rank's layout by another release. 0.1.0 sends no Hello."""
-        cause, theirs = status.cause or "", self._releases.get((envelope.node, envelope.epoch), "0.1.0")
-        if theirs == RELEASE or not cause.startswith("layout_mismatch: "):
+        cause, theirs = status.cause, self._releases.get((envelope.node, envelope.epoch), "0.1.0")
+        if theirs == RELEASE or cause is None or not cause.startswith("layout_mismatch: "):
             return status
         return msgspec.structs.replace(status, cause=f"{cause} (prefill runs kvpoll {theirs}, decode {RELEASE})")
 

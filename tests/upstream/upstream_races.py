@@ -64,7 +64,10 @@ RACES = {
         "stored, so the scheduler does not crash. L1 and L2 in both releases are another defect of the profile: prefill is\n"
         "not notified and waits for its timeout. In the simulator's scenario prefill has crashed, so it cannot show there.",
     ),
-    "25125": Race("late bootstrap server", "0.5.11", "0.5.12", "mooncake", "sglang-25125", never_registers),
+    "25125": Race(
+        "late bootstrap server", "0.5.11", "0.5.12", "mooncake", "sglang-25125", never_registers,
+        "L8 cannot be observed in this case, because the fuzzer checks it only for requests before the first fault.",
+    ),
     "22901": Race(
         "DP rank conflict", "0.5.10", "0.5.11", "mooncake", "sglang-22901", waits_for_the_wrong_rank,
         "R1 in 0.5.11 is another defect of the profile, `early-metadata-opens-the-room`: the other rank keeps the room if decode\n"
