@@ -53,13 +53,17 @@ class QuiesceZero(PatientMonitor):
 
     The bound is ``end_s`` instead if no rank may be able to report the end, so that only a timeout frees the pages: one
     of its ranks has stopped, or decode had to refuse its room, and so cannot name it to prefill.
+
+    A write counts for the request whose pages it fills, and for the one whose pages it reads. Without attempt numbers
+    these can be two requests with one room.
     """
 
     invariant = "R1"
 
     def begin(self) -> None:
         self._holdings: Recent[Pair, _Holding] = Recent()
-        self._writes: dict[int, tuple[Pair, str]] = {}
+        self._writes: dict[int, tuple[tuple[Pair, ...], str]] = {}
+        self._owners: dict[str, dict[int, Pair]] = {}  # by prefill rank, the request that holds each page
 
     def on_admitted(self, event: trace.Admitted) -> None:
         holding = _Holding(event)
@@ -87,6 +91,7 @@ class QuiesceZero(PatientMonitor):
 
     def on_node_stopped(self, event: trace.NodeStopped) -> None:
         """Forget the pages and writes of a stopped node."""
+        self._owners.pop(event.node, None)
         for holding in self._holdings.values():
             holding.holders.discard(event.node)
             holding.is_untold |= event.node in holding.ranks
@@ -99,10 +104,15 @@ class QuiesceZero(PatientMonitor):
             holding := self._holdings.get(pair := self.request_of(event.node, event.incarnation))
         ):
             holding.holders.add(event.node)
+            if self.bounds.has_clock and event.node not in holding.keeps:  # without a clock no write is late
+                self._owners.setdefault(event.node, {}).update(dict.fromkeys(event.pages, pair))
             if holding.due is not None:
                 self._wait(event.t, pair, holding)
 
     def on_released(self, event: trace.Released) -> None:
+        if event.pool == "kv" and (owners := self._owners.get(event.node)):
+            for page in event.pages:
+                owners.pop(page, None)
         if event.pool == "kv" and (
             holding := self._holdings.get(pair := self.request_of(event.node, event.incarnation))
         ):
@@ -111,15 +121,21 @@ class QuiesceZero(PatientMonitor):
                 del self._holdings[pair]
 
     def on_write_posted(self, event: trace.WritePosted) -> None:
-        if holding := self._holdings.get(pair := self.request_of(event.target, event.incarnation)):
-            holding.writes += 1
-            self._writes[event.write] = pair, event.node
+        target = self.request_of(event.target, event.incarnation)
+        source = self._owners.get(event.node, {}).get(event.source_pages[0], target) if event.source_pages else target
+        ends = (target, source) if source != target and source[0] == target[0] else (target,)
+        if pairs := tuple(pair for pair in ends if pair in self._holdings):
+            self._writes[event.write] = pairs, event.node
+            for pair in pairs:
+                self._holdings[pair].writes += 1
 
     def on_write_settled(self, event: trace.WriteSettled) -> None:
-        if (write := self._writes.pop(event.write, None)) and (holding := self._holdings.get(write[0])):
-            holding.writes -= 1
-            if holding.due is not None:
-                self._wait(event.t, write[0], holding)
+        pairs, _ = self._writes.pop(event.write, ((), ""))
+        for pair in pairs:
+            if holding := self._holdings.get(pair):
+                holding.writes -= 1
+                if holding.due is not None:
+                    self._wait(event.t, pair, holding)
 
     def on_given_up(self, event: trace.GivenUp) -> None:
         if event.cause == "room_in_use" and (holding := self._holdings.get(event.pair)):

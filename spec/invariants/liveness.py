@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection
+from typing import Final
 
 from kvpoll.spec import trace
 from kvpoll.spec.invariants.monitor import (
@@ -20,6 +21,9 @@ from kvpoll.spec.invariants.monitor import (
 )
 from kvpoll.spec.trace import Pair, covers, engine_of
 from kvpoll.spec.vocabulary import TERMINAL_POLLS
+
+NOTICE_S: Final = 2.0
+"""The time that a decode rank has, after finding prefill, to get its first keep-alive there (L7)."""
 
 
 class _Ending:
@@ -248,8 +252,8 @@ class HonestTimer(RequestMonitor, MortalMonitor):
     """L7. A timeout blames only a peer that could have acted. It checks DeadlineReached steps that change the poll.
 
     A receiver's "waiting" timeout must follow an Addressed of that node and pair: before that, the peer had nowhere to
-    write. At a sender's "bootstrap" timeout, no receiver of the pair may be in WaitingForInput without an Addressed:
-    such a peer has found its ranks and waits only for its own memory.
+    write. At a sender's "bootstrap" timeout, no receiver of the pair may have been in WaitingForInput without an
+    Addressed for ``NOTICE_S``: such a peer waits only for its own memory, and has had the time to say so.
 
     A receiver that was paused at any time since it opened the room is excused, because its own timeout, which would
     have ended the request first, was paused too. The same holds if a rank of the request was cut off in that time: the
@@ -260,7 +264,7 @@ class HonestTimer(RequestMonitor, MortalMonitor):
 
     def begin(self) -> None:
         self._addressed: Recent[tuple[str, Pair], None] = Recent()
-        self._holding: dict[Pair, set[str]] = {}
+        self._holding: dict[Pair, dict[str, float]] = {}  # since when each receiver waits for memory
         self._opened_t: dict[tuple[str, Pair], float] = {}
         self._ranks: Recent[Pair, tuple[str, ...]] = Recent()
 
@@ -293,7 +297,7 @@ class HonestTimer(RequestMonitor, MortalMonitor):
             self._opened_t.setdefault((event.node, pair), event.t)
         if after == "WaitingForInput":
             if (event.node, pair) not in self._addressed:
-                self._holding.setdefault(pair, set()).add(event.node)
+                self._holding.setdefault(pair, {}).setdefault(event.node, event.t)
             return
         self._let_go(pair, event.node)
         if after not in LIVE_POLLS:
@@ -308,7 +312,8 @@ class HonestTimer(RequestMonitor, MortalMonitor):
                 self.violate(event.t, event.node, pair, text)
         elif event.detail == "bootstrap" and pair in self._holding:
             cut_t = self.cut_off_until(self._ranks.get(pair, ()))
-            opened_t = {node: self._opened_t[node, pair] for node in self._holding[pair]}
+            waiting = [node for node, t in self._holding[pair].items() if event.t - t >= NOTICE_S]
+            opened_t = {node: self._opened_t[node, pair] for node in waiting}
             held = {node for node, t in opened_t.items() if t > cut_t and not self.stood_still(node, t)}
             if held:
                 text = f"gave up on {', '.join(sorted(held))}, which was only waiting for its own memory"
@@ -317,7 +322,7 @@ class HonestTimer(RequestMonitor, MortalMonitor):
     def _let_go(self, pair: Pair, node: str) -> None:
         holding = self._holding.get(pair)
         if holding is not None:
-            holding.discard(node)
+            holding.pop(node, None)
             if not holding:
                 del self._holding[pair]
 

@@ -42,6 +42,15 @@ def test_generated_scenarios_and_swarm_seeds_break_nothing(tmp_path):
     assert [line for run in runs(15, 15, 0) for line in violations(tmp_path, run)] == []
 
 
+@pytest.mark.parametrize(
+    ("seed", "adapter"),
+    [(101231, "vllm"), (100552, "sglang")],
+    ids=["prefill is found just before its timeout", "a late write joins two requests with one room"],
+)
+def test_rare_harmless_runs_raise_no_alarm(seed, adapter, tmp_path):
+    assert violations(tmp_path, ("swarm", seed, adapter)) == []
+
+
 def test_a_number_that_is_set_wins_over_the_adapters_even_if_it_is_the_default():
     profile = sim.run("happy", adapter="vllm", values={"bootstrap_timeout_s": 120}).prepared.profile
     assert (profile.number("bootstrap_timeout_s"), profile.number("admission_timeout_s")) == (120, 45)

@@ -21,6 +21,7 @@ from cover.spec.invariants.invariant_traces import (
     reserved,
     restored,
     resulted,
+    settled,
     severed,
     started,
     step,
@@ -73,6 +74,12 @@ def test_r1_counts_from_the_end_of_a_fault_and_allows_a_timeout_only_where_nobod
     events: Any, due: Any
 ) -> None:
     assert times("R1", *HELD, *events) == ([] if due is None else [due])
+
+
+@pytest.mark.parametrize(("source", "due"), [((1, 2), 70), ((3, 4), 12)], ids=["its pages", "other pages"])
+def test_r1_waits_for_a_write_that_reads_the_pages_for_another_request_with_the_room(source: Any, due: float) -> None:
+    both = [admitted(0), reserved(0, "P0", A, 1, 2), admitted(0, A_AGAIN), reserved(0, "P0", A_AGAIN, 3, 4)]
+    assert times("R1", *both, posted(1, 1, A_AGAIN, source=source), FAILS, settled(60, 1)) == [due]
 
 
 def lost(t: float, pair: Any = A, message: str = "Abort") -> trace.Lost:
