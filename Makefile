@@ -136,7 +136,7 @@ $(VLLM)/.packages: pyproject.toml
 	@touch $@
 
 $(VLLM)/.installed: $(VLLM)/.packages
-	@$(VLLM)/bin/python -m pip install -qq --disable-pip-version-check -e '.[sim]' pytest hypothesis
+	@$(VLLM)/bin/python -m pip install -qq --disable-pip-version-check -e '.[sim,testing]'
 	@touch $@
 
 serve-vllm: $(VLLM)/.installed

@@ -30,8 +30,8 @@ TraceError = BadInput
 WITH_ASSIGNED: Final = 3
 WITH_PEERS: Final = 4
 VERSIONS: Final = (1, WITH_ASSIGNED, WITH_PEERS)
-"""The values of ``kvpoll_trace``. The third format adds ``Assigned``, and the fourth ``FaultBegan.peer``. A trace has
-the lowest number that can hold it.
+"""The values of ``kvpoll_trace``. The third format adds ``Assigned``, and the fourth ``FaultBegan.peer``,
+``Overwritten`` and ``Misread``. A trace has the lowest number that can hold it.
 """
 
 Pair = tuple[int, int]
@@ -306,6 +306,27 @@ class Committed(Event, frozen=True):
     contents: Contents | None
     row_pair: Pair | None
     row_source: str | None = None
+
+
+class Overwritten(Event, frozen=True):
+    """A write for ``pair`` landed in a page of ``node`` that the engine's own allocator had taken back.
+
+    holder: the request that has the page now; None if it is free. posted_by: the source line that posted the write.
+    """
+
+    pair: Pair | None
+    pool: str
+    page: int
+    holder: Pair | None
+    posted_by: str
+
+
+class Misread(Event, frozen=True):
+    """A forward pass of ``node`` used wrong data. what: such as "KV of token 3". found: what was there."""
+
+    pair: Pair
+    what: str
+    found: str
 
 
 class CollectiveEntered(Event, frozen=True):

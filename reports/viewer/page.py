@@ -38,7 +38,14 @@ NAMED: Final = re.compile(r"room (\d+) \(attempt (\d+)\)")
 """How the text of a violation names a request."""
 
 FAULTS: Final = (trace.FaultBegan, trace.FaultEnded, trace.NodeStopped, trace.Healed)
-TROUBLE: Final = (trace.IllegalFactRaised, trace.LoopStopped, trace.Lost, trace.GivenUp)
+TROUBLE: Final = (
+    trace.IllegalFactRaised,
+    trace.LoopStopped,
+    trace.Lost,
+    trace.GivenUp,
+    trace.Overwritten,
+    trace.Misread,
+)
 ROUTINE: Final = (
     trace.CollectiveEntered, trace.Queued, trace.HealthReported, trace.Marked, trace.Stalled, trace.Computed,
     trace.Addressed, trace.Surveyed,

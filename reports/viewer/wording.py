@@ -25,6 +25,8 @@ _TEMPLATES: Final = {
     "Fenced": "fences the request's writes",
     "Addressed": "publishes its pages to {peer}",
     "Committed": "starts decoding",
+    "Overwritten": "a late write lands in {pool} page {page}",
+    "Misread": "uses the wrong {what}: {found}",
     "CollectiveEntered": "enters collective {kind}, shape {shape}",
     "Decided": "applies the group's decision: {outcome}",
     "Stalled": "scheduler blocked for {blocked_s:.3g} s on {on}",

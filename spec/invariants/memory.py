@@ -48,7 +48,7 @@ class PageLifetime(Monitor):
     """S1. On Reserved(node, pool, pages): none of them is the source or target of a WritePosted that has no
     WriteSettled. On WriteLanded: none of its pages is reserved by a pair other than the write's own. On WritePosted:
     its first source page has not gone to another room. That is checked only behind kvpoll's router: a real engine sends
-    a cached prefix for several rooms at once.
+    a cached prefix for several rooms at once. If an engine's allocator is inspected, there is no Overwritten.
 
     Targets are the ``kv`` pages (and the ``aux`` row) of ``target``, sources the ``kv`` pages of ``node``. The
     violation carries the pair of the event that breaks it: the new owner, or the write that landed late. A stopped node
@@ -134,6 +134,11 @@ class PageLifetime(Monitor):
                 self.violate(event.t, event.node, pair, text)
                 return
 
+    def on_overwritten(self, event: trace.Overwritten) -> None:
+        state = "which is free" if event.holder is None else f"now of {said(event.holder)}"
+        text = f"a write from {event.posted_by} landed on {event.pool} page {event.page}, {state}"
+        self.violate(event.t, event.node, event.pair, text)
+
     def on_fenced(self, event: trace.Fenced) -> None:
         self._fenced.remember((event.node, event.incarnation), None)
         for number, write in self._writes.items():
@@ -171,7 +176,8 @@ class PageLifetime(Monitor):
 class CompleteSuccess(RequestMonitor):
     """S5. On Committed: every page of the prompt holds, of each prefill rank that has to write to the node, a tag with
     the committing pair and that part of the prompt; and the aux row was filled for that pair by the one of them that
-    has the first token. The Admitted event names those ranks; if it does not, decode's own list is used.
+    has the first token. The Admitted event names those ranks; if it does not, decode's own list is used. Where each
+    forward pass inspects what it uses, there is no Misread.
     """
 
     invariant = "S5"
@@ -186,6 +192,9 @@ class CompleteSuccess(RequestMonitor):
     def on_resulted(self, event: trace.Resulted) -> None:
         """Forget the request: every decode rank has committed it or failed by now."""
         self._admitted.pop(event.pair, None)
+
+    def on_misread(self, event: trace.Misread) -> None:
+        self.violate(event.t, event.node, event.pair, f"wrong {event.what} in {said(event.pair)}: {event.found}")
 
     def on_committed(self, event: trace.Committed) -> None:
         pair, components = event.incarnation[:2], event.components

@@ -20,6 +20,7 @@ from typing import Any, Final
 from campaigns import campaigns
 from engines import busy_prefill, engines
 from exploring import exploring
+from fuzzing import fuzzing
 from handshakes import costs, handshakes, watching
 from long_prompts import long_prompts
 from measured import Rounds, Row
@@ -46,6 +47,7 @@ PARTS: Final[dict[str, Callable[[Rounds], Iterator[Row]]]] = {
     "peers": peers,
     "engines": engines,
     "busy-prefill": busy_prefill,
+    "fuzz": fuzzing,
 }
 
 HOUSE: Final = Path(__file__).resolve().parents[2]

@@ -1,4 +1,4 @@
-"""``kvpoll fuzz``: search a real backend for violations, or run a saved finding again."""
+"""``kvpoll fuzz``: search a vLLM connector or an SGLang backend for violations, or run a saved finding again."""
 
 from __future__ import annotations
 
@@ -25,16 +25,28 @@ PROGRESS_S: Final = 30.0
 
 def add(parser: argparse.ArgumentParser) -> None:
     """Declare the options of ``kvpoll fuzz``."""
-    parser.epilog = "Needs Linux, SGLang and kvpoll[testing]. Everything runs in a new network namespace."
-    parser.add_argument("backend", metavar="BACKEND", help="mooncake, nixl, kvpoll, MODULE:NAME or FILE.py:NAME")
-    parser.add_argument("--schedulers", action="store_true", help="run SGLang's real schedulers over the backend")
-    parser.add_argument("--budget", metavar="SECONDS", type=lasting, help=f"how long to search (default: {BUDGET_S:g})")
+    parser.epilog = "Needs Linux, the engine and kvpoll[testing]. Everything runs in a new network namespace."
+    says = "for vLLM, a connector's name; for SGLang, mooncake, nixl, kvpoll, MODULE:NAME or FILE.py:NAME"
+    parser.add_argument("backend", metavar="BACKEND", nargs="?", help=says)
+    says = "instead of BACKEND, a vLLM connector as `vllm serve` takes it; give it twice if decode's differs"
+    parser.add_argument("--kv-transfer-config", metavar="JSON", action="append", default=[], help=says)
+    mode = parser.add_mutually_exclusive_group()
+    says = "run your own SGLang backend under the real schedulers, as the built-in ones do"
+    mode.add_argument("--schedulers", action="store_true", help=says)
+    says = "call an SGLang backend directly, in real processes over its real transfer library"
+    mode.add_argument("--no-schedulers", action="store_true", help=says)
+    length = parser.add_mutually_exclusive_group()
+    length.add_argument("--budget", metavar="SECONDS", type=lasting, help=f"how long to search (default: {BUDGET_S:g})")
+    length.add_argument("--cases", metavar="N", type=whole, help="run so many cases, however long they take")
+    parser.add_argument("--jobs", metavar="N", type=whole, help="how many cores to use (default: 1)")
+    parser.add_argument("--known", metavar="FILE", type=Path, help="the findings in this file do not fail the search")
+    parser.add_argument("--update-known", action="store_true", help="add the new findings to that file, or create it")
     parser.add_argument("--seed", metavar="N", type=whole, help="selects the generated cases (default: 0)")
     parser.add_argument(
         "--out", metavar="FOLDER", help="where findings are saved (default: findings; none with --replay)"
     )
     parser.add_argument("--replay", metavar="FILE", help="run the steps of a saved finding instead of searching")
-    parser.add_argument("--real-time", action="store_true", help="with --replay: do not control the clock")
+    parser.add_argument("--real-time", action="store_true", help="with --replay: use the real clock and library")
     parser.add_argument("--log", metavar="FILE", type=Path, help="append the backend's own output to this file")
 
 
@@ -42,8 +54,15 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
     """Search or replay."""
     if arguments.replay is None and arguments.real_time:
         raise BadInput("--real-time needs --replay FILE; a search always controls the clock")
-    if arguments.replay is not None and (arguments.budget, arguments.seed) != (None, None):
-        raise BadInput("--budget and --seed apply to a search; leave them out with --replay")
+    for name in ("budget", "cases", "seed", "jobs", "known") if arguments.replay is not None else ():
+        if getattr(arguments, name) is not None:
+            raise BadInput(f"--{name} applies to a search; leave it out with --replay")
+    if arguments.update_known and not arguments.known:
+        raise BadInput("--update-known needs --known FILE")
+    if bool(arguments.backend) == bool(configs := arguments.kv_transfer_config) or len(configs) > 2:
+        raise BadInput(
+            "name what to test once: a BACKEND such as NixlConnector or mooncake, or --kv-transfer-config JSON"
+        )
     if arguments.log:
         try:
             arguments.log.open("a").close()
@@ -53,16 +72,25 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
         api = import_module("kvpoll.testing.fuzzing.api")
     except ModuleNotFoundError as error:
         raise BadInput(f"`kvpoll fuzz` needs {error.name}: pip install '/path/to/kvpoll[testing]'") from None
-    backend = api.schedulers_over(arguments.backend) if arguments.schedulers else _backend(arguments.backend)
+    backend = api.vllm_connector(*configs) if configs else _backend(arguments.backend)
+    if arguments.schedulers or arguments.no_schedulers:
+        backend = api.driver_of(configs[0] if configs else backend, arguments.schedulers)
     return (_search if arguments.replay is None else _replay)(api, backend, arguments, screen)
 
 
+def _target(arguments: argparse.Namespace) -> list[str]:
+    """The arguments that name the tested code."""
+    configs = [word for each in arguments.kv_transfer_config for word in ("--kv-transfer-config", each)]
+    mode = ["--schedulers"] * arguments.schedulers + ["--no-schedulers"] * arguments.no_schedulers
+    return (configs or [arguments.backend]) + mode
+
+
 def _backend(given: str) -> Any:
-    """Load the object that MODULE:NAME or FILE.py:NAME names. Any other text is returned as a built-in's name."""
+    """Load the object that MODULE:NAME or FILE.py:NAME names. Any other text is returned as it is."""
     where, _, name = given.rpartition(":")
     if given.endswith(".py"):
         raise BadInput(f"{given}: name the backend's class too, as in {given}:MyBackend")
-    if not where:
+    if not where or given.lstrip().startswith("{"):
         return given
     import_module("kvpoll.staging.servers.cpu_stubs")  # the module may import SGLang
     found = run_file("backend", given)[0] if where.endswith(".py") else _module(where)
@@ -83,6 +111,9 @@ def _module(name: str) -> dict[str, Any]:
 def _search(api: Any, backend: Any, arguments: argparse.Namespace, screen: Screen) -> int:
     api.driver_of(backend)
     folder, budget_s = folder_to_write(Path(arguments.out or "findings")), arguments.budget or BUDGET_S
+    add_known = import_module("kvpoll.testing.fuzzing.causes").add_known
+    if arguments.update_known:
+        add_known(arguments.known, [])
     paths: list[Path] = []
     printed_s = 0.0
     with screen.status("importing the backend") as tell:
@@ -90,26 +121,41 @@ def _search(api: Any, backend: Any, arguments: argparse.Namespace, screen: Scree
         def progress(report: Report) -> None:
             nonlocal printed_s
             for finding in report.findings[len(paths) :]:
-                paths.append(_save(finding, folder, arguments.backend))
+                paths.append(_save(finding, folder, arguments))
                 if not arguments.json:
                     screen.say(f"{finding!r}\n  saved as {paths[-1]}\n")
-            tell(line := f"{report.elapsed_s:,.0f} of {budget_s:,.0f} s: {_counts(report)}")
+            limit = "" if arguments.cases else f" of {budget_s:,.0f}"
+            tell(line := f"{report.elapsed_s:,.0f}{limit} s: {_counts(report)}")
             if screen.err is None and report.elapsed_s >= printed_s + PROGRESS_S:
                 printed_s = report.elapsed_s
                 print(line, file=sys.stderr, flush=True)
 
-        report = api.fuzz(backend, budget_s=budget_s, seed=arguments.seed or 0, progress=progress, log=arguments.log)
+        given = {name: getattr(arguments, name) for name in ("seed", "cases", "jobs", "known", "log")}
+        options = {name: value for name, value in given.items() if value is not None}
+        report = api.fuzz(backend, budget_s=budget_s, progress=progress, **options)
+    if arguments.update_known:
+        add_known(arguments.known, [cause for finding in report.findings for cause in finding.causes])
     if arguments.json:
         findings = [_as_json(finding, path) for finding, path in zip(report.findings, paths, strict=False)]
         screen.json(vars(report) | {"findings": findings})
     else:
-        screen.say(f"{_counts(report)} in {report.elapsed_s:,.0f} s ({report.cpu_s:,.0f} s of CPU)", "bold")
-        if report.unrepeatable:
-            screen.say(f"{plural(report.unrepeatable, 'violation')} did not show again and did not count", "yellow")
+        _summarize(report, arguments, screen)
         if paths:
-            target = [arguments.backend, *["--schedulers"] * arguments.schedulers]
-            screen.say(shlex.join(["kvpoll", "fuzz", *target, "--replay", str(paths[0]), "--real-time"]))
-    return INTERRUPTED if report.interrupted else VIOLATED if report.findings else HOLDS
+            screen.say(shlex.join(["kvpoll", "fuzz", *_target(arguments), "--replay", str(paths[0])]))
+    return INTERRUPTED if report.interrupted else VIOLATED if report.findings and not arguments.update_known else HOLDS
+
+
+def _summarize(report: Report, arguments: argparse.Namespace, screen: Screen) -> None:
+    for reason, count in report.refused.items():
+        screen.say(f"not tested, because {plural(count, 'deployment')} did not start: {reason}", "yellow")
+    tested = f"{report.tested}: " * bool(report.tested)
+    screen.say(f"{tested}{_counts(report)} in {report.elapsed_s:,.0f} s ({report.cpu_s:,.0f} s of CPU)", "bold")
+    if report.unexamined:
+        left = plural(report.unexamined, "more violation")
+        screen.say(f"there was no time to shrink {left} with these symptoms; they may have other causes", "yellow")
+    if arguments.known:
+        added = f"; {plural(len(report.findings), 'finding')} added" * arguments.update_known
+        screen.say(f"{arguments.known} explains {plural(report.known, 'violation')}{added}")
 
 
 def _replay(api: Any, backend: Any, arguments: argparse.Namespace, screen: Screen) -> int:
@@ -117,9 +163,11 @@ def _replay(api: Any, backend: Any, arguments: argparse.Namespace, screen: Scree
     with screen.status(f"replaying {arguments.replay}"):
         finding = api.replay(backend, arguments.replay, real_time=arguments.real_time, log=arguments.log)
     if unchecked := [each for each in api.checked_in(Path(arguments.replay)) if each not in finding.invariants]:
-        remedy = f"{'leave out' if arguments.schedulers else 'add'} --schedulers to run it as it was found"
+        remedy = (
+            "add --schedulers to run it as it was found" if "S7" in unchecked else "it was found with another backend"
+        )
         print(f"kvpoll: this run did not check {', '.join(unchecked)}, unlike the saved one; {remedy}", file=sys.stderr)
-    path = _save(finding, folder, arguments.backend) if folder else None
+    path = _save(finding, folder, arguments) if folder else None
     if arguments.json:
         screen.json(_as_json(finding, path))
     else:
@@ -135,12 +183,12 @@ def _counts(report: Report) -> str:
     )
 
 
-def _save(finding: Finding, folder: Path, backend: str) -> Path:
+def _save(finding: Finding, folder: Path, arguments: argparse.Namespace) -> Path:
     """Save a finding in ``folder`` under an unused file name, and return its path."""
     name, count = finding.name or "holds", 1
     while (path := folder / f"{name}{f'-{count}' * (count > 1)}.jsonl").exists():
         count += 1
-    finding.save(path, backend)
+    finding.save(path, shlex.join(_target(arguments)))
     return path
 
 

@@ -138,6 +138,10 @@ def _read(
         damage = ["The trace is truncated: it ends before the run's final check for leaks."]
     if len(files) > 1:
         notices.append('"Process stops" also marks the end of each trace file.')
+    if "kvpoll_fuzz" in trace.header:  # no profile has run
+        name, profile = str(trace.header.get("tested") or trace.header.get("backend") or "the tested backend"), None
+        logged = trace.header.get("logged")
+        notices = [f"Logged in {where} by {text}" for where, text in logged.items()] if isinstance(logged, dict) else []
     shown = _shown(name, excerpt, [*damage, *notices], protocol, profile)
     return trace.header, shown if has_forbidden_step else replace(shown, unexplained={})
 

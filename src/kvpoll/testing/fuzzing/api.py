@@ -3,25 +3,29 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import time
-import traceback
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from kvpoll.spec.source import BadInput
-from kvpoll.testing.fuzzing import clock
-from kvpoll.testing.fuzzing.backend_driver import driver_of
 from kvpoll.testing.fuzzing.case import Case
+from kvpoll.testing.fuzzing.causes import read_known
 from kvpoll.testing.fuzzing.cluster import Cluster
-from kvpoll.testing.fuzzing.finding import Finding, read_case
+from kvpoll.testing.fuzzing.finding import Finding, finding_of, read_case
 from kvpoll.testing.fuzzing.finding import checked_in as checked_in
 from kvpoll.testing.fuzzing.namespace import isolated
-from kvpoll.testing.fuzzing.player import play
-from kvpoll.testing.fuzzing.processes import prepare_to_fork
-from kvpoll.testing.fuzzing.scheduler_driver import schedulers_over as schedulers_over
-from kvpoll.testing.fuzzing.search import Report, Search, finding_of
+from kvpoll.testing.fuzzing.runner import Runner, prepare
+from kvpoll.testing.fuzzing.search import Report, Search
+from kvpoll.testing.fuzzing.targets import driver_of as driver_of
+from kvpoll.testing.fuzzing.targets import is_connector
+from kvpoll.testing.fuzzing.targets import schedulers_over as schedulers_over
+from kvpoll.testing.fuzzing.targets import vllm_connector as vllm_connector
+from kvpoll.testing.fuzzing.targets import without_schedulers as without_schedulers
+
+JOBS_MAX: Final = 256
 
 
 def fuzz(
@@ -32,25 +36,39 @@ def fuzz(
     until: Callable[[Finding], bool] | None = None,
     progress: Callable[[Report], None] | None = None,
     log: Path | None = None,
+    cases: int | None = None,
+    jobs: int = 1,
+    known: Path | str | None = None,
 ) -> Report:
     """Search a backend for violations of the invariants, in a network namespace of its own.
 
-    * backend: "mooncake", "nixl" or "kvpoll"; a ``BackendClasses``; a subclass of ``BackendConformance``; or a driver.
+    * backend: for vLLM, a connector's name or its ``--kv-transfer-config``, as text or a dictionary. For SGLang,
+      "mooncake", "nixl" or "kvpoll", a ``BackendClasses`` or a subclass of ``BackendConformance``. Or a driver.
     * budget_s: no run starts after this many seconds.
     * seed: selects the generated cases.
     * until: stop at the first finding for which this returns true.
     * progress: called with the report after each case, and once a second during a long step.
     * log: the file for the backend's output.
+    * cases: instead of the budget, generate so many cases, and shrink all that they find.
+    * jobs: the number of processes that run cases.
+    * known: a file of known findings, which are counted but not reported.
 
-    Ctrl-C ends the search and returns its report. Raises BadInput if the backend cannot be imported or serves no
-    request.
+    Ctrl-C ends the search and returns its report. Raises BadInput if the backend cannot be imported, if it transfers
+    no KV, or if no case has run.
     """
+    if not 1 <= jobs <= JOBS_MAX:
+        raise BadInput(f"jobs must be from 1 to {JOBS_MAX}, not {jobs}")
+    if cases is not None and cases < 1:
+        raise BadInput(f"cases must be at least 1, not {cases}")
     began, driver, report = time.monotonic(), driver_of(backend), Report()
+    limits: tuple[float, float] = (budget_s, math.inf) if cases is None else (math.inf, cases)
+    causes = [] if known is None else read_known(Path(known))
 
-    def search() -> Iterator[tuple[Report, list[Finding], list[int]]]:
+    def search() -> Iterator[tuple[Report, list[Finding], list[Any]]]:
+        prepare(driver)
         sent = 0
-        for each in Search(_prepared(driver), seed, began, budget_s):
-            yield replace(each, findings=[]), each.findings[sent:], [finding.seen for finding in each.findings]
+        for each in Search(driver, seed, began, *limits, jobs, causes):
+            yield replace(each, findings=[]), each.findings[sent:], [(one.seen, one.causes) for one in each.findings]
             sent = len(each.findings)
 
     def tick() -> None:
@@ -61,8 +79,8 @@ def fuzz(
         with contextlib.closing(isolated(search, log, tick)) as updates:
             for counts, new, seen in updates:
                 report = replace(counts, findings=report.findings + new)
-                for finding, count in zip(report.findings, seen, strict=True):
-                    finding.seen = count
+                for finding, latest in zip(report.findings, seen, strict=True):
+                    finding.seen, finding.causes = latest
                 if progress:
                     progress(report)
                 if until and any(map(until, new)):
@@ -76,8 +94,8 @@ def replay(backend: Any, case: Case | Path | str, *, real_time: bool = False, lo
     """Run one case once. The result has no violations if all invariants hold.
 
     * backend, log: as for ``fuzz``.
-    * case: a ``Case``, or the path of a saved finding.
-    * real_time: use the real clocks instead of controlling them.
+    * case: a ``Case``, or the path of a saved finding. One that was found without schedulers runs without them.
+    * real_time: use the real clock and the real transfer library.
 
     Raises BadInput if the file is invalid or the backend cannot be imported.
     """
@@ -89,31 +107,19 @@ def replay_all(
     backend: Any, cases: list[Case | Path | str], *, real_time: bool = False, log: Path | None = None
 ) -> Iterator[Finding]:
     """``replay`` for several cases, with one import of the backend."""
-    driver, read = driver_of(backend), [each if isinstance(each, Case) else read_case(Path(each)) for each in cases]
+    read = [each if isinstance(each, Case) else read_case(Path(each)) for each in cases]
+    driver = _driver_for(backend, cases)
 
     def run() -> Iterator[Finding]:
-        _prepared(driver, real_time)
-        return (finding_of(driver, case, play(driver, case, real_time=real_time)) for case in read)
+        prepare(driver, real_time)
+        runner = Runner(driver, real_time)
+        return (finding_of(driver, case, runner.play(case)) for case in read)
 
     return isolated(run, log)
 
 
-def _prepared(driver: type[Cluster], real_time: bool = False) -> type[Cluster]:
-    try:
-        driver.prepare()
-    except BadInput:
-        raise
-    except Exception as error:
-        raise BadInput(f"the backend cannot be imported: {type(error).__name__}: {error}{_hint(error)}") from None
-    if not real_time:
-        clock.install()
-    prepare_to_fork()
-    return driver
-
-
-def _hint(error: Exception) -> str:
-    """What to do about an error in the backend's import, or else where it was raised."""
-    if isinstance(error, ImportError) and (error.name or "").partition(".")[0] in ("sglang", "torch"):
-        return "; run this in SGLang's environment"
-    frames = [each for each in traceback.extract_tb(error.__traceback__) if not each.filename.startswith("<")]
-    return f" ({frames[-1].filename}:{frames[-1].lineno})"
+def _driver_for(backend: Any, cases: list[Case | Path | str]) -> type[Cluster]:
+    """The driver with which the files were saved, if they agree. Only SGLang's schedulers have collectives (S7)."""
+    checked = [[] if isinstance(each, Case) else checked_in(Path(each)) for each in cases]
+    modes = {"S7" in each if {"S3", "S7"} & {*each} else None for each in checked}
+    return driver_of(backend, modes.pop() if len(modes) == 1 and not is_connector(backend) else None)

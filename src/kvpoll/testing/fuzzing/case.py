@@ -1,4 +1,4 @@
-"""A case of the fuzzer: a topology and a list of steps, as plain data.
+"""A case of the fuzzer: a topology, a set-up and a list of steps, as plain data.
 
 Every step makes sense by itself, and every fault ends by itself. So any steps can be removed from a case.
 """
@@ -12,7 +12,13 @@ import msgspec
 from msgspec import Meta
 
 Side = Literal["prefill", "decode"]
-FaultKind = Literal["late_start", "crash", "pause", "slow", "message_delay", "message_drop"]
+FaultKind = Literal[
+    "late_start", "crash", "pause", "slow", "message_delay", "message_drop", "starve", "retract", "flush",
+    "transfer_fail", "transfer_partial", "transfer_late", "transfer_slow", "transfer_block", "notify_fail",
+    "connect_fail",
+]  # fmt: skip
+Route = Literal["both", "prefill_lost", "decode_lost", "prefill_rejects", "decode_rejects", "local"]
+Pages = Annotated[int, Meta(ge=10, le=256)]
 Size = Literal[1, 2, 4]
 Seconds = Annotated[float, Meta(ge=0, le=3600)]
 
@@ -22,19 +28,60 @@ REQUESTS_MAX: Final = 32
 ROOM_BASE: Final = 7000
 """Is added to the room of a step, so that a room cannot be mistaken for a rank or a count."""
 
+PAGE_TOKENS, WINDOW_TOKENS, CHUNK_TOKENS = 16, 32, 32
+PROMPT_MAX, ANSWER_MAX = 100, 36
+"""In tokens. The longest request fits into the smallest pool."""
+
+LATE_S: Final = 8.0
+"""A request with a leg that is later than this need not succeed."""
+
+FAULTS: Final = {
+    "late_start": "{what} starts {s} s late",
+    "crash": "{what} is killed, and restarts after {s} s",
+    "pause": "{what} is paused for {s} s",
+    "slow": "{what} is slow for {s} s",
+    "message_delay": "messages of {what} are delayed for {s} s",
+    "message_drop": "messages of {what} are lost for {s} s",
+    "starve": "the background threads of {what} do not run for {s} s",
+    "retract": "{what} preempts its running requests, and continues after {s} s",
+    "flush": "{what} flushes its prefix cache",
+    "transfer_fail": "the next transfer of {what} fails after {s} s",
+    "transfer_partial": "the next transfer of {what} moves half its bytes, and fails after {s} s",
+    "transfer_late": "the next transfer of {what} reports a failure, and lands {s} s later",
+    "transfer_slow": "the next transfer of {what} takes {s} s",
+    "transfer_block": "the call that posts the next transfer of {what} blocks for {s} s",
+    "notify_fail": "the next notification of {what} fails",
+    "connect_fail": "the next connection of {what} in the transfer library fails after {s} s",
+}
+COMMANDS: Final = ("retract", "flush")
+"""The faults that are an operator's commands to a whole engine."""
+
+LIBRARY_FAULTS: Final = tuple(kind for kind in FAULTS if kind.startswith(("transfer", "notify", "connect")))
+"""The faults that wait for a call of the transfer library, at either end of which their rank is."""
+
+ROUTES: Final = {
+    "both": "",
+    "prefill_lost": ", which never reaches prefill",
+    "decode_lost": ", which never reaches decode",
+    "prefill_rejects": ", which prefill rejects",
+    "decode_rejects": ", which decode rejects",
+    "local": ", which decode serves alone",
+}
+
 
 class Data(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """The default of a field is its simplest value, which the shrinker tries first."""
 
 
 class Node(NamedTuple):
-    """One process: a rank, or the bootstrap server. name: as in traces, such as ``P0/dp1/tp0``."""
+    """One process: a rank, or the bootstrap server. name: as in traces, such as ``P0/dp1/tp0``. engine: 0 or 1."""
 
     name: str
     side: str
     dp: int = 0
     pp: int = 0
     tp: int = 0
+    engine: int = 0
 
 
 class Engine(Data, frozen=True):
@@ -49,42 +96,75 @@ class Topology(Data, frozen=True):
     """One prefill engine with its bootstrap server, one decode engine, and a router.
 
     balance: prefill's ``--load-balance-method``. router_cancels: the router aborts the other leg of a failed request.
+    second: the side that has another engine of the same sizes, which no fault hits.
     """
 
     prefill: Engine = Engine()
     decode: Engine = Engine()
     balance: Literal["follow_bootstrap_room", "round_robin"] = "follow_bootstrap_room"
     router_cancels: bool = True
+    second: Side | None = None
 
     def engine(self, side: str) -> Engine:
         """The sizes of "prefill" or "decode". The bootstrap server belongs to prefill."""
         return self.decode if side == "decode" else self.prefill
 
-    def ranks(self, side: str, dp: int | None = None) -> list[Node]:
-        """The ranks of one side, or of one of its DP ranks."""
-        engine = self.engine(side)
-        sizes, found = {"dp": engine.dp, "pp": engine.pp, "tp": engine.tp}, []
+    def ranks(self, side: str, dp: int | None = None, engine: int = 0) -> list[Node]:
+        """The ranks of one engine, or of one of its DP ranks."""
+        sizes, found = {axis: getattr(self.engine(side), axis) for axis in ("dp", "pp", "tp")}, []
         for place in itertools.product(*map(range, sizes.values())):
             parts = [f"/{axis}{index}" for axis, index in zip(sizes, place, strict=True) if sizes[axis] > 1]
-            found.append(Node(f"{side[0].upper()}0{''.join(parts)}", side, *place))
+            found.append(Node(f"{side[0].upper()}{engine}{''.join(parts)}", side, *place)._replace(engine=engine))
         return [node for node in found if dp in (None, node.dp)]
 
     def nodes(self) -> list[Node]:
         """All processes, in the order in which they start."""
-        return [Node(SERVER, "bootstrap"), *self.ranks("prefill"), *self.ranks("decode")]
+        first = [Node(SERVER, "bootstrap"), *self.ranks("prefill"), *self.ranks("decode")]
+        server = [Node("B1", "bootstrap", engine=1)] * (self.second == "prefill")
+        return first + server + (self.ranks(self.second, engine=1) if self.second else [])
+
+
+class Setup(Data, frozen=True):
+    """How the engines are configured.
+
+    prefill_pages, decode_pages: each pool holds so many times ``PAGE_TOKENS`` tokens. slots: the most running requests.
+    options: the features that are on, from those that the driver lists.
+    """
+
+    prefill_pages: Pages = 64
+    decode_pages: Pages = 64
+    slots: Annotated[int, Meta(ge=1, le=40)] = 40
+    options: tuple[str, ...] = ()
+
+    def pages(self, side: str) -> int:
+        """The size of the pool of "prefill" or "decode"."""
+        return self.decode_pages if side == "decode" else self.prefill_pages
 
 
 class Request(Data, frozen=True, tag="request", tag_field="step"):
-    """The router sends a request to both sides.
+    """The router sends a request to both sides, unless ``route`` is another of ``ROUTES``.
 
     dp_shift: it goes to the prefill DP rank so many after the one that the balancing chooses, and decode is not told.
-    late: the side that gets it ``late_s`` after the other.
+    late: the side that gets it ``late_s`` after the other. tokens, answer: the lengths of its prompt and its output.
+    shared: so many of its first tokens are from a text that all requests share. second: it uses the second engine.
     """
 
     room: Annotated[int, Meta(ge=1, le=999)] = 1
     dp_shift: Annotated[int, Meta(ge=0, le=3)] = 0
     late: Side | None = None
     late_s: Seconds = 0.0
+    tokens: Annotated[int, Meta(ge=1, le=PROMPT_MAX)] = 4
+    answer: Annotated[int, Meta(ge=1, le=ANSWER_MAX)] = 2
+    shared: Annotated[int, Meta(ge=0, le=PROMPT_MAX)] = 0
+    route: Route = "both"
+    second: bool = False
+
+
+class Retry(Data, frozen=True, tag="retry", tag_field="step"):
+    """The router sends one leg again, with the same parameters: of the latest request, or of one ``back`` before it."""
+
+    side: Side
+    back: Annotated[int, Meta(ge=0)] = 0
 
 
 class Abort(Data, frozen=True, tag="abort", tag_field="step"):
@@ -95,10 +175,15 @@ class Abort(Data, frozen=True, tag="abort", tag_field="step"):
 
 
 class Wait(Data, frozen=True, tag="wait", tag_field="step"):
-    """The schedulers take ``turns`` steps, and then run for ``for_s``. Nothing runs between two other steps."""
+    """The schedulers take ``turns`` steps, and then run for ``for_s``. Nothing runs between two other steps.
+
+    until: before that, they run for up to a second, until the latest request has reached decode, a transfer has been
+    posted, or the latest request has its answer.
+    """
 
     turns: Annotated[int, Meta(ge=0, le=1000)] = 0
     for_s: Seconds = 0.0
+    until: Literal["decode", "transfer", "answer"] | None = None
 
 
 class Fault(Data, frozen=True, tag="fault", tag_field="step"):
@@ -108,7 +193,7 @@ class Fault(Data, frozen=True, tag="fault", tag_field="step"):
     crash: SIGKILL. A rank takes its engine down, and prefill its bootstrap server. They restart empty.
     pause: SIGSTOP. slow: the process runs only for a moment every two seconds.
     message_delay, message_drop: after ``spared`` more, its ZeroMQ messages are held until the fault ends, or lost.
-    The bootstrap server's HTTP responses can be lost too.
+    The bootstrap server's HTTP responses can be lost too. ``FAULTS`` describes the other kinds.
     """
 
     kind: FaultKind
@@ -118,19 +203,36 @@ class Fault(Data, frozen=True, tag="fault", tag_field="step"):
     spared: Annotated[int, Meta(ge=0, le=1000)] = 0
 
 
-Step = Request | Abort | Wait | Fault
+Step = Request | Abort | Wait | Fault | Retry
 
 
 class Case(Data, frozen=True):
-    """What the fuzzer runs once. timeout_s: SGLang's bootstrap and waiting timeouts, whose default is 300."""
+    """What the fuzzer runs once.
+
+    timeout_s: the timeouts of a transfer, such as SGLang's bootstrap and waiting timeouts, whose default is 300.
+    interleaving: seeds the order in which ranks and threads run. With 0, a thread runs until it waits.
+    """
 
     topology: Topology = Topology()
     steps: tuple[Step, ...] = ()
     timeout_s: Annotated[int, Meta(ge=1, le=3600)] = 30
+    setup: Setup = Setup()
+    interleaving: Annotated[int, Meta(ge=0)] = 0
 
     def __post_init__(self) -> None:
-        if sum(isinstance(step, Request) for step in self.steps) > REQUESTS_MAX:
+        if sum(isinstance(step, Request | Retry) for step in self.steps) > REQUESTS_MAX:
             raise ValueError(f"a case has at most {REQUESTS_MAX} requests")
+
+
+def late_starts(case: Case) -> tuple[Fault, ...]:
+    """The steps that act before the cluster starts."""
+    return tuple(step for step in case.steps if isinstance(step, Fault) and step.kind == "late_start")
+
+
+def deployment(case: Case) -> Case:
+    """The part of a case that decides how its cluster starts."""
+    topology = msgspec.structs.replace(case.topology, router_cancels=True)
+    return Case(topology, late_starts(case), case.timeout_s, case.setup)
 
 
 def ingredients(case: Case) -> frozenset[str]:
@@ -141,55 +243,64 @@ def ingredients(case: Case) -> frozenset[str]:
         "room reuse": len(set(rooms)) < len(rooms),
         "no cancelling router": not topology.router_cancels,
         topology.balance: topology.balance != Topology().balance,
+        f"second {topology.second}": topology.second is not None,
     }
     for side in SIDES:
         found |= {f"{side} {axis}": size > 1 for axis, size in msgspec.structs.asdict(topology.engine(side)).items()}
-    names = {name for name, is_there in found.items() if is_there}
+    names = {name for name, is_there in found.items() if is_there} | set(case.setup.options)
     for step in case.steps:
         if isinstance(step, Fault):
-            names.add(f"{step.target} {step.kind}")
-        elif isinstance(step, Abort):
-            names.add(f"{step.side} abort")
-        elif isinstance(step, Request) and step.dp_shift % topology.prefill.dp:
-            names.add("dp override")
+            names.add(step.kind if step.kind in LIBRARY_FAULTS else f"{step.target} {step.kind}")
+        elif isinstance(step, Abort | Retry):
+            names.add(f"{step.side} {type(step).__name__.lower()}")
+        elif isinstance(step, Request):
+            names |= {step.route} - {"both"}
+            names |= {"dp override"} if step.dp_shift % topology.prefill.dp else set()
+            names |= {f"{step.late} very late"} if step.late and step.late_s > LATE_S else set()
     return frozenset(names)
 
 
 def describe(case: Case) -> list[str]:
-    """A case in words: the topology, and then one line for each step."""
-    topology, parts = case.topology, []
+    """A case in words: the deployment, and then one line for each step."""
+    topology, setup, parts = case.topology, case.setup, []
     for side in SIDES:
         sizes = [f"{axis}={size}" for axis, size in msgspec.structs.asdict(topology.engine(side)).items() if size > 1]
-        parts.append(f"{side} {' '.join(sizes) or 'with one rank'}")
+        pages = f" and {setup.pages(side)} pages" * (setup.pages(side) != Setup().pages(side))
+        parts.append(f"{side} {' '.join(sizes) or 'with one rank'}{pages}")
+    parts += [f"a second {topology.second}"] * bool(topology.second)
     parts += [topology.balance] * (topology.prefill.dp > 1)
+    parts += [f"at most {setup.slots} running"] * (setup.slots != Setup().slots) + list(setup.options)
     parts += ["the router does not cancel"] * (not topology.router_cancels)
+    parts += [f"interleaving {case.interleaving}"] * bool(case.interleaving)
     return [", ".join(parts), *(_describe_step(step, topology) for step in case.steps)]
 
 
 def node_of(fault: Fault, topology: Topology) -> Node:
     """The process that a fault hits."""
-    nodes = [node for node in topology.nodes() if node.side == fault.target]
+    nodes = [node for node in topology.nodes() if node.side == fault.target and not node.engine]
     return nodes[fault.rank % len(nodes)]
 
 
 def _describe_step(step: Step, topology: Topology) -> str:
     if isinstance(step, Request):
-        shift = ", sent to another prefill DP rank" if step.dp_shift % topology.prefill.dp else ""
-        late = f", {step.late_s:g} s late on {step.late}" if step.late else ""
-        return f"request in room {ROOM_BASE + step.room}{shift}{late}"
-    if isinstance(step, Abort):
-        return f"abort on {step.side}" + (f" of the request {step.back} before the latest" if step.back else "")
+        parts = [
+            f", {step.tokens} token{'s' * (step.tokens > 1)}" * (step.tokens != Request().tokens),
+            f", the first {min(step.shared, step.tokens)} shared" * bool(step.shared),
+            f", {step.answer} to generate" * (step.answer != Request().answer),
+            ", sent to another prefill DP rank" * bool(step.dp_shift % topology.prefill.dp),
+            f", through the second {topology.second}" * bool(step.second and topology.second),
+            f", {step.late_s:g} s late on {step.late}" * bool(step.late),
+        ]
+        return f"request in room {ROOM_BASE + step.room}{''.join(parts)}{ROUTES[step.route]}"
+    if isinstance(step, Abort | Retry):
+        which = f" of the request {step.back} before the latest" * bool(step.back)
+        return f"{type(step).__name__.lower()} on {step.side}{which}"
     if isinstance(step, Wait):
-        parts = [f"{step.turns} scheduler step{'s' * (step.turns > 1)}"] * bool(step.turns)
+        until = {"decode": "until decode has it", "transfer": "until a transfer is posted", "answer": "for its answer"}
+        parts = [until[step.until]] if step.until else []
+        parts += [f"{step.turns} scheduler step{'s' * (step.turns > 1)}"] * bool(step.turns)
         return "wait " + " and ".join(parts + [f"{step.for_s:g} s"] * bool(step.for_s or not parts))
     name = node_of(step, topology).name
-    what = "the bootstrap server" if name == SERVER else step.target if step.kind == "late_start" else name
-    spared = f", except the first {step.spared}" * bool(step.spared)
-    return {
-        "late_start": f"{what} starts {step.for_s:g} s late",
-        "crash": f"{what} is killed, and restarts after {step.for_s:g} s",
-        "pause": f"{what} is paused for {step.for_s:g} s",
-        "slow": f"{what} is slow for {step.for_s:g} s",
-        "message_delay": f"messages of {what} are delayed for {step.for_s:g} s{spared}",
-        "message_drop": f"messages of {what} are lost for {step.for_s:g} s{spared}",
-    }[step.kind]
+    what = "the bootstrap server" if name == SERVER else step.target if step.kind in ("late_start", *COMMANDS) else name
+    spared = f", {'not counting' if step.kind in LIBRARY_FAULTS else 'except'} the first {step.spared}"
+    return FAULTS[step.kind].format(what=what, s=f"{step.for_s:g}") + spared * bool(step.spared)

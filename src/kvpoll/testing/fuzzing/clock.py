@@ -8,7 +8,6 @@ native code, and ``Lock.acquire``, stay on the real clock.
 from __future__ import annotations
 
 import contextlib
-import gc
 import math
 import mmap
 import os
@@ -21,6 +20,8 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 import zmq
+
+from kvpoll.testing.fuzzing.rebinding import rebind
 
 SLOTS: Final = 512
 
@@ -140,11 +141,7 @@ def install() -> None:
     if time.sleep is _sleep:
         return
     replacements = {name: _reader(name) for name in _REAL} | {"sleep": _sleep}
-    gc.unfreeze()  # frozen objects are not searched
-    for holder in gc.get_referrers(*_REAL.values()):
-        if type(holder) is dict and holder is not _REAL:
-            for name, real in _REAL.items():
-                holder.update({key: replacements[name] for key, value in holder.items() if value is real})
+    rebind([(real, replacements[name]) for name, real in _REAL.items()], spared=[_REAL])
     for owner, name, replacement in (
         (threading.Condition, "wait", _wait),
         (selectors.EpollSelector, "select", _select),
@@ -157,10 +154,10 @@ def install() -> None:
 
 def _reader(name: str) -> Callable[[], Any]:
     """A ``staticmethod``, because a class may store it: like a built-in function, it must not become a method."""
-    real, clock = _REAL[name], "time" if name.startswith("time") else "monotonic"
+    clock = "time" if name.startswith("time") else "monotonic"
     if name.endswith("_ns"):
-        return staticmethod(lambda: real() if _alarms is None else int(_alarms.read(clock) * 1e9))
-    return staticmethod(lambda: real() if _alarms is None else _alarms.read(clock))
+        return staticmethod(lambda: _REAL[name]() if _alarms is None else int(_alarms.read(clock) * 1e9))
+    return staticmethod(lambda: _REAL[name]() if _alarms is None else _alarms.read(clock))
 
 
 def _sleep(delay_s: float) -> None:

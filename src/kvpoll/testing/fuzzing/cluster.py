@@ -8,18 +8,24 @@ from typing import Any, ClassVar, NamedTuple
 
 from kvpoll.spec.trace import Event, LoopStopped, Pair
 from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.testing.fuzzing.case import Case, Node, Topology
+from kvpoll.testing.fuzzing.case import Case, Node, Request, Setup, Topology
 from kvpoll.testing.fuzzing.processes import Processes
 
 
 class Job(NamedTuple):
-    """A request as the router dispatched it. number: counts from 0. attempt: counts the requests of its room."""
+    """A request as the router dispatched it. number: counts from 0. attempt: counts the requests of its room.
+
+    request: its step. second: the side on which the second engine has it. retries: the job of which it repeats one leg.
+    """
 
     number: int
     room: int
     attempt: int
     prefill_dp: int
     decode_dp: int
+    request: Request = Request()
+    second: str | None = None
+    retries: Job | None = None
 
     @property
     def rid(self) -> str:
@@ -40,6 +46,10 @@ class Job(NamedTuple):
         """The DP rank that runs it on this side."""
         return self.prefill_dp if side == "prefill" else self.decode_dp
 
+    def engine(self, side: str) -> int:
+        """The number of the engine that runs it on this side."""
+        return int(side == self.second)
+
 
 class Cluster(ABC):
     """The schedulers of one case. The player starts, kills and pauses the processes, and is the router.
@@ -47,10 +57,21 @@ class Cluster(ABC):
     A driver appends what its ranks do to ``events``, and the legs that have ended to ``ended``: (side, job, the cause
     of its failure or None). invariants: those that its events decide. pipelines: it supports PP.
     is_only_polling: the schedulers have no timers of their own now, so time may pass in larger steps.
+    title: names the tested code and its release, after ``prepare``. targets, faults, routes: what steps may name.
+    options: what ``Setup.options`` may name, in groups of which a case has at most one each.
+    is_prefill_first: decode gets a request when prefill has answered it.
+    logged: the source lines at which the tested code has logged warnings. has_loaded: decode has used transferred KV.
     """
 
     invariants: ClassVar[tuple[str, ...]] = ("S3", "S10", "L1", "L2", "L4", "L8")
     pipelines: ClassVar[bool] = False
+    title: ClassVar[str] = ""
+    targets: ClassVar[tuple[str, ...]] = ("bootstrap", "prefill", "decode")
+    faults: ClassVar[tuple[str, ...]] = ("crash", "message_drop", "late_start", "pause", "slow", "message_delay")
+    routes: ClassVar[tuple[str, ...]] = ()
+    options: ClassVar[tuple[tuple[str, ...], ...]] = ()
+    is_prefill_first = False
+    has_loaded = True
 
     def __init__(self, case: Case, processes: Processes) -> None:
         self.case, self.processes = case, processes
@@ -59,6 +80,8 @@ class Cluster(ABC):
         self.is_broken = False
         self.stops: list[float] = []  # times that the clock must not skip
         self.is_only_polling = False
+        self.fired: set[str] = set()  # the aborts and library faults that have reached it, as ``ingredients``
+        self.logged: dict[str, str] = {}  # with the first message of each
 
     @classmethod  # noqa: B027
     def prepare(cls) -> None:
@@ -68,6 +91,11 @@ class Cluster(ABC):
     def accepts(cls, topology: Topology) -> bool:
         """Whether it can run this topology. The search leaves the others out."""
         return cls.pipelines or topology.prefill.pp == topology.decode.pp == 1
+
+    @classmethod
+    def accepts_setup(cls, topology: Topology, setup: Setup) -> bool:
+        """Whether it can run these options together, in a topology that it accepts."""
+        return setup == Setup() and topology.second is None
 
     @abstractmethod
     def make(self, node: Node) -> Any:

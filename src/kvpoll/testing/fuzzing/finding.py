@@ -12,21 +12,17 @@ import msgspec
 
 from kvpoll.spec.invariants import INVARIANTS, Bounds
 from kvpoll.spec.source import BadInput
-from kvpoll.spec.trace import Violated, encode
+from kvpoll.spec.trace import WITH_PEERS, Violated, encode
 from kvpoll.testing.fuzzing.case import Case, describe, ingredients
+from kvpoll.testing.fuzzing.causes import Cause, Symptom, causes_of, symptoms
+from kvpoll.testing.fuzzing.cluster import Cluster
+from kvpoll.testing.fuzzing.player import Run, bounds_of
 
-FORMAT: Final = 1
+FORMATS: Final = (1, 2)
+"""The second adds the set-up, the second engine, lengths, routes, retries and the faults of the transfer library."""
+
 HEADER_BYTES_MAX: Final = 1 << 20
-
-Symptom = tuple[str, str]
-
-
-def symptom(violated: Violated) -> Symptom:
-    """The invariant, and what its violations have in common if they have one cause: the text without the numbers."""
-    text = re.sub(r"\b([PD])0(/\w+)*(, \1[0](/\w+)*)*", r"\1", f"{violated.node}: {violated.text}")
-    if violated.invariant in ("L4", "L8"):  # the cause that the client is told depends on which side fails first
-        text = ""
-    return violated.invariant, re.sub(r"\d+(\.\d+)?", "N", text)[:120]
+LOGS_SHOWN: Final = 4
 
 
 @dataclass
@@ -35,7 +31,9 @@ class Finding:
 
     violations: the first of each invariant. is_shrunk: False if the time ran out first. seen: how many generated cases
     had one of its symptoms and all of its ingredients. found_s, found_cpu_s: what the search had used when it was
-    shrunk. invariants, bounds: what the events were checked with.
+    shrunk. invariants, bounds: what the events were checked with. is_repeatable: False if it showed only once.
+    tested: the code and its release. logged: the first warning from each of its source lines. causes: what a file of
+    known findings holds for it.
     """
 
     case: Case
@@ -47,6 +45,10 @@ class Finding:
     seen: int = 1
     found_s: float = 0.0
     found_cpu_s: float = 0.0
+    is_repeatable: bool = True
+    tested: str = ""
+    logged: dict[str, str] = field(default_factory=dict)
+    causes: tuple[Cause, ...] = ()
 
     @property
     def broken(self) -> list[str]:
@@ -56,29 +58,43 @@ class Finding:
     @property
     def name(self) -> str:
         """The invariants and ingredients, for a file name."""
-        return re.sub(r"[ _]", "-", "-".join([*sorted(self.broken), *sorted(ingredients(self.case))]))
+        return re.sub(r"[ _]", "-", "-".join([*sorted(self.broken), *sorted(ingredients(self.case))]))[:160]
 
     def __repr__(self) -> str:
         topology, *steps = describe(self.case)
         lines = [
             f"{each.invariant} {INVARIANTS[each.invariant].name}, {each.node}: {each.text}" for each in self.violations
         ]
-        lines.append(f"  {topology}{'' if self.is_shrunk else ' (not fully shrunk)'}")
+        remark = "" if self.is_shrunk else " (not fully shrunk)" if self.is_repeatable else " (did not repeat)"
+        lines.append(f"  {topology}{remark}")
+        logged = [f"  logged in {where} by {text}" for where, text in list(self.logged.items())[:LOGS_SHOWN]]
         numbered = [f"  {number}. {step}" for number, step in enumerate(steps, 1)]
-        return "\n".join([*lines, *(numbered or ["  no steps: the probe requests are enough"])])
+        return "\n".join([*lines, *(numbered or ["  no steps: the probe requests are enough"]), *logged])
 
     def summary(self) -> dict[str, Any]:
         """Everything but the events, as data for JSON."""
-        shown = ("case", "violations", "is_shrunk", "seen", "found_s", "found_cpu_s")
+        shown = (
+            "case",
+            "violations",
+            "is_shrunk",
+            "seen",
+            "found_s",
+            "found_cpu_s",
+            "is_repeatable",
+            "tested",
+            "logged",
+        )
         return {name: msgspec.to_builtins(getattr(self, name)) for name in shown}
 
     def save(self, path: Path, backend: str = "") -> None:
         """Write the file. backend: a note for the reader; replaying never loads it."""
         header = {
-            "kvpoll_trace": 1,
-            "kvpoll_fuzz": FORMAT,
+            "kvpoll_trace": WITH_PEERS,
+            "kvpoll_fuzz": FORMATS[-1],
             "case": msgspec.to_builtins(self.case),
             "backend": backend,
+            "tested": self.tested,
+            "logged": self.logged,
             "title": "; ".join(describe(self.case)),
             "steps": "news",
             "invariants": self.invariants,
@@ -86,6 +102,17 @@ class Finding:
         }
         lines = [json.dumps(header), *map(encode, self.events)]
         path.write_text("\n".join(lines) + "\n", encoding="utf-8")
+
+
+def finding_of(driver: type[Cluster], case: Case, run: Run, wanted: Symptom | None = None) -> Finding:
+    """A run, with what is needed to check it again. A violation with the wanted symptom is preferred."""
+    first: dict[str, Violated] = {}
+    for violated in sorted(run.violations, key=lambda each: wanted not in symptoms(each)):
+        first.setdefault(violated.invariant, violated)
+    violations = sorted(first.values(), key=run.violations.index)
+    causes = tuple(causes_of(case, run, is_shrunk=True).values())
+    about: dict[str, Any] = {"tested": driver.title, "logged": run.logged, "causes": causes}
+    return Finding(case, violations, run.events, driver.invariants, bounds_of(case, driver), **about)
 
 
 def read_case(path: Path) -> Case:
@@ -114,6 +141,6 @@ def _header(path: Path) -> dict[str, Any]:
         raise BadInput(f"{path}: does not start with a JSON object ({error}); give a file of `kvpoll fuzz`") from None
     if not isinstance(header, dict) or not header.keys() >= {"kvpoll_fuzz", "case"}:
         raise BadInput(f'{path}: the header needs "kvpoll_fuzz" and "case"; give a file of `kvpoll fuzz`')
-    if header["kvpoll_fuzz"] != FORMAT:
-        raise BadInput(f"{path}: has format {header['kvpoll_fuzz']!r}, and this kvpoll reads only the number {FORMAT}")
+    if header["kvpoll_fuzz"] not in FORMATS:
+        raise BadInput(f"{path}: has format {header['kvpoll_fuzz']!r}, and this kvpoll reads only the numbers 1 and 2")
     return header

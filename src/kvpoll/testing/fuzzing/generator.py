@@ -1,4 +1,4 @@
-"""Draws cases with Hypothesis. The generator is the same for every backend and knows no particular race."""
+"""Draws cases from a seed. The generator reads what a driver can do, and knows no particular race."""
 
 from __future__ import annotations
 
@@ -7,125 +7,170 @@ import random
 from collections.abc import Iterator
 from typing import Any, Final
 
-import hypothesis
-from hypothesis import strategies as st
+from msgspec.structs import replace
 
-from kvpoll.testing.fuzzing.case import SIDES, Abort, Case, Engine, Fault, Request, Step, Topology, Wait
+from kvpoll.testing.fuzzing.case import (
+    ANSWER_MAX,
+    COMMANDS,
+    FAULTS,
+    LIBRARY_FAULTS,
+    PAGE_TOKENS,
+    PROMPT_MAX,
+    SIDES,
+    Abort,
+    Case,
+    Engine,
+    Fault,
+    Request,
+    Retry,
+    Setup,
+    Step,
+    Topology,
+    Wait,
+)
+from kvpoll.testing.fuzzing.cluster import Cluster
+from kvpoll.testing.fuzzing.engine_cluster import EngineCluster
 
 DURATIONS_S: Final = (0.5, 3.0, 8.0, 20.0, 45.0)
 """From below a heartbeat interval to above the timeouts."""
 
+MOMENTS_S: Final = (0.0, 0.03, 0.1)
+"""A few scheduler steps."""
+
 TURNS: Final = (1, 2, 3, 4, 5, 6, 10)
 """A healthy request takes about six scheduler steps."""
 
-DISTURBANCES_MAX: Final = 3
-BATCH, KEPT = 40, 8
-"""How many cases Hypothesis draws at a time, and how many of them are run."""
+LENGTHS: Final = (1, 2, *(end + by for end in range(PAGE_TOKENS, PROMPT_MAX, PAGE_TOKENS) for by in (-1, 0, 1)))
+"""Around the ends of pages, which include those of the window and of chunks."""
 
-MIXED_PER_ROUND: Final = 10
+SERVER_FAULTS: Final = ("crash", "message_drop", "late_start", "pause", "slow")
 
-_durations: Final = st.sampled_from(DURATIONS_S)
-_sides: Final = st.sampled_from(SIDES)
-
-
-def _faults(kinds: tuple[str, ...], targets: tuple[str, ...]) -> Iterator[st.SearchStrategy[Step]]:
-    for kind in kinds:
-        for spared in range(3 if kind.startswith("message") else 1):
-            target, rank = st.sampled_from(targets), st.sampled_from(range(4))
-            yield st.builds(Fault, st.just(kind), target, _durations, rank, st.just(spared))
+Kind = tuple[str, Any]
+"""A kind of disturbance, and whom it hits."""
 
 
-DISTURBANCES: Final[list[st.SearchStrategy[Any]]] = [
-    *_faults(("crash", "message_drop", "late_start", "pause", "slow"), ("bootstrap",)),
-    *_faults(("crash", "message_drop", "late_start", "pause", "message_delay"), SIDES),
-    *(st.builds(Abort, st.just(side), st.sampled_from((0, 0, 1))) for side in SIDES),
-    st.builds(Request, room=st.sampled_from((1, 2))),
-    st.builds(Request, room=st.just(0), dp_shift=st.just(1)),
-    st.builds(Request, room=st.just(0), late=_sides, late_s=st.sampled_from(DURATIONS_S[:3])),
-]
-"""Room 0 stands for a room that the case has not used yet."""
-
-_turns: Final = st.builds(Wait, turns=st.sampled_from(TURNS))
-_short_waits: Final = st.one_of(_turns, st.none())
-"""What follows a fault comes while the fault lasts. The probe requests cover the time after it."""
-
-_waits: Final = st.one_of(_short_waits, _turns, st.builds(Wait, for_s=_durations))
+def generate(seed: int, driver: type[Cluster] = Cluster) -> Iterator[Case]:
+    """An endless stream of cases, the same for the same seed and driver."""
+    return itertools.chain.from_iterable(batches(seed, driver))
 
 
-@st.composite
-def topologies(draw: st.DrawFn, pipelines: bool = False) -> Topology:
-    """Up to two ranks along each axis."""
-    size: st.SearchStrategy[Any] = st.sampled_from((1, 2))
-    seldom: st.SearchStrategy[Any] = st.sampled_from((1, 1, 1, 2))
-    prefill = Engine(draw(seldom), draw(size), draw(size) if pipelines else 1)
-    decode = Engine(tp=draw(seldom))
-    if decode.tp == 1:
-        decode = Engine(dp=draw(seldom))
-    if prefill.dp > 1 and draw(st.booleans()):
-        return Topology(prefill, decode, "round_robin", draw(st.booleans()))
-    return Topology(prefill, decode, router_cancels=draw(st.booleans()))
+def batches(seed: int, driver: type[Cluster]) -> Iterator[list[Case]]:
+    """The same stream, in runs of cases that have one topology and set-up."""
+    draw = _Draw(seed, driver)
+    while True:
+        base = draw.deployment()
+        if driver.accepts(base.topology) and driver.accepts_setup(base.topology, base.setup):
+            yield [draw.case(base) for _ in range(getattr(driver, "batch", 1))]
 
 
-@st.composite
-def cases(draw: st.DrawFn, kinds: st.SearchStrategy[list[st.SearchStrategy[Any]]], pipelines: bool = False) -> Case:
-    """A case uses only a few kinds of disturbance, so that a frequent violation does not hide the others.
-
-    A fault is usually followed by a request that meets it, and an abort usually has a fresh request to hit.
+class _Draw:
+    """The kinds of disturbance lead a case in turn, so that none depends on luck. A case has only a few kinds, so that
+    a frequent violation does not hide the others.
     """
-    topology = draw(topologies(pipelines))
-    disturbance = st.one_of(draw(kinds))
-    actions = [Request(room=0)] * draw(st.sampled_from((1, 0)))
-    for each in draw(st.lists(disturbance, min_size=1, max_size=DISTURBANCES_MAX)):
-        before = draw(st.sampled_from((1, 1, 0) if isinstance(each, Abort) else (0, 0, 1)))
-        after = draw(st.sampled_from((1, 2, 0) if isinstance(each, Fault) else (0, 0, 1)))
-        actions += [*[Request(room=0)] * before, each, *[Request(room=0)] * after]
-    steps: list[Step] = []
-    for action in actions:
-        if isinstance(action, Request) and action.room == 0:
-            room = 1 + max((step.room for step in steps if isinstance(step, Request)), default=0)
-            action = Request(room, action.dp_shift, action.late, action.late_s)
-        waits = _short_waits if steps and isinstance(steps[-1], Fault) else _waits
-        steps += filter(None, [draw(waits) if steps else None, action])
-    if any(isinstance(step, Request) and step.dp_shift for step in steps):  # in other topologies it would do nothing
-        topology = Topology(Engine(topology.prefill.tp, 2), topology.decode, router_cancels=topology.router_cancels)
-    return Case(topology, tuple(steps))
 
+    def __init__(self, seed: int, driver: type[Cluster]) -> None:
+        self._driver, self._is_engine, self._random = driver, issubclass(driver, EngineCluster), random.Random(seed)
+        kinds: list[Kind] = [(kind, "bootstrap") for kind in SERVER_FAULTS if "bootstrap" in driver.targets]
+        kinds += [(kind, None) for kind in driver.faults if kind != "slow"]
+        kinds += [("message_drop", "bootstrap" if "bootstrap" in driver.targets else None), ("message_drop", None)]
+        kinds += [("abort", side) for side in SIDES] + [("late", None)] + [("route", each) for each in driver.routes]
+        kinds += [("room", None), ("dp_shift", None)] * getattr(driver, "has_rooms", True)
+        kinds += [("retry", None), *[("load", None), ("abort", None), ("transfer_slow", None)] * 3] * self._is_engine
+        self._kinds = [each for each in kinds if each[0] not in FAULTS or each[0] in driver.faults]
+        self._round: list[Kind] = []
 
-def generate(seed: int, pipelines: bool = False) -> Iterator[Case]:
-    """An endless stream of different cases, the same for the same seed and Hypothesis release.
+    def _pick(self, *choices: Any) -> Any:
+        return self._random.choice(choices)
 
-    Each round has one case for every kind of disturbance, so that none depends on luck, and then some that mix kinds.
-    """
-    kinds = [st.just([each]) for each in DISTURBANCES]
-    random.Random(seed).shuffle(kinds)
-    single = [_stream(f"{seed}/{number}", cases(each, pipelines)) for number, each in enumerate(kinds)]
-    mixes = st.lists(st.sampled_from(DISTURBANCES), min_size=2, max_size=3, unique_by=id)
-    mixed = _stream(f"{seed}/mixed", cases(mixes, pipelines))
-    seen: set[Case] = set()
-    for stream in itertools.cycle([*single, *[mixed] * MIXED_PER_ROUND]):
-        if (case := next(stream)) not in seen:
-            seen.add(case)
-            yield case
+    def deployment(self) -> Case:
+        """Up to two ranks along each axis, small pools, and each group of options in two of five."""
+        pick, engines = self._pick, []
+        for side in SIDES:
+            axis = pick(None, None, "dp", "pp") if side == "prefill" else pick(None, None, None, None, None, "dp")
+            sizes: dict[str, Any] = {axis: 2} if axis else {}
+            engines.append(Engine(pick(1, 1, 2) if side == "prefill" or not axis else 1, **sizes))
+        balance = pick("follow_bootstrap_room", "round_robin") if engines[0].dp > 1 else Topology().balance
+        topology = Topology(engines[0], engines[1], balance)
+        if not self._is_engine:
+            return Case(topology)
+        options = sorted(pick(*group) for group in self._driver.options if self._random.random() < 0.4)
+        setup = Setup(pick(10, 14, 24), pick(10, 10, 14, 24), pick(1, 2, 4, 4, 8), tuple(options))
+        return Case(replace(topology, second=pick(*[None] * 8, *SIDES)), setup=setup)
 
+    def case(self, base: Case) -> Case:
+        """Steps for a deployment: up to three episodes, each a request with one or two disturbances around it."""
+        pick, topology = self._pick, replace(base.topology, router_cancels=self._pick(True, False))
+        can_shift = topology.prefill.dp > 1 and topology.balance == Topology().balance
+        if all(kind == "dp_shift" for kind, _ in self._round):
+            self._round = self._round[:1] + self._random.sample(self._kinds, len(self._kinds))
+        first = next(each for each in self._round if can_shift or each[0] != "dp_shift")
+        self._round.remove(first)
+        others = [each for each in self._kinds if each[0] not in ("late_start", "dp_shift")]
+        kinds = [first, *self._random.sample(others, pick(0, 0, 0, 1, 1, 2))]
+        kinds += [("abort", None)] * (self._is_engine and pick(0, 0, 1))
+        self._topology, self._rooms, self._shares = topology, itertools.count(1), pick(False, True)
+        steps: list[Step] = [self._request(), self._wait()] if pick(True, False) else []
+        for number in range(pick(1, 1, 2, 3)):
+            steps += [self._wait()] * bool(number)
+            steps += self._episode(self._random.sample(kinds, pick(1, len(kinds))) if number else kinds)
+            kinds = [("load", None) if kind[0] in ("late_start", "crash") else kind for kind in kinds]
+        interleaving = pick(0, self._random.randrange(1, 1000)) * self._is_engine
+        return replace(
+            base, topology=topology, steps=tuple(each for each in steps if each != Wait()), interleaving=interleaving
+        )
 
-def _stream(seed: str, strategy: st.SearchStrategy[Case]) -> Iterator[Case]:
-    """Hypothesis starts with the simplest cases, and follows each with variations of it. So a batch is sampled."""
-    drawn: list[Case] = []
+    def _episode(self, kinds: list[Kind]) -> list[Step]:
+        """A fault begins before its request or in the middle of it. More requests follow, and reuse what is freed."""
+        pick, request = self._pick, self._request()
+        before: list[Step] = []
+        after: list[Step] = []
+        for kind, whom in kinds:
+            if kind in ("abort", "retry"):
+                after += [
+                    self._moment(),
+                    (Abort if kind == "abort" else Retry)(whom or pick(*SIDES, "decode"), pick(0, 0, 0, 1)),
+                ]
+            elif kind == "load":
+                before += [self._request(is_long=True) for _ in range(pick(1, 2))]
+            elif kind == "late":
+                request = replace(request, late=pick(*SIDES), late_s=self._duration(3))
+            elif kind in ("route", "room", "dp_shift"):
+                request = replace(request, **{kind: {"route": whom, "room": pick(1, 2), "dp_shift": 1}[kind]})
+            else:
+                spared = pick(0, 1, 2) if "message" in kind else pick(0, 0, 0, 1, 1, 2) if "transfer" in kind else 0
+                fault = Fault(
+                    pick(kind),
+                    whom or pick(*SIDES),
+                    0.0 if kind == "flush" else self._duration(),
+                    pick(0, 1, 2, 3),
+                    spared,
+                )
+                if kind in LIBRARY_FAULTS or (kind not in COMMANDS and pick(True, False)):
+                    before.insert(0, fault)
+                else:
+                    after += [self._moment(), fault]
+        for _ in range(pick(0, 1, 1, 2)):
+            after += [Wait(pick(0, 0, *TURNS)), self._request()]
+        return [*before, request, *after]
 
-    @hypothesis.settings(
-        max_examples=BATCH,
-        database=None,
-        deadline=None,
-        derandomize=False,
-        phases=[hypothesis.Phase.generate],
-        suppress_health_check=list(hypothesis.HealthCheck),
-        verbosity=hypothesis.Verbosity.quiet,
-    )
-    @hypothesis.given(strategy)
-    def collect(case: Case) -> None:
-        drawn.append(case)
+    def _request(self, is_long: bool = False) -> Request:
+        pick, request = self._pick, Request(next(self._rooms))
+        if not self._is_engine:
+            return request
+        tokens = pick(*LENGTHS[5 * is_long :], *(self._random.randint(3, PROMPT_MAX) for _ in range(4)))
+        shared = pick(0, PAGE_TOKENS, 40, 4 * PAGE_TOKENS, tokens, tokens) * self._shares
+        answer = pick(2, 18, ANSWER_MAX) if is_long else pick(1, 2, 2, 2, 3, 6)
+        second = bool(self._topology.second) and pick(False, True)
+        return replace(request, tokens=tokens, answer=answer, shared=min(shared, tokens), second=second)
 
-    for batch in itertools.count():
-        drawn.clear()
-        hypothesis.seed(f"{seed}/{batch}")(collect)()
-        yield from random.Random(f"{seed}/{batch}").sample(drawn, min(KEPT, len(drawn)))
+    def _duration(self, count: int = len(DURATIONS_S)) -> float:
+        return float(self._pick(*(MOMENTS_S * 2 + DURATIONS_S if self._is_engine else DURATIONS_S[:count])))
+
+    def _moment(self) -> Wait:
+        """Some point in the life of the latest request."""
+        until = self._pick(None, "decode", "transfer", "transfer") if self._is_engine else None
+        return Wait(self._pick(0, 0, 1, 2, 4) if until else self._pick(0, *TURNS), until=until)
+
+    def _wait(self) -> Wait:
+        ends = [Wait(until="answer")] * 3 * self._is_engine
+        return self._random.choice([Wait(), self._moment(), self._moment(), Wait(for_s=self._duration()), *ends])

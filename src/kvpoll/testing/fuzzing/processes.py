@@ -26,6 +26,7 @@ from kvpoll.spec.trace import engine_of
 from kvpoll.testing.backend_cluster import PR_SET_PDEATHSIG
 from kvpoll.testing.fuzzing.clock import Clock
 from kvpoll.testing.fuzzing.messages import Outbox
+from kvpoll.testing.fuzzing.sources import describe_error
 
 RING: Final = b"t"
 SPIN_S: Final = 0.02
@@ -149,9 +150,7 @@ def _serve(make: Callable[[], Any], pipe: Connection, signals: int, ring: Callab
 
     def report(thread: str, error: BaseException | None) -> None:
         traceback.print_exception(error)
-        frames = traceback.extract_tb(error.__traceback__) if error else []
-        place = f" in {frames[-1].name} ({Path(frames[-1].filename).name})" if frames else ""
-        send(thread, f"{type(error).__name__}{place}: {str(error).partition(chr(10))[0][:200]}")
+        send(thread, describe_error(error))
 
     def listen(outbox: Outbox) -> None:
         while what := os.read(signals, 1):

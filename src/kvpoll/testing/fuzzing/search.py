@@ -1,33 +1,46 @@
-"""The search: run generated cases, put aside the violations that a finding already explains, and shrink the others.
+"""The search: run generated cases, put aside the violations that a known cause explains, and shrink the others.
 
-A finding explains a violation that has one of its symptoms, in a case that has all of its ingredients. The first
-violation of each invariant is shrunk at once. The others get a third of the time, and the invariants take turns,
-so that one that is violated in many ways does not hold up the rest.
+Shrinking gets about half of the runs. Symptoms take turns, so that a frequent one does not hold up the rest, and the
+worst get more turns.
 """
 
 from __future__ import annotations
 
-import os
+import math
 import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
+from multiprocessing.connection import wait
+from typing import Any, Final
 
 from kvpoll.spec.source import BadInput
-from kvpoll.testing.fuzzing.case import Case, ingredients
+from kvpoll.testing.fuzzing.case import Case
+from kvpoll.testing.fuzzing.causes import WORST, Cause, Symptom, causes_of
 from kvpoll.testing.fuzzing.cluster import Cluster
-from kvpoll.testing.fuzzing.finding import Finding, Symptom, symptom
-from kvpoll.testing.fuzzing.generator import generate
-from kvpoll.testing.fuzzing.player import Run, bounds_of, play
-from kvpoll.testing.fuzzing.shrinker import shrink
+from kvpoll.testing.fuzzing.finding import Finding, finding_of
+from kvpoll.testing.fuzzing.forks import Child
+from kvpoll.testing.fuzzing.generator import batches
+from kvpoll.testing.fuzzing.player import Run
+from kvpoll.testing.fuzzing.runner import cpu_s
+from kvpoll.testing.fuzzing.worker import Answer, Suspect, Worker
+
+REFUSALS_MAX: Final = 100
+"""Cases whose deployment does not start are replaced by others, unless nearly all are like that."""
+
+SUSPECTS_MAX: Final = 50
+"""For each symptom, only the simplest so many wait to be shrunk."""
 
 
 @dataclass
 class Report:
     """What a search has done so far.
 
-    cases: generated ones. runs: also those for shrinking. unrepeatable: violations that did not show again.
-    elapsed_s, cpu_s: since the start, including imports; CPU time is that of all its processes.
+    findings: the new ones. cases: generated ones. runs: also those for shrinking. unrepeatable: findings that did not
+    show again. elapsed_s, cpu_s: since the start, including imports; CPU time is that of all its processes.
+    tested: the code and its release. known: violations that the file of known findings explains. unexamined: those that
+    there was no time to shrink, and that have the symptom of a finding. loaded: cases in which decode used transferred
+    KV. refused: why generated deployments did not start, and how many.
     """
 
     findings: list[Finding] = field(default_factory=list)
@@ -37,109 +50,140 @@ class Report:
     elapsed_s: float = 0.0
     cpu_s: float = 0.0
     interrupted: bool = False
-
-
-def finding_of(driver: type[Cluster], case: Case, run: Run) -> Finding:
-    """A run, with what is needed to check it again."""
-    return Finding(case, run.violations, run.events, driver.invariants, bounds_of(case))
+    tested: str = ""
+    known: int = 0
+    unexamined: int = 0
+    loaded: int = 0
+    refused: dict[str, int] = field(default_factory=dict)
 
 
 class Search:
-    """One search. began: its start on the monotonic clock."""
+    """One search. began: its start on the monotonic clock. cases: how many to generate."""
 
-    def __init__(self, driver: type[Cluster], seed: int, began: float, budget_s: float) -> None:
-        self.report = Report()
-        self._driver, self._began, self._end = driver, began, began + budget_s
-        self._cases = (case for case in generate(seed, driver.pipelines) if driver.accepts(case.topology))
-        self._suspects: list[tuple[Symptom, Case, Run]] = []
-        self._shrinking_s = 0.0
-        self._shrinks: Counter[str] = Counter()  # by invariant
+    def __init__(
+        self,
+        driver: type[Cluster],
+        seed: int,
+        began: float,
+        budget_s: float,
+        cases: float = math.inf,
+        jobs: int = 1,
+        known: Sequence[Cause] = (),
+    ) -> None:
+        self.report = Report(tested=driver.title)
+        self._driver, self._began, self._end_t, self._known = driver, began, began + budget_s, known
+        self._batches, self._cases_left, self._is_counted, self._jobs = (
+            batches(seed, driver),
+            cases,
+            cases < math.inf,
+            jobs,
+        )
+        self._suspects: dict[Symptom, list[Suspect]] = {}
+        self._shrinks: Counter[Symptom] = Counter()
+        self._shrinking: dict[Child, Symptom] = {}
 
     def __iter__(self) -> Iterator[Report]:
         """Search until the budget is used. Yields the report after each case, and after each shrinking."""
-        self._check_plain_request()
-        while time.monotonic() < self._end:
-            elapsed_s, suspect = time.monotonic() - self._began, min(self._suspects, key=self._rank, default=None)
-            is_first = suspect is not None and not self._rank(suspect)[0]
-            if suspect and (is_first or self._shrinking_s < elapsed_s / 3):
-                self._suspects.remove(suspect)
-                self._shrink(*suspect)
-                self._shrinking_s += 0 if is_first else time.monotonic() - self._began - elapsed_s
+        report, used = self.report, dict[Child, Answer]()
+        workers = [Child(Worker(self._driver, self._end_t).serve) for _ in range(self._jobs)]
+        while workers:
+            ready = wait([each.answers for each in workers])
+            worker = next(each for each in workers if each.answers in ready)
+            answer = used[worker] = worker.receive()
+            report.runs, report.elapsed_s = sum(each.runs for each in used.values()), time.monotonic() - self._began
+            report.cpu_s = cpu_s() + sum(each.cpu_s for each in used.values())
+            if answer.what != "idle":
+                self._take(answer.what, answer.value)
+                yield report
+            elif task := self._next_task(worker):
+                worker.send(task)
             else:
-                self._explore(next(self._cases))
-            yield self.report
-        for wanted, case, run in sorted(self._suspects, key=self._rank):
-            if not any(wanted in map(symptom, finding.violations) for finding in self.report.findings):
-                self._add(case, run, is_shrunk=False)
-        yield self.report
+                workers.remove(worker)
+        self._finish()
+        yield report
 
-    def _check_plain_request(self) -> None:
-        """A backend that cannot serve one request is not set up correctly, and every case would fail."""
-        for violated in self._play(Case()).violations:
-            if violated.invariant in ("L8", "L4", "S10"):
-                raise BadInput(f"a request fails without any fault: {violated.node}: {violated.text}")
+    def _next_task(self, worker: Child) -> Any:
+        self._shrinking.pop(worker, None)
+        if time.monotonic() >= self._end_t:
+            return None
+        waiting = [key for key, each in self._suspects.items() if each and key not in self._shrinking.values()]
+        if key := min(waiting, key=self._rank, default=None):
+            is_urgent = key[0] in WORST[:4] and not self._shrinks[key]
+            if is_urgent or not self._cases_left or self.report.runs <= 2 * self.report.cases:
+                self._shrinks[key] += 1
+                self._shrinking[worker] = key
+                found = [cause for finding in self.report.findings for cause in finding.causes]
+                return self._suspects[key].pop(0), [*self._known, *found]
+        batch = next(self._batches)
+        del batch[int(min(len(batch), self._cases_left)) :]
+        self._cases_left -= len(batch)
+        return batch
 
-    def _play(self, case: Case) -> Run:
-        run, report = play(self._driver, case), self.report
-        report.runs, report.elapsed_s, report.cpu_s = (
-            report.runs + 1,
-            time.monotonic() - self._began,
-            sum(os.times()[:4]),
-        )
-        return run
+    def _rank(self, key: Symptom) -> float:
+        """The symptom with the lowest rank is next."""
+        weight = 2 + WORST.index(key[0]) if key[0] in WORST else 2 * len(WORST)
+        return weight * (self._shrinks[key] + 0.2)
 
-    def _explore(self, case: Case) -> None:
-        run = self._play(case)
+    def _take(self, what: str, value: Any) -> None:
+        if what == "ran":
+            self._examine(*value)
+        elif what == "refused":
+            refused, reason = self.report.refused, value[0].partition("does not start: ")[2] or value[0]
+            refused[reason] = refused.get(reason, 0) + 1
+            self._cases_left += value[1] * (sum(refused.values()) < REFUSALS_MAX + self.report.cases)
+        elif not self._is_explained(value.cause, is_shrunk=what == "shrunk"):
+            self._add(value, is_shrunk=what == "shrunk", is_repeatable=what != "unrepeatable")
+        for suspects in self._suspects.values() if what != "ran" else ():
+            suspects[:] = [each for each in suspects if not self._is_explained(each.cause)]
+
+    def _examine(self, case: Case, run: Run) -> None:
         self.report.cases += 1
-        known = {id(each): each for violated in run.violations if (each := self._explaining(symptom(violated), case))}
-        for finding in known.values():
-            finding.seen += 1
-        self._suspects += [
-            (each, case, run) for each in map(symptom, run.violations) if not self._explaining(each, case)
-        ]
+        self.report.loaded += run.has_loaded
+        seen = [finding.seen for finding in self.report.findings]
+        for key, cause in causes_of(case, run).items():
+            if not self._is_explained(cause):
+                suspects = self._suspects.setdefault(key, [])
+                suspects.append(Suspect(cause, case, run))
+                suspects.sort(key=lambda each: (len(each.cause.needs), len(each.case.steps)))
+                if len(suspects) > SUSPECTS_MAX and not self._is_counted:
+                    self.report.unexamined += bool(suspects.pop())
+        for finding, before in zip(self.report.findings, seen, strict=True):
+            finding.seen = min(finding.seen, before + 1)
 
-    def _explaining(self, wanted: Symptom, case: Case) -> Finding | None:
-        has = ingredients(case)
+    def _is_explained(self, cause: Cause, is_shrunk: bool = False) -> bool:
+        """Count a violation for the known cause or the finding that explains it. Returns whether there is one."""
+        fits = Cause.matches if is_shrunk else Cause.explains
+        if any(fits(each, cause) for each in self._known):
+            self.report.known += 1
+            self._known = [*self._known, cause] if is_shrunk else self._known
+            return True
         for finding in self.report.findings:
-            if wanted in map(symptom, finding.violations) and ingredients(finding.case) <= has:
-                return finding
-        return None
+            if any(fits(each, cause) for each in finding.causes):
+                finding.seen += 1
+                finding.causes += (cause,) * (not any(each.explains(cause) for each in finding.causes))
+                return True
+        return False
 
-    def _rank(self, suspect: tuple[Symptom, Case, Run]) -> tuple[int, ...]:
-        wanted, case, _ = suspect
-        known = [symptom(violated) for finding in self.report.findings for violated in finding.violations]
-        return self._shrinks[wanted[0]], known.count(wanted), len(ingredients(case)), len(case.steps)
+    def _add(self, suspect: Suspect, is_shrunk: bool, is_repeatable: bool = True) -> None:
+        report, finding = self.report, finding_of(self._driver, suspect.case, suspect.run, suspect.cause.key)
+        finding.is_shrunk, finding.is_repeatable = is_shrunk, is_repeatable
+        finding.found_s, finding.found_cpu_s = report.elapsed_s, report.cpu_s
+        report.findings.append(finding)
+        report.unrepeatable += not is_repeatable
 
-    def _shrink(self, wanted: Symptom, case: Case, run: Run) -> None:
-        runs = {case: run}
-        self._shrinks[wanted[0]] += 1
-
-        def fails(candidate: Case) -> bool:
-            if time.monotonic() >= self._end or self._explaining(wanted, next(reversed(runs))):
-                return False
-            if not self._driver.accepts(candidate.topology):
-                return False
-            again = self._play(candidate)
-            if is_failing := wanted in map(symptom, again.violations):
-                runs[candidate] = again
-            return is_failing
-
-        if not (fails(case) or fails(case)) and time.monotonic() < self._end:
-            self.report.unrepeatable += 1
-            return
-        case = shrink(case, fails)
-        if known := self._explaining(wanted, case):
-            known.seen += 1
-        else:
-            self._add(case, runs[case], is_shrunk=time.monotonic() < self._end)
-        waiting, self._suspects = self._suspects, []
-        for suspect in waiting:
-            if known := self._explaining(*suspect[:2]):
-                known.seen += 1
-            else:
-                self._suspects.append(suspect)
-
-    def _add(self, case: Case, run: Run, is_shrunk: bool) -> None:
-        finding = finding_of(self._driver, case, run)
-        finding.is_shrunk, finding.found_s, finding.found_cpu_s = is_shrunk, self.report.elapsed_s, self.report.cpu_s
-        self.report.findings.append(finding)
+    def _finish(self) -> None:
+        """Report one case of each symptom that no finding has. Raises BadInput if nothing has been tested."""
+        report = self.report
+        for key in sorted(self._suspects, key=self._rank):
+            suspects = self._suspects[key]
+            if suspects and not any(cause.key == key for finding in report.findings for cause in finding.causes):
+                self._add(suspects.pop(0), is_shrunk=False)
+            report.unexamined += len(suspects)
+        if not report.cases and report.refused:
+            raise BadInput(f"no case ran, because no deployment started: {next(iter(report.refused))}")
+        if not report.cases:
+            raise BadInput(
+                f"no case ran: importing and starting the backend took {report.elapsed_s:.0f} s; raise the budget"
+            )
+        if not report.loaded and not report.findings:
+            raise BadInput(f"no KV was transferred in any of {report.cases} cases; search for longer")

@@ -1,22 +1,32 @@
 """Makes a failing case smaller.
 
-A run costs real processes, so this tries only a few dozen candidates, the largest cuts first. Hypothesis's own
-shrinker would take hundreds.
+A run costs processes, so this tries only some dozen candidates, the largest cuts first. Hypothesis's shrinker would
+take hundreds.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import Any, Final
 
 from msgspec.structs import fields, replace
 
-from kvpoll.testing.fuzzing.case import SIDES, Case, Engine, Fault, Request, Step, Topology, Wait
+from kvpoll.testing.fuzzing.case import SIDES, Case, Fault, Request, Setup, Step, Topology, Wait
 from kvpoll.testing.fuzzing.generator import DURATIONS_S, TURNS
+
+SIMPLER: Final = {
+    "pause": ("slow", "starve"),
+    "transfer_slow": ("transfer_block", "transfer_fail", "transfer_partial", "transfer_late", "connect_fail"),
+    "transfer_fail": ("transfer_partial", "transfer_late", "connect_fail"),
+}
+"""Ordinary faults, with those that they can often replace, so that their findings become one."""
+
+Candidates = Iterator[tuple[tuple[Any, ...], Case]]
+"""Simpler cases, each with a name for what was changed."""
 
 
 def shrink(case: Case, fails: Callable[[Case], bool]) -> Case:
-    """A simpler case that still fails. No single step can be removed from it."""
+    """A simpler case that still fails. No single step, option or rank can be removed from it."""
     tried, rejected = {case}, set[Any]()
     is_last_round = False
     while True:
@@ -31,11 +41,10 @@ def shrink(case: Case, fails: Callable[[Case], bool]) -> Case:
         else:
             if is_last_round:
                 return case
-            is_last_round, rejected = True, {what for what in rejected if what[0] != "step"}
+            is_last_round, rejected = True, {what for what in rejected if what[0] not in ("step", "deployment")}
 
 
-def _simpler(case: Case) -> Iterator[tuple[tuple[Any, ...], Case]]:
-    """Simpler cases, each with a name for what was changed."""
+def _simpler(case: Case) -> Candidates:
     steps = case.steps
 
     def with_steps(*new: Step) -> Case:
@@ -43,57 +52,65 @@ def _simpler(case: Case) -> Iterator[tuple[tuple[Any, ...], Case]]:
             new = new[:-1]
         return replace(case, steps=new)
 
+    yield ("plain",), Case(Topology(router_cancels=case.topology.router_cancels), steps, case.timeout_s)
+    yield ("deployment", "interleaving"), replace(case, interleaving=0)
     kinds = list(dict.fromkeys(map(_kind, steps)))
-    for kind in kinds:
-        if isinstance(kind, tuple):
-            yield ("only", kind), with_steps(*(step for step in steps if _kind(step) == kind))
-    for number, topology in enumerate(_simpler_topologies(case.topology)):
-        yield ("topology", number), replace(case, topology=topology)
+    if len(steps) > 3:
+        yield ("front", len(steps) // 4), with_steps(*steps[: len(steps) // 2])
+        yield ("back", len(steps) // 4), with_steps(*steps[len(steps) // 2 :])
     for kind in kinds:
         yield ("without", kind), with_steps(*(step for step in steps if _kind(step) != kind))
-    yield ("half",), with_steps(*steps[: len(steps) // 2])
     for index, step in reversed(list(enumerate(steps))):
         before, after = steps[:index], steps[index + 1 :]
-        yield ("step", before, step), with_steps(*before, *after)
-        if isinstance(step, Wait) and after and isinstance(later := after[0], Wait):
-            merged = Wait(step.turns + later.turns, step.for_s + later.for_s)
-            yield ("merge", before, step), with_steps(*before, merged, *after[1:])
+        yield ("step", step, after.count(step)), with_steps(*before, *after)
+        if isinstance(step, Wait) and after and isinstance(later := after[0], Wait) and not later.until:
+            merged = Wait(step.turns + later.turns, step.for_s + later.for_s, step.until)
+            yield ("merge", step, later), with_steps(*before, merged, *after[1:])
+    yield from _simpler_deployments(case)
     for index, step in enumerate(steps):
-        for other in _simpler_steps(step, steps[:index], steps):
-            yield ("value", index, other), with_steps(*steps[:index], other, *steps[index + 1 :])
+        for changes in _simpler_values(step, steps[:index], steps):
+            other = replace(step, **changes)
+            yield ("value", index, *changes.items()), with_steps(*steps[:index], other, *steps[index + 1 :])
 
 
 def _kind(step: Step) -> Any:
     return (step.kind, step.target) if isinstance(step, Fault) else type(step)
 
 
-def _simpler_topologies(topology: Topology) -> Iterator[Topology]:
-    yield Topology()
-    yield Topology(router_cancels=topology.router_cancels)
-    yield replace(topology, **{side: replace(topology.engine(side), tp=1) for side in SIDES})
+def _simpler_deployments(case: Case) -> Candidates:
+    topology, setup = case.topology, case.setup
+    yield ("setup",), replace(case, setup=Setup())
+    yield ("pools",), replace(case, setup=Setup(options=setup.options))
+    yield ("topology",), replace(case, topology=Topology(router_cancels=topology.router_cancels))
+    changes: list[dict[str, Any]] = [{side: replace(topology.engine(side), tp=1) for side in SIDES}]
     for side in SIDES:
-        engine: Engine = topology.engine(side)
-        yield from (replace(topology, **{side: replace(engine, **{axis.name: 1})}) for axis in fields(engine))
-    yield replace(topology, balance=Topology().balance)
-    yield replace(topology, router_cancels=True)
+        changes += [{side: replace(topology.engine(side), **{axis.name: 1})} for axis in fields(topology.prefill)]
+    changes += [{each.name: each.default} for each in fields(topology) if each.name not in SIDES]
+    for number, change in enumerate(changes):
+        yield ("deployment", number), replace(case, topology=replace(topology, **change))
+    for option in setup.options:
+        fewer = tuple(each for each in setup.options if each != option)
+        yield ("deployment", option), replace(case, setup=replace(setup, options=fewer))
 
 
-def _simpler_steps(step: Step, before: tuple[Step, ...], steps: tuple[Step, ...]) -> Iterator[Step]:
+def _simpler_values(step: Step, before: tuple[Step, ...], steps: tuple[Step, ...]) -> Iterator[dict[str, Any]]:
     if isinstance(step, Request):
-        yield replace(step, late=None, late_s=0.0)
-        yield replace(step, dp_shift=0)
+        plain = Request()
+        yield {"tokens": plain.tokens, "answer": plain.answer, "shared": 0, "second": False}
+        yield {"late": None, "late_s": 0.0}
+        yield from ({name: getattr(plain, name)} for name in ("dp_shift", "route", "shared", "second"))
+        yield {"answer": min(step.answer, plain.answer)}
         if any(isinstance(other, Request) and other.room == step.room for other in before):
             used = {other.room for other in steps if isinstance(other, Request)}
-            yield replace(step, room=next(room for room in range(step.room, 1000, 4) if room not in used))
-        yield from (replace(step, late_s=late_s) for late_s in DURATIONS_S if late_s < step.late_s)
+            yield {"room": next(room for room in range(step.room, 1000, 4) if room not in used)}
+        yield from ({"late_s": late_s} for late_s in DURATIONS_S if late_s < step.late_s)
     elif isinstance(step, Wait):
-        yield from [Wait(turns=TURNS[-1])] * bool(step.for_s)
-        yield from (replace(step, turns=turns) for turns in TURNS[:1] if turns < step.turns)
+        yield from [{"turns": TURNS[-1], "for_s": 0.0}] * bool(step.for_s)
+        yield {"turns": min(step.turns, 0 if step.until else 1)}
     elif isinstance(step, Fault):
-        yield replace(step, kind="pause" if step.kind == "slow" else step.kind)
-        yield replace(step, rank=0)
-        yield replace(step, spared=0)
+        yield from ({"kind": kind} for kind, others in SIMPLER.items() if step.kind in others)
+        yield from ({"rank": 0}, {"spared": 0})
     else:
-        yield replace(step, back=0)
+        yield {"back": 0}
     if isinstance(step, Wait | Fault):
-        yield from (replace(step, for_s=for_s) for for_s in DURATIONS_S if for_s < step.for_s)
+        yield from ({"for_s": for_s} for for_s in DURATIONS_S if for_s < step.for_s)

@@ -1,0 +1,124 @@
+"""Tells the causes of violations apart, and reads and writes the file of known ones."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from kvpoll.spec.invariants import INVARIANTS
+from kvpoll.spec.source import BadInput, nearest
+from kvpoll.spec.trace import Violated
+from kvpoll.testing.fuzzing.case import LIBRARY_FAULTS, Case, Data, ingredients
+from kvpoll.testing.fuzzing.player import Run
+from kvpoll.testing.fuzzing.sources import without_line
+
+FORMAT: Final = 1
+FILE_BYTES_MAX: Final = 8 << 20
+WORST: Final = ("S5", "S1", "S10", "S7", "R1", "L1", "L4")
+"""Wrong KV, late writes, crashes, diverging ranks, leaks and hangs. The search examines these first, in this order."""
+
+Symptom = tuple[str, str]
+
+
+class Cause(Data, frozen=True):
+    """What the violations with one cause have in common.
+
+    symptom: the violation's text without what varies. needs: the ``ingredients`` of the case. logs: the functions of
+    the tested code that logged a warning. note: for the reader of a file.
+    """
+
+    invariant: str
+    symptom: str
+    needs: tuple[str, ...] = ()
+    logs: tuple[str, ...] = ()
+    note: str = ""
+
+    @property
+    def key(self) -> Symptom:
+        return self.invariant, self.symptom
+
+    def explains(self, other: Cause) -> bool:
+        """Whether the other has this symptom, in a run with at least these ingredients and warnings."""
+        return self.key == other.key and {*self.needs} <= {*other.needs} and {*self.logs} <= {*other.logs}
+
+    def matches(self, shrunk: Cause) -> bool:
+        """The same for a shrunk case, which may reach the same warnings by other steps."""
+        return self.explains(shrunk) or (self.key == shrunk.key and self.logs == shrunk.logs != ())
+
+
+def symptoms(violated: Violated) -> list[Symptom]:
+    """A leak has one symptom for each table, so that a known leak hides no other. Other violations have one."""
+    invariant, side, text = violated.invariant, violated.node[0], without_line(violated.text)
+    if invariant == "R1" and (tables := re.findall(r"\d+ in ([^,]+)", text)):
+        return [(invariant, f"{side}: {table}") for table in tables]
+    if invariant == "S10":
+        return [(invariant, re.sub(r"(\): [^\d\[{]{0,60}).*", r"\1", text.partition(": ")[2]).strip())]
+    if invariant in ("L1", "L4", "L8", "L10", "S7"):  # the text depends on which rank is first
+        return [(invariant, side.strip("R"))]
+    text = re.sub(r"\b([PD])\d(/\w+)*(, \1\d(/\w+)*)*", r"\1", text)
+    text = re.split(r" of token | in room | page \d+, ", text)[0] if invariant in ("S1", "S5") else text
+    return [(invariant, f"{side}: " + re.sub(r"\d+(\.\d+)?", "N", text)[:120])]
+
+
+def causes_of(case: Case, run: Run, is_shrunk: bool = False) -> dict[Symptom, Cause]:
+    """The causes in one run. An exception is identified by its place alone.
+
+    Of the liveness violations only the first of the worst kind counts, because the others follow from it. So does
+    wrong KV from a late write.
+
+    A fault that never fired is not needed. A leg that the router cancels counts as an abort, unless ``is_shrunk``.
+    """
+    has, violations = ingredients(case), run.violations
+    needs = tuple(sorted(has - ({*LIBRARY_FAULTS} - run.fired) | (set() if is_shrunk else run.fired)))
+    logs = tuple(sorted(set(map(without_line, run.logged))))
+    stuck = [each for name in ("L1", "L4", "L8", "L10") for each in violations if each.invariant == name]
+    overwritten = {each.node for each in violations if each.invariant == "S1"}
+    effects = stuck[1:] + [each for each in violations if each.invariant == "S5" and each.node in overwritten]
+    keys = [key for each in violations if each not in effects for key in symptoms(each)]
+    return {key: Cause(*key) if key[0] == "S10" else Cause(*key, needs, logs) for key in keys}
+
+
+class _File(Data, frozen=True):
+    kvpoll_known: int
+    known: list[Cause]
+
+
+def read_known(path: Path) -> list[Cause]:
+    """The causes in a file of known findings. Raises BadInput."""
+    remedy = "write it with `kvpoll fuzz BACKEND --known FILE --update-known`"
+    try:
+        with path.open("rb") as file:
+            data = file.read(FILE_BYTES_MAX + 1)
+        if len(data) > FILE_BYTES_MAX:
+            raise ValueError(f"it has more than {FILE_BYTES_MAX >> 20} MiB")
+        found = json.loads(data) if data.strip() else {"kvpoll_known": FORMAT, "known": []}
+        is_readable = not isinstance(found, dict) or found.get("kvpoll_known", FORMAT) == FORMAT
+        known = msgspec.convert(found, _File).known if is_readable else None
+    except OSError as error:
+        raise BadInput(f"{path}: cannot be read: {error.strerror}; {remedy}") from None
+    except (ValueError, RecursionError, msgspec.ValidationError) as error:
+        raise BadInput(f"{path}: not a file of known findings ({error}); fix that, or {remedy}") from None
+    if known is None:
+        raise BadInput(f"{path}: has format {found['kvpoll_known']!r}, and this kvpoll reads only the number {FORMAT}")
+    for name in sorted({each.invariant for each in known} - INVARIANTS.keys()):
+        raise BadInput(f"{path}: {name!r} is not an invariant{nearest(name, INVARIANTS)}")
+    return known
+
+
+def add_known(path: Path, causes: Iterable[Cause]) -> None:
+    """Add causes to a file of known findings, one on each line, or create it. Raises BadInput."""
+    known = read_known(path) if path.exists() else []
+    for cause in causes:
+        known += [cause] * (not any(each.explains(cause) for each in known))
+    lines = ",".join("\n  " + json.dumps(msgspec.to_builtins(each), ensure_ascii=False) for each in known)
+    try:
+        new = path.resolve().with_name(f"{path.name}.new")
+        new.write_text(f'{{"kvpoll_known": {FORMAT}, "known": [{lines}\n]}}\n', encoding="utf-8")
+        new.replace(path.resolve())
+    except OSError as error:
+        raise BadInput(f"{path}: cannot be written: {error.strerror}; choose another path") from None

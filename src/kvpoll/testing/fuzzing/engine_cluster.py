@@ -1,0 +1,151 @@
+"""What the drivers of vLLM and SGLang share: ranks as virtual processes, their turns, memory and transfer library."""
+
+from __future__ import annotations
+
+import logging
+import os
+import tempfile
+import traceback
+from abc import abstractmethod
+from collections.abc import Callable
+from typing import Any, ClassVar, Final
+
+from kvpoll.spec import trace
+from kvpoll.testing.fuzzing import sources
+from kvpoll.testing.fuzzing.case import COMMANDS, LIBRARY_FAULTS, Case, Node, Request, Setup, Topology
+from kvpoll.testing.fuzzing.cluster import Cluster, Job
+from kvpoll.testing.fuzzing.libraries.fabric import Fabric
+from kvpoll.testing.fuzzing.memory import Memory
+from kvpoll.testing.fuzzing.virtual.kernel import Kernel, Signal, current, running, wait
+
+RANK_GAP_S: Final = 0.0005
+"""The time between the steps of two ranks in one turn, so that their timeouts do not expire together."""
+
+SKIP: Final = 0.1
+"""In a case with an interleaving, the chance that a busy rank misses a turn."""
+
+
+class EngineCluster(Cluster):
+    """An engine's real schedulers, allocators and connectors, in the processes of a ``Kernel``.
+
+    ``make`` returns a rank's loop, which calls ``await_turn`` before each step. The cluster is started once for many
+    cases, so ``make`` may read only the ``deployment`` of its case.
+
+    warm_up: cases that run before any fork, so that lazy imports and caches are shared. batch: how many generated cases
+    use one start. has_rooms: the router chooses rooms, and may reuse one.
+    """
+
+    invariants: ClassVar[tuple[str, ...]] = ("S1", "S5", "S10", "L1", "L4", "L8", "L10", "R1")
+    faults: ClassVar[tuple[str, ...]] = (*Cluster.faults, "starve", *COMMANDS, *LIBRARY_FAULTS)
+    warm_up: ClassVar[tuple[Case, ...]] = (Case(steps=(Request(),)),)
+    batch: ClassVar[int] = 12
+    has_rooms: ClassVar[bool] = True
+    has_loaded = False
+
+    def __init__(self, case: Case, processes: Any) -> None:
+        super().__init__(case, processes)
+        self.kernel: Kernel = processes
+        self.memory = Memory(self)
+        self.fabric = Fabric(self.kernel, self.memory)
+        self.folder = tempfile.mkdtemp()
+        self.is_active = False
+        self._waiting: dict[str, tuple[Callable[[], Any], Signal]] = {}
+        _Log.install(self)
+
+    @classmethod
+    def accepts_setup(cls, topology: Topology, setup: Setup) -> bool:
+        return True
+
+    def make(self, node: Node) -> Any:
+        os.environ["XDG_STATE_HOME"] = tempfile.mkdtemp(dir=self.folder)  # for kvpoll's epochs; cases share the disk
+        return self.start(node)
+
+    @abstractmethod
+    def start(self, node: Node) -> Callable[[], Any] | None:
+        """Start a node, in its process's main thread. Returns the loop that this thread then runs, if it has one."""
+
+    @abstractmethod
+    def command(self, side: str, kind: str, begins: bool) -> None:
+        """Begin or end one of ``COMMANDS`` on the first engine of a side, which is up."""
+
+    @abstractmethod
+    def held(self) -> dict[str, dict[str, int]]:
+        """By rank: the size of each pool, queue and table that must be empty when no request is left."""
+
+    def name_message(self, frames: tuple[bytes, ...]) -> str | None:
+        """The name of a ZeroMQ message in a trace, if the driver knows it. An empty one leaves the message out."""
+        return None
+
+    def await_turn(self, has_work: Callable[[], Any] = lambda: True) -> None:
+        """Block the calling scheduler until its next step. has_work: called outside its process, at each turn.
+
+        A step that has made progress without an event should set ``is_active``, so that time keeps moving slowly.
+        """
+        name, signal = current().name, Signal()
+        self._waiting[name] = has_work, signal
+        wait(lambda: name not in self._waiting, (signal,))
+
+    def turn(self) -> None:
+        kernel, names = self.kernel, list(self.kernel)
+        if kernel.order:
+            kernel.order.shuffle(names)
+        for name in names:
+            if name not in self._waiting or kernel[name].is_paused or not self._waiting[name][0]():
+                continue
+            if kernel.order and kernel.is_busy and kernel.order.random() < SKIP:
+                continue
+            self._waiting.pop(name)[1].notify()
+            kernel.settle()
+            kernel.clock.advance(RANK_GAP_S)
+
+    def forget(self, side: str) -> None:
+        self._waiting = {name: each for name, each in self._waiting.items() if name in self.kernel}
+
+    def waits_in(self, name: str) -> str:
+        """The source line at which a process's main thread waits."""
+        return sources.innermost(traceback.walk_stack(self.kernel[name].main.greenlet.gr_frame))
+
+    def holds_anything(self) -> bool:
+        """Whether a survey would find something now."""
+        return any(any(tables.values()) for tables in self.held().values())
+
+    def survey(self) -> None:
+        for name, tables in self.held().items():
+            self.emit(trace.Surveyed, name, tuple(each for each in sorted(tables.items()) if each[1]), (), 0)
+
+    def step(self, node: str, job: Job, fact: str, before: str, after: str, cause: str | None = None) -> None:
+        """Record that a request's poll has changed on a rank."""
+        role, own = "sender" if node[0] == "P" else "receiver", job.incarnation
+        self.emit(trace.Stepped, node, role, own, fact, own, None, before, after, "Unreserved", "Unreserved", cause, ())
+
+
+class _Log:
+    """Notes the warnings of the tested code. kvpoll only logs its unexpected exceptions, so those count as crashes."""
+
+    cluster: ClassVar[EngineCluster | None] = None
+
+    @classmethod
+    def install(cls, cluster: EngineCluster) -> None:
+        """Watch all loggers, also those that do not propagate."""
+        make = logging.getLogRecordFactory()
+        if cls.cluster is None:
+            logging.setLogRecordFactory(lambda *arguments, **more: cls._note(make(*arguments, **more)))
+        cls.cluster = cluster
+
+    @classmethod
+    def _note(cls, record: logging.LogRecord) -> logging.LogRecord:
+        cluster, task = cls.cluster, running.task
+        if cluster and task and record.levelno >= logging.WARNING and sources.is_tested(record.pathname):
+            if record.name.startswith("kvpoll") and record.exc_info:
+                task.process.errors.append(("adapter", sources.describe_error(record.exc_info[1])))
+            elif task.process.is_ready:
+                where = sources.place(record.pathname, record.lineno, record.funcName)
+                cluster.logged.setdefault(where, f"{task.process.name}: {_first_line(record)}")
+        return record
+
+
+def _first_line(record: logging.LogRecord) -> str:
+    try:
+        return record.getMessage().partition("\n")[0][:200]
+    except (TypeError, ValueError):  # the arguments do not fit the format, which logging tolerates
+        return str(record.msg)

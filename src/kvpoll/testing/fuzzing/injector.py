@@ -1,0 +1,110 @@
+"""Starts the processes of a case, and does its faults to them."""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections import Counter
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+from kvpoll.spec import trace
+from kvpoll.testing.fuzzing import messages
+from kvpoll.testing.fuzzing.case import COMMANDS, LIBRARY_FAULTS, SERVER, SIDES, Fault, Node, node_of
+from kvpoll.testing.fuzzing.cluster import Cluster
+from kvpoll.testing.fuzzing.engine_cluster import EngineCluster
+from kvpoll.testing.fuzzing.libraries.fabric import Armed
+from kvpoll.testing.fuzzing.router import Router
+
+SLOW_S: Final = 2.0
+KINDS: Final = {
+    "late_start": "bootstrap_late", "crash": "rank_crash", "pause": "rank_pause", "slow": "bootstrap_slow",
+    "starve": "activity_pause", "transfer_fail": "write_fail", "transfer_partial": "write_partial",
+    "transfer_late": "write_late", "transfer_slow": "slow_link",
+}  # fmt: skip
+"""The names that the simulator's traces have, where they differ."""
+
+
+class Injector:
+    """later: calls a function after a delay."""
+
+    def __init__(self, cluster: Cluster, router: Router, later: Callable[[float, Callable[[], None]], None]) -> None:
+        self._cluster, self._router, self._later, self._emit = cluster, router, later, cluster.emit
+        self._processes: Any = cluster.processes
+        self._nodes = [node for node in cluster.case.topology.nodes() if node.side in cluster.targets]
+        self._numbers = itertools.count()
+        self._epochs: Counter[str] = Counter()
+        self._faults: Counter[tuple[str, str]] = Counter()  # by effect and node; several may overlap
+
+    def start(self) -> None:
+        """Start the processes that should be up. A bootstrap server listens before its ranks start."""
+        for node in self._nodes:
+            if node.name not in self._processes and not self._faults["down", node.name]:
+                self._processes.start(node.name, partial(self._cluster.make, node))
+                self._emit(trace.NodeStarted, node.name, self._epochs[node.name])
+                if node.side == "bootstrap":
+                    self._processes.settle()
+        self._processes.settle()
+
+    def begin(self, fault: Fault) -> None:
+        """Begin a fault, which ends by itself."""
+        cluster, node = self._cluster, node_of(fault, self._cluster.case.topology)
+        is_down, is_engine = fault.kind in ("late_start", "crash"), isinstance(cluster, EngineCluster)
+        sides = {fault.target, "bootstrap"} if fault.target == "prefill" and is_down else {fault.target}
+        engine = [each for each in self._nodes if each.side in sides and not each.engine]
+        if isinstance(cluster, EngineCluster) and fault.kind in LIBRARY_FAULTS:
+            cluster.fabric.armed.append(Armed(fault, node.name, fault.spared, partial(self._record, fault, node, [])))
+            return
+        nodes = engine if is_down else engine[:1] if fault.kind in COMMANDS else [node]
+        effect = "down" if is_down else "pause" if fault.kind == "slow" else fault.kind
+
+        def run_briefly() -> None:
+            self._change(effect, nodes, -1)
+            self._processes.advance(0.0)
+            self._change(effect, nodes, 1)
+
+        for count in range(1, math.ceil(fault.for_s / SLOW_S) if fault.kind == "slow" else 0):
+            self._later(count * SLOW_S, run_briefly)
+        self._later(fault.for_s, partial(self._change, effect, nodes, -1))
+        self._record(fault, node, engine if is_engine else nodes)  # real schedulers wait for each other
+        if node.name in self._processes:
+            self._processes[node.name].signal(messages.SPARE * fault.spared)
+        self._change(effect, nodes, 1)
+
+    def _record(self, fault: Fault, node: Node, severed: list[Node]) -> None:
+        name, kind = f"f{next(self._numbers)}", KINDS.get(fault.kind, fault.kind)
+        if fault.kind == "crash" and node.name == SERVER:
+            kind = "bootstrap_amnesia"
+        elif fault.kind == "late_start" and node.name != SERVER:
+            kind = "rank_crash"
+        self._cluster.fired |= {fault.kind}.intersection(LIBRARY_FAULTS)
+        self._emit(trace.FaultBegan, node.name, name, kind, tuple(each.name for each in severed))
+        self._later(fault.for_s, partial(self._emit, trace.FaultEnded, node.name, name, kind))
+
+    def _change(self, effect: str, nodes: list[Node], by: int) -> None:
+        """Begin (1) or end (-1) an effect on these nodes."""
+        for node in nodes:
+            self._faults[effect, node.name] += by
+        running = [node for node in nodes if node.name in self._processes]
+        if effect == "down":
+            self._kill(running) if by > 0 else self.start()
+            return
+        for node in running:
+            process, count = self._processes[node.name], self._faults[effect, node.name]
+            if effect in ("pause", "starve"):
+                getattr(process, effect)(count > 0)
+            elif effect not in COMMANDS:
+                delayed = messages.DELAY if self._faults["message_delay", node.name] else messages.PASS
+                process.signal(messages.DROP if self._faults["message_drop", node.name] else delayed)
+            elif isinstance(self._cluster, EngineCluster) and self._router.is_up(node.side) and count == (by > 0):
+                self._cluster.command(node.side, effect, by > 0)
+
+    def _kill(self, nodes: list[Node]) -> None:
+        self._processes.kill(*(node.name for node in nodes))
+        for node in nodes:
+            self._emit(trace.NodeStopped, node.name, self._epochs[node.name])
+            self._epochs[node.name] += 1
+        for side in {node.side for node in nodes} & set(SIDES):
+            self._cluster.forget(side)
+            self._router.engine_crashed(side)

@@ -1,0 +1,145 @@
+"""One-sided transfers between virtual processes, and their faults.
+
+A transfer cannot be cancelled. It reads its source when it lands, which is at the next turn unless a fault delays it.
+It needs no thread at either end, so pausing a process does not stop it. Nothing lands in an agent that has been
+destroyed. If the writer is destroyed, what it has posted may still land.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import sys
+import traceback
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, ClassVar, Final
+
+import numpy as np
+
+from kvpoll.testing.fuzzing import sources
+from kvpoll.testing.fuzzing.case import Fault
+from kvpoll.testing.fuzzing.memory import Memory
+from kvpoll.testing.fuzzing.virtual.kernel import Kernel, Signal, current, sleep, switch_point
+
+LATENCY_S: Final = 0.005
+
+Ranges = list[list[int]]
+"""Rows of (source address, target address, bytes)."""
+
+
+@dataclass
+class Armed:
+    """A fault that waits for a call. begin: records that it has fired."""
+
+    fault: Fault
+    node: str
+    spared: int
+    begin: Callable[[], None]
+
+
+class Port:
+    """One agent's end of the fabric. regions: the lengths of its registered memory, by address."""
+
+    def __init__(self, name: str) -> None:
+        self.name, self.process, self.fabric, self.is_open = name, current(), Fabric.present, True
+        self.regions: dict[int, int] = {}
+        self.notifications: list[tuple[str, bytes]] = []
+        self.fabric.ports[name] = self
+        self.process.at_exit[self.close] = None
+
+    def close(self) -> None:
+        """The agent has been destroyed, or its process has ended."""
+        self.is_open = False
+        for transfer in self.fabric.flying:
+            if transfer.source is self:
+                transfer.leave_source()
+
+
+class Transfer:
+    """A posted transfer. is_ok: what the library has reported; None until then. changed: notified when it has."""
+
+    def __init__(self, own: Port, peer: Port, ranges: Ranges, is_read: bool) -> None:
+        self.source, self.target = (peer, own) if is_read else (own, peer)
+        self.ranges, self.is_read, self.changed = ranges, is_read, Signal()
+        self.is_ok: bool | None = None
+        self._fabric, self._sent = own.fabric, list[bytes]()
+        posted_by = sources.innermost(traceback.walk_stack(sys._getframe()))
+        self.write = own.fabric.memory.posted(self.source.process, self.target.process, ranges, posted_by)
+        own.fabric.flying.append(self)
+
+    def leave_source(self) -> None:
+        """Take the bytes now, as a socket's buffer does."""
+        self._sent = self._sent or [ctypes.string_at(address, size) for address, _, size in self.ranges]
+
+    def land(self, share: float = 1.0) -> None:
+        """Write this share of the ranges, and report the outcome unless a failure has been reported."""
+        share *= self.target.is_open and (self.source.is_open or not self.is_read)
+        ranges, memory = self.ranges[: int(share * len(self.ranges))], self._fabric.memory
+        for index, (source, target, size) in enumerate(ranges):
+            ctypes.memmove(target, self._sent[index] if self._sent else source, size)
+        if self.write is not None:
+            if ranges:
+                memory.landed(self.write, ranges)
+            memory.settled(self.write, share == 1)
+        self._fabric.flying.remove(self)
+        self.report(share == 1)
+
+    def report(self, is_ok: bool) -> None:
+        """Tell the caller the outcome, once."""
+        if self.is_ok is None:
+            self.is_ok = is_ok
+            self.changed.notify()
+
+
+class Fabric:
+    """The transfers of one cluster. present: that of the running case."""
+
+    present: ClassVar[Fabric]
+
+    def __init__(self, kernel: Kernel, memory: Memory) -> None:
+        self.kernel, self.memory, Fabric.present = kernel, memory, self
+        self.ports: dict[str, Port] = {}
+        self.flying: list[Transfer] = []
+        self.armed: list[Armed] = []
+
+    def fire(self, call: str, *ports: Port) -> Fault | None:
+        """The fault of a "transfer", "notify" or "connect" between these agents, if one is due."""
+        for armed in self.armed:
+            if armed.fault.kind.startswith(call) and any(each.process.name == armed.node for each in ports):
+                armed.spared -= 1
+                if armed.spared < 0:
+                    self.armed.remove(armed)
+                    armed.begin()
+                    return armed.fault
+        return None
+
+    def connects(self, own: Port, peer: Port) -> bool:
+        """Set up a connection, which a fault makes block and fail."""
+        if (fault := self.fire("connect", own, peer)) and fault.for_s:
+            sleep(fault.for_s)
+        return fault is None
+
+    def post(self, own: Port, peer: Port, ranges: Ranges, is_read: bool = False) -> Transfer:
+        """Start a transfer of checked ranges. This may block. A read that has failed writes nothing more."""
+        switch_point()
+        transfer = Transfer(own, peer, ranges, is_read)
+        fault = self.fire("transfer", own, peer) if transfer.write else None
+        kind, delay_s = (fault.kind, fault.for_s) if fault else ("", 0.0)
+        share = {"transfer_fail": 0.0, "transfer_partial": 0.5, "transfer_late": 0.5 if is_read else 1.0}.get(kind, 1.0)
+        if kind == "transfer_fail" and not delay_s:
+            transfer.land(share)
+            return transfer
+        if kind == "transfer_late" and not is_read:
+            transfer.leave_source()
+            self.kernel.later(LATENCY_S, lambda: transfer.report(False))
+        self.kernel.later(delay_s + LATENCY_S, lambda: transfer.land(share))
+        if kind == "transfer_block":
+            sleep(delay_s)
+        return transfer
+
+
+def is_registered(regions: dict[int, int], rows: Any) -> bool:
+    """Whether each row of (address, length), int64 [n, 2], lies within one of the regions."""
+    starts, lengths = np.array(list(regions.items()), int).reshape(-1, 2).T
+    begin, size = rows[:, :1], rows[:, 1:]
+    return bool(((starts <= begin) & (size >= 0) & (begin + size <= starts + lengths)).any(1).all())

@@ -1,0 +1,93 @@
+"""A stand-in for ``mooncake.engine``, with peer-to-peer handshakes."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import weakref
+from functools import partialmethod
+from typing import Any, Final
+
+import numpy as np
+
+from kvpoll.testing.fuzzing.libraries.fabric import Port, Transfer, is_registered
+from kvpoll.testing.fuzzing.virtual.kernel import polled, running, wait
+
+FAILED, NOT_REGISTERED, OVERLAPPED = -1, -3, -7
+TIMEOUT_S: Final = 30
+
+
+class TransferEngine:
+    """One engine. As in Mooncake, failures are return values, and a transfer goes on after its call has timed out."""
+
+    def initialize(self, local_hostname: str, *_: Any) -> int:
+        self._port = Port(str(next(running.kernel.ports)))
+        self._timeout_s = max(5, int(os.environ.get("MC_TRANSFER_TIMEOUT", TIMEOUT_S)))
+        self._connected: set[Port] = set()
+        self._batches: dict[int, Transfer] = {}
+        self._numbers = itertools.count(1)
+        weakref.finalize(self, self._port.close)
+        return 0
+
+    def get_rpc_port(self) -> int:
+        return int(self._port.name)
+
+    def register_memory(self, buffer_addr: int, capacity: int, location: str = "*") -> int:
+        regions = self._port.regions
+        if any(start < buffer_addr + capacity and buffer_addr < start + size for start, size in regions.items()):
+            return OVERLAPPED
+        regions[buffer_addr] = capacity
+        return 0
+
+    def unregister_memory(self, address: int) -> int:
+        return NOT_REGISTERED if self._port.regions.pop(address, None) is None else 0
+
+    def batch_register_memory(self, buffer_addresses: list[int], capacities: list[int], location: str = "*") -> int:
+        return min(map(self.register_memory, buffer_addresses, capacities), default=0)
+
+    def batch_unregister_memory(self, addresses: list[int]) -> int:
+        return min(map(self.unregister_memory, addresses), default=0)
+
+    def send_probe(self, peer_server_name: str) -> int:
+        return 0 if (peer := self._peer(peer_server_name)) and peer.is_open else FAILED
+
+    def _peer(self, session: str) -> Port | None:
+        fabric = self._port.fabric
+        peer = fabric.ports.get(session.rpartition(":")[2])
+        if peer is None or not (peer in self._connected or (peer.is_open and fabric.connects(self._port, peer))):
+            return None
+        self._connected.add(peer)
+        return peer
+
+    def _submit(self, is_read: bool, session: str, ours: Any, theirs: Any, lengths: Any) -> int:
+        """Returns the number of the batch, or 0."""
+        if (peer := self._peer(session)) is None or not len(ours) == len(theirs) == len(lengths):
+            return 0
+        rows = np.array([ours, theirs, lengths], int).T
+        if not (is_registered(self._port.regions, rows[:, ::2]) and is_registered(peer.regions, rows[:, 1:])):
+            return 0
+        number, ranges = next(self._numbers), (rows[:, [1, 0, 2]] if is_read else rows).tolist()
+        self._batches[number] = self._port.fabric.post(self._port, peer, ranges, is_read)
+        return number
+
+    def get_batch_transfer_status(self, numbers: list[int]) -> int:
+        batches = [self._batches.pop(number) for number in numbers]
+        wait(
+            lambda: all(each.is_ok is not None for each in batches), [each.changed for each in batches], self._timeout_s
+        )
+        return 0 if all(each.is_ok for each in batches) else FAILED
+
+    def transfer_check_status(self, number: int) -> int:
+        polled()
+        return {None: 0, True: 1, False: FAILED}[self._batches[number].is_ok]
+
+    def _batch(self, is_read: bool, session: str, ours: Any, theirs: Any, lengths: Any) -> int:
+        number = self._submit(is_read, session, ours, theirs, lengths)
+        return self.get_batch_transfer_status([number]) if number else FAILED
+
+    def _single(self, is_read: bool, session: str, ours: int, theirs: int, length: int) -> int:
+        return self._batch(is_read, session, [ours], [theirs], [length])
+
+    batch_transfer_async_write, batch_transfer_async_read = partialmethod(_submit, False), partialmethod(_submit, True)
+    batch_transfer_sync_write, batch_transfer_sync_read = partialmethod(_batch, False), partialmethod(_batch, True)
+    transfer_sync_write, transfer_sync_read = partialmethod(_single, False), partialmethod(_single, True)

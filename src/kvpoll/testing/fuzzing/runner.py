@@ -1,0 +1,170 @@
+"""Runs cases of one driver, each in new processes.
+
+An engine's cluster is started once for each deployment, in a template process. Each case runs in a fork of that.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import gc
+import resource
+import signal
+import traceback
+from collections.abc import Iterable, Iterator
+from functools import partial
+from typing import Any, Final
+
+from kvpoll.spec import invariants, trace
+from kvpoll.spec.protocol import load
+from kvpoll.spec.source import BadInput, nearest
+from kvpoll.testing.fuzzing import clock, router
+from kvpoll.testing.fuzzing.case import COMMANDS, LIBRARY_FAULTS, Case, Fault, Request, Retry, deployment, describe
+from kvpoll.testing.fuzzing.cluster import Cluster
+from kvpoll.testing.fuzzing.engine_cluster import EngineCluster
+from kvpoll.testing.fuzzing.forks import Child
+from kvpoll.testing.fuzzing.libraries import modules
+from kvpoll.testing.fuzzing.player import Player, Run, bounds_of
+from kvpoll.testing.fuzzing.processes import Processes, prepare_to_fork
+from kvpoll.testing.fuzzing.virtual import patches, watchdog
+from kvpoll.testing.fuzzing.virtual.kernel import Kernel
+
+TEMPLATES_MAX: Final = 4
+
+_copy_process: Final = ctypes.PyDLL(None).fork
+"""Unlike ``os.fork``, this runs no fork handler of the tested code, which would close sockets and forget threads."""
+
+
+def prepare(driver: type[Cluster], real_time: bool = False) -> None:
+    """Import the tested code. Raises BadInput."""
+    try:
+        if issubclass(driver, EngineCluster):
+            modules.install(real_time)
+        driver.prepare()
+    except BadInput:
+        raise
+    except Exception as error:
+        raise BadInput(f"the backend cannot be imported: {type(error).__name__}: {error}{_hint(error)}") from None
+    load()
+
+
+def _hint(error: Exception) -> str:
+    """What to do about an error in the backend's import, or else where it was raised."""
+    if isinstance(error, ModuleNotFoundError) and error.name in ("sglang", "vllm", "torch"):
+        return "; run this in the engine's environment"
+    frames = [each for each in traceback.extract_tb(error.__traceback__) if not each.filename.startswith("<")]
+    return f" ({frames[-1].filename}:{frames[-1].lineno})"
+
+
+def obstacle(driver: type[Cluster], case: Case) -> str | None:
+    """Why a driver cannot run a case, if it cannot."""
+    options = [option for group in driver.options for option in group]
+    for option in set(case.setup.options).difference(options):
+        return f"the option {option!r}{nearest(option, options) if options else ''}"
+    is_exclusive = all(len(set(group).intersection(case.setup.options)) < 2 for group in driver.options)
+    if not (is_exclusive and driver.accepts(case.topology) and driver.accepts_setup(case.topology, case.setup)):
+        return describe(case)[0]
+    for number, step in enumerate(case.steps, 1):
+        is_known = not isinstance(step, Retry) or issubclass(driver, EngineCluster)
+        if isinstance(step, Fault):
+            is_known = step.kind in driver.faults and step.target in driver.targets
+            is_known &= step.target != "bootstrap" or step.kind not in (*COMMANDS, *LIBRARY_FAULTS)
+        elif isinstance(step, Request):
+            is_known = step.route in ("both", *driver.routes)
+        if not is_known:
+            return f'the step "{describe(case)[number]}"'
+    return None
+
+
+def cpu_s() -> float:
+    """The CPU time of this process, and of its children that have ended."""
+    return sum(sum(resource.getrusage(who)[:2]) for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN))
+
+
+class Runner:
+    """Takes over the clocks of this process, after ``prepare``. Raises BadInput if the tested code does not start."""
+
+    def __init__(self, driver: type[Cluster], real_time: bool = False) -> None:
+        self._driver, self._real_time = driver, real_time
+        self._templates: dict[Case, tuple[Child, float]] = {}  # with their CPU time; the latest used is last
+        if issubclass(driver, EngineCluster):
+            patches.install()
+            for case in () if real_time else driver.warm_up:
+                with watchdog.watching():
+                    self._started(case).play(case)
+        elif not real_time:
+            clock.install()
+        prepare_to_fork()
+
+    @property
+    def cpu_s(self) -> float:
+        """The CPU time of this process and of all that it has started."""
+        return cpu_s() + sum(used_s for _, used_s in self._templates.values())
+
+    def play(self, case: Case, is_traced: bool = True) -> Run:
+        """Run a case once. Raises BadInput if the driver cannot run it, or its cluster does not start."""
+        is_engine = issubclass(self._driver, EngineCluster)
+        if problem := obstacle(self._driver, case):
+            remedy = "change the case" if is_engine else "add --schedulers, or change the case"
+            raise BadInput(f"this backend cannot be run with {problem}; {remedy}")
+        if not is_engine:
+            return self._in_processes(case)
+        if self._real_time:  # a fork would lose the threads of the real libraries
+            return self._in_copy(None, case, is_traced)
+        key = deployment(case)
+        if key not in self._templates and len(self._templates) == TEMPLATES_MAX:
+            self._templates.pop(next(iter(self._templates)))[0].close()
+        template = (
+            self._templates.pop(key)[0] if key in self._templates else Child(partial(self._serve, key), _copy_process)
+        )
+        try:
+            template.send((case, is_traced))
+            run, used_s = template.receive()
+        except EOFError:
+            raise BadInput(f"the engines do not start: {_death(template.close())}") from None
+        except BadInput:
+            template.close()
+            raise
+        self._templates[key] = template, used_s
+        return Run(*run)
+
+    def _in_processes(self, case: Case) -> Run:
+        processes = Processes(clock.Clock() if self._real_time else clock.VirtualClock())
+        try:
+            player = Player(self._driver(case, processes))
+            player.start()
+            return player.play(case)
+        finally:
+            processes.kill(*processes)
+
+    def _started(self, case: Case) -> Player:
+        kernel: Any = Kernel(is_virtual=not self._real_time)
+        player = Player(self._driver(deployment(case), kernel))
+        player.start()
+        return player
+
+    def _serve(self, key: Case, requests: Iterable[tuple[Case, bool]]) -> Iterator[tuple[Run, float]]:
+        gc.disable()  # a case is short, and a collection would make it depend on the cases before it
+        with watchdog.watching():
+            player = self._started(key)
+        for case, is_traced in requests:
+            yield self._in_copy(player, case, is_traced), cpu_s()
+
+    def _in_copy(self, player: Player | None, case: Case, is_traced: bool) -> Run:
+        def play(_: Any) -> Iterator[Run]:
+            with watchdog.watching():
+                yield (player or self._started(case)).play(case, is_traced)
+
+        child = Child(play, _copy_process)
+        try:
+            return Run(*child.receive())
+        except EOFError:
+            pass
+        finally:
+            status = child.close()
+        events = [trace.LoopStopped(0.0, router.NAME, "process", _death(status))]
+        return Run(events, invariants.judge(events, bounds_of(case), ["S10"]).violations, {}, False)
+
+
+def _death(status: int) -> str:
+    how = signal.Signals(-status).name if status < 0 else f"status {status}"
+    return f"native code has ended the process with {how}; see --log"

@@ -1,0 +1,101 @@
+"""One process of a search. It runs batches of generated cases, and shrinks the cases that the search sends back."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Iterator
+from typing import Any, NamedTuple
+
+from kvpoll.spec.source import BadInput
+from kvpoll.testing.fuzzing import namespace
+from kvpoll.testing.fuzzing.case import Case, Request, late_starts
+from kvpoll.testing.fuzzing.causes import Cause, causes_of
+from kvpoll.testing.fuzzing.cluster import Cluster
+from kvpoll.testing.fuzzing.engine_cluster import EngineCluster
+from kvpoll.testing.fuzzing.player import Run
+from kvpoll.testing.fuzzing.runner import Runner
+from kvpoll.testing.fuzzing.shrinker import shrink
+
+
+class Suspect(NamedTuple):
+    """A violation, with the case and the run that show it."""
+
+    cause: Cause
+    case: Case
+    run: Run
+
+
+class Answer(NamedTuple):
+    """what: "ran" with a case and its run; "refused" with the reason and the number of cases; "shrunk", "unshrunk" or
+    "unrepeatable" with a suspect; or "idle". runs, cpu_s: what this worker has used so far.
+    """
+
+    what: str
+    value: Any
+    runs: int
+    cpu_s: float
+
+
+class Worker:
+    """end_t: on the monotonic clock; no run starts later."""
+
+    def __init__(self, driver: type[Cluster], end_t: float) -> None:
+        self._driver, self._end_t, self._runs = driver, end_t, 0
+
+    def serve(self, tasks: Iterable[Any]) -> Iterator[Answer]:
+        """A task is a list of cases, or a suspect with the causes that need no more shrinking."""
+        namespace.enter()  # cases use fixed ports
+        self._runner = Runner(self._driver)
+        self._check_plain_request()
+        yield self._answer("idle")
+        for task in tasks:
+            yield from self._explore(task) if isinstance(task, list) else [self._shrink(*task)]
+            yield self._answer("idle")
+
+    def _answer(self, what: str, value: Any = None) -> Answer:
+        return Answer(what, value, self._runs, self._runner.cpu_s)
+
+    def _play(self, case: Case) -> Run:
+        self._runs += 1
+        return self._runner.play(case, is_traced=False)
+
+    def _check_plain_request(self) -> None:
+        """A backend that cannot transfer one request is not set up correctly, and its search would mean nothing."""
+        run = self._play(Case(steps=(Request(tokens=40),) * issubclass(self._driver, EngineCluster)))
+        for violated in run.violations:
+            if violated.invariant in ("L8", "L4", "S10"):
+                raise BadInput(f"a request fails without any fault: {violated.node}: {violated.text}")
+        if not run.has_loaded:
+            raise BadInput(
+                "no KV was transferred: decode computed a plain request's prompt itself; check the connector's "
+                "configuration, and read its output with --log FILE"
+            )
+
+    def _explore(self, cases: list[Case]) -> Iterator[Answer]:
+        """A deployment that the tested code refuses is left out. In a late start, that would look like a crash."""
+        for done, case in enumerate(sorted(cases, key=lambda case: bool(late_starts(case)))):
+            try:
+                if time.monotonic() < self._end_t:
+                    yield self._answer("ran", (case, self._play(case)))
+            except BadInput as error:
+                yield self._answer("refused", (str(error), len(cases) - done))
+                return
+
+    def _shrink(self, suspect: Suspect, known: list[Cause]) -> Answer:
+        def fails(candidate: Case) -> bool:
+            nonlocal suspect
+            if time.monotonic() >= self._end_t or any(each.explains(suspect.cause) for each in known):
+                return False
+            try:
+                run = self._play(candidate)
+            except BadInput:
+                return False
+            if cause := causes_of(candidate, run).get(suspect.cause.key):
+                suspect = Suspect(cause, candidate, run)
+            return cause is not None
+
+        repeats = fails(suspect.case) or fails(suspect.case)
+        if repeats:
+            shrink(suspect.case, fails)
+        is_late = time.monotonic() >= self._end_t
+        return self._answer("unshrunk" if is_late else "shrunk" if repeats else "unrepeatable", suspect)

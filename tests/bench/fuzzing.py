@@ -1,0 +1,62 @@
+"""Generated cases of ``kvpoll fuzz`` per CPU second: kvpoll's adapters beside the engines' built-in connectors.
+
+The figure includes drawing the cases, starting their clusters and checking them. It leaves out the engine's import and
+shrinking. As a script, this measures one backend in the engine's environment: ``fuzzing.py BACKEND ROUNDS``.
+"""
+
+from __future__ import annotations
+
+import itertools
+import json
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from statistics import median
+from typing import Final
+
+from measured import Rounds, Row
+
+ROOT: Final = Path(__file__).resolve().parents[2]
+TARGETS: Final = {
+    "vllm": {"NixlConnector": 10.0, "KvpollConnector": 3.0},
+    "sglang": {"mooncake": 3.0, "nixl": 3.0, "kvpoll": 3.0},
+}
+FIRST_SEED, DEPLOYMENTS = 9000, 6
+
+
+def fuzzing(rounds: Rounds) -> Iterator[Row]:
+    """Each round has its own seed."""
+    for engine, targets in TARGETS.items():
+        python = ROOT / f".venv-{engine}" / "bin" / "python"
+        for backend, least in targets.items():
+            if not python.exists():
+                yield Row(f"{engine}, {backend}", None, " cases/s", least, f"make .venv-{engine}/.installed")
+                continue
+            rounds.tell(f"{engine} with {backend}, a minute")
+            ran = subprocess.run([python, __file__, backend, str(rounds.count)], stdout=subprocess.PIPE, check=True)
+            title, *measured = json.loads(ran.stdout.splitlines()[-1])
+            rates = [cases / cpu_s for cases, cpu_s in measured]
+            note = f"{sum(cases for cases, _ in measured)} cases; rounds from {min(rates):.1f} to {max(rates):.1f}"
+            yield Row(title, median(rates), " cases per CPU second", least, note)
+
+
+def measure(backend: str, rounds: int) -> list:
+    """The title of the tested code, and (cases, CPU seconds) of each round."""
+    from kvpoll.testing.fuzzing import generator, namespace, runner, targets
+
+    def run() -> Iterator:
+        runner.prepare(driver := targets.driver_of(backend))
+        player = runner.Runner(driver)
+        yield driver.title
+        for seed in range(FIRST_SEED, FIRST_SEED + rounds):
+            began_s, batches = player.cpu_s, itertools.islice(generator.batches(seed, driver), DEPLOYMENTS)
+            runs = [player.play(case, is_traced=False) for batch in batches for case in batch]
+            assert any(each.has_loaded for each in runs), "no KV was transferred"
+            yield len(runs), player.cpu_s - began_s
+
+    return list(namespace.isolated(run))
+
+
+if __name__ == "__main__":
+    print(json.dumps(measure(sys.argv[1], int(sys.argv[2]))))

@@ -1,0 +1,100 @@
+"""The search over virtual processes, tagged memory and a stand-in library, on toy engines with planted mistakes."""
+
+import base64
+import gzip
+import itertools
+import json
+import re
+
+import pytest
+import toy_engines
+
+from kvpoll.commands.verbs import perform
+from kvpoll.spec.source import BadInput
+from kvpoll.testing import fuzz, replay
+from kvpoll.testing.fuzzing.api import replay_all
+from kvpoll.testing.fuzzing.case import ingredients
+from kvpoll.testing.fuzzing.generator import generate
+
+
+def command(name, tmp_path, *words):
+    return perform(["fuzz", f"{toy_engines.__file__}:{name}", "--out", str(tmp_path / "out"), *map(str, words)])
+
+
+def test_a_correct_engine_has_no_finding_and_jobs_share_the_cases():
+    report = fuzz(toy_engines.Correct, cases=60, jobs=2)
+    assert (report.findings, report.cases, report.loaded) == ([], 60, 60)
+
+
+@pytest.mark.parametrize(
+    ("name", "broken", "needs", "shown"),
+    [
+        ("FreesEarly", "S1", {"decode abort"}, r"a write from decode \(integration/toy_engines.py:\d+\)"),
+        (
+            "IgnoresErrors",
+            "S5",
+            {"transfer_fail"},
+            r"logged in failed \(integration/toy_engines.py:\d+\) by D0: ignoring",
+        ),
+        ("Leaks", "R1", {"transfer_fail"}, "1 in pages"),
+        ("Raises", "S10", None, r"AssertionError in free \(integration/toy_engines.py:\d+\): assert cause is None"),
+    ],
+)
+def test_one_mistake_is_one_finding_with_its_source_line(tmp_path, capsys, name, broken, needs, shown):
+    (finding,) = fuzz(getattr(toy_engines, name), cases=60).findings
+    assert broken in finding.broken and finding.is_shrunk and re.search(shown, repr(finding))
+    assert needs in (None, ingredients(finding.case))
+    finding.save(path := tmp_path / "finding.jsonl")
+    assert replay(toy_engines.Correct, path).broken == []
+    assert perform(["validate", str(path), "--json"]) == 1
+    assert [each["invariant"] for each in json.loads(capsys.readouterr().out)["violations"]] == finding.broken
+
+
+def test_a_case_repeats_event_for_event_whatever_ran_before():
+    cases = list(itertools.islice(generate(1, toy_engines.FreesEarly), 20))
+    forward, backward = ([each.events for each in replay_all(toy_engines.FreesEarly, cases[::by])] for by in (1, -1))
+    assert forward == backward[::-1]
+
+
+def test_only_a_finding_that_is_not_known_fails_the_run_and_its_page_shows_what_happened(tmp_path, capsys):
+    known = ["--cases", 60, "--known", path := tmp_path / "known.json"]
+    assert command("Leaks", tmp_path, *known, "--update-known") == 0
+    path.write_text(path.read_text().replace('"needs"', '"note": "für später", "needs"'), encoding="utf-16")
+    assert command("Leaks", tmp_path, *known, "--seed", 1) == 0
+    capsys.readouterr()
+    assert command("LeaksAndFreesEarly", tmp_path, *known, "--json") == 1
+    report = json.loads(capsys.readouterr().out)
+    assert report["known"] > 0 and [each["violations"][0]["invariant"] for each in report["findings"]] == ["S1"]
+    page = tmp_path / "page.html"
+    assert perform(["view", report["findings"][0]["file"], "--out", str(page)]) == 0
+    data = gzip.decompress(base64.b64decode(re.search(r"H4sI[\w+/=]+", page.read_text())[0])).decode()
+    assert all(text in data for text in ("toy 1.0", "sends notification to P0", "write lands in KV pages"))
+
+
+def test_a_violation_that_does_not_repeat_is_saved_and_fails_the_run(tmp_path, capsys):
+    assert command("FailsOnce", tmp_path, "--cases", 12) == 1
+    (saved,) = (tmp_path / "out").iterdir()
+    assert "(did not repeat)" in capsys.readouterr().out and '"Misread"' in saved.read_text()
+
+
+def test_a_search_that_has_tested_nothing_is_an_error():
+    with pytest.raises(BadInput, match="no case ran"):
+        fuzz(toy_engines.Correct, budget_s=1e-6)
+    with pytest.raises(BadInput, match="no KV was transferred"):
+        fuzz(toy_engines.Recomputes, cases=1)
+
+
+@pytest.mark.parametrize(
+    ("text", "problem"),
+    [
+        ("known", "not a file of known findings"),
+        ('{"kvpoll_known": 2, "other": 1}', "has format 2"),
+        ('{"kvpoll_known": 1, "known": [{"invariant": "R1"}]}', "missing required field `symptom`"),
+        ('{"kvpoll_known": 1, "known": [{"invariant": "r1", "symptom": ""}]}', "did you mean"),
+    ],
+)
+def test_a_bad_file_of_known_findings_gets_one_line_and_is_kept(tmp_path, capsys, text, problem):
+    (path := tmp_path / "known.json").write_text(text)
+    assert command("Correct", tmp_path, "--known", path, "--update-known") == 2
+    (line,) = capsys.readouterr().err.splitlines()
+    assert problem in line and path.read_text() == text

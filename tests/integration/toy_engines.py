@@ -1,0 +1,131 @@
+"""A small engine for the fuzzer, whose decode reads KV over NIXL. Each subclass has one mistake."""
+
+import contextlib
+import itertools
+import logging
+import secrets
+from importlib import import_module
+from pathlib import Path
+
+import numpy as np
+
+from kvpoll.testing.fuzzing.case import LIBRARY_FAULTS, PROMPT_MAX
+from kvpoll.testing.fuzzing.engine_cluster import EngineCluster
+
+
+class Correct(EngineCluster):
+    """One page holds a whole prompt. Prefill never frees its pages, and decode reuses the lowest free one."""
+
+    title, targets, faults = "toy 1.0", ("prefill", "decode"), ("pause", *LIBRARY_FAULTS)
+    is_prefill_first, has_rooms = True, False
+
+    def __init__(self, case, processes):
+        super().__init__(case, processes)
+        self.arrived, self.offers, self.holders, self.aborted = {"prefill": [], "decode": []}, {}, {}, set()
+
+    @classmethod
+    def accepts(cls, topology):
+        return len(topology.nodes()) == 3
+
+    def start(self, node):
+        agent, pool = import_module("nixl._api").nixl_agent(secrets.token_hex(4)), np.zeros((64, PROMPT_MAX), np.int64)
+        agent.register_memory([(pool.ctypes.data, pool.nbytes, 0, "")], "DRAM")
+        if node.side == "decode":
+            self.memory.watch("kv", self.holders.get, [(pool.ctypes.data, pool.strides[0], len(pool))])
+
+        def loop():
+            running, arrived = [], self.arrived[node.side]
+            while True:
+                self.await_turn(lambda: running or arrived)
+                running.extend(getattr(self, node.side)(agent, pool, arrived.pop(0)) for _ in list(arrived))
+                running[:] = [each for each in running if next(each, False)]
+
+        return loop
+
+    def prefill(self, agent, pool, job):
+        yield True
+        pool[job.number] = self.memory.tags(job)[:PROMPT_MAX]
+        self.offers[job.number] = agent.get_agent_metadata(), pool[job.number]
+        self.ended.append(("prefill", job, "aborted" if ("prefill", job) in self.aborted else None))
+
+    def decode(self, agent, pool, job):
+        page, cause = next(each for each in itertools.count() if each not in self.holders), None
+        self.holders[page], (metadata, source) = [job], self.offers[(job.retries or job).number]
+        try:
+            rows = [agent.get_xfer_descs([(each.ctypes.data, each.nbytes, 0)], "DRAM") for each in (pool[page], source)]
+            agent.transfer(handle := agent.initialize_xfer("READ", *rows, agent.add_remote_agent(metadata), b"read"))
+            while agent.check_xfer_state(handle) == "PROC" and self.waits_for(job):
+                yield True
+        except Exception as error:
+            cause = self.failed(error)
+        if not (cause := cause or ("aborted" if ("decode", job) in self.aborted else None)):
+            self.forward(job, pool[page, : job.request.tokens])
+        self.free(page, cause)
+        self.ended.append(("decode", job, cause))
+
+    def forward(self, job, kv):
+        self.memory.forward(job, len(kv))
+        self.memory.check(job, "KV", kv, self.memory.tags(job)[: len(kv)])
+
+    def waits_for(self, job):
+        return True
+
+    def failed(self, error):
+        return str(error)
+
+    def free(self, page, cause):
+        del self.holders[page]
+
+    def submit(self, side, job):
+        self.arrived[side].append(job)
+
+    def abort(self, side, job):
+        self.aborted.add((side, job))
+
+    def command(self, side, kind, begins):
+        raise NotImplementedError
+
+    def held(self):
+        return {"D0": {"pages": len(self.holders)}}
+
+
+class FreesEarly(Correct):
+    def waits_for(self, job):
+        return ("decode", job) not in self.aborted
+
+
+class IgnoresErrors(Correct):
+    def failed(self, error):
+        logging.getLogger("toy").warning("ignoring %s", error)
+
+
+class Leaks(Correct):
+    def free(self, page, cause):
+        if cause in (None, "aborted"):
+            super().free(page, cause)
+
+
+class Raises(Correct):
+    def free(self, page, cause):
+        assert cause is None
+        super().free(page, cause)
+
+
+class LeaksAndFreesEarly(Leaks, FreesEarly):
+    pass
+
+
+class Recomputes(Correct):
+    def forward(self, job, kv):
+        self.memory.forward(job, 0)
+
+
+class FailsOnce(Correct):
+    """The file stands for something outside the case, such as a race in native code."""
+
+    def forward(self, job, kv):
+        with contextlib.suppress(FileExistsError):
+            if len(kv) > 50:
+                Path(self.folder).with_name("failed").touch(exist_ok=False)
+                kv[0] = 0
+        super().forward(job, kv)
