@@ -2,12 +2,15 @@
 
 The file is ``raise.SIDE.RANK.NAME`` beside the logs, where RANK counts TP ranks and stages. ``raised.NAME`` appears when
 it has happened. The endpoint's own thread is never affected.
+
+A rank removes the file ``export.SIDE.RANK.metrics`` once /metrics has all that it had counted when the file appeared.
 """
 
 from __future__ import annotations
 
 import os
 import threading
+from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -25,16 +28,29 @@ from kvpoll.staging.servers.server import DELAY
 THREADS = ("MainThread", "kvpoll metrics", "kvpoll recompute")
 
 
+def own_file(verb: str, name: str) -> Path:
+    parallel = get_parallel()
+    rank = parallel.pp_rank * parallel.tp_size + parallel.tp_rank
+    return Path(os.environ[DELAY]).with_name(f"{verb}.{get_disagg().disaggregation_mode}.{rank}.{name}")
+
+
+def confirmed_snapshot(*arguments: Any, take: Any = sglang.snapshot) -> Iterator[Any]:
+    """A generator, so that its end runs after the exporter has applied the last sample."""
+    file = own_file("export", "metrics")
+    was_asked = file.exists()
+    yield from take(*arguments)
+    if was_asked:
+        file.unlink()
+
+
 def raising(name: str, function: Any) -> Any:
     def call(*arguments: Any, **more: Any) -> Any:
         if threading.current_thread().name.startswith(THREADS):
-            folder, parallel = Path(os.environ[DELAY]).parent, get_parallel()
-            rank = parallel.pp_rank * parallel.tp_size + parallel.tp_rank
-            file = folder / f"raise.{get_disagg().disaggregation_mode}.{rank}.{name}"
+            file = own_file("raise", name)
             if file.exists():
                 if name == "report":  # only once: while a stage can report nothing, only a timeout ends the request
                     file.unlink()
-                (folder / f"raised.{name}").touch()
+                file.with_name(f"raised.{name}").touch()
                 raise RuntimeError(f"injected into {name}")
         return function(*arguments, **more)
 
@@ -47,6 +63,7 @@ def raising_store(parallel: Any, make: Any = releases.stage_store) -> Any:
     return store
 
 
+sglang.snapshot = confirmed_snapshot
 for owner, names in (
     (Transfer, "poll abort release"),
     (PrefillTransfer, "send"),

@@ -67,7 +67,12 @@ def raising(pair: Any, side: str, name: str, ranks: tuple[int, ...] = (1,)) -> I
 
 
 def internal_errors(pair: Any, side: str, rank: int) -> float:
-    """The count of one rank. Others count the request too, unless their part had succeeded."""
+    """The count of one rank. Others, also on the other side, count the request too, unless their part had succeeded.
+
+    Each rank exports once a second on its own clock, so this waits for an export that begins after the call.
+    """
+    (asked := pair.folder / f"export.{side}.{rank}.metrics").touch()
+    until(lambda: not asked.exists())
     series = f'kvpoll_transfers_total{{cause="internal_error",node="[^"]*/{pair.dimension}{rank}'
     return metric(getattr(pair, side).url, series)
 
@@ -81,7 +86,7 @@ def fails_as_internal_error(pair: Any, side: str, name: str, rank: int) -> None:
         error = legs[server].result()
     assert f"internal_error: RuntimeError: injected into {name}" in error or "another pipeline stage" in error
     assert f"internal_error in room {room}" in server.log.read_text()
-    until(lambda: internal_errors(pair, side, rank) == before + 1)
+    assert internal_errors(pair, side, rank) == before + 1
 
 
 class TestTensorParallel:
@@ -138,7 +143,7 @@ class TestTensorParallel:
             administer(pair.decode, "continue_generation")
             pair.decode.slow_down(0)
             assert "internal_error: RuntimeError: injected into _post" in answer.result()
-        until(lambda: internal_errors(pair, "decode", 0) == before + 1)
+        assert internal_errors(pair, "decode", 0) == before + 1
 
 
 @pytest.mark.skipif(version("sglang") == "0.5.21", reason="pipelines are refused")
