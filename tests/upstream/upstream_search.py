@@ -16,7 +16,7 @@ import msgspec
 from upstream_races import RACES
 
 from kvpoll.testing import fuzz
-from kvpoll.testing.fuzzing.backend_driver import driver_of
+from kvpoll.testing.fuzzing.targets import driver_of
 
 FOLDER = Path(__file__).parents[2] / "reports" / "upstream"
 BUDGET_S, PATIENCE = 300, 10

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import os
 import sys
 from importlib import import_module
@@ -58,16 +59,27 @@ class Nixl(BackendConformance):
         return _built_in("nixl", "Nixl")
 
     def make_manager(self, kv_args: Any, mode: Any, server_args: Any) -> Any:
-        """Create a manager whose progress thread sleeps when idle. By default it would take a core for each rank."""
-        bindings = sys.modules[import_module("nixl._api").nixl_agent.__module__].nixlBind
-        create = bindings.nixlAgent
-
-        def sleeping(name: str, config: Any) -> Any:
-            config.pthrDelay = 1_000_000
-            return create(name, config)
-
-        bindings.nixlAgent = sleeping
+        """Create the manager, for KV in host memory."""
+        agent = import_module("nixl._api").nixl_agent
+        if bindings := getattr(sys.modules[agent.__module__], "nixlBind", None):  # the fuzzer's stand-in has none
+            _adapt_nixl(agent, bindings)
         return super().make_manager(kv_args, mode, server_args)
+
+
+@functools.cache
+def _adapt_nixl(agent: type, bindings: Any) -> None:
+    """Let the progress thread sleep when idle, or it takes a core for each rank. Read SGLang's VRAM as DRAM."""
+    create = bindings.nixlAgent
+
+    def sleeping(name: str, config: Any) -> Any:
+        config.pthrDelay = 1_000_000
+        return create(name, config)
+
+    def set_attribute(self: Any, name: str, value: Any) -> None:
+        object.__setattr__(self, name, value | {"VRAM": value["DRAM"]} if name == "nixl_mems" else value)
+
+    bindings.nixlAgent = sleeping
+    setattr(agent, "__setattr__", set_attribute)  # noqa: B010
 
 
 class Kvpoll(BackendConformance):
@@ -79,8 +91,10 @@ class Kvpoll(BackendConformance):
         return BackendClasses(**import_module("kvpoll.engines.sglang.backend").CLASSES)
 
     def make_manager(self, kv_args: Any, mode: Any, server_args: Any) -> Any:
-        vars(import_module("kvpoll.engines.sglang.hooks"))["install"] = lambda hooks: None  # there is no scheduler
         use_launch_time()
+        if hasattr(kv_args, "kvpoll_pool"):  # a real scheduler has made the arguments
+            return super().make_manager(kv_args, mode, server_args)
+        vars(import_module("kvpoll.engines.sglang.hooks"))["install"] = lambda hooks: None
         kv_args.kvpoll_pool = SimpleNamespace(start_layer=0)
         manager = super().make_manager(kv_args, mode, server_args)
         manager.rows = import_module("kvpoll.engines.sglang.caches").Rows(kv_args, "cpu")
@@ -94,3 +108,9 @@ class Kvpoll(BackendConformance):
 
 
 BUILT_IN: Final = {"mooncake": Mooncake, "nixl": Nixl, "kvpoll": Kvpoll}
+
+
+def title_of(suite: BackendConformance) -> str:
+    """The installed release of SGLang, and the name of a backend."""
+    name = next((name for name, kind in BUILT_IN.items() if type(suite) is kind), type(suite).__name__)
+    return f"SGLang {import_module('sglang.version').__version__}, {name}"

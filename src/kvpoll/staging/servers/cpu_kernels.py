@@ -6,6 +6,7 @@ This concerns computing alone. Scheduling, memory pools and disaggregation stay 
 from __future__ import annotations
 
 import json
+import sys
 from collections import defaultdict
 from collections.abc import Sequence
 from itertools import pairwise
@@ -18,7 +19,6 @@ import torch
 def install(model: Path, arguments: Sequence[str] = ()) -> None:
     """Patch SGLang in this process, for the model in this folder and a server with these arguments."""
     install_scheduling()
-    _replace_allocation_kernels()
     if "--enable-lora" in arguments:
         ignore_pinning()
     config = model / "config.json"
@@ -50,6 +50,7 @@ def install_scheduling() -> None:
     for graph in ("cpu", "cuda"):  # DP attention pads idle ranks with this value
         setattr(TorchNativeAttnBackend, f"get_{graph}_graph_seq_len_fill_value", lambda self: 1)
     torch.cuda.Event = _Event  # type: ignore[misc,assignment]
+    _replace_allocation_kernels()
 
 
 class _Event:
@@ -71,9 +72,10 @@ def ignore_pinning() -> None:
 
 
 def _replace_allocation_kernels() -> None:
-    """SGLang 0.5.21 allocates pages only with Triton kernels, which are called as ``kernel[grid](...)``."""
-    from sglang.srt.mem_cache.allocator import paged
+    """Up to 0.5.21, SGLang allocates pages only with Triton kernels, which are called as ``kernel[grid](...)``."""
+    from sglang.srt.mem_cache.allocator import PagedTokenToKVPoolAllocator
 
+    paged: Any = sys.modules[PagedTokenToKVPoolAllocator.__module__]
     if hasattr(paged, "alloc_decode_naive"):
         return
 

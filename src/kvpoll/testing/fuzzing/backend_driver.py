@@ -15,14 +15,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from kvpoll.spec import trace
-from kvpoll.spec.source import BadInput, nearest
 from kvpoll.spec.vocabulary import TERMINAL_POLLS
-from kvpoll.testing.backend import BackendClasses, BackendConformance
+from kvpoll.testing.backend import BackendConformance
 from kvpoll.testing.backend_cluster import NAMES
 from kvpoll.testing.fuzzing.case import SIDES, Case, Node, Topology
 from kvpoll.testing.fuzzing.cluster import Cluster, Job
+from kvpoll.testing.fuzzing.polls import Polls
 from kvpoll.testing.fuzzing.processes import Processes
-from kvpoll.testing.sglang_backends import BUILT_IN, LAUNCHED
+from kvpoll.testing.sglang_backends import LAUNCHED, title_of
 
 if TYPE_CHECKING:
     from kvpoll.testing.fuzzing.backend_rank import Order
@@ -30,22 +30,6 @@ if TYPE_CHECKING:
 PORT: Final = 8998
 TRANSFER_S: Final = 0.25
 """The real seconds that a transfer is given before virtual time passes. Native code waits on the real clock."""
-
-
-def driver_of(backend: Any) -> type[Cluster]:
-    """The driver for what ``fuzz`` was given. Raises BadInput."""
-    if isinstance(backend, str):
-        if backend not in BUILT_IN:
-            raise BadInput(f"unknown backend {backend!r}{nearest(backend, BUILT_IN)}")
-        backend = BUILT_IN[backend]
-    if isinstance(classes := backend, BackendClasses):
-        backend = type("Given", (BackendConformance,), {"classes": lambda self: classes})
-    if isinstance(backend, type) and issubclass(backend, Cluster):
-        return backend
-    suite = backend() if isinstance(backend, type) and issubclass(backend, BackendConformance) else backend
-    if not isinstance(suite, BackendConformance):
-        raise BadInput(f"{backend!r} is no backend; give BackendClasses or a subclass of BackendConformance")
-    return type("Driver", (BackendCluster,), {"suite": suite})
 
 
 @dataclass
@@ -75,6 +59,7 @@ class BackendCluster(Cluster):
     def prepare(cls) -> None:
         import_module("kvpoll.testing.fuzzing.backend_rank")
         cls.suite.classes()
+        cls.title = f"{title_of(cls.suite)}, without schedulers"
 
     @classmethod
     def accepts(cls, topology: Topology) -> bool:
@@ -87,9 +72,7 @@ class BackendCluster(Cluster):
         self._began_us = time.time_ns() // 1000
         self._groups: dict[tuple[str, int], _Group] = {}
         self._jobs: dict[int, Job] = {}
-        self._states: dict[str, dict[int, str]] = {}  # by rank and request number
-        self._told: set[tuple[str, int]] = set()  # a poll has returned the end
-        self._owners: dict[tuple[str, int], int] = {}  # by rank and room: the request that opened it last
+        self._polls: dict[str, Polls] = {}
         self._seen = 0
         self._patience_s: dict[int, float] = {}
         for side in SIDES:
@@ -118,8 +101,7 @@ class BackendCluster(Cluster):
         for dp in range(topology.engine(side).dp):
             names = [node.name for node in topology.ranks(side, dp)]
             self._groups[side, dp] = _Group(side, names)
-            self._states |= {name: {} for name in names}
-            self._owners = {key: number for key, number in self._owners.items() if key[0] not in names}
+            self._polls |= {name: Polls(self, name, self._jobs) for name in names}
 
     def submit(self, side: str, job: Job) -> None:
         self._jobs[job.number] = job
@@ -144,10 +126,10 @@ class BackendCluster(Cluster):
         for group in self._groups.values():
             if group.called_t is not None or group.has_timers:
                 return
-        for name in self._states:
+        for name in self._polls:
             self.processes[name].call("survey")
         self.processes.settle()
-        for name in self._states:
+        for name in self._polls:
             if tables := self.processes[name].answer:
                 self.emit(trace.Surveyed, name, tuple(each for each in sorted(tables.items()) if each[1]), (), 0)
 
@@ -218,40 +200,18 @@ class BackendCluster(Cluster):
     # -- events
 
     def _take(self, name: str, what: str, number: int, value: Any) -> None:
+        polls = self._polls[name]
         if what == "stored":
-            self._stored(name, number, NAMES[value])
+            polls.stored(number, value)
         elif what == "opened":
-            self._owners[name, value] = number
-            self._states[name].pop(number, None)
+            polls.opened(number)
         elif what == "polled":
-            self._move(name, number, "Polled", NAMES[value])
-            if NAMES[value] in TERMINAL_POLLS:
-                self._told.add((name, number))
+            polls.polled(number, value)
         elif what == "committed":
             job, (has_pages, has_token) = self._jobs[number], value
             contents = {"prefill": (trace.PageTag(job.pair, "prefill", 0, 0) if has_pages else None,)}
             self.emit(trace.Committed, name, job.incarnation, ("prefill",), contents, job.pair if has_token else None)
         else:
-            if value is not None and self._states[name].get(number) not in TERMINAL_POLLS:
-                self._move(name, number, "GroupFailed", "Failed", value)
-            self._move(name, number, "Cleared", "Absent", value)
-
-    def _stored(self, name: str, room: int, poll: str) -> None:
-        """The manager's table has a new value. Without a live owner, a message has put it there."""
-        states, owner = self._states[name], self._owners.get((name, room))
-        if owner is not None and states.get(owner) not in ("Absent", "Announced"):
-            if (name, owner) not in self._told:
-                self._move(name, owner, "StatusStored", poll)
-        elif latest := [number for number, job in self._jobs.items() if job.room == room][-1:]:
-            fact = "DestinationRegistered" if poll == "WaitingForInput" and name[0] == "P" else "StatusStored"
-            self._move(name, latest[0], fact, "Announced")
-
-    def _move(self, name: str, number: int, fact: str, after: str, cause: str | None = None) -> None:
-        job, before = self._jobs[number], self._states[name].get(number, "Absent")
-        if before == after:
-            return
-        self._states[name][number], own = after, job.incarnation
-        if before in ("Absent", "Announced") and after != "Announced":
-            fact = "RequestOpened"
-        role = "sender" if name[0] == "P" else "receiver"
-        self.emit(trace.Stepped, name, role, own, fact, own, None, before, after, "Unreserved", "Unreserved", cause, ())
+            if value is not None:
+                polls.dropped(number, value)
+            polls.cleared(number, value)

@@ -7,13 +7,12 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
 from kvpoll.runtime import KVPoll
 from kvpoll.testing import sglang_rank
-from kvpoll.testing.fuzzing.case import ROOM_BASE
+from kvpoll.testing.fuzzing.polls import rooms_in, watch_statuses
 from kvpoll.testing.sglang_rank import PAGES, Place
 
 Order = tuple[Any, ...]
@@ -35,8 +34,7 @@ class Rank(sglang_rank.Rank):
         self._notes: deque[Note] = deque()
         self._published: set[int] = set()
         self._draining: list[tuple[Any, float]] = []
-        if type(getattr(self.manager, "request_status", None)) is dict:
-            self.manager.request_status = _StatusTable(self.manager.request_status, self._notes.append)
+        watch_statuses(self.manager, lambda room, poll: self._notes.append(("stored", room, poll)))
 
     def turn(self, orders: list[Order]) -> tuple[list[Note], dict[int, int], bool]:
         """One scheduler step. Returns the notes, each request's poll, and whether a lookup or release waits."""
@@ -61,9 +59,8 @@ class Rank(sglang_rank.Rank):
         return [self._notes.popleft() for _ in range(len(self._notes))], polls, has_timers
 
     def survey(self) -> dict[str, int]:
-        """For each dictionary or set of the manager, how many of its keys are rooms."""
-        tables = {name: list(each) for name, each in vars(self.manager).items() if isinstance(each, dict | set)}
-        return {name: sum(type(key) is int and key > ROOM_BASE for key in keys) for name, keys in tables.items()}
+        """The rooms in the manager's tables."""
+        return rooms_in(self.manager)
 
     def _pages(self, number: int) -> list[int]:
         pages = [(REQUEST_PAGES * number + page) % PAGES for page in range(REQUEST_PAGES)]
@@ -117,15 +114,3 @@ class Rank(sglang_rank.Rank):
                 self._draining.remove(entry)
                 self.manager.clear_deferred_abort_state(room)
                 transfer.clear()
-
-
-class _StatusTable(dict[int, int]):
-    """The room -> poll table of SGLang's ``CommonKVManager``. It shows states that are overwritten before a poll."""
-
-    def __init__(self, entries: dict[int, int], note: Callable[[Note], None]) -> None:
-        super().__init__(entries)
-        self._note = note
-
-    def __setitem__(self, room: int, poll: int) -> None:
-        self._note(("stored", room, int(poll)))
-        super().__setitem__(room, poll)

@@ -1,0 +1,165 @@
+"""The driver for SGLang's schedulers over a backend: their real event loops, queues, allocators and prefix caches."""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+from collections.abc import Callable
+from importlib import import_module
+from typing import TYPE_CHECKING, Any, ClassVar, Final
+
+from kvpoll.spec import trace
+from kvpoll.testing.backend import BackendConformance
+from kvpoll.testing.fuzzing.case import Case, Node, Setup, Topology
+from kvpoll.testing.fuzzing.cluster import Job
+from kvpoll.testing.fuzzing.engine_cluster import EngineCluster
+from kvpoll.testing.fuzzing.sglang import options
+from kvpoll.testing.sglang_backends import BUILT_IN, LAUNCHED, title_of
+
+if TYPE_CHECKING:
+    from kvpoll.testing.fuzzing.sglang.rank import Rank
+
+TIMEOUT_TURNS: Final = 6
+"""Each rank has its own timeout for a request. The clock stops just after each for so many iterations."""
+
+JUST_AFTER_S: Final = 1e-4
+
+
+def sglang_over(suite: BackendConformance) -> type[EngineCluster]:
+    """The driver for SGLang's schedulers over the backend of a suite."""
+    backend = next((name for name, kind in BUILT_IN.items() if isinstance(suite, kind)), "mooncake")
+    return type("Driver", (SchedulerCluster,), {"suite": suite, "backend": backend})
+
+
+def _part(name: str) -> Any:
+    """A module of this package that imports SGLang."""
+    return import_module(f"{__package__}.{name}")
+
+
+class SchedulerCluster(EngineCluster):
+    """The engines of one case. backend: their ``--disaggregation-transfer-backend``.
+
+    worlds: the process groups of each engine, by its first rank. reopened: the rooms of retracted requests.
+    """
+
+    invariants = (*EngineCluster.invariants, "S3", "S4", "S6", "S7", "S12", "L2", "L6")
+    routes = ("prefill_lost", "decode_lost", "prefill_rejects", "decode_rejects")
+    pipelines, batch = True, 16
+    suite: ClassVar[BackendConformance]
+    backend: ClassVar[str]
+
+    @classmethod
+    def prepare(cls) -> None:
+        if cls.title:
+            return
+        _part("rank").install(cls.suite)
+        lacking = {name for name, feature in options.FEATURES.items() if not _part("launch").has(feature)}
+        lacking |= set() if cls.backend == "mooncake" else {"aux_over_tcp"}
+        groups = (tuple(each for each in group if each not in lacking) for group in options.GROUPS)
+        cls.options = tuple(filter(None, groups))
+        if cls.backend == "kvpoll":
+            _part("host").adapt_kvpoll()
+            cls.options += (options.TRANSPORTS,)
+        cls.title = title_of(cls.suite)
+
+    @classmethod
+    def accepts_setup(cls, topology: Topology, setup: Setup) -> bool:
+        return True
+
+    def __init__(self, case: Case, processes: Any) -> None:
+        super().__init__(case, processes)
+        self.jobs: dict[int, Job] = {}
+        self.worlds: dict[Node, Any] = {}
+        self.reopened: set[int | None] = set()
+        self._ranks: dict[str, Rank] = {}
+        self._servers: list[Any] = []
+        self._blocked: dict[str, tuple[float, float, str]] = {}  # by rank: first and last seen, and where
+
+    def start(self, node: Node) -> Callable[[], Any] | None:
+        os.environ.update(options.environment(self.case), **{LAUNCHED: str(time.time_ns() // 1000)})
+        chosen = {"transport": each for each in self.case.setup.options if each in options.TRANSPORTS}
+        given = json.loads(os.environ.get("KVPOLL_OPTIONS", "{}"))
+        os.environ["KVPOLL_OPTIONS"] = json.dumps(given | {"transport": options.TRANSPORTS[0]} | chosen)
+        if node.side == "bootstrap":
+            self._servers.append(_part("launch").start_server(self.case, node, self.backend))
+            return None
+        self._ranks[node.name] = _part("rank").Rank(self, node)
+        return self._ranks[node.name].loop
+
+    def forget(self, side: str) -> None:
+        super().forget(side)
+        self._ranks = {name: each for name, each in self._ranks.items() if name in self.kernel}
+        self._blocked = {name: each for name, each in self._blocked.items() if name in self.kernel}
+        self.worlds = {node: each for node, each in self.worlds.items() if node.name in self.kernel}
+
+    def submit(self, side: str, job: Job) -> None:
+        self.jobs[job.number] = job
+        self._front(side, job.engine(side)).submit(job)
+
+    def abort(self, side: str, job: Job) -> None:
+        self._front(side, job.engine(side)).abort(job)
+
+    def command(self, side: str, kind: str, begins: bool) -> None:
+        self._front(side, 0).command(kind, begins)
+
+    def held(self) -> dict[str, dict[str, int]]:
+        return {name: self._entered(name).held() for name in self.kernel if name in self._ranks}
+
+    def name_message(self, frames: tuple[bytes, ...]) -> str | None:
+        """SGLang's backends name only some of their messages. NIXL's begin with a guard."""
+        first, *rest = [each for each in frames if not each.endswith(b"MsgGuard")] or [b""]
+        if first.isdigit():
+            return "Status" if rest and rest[0].isdigit() else "Destination"
+        return "Register" if first == b"None" else first.decode() if first.isascii() and first.isupper() else None
+
+    def job_of(self, rid: str) -> Job:
+        """The job with this request id of SGLang."""
+        return self.jobs[int(rid.rpartition("-")[2])]
+
+    def _entered(self, name: str) -> Rank:
+        self.kernel.enter(self.kernel[name])
+        return self._ranks[name]
+
+    def _front(self, side: str, engine: int) -> Any:
+        return self._entered(self.case.topology.ranks(side, engine=engine)[0].name).front
+
+    # -- turns
+
+    def stir(self, node: Node) -> None:
+        """A rank has got input or has computed, so its engine is not idle."""
+        self.is_active = True
+        if node.name in self._ranks:
+            self._ranks[node.name].quiet = 0
+
+    def has_work(self, node: Node) -> bool:
+        """Whether any rank of a node's engine is not idle."""
+        world = self._ranks[node.name].world
+        return not all(each.is_idle for each in self._ranks.values() if each.world is world)
+
+    def turn(self) -> None:
+        kernel = self.kernel
+        self._note_stalls()
+        for name in list(self._ranks) * TIMEOUT_TURNS * any(t <= kernel.clock.now for t in self.stops):
+            if name in self._waiting and not kernel[name].is_paused and self._waiting[name][0]():
+                self._waiting.pop(name)[1].notify()
+                kernel.settle()
+        now = kernel.clock.now
+        super().turn()
+        due = (t for name, each in self._ranks.items() if "/" in name for t in each.timeouts.values())
+        self.stops = [round(t + JUST_AFTER_S, 6) for t in due if t > now]
+        self.is_only_polling = all(each.is_idle for each in self._ranks.values())
+
+    def _note_stalls(self) -> None:
+        """Report a scheduler that has waited for something other than its turn or its own ranks."""
+        now = self.kernel.clock.now
+        for name, rank in self._ranks.items():
+            process = self.kernel[name]
+            is_excused = process.is_paused or process.is_starved or process.main.is_done
+            if not (is_excused or name in self._waiting or name in rank.world.waiting):
+                first_t, _, where = self._blocked.get(name) or (now, now, self.waits_in(name))
+                self._blocked[name] = first_t, now, where
+            elif name in self._blocked:
+                first_t, last_t, where = self._blocked.pop(name)
+                if last_t - first_t >= 1:
+                    self.emit(trace.Stalled, name, round(last_t - first_t, 1), where)

@@ -1,0 +1,119 @@
+"""Starts one of SGLang's schedulers, or its bootstrap server, in the calling process, as SGLang's launcher does."""
+
+from __future__ import annotations
+
+import argparse
+import dataclasses
+import functools
+import sys
+import tempfile
+from collections.abc import Callable
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, Final, NoReturn
+
+from kvpoll.testing.backend import BackendConformance
+from kvpoll.testing.fuzzing.case import Case, Node
+from kvpoll.testing.fuzzing.sglang import host, options
+from kvpoll.testing.fuzzing.virtual import private
+
+# isort: split
+from sglang.srt import server_args
+from sglang.srt.environ import envs
+from sglang.srt.managers import disagg_service, scheduler
+
+PARSER: Final = argparse.ArgumentParser(allow_abbrev=False)
+
+
+class Started(BaseException):
+    """Leaves SGLang's launcher with the scheduler, before its event loop begins."""
+
+
+def install(suite: BackendConformance) -> None:
+    """Make SGLang use the suite's classes, whatever backend its flags name."""
+    server_args.ServerArgs.add_cli_args(PARSER)
+    classes, own = suite.classes(), SimpleNamespace(is_mla=False)
+    private.variable(own, "is_mla")
+
+    def make_manager(kv_args: Any, mode: Any, arguments: Any, is_mla: bool) -> Any:
+        own.is_mla = is_mla
+        return suite.make_manager(kv_args, mode, arguments)
+
+    def construct(original: Callable[..., None], *arguments: Any, **more: Any) -> None:
+        """A suite does not know the model, and passes False."""
+        original(*arguments[:4], *[own.is_mla] * len(arguments[4:5]), *arguments[5:], **more)
+
+    def kv_class(original: Callable[..., Any], backend: Any, part: Any) -> Any:
+        found = original(backend, part)
+        return found if backend.value == "fake" else getattr(classes._replace(manager=make_manager), part.value, found)
+
+    host.around(classes.manager, "__init__", construct)
+    for module in host.modules("disaggregation.prefill", "disaggregation.decode", "managers.disagg_service"):
+        host.around(module, "get_kv_class", kv_class)
+    host.around(scheduler.Scheduler, "run_event_loop", _leave)
+    scheduler.psutil.Process.parent = lambda _: SimpleNamespace(send_signal=_raise_again)  # the parent is the fuzzer
+
+
+def has(feature: options.Feature) -> bool:
+    """Whether this release has the flags and the variable of an option."""
+    flags = filter(None, (feature.prefill, feature.decode))
+    return all(map(_has_flag, flags)) and (not feature.variable or hasattr(envs, feature.variable))
+
+
+def address(node: Node, channel: str) -> str:
+    """The ZeroMQ address of a field of SGLang's ``PortArgs``."""
+    return f"ipc://{node.side}{node.engine}-{node.dp}-{channel}"
+
+
+def start_server(case: Case, node: Node, backend: str) -> Any:
+    """Start the backend's bootstrap server, which has its own thread."""
+    arguments = _arguments(case, node, backend)
+    if publish := host.find("runtime_context:publish"):
+        publish(arguments, role="tokenizer")
+    return host.call_with(disagg_service.start_disagg_service, server_args=arguments)
+
+
+def start_scheduler(case: Case, node: Node, backend: str) -> tuple[Any, Callable[[], None]]:
+    """Returns a new scheduler and its event loop. Raises what SGLang raises."""
+    engine, names = case.topology.engine(node.side), [each.name for each in dataclasses.fields(server_args.PortArgs)]
+    channels = {name: address(node, name) for name in names if name.endswith("ipc_name")}
+    try:
+        host.call_with(
+            scheduler.run_scheduler_process,
+            server_args=_arguments(case, node, backend),
+            port_args=host.call_with(server_args.PortArgs, **channels, nccl_port=options.api_port(node) + 1),
+            pp_rank=node.pp,
+            tp_rank=node.dp * engine.tp + node.tp,
+            dp_rank=node.dp if engine.dp > 1 else None,
+            pipe_writer=SimpleNamespace(send=lambda _: None),
+            **dict.fromkeys(("gpu_id", "attn_cp_rank", "moe_dp_rank", "moe_ep_rank"), 0),
+        )
+    except Started as started:
+        return started.args[1], functools.partial(*started.args)
+    raise RuntimeError("SGLang's launcher has not started an event loop")
+
+
+def _arguments(case: Case, node: Node, backend: str) -> Any:
+    flags = options.flags(case, node, _has_flag("--attn-dp-size"))
+    flags += [f"--model-path={_model_folder(options.model(case))}", f"--disaggregation-transfer-backend={backend}"]
+    return server_args.ServerArgs.from_cli_args(PARSER.parse_args(list(filter(_has_flag, flags))))
+
+
+def _has_flag(flag: str) -> bool:
+    return flag.partition("=")[0] in PARSER._option_string_actions
+
+
+@functools.cache
+def _model_folder(config: str) -> Path:
+    folder = Path(tempfile.mkdtemp(prefix="model-"))
+    (folder / "config.json").write_text(config, encoding="utf-8")
+    return folder
+
+
+def _leave(loop: Callable[..., None], started: Any) -> NoReturn:
+    raise Started(loop, started)
+
+
+def _raise_again(_: int) -> NoReturn:
+    """SGLang signals its parent when it has caught an exception."""
+    raise sys.exc_info()[1] or RuntimeError("the scheduler has asked its server to quit")

@@ -1,0 +1,122 @@
+"""The options of a case, as SGLang's flags, its environment variables and a model's configuration."""
+
+from __future__ import annotations
+
+import json
+from typing import Any, Final, NamedTuple
+
+from kvpoll.testing.fuzzing import tags
+from kvpoll.testing.fuzzing.case import CHUNK_TOKENS, PAGE_TOKENS, WINDOW_TOKENS, Case, Node
+
+BOOTSTRAP_PORT, API_PORT = 18998, 30000
+CONTEXT_TOKENS: Final = 256
+WINDOWED: Final = "WindowedForCausalLM"
+"""Has the layers of gpt-oss, without its demand for GPU kernels."""
+
+MAMBA_HEADS, MAMBA_HEAD_DIM = 4, 2
+
+LLAMA: Final[dict[str, Any]] = {
+    "architectures": ["LlamaForCausalLM"], "model_type": "llama", "hidden_size": 32, "head_dim": 8,
+    "num_attention_heads": 4, "num_key_value_heads": 2, "num_hidden_layers": 4, "intermediate_size": 64,
+    "vocab_size": tags.VOCABULARY, "max_position_embeddings": CONTEXT_TOKENS, "torch_dtype": "bfloat16",
+}  # fmt: skip
+MODELS: Final[dict[str, dict[str, Any]]] = {
+    "window": {
+        "architectures": [WINDOWED], "model_type": "gpt_oss", "sliding_window": WINDOW_TOKENS,
+        "layer_types": ["sliding_attention", "full_attention"] * 2,
+    },
+    "mamba": {
+        "architectures": ["Qwen3NextForCausalLM"], "model_type": "qwen3_next", "full_attention_interval": 2,
+        "linear_num_key_heads": MAMBA_HEADS, "linear_num_value_heads": MAMBA_HEADS, "linear_conv_kernel_dim": 5,
+        "linear_key_head_dim": MAMBA_HEAD_DIM, "linear_value_head_dim": MAMBA_HEAD_DIM,
+    },
+    "mla": {
+        "architectures": ["DeepseekV3ForCausalLM"], "model_type": "deepseek_v3", "num_key_value_heads": 4,
+        "kv_lora_rank": 8, "qk_rope_head_dim": 8, "qk_nope_head_dim": 8, "v_head_dim": 8,
+    },
+}  # fmt: skip
+"""How each model differs from ``LLAMA``. Every head and convolution channel has a whole number of 64-bit words."""
+
+
+class Feature(NamedTuple):
+    """The flags that an option adds on each side, or the variable that it sets. A release may lack them."""
+
+    prefill: str = ""
+    decode: str = ""
+    variable: str = ""
+
+
+LATE: Final = "--disaggregation-decode-allocation-policy=prefill_complete"
+FEATURES: Final = {
+    "chunks": Feature(prefill=f"--chunked-prefill-size={CHUNK_TOKENS}"),
+    "decode_cache": Feature(decode="--disaggregation-decode-enable-radix-cache"),
+    "page_size_1": Feature("--page-size=1", "--page-size=1"),
+    "optimistic_prefill": Feature(prefill="--optimistic-prefill-attempts=1"),
+    "late_allocation": Feature(LATE, LATE),
+    "polling_interval": Feature(decode="--disaggregation-decode-polling-interval=2"),
+    "aux_over_tcp": Feature(variable="SGLANG_MOONCAKE_SEND_AUX_TCP"),
+    "query_dp_rank": Feature(variable="SGLANG_DISAGGREGATION_FORCE_QUERY_PREFILL_DP_RANK"),
+}
+GROUPS: Final = (
+    tuple(MODELS), ("prefix_cache",), ("decode_cache",), ("chunks",), ("async_scheduling",), ("page_size_1",),
+    ("one_kv_head", "logprobs"),
+    ("optimistic_prefill", "late_allocation", "polling_interval", "aux_over_tcp", "query_dp_rank"),
+)  # fmt: skip
+TRANSPORTS: Final = ("nixl", "mooncake", "tcp")
+"""Those of kvpoll's backend. The first is the default."""
+
+FLAGS: Final = (
+    "--device=cpu", "--dtype=bfloat16", "--host=127.0.0.1", f"--page-size={PAGE_TOKENS}", "--load-format=dummy",
+    "--attention-backend=torch_native", "--sampling-backend=pytorch", "--grammar-backend=none", "--random-seed=0",
+    "--cuda-graph-backend-decode=disabled", "--cuda-graph-backend-prefill=disabled", "--skip-tokenizer-init",
+    "--num-reserved-decode-tokens=4", "--watchdog-timeout=1e9", "--log-level=warning", "--mem-fraction-static=0.9",
+    "--swa-full-tokens-ratio=1", f"--context-length={CONTEXT_TOKENS}", "--disable-custom-all-reduce",
+)  # fmt: skip
+BALANCES: Final = {"follow_bootstrap_room": "follow_bootstrap_room", "round_robin": "total_requests"}
+"""Some releases read round_robin as follow_bootstrap_room. With total_requests, any DP rank can get a request."""
+
+
+def model(case: Case) -> str:
+    """The text of the model's ``config.json``."""
+    options = case.setup.options
+    heads = {"num_key_value_heads": 1} if "one_kv_head" in options else {}
+    return json.dumps(LLAMA | heads | next((MODELS[each] for each in options if each in MODELS), {}))
+
+
+def api_port(node: Node) -> int:
+    """The ``--port`` of a node's engine."""
+    return API_PORT + 1000 * node.engine + 2000 * (node.side == "decode")
+
+
+def flags(case: Case, node: Node, has_attention_dp: bool) -> list[str]:
+    """The flags of a node's engine, for any release. has_attention_dp: it has ``--attn-dp-size``."""
+    side = "decode" if node.side == "decode" else "prefill"
+    engine, setup, options = case.topology.engine(side), case.setup, case.setup.options
+    values = {
+        "disaggregation-mode": side,
+        "disaggregation-bootstrap-port": BOOTSTRAP_PORT + node.engine,
+        "port": api_port(node),
+        "tp-size": engine.tp * engine.dp,
+        "pp-size": engine.pp,
+        "attn-dp-size" if has_attention_dp else "dp-size": engine.dp,
+        "max-total-tokens": setup.pages(side) * PAGE_TOKENS,
+        "max-running-requests": setup.slots * engine.dp,
+    }
+    if side == "prefill":
+        values["load-balance-method"] = BALANCES[case.topology.balance]
+    else:
+        values["disaggregation-decode-retraction-backup"] = "cpu_tensor"
+    has_cache = ("prefix_cache" if side == "prefill" else "decode_cache") in options
+    if "mamba" in options:
+        values["max-mamba-cache-size"] = setup.slots * engine.dp * (5 if has_cache else 1)
+    found = [*FLAGS, *(f"--{name}={value}" for name, value in values.items())]
+    found += ["--enable-dp-attention"] * (engine.dp > 1 and not has_attention_dp)
+    found += ["--disable-radix-cache"] * (not has_cache)
+    found += ["--disable-overlap-schedule"] * ("async_scheduling" not in options or engine.pp > 1)
+    return found + [flag for each in options if (flag := getattr(FEATURES.get(each), side, ""))]
+
+
+def environment(case: Case) -> dict[str, str]:
+    """The environment variables of all processes."""
+    found = {f"SGLANG_DISAGGREGATION_{name}_TIMEOUT": str(case.timeout_s) for name in ("BOOTSTRAP", "WAITING")}
+    return found | {name: "1" for each in case.setup.options if (name := FEATURES.get(each, Feature()).variable)}
