@@ -1,0 +1,155 @@
+"""The cluster of vLLM engines. This module can be imported without vLLM."""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from collections import Counter
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, ClassVar, Final
+
+from kvpoll.spec import trace
+from kvpoll.testing.fuzzing.case import SIDES, Case, Node, Setup, Topology
+from kvpoll.testing.fuzzing.cluster import Job
+from kvpoll.testing.fuzzing.engine_cluster import EngineCluster
+from kvpoll.testing.fuzzing.vllm import leaks
+from kvpoll.testing.fuzzing.vllm.connectors import HOST, NAME, Config, Connectors, environment
+from kvpoll.testing.fuzzing.vllm.proxy import CONCURRENT, Proxy
+
+if TYPE_CHECKING:
+    from kvpoll.testing.fuzzing.vllm.engine import Engine
+
+ENVIRONMENT: Final = {
+    "HF_HUB_OFFLINE": "1", "VLLM_NO_USAGE_STATS": "1", "OMP_NUM_THREADS": "1", "VLLM_USE_V2_MODEL_RUNNER": "1",
+    "VLLM_HOST_IP": HOST, "VLLM_NIXL_SIDE_CHANNEL_HOST": HOST, "VLLM_SSM_CONV_STATE_LAYOUT": "DS", "no_proxy": "*",
+}  # fmt: skip
+
+OVERDUE_S: Final = 8.0
+"""Prefill must free a request this long after its timeout."""
+
+
+def vllm_over(config: Config, decode: Config | None = None) -> type[EngineCluster]:
+    """The driver for a ``--kv-transfer-config``. decode: that side's, if it differs. Raises BadInput."""
+    return type("Driver", (VllmCluster,), {"connectors": Connectors(config, decode)})
+
+
+class VllmCluster(EngineCluster):
+    """Each worker is a process, and the first of an engine also runs its core."""
+
+    connectors: ClassVar[Connectors]
+    targets = SIDES
+    faults = tuple(kind for kind in EngineCluster.faults if kind != "late_start")  # no engine starts with a peer
+    has_rooms = False
+    batch = 16
+
+    def __init__(self, case: Case, processes: Any) -> None:
+        super().__init__(case, processes)
+        self._engines: dict[tuple[str, int], Engine] = {}
+        self._restarts = Counter[tuple[str, int]]()
+        self._proxy = Proxy(self.connectors.family, case.topology.prefill)
+        self._needed_t: dict[str, float] = {}
+
+    @classmethod
+    def prepare(cls) -> None:
+        os.environ.update(ENVIRONMENT, VLLM_CACHE_ROOT=tempfile.mkdtemp())
+        os.environ.setdefault("VLLM_LOGGING_LEVEL", "WARNING")
+        import vllm
+        from vllm.distributed.kv_transfer.kv_connector.v1.base import SupportsHMA
+        from vllm.plugins import load_general_plugins
+
+        from kvpoll.testing.fuzzing.vllm import configs, engine, partner, platform  # noqa: F401
+
+        platform.install()
+        load_general_plugins()
+        connectors = cls.connectors
+        connectors.classes = {each[NAME]: configs.connector_class(each) for each in connectors.all}
+        for each in connectors.classes.values():
+            platform.adopt(each)
+        cls.title = f"vLLM {vllm.__version__}, {connectors.title}"
+        cls.is_prefill_first, cls.pipelines = connectors.family not in CONCURRENT, bool(connectors.family)
+        cls.routes = (
+            "decode_lost",
+            "decode_rejects",
+            "local",
+            *["prefill_lost", "prefill_rejects"] * (not cls.is_prefill_first),
+        )
+        cls.options = connectors.options(all(issubclass(each, SupportsHMA) for each in connectors.classes.values()))
+
+    @classmethod
+    def accepts(cls, topology: Topology) -> bool:
+        return super().accepts(topology) and topology.prefill.dp == topology.decode.dp == topology.decode.pp == 1
+
+    @classmethod
+    def accepts_setup(cls, topology: Topology, setup: Setup) -> bool:
+        return cls.connectors.accepts(topology, setup.options)
+
+    def start(self, node: Node) -> Callable[[], Any] | None:
+        from kvpoll.testing.fuzzing.vllm.engine import Engine
+
+        case, key = self.case, (node.side, node.engine)
+        os.environ.update(environment(case, node))
+        if key not in self._engines:
+            nodes = case.topology.ranks(node.side, engine=node.engine)
+            transfer = self.connectors.complete(case, node, self._restarts[key])
+            self._engines[key] = Engine(self, nodes, transfer, self._proxy, self.connectors.may_lag(case.setup.options))
+        return self._engines[key].start(node)
+
+    def submit(self, side: str, job: Job) -> None:
+        prefill = "prefill", job.engine("prefill")
+        params = self._proxy.params(side, job, self.connectors.engine_id(*prefill, self._restarts[prefill]))
+        self._engines[side, job.engine(side)].submit(job, params)
+
+    def abort(self, side: str, job: Job) -> None:
+        if engine := self._engines.get((side, job.engine(side))):
+            engine.abort(job)
+
+    def command(self, side: str, kind: str, begins: bool) -> None:
+        """As ``/reset_prefix_cache``, and for "retract" also ``/pause?mode=keep`` and ``/resume``."""
+        engine = self._engines[side, 0]
+        if begins:
+            engine.call("reset_prefix_cache", kind == "retract")
+        if kind == "retract":
+            engine.call("pause_scheduler", "keep", False) if begins else engine.call("resume_scheduler")
+
+    def forget(self, side: str) -> None:
+        super().forget(side)
+        self._engines.pop((side, 0), None)
+        self._restarts[side, 0] += 1
+
+    def turn(self) -> None:
+        super().turn()
+        for (side, _), engine in self._engines.items():
+            if side == "prefill" and engine.core and not self.kernel.is_busy:
+                self._check_timeouts(engine)
+
+    def _check_timeouts(self, prefill: Engine) -> None:
+        """Report a request that prefill keeps beyond its timeout, although no leg or transfer needs it."""
+        now, limit_s = self.kernel.clock.now, self.case.timeout_s + OVERDUE_S
+        needed = {each.jobs[rid].room for each in self._engines.values() for rid in each.open}
+        needed |= {each.write.job.room for each in self.fabric.flying if each.write and each.write.job}
+        for rid in prefill.core.scheduler.requests:
+            if prefill.jobs[rid].room in needed:
+                self._needed_t.pop(rid, None)
+            elif now > self._needed_t.setdefault(rid, now) + limit_s:
+                self._needed_t[rid] = max(self._needed_t[rid], self._hindered_t())
+                if now > self._needed_t[rid] + limit_s:
+                    self._needed_t[rid] = float("inf")
+                    self.emit(trace.Surveyed, prefill.nodes[0].name, (("requests past their timeout", 1),), (), 0)
+
+    def _hindered_t(self) -> float:
+        """The last time at which a fault may have held up a thread or a message."""
+        ends = {}
+        for event in self.events:
+            if isinstance(event, trace.FaultBegan | trace.FaultEnded) and not event.kind.startswith(("write", "slow_")):
+                ends[event.fault] = event.t if isinstance(event, trace.FaultEnded) else self.kernel.clock.now
+        return max(ends.values(), default=0.0)
+
+    def held(self) -> dict[str, dict[str, int]]:
+        """A request that a scheduler still has explains the entries in the connectors' tables."""
+        engines = [each for each in self._engines.values() if each.core]
+        found = {each.nodes[0].name: leaks.of_scheduler(each.core.scheduler) for each in engines}
+        for engine in () if any(found.values()) else engines:
+            for worker in engine.workers.all:
+                found[worker.node.name] = leaks.tables(leaks.parts(worker.connector))
+            found[engine.nodes[0].name].update(leaks.tables(leaks.parts(engine.core.scheduler.connector)))
+        return found

@@ -1,0 +1,138 @@
+"""The layers of the model. They describe their caches by vLLM's own classes, and fill them with tags."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass
+from typing import Any, Final
+
+import numpy as np
+import torch
+from vllm.model_executor.layers.attention.attention import Attention
+from vllm.model_executor.layers.attention.mla_attention import MLAAttention
+from vllm.model_executor.layers.mamba import mamba_utils
+from vllm.model_executor.layers.mamba.abstract import MambaBase
+from vllm.v1.attention.backends.registry import MambaAttentionBackendEnum
+
+from kvpoll.testing.fuzzing import tags
+from kvpoll.testing.fuzzing.case import WINDOW_TOKENS, Node
+from kvpoll.testing.fuzzing.cluster import Job
+from kvpoll.testing.fuzzing.memory import Memory
+from kvpoll.testing.fuzzing.vllm.platform import Backend
+
+HEADS, HEAD_SIZE = 4, 32
+PROJECTIONS: Final = {"x": 32, "B": 16, "C": 16}
+"""The channels of a Mamba2 layer's convolution, on all ranks together."""
+
+STATE_WORDS: Final = (6, 3, 3, 16)
+"""The 64-bit words of one head: in each projection, and in the recurrent state."""
+
+
+@dataclass
+class Span:
+    """The positions of a request that one pass computes. tables: its blocks, by group."""
+
+    job: Job
+    tables: list[list[int]]
+    begin: int
+    end: int
+
+
+class _Latent(MLAAttention):
+    """An MLA layer without weights."""
+
+    kv_cache_dtype, head_size, attn_backend, non_causal_multi_token_decode = "auto", 2 * HEAD_SIZE, Backend, False
+    sliding_window = indexer = topk_buffer_width = impl = None
+
+    def __init__(self) -> None:
+        torch.nn.Module.__init__(self)
+
+
+class _Mixer(MambaBase):
+    """A Mamba2 layer without weights."""
+
+    mamba_type = MambaAttentionBackendEnum.MAMBA2
+
+    def __init__(self, tp: int) -> None:
+        self._tp = tp
+
+    def get_state_shape(self) -> Any:
+        return (sum(PROJECTIONS.values()) // self._tp, 3), (HEADS // self._tp, 8, 4)
+
+    def get_state_dtype(self) -> Any:
+        return torch.bfloat16, torch.float32
+
+    def get_kv_cache_spec(self, vllm_config: Any) -> Any:
+        spec = super().get_kv_cache_spec(vllm_config)
+        describe = getattr(mamba_utils, "create_conv_temporal_state_spec", None)
+        return describe(spec, {name: size // self._tp for name, size in PROJECTIONS.items()}) if describe else spec
+
+
+class Layer:
+    """One rank's share of a layer. module: vLLM's object. lanes: see ``tags.lane``."""
+
+    def __init__(self, module: Any, lanes: Any) -> None:
+        self.module, self.lanes = module, lanes
+
+    def bind(self, cache: Any, group: int, block_size: int, blocks: int) -> None:
+        """Use this tensor. ``words`` views it as int64 [block, kernel block, head, token, word]."""
+        self.module.kv_cache, self.group, self.block_size = cache, group, block_size
+        self.words = cache.view(torch.int64).unflatten(0, (blocks, -1)).numpy()
+
+    def zero(self, blocks: list[int]) -> None:
+        """Clear new blocks."""
+        self.words[blocks] = 0
+
+    def forward(self, spans: list[Span], memory: Memory) -> None:
+        """A batch writes before it reads, because its requests may share a new prefix."""
+        reads, window = [], self.module.sliding_window or tags.TOKENS_MAX
+        for span in spans:
+            first = max(0, span.begin - window + 1)
+            column, offset = np.divmod(np.arange(first, span.end), self.block_size)
+            block, (part, token) = np.array(span.tables[self.group])[column], np.divmod(offset, self.words.shape[3])
+            expected = (memory.tags(span.job)[first : span.end, None] + self.lanes)[:, :, None]
+            new = slice(span.begin - first, None)
+            self.words[block[new], part[new], :, token[new]] = expected[new]
+            reads.append((span.job, (block, part, slice(None), token), expected))
+        for job, index, expected in reads:
+            memory.check(job, "KV", self.words[index], expected)
+
+
+class StateLayer(Layer):
+    """A recurrent layer. The state after a token is in the block of that token."""
+
+    def zero(self, blocks: list[int]) -> None:
+        """vLLM clears only the pages of attention layers."""
+
+    def forward(self, spans: list[Span], memory: Memory) -> None:
+        states = self.words[:, 0, 0, 0, : len(self.lanes)]
+        for span in spans:
+            if span.begin:
+                found = states[span.tables[self.group][(span.begin - 1) // self.block_size]]
+                memory.check(span.job, "state", found, memory.tags(span.job)[span.begin - 1] + self.lanes)
+        for span in spans:
+            block = span.tables[self.group][(span.end - 1) // self.block_size]
+            states[block] = memory.tags(span.job)[span.end - 1] + self.lanes
+
+
+def build(config: Any, node: Node, options: Collection[str]) -> dict[str, Layer]:
+    """Add a rank's layers to its configuration. Every second one has the window or the state."""
+    tp, model, layers = config.parallel_config.tensor_parallel_size, config.model_config, dict[str, Layer]()
+    count = model.hf_text_config.num_hidden_layers // config.parallel_config.pipeline_parallel_size
+
+    def share(heads: int) -> Any:
+        return node.tp * heads // tp + np.arange(max(1, heads // tp))
+
+    for number in range(node.pp * count, (node.pp + 1) * count):
+        name, heads = f"model.layers.{number}.attn", share(model.get_total_num_kv_heads())
+        if "mla" in options:
+            layers[name] = Layer(_Latent(), tags.lane(number, share(1)))
+        elif "mamba" in options and number % 2:
+            parts = [np.repeat(share(HEADS) + HEADS * part, words) for part, words in enumerate(STATE_WORDS)]
+            layers[name] = StateLayer(_Mixer(tp), tags.lane(number, np.concatenate(parts)))
+        else:
+            window = WINDOW_TOKENS if "window" in options and number % 2 else None
+            more = {"cache_config": config.cache_config, "per_layer_sliding_window": window, "prefix": name}
+            layers[name] = Layer(Attention(HEADS // tp, HEAD_SIZE, 1.0, len(heads), **more), tags.lane(number, heads))
+        config.compilation_config.static_forward_context[name] = layers[name].module
+    return layers

@@ -1,0 +1,91 @@
+"""Fits vLLM to virtual processes, on a CPU that has none of the CPU platform's restrictions."""
+
+from __future__ import annotations
+
+import functools
+import ssl
+import sys
+from typing import Any, ClassVar, Final
+
+import torch
+from vllm import envs, forward_context
+from vllm.config import vllm as vllm_config
+from vllm.distributed import parallel_state
+from vllm.distributed.kv_transfer import kv_transfer_state
+from vllm.platforms import current_platform
+from vllm.platforms.cpu import CpuPlatform
+from vllm.v1.attention.backend import MultipleOf
+from vllm.v1.attention.backends.cpu_attn import CPUAttentionBackend
+from vllm.v1.engine import core
+
+from kvpoll.testing.fuzzing.case import PAGE_TOKENS
+from kvpoll.testing.fuzzing.virtual import private
+
+GROUPS: Final = ("_TP", "_PP", "_WORLD", "_PCP", "_DCP", "_DP")
+
+
+def _nothing(*_: Any, **more: Any) -> None:
+    pass
+
+
+def _copy_blocks(source: Any, target: Any, source_blocks: Any, target_blocks: Any) -> None:
+    target[target_blocks] = source[source_blocks]
+
+
+class Platform(CpuPlatform):
+    """options: those of the running cluster."""
+
+    options: ClassVar[tuple[str, ...]] = ()
+    set_device = staticmethod(_nothing)
+    discover_numa_topology = staticmethod(list[Any])
+    insert_blocks_to_device = swap_out_blocks_to_host = staticmethod(_copy_blocks)
+
+    @classmethod
+    def check_and_update_config(cls, vllm_config: Any) -> None:
+        """Keeps asynchronous scheduling, and the prefix cache with MLA."""
+
+    @classmethod
+    def get_attn_backend_cls(cls, *_: Any, **more: Any) -> str:
+        return f"{__name__}.Backend"
+
+
+class _PlatformOfNixl(Platform):
+    """NixlConnector copies through a host buffer only if the cache is on another device."""
+
+    @property
+    def device_type(self) -> str:
+        return "cuda" if "host_buffer" in self.options else "cpu"
+
+
+class Backend(CPUAttentionBackend):
+    """Has the block sizes of a GPU's backend."""
+
+    @staticmethod
+    def get_supported_kernel_block_sizes(*_: Any, **more: Any) -> list[Any]:
+        return [PAGE_TOKENS if "kernel_blocks" in Platform.options else MultipleOf(PAGE_TOKENS)]
+
+
+def install() -> None:
+    """Call this before a connector is imported."""
+    current_platform.__class__ = Platform
+    torch.set_num_threads(1)
+    vars(torch.accelerator).update(current_device_index=int, synchronize=_nothing)
+    vars(core).update(freeze_gc_heap=_nothing, enable_envs_cache=_nothing)
+    vars(vllm_config)["HAS_TRITON"] = True  # or it refuses the model runner that GPUs use
+    vars(ssl)["create_default_context"] = functools.cache(ssl.create_default_context)  # slow, for each HTTP client
+    envs.disable_envs_cache()
+    for name in GROUPS:
+        private.variable(parallel_state, name)
+    private.variable(kv_transfer_state, "_KV_CONNECTOR_AGENT")
+    private.variable(forward_context, "_forward_context")
+    private.variable(vllm_config, "_current_vllm_config")
+
+
+def adopt(connector: type) -> None:
+    """Give each process its own copy of the global variables of a connector's package."""
+    package = sys.modules[connector.__module__].__package__ or connector.__module__
+    for name, module in list(sys.modules.items()):
+        if f"{name}.".startswith(f"{package}."):
+            private.module(module)
+        if name.startswith("vllm.") and ".nixl." in name and "current_platform" in vars(module):
+            vars(module)["current_platform"] = _PlatformOfNixl()
