@@ -51,12 +51,15 @@ class Correct(EngineCluster):
     def decode(self, agent, pool, job):
         page, cause = next(each for each in itertools.count() if each not in self.holders), None
         self.holders[page], (metadata, source) = [job], self.offers[(job.retries or job).number]
+        peer = ""
         try:
+            peer = agent.add_remote_agent(metadata)
             rows = [agent.get_xfer_descs([(each.ctypes.data, each.nbytes, 0)], "DRAM") for each in (pool[page], source)]
-            agent.transfer(handle := agent.initialize_xfer("READ", *rows, agent.add_remote_agent(metadata), b"read"))
+            agent.transfer(handle := agent.initialize_xfer("READ", *rows, peer, b"read"))
             while agent.check_xfer_state(handle) == "PROC" and self.waits_for(job):
                 yield True
         except Exception as error:
+            agent.remove_remote_agent(peer)
             cause = self.failed(error)
         if not (cause := cause or ("aborted" if ("decode", job) in self.aborted else None)):
             self.forward(job, pool[page, : job.request.tokens])

@@ -19,8 +19,8 @@ class Child:
 
     def __init__(self, serve: Callable[[Iterable[Any]], Iterable[Any]], fork: Callable[[], int] = os.fork) -> None:
         (requests, self._requests), (self.answers, answers) = Pipe(duplex=False), Pipe(duplex=False)
-        self._pid = fork()
-        if not self._pid:
+        self.pid = fork()
+        if not self.pid:
             _serve(serve, requests, answers)
         requests.close()
         answers.close()
@@ -41,10 +41,10 @@ class Child:
 
     def close(self) -> int:
         """Kill it, and return its exit code."""
-        os.kill(self._pid, signal.SIGKILL)
+        os.kill(self.pid, signal.SIGKILL)
         self._requests.close()
         self.answers.close()
-        return os.waitstatus_to_exitcode(os.waitpid(self._pid, 0)[1])
+        return os.waitstatus_to_exitcode(os.waitpid(self.pid, 0)[1])
 
 
 def _serve(serve: Callable[[Iterable[Any]], Iterable[Any]], requests: Connection, answers: Connection) -> NoReturn:

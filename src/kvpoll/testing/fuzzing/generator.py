@@ -83,7 +83,7 @@ class _Draw:
         return self._random.choice(choices)
 
     def deployment(self) -> Case:
-        """Up to two ranks along each axis, small pools, and each group of options in two of five."""
+        """Seldom more than two ranks along an axis, small pools, and half of the groups of options."""
         pick, engines = self._pick, []
         for side in SIDES:
             axis = pick(None, None, "dp", "pp") if side == "prefill" else pick(None, None, None, None, None, "dp")
@@ -93,7 +93,9 @@ class _Draw:
         topology = Topology(engines[0], engines[1], balance)
         if not self._is_engine:
             return Case(topology)
-        options = sorted(pick(*group) for group in self._driver.options if self._random.random() < 0.4)
+        if side_of_four := pick(*[None] * 14, *SIDES):
+            topology = replace(topology, **{side_of_four: Engine(4)}, balance=Topology().balance)
+        options = sorted(pick(*group) for group in self._driver.options if self._random.random() < 0.5)
         setup = Setup(pick(10, 14, 24), pick(10, 10, 14, 24), pick(1, 2, 4, 4, 8), tuple(options))
         return Case(replace(topology, second=pick(*[None] * 8, *SIDES)), setup=setup)
 
@@ -141,7 +143,7 @@ class _Draw:
                 fault = Fault(
                     pick(kind),
                     whom or pick(*SIDES),
-                    0.0 if kind == "flush" else self._duration(),
+                    0.0 if kind == "flush" or (kind == "transfer_fail" and pick(True, False)) else self._duration(),
                     pick(0, 1, 2, 3),
                     spared,
                 )

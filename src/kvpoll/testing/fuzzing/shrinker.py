@@ -85,6 +85,7 @@ def _simpler_deployments(case: Case) -> Candidates:
     changes: list[dict[str, Any]] = [{side: replace(topology.engine(side), tp=1) for side in SIDES}]
     for side in SIDES:
         changes += [{side: replace(topology.engine(side), **{axis.name: 1})} for axis in fields(topology.prefill)]
+        changes.append({side: replace(topology.engine(side), tp=min(2, topology.engine(side).tp))})
     changes += [{each.name: each.default} for each in fields(topology) if each.name not in SIDES]
     for number, change in enumerate(changes):
         yield ("deployment", number), replace(case, topology=replace(topology, **change))

@@ -26,6 +26,9 @@ LATENCY_S: Final = 0.005
 Ranges = list[list[int]]
 """Rows of (source address, target address, bytes)."""
 
+Move = Callable[[], bool]
+"""Has a real library do a transfer. Returns whether it has succeeded."""
+
 
 @dataclass
 class Armed:
@@ -58,11 +61,12 @@ class Port:
 class Transfer:
     """A posted transfer. is_ok: what the library has reported; None until then. changed: notified when it has."""
 
-    def __init__(self, own: Port, peer: Port, ranges: Ranges, is_read: bool) -> None:
+    def __init__(self, own: Port, peer: Port, ranges: Ranges, is_read: bool, move: Move | None) -> None:
         self.source, self.target = (peer, own) if is_read else (own, peer)
         self.ranges, self.is_read, self.changed = ranges, is_read, Signal()
         self.is_ok: bool | None = None
-        self._fabric, self._sent = own.fabric, list[bytes]()
+        self.was_refused = False  # the call itself has failed
+        self._fabric, self._sent, self._move = own.fabric, list[bytes](), move
         posted_by = sources.innermost(traceback.walk_stack(sys._getframe()))
         self.write = own.fabric.memory.posted(self.source.process, self.target.process, ranges, posted_by)
         own.fabric.flying.append(self)
@@ -74,13 +78,16 @@ class Transfer:
     def land(self, share: float = 1.0) -> None:
         """Write this share of the ranges, and report the outcome unless a failure has been reported."""
         share *= self.target.is_open and (self.source.is_open or not self.is_read)
+        if self._move is not None:
+            share = share == 1 and self._move()
         ranges, memory = self.ranges[: int(share * len(self.ranges))], self._fabric.memory
-        for index, (source, target, size) in enumerate(ranges):
+        for index, (source, target, size) in enumerate(() if self._move else ranges):
             ctypes.memmove(target, self._sent[index] if self._sent else source, size)
         if self.write is not None:
             if ranges:
                 memory.landed(self.write, ranges)
             memory.settled(self.write, share == 1)
+        self._move = None
         self._fabric.flying.remove(self)
         self.report(share == 1)
 
@@ -119,14 +126,15 @@ class Fabric:
             sleep(fault.for_s)
         return fault is None
 
-    def post(self, own: Port, peer: Port, ranges: Ranges, is_read: bool = False) -> Transfer:
+    def post(self, own: Port, peer: Port, ranges: Ranges, is_read: bool, move: Move | None = None) -> Transfer:
         """Start a transfer of checked ranges. This may block. A read that has failed writes nothing more."""
         switch_point()
-        transfer = Transfer(own, peer, ranges, is_read)
+        transfer = Transfer(own, peer, ranges, is_read, move)
         fault = self.fire("transfer", own, peer) if transfer.write else None
         kind, delay_s = (fault.kind, fault.for_s) if fault else ("", 0.0)
         share = {"transfer_fail": 0.0, "transfer_partial": 0.5, "transfer_late": 0.5 if is_read else 1.0}.get(kind, 1.0)
         if kind == "transfer_fail" and not delay_s:
+            transfer.was_refused = True
             transfer.land(share)
             return transfer
         if kind == "transfer_late" and not is_read:

@@ -10,7 +10,7 @@ from typing import Final
 
 from kvpoll.runtime.transports import memcpy
 from kvpoll.runtime.transports import mooncake as transport
-from kvpoll.testing.fuzzing.libraries import mooncake, nixl
+from kvpoll.testing.fuzzing.libraries import mooncake, nixl, real
 from kvpoll.testing.fuzzing.rebinding import rebind
 
 STAND_INS: Final = {
@@ -26,11 +26,11 @@ def install(is_real: bool = False) -> None:
     """Call this before the tested code is imported. is_real: keep the libraries that are installed."""
     vars(memcpy)["compiled"] = None  # the C extension needs real sockets
     vars(transport).update(open_interfaces=list, listeners=dict, diverted=lambda *_: contextlib.nullcontext(0))
-    imported = []
+    imported = real.classes() if is_real else []
     for name, source in () if is_real else STAND_INS.items():
         classes = {key: value for key, value in vars(source).items() if key.startswith(("nixl", "TransferEngine"))}
-        real = vars(sys.modules[name]) if name in sys.modules else {}  # a test module may have imported it
-        imported += [(real[key], each) for key, each in classes.items() if key in real]
+        loaded = vars(sys.modules[name]) if name in sys.modules else {}  # a test module may have imported it
+        imported += [(loaded[key], each) for key, each in classes.items() if key in loaded]
         module = sys.modules[name] = ModuleType(name)
         vars(module).update(classes, __spec__=ModuleSpec(name, None), __path__=[])
         if "." in name:

@@ -10,24 +10,32 @@ from typing import Any, Final
 
 import numpy as np
 
-from kvpoll.testing.fuzzing.libraries.fabric import Port, Transfer, is_registered
+from kvpoll.testing.fuzzing.libraries.fabric import Port, Ranges, Transfer, is_registered
 from kvpoll.testing.fuzzing.virtual.kernel import polled, running, wait
 
 FAILED, NOT_REGISTERED, OVERLAPPED = -1, -3, -7
 TIMEOUT_S: Final = 30
 
 
+def ranges_of(rows: Any, is_read: bool) -> Ranges:
+    """Convert rows of (local address, remote address, bytes)."""
+    return list((rows[:, [1, 0, 2]] if is_read else rows).tolist())
+
+
 class TransferEngine:
     """One engine. As in Mooncake, failures are return values, and a transfer goes on after its call has timed out."""
 
-    def initialize(self, local_hostname: str, *_: Any) -> int:
-        self._port = Port(str(next(running.kernel.ports)))
+    def initialize(self, *arguments: Any) -> int:
+        self._port = Port(str(self._listen(*arguments)))
         self._timeout_s = max(5, int(os.environ.get("MC_TRANSFER_TIMEOUT", TIMEOUT_S)))
         self._connected: set[Port] = set()
         self._batches: dict[int, Transfer] = {}
         self._numbers = itertools.count(1)
         weakref.finalize(self, self._port.close)
         return 0
+
+    def _listen(self, *arguments: Any) -> int:
+        return next(running.kernel.ports)
 
     def get_rpc_port(self) -> int:
         return int(self._port.name)
@@ -63,12 +71,15 @@ class TransferEngine:
         """Returns the number of the batch, or 0."""
         if (peer := self._peer(session)) is None or not len(ours) == len(theirs) == len(lengths):
             return 0
-        rows = np.array([ours, theirs, lengths], int).T
-        if not (is_registered(self._port.regions, rows[:, ::2]) and is_registered(peer.regions, rows[:, 1:])):
+        if (transfer := self._post(peer, np.array([ours, theirs, lengths], int).T, is_read)) is None:
             return 0
-        number, ranges = next(self._numbers), (rows[:, [1, 0, 2]] if is_read else rows).tolist()
-        self._batches[number] = self._port.fabric.post(self._port, peer, ranges, is_read)
+        self._batches[number := next(self._numbers)] = transfer
         return number
+
+    def _post(self, peer: Port, rows: Any, is_read: bool) -> Transfer | None:
+        if is_registered(self._port.regions, rows[:, ::2]) and is_registered(peer.regions, rows[:, 1:]):
+            return self._port.fabric.post(self._port, peer, ranges_of(rows, is_read), is_read)
+        return None
 
     def get_batch_transfer_status(self, numbers: list[int]) -> int:
         batches = [self._batches.pop(number) for number in numbers]

@@ -8,8 +8,9 @@ import enum
 import json
 import pickle
 import weakref
+from dataclasses import dataclass
 from types import SimpleNamespace
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 
@@ -18,11 +19,11 @@ from kvpoll.testing.fuzzing.virtual.kernel import Message, polled
 
 
 class nixlBackendError(Exception):
-    """A transfer or a notification has failed."""
+    """A call has failed, and the connection is intact."""
 
 
 class nixlRemoteDisconnectError(Exception):
-    """The peer is gone. Its metadata has been removed."""
+    """The connection has broken. All calls for that peer fail until it is removed and added again."""
 
 
 class nixlNotFoundError(Exception):
@@ -71,9 +72,16 @@ class _Descriptors:
         self.rows = None
 
 
-class _Remote(NamedTuple):
+@dataclass
+class _Remote:
     port: Port
     regions: dict[int, int]
+    is_broken: bool = False
+
+    def connected(self) -> Port:
+        if self.is_broken:
+            raise nixlRemoteDisconnectError("NIXL_ERR_REMOTE_DISCONNECT")
+        return self.port
 
 
 class _Native:
@@ -83,14 +91,12 @@ class _Native:
 class nixl_xfer_handle:
     """Releasing a handle does not stop its transfer."""
 
-    def __init__(self, native: Any, peer: str, is_read: bool, ranges: list[list[int]], notification: Any) -> None:
-        self.native, self.peer, self.is_read, self.ranges, self.notification = (
-            native,
-            peer,
-            is_read,
-            ranges,
-            notification,
-        )
+    def __init__(
+        self, native: Any, operation: str, local: Any, remote: Any, peer: Any, notification: Any = b""
+    ) -> None:
+        source, target = {"READ": (remote, local), "WRITE": (local, remote)}[operation]
+        self.native, self.peer, self.notification = native, peer, notification
+        self.is_read, self.ranges = operation == "READ", np.column_stack((source[:, 0], target)).tolist()
         self.posted: Transfer | None = None
         self.is_released = False
 
@@ -117,11 +123,7 @@ class nixl_agent:
     # -- memory
 
     def get_xfer_descs(self, descs: Any, mem_type: str | None = None) -> _Descriptors:
-        if isinstance(descs, _Descriptors):
-            return descs
-        tensors = [descs] if hasattr(descs, "data_ptr") else descs if hasattr(descs[0], "data_ptr") else ()
-        rows = [(each.data_ptr(), each.nbytes) for each in tensors] or descs
-        return _Descriptors(np.array(rows[:, :2] if isinstance(rows, np.ndarray) else [each[:2] for each in rows], int))
+        return descs if isinstance(descs, _Descriptors) else _Descriptors(rows_of(descs))
 
     get_reg_descs = get_xfer_descs
     get_serialized_descs, deserialize_descs = staticmethod(pickle.dumps), staticmethod(pickle.loads)
@@ -140,10 +142,7 @@ class nixl_agent:
     def prep_xfer_dlist(
         self, agent_name: Any, xfer_list: Any, mem_type: Any = None, backends: Any = ()
     ) -> _Descriptors:
-        if isinstance(xfer_list, np.ndarray) and xfer_list.shape[1:] == (5,):
-            runs = xfer_list.tolist()
-            xfer_list = [(at + index * stride, size) for at, size, _, stride, count in runs for index in range(count)]
-        name, rows = _text(agent_name).removeprefix("NIXL_INIT_AGENT"), self.get_xfer_descs(xfer_list).rows
+        name, rows = text_of(agent_name).removeprefix("NIXL_INIT_AGENT"), self.get_xfer_descs(xfer_list).rows
         if not is_registered(self._remote(name).regions if name else self._port.regions, rows):
             raise nixlNotFoundError("NIXL_ERR_NOT_FOUND")
         return _Descriptors(rows, name)
@@ -162,16 +161,16 @@ class nixl_agent:
         return str(name).encode()
 
     def remove_remote_agent(self, agent: Any) -> None:
-        del self._remotes[self._remote(agent).port.name]
+        self._remotes.pop(text_of(agent), None)
 
     def check_remote_metadata(self, agent: Any, descs: Any = None) -> bool:
-        return _text(agent) in self._remotes
+        return text_of(agent) in self._remotes
 
     def make_connection(self, remote_agent: Any, backends: Any = ()) -> None:
         self._remote(remote_agent)
 
     def _remote(self, name: Any) -> _Remote:
-        if (found := self._remotes.get(_text(name))) is None:
+        if (found := self._remotes.get(text_of(name))) is None:
             raise nixlNotFoundError("NIXL_ERR_NOT_FOUND")
         return found
 
@@ -201,22 +200,21 @@ class nixl_agent:
         self._remote(peer)
         if not np.array_equal(local[:, 1], remote[:, 1]):
             raise nixlInvalidParamError("NIXL_ERR_INVALID_PARAM")
-        source, target = {"READ": (remote, local), "WRITE": (local, remote)}[operation]
-        ranges = np.column_stack((source[:, 0], target)).tolist()
-        return nixl_xfer_handle(self.agent, peer, operation == "READ", ranges, notification)
+        return nixl_xfer_handle(self.agent, operation, local, remote, peer, notification)
 
     def transfer(self, handle: nixl_xfer_handle, notif_msg: Any = b"") -> str:
         if handle.posted is not None and handle.posted.is_ok is None:
             raise nixlRepostActiveError("NIXL_ERR_REPOST_ACTIVE")
-        own, peer, notification = self._port, self._remote(handle.peer).port, notif_msg or handle.notification
-        posted = handle.posted = own.fabric.post(own, peer, handle.ranges, handle.is_read)
+        own, remote, notification = self._port, self._remote(handle.peer), notif_msg or handle.notification
+        posted = handle.posted = own.fabric.post(own, remote.connected(), handle.ranges, handle.is_read)
 
-        def notify() -> None:
+        def end() -> None:
+            remote.is_broken |= posted.is_ok is False and not posted.was_refused
             if posted.is_ok and notification and own.is_open:
-                _notify(own, peer, notification)
+                _notify(own, remote.port, notification)
 
-        posted.changed[notify] = None
-        notify()
+        posted.changed[end] = None
+        end()
         return self.check_xfer_state(handle)
 
     def check_xfer_state(self, handle: nixl_xfer_handle) -> str:
@@ -229,9 +227,8 @@ class nixl_agent:
             return "PROC"
         if handle.posted.is_ok:
             return "DONE"
-        if self._port.fabric.ports[handle.peer].is_open:
+        if handle.posted.was_refused:
             raise nixlBackendError("NIXL_ERR_BACKEND")
-        self._remotes.pop(handle.peer, None)
         raise nixlRemoteDisconnectError("NIXL_ERR_REMOTE_DISCONNECT")
 
     def get_xfer_telemetry(self, handle: nixl_xfer_handle) -> Any:
@@ -248,7 +245,7 @@ class nixl_agent:
     # -- notifications
 
     def send_notif(self, remote_agent_name: Any, notif_msg: Any, backend: Any = None) -> None:
-        peer = self._remote(remote_agent_name).port
+        peer = self._remote(remote_agent_name).connected()
         if self._port.fabric.fire("notify", self._port, peer):
             raise nixlBackendError("NIXL_ERR_BACKEND")
         _notify(self._port, peer, notif_msg)
@@ -265,6 +262,20 @@ class nixl_agent:
             sender, text = self._port.notifications.pop(0)
             found.setdefault(sender, []).append(text)
         return found
+
+
+def rows_of(descriptors: Any) -> Any:
+    """(address, length), int64 [n, 2], of tensors, of tuples, or of an array, which is strided if it has 5 columns."""
+    if hasattr(descriptors, "data_ptr"):
+        descriptors = [descriptors]
+    if hasattr(descriptors[0], "data_ptr"):
+        return np.array([(each.data_ptr(), each.nbytes) for each in descriptors], int)
+    if not isinstance(descriptors, np.ndarray):
+        return np.array([each[:2] for each in descriptors], int)
+    if descriptors.shape[1] == 5:
+        runs = descriptors.tolist()
+        return np.array([(at + index * stride, size) for at, size, _, stride, count in runs for index in range(count)])
+    return descriptors[:, :2].astype(int)
 
 
 def _select(prepared: _Descriptors, indices: Any) -> Any:
@@ -284,5 +295,6 @@ def _notify(own: Port, peer: Port, text: Any) -> None:
     kernel.messages.append(Message(own.process.name, peer.process.name, frames, now, now if peer.is_open else None))
 
 
-def _text(name: Any) -> str:
+def text_of(name: Any) -> str:
+    """NIXL takes an agent's name as bytes too."""
     return name.decode() if isinstance(name, bytes) else str(name)

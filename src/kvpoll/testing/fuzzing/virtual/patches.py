@@ -32,7 +32,6 @@ UPTIME_S: Final = 100_000
 def install() -> None:
     """Call this after the tested code has been imported, and before a kernel is created."""
     private.variable(os.environ, "_data")
-    _replace_locals()
     pid, pairs = os.getpid(), list[tuple[Any, Any]]()
     for name, origin_s in (("time", math.ceil(time.time())), ("monotonic", UPTIME_S), ("perf_counter", UPTIME_S)):
         pairs.append(_in_threads(getattr(time, name), lambda at=origin_s: at + running.kernel.clock.now))
@@ -64,6 +63,7 @@ def install() -> None:
         vars(import_module("uvloop"))["Loop"] = asyncio.SelectorEventLoop
     rebind(pairs, spared=[vars(_thread)])  # imports keep their real locks
     vars(threading)["_CRLock"] = None
+    _replace_instances()
     vars(subprocess)["_PopenSelector"] = files.RealSelector
     for name in ("start", "join", "is_alive"):
         setattr(threading.Thread, name, getattr(threads, name))
@@ -94,10 +94,18 @@ class ProcessExit(BaseException):
     """The tested code has called ``os._exit`` or ``os.kill``."""
 
 
-def _replace_locals() -> None:
-    """Replace the thread-local objects that modules made when they were imported."""
-    for module in list(sys.modules.values()):
-        names = getattr(module, "__dict__", {})
-        if is_tested(str(names.get("__file__") or "<")):
-            for name in [name for name, value in names.items() if type(value) is threading.local]:
-                names[name] = type("Local", (threads.Local,), dict(vars(names[name])))()
+def _replace_instances() -> None:
+    """Replace the locks and thread-local objects that modules and their classes made when they were imported."""
+    makers: dict[type, Callable[[Any], Any]] = {
+        _thread.LockType: lambda _: threads.Lock(),
+        _thread.RLock: lambda _: threading.RLock(),
+        _thread._local: lambda old: type("Local", (threads.Local,), dict(vars(old)))(),
+    }
+    replacement = functools.cache(lambda old: makers[type(old)](old))
+    for name, module in list(sys.modules.items()):
+        values = getattr(module, "__dict__", {})
+        if name == "concurrent.futures.thread" or is_tested(str(values.get("__file__") or "<")):
+            classes = [each for each in values.values() if issubclass(type(each), type) and each.__module__ == name]
+            for owner in (module, *classes):
+                for key, value in [each for each in vars(owner).items() if type(each[1]) in makers]:
+                    setattr(owner, key, replacement(value))

@@ -27,7 +27,7 @@ class Stream(File):
         self.address: Any = ("0.0.0.0", 0)
         self.peer: Stream | None = None
         self.backlog: list[Stream] | None = None
-        self.received = bytearray()
+        self.received, self.handles = bytearray(), 0
         self.has_ended = self.is_shut = self.is_http = False
 
     def events(self) -> int:
@@ -87,13 +87,19 @@ class Socket(socket.socket):
         if fileno is not None and fileno not in running.kernel.files:
             raise error(errno.EBADF)
         self._stream: Stream = Stream() if fileno is None else running.kernel.files[fileno]
+        self._stream.handles += 1
+        self._is_open = True
 
     def _real_close(self) -> None:
-        if self._stream.is_open:
+        self._stream.handles, self._is_open = self._stream.handles - self._is_open, False
+        if self._stream.is_open and not self._stream.handles:
             self._stream.discard()
 
+    def dup(self) -> Any:
+        return Socket(self.family, self.type, fileno=self.fileno())
+
     def fileno(self) -> int:
-        return self._stream.number if self._stream.is_open else -1
+        return self._stream.number if self._is_open and self._stream.is_open else -1
 
     def settimeout(self, timeout_s: float | None) -> None:
         self.timeout = timeout_s
