@@ -6,7 +6,6 @@ import copy
 import dataclasses
 import functools
 import json
-import os
 import sys
 import tempfile
 from pathlib import Path
@@ -21,7 +20,7 @@ from vllm.model_executor.models.llama import LlamaForCausalLM
 from kvpoll.spec.source import BadInput, nearest
 from kvpoll.testing.fuzzing import tags
 from kvpoll.testing.fuzzing.case import CHUNK_TOKENS, PAGE_TOKENS, Case
-from kvpoll.testing.fuzzing.vllm.connectors import MODULE, NAME, Config
+from kvpoll.testing.fuzzing.vllm.connectors import MODULE, NAME, Config, kv_heads
 from kvpoll.testing.fuzzing.vllm.layers import HEAD_SIZE, HEADS
 
 DRAFTS: Final = 2
@@ -35,7 +34,7 @@ def connector_class(config: Config) -> type:
     known = [*KVConnectorFactory._registry, "KvpollConnector"]
     if name not in known and not config.get(MODULE):
         raise BadInput(f"vLLM has no connector {name!r}, and no {MODULE} is given{nearest(name, known)}")
-    sys.path.append(os.getcwd())
+    sys.path.append(str(Path.cwd()))
     try:
         return KVConnectorFactory.get_connector_class(KVTransferConfig(**config))  # type: ignore[no-any-return]
     except (ValueError, AttributeError, ModuleNotFoundError) as error:
@@ -59,18 +58,16 @@ def _model() -> Any:
 def _model_of(case: Case) -> Any:
     model, options = copy.deepcopy(_model()), case.setup.options
     text, shape = model.hf_text_config, model.model_arch_config
-    text.num_key_value_heads = shape.total_num_kv_heads = (
-        1 if "one_head" in options else HEADS if "mla" in options else 2
-    )
+    text.num_key_value_heads = shape.total_num_kv_heads = kv_heads(options)
     text.num_hidden_layers = shape.total_num_hidden_layers = 2 * case.topology.prefill.pp
-    shape.is_deepseek_mla = "mla" in options
+    shape.is_deepseek_mla = "mla" in options or "hybrid_mla" in options
     return model
 
 
 def engine_config(case: Case, side: str, transfer: Config, executor: type) -> Any:
     """The ``VllmConfig`` of one side."""
     options, sizes, model = case.setup.options, case.topology.engine(side), _model_of(case)
-    pages_per_block = 1 + ("kernel_blocks" in options or ("larger_decode_blocks" in options and side == "decode"))
+    pages_per_block = 1 + ("kernel_blocks" in options or f"larger_{side}_blocks" in options)
     groups = 1 + ("window" in options or "mamba" in options)
     draft = {"method": "eagle", "model": model.model, "num_speculative_tokens": DRAFTS}
     arguments = EngineArgs(

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import copy
+import functools
+import tempfile
 from collections.abc import Collection, Iterator
 from typing import Any, Final
 
@@ -36,6 +38,11 @@ def members(config: Any) -> Iterator[Config]:
             raise BadInput(f'MultiConnector has no members; list them as "connectors" in {EXTRA}')
         for each in inner:
             yield from members(each)
+
+
+def kv_heads(options: Collection[str]) -> int:
+    """Those of the whole model. With more TP ranks than this, several have the same head."""
+    return 1 if "one_head" in options else 4 if "mla" in options or "hybrid_mla" in options else 2
 
 
 def port(side: str, engine: int) -> int:
@@ -97,7 +104,8 @@ class Connectors:
         modes = ["saving_partner"] * ("MultiConnector" not in self.classes)
         modes += ["host_buffer"] * (is_nixl and self.fixes("kv_buffer_device") in (None, "cpu"))
         modes += ["bidirectional"] * (family == "pull" and self.fixes("bidirectional_kv_xfer") is None)
-        shapes = ["one_head", *["kernel_blocks", "blocks_first"] * bool(family), *["larger_decode_blocks"] * is_nixl]
+        shapes = ["one_head", *["hybrid_mla"] * has_groups, *["kernel_blocks", "blocks_first"] * bool(family)]
+        shapes += ["larger_decode_blocks", "larger_prefill_blocks", "permuted"] * (family == "pull")
         groups = [
             ["window", "window", "mamba", "mamba"] * has_groups + ["mla"],
             ["prefix_cache"],
@@ -113,9 +121,16 @@ class Connectors:
 
     def accepts(self, topology: Topology, options: Collection[str]) -> bool:
         """False for what the connector refuses, and for what the model cannot do."""
-        has = {self.family, *options}
-        has |= {"pp"} if topology.prefill.pp > 1 else set()
-        has |= {"unequal_tp"} if topology.prefill.tp != topology.decode.tp else set()
+        prefill, decode, heads = topology.prefill.tp, topology.decode.tp, kv_heads(options)
+        is_split = "mla" not in options and "mamba" not in options
+        traits = {
+            "pp": topology.prefill.pp > 1,
+            "no_mamba": "mamba" not in options,
+            "gathers": prefill > decode,
+            "gathers_copies": is_split and prefill > max(decode, heads),
+            "scatters_copies": is_split and decode > max(prefill, heads),
+        }
+        has = {self.family, *options, *filter(traits.get, traits)}
         return not any(has.issuperset(each.split()) for each in _REFUSED)
 
     def engine_id(self, side: str, engine: int, restarts: int) -> str:
@@ -128,6 +143,7 @@ class Connectors:
         for number, each in enumerate(members(config)):
             each.pop("engine_id", None)
             each.update(kv_buffer_device="cpu", kv_port=port(node.side, node.engine) + 40 + 10 * number)
+            each.setdefault("enable_permute_local_kv", "permuted" in options)
             each[EXTRA] = _extra(self._family(each), each[EXTRA], case, each["kv_port"])
         policy = config.setdefault(POLICY, "recompute" if "recompute" in options else "fail")
         if "saving_partner" in options:
@@ -136,9 +152,36 @@ class Connectors:
         return config | {"engine_id": self.engine_id(node.side, node.engine, restarts)}
 
 
-_REFUSED: Final = ("mamba speculation async_scheduling", "mla one_head", "pp speculation", "pp pull", "pp push mamba")
-_OF_THE_SITE: Final = ("host", "advertise", "port", "admin_port", "ready_port", "name", "bootstrap_server_address")
+_REFUSED: Final = (
+    "mamba speculation async_scheduling", "mla one_head", "hybrid_mla no_mamba",
+    "pp speculation", "pp pull", "pp push mamba",
+    "pull gathers_copies", "push gathers_copies", "push scatters_copies", "bidirectional scatters_copies",
+    "host_buffer mamba", "host_buffer larger_decode_blocks",
+    "larger_decode_blocks gathers", "larger_decode_blocks bidirectional",
+    "larger_prefill_blocks no_mamba", "larger_prefill_blocks prefix_cache",
+    "permuted bidirectional", "permuted window", "permuted mamba",
+)  # fmt: skip
+"""Combinations of families, options and the traits in ``Connectors.accepts``."""
+
+_OF_THE_SITE: Final = (
+    "host",
+    "advertise",
+    "port",
+    "metrics_port",
+    "metrics_host",
+    "ready_port",
+    "name",
+    "bootstrap_server_address",
+)
 """The keys that name the user's machines."""
+
+
+@functools.cache
+def _secret_file() -> str:
+    """Each process counts as a host of its own, so kvpoll's default secrets would differ."""
+    with tempfile.NamedTemporaryFile("w", delete=False) as file:
+        file.write("0123456789abcdef" * 4)
+    return file.name
 
 
 def _extra(family: str, given: Config, case: Case, own_port: int) -> Config:
@@ -148,7 +191,8 @@ def _extra(family: str, given: Config, case: Case, own_port: int) -> Config:
         transport = next((each for each in ("mooncake", "tcp") if each in options), "nixl")
         numbers = {"bootstrap_timeout_s": timeout_s, "waiting_timeout_s": timeout_s}
         numbers = given.get("numbers") or {**numbers, "admission_timeout_s": 0.95 * timeout_s}
-        own = {"numbers": numbers, "host": HOST, "bootstrap": f"{HOST}:{own_port}"}
+        own = {"numbers": numbers, "host": HOST, "name": f"decode{own_port}", "bootstrap": f"{HOST}:{own_port}"}
+        own |= dict.fromkeys(("secret_file", "token_file"), _secret_file())
         return {"transport": transport, "model": "tags", **given, **own}
     if family in ("pull", "push"):
         turns = {"bidirectional_kv_xfer": True, "kv_recompute_threshold": 8} if "bidirectional" in options else {}

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from kvpoll.spec import trace
-from kvpoll.testing.fuzzing.case import SIDES, Case, Node, Setup, Topology
+from kvpoll.testing.fuzzing.case import SIDES, Case, Node, Request, Setup, Topology
 from kvpoll.testing.fuzzing.cluster import Job
 from kvpoll.testing.fuzzing.engine_cluster import EngineCluster
 from kvpoll.testing.fuzzing.vllm import leaks
@@ -74,6 +74,10 @@ class VllmCluster(EngineCluster):
             *["prefill_lost", "prefill_rejects"] * (not cls.is_prefill_first),
         )
         cls.options = connectors.options(all(issubclass(each, SupportsHMA) for each in connectors.classes.values()))
+        if connectors.family:  # another connector may refuse these
+            importing = {"mamba", "speculation", "prefix_cache"} & {each for group in cls.options for each in group}
+            setups = Setup(10, 10, 4, ("async_scheduling",)), Setup(10, 10, 4, tuple(importing))
+            cls.warm_up = tuple(Case(steps=(Request(tokens=40),), setup=each) for each in setups)
 
     @classmethod
     def accepts(cls, topology: Topology) -> bool:

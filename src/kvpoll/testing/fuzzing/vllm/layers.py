@@ -125,11 +125,11 @@ def build(config: Any, node: Node, options: Collection[str]) -> dict[str, Layer]
 
     for number in range(node.pp * count, (node.pp + 1) * count):
         name, heads = f"model.layers.{number}.attn", share(model.get_total_num_kv_heads())
-        if "mla" in options:
-            layers[name] = Layer(_Latent(), tags.lane(number, share(1)))
-        elif "mamba" in options and number % 2:
+        if "mamba" in options and number % 2:
             parts = [np.repeat(share(HEADS) + HEADS * part, words) for part, words in enumerate(STATE_WORDS)]
             layers[name] = StateLayer(_Mixer(tp), tags.lane(number, np.concatenate(parts)))
+        elif model.use_mla:
+            layers[name] = Layer(_Latent(), tags.lane(number, share(1)))
         else:
             window = WINDOW_TOKENS if "window" in options and number % 2 else None
             more = {"cache_config": config.cache_config, "per_layer_sliding_window": window, "prefix": name}

@@ -22,6 +22,8 @@ from kvpoll.testing.fuzzing.case import PAGE_TOKENS
 from kvpoll.testing.fuzzing.virtual import private
 
 GROUPS: Final = ("_TP", "_PP", "_WORLD", "_PCP", "_DCP", "_DP")
+SPLITTING: Final = frozenset({"kernel_blocks", "larger_prefill_blocks"})
+"""The options with which the attention kernel splits a block into pages."""
 
 
 def _nothing(*_: Any, **more: Any) -> None:
@@ -62,7 +64,7 @@ class Backend(CPUAttentionBackend):
 
     @staticmethod
     def get_supported_kernel_block_sizes(*_: Any, **more: Any) -> list[Any]:
-        return [PAGE_TOKENS if "kernel_blocks" in Platform.options else MultipleOf(PAGE_TOKENS)]
+        return [PAGE_TOKENS if SPLITTING.intersection(Platform.options) else MultipleOf(PAGE_TOKENS)]
 
 
 def install() -> None:

@@ -25,6 +25,7 @@ from kvpoll.testing.fuzzing.cluster import Job
 from kvpoll.testing.fuzzing.memory import Holders, Memory
 from kvpoll.testing.fuzzing.vllm import layers, leaks
 from kvpoll.testing.fuzzing.vllm.layers import Span
+from kvpoll.testing.fuzzing.vllm.platform import SPLITTING
 
 
 @functools.cache
@@ -67,6 +68,8 @@ class Worker:
         return {name: each.module.get_kv_cache_config(self._config) for name, each in self._layers.items()}
 
     def get_supported_kv_cache_layouts(self) -> list[str]:
+        if "permuted" in self._options and self.node.side == "decode":
+            return ["LBNHC"]
         return ["BLHNC"] if "blocks_first" in self._options else ["LBHNC", "LBNHC", "BLHNC"]
 
     def set_kv_cache_layout(self, name: str, *_: Any) -> None:
@@ -86,7 +89,7 @@ class Worker:
         sizes = [getattr(each, "block_size", None) or each.kv_cache_spec.block_size for each in own.kv_cache_groups]
         groups = {name: at for at, each in enumerate(own.kv_cache_groups) for name in each.layer_names}
         split = {groups[name] for name, each in self._layers.items() if not isinstance(each, layers.StateLayer)}
-        split = split if "kernel_blocks" in self._options else set()
+        split = split if SPLITTING.intersection(self._options) else set()
         kernel_sizes = [PAGE_TOKENS if at in split else size for at, size in enumerate(sizes)]
         with set_current_vllm_config(config):
             ensure_kv_transfer_initialized(config, own)
