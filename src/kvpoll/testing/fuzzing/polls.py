@@ -28,6 +28,8 @@ class Polls:
 
     def polled(self, number: int, poll: int) -> None:
         """``poll`` has returned. It may lag behind the table of statuses, but not behind its own earlier result."""
+        if NAMES[poll] == "Bootstrapping" and number not in self._states and self._has_rival(number):
+            return  # a backend may take time to reject it
         before, self._polled[number] = self._polled.get(number), poll
         state = self._states.get(number)
         is_ahead = state == "Failed" or POLL_NUMBERS.get(str(state), 0) > poll
@@ -54,6 +56,10 @@ class Polls:
     def cleared(self, number: int, cause: str | None = None) -> None:
         """The scheduler is done with a sender or receiver."""
         self._move(number, "Cleared", "Absent", cause)
+
+    def _has_rival(self, number: int) -> bool:
+        room = self._jobs[number].room
+        return any(self._jobs[other].room == room and state in POLL_NUMBERS for other, state in self._states.items())
 
     def _move(self, number: int, fact: str, after: str, cause: str | None = None) -> None:
         own, before = self._jobs[number].incarnation, self._states.get(number, "Absent")

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import json
 import os
 import time
 from collections.abc import Callable
 from importlib import import_module
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from kvpoll.spec import trace
 from kvpoll.testing.backend import BackendConformance
-from kvpoll.testing.fuzzing.case import Case, Node, Setup, Topology
+from kvpoll.testing.fuzzing.case import Case, Engine, Node, Request, Setup, Topology
 from kvpoll.testing.fuzzing.cluster import Job
 from kvpoll.testing.fuzzing.engine_cluster import EngineCluster
 from kvpoll.testing.fuzzing.sglang import options
@@ -46,6 +46,12 @@ class SchedulerCluster(EngineCluster):
     invariants = (*EngineCluster.invariants, "S3", "S4", "S6", "S7", "S12", "L2", "L6")
     routes = ("prefill_lost", "decode_lost", "prefill_rejects", "decode_rejects")
     pipelines, batch = True, 16
+    warm_up = (
+        *EngineCluster.warm_up,
+        Case(Topology(Engine(tp=2, dp=2)), (Request(),), setup=Setup(options=("mamba", "async_scheduling"))),
+        Case(Topology(Engine(pp=2)), (Request(),), setup=Setup(options=("mla",))),
+        Case(steps=(Request(),), setup=Setup(options=("window", "prefix_cache"))),
+    )
     suite: ClassVar[BackendConformance]
     backend: ClassVar[str]
 
@@ -55,7 +61,7 @@ class SchedulerCluster(EngineCluster):
             return
         _part("rank").install(cls.suite)
         lacking = {name for name, feature in options.FEATURES.items() if not _part("launch").has(feature)}
-        lacking |= set() if cls.backend == "mooncake" else {"aux_over_tcp"}
+        lacking |= set() if cls.backend == "mooncake" else {"aux_over_tcp", "late_allocation"}
         groups = (tuple(each for each in group if each not in lacking) for group in options.GROUPS)
         cls.options = tuple(filter(None, groups))
         if cls.backend == "kvpoll":
@@ -64,8 +70,12 @@ class SchedulerCluster(EngineCluster):
         cls.title = title_of(cls.suite)
 
     @classmethod
+    def accepts(cls, topology: Topology) -> bool:
+        return topology.decode.pp in (1, topology.prefill.pp)
+
+    @classmethod
     def accepts_setup(cls, topology: Topology, setup: Setup) -> bool:
-        return True
+        return options.fit(topology, setup)
 
     def __init__(self, case: Case, processes: Any) -> None:
         super().__init__(case, processes)
@@ -73,14 +83,14 @@ class SchedulerCluster(EngineCluster):
         self.worlds: dict[Node, Any] = {}
         self.reopened: set[int | None] = set()
         self._ranks: dict[str, Rank] = {}
+        self._key = Path(self.folder, "key")
+        self._key.touch(0o600)
+        self._key.write_text("only-for-virtual-processes-" * 2, encoding="ascii")
         self._servers: list[Any] = []
         self._blocked: dict[str, tuple[float, float, str]] = {}  # by rank: first and last seen, and where
 
     def start(self, node: Node) -> Callable[[], Any] | None:
-        os.environ.update(options.environment(self.case), **{LAUNCHED: str(time.time_ns() // 1000)})
-        chosen = {"transport": each for each in self.case.setup.options if each in options.TRANSPORTS}
-        given = json.loads(os.environ.get("KVPOLL_OPTIONS", "{}"))
-        os.environ["KVPOLL_OPTIONS"] = json.dumps(given | {"transport": options.TRANSPORTS[0]} | chosen)
+        os.environ.update(options.environment(self.case, self._key), **{LAUNCHED: str(time.time_ns() // 1000)})
         if node.side == "bootstrap":
             self._servers.append(_part("launch").start_server(self.case, node, self.backend))
             return None

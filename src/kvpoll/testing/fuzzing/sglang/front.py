@@ -11,10 +11,11 @@ import threading
 from array import array
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import zmq
 
+from kvpoll.spec import trace
 from kvpoll.testing.fuzzing import tags
 from kvpoll.testing.fuzzing.case import Node
 from kvpoll.testing.fuzzing.cluster import Job
@@ -26,6 +27,9 @@ from sglang.srt.sampling.sampling_params import SamplingParams
 
 if TYPE_CHECKING:
     from kvpoll.testing.fuzzing.sglang.driver import SchedulerCluster
+
+OUT_OF_MEMORY: Final = "Out of memory even after retracting"
+"""Decode reserves few tokens for an answer here, so that it retracts. It may then abort its last running request."""
 
 
 class Front:
@@ -124,6 +128,8 @@ class Front:
         if rid in self._clients:
             if self._node.side == "decode" and not (reason and cause_of(reason)):
                 self._cluster.memory.check_output(self._cluster.job_of(rid), tokens)
+            if reason and str(cause_of(reason)).startswith(OUT_OF_MEMORY):
+                self._cluster.emit(trace.GivenUp, self._node.name, self._cluster.job_of(rid).pair, "out_of_memory")
             if reason:
                 self._clients.pop(rid)(cause_of(reason))
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import functools
 import gc
 import inspect
+import logging
 import operator
 import os
 from collections.abc import Callable, Iterator, Mapping
@@ -19,6 +20,7 @@ from unittest import mock
 import kvpoll.staging.servers.sglang  # noqa: F401  # sets the environment in which SGLang is imported
 
 # isort: split
+import msgspec
 import torch
 
 from kvpoll.engines.sglang import hooks
@@ -26,6 +28,7 @@ from kvpoll.staging.servers import cpu_kernels
 from kvpoll.testing.fuzzing.rebinding import rebind
 from kvpoll.testing.fuzzing.sglang import collectives, options
 from kvpoll.testing.fuzzing.virtual import private
+from kvpoll.testing.fuzzing.virtual.kernel import running
 
 PRELOADED: Final = (
     "managers.scheduler", "managers.tp_worker", "managers.disagg_service", "model_executor.model_runner",
@@ -40,6 +43,9 @@ PRIVATE: Final = (
 
 CONSTANTS: Final[dict[str, Any]] = {
     "utils.common:kill_itself_when_parent_died": None,
+    "utils.common:set_random_seed": None,
+    "utils.common:configure_logger": None,
+    "utils.common:suppress_other_loggers": None,
     "utils.common:get_available_gpu_memory": 16.0,
     "utils.common:get_cpu_memory_capacity": 16384,
     "utils.common:get_cpu_ids_by_node": ["0"] * 64,
@@ -87,6 +93,7 @@ def around(owner: Any, name: str, hook: Callable[..., Any]) -> None:
 def install(model: type) -> None:
     """Import and adapt SGLang. model: the class that it loads for every architecture."""
     os.environ["SGLANG_USE_MESSAGE_QUEUE_BROADCASTER"] = "false"
+    logging.basicConfig(format="[%(asctime)s] %(message)s", force=True)
     _skip_models()
     list(modules(*PRELOADED))
     for plugins in modules("plugins"):
@@ -103,7 +110,8 @@ def install(model: type) -> None:
     for name in ("is_hybrid_swa_model", "get_hybrid_layer_ids"):
         around(next(modules("configs.model_config")), name, _as_gpt_oss)
     pairs = [(found, each) for path, each in replaced.items() if (found := find(path))]
-    rebind([*pairs, *collectives.install(), (gc.collect, lambda *_: 0)], spared=[vars(gc)])
+    rebind([*pairs, *collectives.install()])
+    _skip_slow_work()
     vars(find("managers.scheduler:setproctitle"))["setproctitle"] = lambda _: None
     # Mooncake would copy page numbers through pinned memory, which only a machine with a GPU has.
     find("disaggregation.mooncake.conn:MooncakeKVSender").supports_host_tensor_indices = False
@@ -113,6 +121,16 @@ def install(model: type) -> None:
         _separate_context(context)
     for module in modules(*PRIVATE):
         private.module(module)
+
+
+def _skip_slow_work() -> None:
+    """Leave out or cache what takes much of a start or of an HTTP request, and has no effect on a case."""
+    around(gc, "collect", lambda collect, *given: 0 if running.task else collect(*given))
+    vars(import_module("requests.sessions")).update(
+        get_environ_proxies=lambda *_, **more: {}, get_netrc_auth=lambda _: None
+    )
+    fields = functools.cache(msgspec.structs.fields)
+    vars(msgspec.structs)["fields"] = lambda given: fields(given if isinstance(given, type) else type(given))
 
 
 def _as_gpt_oss(original: Callable[..., Any], architectures: list[str], *rest: Any) -> Any:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import copy
 import dataclasses
 import functools
 import sys
@@ -96,7 +97,12 @@ def start_scheduler(case: Case, node: Node, backend: str) -> tuple[Any, Callable
 def _arguments(case: Case, node: Node, backend: str) -> Any:
     flags = options.flags(case, node, _has_flag("--attn-dp-size"))
     flags += [f"--model-path={_model_folder(options.model(case))}", f"--disaggregation-transfer-backend={backend}"]
-    return server_args.ServerArgs.from_cli_args(PARSER.parse_args(list(filter(_has_flag, flags))))
+    return server_args.ServerArgs.from_cli_args(copy.copy(_parse(*filter(_has_flag, flags))))
+
+
+@functools.cache
+def _parse(*flags: str) -> argparse.Namespace:
+    return PARSER.parse_args(flags)
 
 
 def _has_flag(flag: str) -> bool:

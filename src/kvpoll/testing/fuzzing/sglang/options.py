@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import json
+from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from kvpoll.testing.fuzzing import tags
-from kvpoll.testing.fuzzing.case import CHUNK_TOKENS, PAGE_TOKENS, WINDOW_TOKENS, Case, Node
+from kvpoll.testing.fuzzing.case import CHUNK_TOKENS, PAGE_TOKENS, WINDOW_TOKENS, Case, Engine, Node, Setup, Topology
 
 BOOTSTRAP_PORT, API_PORT = 18998, 30000
 CONTEXT_TOKENS: Final = 256
@@ -76,6 +77,17 @@ BALANCES: Final = {"follow_bootstrap_room": "follow_bootstrap_room", "round_robi
 """Some releases read round_robin as follow_bootstrap_room. With total_requests, any DP rank can get a request."""
 
 
+def fit(topology: Topology, setup: Setup) -> bool:
+    """Whether SGLang runs these options together. A prefix cache of Mamba states would otherwise need a GPU."""
+    options = set(setup.options)
+    is_plain = topology.prefill == topology.decode == Engine() and not options & {"window", "mamba", "decode_cache"}
+    if "late_allocation" in options and not is_plain:
+        return False
+    if "mamba" in options and options & {"prefix_cache", "decode_cache"}:
+        return "page_size_1" in options and "async_scheduling" not in options
+    return True
+
+
 def model(case: Case) -> str:
     """The text of the model's ``config.json``."""
     options = case.setup.options
@@ -116,7 +128,11 @@ def flags(case: Case, node: Node, has_attention_dp: bool) -> list[str]:
     return found + [flag for each in options if (flag := getattr(FEATURES.get(each), side, ""))]
 
 
-def environment(case: Case) -> dict[str, str]:
-    """The environment variables of all processes."""
+def environment(case: Case, key: Path) -> dict[str, str]:
+    """The environment variables of all processes. key: a file with the secret and the token for kvpoll's backend."""
     found = {f"SGLANG_DISAGGREGATION_{name}_TIMEOUT": str(case.timeout_s) for name in ("BOOTSTRAP", "WAITING")}
+    transport = next((each for each in case.setup.options if each in TRANSPORTS), TRANSPORTS[0])
+    found["KVPOLL_OPTIONS"] = json.dumps(
+        {"transport": transport, "model": "tags", "token_file": str(key), "secret_file": str(key)}
+    )
     return found | {name: "1" for each in case.setup.options if (name := FEATURES.get(each, Feature()).variable)}
