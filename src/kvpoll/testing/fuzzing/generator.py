@@ -45,6 +45,12 @@ LENGTHS: Final = (1, 2, *(end + by for end in range(PAGE_TOKENS, PROMPT_MAX, PAG
 
 SERVER_FAULTS: Final = ("crash", "message_drop", "late_start", "pause", "slow")
 
+RARE: Final = (
+    *({side: Engine(4)} for side in SIDES), dict.fromkeys(SIDES, Engine(pp=2)), {"prefill": Engine(dp=2, pp=2)},
+    {"decode": Engine(2, 2)},
+)  # fmt: skip
+"""Sizes that cost more than they usually show."""
+
 Kind = tuple[str, Any]
 """A kind of disturbance, and whom it hits."""
 
@@ -93,8 +99,8 @@ class _Draw:
         topology = Topology(engines[0], engines[1], balance)
         if not self._is_engine:
             return Case(topology)
-        if side_of_four := pick(*[None] * 14, *SIDES):
-            topology = replace(topology, **{side_of_four: Engine(4)}, balance=Topology().balance)
+        if self._random.random() < 0.15:
+            topology = replace(topology, **pick(*RARE), balance=Topology().balance)
         options = sorted(pick(*group) for group in self._driver.options if self._random.random() < 0.5)
         setup = Setup(pick(10, 14, 24), pick(10, 10, 14, 24), pick(1, 2, 4, 4, 8), tuple(options))
         return Case(replace(topology, second=pick(*[None] * 8, *SIDES)), setup=setup)

@@ -5,6 +5,7 @@ An engine's cluster is started once for each deployment, in a template process. 
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import gc
 import resource
@@ -88,8 +89,8 @@ class Runner:
         self._templates: dict[Case, tuple[Child, float]] = {}  # with their CPU time; the latest used is last
         if issubclass(driver, EngineCluster):
             patches.install()
-            for case in () if real_time else driver.warm_up:
-                with watchdog.watching():
+            for number, case in enumerate(() if real_time else driver.warm_up):
+                with watchdog.watching(), contextlib.suppress(*[BadInput] * bool(number)):  # it may lack a feature
                     self._started(case).play(case)
         elif not real_time:
             clock.install()

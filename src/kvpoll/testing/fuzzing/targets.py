@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from importlib import import_module
 from typing import Any, Final
 
 from kvpoll.spec.source import BadInput, nearest
 from kvpoll.testing.backend import BackendClasses, BackendConformance
 from kvpoll.testing.fuzzing.backend_driver import BackendCluster
 from kvpoll.testing.fuzzing.cluster import Cluster
+from kvpoll.testing.fuzzing.sglang.driver import sglang_over
+from kvpoll.testing.fuzzing.vllm.driver import vllm_over
 from kvpoll.testing.sglang_backends import BUILT_IN
 
 CONNECTORS: Final = ("NixlConnector", "NixlPushConnector", "MooncakeConnector", "KvpollConnector")
@@ -31,7 +32,7 @@ def driver_of(backend: Any, schedulers: bool | None = None) -> type[Cluster]:
         return vllm_connector(backend)
     suite = _suite(backend)
     if isinstance(suite, tuple(BUILT_IN.values())) if schedulers is None else schedulers:
-        return import_module("kvpoll.testing.fuzzing.sglang.driver").sglang_over(suite)
+        return sglang_over(suite)
     return type("Driver", (BackendCluster,), {"suite": suite})
 
 
@@ -51,7 +52,7 @@ def vllm_connector(config: str | Mapping[str, Any], decode: str | Mapping[str, A
     config: its name, or ``--kv-transfer-config`` as JSON text or a dictionary. decode: decode's, if it differs.
     """
     configs = _config(config), None if decode is None else _config(decode)
-    return import_module("kvpoll.testing.fuzzing.vllm.driver").vllm_over(*configs)
+    return vllm_over(*configs)
 
 
 def is_connector(backend: Any) -> bool:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import sys
 from importlib.machinery import ModuleSpec
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 from typing import Final
 
-from kvpoll.runtime.transports import memcpy
+from kvpoll.runtime.transports import memcpy, writer_thread
 from kvpoll.runtime.transports import mooncake as transport
 from kvpoll.testing.fuzzing.libraries import mooncake, nixl, real
 from kvpoll.testing.fuzzing.rebinding import rebind
@@ -25,6 +26,9 @@ STAND_INS: Final = {
 def install(is_real: bool = False) -> None:
     """Call this before the tested code is imported. is_real: keep the libraries that are installed."""
     vars(memcpy)["compiled"] = None  # the C extension needs real sockets
+    vars(writer_thread)["_WITH_GIL"] = SimpleNamespace(
+        eventfd_write=lambda file, _: os.eventfd_write(file, 1), eventfd_read=lambda file, _: os.eventfd_read(file)
+    )
     vars(transport).update(open_interfaces=list, listeners=dict, diverted=lambda *_: contextlib.nullcontext(0))
     imported = real.classes() if is_real else []
     for name, source in () if is_real else STAND_INS.items():
