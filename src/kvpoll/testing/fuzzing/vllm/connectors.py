@@ -101,7 +101,7 @@ class Connectors:
     def options(self, has_groups: bool) -> tuple[tuple[str, ...], ...]:
         """``Cluster.options``. has_groups: the connectors support several groups of caches."""
         family, is_nixl = self.family, self.family in ("pull", "push")
-        modes = ["saving_partner"] * ("MultiConnector" not in self.classes)
+        modes = ["priorities", *["saving_partner"] * bool(family and "MultiConnector" not in self.classes)]
         modes += ["host_buffer"] * (is_nixl and self.fixes("kv_buffer_device") in (None, "cpu"))
         modes += ["bidirectional"] * (family == "pull" and self.fixes("bidirectional_kv_xfer") is None)
         shapes = ["one_head", *["hybrid_mla"] * has_groups, *["kernel_blocks", "blocks_first"] * bool(family)]
@@ -112,7 +112,7 @@ class Connectors:
             ["chunks"],
             ["async_scheduling"],
             ["recompute"] * (self.fixes(POLICY) is None),
-            ["no_streaming", "speculation", "priorities"],
+            ["no_streaming", "speculation"],
             shapes,
             modes,
             ["mooncake", "tcp"] * (family == "kvpoll" and self.fixes("transport") is None),

@@ -46,7 +46,9 @@ class VllmCluster(EngineCluster):
         super().__init__(case, processes)
         self._engines: dict[tuple[str, int], Engine] = {}
         self._restarts = Counter[tuple[str, int]]()
-        self._proxy = Proxy(self.connectors.family, case.topology.prefill)
+        self._proxy = Proxy(self.connectors.family, case.topology.prefill, case.timeout_s / 2)
+        self._excused: set[str] = set()
+        self._wake_t = 0.0
         self._needed_t: dict[str, float] = {}
 
     @classmethod
@@ -123,8 +125,18 @@ class VllmCluster(EngineCluster):
     def turn(self) -> None:
         super().turn()
         for (side, _), engine in self._engines.items():
-            if side == "prefill" and engine.core and not self.kernel.is_busy:
-                self._check_timeouts(engine)
+            if engine.core and engine.core.scheduler.requests and not self.kernel.is_busy:
+                self._excuse_queued(engine)
+                if side == "prefill":
+                    self._check_timeouts(engine)
+
+    def _excuse_queued(self, engine: Engine) -> None:
+        """A connector may keep the blocks of an ended request until a timeout, and others may have to wait for them."""
+        requests = engine.core.scheduler.requests
+        for rid in list(requests) if requests.keys() - engine.open.keys() else ():
+            if requests[rid].status.name in ("WAITING", "PREEMPTED") and rid not in self._excused:
+                self._excused.add(rid)
+                self.emit(trace.GivenUp, engine.nodes[0].name, engine.jobs[rid].pair, "waits for kept blocks")
 
     def _check_timeouts(self, prefill: Engine) -> None:
         """Report a request that prefill keeps beyond its timeout, although no leg or transfer needs it."""
@@ -147,6 +159,15 @@ class VllmCluster(EngineCluster):
             if isinstance(event, trace.FaultBegan | trace.FaultEnded) and not event.kind.startswith(("write", "slow_")):
                 ends[event.fault] = event.t if isinstance(event, trace.FaultEnded) else self.kernel.clock.now
         return max(ends.values(), default=0.0)
+
+    def holds_anything(self) -> bool:
+        """A connector can clear its tables only in a step, so idle engines take one now and then."""
+        if (holds := super().holds_anything()) and self.kernel.clock.now >= self._wake_t:
+            self._wake_t = self.kernel.clock.now + self.case.timeout_s + OVERDUE_S
+            for engine in self._engines.values():
+                if engine.core and not engine.core.has_work():
+                    engine.wake()
+        return holds
 
     def held(self) -> dict[str, dict[str, int]]:
         """A request that a scheduler still has explains the entries in the connectors' tables."""

@@ -15,6 +15,7 @@ from vllm.v1.engine import EngineCoreRequest, EngineCoreRequestType
 from vllm.v1.engine.core import EngineCoreProc
 from vllm.v1.engine.utils import EngineZmqAddresses
 
+from kvpoll.spec import trace
 from kvpoll.testing.fuzzing import tags
 from kvpoll.testing.fuzzing.case import Node
 from kvpoll.testing.fuzzing.cluster import Job
@@ -57,6 +58,7 @@ class Engine:
         self.core: Any = None
         self.jobs: dict[str, Job] = {}
         self.open: dict[str, Any] = {}
+        self._unreleased: list[str] = []
         self._inbox: deque[Callable[[], None]] = deque()
         self._has_waited, self._started = False, Signal()
         shared = self._options, cluster.memory, self._holders, self.jobs, lags
@@ -88,6 +90,7 @@ class Engine:
         """A request arrives."""
         rid = request_id(self._side, job)
         self.jobs[rid], self.open[rid] = job, params and dict(params)
+        self._step(job, "RequestOpened", "Absent", "Bootstrapping")
         if job.request.route == f"{self._side}_rejects":
             self._end(rid, "rejected")
         else:
@@ -110,17 +113,28 @@ class Engine:
         """If a call fails before its response begins, vLLM tells the connector by a request that it aborts at once."""
         params, job = self.open.pop(rid), self.jobs[rid]
         self._cluster.ended.append((self._side, job, cause))
+        self._step(job, "Answered", "Bootstrapping", "Failed" if cause else "Success", cause)
+        self._unreleased.append(rid)
         is_unanswered = cause == "rejected" or (cause and "no_streaming" in self._options)
         if is_unanswered and params and params.get("do_remote_prefill"):
             self.jobs[notice := f"notice-{rid}"] = job
             self._inbox.append(partial(self._add, notice, [0], 1, params, abort_immediately=True))
+
+    def _step(self, job: Job, *change: Any) -> None:
+        for node in self.nodes:
+            self._cluster.step(node.name, job, *change)
+
+    def wake(self) -> None:
+        """Cause a step, by a request without a transfer whose client hangs up at once."""
+        self.jobs[rid := f"wake-{len(self.jobs)}"] = Job(0, 0, 0, 0, 0)
+        self._inbox.append(partial(self._add, rid, [0], 1, None, abort_immediately=True))
 
     # -- the core's thread
 
     def _add(self, rid: str, prompt: list[int], count: int, params: Any, **more: Any) -> None:
         sampling = SamplingParams(max_tokens=count, extra_args={"kv_transfer_params": params} if params else None)
         number = self.jobs[rid].number
-        arrival_t = time.time() + 1e-6 * len(self.jobs) + 1e-6 * number  # no two calls arrive at the same time
+        arrival_t = time.time() + 1e-6 * list(self.jobs).index(rid)  # no two calls arrive at the same time
         more["priority"] = -(number % 3) * ("priorities" in self._options)
         request = EngineCoreRequest(rid, prompt, None, sampling, None, arrival_t, None, None, None, **more)
         self.core.input_queue.put((EngineCoreRequestType.ADD, self.core.preprocess_add_request(request)))
@@ -142,6 +156,10 @@ class Engine:
                 batches.append(core.output_queue.get()[1])
             for output in (each for batch in batches for each in batch.outputs):
                 self._answer(output)
+            for rid in [each for each in self._unreleased if each not in core.scheduler.requests]:
+                self._unreleased.remove(rid)
+                for node in self.nodes:
+                    self._cluster.emit(trace.Released, node.name, "kv", self.jobs[rid].incarnation, (), 0)
 
     def _lingers(self) -> bool:
         kernel = self._cluster.kernel

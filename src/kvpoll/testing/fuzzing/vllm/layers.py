@@ -95,7 +95,7 @@ class Layer:
             self.words[block[new], part[new], :, token[new]] = expected[new]
             reads.append((span.job, (block, part, slice(None), token), expected))
         for job, index, expected in reads:
-            memory.check(job, "KV", self.words[index], expected)
+            memory.check(job, "KV in a window" if self.module.sliding_window else "KV", self.words[index], expected)
 
 
 class StateLayer(Layer):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import re
 from collections import Counter, deque
 from collections.abc import Iterable
@@ -17,6 +18,7 @@ _TOMBSTONES: Final = re.compile("tombstone|retired|expired|recent|history|seen")
 """The names of tables whose purpose is to remember ended requests."""
 
 
+@functools.cache
 def parts(connector: Any) -> list[Any]:
     """A connector, and the objects from the same packages that it refers to."""
     found, packages = [connector], set[str]()
@@ -33,13 +35,14 @@ def parts(connector: Any) -> list[Any]:
 
 
 def tables(owners: Iterable[Any]) -> Counter[str]:
-    """How many ids of requests each attribute of these objects has, as keys or as items."""
+    """How many ids of requests each attribute of these objects has, as keys or as items that do not expire."""
     found = Counter[str]()
     for owner in owners:
         for name, table in vars(owner).items():
             if isinstance(table, (dict, set, list, deque)) and table and not getattr(table, "maxlen", None):
                 count = sum(isinstance(key, (str, bytes, tuple)) and bool(_ID.search(str(key))) for key in table)
-                if count and not _TOMBSTONES.search(name):
+                has_deadlines = isinstance(table, dict) and isinstance(next(iter(table.values())), float)
+                if count and not has_deadlines and not _TOMBSTONES.search(name):
                     found[f"{type(owner).__name__}.{name}"] += count
     return found
 

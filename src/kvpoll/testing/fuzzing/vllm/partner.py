@@ -37,5 +37,5 @@ class SavingPartner(KVConnectorBase_V1, SupportsHMA):
     def _ignore(self, *arguments: Any, **more: Any) -> None:
         """It loads nothing, and its saves copy nothing."""
 
-    request_finished_all_groups = request_finished
+    request_finished_all_groups, set_xfer_handshake_metadata_pp_aware = request_finished, _ignore
     start_load_kv = wait_for_layer_load = save_kv_layer = wait_for_save = update_state_after_alloc = _ignore

@@ -8,6 +8,7 @@ from typing import Any, Final
 from kvpoll.testing.fuzzing import tags
 from kvpoll.testing.fuzzing.case import Engine
 from kvpoll.testing.fuzzing.cluster import Job
+from kvpoll.testing.fuzzing.virtual.kernel import running
 from kvpoll.testing.fuzzing.vllm.connectors import HOST, port
 
 CONCURRENT: Final = ("push", "mooncake")
@@ -28,10 +29,10 @@ def request_id(side: str, job: Job) -> str:
 
 
 class Proxy:
-    """family: of the connector. prefill: its sizes."""
+    """family: of the connector. prefill: its sizes. keeps_s: how long it remembers a conversation."""
 
-    def __init__(self, family: str, prefill: Engine) -> None:
-        self._family, self._prefill = family, prefill
+    def __init__(self, family: str, prefill: Engine, keeps_s: float) -> None:
+        self._family, self._prefill, self._keeps_s = family, prefill, keeps_s
         self._legs: dict[str, dict[str, Any]] = {}
         self._turns: dict[Job, dict[str, Any]] = {}  # what decode keeps for the next turn of a conversation
 
@@ -47,6 +48,7 @@ class Proxy:
             self._legs[call_id(job)].setdefault("decode", params)
         elif self._family == "pull" and params and params.get("remote_num_tokens"):
             self._turns[job] = params
+            running.kernel.later(self._keeps_s, lambda: self._turns.pop(job, None))
 
     def _plan(self, job: Job, prefill_id: str) -> dict[str, Any]:
         prefill: dict[str, Any] = {"do_remote_decode": True, "do_remote_prefill": False}
