@@ -47,6 +47,11 @@ SEGMENTS_MAX: Final = 1024
 MAGIC: Final = b"KVL"
 VERSION: Final = 2
 
+DISTINCT_HEADS: Final = "distinct KV heads"
+"""A trait that corrects ``heads`` in a group with one head per rank. Release 0.2.0 gave such a group of vLLM the
+model's number instead of the layers', and its peers still compare that.
+"""
+
 
 PARTS: Final = {"mha": ("k", "v"), "kv": ("kv",), "mla": ("latent",)}
 """Planes of one layer, by kind of layout."""
@@ -384,9 +389,36 @@ def mismatch(prefill: Layout, decode: Layout) -> str | None:
 
 
 def paired(prefill: Layout, decode: Layout) -> list[tuple[tuple[int, Layout], tuple[int, Layout]]]:
-    """The groups that both ranks have, each as in ``Layout.groups``."""
-    found = zip(prefill.groups, partners(prefill.outline, decode.outline), strict=True)
-    return [(here, decode.groups[partner]) for here, partner in found if partner is not None]
+    """The groups that both ranks have, each as in ``Layout.groups``, but in common terms (``_reconciled``)."""
+    found = []
+    for (here, ours), partner in zip(prefill.groups, partners(prefill.outline, decode.outline), strict=True):
+        if partner is not None:
+            there, theirs = decode.groups[partner]
+            source, target = _reconciled(ours, theirs)
+            found.append(((here, source), (there, target)))
+    return found
+
+
+def _reconciled(prefill: Layout, decode: Layout) -> tuple[Layout, Layout]:
+    """Remove the differences between two groups that arise only because a rank has a single head.
+
+    Its pages are the same bytes in either order. If both ranks have one, the order may describe opaque pages and stays.
+    """
+    heads = _distinct_heads(prefill)
+    if heads == _distinct_heads(decode) and not heads == prefill.heads == decode.heads:
+        prefill, decode = replace(prefill, heads=heads), replace(decode, heads=heads)
+    if prefill.order != decode.order and (prefill.local_heads == 1) != (decode.local_heads == 1):
+        order = decode.order if prefill.local_heads == 1 else prefill.order
+        prefill, decode = replace(prefill, order=order), replace(decode, order=order)
+    return prefill, decode
+
+
+def _distinct_heads(group: Layout) -> int:
+    """``DISTINCT_HEADS`` if the group has it and it leaves the size of a page as it is; otherwise ``heads``."""
+    given = dict(group.traits).get(DISTINCT_HEADS, "")
+    count = int(given) if given.isdecimal() else 0
+    has_one_head = group.local_heads == 1 and group.kind != "mla" and not group.segments
+    return count if has_one_head and count and group.tp_size % count == 0 else group.heads
 
 
 def is_resharded(prefill: Layout, decode: Layout) -> bool:
@@ -402,7 +434,7 @@ def _without_weights(layout: Layout, stamped: tuple[str, ...]) -> Layout:
 
 def _differing_trait(prefill: Layout, decode: Layout) -> str | None:
     skipped = prefill.per_rank_traits if prefill.tp_size != decode.tp_size else ()
-    traits = {name: value for name, value in decode.traits if name not in skipped}
+    traits = {name: value for name, value in decode.traits if name not in (*skipped, DISTINCT_HEADS)}
     for name, value in prefill.traits:
         if traits.get(name, value) != value:
             return f"{name} differs: prefill has {value}, decode has {traits[name]}; use the same on both sides"

@@ -7,6 +7,8 @@ of these, or several where the attention kernel divides blocks. The layers of a 
 
 from __future__ import annotations
 
+import logging
+import math
 import re
 import zlib
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -17,10 +19,12 @@ import torch
 
 from kvpoll.engines import identity
 from kvpoll.engines.vllm import kinds, releases
+from kvpoll.engines.vllm.heads import Heads
 from kvpoll.engines.vllm.kinds import Block, Kind
 from kvpoll.runtime import KVPool, Layout
 from kvpoll.runtime.pools.aux_row import ROW_BYTES
-from kvpoll.runtime.pools.layout import LAYERS_MAX
+from kvpoll.runtime.pools.layout import DISTINCT_HEADS, LAYERS_MAX
+from kvpoll.runtime.pools.side_stream import SideStream
 from kvpoll.spec.source import BadInput
 
 ROWS: Final = 1024
@@ -37,6 +41,13 @@ DRAFT_WEIGHTS: Final = "draft model (--speculative-config)"
 
 STATE: Final = "Mamba state"
 """The trait with the shapes of one rank's state."""
+
+GROUP_BY_HEADS: Final = "group_by_heads"
+"""The option that separates layers with different numbers of KV heads even where a rank has one head of each. It is
+off by default, because peers of release 0.2.0 have them in one group.
+"""
+
+_log = logging.getLogger(__name__)
 
 
 class _Alike(NamedTuple):
@@ -67,9 +78,20 @@ class Caches:
     """
 
     def __init__(
-        self, tensors: Mapping[str, Any], vllm_config: Any, config: Any, model: identity.Identity, tp: tuple[int, int]
+        self,
+        tensors: Mapping[str, Any],
+        vllm_config: Any,
+        config: Any,
+        model: identity.Identity,
+        tp: tuple[int, int],
+        group_by_heads: bool = False,
     ) -> None:
-        self._tp, self._config = tp, vllm_config
+        if not isinstance(group_by_heads, bool):
+            raise BadInput(f"{GROUP_BY_HEADS} is {group_by_heads!r}; write true or false, without quotes")
+        self._tp, self._config, self._group_by_heads = tp, vllm_config, group_by_heads
+        self._heads = Heads(vllm_config)
+        self._distinct_heads: dict[str, int] = {}
+        self._side = SideStream(next(iter(tensors.values()), None))
         self._groups = releases.groups(config, vllm_config)
         self._parts: list[_Part] = []
         self._planes: dict[tuple[int, str], Any] = {}
@@ -81,6 +103,7 @@ class Caches:
             layers = tuple(sorted(numbers[each] for each in views))
             drafts = tuple(sorted(numbers[each] for each in views if is_draft(each, vllm_config)))
             layout = replace(key.shape, layers=layers, name=name, optional=drafts == layers, optional_layers=drafts)
+            layout = replace(layout, traits=self._head_traits(views, layout.heads))
             first = sum(each.layout.pages for each in self._parts)
             self._parts.append(_Part(layout, key.group, first, max(1, layout.pages // config.num_blocks)))
             self._planes |= {(numbers[each], layout.parts[0]): view for each, view in views.items()}
@@ -95,7 +118,7 @@ class Caches:
             stamped=(*identity.STAMPED, DRAFT_WEIGHTS),
             weights=model.weights,
             model=f"{count} layers, {quantized}vLLM {releases.version()}",
-            traits=(*model.traits, *self._traits.items()),
+            traits=(*model.traits, *self._traits.items(), *self._parts[0].layout.traits),
             per_rank_traits=(STATE,) * (STATE in self._traits),
         )
 
@@ -115,10 +138,15 @@ class Caches:
         return found
 
     def clear(self, blocks: Sequence[Block], layers: Collection[int]) -> None:
-        """Zero these layers of the blocks. vLLM does not zero the blocks of a load, and old bytes can be NaNs."""
-        for part in self._parts:
-            for plane in (each for each in part.layout.planes if each.layer in layers):
-                self._planes[plane].view(torch.uint8)[part.pages(blocks)] = 0
+        """Zero these layers of the blocks. vLLM does not zero the blocks of a load, and old bytes can be NaNs.
+
+        The zeros are in place on return: if they were queued behind the model, they could land on a later load.
+        """
+        with self._side.until_done(), torch.inference_mode():
+            for part in self._parts:
+                for plane in (each for each in part.layout.planes if each.layer in layers):
+                    cache = self._planes[plane].view(torch.uint8)
+                    cache.index_fill_(0, torch.tensor(part.pages(blocks), dtype=torch.int64).to(cache.device), 0)
 
     def _settings(self) -> dict[str, str]:
         """The traits that decide which blocks a prompt has."""
@@ -189,7 +217,7 @@ class Caches:
             return Layout((0,), pages, tokens, 1, content, dtype, "mla", order, rank, size), view
         if not kinds.is_made_of_heads(spec, as_bytes):
             return self._whole(view, order, "packed KV", kinds.described_segments(spec, as_bytes))
-        total = heads * size if heads > 1 or size == 1 else min(size, self._total_heads(name, spec))
+        total = heads * size if heads > 1 or size == 1 else self._total_heads(name, spec)
         return Layout((0,), pages, tokens, total, content, dtype, "kv", order, rank, size), view
 
     def _whole(self, view: Any, order: Any, what: str, segments: tuple[int, ...] = ()) -> tuple[Layout, Any]:
@@ -201,12 +229,24 @@ class Caches:
         return layout, view.view(torch.uint8)
 
     def _total_heads(self, name: str, spec: Any) -> int:
-        """The KV heads of a layer on all ranks: as its spec has them, or else those of the model that it belongs to."""
+        """``Layout.heads`` for a layer of which this rank has one head: as its spec has them, or else its model."""
+        config, size = self._config, self._tp[1]
         if (shards := getattr(spec, "max_tp_shards", None)) is not None:
-            return int(shards)
-        config = self._config
+            return min(size, int(shards))
+        self._distinct_heads[name] = min(size, self._heads.of_layer(name, is_draft(name, config)))
+        if self._group_by_heads:
+            return self._distinct_heads[name]
         model = config.speculative_config.draft_model_config if name.startswith(DRAFT) else config.model_config
-        return int(model.get_total_num_kv_heads())
+        return min(size, int(model.get_total_num_kv_heads()))
+
+    def _head_traits(self, names: Iterable[str], heads: int) -> tuple[tuple[str, str], ...]:
+        """``DISTINCT_HEADS`` for a group of these layers, unless ``heads`` is right."""
+        counts = {self._distinct_heads.get(name, heads) for name in names}
+        if len(counts) > 1 and self._tp[0] == 0:
+            text = 'layers with %s KV heads share a cache group; if the TP sizes differ, set "%s": true on both sides'
+            _log.warning(text, " and ".join(map(str, sorted(counts))), GROUP_BY_HEADS)
+        distinct = math.lcm(*counts)
+        return () if distinct == heads else ((DISTINCT_HEADS, str(distinct)),)
 
 
 def is_draft(name: str, vllm_config: Any) -> bool:

@@ -97,7 +97,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         self.extra = {"transport": ADAPTERS["vllm"].transport, **self._kv_transfer_config.kv_connector_extra_config}
         self.kv_role = self._kv_transfer_config.kv_role
         internals.check_hooks(KvpollConnector)
-        options.check(self.extra, "kv_connector_extra_config", "bootstrap")
+        options.check(self.extra, "kv_connector_extra_config", "bootstrap", vllm_caches.GROUP_BY_HEADS)
         internals.check_settings(vllm_config, kv_cache_config, self.extra["transport"])
         self.extra["numbers"] = timeouts.numbers(self.extra.get("numbers", {}))
         self.groups = releases.groups(kv_cache_config, vllm_config)
@@ -252,7 +252,8 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         ranks = tp.rank_in_group, tp.world_size
         self._device = next((each.device for each in kv_caches.values()), self._device)
         updates = weights.Updates(self.extra, config)
-        caches = vllm_caches.Caches(kv_caches, config, self._kv_cache_config, self._identify(), ranks)
+        by_heads = self.extra.get(vllm_caches.GROUP_BY_HEADS, False)
+        caches = vllm_caches.Caches(kv_caches, config, self._kv_cache_config, self._identify(), ranks, by_heads)
         self.readiness = readiness = health.Readiness(self.extra, config.parallel_config)
         first = (*self._lead(), readiness.open_board()) if tp.rank_in_group == pp.rank_in_group == 0 else None
         epoch, machine, pid, self.bootstrap, board = pp.broadcast_object(tp.broadcast_object(first))
