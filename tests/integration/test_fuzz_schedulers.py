@@ -1,4 +1,4 @@
-"""``kvpoll fuzz --schedulers`` on the installed SGLang. The races of older releases are in tests/upstream."""
+"""The fuzzer on the schedulers of the installed SGLang. The races of older releases are in tests/upstream."""
 
 import json
 import subprocess
@@ -7,11 +7,14 @@ import sys
 import msgspec
 import pytest
 
-from kvpoll.cli import main
-from kvpoll.testing.fuzzing.case import Abort, Case, Engine, Request, Topology, Wait
+from kvpoll.testing import fuzz
+from kvpoll.testing.fuzzing.api import replay_all
+from kvpoll.testing.fuzzing.case import Abort, Case, Engine, Fault, Request, Setup, Topology, Wait
+from kvpoll.testing.sglang_backends import Kvpoll, Mooncake
+
+pytestmark = pytest.mark.engines
 
 
-@pytest.mark.engines
 def test_both_pipeline_stages_drop_an_aborted_request_and_serve_the_next(tmp_path):
     case = Case(Topology(Engine(pp=2)), (Request(late="decode", late_s=3), Wait(4), Abort("prefill")))
     path = tmp_path / "case.jsonl"
@@ -31,6 +34,44 @@ def test_both_pipeline_stages_drop_an_aborted_request_and_serve_the_next(tmp_pat
     assert having("Surveyed", "node", "tables") == [("P0/pp0", []), ("P0/pp1", []), ("D0", [])]
 
 
-def test_the_schedulers_refuse_a_backend_that_sglang_cannot_name(capsys):
-    assert main(["fuzz", "mine.py:Backend", "--schedulers"]) == 2
-    assert "the schedulers run over mooncake, nixl, kvpoll" in capsys.readouterr().err
+def test_a_short_search_of_kvpoll_finds_nothing():
+    report = fuzz("kvpoll", cases=48, seed=1)
+    assert (report.findings, report.refused, report.cases, report.loaded) == ([], {}, 48, 48)
+
+
+class IgnoresResults(Mooncake):
+    def make_manager(self, *arguments):
+        manager = super().make_manager(*arguments)
+        transfer = manager._transfer_data
+        manager._transfer_data = lambda *given: 0 * transfer(*given)
+        return manager
+
+
+def test_an_ignored_transfer_result_shows_in_every_kind_of_cache():
+    """Mooncake writes the full layers first, and then the others."""
+    kinds = [("mla", 0, "KV"), ("window", 1, "window KV"), ("mamba", 1, "Mamba state")]
+    cases = [
+        Case(steps=(*faults, Request(tokens=70)), setup=Setup(options=(model,)))
+        for model, spared, _ in kinds
+        for faults in ([], [Fault("transfer_fail", "prefill", 0, spared=spared)])
+    ]
+    found = [
+        [each.text.partition(" of token")[0] for each in run.violations] for run in replay_all(IgnoresResults, cases)
+    ]
+    assert found == [texts for _, _, what in kinds for texts in ([], [f"wrong {what}"])]
+
+
+class FreesEarly(Kvpoll):
+    """Has no quarantine if the page size is 1."""
+
+    def make_manager(self, kv_args, *arguments):
+        manager = super().make_manager(kv_args, *arguments)
+        if kv_args.page_size == 1:
+            manager.quarantine.watch = lambda request, transfer: None
+        return manager
+
+
+def test_pages_that_are_freed_under_a_write_are_reported():
+    steps = Fault("transfer_slow", "prefill", 0.5), Request(), Wait(until="transfer"), Abort("decode")
+    cases = [Case(steps=steps, setup=Setup(options=options)) for options in ((), ("page_size_1",))]
+    assert [each.broken for each in replay_all(FreesEarly, cases)] == [[], ["S1"]]

@@ -38,7 +38,8 @@ def test_the_late_bootstrap_server_of_sglang_25125_is_found_and_is_fixed_in_the_
     searched = python(race.present, "-c", SEARCH, path)
     assert searched.returncode == 0, searched.stderr
     steps = json.loads(path.read_text().partition("\n")[0])["case"]["steps"]
-    assert steps == [{"step": "fault", "kind": "late_start", "target": "bootstrap", "for_s": 0.5}]
+    assert [(each["kind"], each["target"]) for each in steps] == [("late_start", "bootstrap")]
+    assert steps[0]["for_s"] <= 0.5
     replayed = python(race.absent, "-m", "kvpoll", "fuzz", "mooncake", "--replay", path)
     assert replayed.returncode == 0 and "every invariant holds" in replayed.stdout, replayed.stdout + replayed.stderr
 

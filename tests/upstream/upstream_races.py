@@ -10,7 +10,7 @@ from kvpoll.testing.fuzzing.case import Fault, ingredients
 
 
 class Race(NamedTuple):
-    """backend: a built-in name, or MODULE:NAME of a driver. scenario: the simulator's, for the prediction.
+    """backend: a built-in name. scenario: the simulator's, for the prediction.
 
     remark: explains where prediction and observation differ.
     """
@@ -56,7 +56,6 @@ def later_stage_keeps_a_request(finding):
     )
 
 
-SCHEDULERS = "kvpoll.testing.fuzzing.scheduler_driver:SchedulerCluster"
 RACES = {
     "24772": Race(
         "failed set-up overwritten", "0.5.11", "0.5.12", "mooncake", "sglang-24772", overwrites_failed,
@@ -74,13 +73,13 @@ RACES = {
         "has published before the router cancels it. In the simulator's scenario the router is faster.",
     ),
     "21299": Race(
-        "DP balancing hang", "0.5.10rc0", "0.5.10", SCHEDULERS, "sglang-21299", decode_ranks_diverge,
-        "This runs SGLang's schedulers. The lookup that has the race was added after 0.5.9, so only the pre-release has it.\n"
+        "DP balancing hang", "0.5.10rc0", "0.5.10", "mooncake", "sglang-21299", decode_ranks_diverge,
+        "The lookup that has the race was added after 0.5.9, so only the pre-release has it.\n"
         "R1 cannot be observed, because a scheduler that hangs in a collective does not report what it holds.",
     ),
     "27028": Race(
-        "PP abort orphans", "0.5.12", "0.5.13", SCHEDULERS, "sglang-26912", later_stage_keeps_a_request,
-        "This runs SGLang's schedulers. A request is orphaned when stage 0 drops it before a later stage has seen it fail.\n"
+        "PP abort orphans", "0.5.12", "0.5.13", "mooncake", "sglang-26912", later_stage_keeps_a_request,
+        "A request is orphaned when stage 0 drops it before a later stage has seen it fail.\n"
         "An abort on prefill reaches the stages in step and orphans nothing, but each stage has its own bootstrap timeout.\n"
         "L1 in both releases is the wait for that timeout after a lost message, which the simulator's scenario does not have.\n"
         "S7 cannot be observed, because the fuzzer compares only the collectives of real schedulers, not what they drop.",

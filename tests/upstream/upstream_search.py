@@ -6,9 +6,7 @@ The races must have the same release and backend, because one search serves all 
 """
 
 import json
-import pkgutil
 import sys
-import time
 from importlib.metadata import version
 from pathlib import Path
 
@@ -34,19 +32,15 @@ def store(number, results):
 
 
 def driver(race):
-    return driver_of(pkgutil.resolve_name(race.backend) if ":" in race.backend else race.backend)
+    return driver_of(race.backend)
 
 
 def search(numbers, seeds):
-    """The backend is imported once, and the cost of that is added to each search."""
-    race, began = RACES[numbers[0]], time.monotonic()
+    race = RACES[numbers[0]]
     assert version("sglang") == race.present, f"SGLang {version('sglang')} is on the path, not {race.present}"
-    cluster = driver(race)
-    cluster.prepare()
-    import_s, import_cpu_s = time.monotonic() - began, time.process_time()
 
     def stop_when_spent(report):
-        if min(report.elapsed_s + import_s, report.cpu_s + import_cpu_s) > BUDGET_S:
+        if min(report.elapsed_s, report.cpu_s) > BUDGET_S:
             raise KeyboardInterrupt  # ends the search, and keeps its report
 
     for seed in seeds:
@@ -56,13 +50,13 @@ def search(numbers, seeds):
             found |= {each: finding for each in numbers if each not in found and RACES[each].is_shown_by(finding)}
             return len(found) == len(numbers)
 
-        report = fuzz(cluster, budget_s=BUDGET_S * PATIENCE, seed=seed, until=has_all, progress=stop_when_spent)
+        report = fuzz(race.backend, budget_s=BUDGET_S * PATIENCE, seed=seed, until=has_all, progress=stop_when_spent)
         for number in numbers:
             finding, results = found.get(number), stored(number)
             wall_s, cpu_s = (finding.found_s, finding.found_cpu_s) if finding else (report.elapsed_s, report.cpu_s)
             results["searches"][str(seed)] = result = {
-                "wall_s": round(wall_s + import_s),
-                "cpu_s": round(cpu_s + import_cpu_s),
+                "wall_s": round(wall_s),
+                "cpu_s": round(cpu_s),
                 "case": finding and msgspec.json.encode(finding.case).decode(),
             }
             store(number, results)

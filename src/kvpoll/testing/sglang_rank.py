@@ -28,7 +28,7 @@ from sglang.srt.disaggregation.utils import DisaggregationMode, MetadataBuffers
 from sglang.srt.server_args import ServerArgs
 
 CONTEXT: Final[Any] = find_spec("sglang.srt.runtime_context") and import_module("sglang.srt.runtime_context")
-"""None in older releases, which keep the parallel state in module variables."""
+"""None in older releases. It has taken over the server's arguments first, and the ranks' places later."""
 
 LAYERS, PAGES, HEADS, HEAD_DIM, ROWS = 2, 256, 4, 32, 64
 HEAD_BYTES: Final = HEAD_DIM * 2
@@ -62,7 +62,7 @@ def configure(side: str, port: int, folder: Path, place: Place = ALONE) -> Any:
     """
     arguments = server_arguments(side, port, folder, place._replace(tp=0, dp=0))
     torch.distributed.init_process_group("gloo", f"file://{tempfile.mkdtemp(dir=folder)}/store", rank=0, world_size=1)
-    (_set_context if CONTEXT else _set_globals)(arguments, place)
+    (_set_context if CONTEXT and hasattr(CONTEXT.get_parallel(), "clear_stamp") else _set_globals)(arguments, place)
     return arguments
 
 
@@ -86,7 +86,7 @@ def server_arguments(side: str, port: int, folder: Path, place: Place) -> Any:
         options |= {"attn_dp_size": place.dp_size}
     else:
         options |= {"dp_size": place.dp_size, "enable_dp_attention": place.dp_size > 1}
-    if CONTEXT:
+    if hasattr(CONTEXT, "publish"):
         return CONTEXT.get_context().override_server_args(**options).install()
     arguments = ServerArgs(model_path="dummy")
     vars(arguments).update(options)
@@ -122,7 +122,10 @@ def _set_context(arguments: Any, place: Place) -> None:
 
 
 def _set_globals(arguments: Any, place: Place) -> None:
-    import_module("sglang.srt.server_args").set_global_server_args_for_scheduler(arguments)
+    if hasattr(CONTEXT, "publish"):
+        CONTEXT.get_context().set_server_args(arguments)
+    else:
+        import_module("sglang.srt.server_args").set_global_server_args_for_scheduler(arguments)
     vars(import_module("sglang.srt.distributed.parallel_state")).update(
         _ATTN_TP=_group(place.tp, place.tp_size), _ATTN_CP=_group(), _PP=_group(), _WORLD=_group()
     )

@@ -85,11 +85,15 @@ def watch_statuses(manager: Any, stored: Callable[[int, int], None]) -> None:
         manager.request_status = Table(manager.request_status)
 
 
-def rooms_in(manager: Any) -> dict[str, int]:
-    """For each dictionary or set of a manager, how many of its keys, or of the members of its sets, are rooms."""
+def rooms_in(manager: Any, is_deep: bool = False) -> dict[str, int]:
+    """For each dictionary or set of a manager, how many of its keys are rooms.
+
+    is_deep: also count in the sets that a dictionary holds. SGLang cleans those only at its next heartbeat.
+    """
     found = {}
     for name, table in vars(manager).items():
         if isinstance(table, dict | set):
-            inner = [each for each in list(table.values()) if isinstance(each, set)] if isinstance(table, dict) else []
-            found[name] = sum(type(key) is int and ROOM_BASE < key < 2 * ROOM_BASE for key in set(table).union(*inner))
+            values = table.values() if is_deep and isinstance(table, dict) else ()
+            keys = set(table).union(*(each for each in values if isinstance(each, set)))
+            found[name] = sum(type(key) is int and ROOM_BASE < key < 2 * ROOM_BASE for key in keys)
     return found

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import time
 from collections.abc import Callable
 from importlib import import_module
@@ -10,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from kvpoll.spec import trace
+from kvpoll.spec.source import BadInput
 from kvpoll.testing.backend import BackendConformance
 from kvpoll.testing.fuzzing.case import Case, Engine, Node, Request, Setup, Topology
 from kvpoll.testing.fuzzing.cluster import Job
@@ -24,6 +26,7 @@ TIMEOUT_TURNS: Final = 6
 """Each rank has its own timeout for a request. The clock stops just after each for so many iterations."""
 
 JUST_AFTER_S: Final = 1e-4
+UNSUPPORTED: Final = re.compile(r"PD Disaggregation does NOT support [^.]*")
 
 
 def sglang_over(suite: BackendConformance) -> type[EngineCluster]:
@@ -156,9 +159,17 @@ class SchedulerCluster(EngineCluster):
                 kernel.settle()
         now = kernel.clock.now
         super().turn()
+        self._check_support()
         due = (t for name, each in self._ranks.items() if "/" in name for t in each.timeouts.values())
         self.stops = [round(t + JUST_AFTER_S, 6) for t in due if t > now]
         self.is_only_polling = all(each.is_idle for each in self._ranks.values())
+
+    def _check_support(self) -> None:
+        """Raises BadInput if the backend has refused the deployment, which SGLang's do only at the first transfer."""
+        errors = [error for process in self.kernel.values() for _, error in process.errors]
+        for text in (*errors, *(cause for _, _, cause in self.ended if cause)):
+            if refusal := UNSUPPORTED.search(text):
+                raise BadInput(refusal[0])
 
     def _note_stalls(self) -> None:
         """Report a scheduler that has waited for something other than its turn or its own ranks."""

@@ -121,8 +121,9 @@ class Front:
             if isinstance(output, io_struct.AbortReq):
                 self._answer(output.rid, output.finished_reason or {"type": "abort"}, ())
             elif isinstance(output, io_struct.BatchTokenIDOutput) and output.rids:
-                for each in zip(output.rids, output.finished_reasons, output.output_ids, strict=True):
-                    self._answer(*each)
+                tokens = getattr(io_struct, "row_output_ids", lambda output, row: output.output_ids[row])
+                for row, rid in enumerate(output.rids):
+                    self._answer(rid, output.finished_reasons[row], tokens(output, row))
 
     def _answer(self, rid: str, reason: dict[str, Any] | None, tokens: Any) -> None:
         if rid in self._clients:

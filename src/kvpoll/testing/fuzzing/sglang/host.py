@@ -49,6 +49,7 @@ CONSTANTS: Final[dict[str, Any]] = {
     "utils.common:get_available_gpu_memory": 16.0,
     "utils.common:get_cpu_memory_capacity": 16384,
     "utils.common:get_cpu_ids_by_node": ["0"] * 64,
+    "utils.numa_utils:init_threads_binding": "0",
     "utils.numa_utils:get_numa_node_if_available": None,
     "managers.load_snapshot:create_load_snapshot_writer": None,
 }

@@ -72,7 +72,8 @@ class Model:
 
     def _states(self, layer: int) -> Iterator[tuple[Any, Any]]:
         """A rank's convolution has its share of the query's channels, then of the key's, and then of the value's."""
-        state = self._runner.req_to_token_pool.mamba2_layer_cache(layer)
+        requests = self._runner.req_to_token_pool
+        state = requests.mamba_pool.mamba2_layer_cache(requests.mamba_map[layer])
         for buffer, parts in ((state.conv[0], 3), (state.temporal, 1)):
             yield (
                 buffer,

@@ -73,7 +73,7 @@ class Rank:
     def held(self) -> dict[str, int]:
         """What the scheduler and the backend's manager hold now."""
         queues = {f"{queue}_queue": len(self._members(queue)) for queue in QUEUES}
-        return self._pools.used() | queues | polls.rooms_in(self._manager)
+        return self._pools.used() | queues | polls.rooms_in(self._manager, is_deep=True)
 
     # -- the event loop
 
