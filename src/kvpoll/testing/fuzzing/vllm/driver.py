@@ -8,13 +8,13 @@ from collections import Counter
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
-from kvpoll.spec import trace
 from kvpoll.testing.fuzzing.case import SIDES, Case, Node, Request, Setup, Topology
 from kvpoll.testing.fuzzing.cluster import Job
 from kvpoll.testing.fuzzing.engine_cluster import EngineCluster
 from kvpoll.testing.fuzzing.vllm import leaks
 from kvpoll.testing.fuzzing.vllm.connectors import HOST, NAME, Config, Connectors, environment
 from kvpoll.testing.fuzzing.vllm.proxy import CONCURRENT, Proxy
+from kvpoll.testing.fuzzing.vllm.queues import OVERDUE_S, Queues
 
 if TYPE_CHECKING:
     from kvpoll.testing.fuzzing.vllm.engine import Engine
@@ -23,9 +23,6 @@ ENVIRONMENT: Final = {
     "HF_HUB_OFFLINE": "1", "VLLM_NO_USAGE_STATS": "1", "OMP_NUM_THREADS": "1", "VLLM_USE_V2_MODEL_RUNNER": "1",
     "VLLM_HOST_IP": HOST, "VLLM_NIXL_SIDE_CHANNEL_HOST": HOST, "VLLM_SSM_CONV_STATE_LAYOUT": "DS", "no_proxy": "*",
 }  # fmt: skip
-
-OVERDUE_S: Final = 8.0
-"""Prefill must free a request this long after its timeout."""
 
 
 def vllm_over(config: Config, decode: Config | None = None) -> type[EngineCluster]:
@@ -47,9 +44,8 @@ class VllmCluster(EngineCluster):
         self._engines: dict[tuple[str, int], Engine] = {}
         self._restarts = Counter[tuple[str, int]]()
         self._proxy = Proxy(self.connectors.family, case.topology.prefill, case.timeout_s / 2)
-        self._excused: set[str] = set()
         self._wake_t = 0.0
-        self._needed_t: dict[str, float] = {}
+        self._queues = Queues(self)
 
     @classmethod
     def prepare(cls) -> None:
@@ -124,41 +120,8 @@ class VllmCluster(EngineCluster):
 
     def turn(self) -> None:
         super().turn()
-        for (side, _), engine in self._engines.items():
-            if engine.core and engine.core.scheduler.requests and not self.kernel.is_busy:
-                self._excuse_queued(engine)
-                if side == "prefill":
-                    self._check_timeouts(engine)
-
-    def _excuse_queued(self, engine: Engine) -> None:
-        """A connector may keep the blocks of an ended request until a timeout, and others may have to wait for them."""
-        requests = engine.core.scheduler.requests
-        for rid in list(requests) if requests.keys() - engine.open.keys() else ():
-            if requests[rid].status.name in ("WAITING", "PREEMPTED") and rid not in self._excused:
-                self._excused.add(rid)
-                self.emit(trace.GivenUp, engine.nodes[0].name, engine.jobs[rid].pair, "waits for kept blocks")
-
-    def _check_timeouts(self, prefill: Engine) -> None:
-        """Report a request that prefill keeps beyond its timeout, although no leg or transfer needs it."""
-        now, limit_s = self.kernel.clock.now, self.case.timeout_s + OVERDUE_S
-        needed = {each.jobs[rid].room for each in self._engines.values() for rid in each.open}
-        needed |= {each.write.job.room for each in self.fabric.flying if each.write and each.write.job}
-        for rid in prefill.core.scheduler.requests:
-            if prefill.jobs[rid].room in needed:
-                self._needed_t.pop(rid, None)
-            elif now > self._needed_t.setdefault(rid, now) + limit_s:
-                self._needed_t[rid] = max(self._needed_t[rid], self._hindered_t())
-                if now > self._needed_t[rid] + limit_s:
-                    self._needed_t[rid] = float("inf")
-                    self.emit(trace.Surveyed, prefill.nodes[0].name, (("requests past their timeout", 1),), (), 0)
-
-    def _hindered_t(self) -> float:
-        """The last time at which a fault may have held up a thread or a message."""
-        ends = {}
-        for event in self.events:
-            if isinstance(event, trace.FaultBegan | trace.FaultEnded) and not event.kind.startswith(("write", "slow_")):
-                ends[event.fault] = event.t if isinstance(event, trace.FaultEnded) else self.kernel.clock.now
-        return max(ends.values(), default=0.0)
+        if not self.kernel.is_busy:
+            self._queues.look(self._engines.values())
 
     def holds_anything(self) -> bool:
         """A connector can clear its tables only in a step, so idle engines take one now and then."""

@@ -56,6 +56,7 @@ class Engine:
         self._side, self._options = nodes[0].side, cluster.case.setup.options
         Platform.options = self._options
         self.core: Any = None
+        self.steps = self.passes = 0
         self.jobs: dict[str, Job] = {}
         self.open: dict[str, Any] = {}
         self._unreleased: list[str] = []
@@ -150,6 +151,7 @@ class Engine:
             core._process_input_queue()
             outputs, has_run = core.step_fn()
             core.post_step(has_run)
+            self.steps, self.passes = self.steps + 1, self.passes + has_run
             self._cluster.is_active |= has_run
             batches = list((outputs or {}).values())
             while core.output_queue.queue:
