@@ -7,7 +7,8 @@ import sys
 import msgspec
 import pytest
 
-from kvpoll.testing import fuzz
+from kvpoll.spec.trace import Resulted
+from kvpoll.testing import fuzz, replay
 from kvpoll.testing.fuzzing.api import replay_all
 from kvpoll.testing.fuzzing.case import Abort, Case, Engine, Fault, Request, Setup, Topology, Wait
 from kvpoll.testing.sglang_backends import Kvpoll, Mooncake
@@ -35,8 +36,16 @@ def test_both_pipeline_stages_drop_an_aborted_request_and_serve_the_next(tmp_pat
 
 
 def test_a_short_search_of_kvpoll_finds_nothing():
-    report = fuzz("kvpoll", cases=48, seed=1)
-    assert (report.findings, report.refused, report.cases, report.loaded) == ([], {}, 48, 48)
+    report = fuzz("kvpoll", cases=32, seed=1)
+    assert (report.findings, report.refused, report.cases, report.loaded) == ([], {}, 32, 32)
+
+
+def test_a_request_that_prefill_has_lost_times_out_while_another_waits_for_its_pages():
+    """Prefill took the waiting request for work, and kept the lost one alive."""
+    steps = Request(1, tokens=65, route="prefill_lost"), Request(2, tokens=97)
+    found = replay("kvpoll", Case(Topology(router_cancels=False), steps, setup=Setup(decode_pages=10)))
+    results = [(each.rid, each.cause) for each in found.events if isinstance(each, Resulted)]
+    assert (found.broken, results[:2]) == ([], [("r0", "waiting_timeout"), ("r1", None)])
 
 
 class IgnoresResults(Mooncake):

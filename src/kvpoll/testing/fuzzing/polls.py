@@ -19,6 +19,7 @@ class Polls:
         self._cluster, self._node, self._jobs = cluster, node, jobs
         self._states: dict[int, str] = {}
         self._polled: dict[int, int] = {}  # the latest result
+        self._revoked: set[int] = set()
         self._owners: dict[int, int] = {}  # by room: the request that opened it last
 
     def opened(self, number: int) -> None:
@@ -34,7 +35,7 @@ class Polls:
         state = self._states.get(number)
         is_ahead = state == "Failed" or POLL_NUMBERS.get(str(state), 0) > poll
         is_lagging = is_ahead and NAMES[poll] not in TERMINAL_POLLS and (before is None or 0 < before < poll)
-        if poll != before and state != "Absent" and not is_lagging:
+        if poll != before and state != "Absent" and number not in self._revoked and not is_lagging:
             self._move(number, "Polled", NAMES[poll])
 
     def stored(self, room: int, poll: int) -> None:
@@ -52,6 +53,11 @@ class Polls:
         self._polled[number] = 0
         if self._states.get(number) not in (*TERMINAL_POLLS, "Absent", "Announced"):
             self._move(number, "GroupFailed", "Failed", cause)
+
+    def aborted(self, number: int) -> None:
+        """The scheduler calls ``abort``. If it has polled Success here and waits for other ranks, it wants Failed."""
+        if NAMES[self._polled.get(number, 0)] == "Success":
+            self._revoked.add(number)
 
     def cleared(self, number: int, cause: str | None = None) -> None:
         """The scheduler is done with a sender or receiver."""

@@ -150,6 +150,10 @@ class SchedulerCluster(EngineCluster):
         world = self._ranks[node.name].world
         return not all(each.is_idle for each in self._ranks.values() if each.world is world)
 
+    def turn_order(self) -> list[str]:
+        """Prefill steps between decode's TP ranks, so that they see different things."""
+        return sorted(self._ranks, key=lambda name: (self._ranks[name].node.tp, name))
+
     def turn(self) -> None:
         kernel = self.kernel
         self._note_stalls()

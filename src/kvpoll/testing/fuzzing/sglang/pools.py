@@ -43,6 +43,9 @@ class Pools:
         for pool, allocator in self._allocators.items():
             prefix = {"kv": "full_" if is_hybrid else "", "window": "swa_"}.get(pool, f"{pool}_")
             cached = getattr(cache, f"{prefix}evictable_size", int)()
+            if pool == "window" and hasattr(cache, "window_evictable_size"):
+                windows = self._scheduler.token_to_kv_pool_allocator.sub_pool_roles()[1]
+                cached = sum(map(cache.window_evictable_size, windows))
             found[f"{pool}_slots"] = int(self._sizes[pool] - allocator.available_size() - cached)
         return found
 
@@ -67,7 +70,9 @@ class Pools:
         scheduler = self._scheduler
         if pool == "aux":
             queue = getattr(getattr(scheduler, "disagg_decode_transfer_queue", None), "queue", ())
-            return [next((each for each in queue if each.req is request), request).metadata_buffer_index]
+            return [
+                next((each for each in queue if getattr(each, "req", None) is request), request).metadata_buffer_index
+            ]
         if (row := _field(request, "req_pool_idx")) is None:
             return ()
         if pool == "mamba":

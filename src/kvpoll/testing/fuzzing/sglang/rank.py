@@ -175,6 +175,11 @@ class Rank:
             self._polls.dropped(self._transfers[transfer], "another rank has failed")
         explain(transfer)
 
+    def _abort(self, abort: Callable[..., None], transfer: Any, *rest: Any, **more: Any) -> None:
+        if transfer in self._transfers:
+            self._polls.aborted(self._transfers[transfer])
+        abort(transfer, *rest, **more)
+
     def _clear(self, clear: Callable[..., None], transfer: Any) -> None:
         clear(transfer)
         if transfer in self._transfers:
@@ -198,8 +203,8 @@ def install(suite: BackendConformance) -> None:
         (ModelRunner, "forward", Rank._forward),
     ]
     for kind in suite.classes()[1:3]:
-        hooks += [(kind, "__init__", Rank._open), (kind, "failure_exception", Rank._fail)]
-        hooks += [(kind, "clear", Rank._clear)] * hasattr(kind, "clear")
+        methods = {"__init__": Rank._open, "failure_exception": Rank._fail, "abort": Rank._abort, "clear": Rank._clear}
+        hooks += [(kind, name, hook) for name, hook in methods.items() if hasattr(kind, name)]
         hooks += [(kind, name, Rank._poll) for name in dir(kind) if getattr(kind, name, None) is kind.poll]
     for owner, name, hook in hooks:
         host.around(owner, name, lambda *arguments, hook=hook, **more: hook(Rank.own, *arguments, **more))
