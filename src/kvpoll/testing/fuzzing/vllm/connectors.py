@@ -142,9 +142,12 @@ class Connectors:
         config, options = copy.deepcopy(self.given[node.side]), case.setup.options
         for number, each in enumerate(members(config)):
             each.pop("engine_id", None)
-            each.update(kv_buffer_device="cpu", kv_port=port(node.side, node.engine) + 40 + 10 * number)
+            each["kv_buffer_device"], own_port = "cpu", port(node.side, node.engine) + 40 + 10 * number
+            each.setdefault("kv_port", own_port)
             each.setdefault("enable_permute_local_kv", "permuted" in options)
-            each[EXTRA] = _extra(self._family(each), each[EXTRA], case, each["kv_port"])
+            if "cpu_bytes_to_use" in each[EXTRA]:  # about as small as the pools, so that it evicts
+                each[EXTRA]["cpu_bytes_to_use"] = 1 << 18
+            each[EXTRA] = _extra(self._family(each), each[EXTRA], case, own_port)
         policy = config.setdefault(POLICY, "recompute" if "recompute" in options else "fail")
         if "saving_partner" in options:
             inner = {"connectors": [config, dict(PARTNER)]}
@@ -164,16 +167,9 @@ _REFUSED: Final = (
 """Combinations of families, options and the traits in ``Connectors.accepts``."""
 
 _OF_THE_SITE: Final = (
-    "host",
-    "advertise",
-    "port",
-    "metrics_port",
-    "metrics_host",
-    "ready_port",
-    "name",
-    "bootstrap_server_address",
-)
-"""The keys that name the user's machines."""
+    "advertise", "port", "metrics_port", "metrics_host", "ready_port", "trace", "bootstrap_server_address",
+)  # fmt: skip
+"""The keys that name the user's machines and files."""
 
 
 @functools.cache
@@ -189,12 +185,20 @@ def _extra(family: str, given: Config, case: Case, own_port: int) -> Config:
     given = {key: value for key, value in given.items() if not (family and key in _OF_THE_SITE)}
     if family == "kvpoll":
         transport = next((each for each in ("mooncake", "tcp") if each in options), "nixl")
-        numbers = {"bootstrap_timeout_s": timeout_s, "waiting_timeout_s": timeout_s}
-        numbers = given.get("numbers") or {**numbers, "admission_timeout_s": 0.95 * timeout_s}
+        if isinstance(numbers := given.get("numbers", {}), dict):
+            numbers = _at_most(numbers, timeout_s, "bootstrap_timeout_s", "waiting_timeout_s")
+            if numbers["bootstrap_timeout_s"] == timeout_s:
+                numbers = _at_most(numbers, 0.95 * timeout_s, "admission_timeout_s")
         own = {"numbers": numbers, "host": HOST, "name": f"decode{own_port}", "bootstrap": f"{HOST}:{own_port}"}
         own |= dict.fromkeys(("secret_file", "token_file"), _secret_file())
         return {"transport": transport, "model": "tags", **given, **own}
     if family in ("pull", "push"):
         turns = {"bidirectional_kv_xfer": True, "kv_recompute_threshold": 8} if "bidirectional" in options else {}
-        return {"kv_lease_duration": timeout_s, "decoder_kv_blocks_ttl": timeout_s, **turns, **given}
-    return given
+        return _at_most(turns | given, timeout_s, "kv_lease_duration", "decoder_kv_blocks_ttl")
+    return _at_most(given, timeout_s, *given.keys() & {"kv_lease_duration"})
+
+
+def _at_most(given: Config, limit_s: float, *keys: str) -> Config:
+    """Set timeouts, unless shorter ones are given. A longer one would look like a hang or a leak."""
+    found = {key: given.get(key, limit_s) for key in keys}
+    return given | {key: min(each, limit_s) for key, each in found.items() if isinstance(each, int | float)}

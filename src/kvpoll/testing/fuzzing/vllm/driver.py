@@ -6,6 +6,7 @@ import os
 import tempfile
 from collections import Counter
 from collections.abc import Callable
+from importlib import import_module
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from kvpoll.testing.fuzzing.case import SIDES, Case, Node, Request, Setup, Topology
@@ -37,7 +38,7 @@ class VllmCluster(EngineCluster):
     targets = SIDES
     faults = tuple(kind for kind in EngineCluster.faults if kind != "late_start")  # no engine starts with a peer
     has_rooms = False
-    batch = 16
+    batch = 8
 
     def __init__(self, case: Case, processes: Any) -> None:
         super().__init__(case, processes)
@@ -63,6 +64,8 @@ class VllmCluster(EngineCluster):
         connectors.classes = {each[NAME]: configs.connector_class(each) for each in connectors.all}
         for each in connectors.classes.values():
             platform.adopt(each)
+        if "OffloadingConnector" in connectors.classes:
+            import_module("kvpoll.testing.fuzzing.vllm.offloading").install()
         cls.title = f"vLLM {vllm.__version__}, {connectors.title}"
         cls.is_prefill_first, cls.pipelines = connectors.family not in CONCURRENT, bool(connectors.family)
         cls.routes = (
@@ -120,6 +123,7 @@ class VllmCluster(EngineCluster):
 
     def turn(self) -> None:
         super().turn()
+        self.is_only_polling = self.kernel.clock.now > self.events[-1].t + self.case.timeout_s + 2 * OVERDUE_S
         if not self.kernel.is_busy:
             self._queues.look(self._engines.values())
 
