@@ -159,12 +159,14 @@ class Host:
     def fetch(self, pages: tuple[int, ...]) -> None:
         """Copy pages that the engine has filled to the transport's mirror of the pool, if there is one."""
         if self._behind is not None:
-            self.pool.copy(self._behind, pages)
+            with self._behind.beside_model():
+                self.pool.copy(self._behind, pages)
 
     def bring(self, pages: tuple[int, ...]) -> None:
         """Copy pages that the transport has filled from its mirror to the engine's pool, if there is a mirror."""
         if self._behind is not None:
-            self._behind.copy(self.pool, pages)
+            with self._behind.beside_model():
+                self._behind.copy(self.pool, pages)
 
     # -- tracing
 

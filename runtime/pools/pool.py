@@ -7,6 +7,7 @@ does not track which pages are free, reserved or quarantined.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
@@ -14,6 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from kvpoll.runtime.pools.layout import Layout, Plane
+from kvpoll.runtime.pools.side_stream import SideStream
 from kvpoll.runtime.transports.interface import Region
 from kvpoll.runtime.transports.shm_memory import allocate, as_array
 from kvpoll.spec.source import BadInput
@@ -37,6 +39,7 @@ class KVPool:
         self.layout = layout
         self.kind = regions[0].kind
         self._regions = tuple(regions)
+        self._side = SideStream(regions[0].keep)
         self._blocks = [bytes_of(region) for region in regions]
         self._starts = np.cumsum([0, *(region.nbytes for region in regions)])
         self._groups = [group for _, group in layout.groups]
@@ -56,7 +59,7 @@ class KVPool:
         if count and at + (count - 1) * stride + nbytes > self._regions[place].nbytes:
             raise BadInput(f"KV pool: {count} pages or rows from offset {start} on reach beyond their region")
         if self._regions[place].kind == "cuda":
-            return block.as_strided((count, nbytes), (stride, 1), at)
+            return block.as_strided((count, nbytes), (stride, 1), block.storage_offset() + at)
         return np.lib.stride_tricks.as_strided(block[at:], (count, nbytes), (stride, 1))
 
     @classmethod
@@ -82,11 +85,15 @@ class KVPool:
     def on_cuda(cls, layout: Layout, device: int = 0) -> KVPool:
         """Allocate a zeroed pool on a CUDA device. Raises BadInput if there is no such device."""
         torch = _torch()
-        if device >= torch.cuda.device_count():
+        if not 0 <= device < torch.cuda.device_count():
             raise BadInput(f"KV pool: torch {torch.__version__} sees no CUDA device {device}; use host memory")
-        shape, dtype = (len(layout.planes), layout.pages, *layout.page_shape), getattr(torch, layout.dtype)
-        planes = torch.zeros(shape, dtype=dtype, device=f"cuda:{device}")
-        return cls.adopt(layout, dict(zip(layout.planes, planes, strict=True)))
+        tensors: dict[tuple[int, str], Any] = {}
+        for _, group in layout.groups:
+            shape, dtype = (len(group.planes), group.pages, *group.page_shape), getattr(torch, group.dtype)
+            tensors.update(zip(group.planes, torch.zeros(shape, dtype=dtype, device=f"cuda:{device}"), strict=True))
+        pool = cls.adopt(layout, tensors)
+        pool._finish_copies()
+        return pool
 
     @classmethod
     def adopt(
@@ -141,6 +148,7 @@ class KVPool:
         if self.kind == "host" or rows.kind == "cuda":
             return self
         moved = _torch().zeros(rows.nbytes, dtype=_torch().uint8, device=pages[0].keep.device)
+        self._finish_copies()
         return KVPool(self.layout, [*pages, Region(moved.data_ptr(), rows.nbytes, "cuda", moved)])
 
     def get(self, layer: int, part: str, page: int) -> Bytes:
@@ -161,6 +169,7 @@ class KVPool:
         """Zero one page in every plane of the first group."""
         for plane in self.layout.planes:
             self._page(*plane, page)[:] = 0
+        self._finish_copies()
 
     def copy(self, other: KVPool, pages: Sequence[int]) -> None:
         """Overwrite these pages, numbered through all groups, with those of another pool of this layout."""
@@ -173,6 +182,10 @@ class KVPool:
                 table[own] = new if self.kind == "host" else new.to(table.device)
         self._finish_copies()
 
+    def beside_model(self) -> AbstractContextManager[None]:
+        """Run a ``with`` block's GPU work on the pool's own stream, and wait for that stream only."""
+        return self._side.until_done()
+
     def _finish_copies(self) -> None:
         """Wait for this thread's copies on the GPU: the engine and the transport read on other streams."""
         if self.kind == "cuda" and self._regions[0].keep.is_cuda:
@@ -180,7 +193,10 @@ class KVPool:
 
     def get_row(self, row: int) -> bytes:
         """The bytes of an aux row, copied."""
-        return bytes(self._row(row) if isinstance(self._rows, memoryview) else to_host(self._row(row)))
+        if isinstance(self._rows, memoryview):
+            return bytes(self._row(row))
+        with self._side.until_done():
+            return bytes(to_host(self._row(row)))
 
     def put_row(self, row: int, data: bytes) -> None:
         """Overwrite an aux row; what ``data`` leaves of it becomes zero. Raises BadInput when data is longer."""
@@ -190,8 +206,8 @@ class KVPool:
         if isinstance(self._rows, memoryview):
             self._row(row)[:] = padded
         else:
-            self._row(row)[:] = self._like(np.frombuffer(padded, dtype=np.uint8))
-            self._finish_copies()
+            with self._side.until_done():
+                self._row(row)[:] = self._like(np.frombuffer(padded, dtype=np.uint8))
 
     def row_view(self, row: int) -> Bytes:
         """A writable view of one aux row, uint8 [row_bytes]. Raises BadInput on CUDA."""
@@ -251,8 +267,9 @@ def bytes_of(region: Region) -> Any:
     if region.kind == "host":
         return as_array(region)
     torch, storage = _torch(), region.keep.untyped_storage()
-    whole = torch.empty(0, dtype=torch.uint8, device=region.keep.device)
-    return whole.set_(storage, region.address - storage.data_ptr(), (region.nbytes,))
+    with torch.inference_mode(False):  # or no other thread could write to it
+        whole = torch.empty(0, dtype=torch.uint8, device=region.keep.device)
+        return whole.set_(storage, region.address - storage.data_ptr(), (region.nbytes,))
 
 
 def _stride(what: str, tensor: Any, layout: Layout) -> int:

@@ -178,9 +178,12 @@ class CudaDevice:
 
     @contextmanager
     def _queued(self) -> Iterator[Any]:
-        """Queue work on the transport's own stream, and yield the event of its end. After an error it is waited for."""
+        """Queue work on the transport's own stream, and yield the event of its end. After an error it is waited for.
+
+        Inference mode is per thread, and only in it may tensors be written that an engine has made in it.
+        """
         cuda = self.torch.cuda
-        with cuda.device(self.device), cuda.stream(self.stream):
+        with cuda.device(self.device), cuda.stream(self.stream), self.torch.inference_mode():
             event = cuda.Event(blocking=True)  # a busy loop would starve an engine's own threads
             try:
                 yield event
