@@ -86,9 +86,17 @@ class Rank:
     def determine_available_memory(self) -> int:
         return CACHE_BYTES
 
+    def allocate(self, caches: Any, layout: Any) -> dict[str, torch.Tensor]:
+        """Set ``tensors``, and return the caches for the connector."""
+        self.tensors = allocate_kv_cache(caches, torch.device("cpu"), layout)
+        return self.tensors
+
+    def compute(self, page: torch.Tensor, content: torch.Tensor) -> None:
+        page.copy_(content)
+
     def initialize_from_config(self, configs: list[Any]) -> None:
         caches, layout = configs[self.rank], self.config.cache_config.get_resolved_kv_cache_layout()
-        self.tensors = allocate_kv_cache(caches, torch.device("cpu"), layout)
+        tensors = self.allocate(caches, layout)
         for each in self.tensors.values():
             each.view(torch.uint8).fill_(UNWRITTEN)
         self.connector = KVConnectorFactory.create_connector(self.config, KVConnectorRole.WORKER, caches)
@@ -96,7 +104,7 @@ class Rank:
             takes_more = (
                 "kv_cache_config" in inspect.signature(kv_connector.ActiveKVConnector).parameters
             )  # from 0.36 on
-            arguments = (caches, self.tensors, None) if takes_more else (self.tensors,)
+            arguments = (caches, tensors, None) if takes_more else (tensors,)
             self.hooks = kv_connector.ActiveKVConnector(self.config, *arguments)
 
     def get_kv_connector_handshake_metadata(self) -> dict[tuple[int, int], Any] | None:
@@ -249,8 +257,8 @@ class Engine:
                 found = [*self._blocks(request, 0, begin)]
                 self.loaded[rid] = {key: page.numpy().tobytes() for key, page, _ in found}
                 self.computed[rid] = {key: content.numpy().tobytes() for key, _, content in found}
-            for _, page, content in self._blocks(request, begin, end):
-                page.copy_(content)
+            for (rank, _, _), page, content in self._blocks(request, begin, end):
+                self.ranks[rank].compute(page, content)
             sampled[rid] = [7] if end == request.num_prompt_tokens else []
         return sampled
 

@@ -5,8 +5,8 @@
 Prefill fills its pages behind a slow kernel and sends them with an event. Decode reads them on another stream as soon
 as it sees Success. So a copy that starts too early or ends too late shows as wrong bytes. Each transport runs with equal
 and unequal TP, with all ranks of a side in one process. A side fails if it has opened a context on a GPU that is not its
-own, or if NIXL or Mooncake has gathered slices on the host. This has not run on a GPU yet; ``--devices cpu cpu`` runs
-everything else.
+own, or if NIXL or Mooncake has gathered slices on the host. This has run only on emulated GPUs, and with
+``--devices cpu cpu``.
 """
 
 import argparse
@@ -78,6 +78,8 @@ def run_side(is_prefill, transport, size, device, arguments, pipe):
     index, took_s = torch.from_numpy(pages).to(device), []
     for room in range(1, ROUNDS + 1):
         wanted = [contents(room, layout, len(pages), device) for layout in layouts]
+        if on_gpu:  # other streams use the zeroed pages and the expected values
+            torch.cuda.current_stream().synchronize()
         transfers = [endpoint.admit(room) if is_prefill else endpoint.admit(room, address) for endpoint, _ in ranks]
         began_s = 0.0
         for transfer, (_, planes), own in zip(transfers, ranks, wanted, strict=True):
@@ -124,7 +126,7 @@ def compute(planes, index, wanted, is_slow):
 
 def measure(transport, sizes, arguments):
     """Prefill's GB/s; or whether the transport is merely unavailable, and the error."""
-    context, pipes, processes = multiprocessing.get_context("spawn"), [], []
+    context, pipes, processes = multiprocessing.get_context(arguments.start_method), [], []
     for is_prefill, size, device in zip((True, False), sizes, arguments.devices, strict=True):
         ours, theirs = context.Pipe()
         processes.append(context.Process(target=side, args=(is_prefill, transport, size, device, arguments, theirs)))
@@ -171,6 +173,7 @@ def main(words=None):
     parser.add_argument("--tp", nargs="+", default=["1:1", "1:2", "2:1"], help="sizes of prefill and decode")
     parser.add_argument("--mib", type=int, default=512, help="size of a request (default: 512)")
     parser.add_argument("--allow-all-interfaces", action="store_true", help="let Mooncake listen on every interface")
+    parser.add_argument("--start-method", choices=["spawn", "forkserver"], default="spawn", help="of the processes")
     arguments = parser.parse_args(words)
     if arguments.devices != ["cpu", "cpu"] and not torch.cuda.is_available():
         parser.error(

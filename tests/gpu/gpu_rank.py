@@ -1,4 +1,4 @@
-"""One process with ``cuda_ipc`` over the memory of a GPU, told what to do by JSON lines."""
+"""One process with ``cuda_ipc`` over the memory of a GPU, which takes method calls through a pipe."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ from typing import Any
 
 import numpy as np
 import torch
-from support.json_calls import serve
 
 from kvpoll.runtime.transports import make
 from kvpoll.runtime.transports.interface import Copies, Region, Tag
@@ -67,7 +66,7 @@ class Rank:
         return {}
 
     def touched(self) -> dict[str, Any]:
-        return {"bytes": sum(int((each != 0).sum()) for each in self.memory)}
+        return {"bytes": sum(int(np.count_nonzero(each.cpu().numpy())) for each in self.memory)}
 
     def check(self, seed: int, ranges: list[list[int]]) -> dict[str, Any]:
         """Bytes that are not as they must be, those that no range covers included."""
@@ -75,11 +74,18 @@ class Rank:
         wanted = torch.zeros(2 * REGION_BYTES, dtype=torch.uint8, device="cuda")
         for start, end, nbytes in ranges:
             wanted[end : end + nbytes] = source[start : start + nbytes]
-        return {"wrong": int((torch.cat(self.memory) != wanted).sum())}
+        return {"wrong": int(np.count_nonzero((torch.cat(self.memory) != wanted).cpu().numpy()))}
 
     def close(self) -> dict[str, Any]:
         self.transport.close()
         return {}
 
 
-serve(Rank())
+def serve(pipe: Any) -> None:
+    rank = Rank()
+    while True:
+        method, arguments = pipe.recv()
+        try:
+            pipe.send(getattr(rank, method)(**arguments))
+        except Exception as error:
+            pipe.send({"error": repr(error)})

@@ -1,30 +1,26 @@
 """``cuda_ipc`` between two processes on one GPU: bytes verified, order of work, aborts, killed and stopped peers.
 
-Everything here skips without a GPU. What a machine without one can test of the same adapter is in
-``tests/cover/runtime/transports/test_engine_cuda_ipc.py`` and ``tests/integration/test_engine_conformance.py``.
+Everything here skips without a GPU. ``test_on_emulator.py`` runs it on emulated ones.
 """
 
 from __future__ import annotations
 
-import json
-import os
 import random
-import subprocess
-import sys
 from collections.abc import Iterator
-from pathlib import Path
+from multiprocessing import Pipe
 from typing import Any
 
 import pytest
+
+from kvpoll.staging.cluster.child import Child
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
 if not torch.cuda.is_available():
     pytest.skip("there is no CUDA device (or torch is built without CUDA)", allow_module_level=True)
 
 from cuda_ipc_measure import Load, measure  # noqa: E402 (needs what was just asked for)
+from gpu_rank import serve  # noqa: E402
 
-SCRIPT = Path(__file__).parent / "gpu_rank.py"
-SOURCE = Path(__file__).parents[2] / "src"
 REGION_BYTES = 8 << 20
 SEED, LIMIT_S = 11, 120.0
 Ranges = list[tuple[int, int, int]]
@@ -34,25 +30,19 @@ class Rank:
     """A child process with its own CUDA context."""
 
     def __init__(self) -> None:
-        self.process = subprocess.Popen(
-            [sys.executable, "-P", str(SCRIPT)],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            text=True,
-            env={**os.environ, "PYTHONPATH": os.pathsep.join((str(SOURCE), str(SCRIPT.parents[1])))},
-        )
+        self.process, (self.pipe, theirs) = Child(), Pipe()
+        self.process.begin(None, serve, theirs)
+        theirs.close()
 
     def ask(self, verb: str, **words: Any) -> dict[str, Any]:
-        assert self.process.stdin is not None and self.process.stdout is not None
-        self.process.stdin.write(json.dumps({"do": verb, **words}) + "\n")
-        self.process.stdin.flush()
-        answer: dict[str, Any] = json.loads(self.process.stdout.readline())
+        self.pipe.send((verb, words))
+        answer: dict[str, Any] = self.pipe.recv()
         assert "error" not in answer, answer
         return answer
 
     def kill(self) -> None:
         self.process.kill()
-        self.process.communicate()
+        self.pipe.close()
 
 
 class Pair:
@@ -98,8 +88,10 @@ def test_every_byte_is_where_it_belongs_and_no_other_changes(pair: Pair, ranges:
 
 def test_an_aborted_write_drains_and_then_nothing_changes(pair: Pair) -> None:
     pair.end(pair.post(pages(65536, 1)))
+    pair.owner.process.pause()  # or the write could be done before the abort
     handle = pair.post(pages(65536, 200))
     pair.writer.ask("abort", handle=handle)
+    pair.owner.process.resume()
     told = pair.end(handle, drained=True)
     assert (told["state"], told["drained"]) == ("failed", True)
     stays_zero(pair)

@@ -1,7 +1,7 @@
 """The suite that every transport must pass, for ``cuda_ipc`` on a GPU. Skips without one.
 
 A GPU copies the suite's memory in microseconds, so the checks that catch a write in its middle mostly skip here, saying
-so; ``test_cuda_ipc.py`` delays the caller's stream instead, and host memory stands in elsewhere.
+so. An emulated GPU is slowed down for them.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import ClassVar
 
 import pytest
+from support.emulated_cuda.launch import IS_EMULATED
 
 from kvpoll.runtime.transports import make
 from kvpoll.runtime.transports.interface import Death, Region, Transport, Wake
@@ -26,6 +27,11 @@ class TestCudaIpc(TransportConformance):
 
     def make(self, node: str, epoch: int, wake: Wake, on_death: Death) -> Transport:
         return make("cuda_ipc", node, epoch, wake, on_death)
+
+    def make_slow(self, node: str, epoch: int, wake: Wake, on_death: Death) -> Transport:
+        if IS_EMULATED:
+            torch.cuda.current_stream().gpu.bytes_per_s = self.big_bytes
+        return self.make(node, epoch, wake, on_death)
 
     def allocate(self, nbytes: int) -> Region:
         memory = torch.zeros(nbytes, dtype=torch.uint8, device="cuda")

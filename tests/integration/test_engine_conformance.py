@@ -1,6 +1,6 @@
 """The suite that every transport must pass (``kvpoll.testing``), for those that ``tests/conformance`` does not have.
 
-``cuda_ipc`` runs here, on host memory. Of Mooncake and NIXL the real ones are asked, Mooncake in a network
+``cuda_ipc`` is in ``tests/gpu``. Of Mooncake and NIXL the real ones are asked, Mooncake in a network
 namespace of its own.
 """
 
@@ -12,24 +12,9 @@ from pathlib import Path
 
 import pytest
 from engine_processes.staging import SOURCE, Stage
-from support.host_device import HostDevice
-
-from kvpoll.runtime.transports import make
-from kvpoll.runtime.transports.interface import Death, Transport, Wake
-from kvpoll.testing import TransportConformance
 
 SUITE = Path(__file__).parent / "engine_processes" / "conforming.py"
 LIMIT_S = 400.0
-
-
-class TestCudaIpc(TransportConformance):
-    """On host memory."""
-
-    def make(self, node: str, epoch: int, wake: Wake, on_death: Death) -> Transport:
-        return make("cuda_ipc", node, epoch, wake, on_death, device=HostDevice())
-
-    def make_slow(self, node: str, epoch: int, wake: Wake, on_death: Death) -> Transport:
-        return make("cuda_ipc", node, epoch, wake, on_death, device=HostDevice(16 << 20))
 
 
 @pytest.mark.engines

@@ -1,6 +1,6 @@
 """Several prefill and decode processes in network namespaces, on any transport, whose data paths can be cut.
 
-``shm`` and ``cuda_ipc`` reach only one host, so their processes share a namespace. Host memory stands in for the GPU.
+``shm`` and ``cuda_ipc`` reach only one host, so their processes share a namespace. The GPU is emulated.
 """
 
 import copy
@@ -13,13 +13,14 @@ from collections import Counter
 from pathlib import Path
 
 from kvpoll.runtime import KVPool, outages, silences
-from kvpoll.runtime.transports import generations, shm, tcp_owner
+from kvpoll.runtime.pools.pool import bytes_of
+from kvpoll.runtime.transports import generations, tcp_owner
 from kvpoll.runtime.transports.bounce import BOUNCE_BYTES
 from kvpoll.runtime.transports.open_files import listeners, open_files
 from kvpoll.runtime.transports.posting import Write
 from kvpoll.runtime.transports.writer_thread import Peer
+from kvpoll.staging.harness import engine
 from kvpoll.staging.harness.worker import Worker
-from support.host_device import HostDevice
 from support.host_engine import LAYOUT, HostEngine
 from support.host_network import LIMIT_S, Host, Network
 from support.host_soak import until
@@ -45,8 +46,8 @@ class FleetEngine(HostEngine):
         if transport in ONE_HOST:
             settings |= {"transport": transport, "host": "127.0.0.1"}
         if transport == "cuda_ipc":
-            pool = KVPool.on_host(LAYOUT, shm.allocate(LAYOUT.total_bytes))
-            settings |= {"options": {"device": HostDevice()}, "pool": pool}
+            settings |= {"pool": _pool_on_gpu()}
+            self.layout = settings["pool"].layout
         super().__init__(report, side, "tcp" if transport in ONE_HOST else transport, settings)
 
     def set_limits(self, limits):
@@ -82,6 +83,15 @@ class FleetEngine(HostEngine):
             "quota": len(rank.backlog.announced) if self.is_prefill else 0,
             "heap_kib": (_heap_bytes() - BOUNCE_BYTES * len(bounces._free if bounces else ())) >> 10,
         }
+
+
+def _pool_on_gpu():
+    """Give this process an emulated GPU. The engine, which has no kernels, uses the pool's bytes directly."""
+    from support.emulated_cuda import memory, torch_api
+
+    torch_api.install()
+    engine.bytes_of = lambda region: memory.backing(bytes_of(region)).numpy()
+    return KVPool.on_cuda(LAYOUT)
 
 
 def _heap_bytes():
@@ -123,6 +133,10 @@ class Fleet(Network):
     host = Member
 
     def __init__(self, transport, numbers=None, **limits):
+        if transport == "cuda_ipc":
+            from support.emulated_cuda.launch import require_cpu_torch  # the members need no pytest
+
+            require_cpu_torch()
         super().__init__()
         self.transport, self.numbers, self.limits = transport, NUMBERS | (numbers or {}), limits
         self.rooms, self._ports, self.control_ports = itertools.count(1), itertools.count(7000), set()

@@ -11,10 +11,11 @@ OPTIONS = {"module": "nixl_double"}
 class Library:
     """outcome: the state of further transfers; only "DONE" copies. written: (kind, address) of each source range.
 
-    on_call: called in every thread that calls an agent.
+    on_call: called in every thread that calls an agent. reach: gives the host address of a registered one.
     """
 
-    def __init__(self, monkeypatch, on_call=lambda: None):
+    def __init__(self, monkeypatch, on_call=lambda: None, reach=int):
+        self.reach = reach
         self.agents, self.outcome, self.written, self.on_call = weakref.WeakValueDictionary(), "DONE", [], on_call
         api = SimpleNamespace(
             __name__="nixl_double", nixl_agent=lambda name, config: Agent(self, name, **config), nixl_agent_config=dict
@@ -66,7 +67,7 @@ class Agent:
         while handle.state == "DONE" and handle.ranges:
             (kind, source, nbytes), (_, target, _) = handle.ranges.pop()
             self.nixl.written.append((kind, source))
-            ctypes.memmove(target, source, nbytes)
+            ctypes.memmove(self.nixl.reach(target), self.nixl.reach(source), nbytes)
         return handle.state
 
     def _no_op(self, *arguments):

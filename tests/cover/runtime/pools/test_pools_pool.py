@@ -18,7 +18,7 @@ import pytest
 from kvpoll.runtime.linux import memfd_create
 from kvpoll.runtime.pools.layout import ELEMENT_BYTES, Layout, Plane
 from kvpoll.runtime.pools.plan import Copier
-from kvpoll.runtime.pools.pool import ALIGNMENT, KVPool
+from kvpoll.runtime.pools.pool import ALIGNMENT, KVPool, bytes_of, to_host
 from kvpoll.runtime.pools.published import Published
 from kvpoll.runtime.transports.interface import Region
 from kvpoll.runtime.transports.ranges import Space, plan_of
@@ -316,7 +316,7 @@ def test_a_cuda_pool_holds_the_same_bytes() -> None:
         pytest.skip("there is no GPU")
     pool = KVPool.adopt(LAYOUT, engine_tensors(LAYOUT, device="cuda"))  # type: ignore[arg-type]
     write_everywhere(pool)
-    assert {region.kind for region in pool.regions()} == {"cuda"}
-    assert b"".join(bytes(region.keep.cpu().numpy()) for region in pool.regions()) == expected_bytes(LAYOUT)
+    assert [region.kind for region in pool.regions()] == ["cuda"] * 4 + ["host"]
+    assert b"".join(bytes(to_host(bytes_of(region))) for region in pool.regions()) == expected_bytes(LAYOUT)
     assert pool.get(3, "k", 4).tolist() == [15] * LAYOUT.page_bytes
     assert pool.tensors()[Plane(3, "k")].device.type == "cuda"

@@ -1,22 +1,19 @@
-"""The adapter ``cuda_ipc`` on host memory: the same code, with memfds in place of the GPU's memory and a gate that copies
-wait for. What a GPU does itself is tested in ``tests/gpu``, the connections in ``test_transport_tcp.py``.
-"""
+"""``cuda_ipc`` on a GPU that can be paused. Each copy ends with one event. ``test_transport_tcp.py`` has the connections."""
 
 from __future__ import annotations
 
 import gc
-import mmap
-import os
 import threading
 from collections.abc import Iterator
 from pathlib import Path
 
 import numpy as np
 import pytest
-from support.host_device import HostDevice
+import torch
+from support.emulated_cuda.memory import backing
+from support.emulated_cuda.streams import GPUS
 from support.transport_stage import LIMIT_S, eventually
 
-from kvpoll.runtime.linux import memfd_create
 from kvpoll.runtime.transports.cuda_ipc import CudaIpcPeer, CudaIpcTransport
 from kvpoll.runtime.transports.interface import DONE, PENDING, Copies, Progress, Region, Tag, TransportError
 from kvpoll.spec.vocabulary import Incarnation
@@ -26,23 +23,16 @@ ROOM, OTHER = Incarnation(7, 0, 0), Incarnation(8, 0, 0)
 
 
 class Side:
-    """One transport with two regions of shared memory."""
+    """One transport with two regions on a GPU."""
 
-    def __init__(self, node: str, epoch: int = 0, seed: int | None = None) -> None:
-        self.device = HostDevice()
-        self.transport = CudaIpcTransport(node, epoch, lambda: None, lambda *life: None, device=self.device)
-        self.views = []
-        regions = []
-        for place in range(2):
-            file = memfd_create("kvpoll-test")
-            os.ftruncate(file, NBYTES)
-            memory = mmap.mmap(file, NBYTES)
-            view = np.frombuffer(memory, np.uint8)
-            if seed is not None:
-                view[:] = np.random.default_rng(seed + place).integers(1, 256, NBYTES, np.uint8)
-            self.views.append(view)
-            regions.append(Region(view.ctypes.data, NBYTES, keep=memory, file=file))
-        self.files = [region.file for region in regions]
+    def __init__(self, node: str, index: int, seed: int | None = None) -> None:
+        self.device = GPUS[index]
+        self.transport = CudaIpcTransport(node, 0, lambda: None, lambda *life: None, device=index)
+        tensors = [torch.empty(NBYTES, dtype=torch.uint8, device=f"cuda:{index}") for _ in range(2)]
+        self.views = [backing(each).numpy() for each in tensors]
+        for place, view in enumerate(self.views):
+            view[:] = 0 if seed is None else np.random.default_rng(seed + place).integers(1, 256, NBYTES, np.uint8)
+        regions = [Region(each.data_ptr(), NBYTES, "cuda", each) for each in tensors]
         self.descriptor = self.transport.register(regions)
 
     @property
@@ -50,19 +40,16 @@ class Side:
         return np.concatenate(self.views)
 
     def close(self) -> None:
-        self.device.gate.set()
+        self.device.running.set()
         self.transport.close()
-        for file in self.files:
-            if file is not None:
-                os.close(file)
 
 
 class Pair:
     """A writer with random pages and an owner with empty ones."""
 
     def __init__(self) -> None:
-        self.owner = Side("decode0")
-        self.writer = Side("prefill0", seed=1)
+        self.owner = Side("decode0", 2)
+        self.writer = Side("prefill0", 1, seed=1)
         self.peer: CudaIpcPeer = self.writer.transport.connect(self.owner.descriptor, "decode0", 0)
         self.device = self.owner.device
         for room in (ROOM, OTHER):
@@ -104,22 +91,22 @@ def test_a_whole_write_is_one_copy_and_arrives_byte_by_byte(pair: Pair) -> None:
     handle = pair.post()
     pair.becomes(handle, DONE)
     assert (pair.owner.bytes == placed(pair.writer.bytes, PAGES)).all()
-    assert pair.device.copies_started == 1
+    assert pair.device.events == 1
     nothing = Copies(*(np.empty(0, np.int64) for _ in range(3)))
     assert pair.poll(pair.post(copies=nothing)) == DONE
-    assert pair.device.copies_started == 1
+    assert pair.device.events == 1
 
 
 def test_a_write_is_pending_until_its_event_and_a_launched_copy_goes_on(pair: Pair) -> None:
     """Aborted is not drained: bytes that were launched land, and only then are the pages free."""
-    pair.device.gate.clear()
+    pair.device.running.clear()
     handle = pair.post()
-    eventually(lambda: pair.device.copies_started == 1)
+    eventually(lambda: pair.device.events == 1)
     assert pair.poll(handle) == PENDING
     pair.writer.transport.abort(handle)
     assert pair.poll(handle) == Progress("failed", False, "aborted by its user")
     assert not pair.owner.bytes.any()
-    pair.device.gate.set()
+    pair.device.running.set()
     pair.becomes(handle, Progress("failed", True, "aborted by its user"))
     assert (pair.owner.bytes == placed(pair.writer.bytes, PAGES)).all()  # it landed, after the abort
 
@@ -130,20 +117,20 @@ def test_only_what_was_published_is_copied(pair: Pair) -> None:
     pair.owner.transport.accept(ROOM, lambda target, nbytes: bool((target >= NBYTES).all()))
     stray = pair.post()
     eventually(lambda: pair.poll(stray).state == "failed")
-    assert pair.device.copies_started == 0
+    assert pair.device.events == 0
 
 
 def test_a_revocation_waits_for_the_copy_under_way_and_then_nothing_is_copied(pair: Pair) -> None:
-    pair.device.gate.clear()
+    pair.device.running.clear()
     running = pair.post()
-    eventually(lambda: pair.device.copies_started == 1)
+    eventually(lambda: pair.device.events == 1)
     assert pair.owner.transport.revoke(OTHER) is True
     revoking = threading.Thread(target=pair.owner.transport.revoke, args=(ROOM,))
     revoking.start()
     assert pair.owner.transport._receiver is not None
     eventually(lambda: ROOM not in pair.owner.transport._receiver.accepted)
     assert revoking.is_alive()
-    pair.device.gate.set()
+    pair.device.running.set()
     revoking.join(LIMIT_S)
     assert (pair.owner.bytes == placed(pair.writer.bytes, PAGES)).all()
     pair.becomes(running, DONE)
@@ -153,11 +140,11 @@ def test_a_revocation_waits_for_the_copy_under_way_and_then_nothing_is_copied(pa
     assert not pair.owner.bytes.any()
 
 
-def test_memory_that_the_owner_cannot_map_fails_the_write_with_the_reason(pair: Pair) -> None:
-    file = pair.writer.files[0]
-    assert file is not None
-    os.close(file)
-    pair.writer.files[0] = None
+def test_memory_that_the_owner_cannot_map_fails_the_write_with_the_reason(pair: Pair, monkeypatch) -> None:
+    open_shared = torch.UntypedStorage._new_shared_cuda
+    monkeypatch.setattr(
+        torch.UntypedStorage, "_new_shared_cuda", lambda index, handle, *rest: open_shared(index, handle + b"?", *rest)
+    )
     handle = pair.post()
     eventually(lambda: pair.poll(handle).drained)
     assert "the peer's memory cannot be mapped" in str(pair.poll(handle).reason)
@@ -178,13 +165,14 @@ def test_nothing_is_left_open() -> None:
     assert eventually(lambda: open_files() <= before)
 
 
-def test_memory_that_cannot_be_shared_is_refused() -> None:
-    transport = CudaIpcTransport("decode0", 0, lambda: None, lambda *life: None, device=HostDevice())
-    memory = np.zeros(64, np.uint8)
-    with pytest.raises(TransportError, match="only a region with a file descriptor"):
-        transport.register([Region(memory.ctypes.data, 64, keep=memory)])
-    with pytest.raises(TransportError, match="region 0 is cuda memory: it takes host"):
-        transport.register([Region(memory.ctypes.data, 64, "cuda", memory)])
+def test_memory_that_cannot_be_shared_is_refused(monkeypatch) -> None:
+    transport = CudaIpcTransport("decode0", 0, lambda: None, lambda *life: None, device=1)
+    monkeypatch.setenv("PYTORCH_CUDA_ALLOC_CONF", "expandable_segments:True")
+    on_gpu, on_host = (torch.empty(64, dtype=torch.uint8, device=each) for each in ("cuda:1", "cpu"))
+    with pytest.raises(TransportError, match=r"cannot be shared.*expandable_segments:False"):
+        transport.register([Region(on_gpu.data_ptr(), 64, "cuda", on_gpu)])
+    with pytest.raises(TransportError, match="region 0 is host memory: it takes cuda"):
+        transport.register([Region(on_host.data_ptr(), 64, keep=on_host)])
     transport.close()
     with pytest.raises(TransportError, match="closed"):
         transport.register([])

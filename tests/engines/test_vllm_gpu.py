@@ -1,0 +1,9 @@
+"""The connector on emulated GPUs, in a process of its own."""
+
+from pathlib import Path
+
+from support.emulated_cuda import launch
+
+
+def test_the_connector_works_on_emulated_gpus():
+    assert "skipped" not in launch.run(Path(__file__).with_name("on_gpu_vllm.py"), at_startup=False)

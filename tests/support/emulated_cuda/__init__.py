@@ -1,0 +1,14 @@
+"""Emulated GPUs under a CPU build of torch, so that kvpoll's CUDA branches run without a patch.
+
+Tensors are real ``torch.Tensor``s on ``cuda:N``. The emulator is as strict as CUDA may be:
+
+* ``memory``: a host access through ``data_ptr()`` is a segmentation fault, and new memory is not zero.
+* ``streams``: a kernel runs only when something waits for it, so a missing wait always gives old bytes. Each GPU
+  records the threads that use it, and those that wait for its default stream, which is the model's.
+* ``kernels``: torch's CPU operators do the work. Operands on two devices are an error.
+
+``torch_api.install`` cannot be undone, so tests run in a process of their own (``launch``).
+
+Not emulated: speed, the caching allocator's reuse of memory across streams, CUDA graphs, and the CUDA code of NIXL and
+Mooncake. Unlike with CUDA, a process can open its own IPC handles, and mapped memory outlives its exporter.
+"""

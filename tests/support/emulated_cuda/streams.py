@@ -1,0 +1,219 @@
+"""GPUs, streams and events. There is no device thread: whoever waits for a kernel runs it, so no timing is involved."""
+
+from __future__ import annotations
+
+import threading
+import time
+import traceback
+import weakref
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+
+QUERIES_UNTIL_DONE = 3
+
+
+class _Thread(threading.local):
+    """As with CUDA, a thread starts on GPU 0 and on the default streams."""
+
+    def __init__(self) -> None:
+        self.index, self.is_polling = 0, False
+        self.streams: dict[int, Stream] = {}
+
+
+_thread = _Thread()
+
+
+def index_of(device: Any = None) -> int:
+    """The number of a device in any of torch's spellings; without one, of the current device."""
+    if isinstance(device, str | torch.device):
+        device = torch.device(device).index
+    return _thread.index if device is None else device
+
+
+class Stream:
+    """``torch.cuda.Stream``. Like torch's own, it is not ordered with the default stream."""
+
+    def __init__(self, device: Any = None, priority: int = 0, *, gpu: Gpu | None = None) -> None:
+        self.gpu = gpu or GPUS[index_of(device)].use()
+        self.device = torch.device("cuda", self.gpu.index)
+        self.launched = self.finished = 0
+        self._pending: deque[tuple[Callable[[], Any], int]] = deque()
+        self._launching, self._running = threading.Lock(), threading.Lock()
+        self.gpu.streams.append(weakref.ref(self))
+
+    def launch(self, kernel: Callable[[], Any], nbytes: int = 0) -> None:
+        """Queue a kernel that moves this many bytes."""
+        with self._launching:
+            self._pending.append((kernel, nbytes))
+            self.launched += 1
+        if self is not self.gpu.use().default:
+            self.gpu.copiers.add(threading.current_thread().name)
+
+    def finish(self, count: int) -> None:
+        """Run the first ``count`` kernels, and no later one."""
+        gpu = self.gpu
+        if self is gpu.default and gpu.stalls is not None and not _thread.is_polling:
+            gpu.stalls.append((threading.current_thread().name, "".join(traceback.format_stack(limit=8))))
+        while self.finished < count:
+            # The holder may go on to a later kernel that waits for this thread's stream, so the count is checked again.
+            if self._running.acquire(timeout=0.001):
+                try:
+                    if self.finished < count:
+                        self._run_next()
+                finally:
+                    self._running.release()
+
+    def _run_next(self) -> None:
+        self.gpu.running.wait()
+        kernel, nbytes = self._pending.popleft()
+        try:
+            with torch.inference_mode():
+                kernel()
+            if self.gpu.bytes_per_s and self is not self.gpu.default:
+                time.sleep(nbytes / self.gpu.bytes_per_s)
+        finally:
+            self.finished += 1
+
+    def synchronize(self) -> None:
+        self.finish(self.launched)
+
+    def record_event(self) -> Event:
+        (event := Event()).record(self)
+        return event
+
+    def wait_stream(self, other: Stream) -> None:
+        count = other.launched
+        self.launch(lambda: other.finish(count))
+
+
+class Event:
+    """``torch.cuda.Event``. Asking it opens a context on the caller's current GPU."""
+
+    def __init__(self, enable_timing: bool = False, blocking: bool = False) -> None:
+        self._stream: Stream | None = None
+        self._count, self._queries, self._reached_s = 0, 0, 0.0
+
+    def record(self, stream: Stream | None = None) -> None:
+        self._stream = stream or current_stream()
+        self._stream.gpu.use().events += 1
+        self._count, self._queries, self._reached_s = self._stream.launched, 0, time.perf_counter()
+
+    def synchronize(self) -> None:
+        current_gpu().use()
+        if self._stream is not None:
+            self._stream.finish(self._count)
+            self._reached_s = time.perf_counter()
+
+    def query(self) -> bool:
+        current_gpu().use()
+        if self._stream is None:
+            return True
+        self._queries += 1
+        if self._queries >= QUERIES_UNTIL_DONE and self._stream.gpu.running.is_set():
+            _thread.is_polling = True
+            try:
+                self._stream.finish(self._count)
+            finally:
+                _thread.is_polling = False
+        return self._stream.finished >= self._count
+
+    def elapsed_time(self, end: Event) -> float:
+        return (end._reached_s - self._reached_s) * 1e3
+
+
+class Gpu:
+    """One device. Tests may clear ``running`` to pause it, and set ``bytes_per_s`` for all but the default stream.
+
+    users, copiers: the names of the threads that needed its context, and that queued kernels beside the default stream.
+    events: how many were recorded. pinned: the sizes of the pinned buffers that were allocated in its context.
+    """
+
+    def __init__(self, index: int) -> None:
+        self.index, self.running = index, threading.Event()
+        self.streams: list[weakref.ref[Stream]] = []
+        self.default = Stream(gpu=self)
+        self.stalls: list[tuple[str, str]] | None = None
+        self.reset()
+
+    def reset(self) -> None:
+        """Finish all work, and forget the records and settings."""
+        self.events, self.bytes_per_s = 0, 0
+        self.running.set()
+        self.synchronize()
+        self.users: set[str] = set()
+        self.copiers: set[str] = set()
+        self.pinned: list[int] = []
+
+    def use(self) -> Gpu:
+        self.users.add(threading.current_thread().name)
+        return self
+
+    def synchronize(self) -> None:
+        for each in filter(None, [each() for each in self.streams]):
+            each.synchronize()
+
+
+GPUS = [Gpu(index) for index in range(3)]
+
+
+def current_gpu() -> Gpu:
+    return GPUS[_thread.index]
+
+
+def current_stream(device: Any = None) -> Stream:
+    return _thread.streams.get(index_of(device)) or GPUS[index_of(device)].default
+
+
+def set_device(device: Any) -> None:
+    _thread.index = index_of(device)
+
+
+@contextmanager
+def device_selected(device: Any) -> Iterator[None]:
+    before, _thread.index = _thread.index, index_of(device)
+    try:
+        yield
+    finally:
+        _thread.index = before
+
+
+@contextmanager
+def stream_selected(stream: Stream) -> Iterator[None]:
+    before = _thread.index, _thread.streams
+    _thread.index, _thread.streams = stream.gpu.index, _thread.streams | {stream.gpu.index: stream}
+    try:
+        yield
+    finally:
+        _thread.index, _thread.streams = before
+
+
+@contextmanager
+def model_running(may_wait: tuple[str, ...] = ()) -> Iterator[None]:
+    """Fails if a thread waits for a default stream meanwhile. may_wait: how the names of exempt threads begin."""
+    stalls: list[tuple[str, str]] = []
+    for gpu in GPUS:
+        gpu.stalls = stalls
+    try:
+        yield
+    finally:
+        for gpu in GPUS:
+            gpu.stalls = None
+    for thread, stack in stalls:
+        assert thread.startswith(may_wait), f"{thread} has synchronized the model's stream:\n{stack}"
+
+
+@contextmanager
+def gpu_0_unused() -> Iterator[None]:
+    """Start with idle GPUs. Fails if a thread uses GPU 0, as one does that has not selected its own."""
+    for gpu in GPUS:
+        gpu.reset()
+    try:
+        yield
+    finally:
+        for gpu in GPUS:
+            gpu.running.set()
+    assert not GPUS[0].users, f"wrong device: {sorted(GPUS[0].users)} opened a context on GPU 0"

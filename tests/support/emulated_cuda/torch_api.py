@@ -1,0 +1,100 @@
+"""Puts the emulator behind ``torch.cuda`` and the other Python entry points that a CPU build lacks."""
+
+from __future__ import annotations
+
+import ctypes
+import functools
+import os
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import torch
+
+from support.emulated_cuda import kernels, streams
+from support.emulated_cuda.memory import UNINITIALIZED, Allocation, allocation_at
+from support.emulated_cuda.streams import GPUS, index_of
+
+TESTS = Path(__file__).parents[2]
+
+
+@functools.cache
+def install() -> object:
+    """Give this process emulated GPUs, for the rest of its life. Import an engine before this."""
+    torch.set_num_threads(1)
+    _allow_device_guards()
+    vars(torch.cuda).update(
+        Event=streams.Event,
+        Stream=streams.Stream,
+        current_device=index_of,
+        current_stream=streams.current_stream,
+        device=streams.device_selected,
+        device_count=GPUS.__len__,
+        get_device_properties=lambda device: SimpleNamespace(uuid=f"emulated-{index_of(device)}"),
+        is_available=_is_available,
+        set_device=streams.set_device,
+        stream=streams.stream_selected,
+        synchronize=lambda device=None: GPUS[index_of(device)].use().synchronize(),
+        _lazy_init=lambda: None,
+        _sleep=lambda cycles: None,
+    )
+    torch._C._cuda_hasPrimaryContext = lambda index: bool(GPUS[index].users)
+    torch.UntypedStorage._share_cuda_, torch.UntypedStorage._new_shared_cuda = _share, staticmethod(_open_shared)
+    torch.Tensor.pin_memory = lambda self: kernels.pin(self.clone())
+    torch.Tensor.cuda = lambda self, device=None: self.to(torch.device("cuda", index_of(device)))
+    torch.as_tensor = _with_array_interface(torch.as_tensor)
+    torch.empty, torch.ones, torch.zeros = map(_with_pinning, (torch.empty, torch.ones, torch.zeros))
+    return kernels.register()
+
+
+def _allow_device_guards() -> None:
+    """torch's C++ refuses a device type without a guard. The CPU's has no state, so it can serve both."""
+    c10 = ctypes.CDLL(str(Path(torch.__file__).parent / "lib" / "libc10.so"))
+    registry = ctypes.c_void_p.in_dll(c10, "_ZN3c104impl26device_guard_impl_registryE")
+    ctypes.pointer(registry)[1] = registry.value
+
+
+def _is_available() -> bool:
+    """Only for kvpoll and its tests. An engine, or torch itself, would go on to load CUDA libraries."""
+    caller = sys._getframe(1)
+    return caller.f_globals["__name__"].startswith("kvpoll.") or TESTS in Path(caller.f_code.co_filename).parents
+
+
+def _share(storage: torch.UntypedStorage) -> tuple[Any, ...]:
+    found = allocation_at(storage.data_ptr())
+    if found is None or "expandable_segments:True" in os.environ.get("PYTORCH_CUDA_ALLOC_CONF", ""):
+        raise RuntimeError("CUDA error: invalid argument")
+    return found.index, found.share(), storage.nbytes(), storage.data_ptr() - found.address, b"", 0, b"", False
+
+
+def _open_shared(index: int, handle: bytes, nbytes: int, offset: int, *counter_and_event: Any) -> torch.UntypedStorage:
+    mapped = Allocation(GPUS[index].use().index, offset + nbytes, handle)
+    return mapped.tensor(mapped.address + offset, nbytes).untyped_storage()
+
+
+def _with_pinning(create: Any) -> Any:
+    @functools.wraps(create)
+    def wrapper(*arguments: Any, pin_memory: bool = False, **named: Any) -> torch.Tensor:
+        tensor = create(*arguments, **named)
+        if pin_memory and create.__name__ == "empty":  # malloc could return the bytes of an earlier test
+            ctypes.memset(tensor.data_ptr(), UNINITIALIZED, tensor.nbytes)
+        if pin_memory:
+            streams.current_gpu().pinned.append(kernels.pin(tensor).nbytes)
+        return tensor
+
+    return wrapper
+
+
+def _with_array_interface(convert: Any) -> Any:
+    """As in torch, naming another device than the pointer's gives a copy."""
+
+    @functools.wraps(convert)
+    def wrapper(data: Any, *arguments: Any, **named: Any) -> torch.Tensor:
+        if not torch.is_tensor(data) and (interface := getattr(data, "__cuda_array_interface__", None)):
+            found = allocation_at(address := interface["data"][0])
+            assert found is not None and interface["typestr"] == "|u1", "not bytes on a GPU"
+            data = found.tensor(address, *interface["shape"])
+        return convert(data, *arguments, **named)
+
+    return wrapper
