@@ -101,6 +101,7 @@ def install(model: type) -> None:
         plugins.load_plugins()
     cpu_kernels.install_scheduling()
     cpu_kernels.ignore_pinning()
+    torch.set_num_threads(1)  # a fork would wait for the threads of OpenMP
     torch.set_grad_enabled(False)  # all virtual threads share this setting
     vars(torch.cuda).update(current_stream=torch.cpu.current_stream, synchronize=torch.cpu.synchronize)
     replaced = {path: lambda *_, value=value, **more: value for path, value in CONSTANTS.items()} | {
