@@ -17,6 +17,7 @@ from support.emulated_cuda.mutants import mutated
 from support.emulated_cuda.streams import gpu_0_unused, model_running
 from support.emulated_cuda.torch_api import install
 from test_caches_vllm import CASES, Case, folder, layout_of, wrong_layers  # noqa: F401
+from vllm.model_executor.models import registry
 from vllm.v1.attention.backends.utils import get_supported_kv_cache_layouts
 
 from kvpoll.engines.vllm.workers import PrefillWorker
@@ -73,6 +74,7 @@ def layers_with(*heads, known_to="config"):
 def start(folder, monkeypatch):  # noqa: F811
     monkeypatch.setattr(harness, "Rank", GpuRank)
     monkeypatch.setattr(harness, "CACHE_BYTES", 24 << 20)
+    monkeypatch.setattr(registry, "_run_in_subprocess", lambda inspect: inspect())  # saves an import of vLLM per model
 
     def engine(case, side, options):
         flags = {"": [], "mtp": vllm_models.speculation("mtp"), "eagle": vllm_models.eagle(folder / "eagle")}
