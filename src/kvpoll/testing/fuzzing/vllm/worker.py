@@ -143,7 +143,7 @@ class Worker:
         getattr(hooks, "finish_forward", bool)()
         places = {rid: at for at, rid in enumerate(ids)}
         output = _call(ModelRunnerOutput, ids, req_id_to_index=places, sampled_token_ids=[*self._sampled.values()])
-        if take := getattr(hooks, "transfer_results_taker", bool)():
+        if take := getattr(hooks, "transfer_results_taker", lambda: None)():
             work.append(partial(take, output))
         defers = "speculation" in self._options and hasattr(hooks, "finalize_step")
         output.kv_connector_output = _call(hooks.post_forward, step.finished_req_ids, defer_finalize=defers)

@@ -1,0 +1,71 @@
+"""The fuzzer over vLLM's engine core: built-in connectors, ours, and a third party's."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+import vllm.model_executor.models.llama
+import vllm.v1.engine.core  # noqa: F401  (each search is forked from here, and so need not import these)
+
+from kvpoll.spec import trace
+from kvpoll.spec.source import BadInput
+from kvpoll.testing import fuzz, replay
+from kvpoll.testing.fuzzing.case import Case, Engine, Request, Setup, Topology
+
+RECIPE = {"kv_connector": "NixlConnector", "kv_role": "kv_both", "kv_buffer_device": "cuda"}
+OFFLOADING = {"kv_connector": "OffloadingConnector", "kv_connector_extra_config": {"cpu_bytes_to_use": 10**11}}
+MEMBERS = {"connectors": [OFFLOADING, {"kv_connector": "KvpollConnector"}]}
+CONNECTORS = {
+    "pull": RECIPE,
+    "push": "NixlPushConnector",
+    "mooncake": "MooncakeConnector",
+    "kvpoll": "KvpollConnector",
+    "multi": {"kv_connector": "MultiConnector", "kv_connector_extra_config": MEMBERS},
+}
+
+
+@pytest.mark.parametrize("name", CONNECTORS)
+def test_decode_runs_on_the_bytes_of_both_prefill_ranks(name: str) -> None:
+    setup = Setup(options=("async_scheduling", "chunks", "window"))
+    found = replay(CONNECTORS[name], Case(Topology(Engine(tp=2)), (Request(tokens=70),), setup=setup))
+    assert not found.violations
+    own = [each for each in found.events if getattr(each, "incarnation", (0,))[0] == 7001]
+    assert {each.node for each in own if isinstance(each, trace.WritePosted)} == {"P0/tp0", "P0/tp1"}
+    assert [each.chunk for each in own if isinstance(each, trace.Computed) and each.node == "D0"] == [2]
+
+
+def test_a_short_search_finds_nothing_in_kvpoll() -> None:
+    report = fuzz("KvpollConnector", seed=1, cases=48)
+    assert not report.findings and not report.refused
+    assert report.loaded > 36
+
+
+def test_a_planted_bug_is_found_in_a_connector_from_the_working_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "theirs.py").symlink_to(Path(__file__).with_name("careless_connector.py"))
+    monkeypatch.chdir(tmp_path)
+    config = {"kv_connector": "CarelessConnector", "kv_connector_module_path": "theirs"}
+
+    def is_planted(finding: Any) -> bool:
+        has_wrong_kv = any(each.invariant == "S5" for each in finding.violations)
+        return has_wrong_kv and all(each.invariant != "S5" for each in replay(RECIPE, finding.case).violations)
+
+    assert any(map(is_planted, fuzz(config, seed=2, cases=80, until=is_planted).findings))
+
+
+@pytest.mark.parametrize(
+    ("config", "remedy"),
+    [
+        ({"kv_connector": "NixConnector"}, "NixlConnector"),
+        ({**RECIPE, "kv_connector_extra": {}}, "kv_connector_extra_config"),
+        ({**RECIPE, "kv_load_failure_policy": "retry"}, "'recompute' or 'fail'"),
+        ({"kv_connector": "Mine", "kv_connector_module_path": "no_such_module"}, "run this in its folder"),
+        ({"kv_connector": "MultiConnector"}, '"connectors"'),
+    ],
+)
+def test_a_wrong_configuration_is_refused_with_a_remedy(config: dict[str, Any], remedy: str) -> None:
+    with pytest.raises(BadInput, match=remedy):
+        fuzz(config, cases=1)
