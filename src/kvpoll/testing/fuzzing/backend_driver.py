@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from kvpoll.spec import trace
+from kvpoll.spec.source import BadInput
 from kvpoll.spec.vocabulary import TERMINAL_POLLS
 from kvpoll.testing.backend import BackendConformance
 from kvpoll.testing.backend_cluster import NAMES
@@ -58,7 +59,8 @@ class BackendCluster(Cluster):
     @classmethod
     def prepare(cls) -> None:
         import_module("kvpoll.testing.fuzzing.backend_rank")
-        cls.suite.classes()
+        if not hasattr(cls.suite.classes().receiver, "send_metadata"):
+            raise BadInput("the receiver has no send_metadata, as before SGLang 0.5.10; run it with --schedulers")
         cls.title = f"{title_of(cls.suite)}, without schedulers"
 
     @classmethod

@@ -88,7 +88,7 @@ class Rank(sglang_rank.Rank):
         if self.side == "decode":
             has_token = int(self.metadata.output_ids[request.row][0]) == 1000 + number
             self._notes.append(("committed", number, (self.has_arrived(number, self._pages(number), False), has_token)))
-        self.requests.pop(number).transfer.clear()
+        _clear(self.requests.pop(number).transfer)
         self._notes.append(("ended", number, None))
 
     def _fail(self, number: int) -> None:
@@ -103,7 +103,7 @@ class Rank(sglang_rank.Rank):
                 transfer.ensure_abort_notified(force_arm=True)
             self._draining.append((transfer, time.monotonic() + DRAIN_S * transfer.abort_notified))
         else:
-            transfer.clear()
+            _clear(transfer)
         self._notes.append(("ended", number, cause[:200]))
 
     def _release_drained(self) -> None:
@@ -114,3 +114,9 @@ class Rank(sglang_rank.Rank):
                 self._draining.remove(entry)
                 self.manager.clear_deferred_abort_state(room)
                 transfer.clear()
+
+
+def _clear(transfer: Any) -> None:
+    """In older releases a sender need not have ``clear``."""
+    if hasattr(transfer, "clear"):
+        transfer.clear()

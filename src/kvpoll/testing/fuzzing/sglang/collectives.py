@@ -20,7 +20,7 @@ from kvpoll.testing.fuzzing.cluster import Cluster
 from kvpoll.testing.fuzzing.virtual import private
 from kvpoll.testing.fuzzing.virtual.kernel import Signal, current, wait
 
-REDUCTIONS: Final = {"SUM": torch.add, "MIN": torch.minimum, "MAX": torch.maximum}
+REDUCTIONS: Final[dict[str, Any]] = {"SUM": torch.add, "MIN": torch.minimum, "MAX": torch.maximum}
 
 
 class World:
@@ -106,8 +106,9 @@ def _exchange(given: Group | None, kind: str, value: Any = None) -> list[Any]:
 
 def _match(is_send: bool, tensor: Any, peer: int, group: Group | None, tag: int) -> Work:
     channel = _group(group).group_name, tag, (Own.rank, peer) if is_send else (peer, Own.rank)
-    if not (posted := Own.world.unmatched[channel, not is_send]):
-        Own.world.unmatched[channel, is_send].append((tensor, work := Work()))
+    world: World = Own.world
+    if not (posted := world.unmatched[channel, not is_send]):
+        world.unmatched[channel, is_send].append((tensor, work := Work()))
         return work
     other, work = posted.popleft()
     source, target = (tensor, other) if is_send else (other, tensor)

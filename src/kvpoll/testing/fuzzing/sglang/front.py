@@ -40,7 +40,7 @@ class Front:
         self._clients: dict[str, Callable[[str | None], None]] = {}  # by id: takes the cause of a failure
         self._aborted: set[str] = set()
         self._context: Any = zmq.Context()
-        self._outputs = self._context.socket(zmq.PULL)
+        self._outputs: Any = self._context.socket(zmq.PULL)
         self._outputs.changed[self._read_outputs] = None
         for dp in range(cluster.case.topology.engine(node.side).dp):
             self._inputs.append(self._context.socket(zmq.PUSH))

@@ -90,7 +90,8 @@ def start_scheduler(case: Case, node: Node, backend: str) -> tuple[Any, Callable
             **dict.fromkeys(("gpu_id", "attn_cp_rank", "moe_dp_rank", "moe_ep_rank"), 0),
         )
     except Started as started:
-        return started.args[1], functools.partial(*started.args)
+        loop, made = started.args
+        return made, functools.partial(loop, made)
     raise RuntimeError("SGLang's launcher has not started an event loop")
 
 
