@@ -41,7 +41,7 @@ class Front:
         self._aborted: set[str] = set()
         self._context: Any = zmq.Context()
         self._outputs: Any = self._context.socket(zmq.PULL)
-        self._outputs.changed[self._read_outputs] = None
+        vars(self._outputs)["changed"][self._read_outputs] = None
         for dp in range(cluster.case.topology.engine(node.side).dp):
             self._inputs.append(self._context.socket(zmq.PUSH))
             self._inputs[-1].bind(launch.address(node._replace(dp=dp), "scheduler_input_ipc_name"))
