@@ -94,7 +94,7 @@ class Finding:
             "case": msgspec.to_builtins(self.case),
             "backend": backend,
             "tested": self.tested,
-            "logged": self.logged,
+            "logged": dict(list(self.logged.items())[:LOGS_SHOWN]),
             "title": "; ".join(describe(self.case)),
             "steps": "news",
             "invariants": self.invariants,

@@ -43,6 +43,9 @@ TURNS: Final = (1, 2, 3, 4, 5, 6, 10)
 LENGTHS: Final = (1, 2, *(end + by for end in range(PAGE_TOKENS, PROMPT_MAX, PAGE_TOKENS) for by in (-1, 0, 1)))
 """Around the ends of pages, which include those of the window and of chunks."""
 
+REQUESTS_ENOUGH: Final = 6
+"""A case with more gets no further episode."""
+
 SERVER_FAULTS: Final = ("crash", "message_drop", "late_start", "pause", "slow")
 
 RARE: Final = (
@@ -102,7 +105,7 @@ class _Draw:
         if self._random.random() < 0.15:
             topology = replace(topology, **pick(*RARE), balance=Topology().balance)
         options = sorted(pick(*group) for group in self._driver.options if self._random.random() < 0.5)
-        setup = Setup(pick(10, 14, 24), pick(10, 10, 14, 24), pick(1, 2, 4, 4, 8), tuple(options))
+        setup = Setup(pick(10, 14, 24, 40), pick(10, 10, 14, 24), pick(1, 2, 4, 4, 8), tuple(options))
         return Case(replace(topology, second=pick(*[None] * 8, *SIDES)), setup=setup)
 
     def case(self, base: Case) -> Case:
@@ -115,10 +118,12 @@ class _Draw:
         self._round.remove(first)
         others = [each for each in self._kinds if each[0] not in ("late_start", "dp_shift")]
         kinds = [first, *self._random.sample(others, pick(0, 0, 0, 1, 1, 2))]
-        kinds += [("abort", None)] * (self._is_engine and pick(0, 0, 1))
+        kinds += [(kind, None) for kind in ("abort", "load") if self._is_engine and pick(False, False, True)]
         self._topology, self._rooms, self._shares = topology, itertools.count(1), pick(False, True)
         steps: list[Step] = [self._request(), self._wait()] if pick(True, False) else []
         for number in range(pick(1, 1, 2, 3)):
+            if sum(isinstance(each, Request | Retry) for each in steps) > REQUESTS_ENOUGH:
+                break
             steps += [self._wait()] * bool(number)
             steps += self._episode(self._random.sample(kinds, pick(1, len(kinds))) if number else kinds)
             kinds = [("load", None) if kind[0] in ("late_start", "crash") else kind for kind in kinds]
@@ -139,7 +144,7 @@ class _Draw:
                     (Abort if kind == "abort" else Retry)(whom or pick(*SIDES, "decode"), pick(0, 0, 0, 1)),
                 ]
             elif kind == "load":
-                before += [self._request(is_long=True) for _ in range(pick(1, 2))]
+                before += [self._request(is_long=True) for _ in range(pick(1, 2, 2, 3))]
             elif kind == "late":
                 request = replace(request, late=pick(*SIDES), late_s=self._duration(3))
             elif kind in ("route", "room", "dp_shift"):
@@ -165,7 +170,7 @@ class _Draw:
         pick, request = self._pick, Request(next(self._rooms))
         if not self._is_engine:
             return request
-        tokens = pick(*LENGTHS[5 * is_long :], *(self._random.randint(3, PROMPT_MAX) for _ in range(4)))
+        tokens = pick(*LENGTHS[8 * is_long :], *(self._random.randint(3, PROMPT_MAX) for _ in range(4)))
         shared = pick(0, PAGE_TOKENS, 40, 4 * PAGE_TOKENS, tokens, tokens) * self._shares
         answer = pick(2, 18, ANSWER_MAX) if is_long else pick(1, 2, 2, 2, 3, 6)
         second = bool(self._topology.second) and pick(False, True)

@@ -53,6 +53,7 @@ class Memory:
         self._regions: dict[Process, list[Region]] = {}
         self._holders: dict[tuple[Process, str], Holders] = {}
         self._tags: dict[int, Any] = {}
+        self._pairs: dict[int, trace.Pair] = {}
         self._begun: set[tuple[str, int]] = set()
 
     def watch(self, pool: str, holders: Holders, buffers: Iterable[tuple[int, int, int]]) -> None:
@@ -69,7 +70,7 @@ class Memory:
     def tags(self, job: Job) -> Any:
         """``tags.of_tokens``, cached."""
         if job.number not in self._tags:
-            self._tags[job.number] = tags.of_tokens(job)
+            self._tags[job.number], self._pairs[job.number] = tags.of_tokens(job), job.pair
         return self._tags[job.number]
 
     def forward(self, job: Job, begin: int, token_ids: list[int] | None = None) -> None:
@@ -89,7 +90,7 @@ class Memory:
         if (is_wrong := found != expected).any():
             right = int(np.broadcast_to(expected, found.shape)[is_wrong][0])
             place = f"{what} of token {right >> 16 & 0xFFFF}"
-            self._misread(job, place, tags.difference(int(found[is_wrong][0]), right))
+            self._misread(job, place, tags.difference(int(found[is_wrong][0]), right, self._pairs))
 
     def check_output(self, job: Job, token_ids: Iterable[int]) -> None:
         """Compare the tokens that decode sends to a client with the model's."""

@@ -10,6 +10,8 @@ from typing import Any, Final
 
 import numpy as np
 
+from kvpoll.spec.invariants.monitor import said
+from kvpoll.spec.trace import Pair
 from kvpoll.testing.fuzzing.case import ANSWER_MAX, PROMPT_MAX
 from kvpoll.testing.fuzzing.cluster import Job
 
@@ -45,16 +47,14 @@ def lane(layer: int, head: Any) -> Any:
     return layer << 8 | head
 
 
-def difference(found: int, expected: int) -> str:
-    """Say what a wrong tag is."""
+def difference(found: int, expected: int, pairs: dict[int, Pair]) -> str:
+    """Say what a wrong tag is. pairs: of the requests, by their number."""
     token, position = found >> 32, found >> 16 & 0xFFFF
     if not (0 < token < VOCABULARY and position < TOKENS_MAX):
         return "it holds no tag" if found else "nothing was written there"
     if token != expected >> 32:
-        owner = token % ANSWER
-        return (
-            f"it holds data of request r{owner - OWN}" if OWN <= owner < AFTER_SHARED else "it holds another prompt's"
-        )
+        owner = pairs.get(token % ANSWER - OWN)
+        return f"it holds data of {said(owner) if owner else 'another prompt'}"
     if position != expected >> 16 & 0xFFFF:
         return f"it holds that of token {position}"
     return f"it holds that of layer {found >> 8 & 0xFF}, head {found & 0xFF}"

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
 from kvpoll.spec.source import BadInput
+from kvpoll.spec.trace import WritePosted
 from kvpoll.testing.fuzzing import namespace
 from kvpoll.testing.fuzzing.case import Case, Request, late_starts
 from kvpoll.testing.fuzzing.causes import Cause, causes_of
@@ -62,6 +63,8 @@ class Worker:
     def _check_plain_request(self) -> None:
         """A backend that cannot transfer one request is not set up correctly, and its search would mean nothing."""
         run = self._play(Case(steps=(Request(tokens=40),) * issubclass(self._driver, EngineCluster)))
+        if any(isinstance(event, WritePosted) for event in run.events):  # it transfers, so its violation is a finding
+            return
         for violated in run.violations:
             if violated.invariant in ("L8", "L4", "S10"):
                 raise BadInput(f"a request fails without any fault: {violated.node}: {violated.text}")

@@ -9,7 +9,7 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType, SimpleNamespace
 from typing import Final
 
-from kvpoll.runtime.transports import memcpy, writer_thread
+from kvpoll.runtime.transports import generations, memcpy, writer_thread
 from kvpoll.runtime.transports import mooncake as transport
 from kvpoll.testing.fuzzing.libraries import mooncake, nixl, real
 from kvpoll.testing.fuzzing.rebinding import rebind
@@ -29,6 +29,7 @@ def install(is_real: bool = False) -> None:
     vars(writer_thread)["_WITH_GIL"] = SimpleNamespace(
         eventfd_write=lambda file, _: os.eventfd_write(file, 1), eventfd_read=lambda file, _: os.eventfd_read(file)
     )
+    vars(generations).update(listeners=dict, open_files=set)
     vars(transport).update(open_interfaces=list, listeners=dict, diverted=lambda *_: contextlib.nullcontext(0))
     imported = real.classes() if is_real else []
     for name, source in () if is_real else STAND_INS.items():
