@@ -449,12 +449,14 @@ class Sender(Rank):
     def _is_busy_since(self, number: int) -> bool:
         """Has the engine worked on earlier requests, and admitted none, since this room was announced?
 
-        Then the request may be waiting in its inbox. An engine that is idle, or admits others, has lost it.
+        Then the request may be waiting in its inbox. An engine that is idle, or admits others, has lost it. A request
+        that only waits for decode's pages is no work: it may be waiting for those of this room.
         """
         since_s, newest = self.backlog.announced_s.get(number), next(reversed(self.entries.values()), None)
         if since_s is None or newest is None or newest.admitted_s > since_s:
             return False
-        return any(self.poll(entry) in LIVE for entry in self.entries.values())
+        polls = ((entry, self.poll(entry)) for entry in self.entries.values())
+        return any(poll in LIVE and (poll != "Bootstrapping" or entry.is_computing) for entry, poll in polls)
 
     def _local_incarnation(
         self,
