@@ -26,10 +26,10 @@ PROGRESS_S: Final = 30.0
 def add(parser: argparse.ArgumentParser) -> None:
     """Declare the options of ``kvpoll fuzz``."""
     parser.epilog = "Needs Linux, the engine and kvpoll[testing]. Everything runs in a new network namespace."
-    says = "for vLLM, a connector's name; for SGLang, mooncake, nixl, kvpoll, MODULE:NAME or FILE.py:NAME"
-    parser.add_argument("backend", metavar="BACKEND", nargs="?", help=says)
-    says = "instead of BACKEND, a vLLM connector as `vllm serve` takes it; give it twice if decode's differs"
-    parser.add_argument("--kv-transfer-config", metavar="JSON", action="append", default=[], help=says)
+    says = "vLLM: a connector's name, or its --kv-transfer-config; "
+    says += "SGLang: mooncake, nixl, kvpoll, MODULE:NAME or FILE.py:NAME"
+    parser.add_argument("backend", metavar="BACKEND", help=says)
+    parser.add_argument("--decode", metavar="JSON", help="the --kv-transfer-config of vLLM's decode, if it differs")
     mode = parser.add_mutually_exclusive_group()
     says = "run your own SGLang backend under the real schedulers, as the built-in ones do"
     mode.add_argument("--schedulers", action="store_true", help=says)
@@ -59,10 +59,6 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
             raise BadInput(f"--{name} applies to a search; leave it out with --replay")
     if arguments.update_known and not arguments.known:
         raise BadInput("--update-known needs --known FILE")
-    if bool(arguments.backend) == bool(configs := arguments.kv_transfer_config) or len(configs) > 2:
-        raise BadInput(
-            "name what to test once: a BACKEND such as NixlConnector or mooncake, or --kv-transfer-config JSON"
-        )
     if arguments.log:
         try:
             arguments.log.open("a").close()
@@ -72,17 +68,18 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
         api = import_module("kvpoll.testing.fuzzing.api")
     except ModuleNotFoundError as error:
         raise BadInput(f"`kvpoll fuzz` needs {error.name}: pip install '/path/to/kvpoll[testing]'") from None
-    backend = api.vllm_connector(*configs) if configs else _backend(arguments.backend)
+    backend = (
+        api.vllm_connector(arguments.backend, arguments.decode) if arguments.decode else _backend(arguments.backend)
+    )
     if arguments.schedulers or arguments.no_schedulers:
-        backend = api.driver_of(configs[0] if configs else backend, arguments.schedulers)
+        backend = api.driver_of(backend, arguments.schedulers)
     return (_search if arguments.replay is None else _replay)(api, backend, arguments, screen)
 
 
 def _target(arguments: argparse.Namespace) -> list[str]:
     """The arguments that name the tested code."""
-    configs = [word for each in arguments.kv_transfer_config for word in ("--kv-transfer-config", each)]
     mode = ["--schedulers"] * arguments.schedulers + ["--no-schedulers"] * arguments.no_schedulers
-    return (configs or [arguments.backend]) + mode
+    return [arguments.backend, *["--decode", arguments.decode] * bool(arguments.decode), *mode]
 
 
 def _backend(given: str) -> Any:

@@ -85,8 +85,12 @@ class EngineCluster(Cluster):
         self._waiting[name] = has_work, signal
         wait(lambda: name not in self._waiting, (signal,))
 
+    def turn_order(self) -> list[str]:
+        """The processes in the order in which they step, in a case without an interleaving."""
+        return list(self.kernel)
+
     def turn(self) -> None:
-        kernel, names = self.kernel, list(self.kernel)
+        kernel, names = self.kernel, self.turn_order()
         if kernel.order:
             kernel.order.shuffle(names)
         for name in names:

@@ -48,11 +48,12 @@ REQUESTS_ENOUGH: Final = 6
 
 SERVER_FAULTS: Final = ("crash", "message_drop", "late_start", "pause", "slow")
 
-RARE: Final = (
+RARE_GAP: Final = 7
+RARE: Final[tuple[dict[Any, Any], ...]] = (
     *({side: Engine(4)} for side in SIDES), dict.fromkeys(SIDES, Engine(pp=2)), {"prefill": Engine(dp=2, pp=2)},
     {"decode": Engine(2, 2)},
 )  # fmt: skip
-"""Sizes that cost more than they usually show."""
+"""Sizes that cost more than they usually show. They take turns, with ``RARE_GAP`` other deployments between."""
 
 Kind = tuple[str, Any]
 """A kind of disturbance, and whom it hits."""
@@ -87,6 +88,9 @@ class _Draw:
         kinds += [("retry", None), *[("load", None), ("abort", None), ("transfer_slow", None)] * 3] * self._is_engine
         self._kinds = [each for each in kinds if each[0] not in FAULTS or each[0] in driver.faults]
         self._round: list[Kind] = []
+        rare: list[Any] = [each for each in RARE if driver.accepts(Topology(**each))]
+        self._random.shuffle(rare)
+        self._rare = itertools.cycle([sizes for each in rare or [{}] for sizes in (*[{}] * RARE_GAP, each)])
 
     def _pick(self, *choices: Any) -> Any:
         return self._random.choice(choices)
@@ -102,8 +106,8 @@ class _Draw:
         topology = Topology(engines[0], engines[1], balance)
         if not self._is_engine:
             return Case(topology)
-        if self._random.random() < 0.15:
-            topology = replace(topology, **pick(*RARE), balance=Topology().balance)
+        if sizes := next(self._rare):
+            topology = Topology(**sizes)
         options = sorted(pick(*group) for group in self._driver.options if self._random.random() < 0.5)
         setup = Setup(pick(10, 14, 24, 40), pick(10, 10, 14, 24), pick(1, 2, 4, 4, 8), tuple(options))
         return Case(replace(topology, second=pick(*[None] * 8, *SIDES)), setup=setup)
@@ -145,6 +149,8 @@ class _Draw:
                 ]
             elif kind == "load":
                 before += [self._request(is_long=True) for _ in range(pick(1, 2, 2, 3))]
+                if pick(False, False, False, True):  # the pool stays full
+                    before[-1] = replace(before[-1], late=pick(*SIDES), late_s=20.0)
             elif kind == "late":
                 request = replace(request, late=pick(*SIDES), late_s=self._duration(3))
             elif kind in ("route", "room", "dp_shift"):
@@ -163,7 +169,8 @@ class _Draw:
                 else:
                     after += [self._moment(), fault]
         for _ in range(pick(0, 1, 1, 2)):
-            after += [Wait(pick(0, 0, *TURNS)), self._request()]
+            route = pick("both", *self._driver.routes) if self._random.random() < 0.1 else "both"
+            after += [Wait(pick(0, 0, *TURNS)), replace(self._request(), route=route)]
         return [*before, request, *after]
 
     def _request(self, is_long: bool = False) -> Request:

@@ -1,6 +1,6 @@
 """The search: run generated cases, put aside the violations that a known cause explains, and shrink the others.
 
-Shrinking gets about half of the runs. Symptoms take turns, so that a frequent one does not hold up the rest, and the
+Shrinking gets about half of the CPU time. Symptoms take turns, so that a frequent one does not hold up the rest, and the
 worst get more turns.
 """
 
@@ -11,6 +11,7 @@ import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from multiprocessing.connection import wait
 from typing import Any, Final
 
@@ -79,6 +80,7 @@ class Search:
             jobs,
         )
         self._suspects: dict[Symptom, list[Suspect]] = {}
+        self._credit_s = 0.0  # the CPU time of generated cases, less that of shrinking
         self._shrinks: Counter[Symptom] = Counter()
         self._shrinking: dict[Child, Symptom] = {}
 
@@ -89,7 +91,9 @@ class Search:
         while workers:
             ready = wait([each.answers for each in workers])
             worker = next(each for each in workers if each.answers in ready)
-            answer = used[worker] = worker.receive()
+            answer = worker.receive()
+            spent_s, used[worker] = answer.cpu_s - used.get(worker, answer).cpu_s, answer
+            self._credit_s += -spent_s if worker in self._shrinking else spent_s
             report.runs, report.elapsed_s = sum(each.runs for each in used.values()), time.monotonic() - self._began
             report.cpu_s = cpu_s() + sum(each.cpu_s for each in used.values())
             if answer.what != "idle":
@@ -109,20 +113,27 @@ class Search:
         waiting = [key for key, each in self._suspects.items() if each and key not in self._shrinking.values()]
         if key := min(waiting, key=self._rank, default=None):
             is_urgent = key[0] in WORST[:4] and not self._shrinks[key]
-            if is_urgent or not self._cases_left or self.report.runs <= 2 * self.report.cases:
+            if is_urgent or (not self._cases_left if self._is_counted else self._credit_s >= 0):
                 self._shrinks[key] += 1
                 self._shrinking[worker] = key
                 found = [cause for finding in self.report.findings for cause in finding.causes]
+                self._suspects[key].sort(key=partial(self._familiarity, [each for each in found if each.key == key]))
                 return self._suspects[key].pop(0), [*self._known, *found]
         batch = next(self._batches)
         del batch[int(min(len(batch), self._cases_left)) :]
         self._cases_left -= len(batch)
         return batch
 
+    @staticmethod
+    def _familiarity(found: list[Cause], suspect: Suspect) -> tuple[int, int]:
+        """A suspect that has few of the warnings and ingredients of its symptom's findings is likely a new cause."""
+        has = {*suspect.cause.needs, *suspect.cause.logs}
+        return sum(len(has & {*each.needs, *each.logs}) for each in found), len(suspect.case.steps)
+
     def _rank(self, key: Symptom) -> float:
         """The symptom with the lowest rank is next."""
         weight = 2 + WORST.index(key[0]) if key[0] in WORST else 2 * len(WORST)
-        return weight * (self._shrinks[key] + 0.2)
+        return weight * (self._shrinks[key] + 0.15)
 
     def _take(self, what: str, value: Any) -> None:
         if what == "ran":

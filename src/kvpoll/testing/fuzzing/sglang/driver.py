@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable
 from importlib import import_module
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar, Final
+from typing import Any, ClassVar, Final
 
 from kvpoll.spec import trace
 from kvpoll.spec.source import BadInput
@@ -18,9 +18,6 @@ from kvpoll.testing.fuzzing.cluster import Job
 from kvpoll.testing.fuzzing.engine_cluster import EngineCluster
 from kvpoll.testing.fuzzing.sglang import options
 from kvpoll.testing.sglang_backends import BUILT_IN, LAUNCHED, title_of
-
-if TYPE_CHECKING:
-    from kvpoll.testing.fuzzing.sglang.rank import Rank
 
 TIMEOUT_TURNS: Final = 6
 """Each rank has its own timeout for a request. The clock stops just after each for so many iterations."""
@@ -85,7 +82,7 @@ class SchedulerCluster(EngineCluster):
         self.jobs: dict[int, Job] = {}
         self.worlds: dict[Node, Any] = {}
         self.reopened: set[int | None] = set()
-        self._ranks: dict[str, Rank] = {}
+        self._ranks: dict[str, Any] = {}
         self._key = Path(self.folder, "key")
         self._key.touch(0o600)
         self._key.write_text("only-for-virtual-processes-" * 2, encoding="ascii")
@@ -130,7 +127,7 @@ class SchedulerCluster(EngineCluster):
         """The job with this request id of SGLang."""
         return self.jobs[int(rid.rpartition("-")[2])]
 
-    def _entered(self, name: str) -> Rank:
+    def _entered(self, name: str) -> Any:
         self.kernel.enter(self.kernel[name])
         return self._ranks[name]
 
