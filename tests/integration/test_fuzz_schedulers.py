@@ -48,6 +48,13 @@ def test_a_request_that_prefill_has_lost_times_out_while_another_waits_for_its_p
     assert (found.broken, results[:2]) == ([], [("r0", "waiting_timeout"), ("r1", None)])
 
 
+def test_window_pages_that_were_not_transferred_stay_out_of_decodes_prefix_cache():
+    """The probe request shares the prefix, and read such pages."""
+    setups = [Setup(options=("window", "decode_cache", *more)) for more in ((), ("page_size_1",))]
+    cases = [Case(steps=(Request(tokens=tokens, shared=40),), setup=each) for each in setups for tokens in (63, 64)]
+    assert [each.broken for each in replay_all("kvpoll", cases)] == [[]] * 4
+
+
 class IgnoresResults(Mooncake):
     def make_manager(self, *arguments):
         manager = super().make_manager(*arguments)

@@ -217,6 +217,8 @@ class Manager(BaseKVManager):
                 hidden = queue.metadata_buffers.output_hidden_states
                 self.rows = caches.Rows(self.kv_args, hidden.device.type, hidden.data_ptr())
             transfer.prompt = prompt_digest(req, queue.scheduler)
+            if self._has_prefix_cache and isinstance(transfer, Receiver):
+                req.skip_radix_cache_insert |= _keeps_unsent_window(req, queue.scheduler, self.kv_args)
             if req.lora_id is not None:
                 transfer.adapter = self.updates.adapter(_loras(queue.scheduler).lora_refs[req.lora_id])
 
@@ -337,6 +339,18 @@ def _beside_tokens(req: Any, scheduler: Any) -> Iterator[str | bytes]:
         yield from (str(item.hash) for item in req.multimodal_inputs.mm_items)
     if req.input_embeds is not None:
         yield torch.as_tensor(req.input_embeds, dtype=torch.float32).cpu().numpy().tobytes()
+
+
+def _keeps_unsent_window(req: Any, scheduler: Any, args: Any) -> bool:
+    """Whether decode allocates window pages before those that are transferred. They must not enter its prefix cache.
+
+    For that cache, SGLang allocates one token more than the window, and with a page size of 1 the whole prompt.
+    """
+    if not (any(each.value == "swa" for each in args.state_types) and (window := scheduler.sliding_window_size)):
+        return False
+    tokens, page = len(req.origin_input_ids) + len(req.output_ids), args.page_size
+    first_kept = 0 if page == 1 else max(0, tokens - 1 - max(window, page)) // page
+    return bool(first_kept < (tokens - window) // page)
 
 
 def _loras(scheduler: Any) -> Any:
