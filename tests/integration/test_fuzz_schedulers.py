@@ -55,6 +55,11 @@ def test_window_pages_that_were_not_transferred_stay_out_of_decodes_prefix_cache
     assert [each.broken for each in replay_all("kvpoll", cases)] == [[]] * 4
 
 
+def test_each_dp_rank_of_a_pipeline_gets_its_own_verdicts():
+    found = replay("kvpoll", Case(Topology(Engine(dp=2, pp=2)), (Request(1), Request(2), Request(4))))
+    assert (found.broken, [each.ok for each in found.events if isinstance(each, Resulted)]) == ([], [True] * 5)
+
+
 class IgnoresResults(Mooncake):
     def make_manager(self, *arguments):
         manager = super().make_manager(*arguments)

@@ -130,6 +130,12 @@ class Manager(BaseKVManager):
             self.endpoint = PrefillEndpoint(replace(settings, http_port=port))
         else:
             self.endpoint = DecodeEndpoint(options.settings(given, pool, name=name, place=place))
+            has_overlap = parallel.pp_size == 1 and not getattr(server_args, "disable_overlap_schedule", False)
+            if has_overlap and any(each.value == "mamba" for each in args.state_types):
+                logger.warning(
+                    "kvpoll: with overlap scheduling, SGLang can corrupt the Mamba state of a request that it "
+                    "retracts; start decode with --disable-overlap-schedule"
+                )
         logging.getLogger(logs.NAME).setLevel(logging.WARNING)  # SGLang has a line for each request already
         self.admin = options.begin([self.endpoint], given, place)
         if board:
@@ -178,7 +184,7 @@ class Manager(BaseKVManager):
             hooks.PREPARE_ABORT: self._prepare_abort,
         }
         if self.stages is not None:
-            found[hooks.RETIRE_TRANSFERS] = releases.relay_failures
+            found |= {hooks.RETIRE_TRANSFERS: releases.relay_failures, hooks.SPLIT_INPUT: self.stages.split_input}
         return found | (releases.match_prefix_hook(self._prefix_limit) if self._has_prefix_cache else {})
 
     def _create_sender(self, create: Callable[..., Any], queue: Any, req: Any, *rest: Any, **more: Any) -> Any:

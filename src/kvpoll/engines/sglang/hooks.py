@@ -21,6 +21,9 @@ INGEST_REQUESTS: Final = "managers.scheduler.Scheduler.ingest_requests"
 IS_FULLY_IDLE: Final = "managers.scheduler.Scheduler.is_fully_idle"
 SETUP_STATE: Final = "disaggregation.utils.setup_state_kv_args"
 RETIRE_TRANSFERS: Final = "managers.scheduler_pp_mixin.SchedulerPPMixin.process_decode_transfer_queue"
+SPLIT_INPUT: Final = (
+    "managers.scheduler_components.request_receiver.SchedulerRequestReceiver._split_work_and_control_reqs"
+)
 PREPARE_ABORT: Final = "disaggregation.utils.prepare_abort"
 UPDATER: Final = "managers.scheduler_components.weight_updater.SchedulerWeightUpdaterManager"
 BEGIN_UPDATE: Final = f"{UPDATER}.begin_weight_update"

@@ -126,6 +126,7 @@ def _features() -> dict[str, Feature]:
         prefix = {MATCH_PREFIX: ("req", "tree_cache", "token_ids")}
     pipeline = {
         hooks.RETIRE_TRANSFERS: ("self", "release_rids"),
+        hooks.SPLIT_INPUT: ("self", "recv_reqs"),
         "distributed.get_pp_indices": (),
         "sglang.srt.managers.io_struct:AbortReq": (),
     }

@@ -8,7 +8,7 @@ the same step.
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from itertools import count
 from typing import Any, Final, Protocol
@@ -25,6 +25,10 @@ from kvpoll.statemachine.verdicts import Staged, Verdict, Verdicts
 
 CARRIER: Final = "kvpoll-verdicts"
 """Verdicts travel as the abort of a request with this id, which SGLang relays and otherwise ignores."""
+
+
+def _is_carrier(request: Any) -> bool:
+    return isinstance(request, AbortReq) and request.rid == CARRIER
 
 
 class Stage(Staged, Protocol):
@@ -61,11 +65,17 @@ class Stages:
                     self._store[number] = code
         if self._is_first and (changes := self._decide()):
             received = [*received, AbortReq(rid=CARRIER, abort_message=json.dumps(changes))]
-        for carrier in (each for each in received if isinstance(each, AbortReq) and each.rid == CARRIER):
+        for carrier in filter(_is_carrier, received):
             for number, *fields in json.loads(carrier.abort_message or "[]"):
                 with logged("applying the verdict of the pipeline stages"):
                     self._apply(number, Verdict(*fields))
         return received
+
+    @staticmethod
+    def split_input(split: Callable[..., Any], receiver: Any, recv_reqs: list[Any]) -> tuple[list[Any], list[Any]]:
+        """Count verdicts as work. With DP attention, SGLang gives all DP ranks the control requests of the first."""
+        work, control = split(receiver, [each for each in recv_reqs if not _is_carrier(each)])
+        return [*work, *filter(_is_carrier, recv_reqs)], control
 
     def _apply(self, number: int, verdict: Verdict) -> None:
         self._verdicts.apply(number, verdict)
