@@ -30,7 +30,7 @@ PYTEST = $(RUN) pytest -n $(WORKERS) --dist worksteal
 # Some container images set this. Each of the hundreds of processes that the tests start would recompile kvpoll.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo test test-slow engines backends upstream test-upstream serve-vllm test-vllm serve-sglang test-sglang test-deployments test-newest check-newest test-dynamo test-pythons incidents lint format bench attack soak soak-hosts test-rdma test-gpu delays threads differential figures docs matrix mutants generated reductions tlc clean
+.PHONY: help demo test test-slow engines backends recall upstream test-upstream serve-vllm test-vllm serve-sglang test-sglang test-deployments test-newest check-newest test-dynamo test-pythons incidents lint format bench attack soak soak-hosts test-rdma test-gpu delays threads differential figures docs matrix mutants generated reductions tlc clean
 
 help:
 	@echo 'make demo          install what the demo needs and run it'
@@ -39,6 +39,7 @@ help:
 	@echo 'make engines       the tests that need the real SGLang, Mooncake or NIXL, in .venv-sglang'
 	@echo 'make backends      the backend conformance suite on kvpoll, Mooncake and NIXL, into reports/backends.md'
 	@echo 'make upstream      fuzz five races in the SGLang releases that had them, into reports/upstream.md (test-upstream: one race)'
+	@echo 'make recall        fuzz for 24 fixed bugs of both engines, into reports/recall.md (an hour; ARGS="7 vllm": seed, selection)'
 	@echo 'make serve-vllm    serve with two vLLM servers on the CPU through kvpoll, and kill one'
 	@echo 'make serve-sglang  the same with two SGLang servers'
 	@echo 'make test-vllm     test the vLLM adapter with real servers'
@@ -318,6 +319,9 @@ backends: $(SGLANG)/.installed $(SGLANG)/releases/1.0.1/.unpacked
 UPSTREAM_RELEASES := 0.5.10rc0 0.5.10 0.5.11 0.5.12 0.5.13
 upstream: $(UPSTREAM_RELEASES:%=$(SGLANG)/releases/%/.unpacked)
 	@$(SGLANG)/bin/python tests/upstream/upstream_table.py $(ARGS)
+
+recall: $(FULL_STAMP) $(SGLANG)/.installed $(VLLM)/.installed
+	@$(VENV_PYTHON) tests/upstream/recall.py $(or $(ARGS),1000)
 
 test-upstream: $(SGLANG)/releases/0.5.11/.unpacked $(SGLANG)/releases/0.5.12/.unpacked
 	@PYTHONWARNINGS=ignore $(SGLANG)/bin/python -P -m pytest -m engines tests/upstream $(ARGS)

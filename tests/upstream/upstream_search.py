@@ -32,7 +32,7 @@ def store(number, results):
 
 
 def driver(race):
-    return driver_of(race.backend)
+    return driver_of(race.backend, race.is_in_scheduler)
 
 
 def search(numbers, seeds):
@@ -50,11 +50,12 @@ def search(numbers, seeds):
             found |= {each: finding for each in numbers if each not in found and RACES[each].is_shown_by(finding)}
             return len(found) == len(numbers)
 
-        report = fuzz(race.backend, budget_s=BUDGET_S * PATIENCE, seed=seed, until=has_all, progress=stop_when_spent)
+        report = fuzz(driver(race), budget_s=BUDGET_S * PATIENCE, seed=seed, until=has_all, progress=stop_when_spent)
         for number in numbers:
             finding, results = found.get(number), stored(number)
             wall_s, cpu_s = (finding.found_s, finding.found_cpu_s) if finding else (report.elapsed_s, report.cpu_s)
             results["searches"][str(seed)] = result = {
+                "kvpoll": version("kvpoll"),
                 "wall_s": round(wall_s),
                 "cpu_s": round(cpu_s),
                 "case": finding and msgspec.json.encode(finding.case).decode(),

@@ -1,7 +1,7 @@
 """The search: run generated cases, put aside the violations that a known cause explains, and shrink the others.
 
-Shrinking gets about half of the CPU time. Symptoms take turns, so that a frequent one does not hold up the rest, and the
-worst get more turns.
+Shrinking gets about half of the CPU time. Symptoms take turns, so that a frequent one does not hold up the rest, and
+the worst get more turns.
 """
 
 from __future__ import annotations

@@ -90,6 +90,9 @@ class Rank:
             cluster.await_turn()
         if cluster.backend != "kvpoll":  # which has its own hooks
             cluster.suite.begin_step(self._manager)
+        elif self.node.side == "prefill":  # it has no table of statuses, and SGLang does not poll its waiting queue
+            for request in self._members("waiting"):
+                request.disagg_kv_sender.poll()
         return received
 
     def _add(self, add: Callable[..., Any], scheduler: Any, request: Any, *rest: Any, **more: Any) -> Any:

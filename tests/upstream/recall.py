@@ -1,0 +1,140 @@
+"""Searches released wheels for the bugs of bugs.toml, and writes reports/recall.md.
+
+    recall.py SEED [WORD...]
+
+WORD selects the bugs with this engine, half, backend or release. Bugs with the same release and backend share a search.
+The fuzzer is told nothing about them. A finding counts if it fits a bug's `shows` and `needs`, and its case has no such
+violation in the release with the fix.
+"""
+
+import fcntl
+import json
+import os
+import re
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+
+import msgspec
+
+from kvpoll.spec.source import BadInput
+from kvpoll.testing import fuzz, replay
+from kvpoll.testing.fuzzing.case import Case, describe, ingredients
+
+ROOT = Path(__file__).resolve().parents[2]
+STORE, PAGE = ROOT / "reports" / "recall.json", ROOT / "reports" / "recall.md"
+BUGS = {each["title"]: each for each in tomllib.loads(Path(__file__).with_name("bugs.toml").read_text())["bug"]}
+CPU_S = 300
+BEGIN, END = "<!-- written by make recall -->", "<!-- end of the tables -->"
+NAMES = {"sglang": "SGLang", "vllm": "vLLM"}
+
+
+def in_release(engine, release, *words):
+    """Run this script on one release, and return its exit status."""
+    folder = Path(f".venv-{engine}", "releases", release)
+    if not (ROOT / folder / ".unpacked").exists():
+        subprocess.run(["make", "-C", ROOT, folder / ".unpacked"], check=True)
+    variables = {"PYTHONPATH": str(ROOT / folder), "TRITON_INTERPRET": "1", "PYTHONWARNINGS": "ignore"}
+    command = [ROOT / f".venv-{engine}" / "bin" / "python", __file__, *words]
+    return subprocess.run(command, env=os.environ | variables).returncode
+
+
+def shows(bug, finding):
+    return [
+        each for each in finding.violations if re.search(bug["shows"], f"{each.invariant} {each.node}: {each.text}")
+    ]
+
+
+def is_found(bug, finding):
+    has = ", ".join(sorted(ingredients(finding.case)))
+    if not (shows(bug, finding) and all(re.search(each, has) for each in bug.get("needs", ()))):
+        return False
+    return not in_release(bug["engine"], bug["absent"], "replay", bug["title"], msgspec.json.encode(finding.case))
+
+
+def is_still_there(title, case):
+    try:
+        return bool(shows(BUGS[title], replay(BUGS[title]["backend"], msgspec.json.decode(case, type=Case))))
+    except BadInput:  # a case that cannot run there proves nothing
+        return True
+
+
+def search(seed, *titles):
+    """The limit is CPU time, so that a busy machine changes nothing. It includes the engine's import."""
+    found = {}
+
+    def has_all(finding):
+        print(f"at {finding.found_cpu_s:.0f} s: {finding!r}", file=sys.stderr, flush=True)
+        is_in_time = finding.found_cpu_s <= CPU_S
+        found.update(
+            {each: finding for each in titles if is_in_time and each not in found and is_found(BUGS[each], finding)}
+        )
+        return len(found) == len(titles)
+
+    def stop_when_spent(report):
+        if report.cpu_s > CPU_S:
+            raise KeyboardInterrupt  # ends the search, and keeps its report
+
+    report = fuzz(BUGS[titles[0]]["backend"], budget_s=1e6, seed=int(seed), until=has_all, progress=stop_when_spent)
+    if report.interrupted and report.cpu_s <= CPU_S:
+        raise KeyboardInterrupt
+    for title in titles:
+        result = {"cpu_s": round(report.cpu_s), "cases": report.cases}
+        if finding := found.get(title):
+            broken = shows(BUGS[title], finding)[0].invariant
+            result |= {"cpu_s": round(finding.found_cpu_s), "broken": broken, "case": msgspec.to_builtins(finding.case)}
+        store(title, seed, result)
+        print(f"{title}: {'found' if finding else 'not found'} after {result['cpu_s']} CPU s", flush=True)
+
+
+def store(title, seed, result):
+    with STORE.open("r+") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        results = json.load(file)
+        results.setdefault(title, {})[seed] = result
+        STORE.write_text(
+            "{\n" + ",\n".join(f"{json.dumps(key)}: {json.dumps(each)}" for key, each in results.items()) + "\n}\n"
+        )
+        PAGE.write_text(with_tables(PAGE.read_text(), results))
+
+
+def with_tables(page, results):
+    lines = []
+    for half in ("held out", "tuning"):
+        bugs = [each for each in BUGS.values() if each["half"] == half]
+        lines += [
+            f"## {half.capitalize()}",
+            "",
+            "| Bug | Kind | Has it, fixes it | Seed: CPU time | Smallest case |",
+            "|---|---|---|---|---|",
+        ]
+        lines += [*(row(bug, results.get(bug["title"], {})) for bug in bugs), ""]
+    return "\n".join([page.partition(BEGIN)[0] + BEGIN, "", *lines, END + page.partition(END)[2]])
+
+
+def row(bug, results):
+    times = [
+        f"{seed}: {each['cpu_s']} s" if "case" in each else f"{seed}: **missed**" for seed, each in results.items()
+    ]
+    cases = [
+        f"{each['broken']}: {'; '.join(describe(msgspec.convert(each['case'], Case)))}"
+        for each in results.values()
+        if "case" in each
+    ]
+    title = bug["title"] + (f" (#{bug['pr']})" if "pr" in bug else "")
+    releases = f"{NAMES[bug['engine']]} {bug['present']}, {bug['absent']}; {bug.get('connector', bug['backend'])}"
+    return f"| {title} | {bug['kind']} | {releases} | {', '.join(times) or 'not run'} | {min(cases, key=len, default='')} |"
+
+
+def main(seed, *words):
+    groups = {}
+    for title, bug in BUGS.items():
+        if set(words) <= {bug[key] for key in ("engine", "half", "backend", "present")}:
+            groups.setdefault((bug["engine"], bug["present"], bug["backend"]), []).append(title)
+    return max(in_release(engine, release, "search", seed, *titles) for (engine, release, _), titles in groups.items())
+
+
+if __name__ == "__main__":
+    action = {"search": search, "replay": is_still_there}.get(sys.argv[1])
+    sys.exit(action(*sys.argv[2:]) if action else main(*sys.argv[1:]))
