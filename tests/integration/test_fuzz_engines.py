@@ -43,7 +43,7 @@ def test_a_correct_engine_has_no_finding_and_jobs_share_the_cases():
 def test_one_mistake_is_one_finding_with_its_source_line(tmp_path, capsys, name, broken, needs, shown):
     (finding,) = fuzz(getattr(toy_engines, name), cases=60).findings
     assert broken in finding.broken and finding.is_shrunk and re.search(shown, repr(finding))
-    assert needs in (None, ingredients(finding.case))
+    assert needs in (None, ingredients(finding.case) - {"transfer_slow"})  # that only widens the race
     finding.save(path := tmp_path / "finding.jsonl")
     assert replay(toy_engines.Correct, path).broken == []
     assert perform(["validate", str(path), "--json"]) == 1

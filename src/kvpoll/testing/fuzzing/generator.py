@@ -90,7 +90,8 @@ class _Draw:
         self._round: list[Kind] = []
         rare: list[Any] = [each for each in RARE if driver.accepts(Topology(**each))]
         self._random.shuffle(rare)
-        self._rare = itertools.cycle([sizes for each in rare or [{}] for sizes in (*[{}] * RARE_GAP, each)])
+        gap: list[Any] = [None] * RARE_GAP
+        self._rare = itertools.cycle([sizes for each in rare for sizes in (*gap, each)] or gap)
 
     def _pick(self, *choices: Any) -> Any:
         return self._random.choice(choices)

@@ -201,7 +201,7 @@ class Run:
         switcher, wires, both = self.switcher, {}, {"prefill": self.prefill, "decode": self.decode}
         for own in both.values():
             own.do(Wire, own, wires, switcher)
-            own.status()
+            self.catch_up(own)
         self.prefill.wait_registered(LIMIT_S)
         source, target = self.prefill.admit(1), self.decode.admit(1, self.address)
         assert target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) and target.publish([0])
@@ -218,7 +218,7 @@ class Run:
         for own in both.values():
             own.do(own.host.close)
             own.do(self.stop_clock, own)
-            own.status()
+            self.catch_up(own)
             patch.setattr(own.rank, "__class__", self.watched(type(own.rank)))
         for side, own in both.items():
             switcher.adopt(f"{side} endpoint", partial(self.enter_between_turns, own))
@@ -228,6 +228,13 @@ class Run:
         if self.switcher.rng.random() < 0.1:
             self.switcher.until(self.is_served)
         self.switcher.pause()
+
+    def catch_up(self, own: Endpoint) -> None:
+        """Wait for the calls posted so far. ``status`` would do, but one mutant takes its wait away."""
+        done = threading.Event()
+        own.do(done.set)
+        assert done.wait(LIMIT_S)
+        own.status()
 
     def stop_clock(self, own: Endpoint) -> None:
         own.host.loop.change_speed(time.monotonic(), 1e-9)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 import time
-from collections.abc import Callable
 from importlib import import_module
 from pathlib import Path
 from typing import Any, ClassVar, Final
@@ -89,7 +88,7 @@ class SchedulerCluster(EngineCluster):
         self._servers: list[Any] = []
         self._blocked: dict[str, tuple[float, float, str]] = {}  # by rank: first and last seen, and where
 
-    def start(self, node: Node) -> Callable[[], Any] | None:
+    def start(self, node: Node) -> Any:
         os.environ.update(options.environment(self.case, self._key), **{LAUNCHED: str(time.time_ns() // 1000)})
         if node.side == "bootstrap":
             self._servers.append(_part("launch").start_server(self.case, node, self.backend))
