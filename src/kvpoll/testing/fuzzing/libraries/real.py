@@ -34,7 +34,8 @@ def classes() -> list[tuple[Any, Any]]:
         agent = import_module("nixl._api").nixl_agent
         bindings = sys.modules[agent.__module__].nixlBind
         bindings.nixlAgent = partial(_sleeping, bindings.nixlAgent)
-        found.append((agent, type("nixl_agent", (_Nixl, agent), {"error": bindings.nixlBackendError})))
+        members = {"error": bindings.nixlBackendError, "__module__": agent.__module__}  # leads to the bindings
+        found.append((agent, type("nixl_agent", (_Nixl, agent), members)))
     with contextlib.suppress(ImportError):
         engine = import_module("mooncake.engine").TransferEngine
         found.append((engine, type("TransferEngine", (_Mooncake,), {"real": [engine]})))
