@@ -39,7 +39,17 @@ from kvpoll.spec.bounded import put_newest
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.trace import Answered, Delivered, Lost, Marked, Requested, Sent, Stream
 from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.statemachine.ranks.host import Destination, Lengths, Listing, PeerInstance, Plan, Reply, Writer, engine_of
+from kvpoll.statemachine.ranks.host import (
+    Destination,
+    Lengths,
+    Listing,
+    Path,
+    PeerInstance,
+    Plan,
+    Reply,
+    Writer,
+    engine_of,
+)
 from kvpoll.statemachine.ranks.rank import Rank
 from kvpoll.statemachine.ranks.sender import Sender
 from kvpoll.statemachine.ranks.timers import Timers
@@ -397,7 +407,7 @@ class Host:
         """Report the failed writes to a peer as settled."""
         self.writes.settle(peer.name, peer.epoch)
 
-    def abandon(self, own: Incarnation) -> None:
+    def abandon(self, node: str, own: Incarnation) -> None:
         """Ask the transport to stop the writes of a failed room."""
         self.writes.abort(own.pair)
 
@@ -405,9 +415,12 @@ class Host:
         """Reject all further bytes for a room. Returns False unless this process places the bytes itself (tcp)."""
         return not self.transport.caps.one_sided and self.transport.revoke(own)
 
-    def can_ask(self, peer: str, epoch: int) -> bool:
-        """Whether this prefill instance supports asking before it writes (``wire.ASKS``)."""
-        return wire.ASKS in self.lookups.features.get((peer, epoch), ())
+    def path_to(self, peer: str, epoch: int) -> Path:
+        """The data path from a prefill instance, by what it has registered."""
+        return Path(False, False, wire.ASKS in self.lookups.features.get((peer, epoch), ()))
+
+    def stop_reads(self, node: str, own: Incarnation, then: Callable[[], None]) -> None:
+        """No-op: ``path_to`` lets the rank read from nobody."""
 
     def open_generation(self, node: str, generation: int, then: Callable[[bool], None]) -> None:
         """Start another agent of the transport."""

@@ -125,8 +125,8 @@ UPDATES: Final[dict[str, Callable[[Any, Any], Any]]] = {
     "note_drain": lambda state, detail: state._replace(drained=state.drained | 1 << detail),
     # A dead process writes nothing any more: its ranks have drained.
     "note_death": lambda state, detail: state._replace(drained=state.drained | detail),
-    # Whoever may write to the room is refused by the owner itself: all have drained.
-    "note_refusal": lambda state, _: state._replace(drained=state.contacted),
+    # The owner itself has ended the access of these ranks, or of all.
+    "note_refusal": lambda state, detail: state._replace(drained=state.drained | (detail or state.contacted)),
     "mark_cleared": lambda state, _: state._replace(cleared=True),
     "forget": lambda state, _: type(state)(),
     # -- rendezvous

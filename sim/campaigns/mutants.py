@@ -60,6 +60,9 @@ share = 1.0
 after_s = 0.2
 """
 
+LATE_READS = '[topology]\ntransport = "nvlink"\nends_reads = false\n'
+SLOW_PREFILL = '[[fault]]\nkind = "message_delay"\ntarget = "P0"\nat_s = 1.1\nfor_s = 1\ndelay_s = 1.0\n'
+
 LOSS = """
 [[fault]]
 kind = "message_loss"
@@ -111,6 +114,8 @@ target = "P0/tp1"
 peer = "D0"
 at_s = 0.5
 """,
+    "a late read, and its request is given up": TWO + LATE_WRITE.replace("2.0", "0.7") + LATE_READS,
+    "a read ends before prefill's failure is known": ONE + LATE_WRITE.replace("2.0", "0.5") + LATE_READS + SLOW_PREFILL,
     "a grant is lost": ONE + LOSS.format("D0", "WriteGrant") + '[topology]\ntransport = "unfenced"\n',
     "the bootstrap server forgets a DP rank": ONE + """
 [topology]
@@ -390,6 +395,13 @@ def post_the_whole_prompt(self: Sender, entry: Any, targets: Any, first: int, pa
     REAL["post"](self, entry, targets, 0, client.by_pair[entry.incarnation.pair].pages, last, aux)
 
 
+def commit_unconfirmed(self: Any, destination: Any, source: str, pages: Any, is_last: bool) -> None:
+    """Take the end of the last read for Success, without prefill's confirmation."""
+    REAL["read_late"](self, destination, source, pages, is_last)
+    if is_last:
+        self.rank.deliver("StatusReceived", destination.incarnation, (0, "Success", None))
+
+
 def contact_backwards(*given: Any) -> dict[str, int]:
     """Reverse the order of the prefill ranks, so that the wrong one fills the aux row."""
     return dict(reversed(REAL["contacts"](*given).items()))
@@ -497,6 +509,8 @@ _ROWS: tuple[tuple[str, str, str, str, Callable[..., Any]], ...] = (
      "statemachine.pins.FailedLoads.add", nothing),
     ("S1", "a failed load is reported as over although its pin has failed", "pinned-blocks",
      "statemachine.pins.Pins.finished", lambda self, loads, failed: loads),
+    ("S1", "prefill's acknowledgement frees pages under decode's own read", "a late read, and its request is given up",
+     RANKS + "receiver.Receiver._may_be_reading", no),
     ("S2", "what was meant for another attempt is taken", REUSED,
      "statemachine.machine.RoomMachine._take_foreign", take_the_fact),
     ("S3", "the end of a failed write brings its room back", "writes fail",
@@ -505,6 +519,8 @@ _ROWS: tuple[tuple[str, str, str, str, Callable[..., Any]], ...] = (
      RANKS + "uses.Uses.remember", nothing),
     ("S5", "one prefill rank's Success completes the room", "one of two prefill ranks has a slow link",
      "guard response_completes", lambda state, detail, profile: detail[1] == "Success"),
+    ("S5", "decode commits a read that prefill has not confirmed", "a read ends before prefill's failure is known",
+     "sim.schedulers.worker.Worker.read_late", commit_unconfirmed),
     ("S5", "a stage without the first token fills the aux row", "two pipeline stages",
      RANKS + "finder.contacts", contact_backwards),
     ("S5", "the prompt in the aux row is not compared", "two decode engines wait in one room",

@@ -150,6 +150,9 @@ def end_write(process: Process, number: int, outcome: str) -> None:
 def mark_write(process: Process, number: int, state: str, is_told: bool) -> None:
     """Change the state of a write. is_told: also report it to the writer as failed."""
     write = process.writes[number]
+    if is_told and write.destination.is_read:
+        process.withdraw_offer(number, may_land=state in ("failed", "unconfirmed"))
+        return
     process.writes[number] = write._replace(state=state)
     if is_told:
         process.writer_of(write).write_ended(write.own, "failed")
@@ -171,6 +174,9 @@ def forget_write(process: Process, number: int) -> None:
 def place(process: Process, write: Write) -> None:
     """Place the bytes of a write, regardless of who owns the pages now."""
     worker = process.body.workers[write.destination.node]
+    if write.destination.is_read and write.state == "dropped":
+        worker.read_late(write.destination, write.source, write.pages, write.last)
+        return
     memory, pair = worker.kv, worker.tag_for(write.destination.incarnation, write.request)
     memory.place(write.source, pair, write.chunk, write.first, write.pages)
     if write.last:
@@ -211,7 +217,10 @@ def leave(process: Process) -> None:
 
 def pause_for_good(process: Process) -> None:
     """The process is paused and its place is free for a successor. Its writes can still land."""
-    writes = {number: write._replace(state="orphan") for number, write in process.writes.items()}
+    writes = {
+        number: write if write.destination.is_read and write.state == "dropped" else write._replace(state="orphan")
+        for number, write in process.writes.items()
+    }
     body = process.body
     die(process)
     if not isinstance(body, BootstrapServer):

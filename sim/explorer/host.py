@@ -72,7 +72,8 @@ class Write(NamedTuple):
     * "over": failed, and no more bytes will land.
     * "unconfirmed", "cut": like "failed" and "over", but without a confirmation of its end.
     * "orphan": posted by a process that has since been replaced.
-    * "dropped": the writer has destroyed the agent and no longer tracks the write, and bytes may still land.
+    * "dropped": the writer has destroyed the agent and no longer tracks the write, and bytes may still land. Also a
+      read of decode whose offer prefill has given up.
     """
 
     source: str
@@ -163,14 +164,18 @@ class Process:
         self.forget()
 
     def forget(self) -> None:
-        """Drop all pending work of a new or dead process. The writes of a replaced predecessor stay."""
+        """Drop all pending work of a new or dead process. A replaced predecessor's writes stay, as do reads."""
         self.soon: list[Any] = []
         self.later: list[Any] = []
         self.again: list[Any] = []
         self.last: list[Any] = []
         self.tried: set[str] = set()
         self.calls: list[tuple[str, int | None, str, str, Any, Callable[..., None]]] = []
-        self.writes = {number: write for number, write in self.writes.items() if write.state == "orphan"}
+        self.writes = {
+            number: write if write.state == "orphan" else write._replace(state="dropped")
+            for number, write in self.writes.items()
+            if write.state == "orphan" or write.destination.is_read
+        }
         self.timers: list[Timers] = []
 
     def writer_of(self, write: Write) -> Writer:
@@ -185,6 +190,14 @@ class Process:
         write = self.writes.pop(number)
         self.body.host.emit(WriteSettled(0.0, write.source, number, outcome == "completed"))
         self.writer_of(write).write_ended(write.own, outcome)
+
+    def withdraw_offer(self, number: int, may_land: bool = True) -> None:
+        """Report an offer as failed and as settled, without waiting for its read."""
+        write = self.writes[number]
+        self.writer_of(write).write_ended(write.own, "failed")
+        self.end_write(number, "settled")
+        if may_land:
+            self.writes[number] = write._replace(state="dropped")
 
     def settle(self) -> None:
         """Sort the pending calls, so that states which differ only in their order are equal."""
@@ -489,6 +502,16 @@ class Host(Simulated):
             )
             if is_to_peer and write.state in ("failed", "over", "unconfirmed", "cut"):
                 self.process.end_write(number, "settled")
+
+    def abandon(self, node: str, own: Incarnation) -> None:
+        """A write cannot be cancelled, but an offer can be withdrawn."""
+        if self.topology.mapped:
+            self.after(0.0, self._withdraw_offers, node, own)
+
+    def _withdraw_offers(self, node: str, own: Incarnation) -> None:
+        for number, write in list(self.process.writes.items()):
+            if (write.source, write.own) == (node, own) and write.destination.is_read and write.state != "dropped":
+                self.process.withdraw_offer(number)
 
     def start_transfer(self, poster: str, write: Write, source_pages: tuple[int, ...]) -> int:
         """Record a write or a read of a rank. Returns its number: the lowest that is free, so numbers do not grow."""

@@ -11,24 +11,26 @@ from typing import Any, Final
 from kvpoll.sim.schedulers.cache_groups import CacheGroup
 from kvpoll.spec.adapters import adapter_named
 from kvpoll.spec.invariants import Bounds
+from kvpoll.spec.trace import covers
 from kvpoll.statemachine.mapping import Mapping, map_ranks
 from kvpoll.statemachine.ranks.engine import EngineShape
 from kvpoll.statemachine.ranks.host import Plan, replica_names
 
-WITHOUT_AGENTS: Final = {"fences_writes": False, "drops_writes": False}
+WITHOUT_AGENTS: Final[dict[str, Any]] = {"fences_writes": False, "drops_writes": False, "mapped": ""}
 """The values of these fields for a transport preset that does not set them."""
 
 _AGENTS: Final = {"refuses_writes": False, "proves_exit": False, "settles_writes": False, "drops_writes": True}
-TRANSPORTS: Final[dict[str, dict[str, bool]]] = {
+TRANSPORTS: Final[dict[str, dict[str, Any]]] = {
     "shm": {"refuses_writes": False, "proves_exit": True, "settles_writes": True},
     "tcp": {"refuses_writes": True, "proves_exit": False, "settles_writes": True},
     "cuda_ipc": {"refuses_writes": True, "proves_exit": False, "settles_writes": True},
     "nixl": _AGENTS | {"fences_writes": True},
     "mooncake": _AGENTS | {"fences_writes": True},
     "unfenced": _AGENTS,
+    "nvlink": {**_AGENTS, "fences_writes": True, "mapped": "*"},
 }
 """What each shipped transport can prove by itself, without a shared host. The defaults of a topology are shm's.
-"unfenced" is NIXL or Mooncake where their fence does not hold.
+"unfenced" is NIXL or Mooncake with the fence turned off, and "nvlink" either of them where decode reads.
 
 No preset has the proof by file lock on a shared host, which assumes that bytes land within 5 s of the writer's exit
 (``runtime.host.PLACED_S``).
@@ -75,6 +77,8 @@ class Topology:
     settles_writes: a write that was cut off is eventually confirmed to have ended.
     fences_writes: decode can close a generation of its transport.
     drops_writes: prefill can stop a write that was cut off from reading its pages, by destroying its own agent.
+    mapped: with ``fences_writes``, the prefill engine or ranks ("*" for all) that decode reads from.
+    ends_reads: the reads of a failed request are confirmed to have ended. If not, only a fence ends them.
     """
 
     prefill: EngineShape = field(default_factory=EngineShape)
@@ -101,6 +105,8 @@ class Topology:
     numbers_messages: bool = True
     stall_s: float = 0.0
     drops_writes: bool = False
+    mapped: str = ""
+    ends_reads: bool = True
 
     def as_adapter(self, name: str) -> Topology:
         """The same engines, with the settings of an adapter of ``spec/adapters.toml``. Raises BadInput."""
@@ -159,6 +165,8 @@ class Topology:
         for group in self.groups:
             if group.on == "decode" and not group.optional and self.prefill.sizes.pp > 1:
                 return f"group {group.name!r} is only on decode; with a prefill pipeline it must be optional"
+        if self.mapped and not any(covers(self.mapped, rank) for rank in rank_names("P", self.prefill)):
+            return f'mapped = {self.mapped!r} names no prefill rank; give "*", an engine such as "P0", or a rank'
         if self.scheduler == "direct" and any(shape.sizes[1:] != (1, 1, 1) for shape in (self.prefill, self.decode)):
             return 'scheduler = "direct" has no collectives; set pp, tp and cp to 1, or use scheduler = "batch"'
         return None

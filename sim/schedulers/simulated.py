@@ -10,14 +10,23 @@ from typing import Any, Final
 from kvpoll.sim.inputs.topology import Topology
 from kvpoll.sim.schedulers.worker import EngineHost
 from kvpoll.spec.protocol import Profile
-from kvpoll.spec.trace import Pair, engine_of
+from kvpoll.spec.trace import Pair, covers, engine_of
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.ranks.fence import write_guard
-from kvpoll.statemachine.ranks.host import Destination, PeerInstance, Plan
+from kvpoll.statemachine.ranks.host import Destination, Path, PeerInstance, Plan
 from kvpoll.statemachine.roles import Machines
 
 GENERATION_S: Final = 0.2
 """How long it takes to open or to close a generation."""
+
+
+READ_S: Final = 0.05
+"""How long it takes to end the reads of a room."""
+
+
+def reads_key(node: str, own: Incarnation) -> tuple[str, Incarnation]:
+    """The key of a room whose reads have ended, among the refused rooms."""
+    return f"reads of {node}", own
 
 
 def generation_key(node: str, epoch: int, generation: int) -> tuple[str, Incarnation]:
@@ -32,7 +41,8 @@ def is_fenced(destination: Destination, refused: Container[tuple[str, Incarnatio
 
 def is_refused(destination: Destination, refused: Container[tuple[str, Incarnation]]) -> bool:
     """Can nothing be written to this destination any more?"""
-    return destination[:2] in refused or is_fenced(destination, refused)
+    room = destination.node, destination.incarnation
+    return (reads_key(*room) if destination.is_read else room) in refused or is_fenced(destination, refused)
 
 
 class Simulated(EngineHost, ABC):
@@ -89,16 +99,20 @@ class Simulated(EngineHost, ABC):
 
     @abstractmethod
     def refuse_generation(self, key: tuple[str, Incarnation]) -> None:
-        """Let no write land any more that goes through this generation (``generation_key``)."""
+        """Let no write land any more that has this ``generation_key`` or ``reads_key``."""
 
     @property
     def write_guard(self) -> str:
         topology = self.topology
         return write_guard(topology.refuses_writes, topology.proves_exit, topology.fences_writes)
 
-    def can_ask(self, peer: str, epoch: int) -> bool:
-        """True: all simulated ranks are of this release."""
-        return True
+    def path_to(self, peer: str, epoch: int) -> Path:
+        return Path(bool(self.topology.mapped) and covers(self.topology.mapped, peer))
+
+    def stop_reads(self, node: str, own: Incarnation, then: Callable[[], None]) -> None:
+        """Reads go on landing until the moment at which they are reported to have ended."""
+        if self.topology.ends_reads:
+            self.after(READ_S, _Closing(self, node).end_reads, own, then)
 
     def open_generation(self, node: str, generation: int, then: Callable[[bool], None]) -> None:
         self.after(GENERATION_S, then, True)
@@ -116,9 +130,6 @@ class Simulated(EngineHost, ABC):
     def problem(self, destination: Destination) -> str | None:
         """None: every simulated rank can write to every other."""
         return None
-
-    def abandon(self, own: Incarnation) -> None:
-        """No-op: simulated writes cannot be cancelled."""
 
     def explain(self, own: Incarnation, reason: str) -> None:
         """No-op: the simulator does not keep failure details."""
@@ -140,7 +151,7 @@ class Simulated(EngineHost, ABC):
 
 
 class _Closing:
-    """A generation that is being closed. The step is named after ``node`` in a counterexample."""
+    """A generation or reads that are being ended. The step is named after ``node`` in a counterexample."""
 
     def __init__(self, host: Simulated, node: str) -> None:
         self.host, self.node = host, node
@@ -148,3 +159,8 @@ class _Closing:
     def close_generation(self, key: tuple[str, Incarnation], then: Callable[[bool], None]) -> None:
         self.host.refuse_generation(key)
         then(True)
+
+    def end_reads(self, own: Incarnation, then: Callable[[], None]) -> None:
+        self.host.mark(self.node, "reads_ended")
+        self.host.refuse_generation(reads_key(self.node, own))
+        then()

@@ -10,12 +10,12 @@ from kvpoll.sim.schedulers.blocks import BlockPool
 from kvpoll.sim.schedulers.cache_groups import CacheGroup, RankCache, rank_cache
 from kvpoll.sim.schedulers.memory import KVMemory
 from kvpoll.spec.trace import Assigned, Committed, Computed, Contents, GivenUp, Pair, Surveyed
-from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.spec.vocabulary import NOBODY, Incarnation
 from kvpoll.statemachine import roles
 from kvpoll.statemachine.agreement import Report
 from kvpoll.statemachine.ranks.client import Entry, RankConfig
 from kvpoll.statemachine.ranks.engine import EngineShape
-from kvpoll.statemachine.ranks.host import Host, Request
+from kvpoll.statemachine.ranks.host import Destination, Host, Request
 from kvpoll.statemachine.ranks.rank import Rank
 from kvpoll.statemachine.ranks.receiver import Receiver
 from kvpoll.statemachine.room_choice import RoomChoice
@@ -205,6 +205,12 @@ class Worker(ABC):
         """The router's id of a request, which stands for its prompt. None where attempt numbers tell prompts apart."""
         job = None if self.engine.counts_attempts else self.by_pair.get(own[:2])
         return None if job is None else job.request.pair
+
+    def read_late(self, destination: Destination, source: str, pages: tuple[int, ...], is_last: bool) -> None:
+        """A read has ended after prefill gave its pages up. What it has fetched belongs to no request."""
+        self.kv.place(source, NOBODY.pair, 0, 0, pages)
+        if is_last:  # at worst, the aux row has not been reused yet
+            self.kv.place_row(destination.row, destination.incarnation.pair, source)
 
     def tag_for(self, own: Incarnation, written: Pair | None) -> Pair:
         """The request whose bytes a write to this incarnation holds. written: ``request_of`` on the writer."""

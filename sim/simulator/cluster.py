@@ -28,6 +28,7 @@ class Cluster:
         self.topology = world.topology
         self.transport = self.make_transport()
         self.post, self.settle_writes = self.transport.post, self.transport.settle_writes
+        self.withdraw_offers = self.transport.withdraw_offers
         count = self.topology.prefill.count
         self.servers = [BootstrapServer(world, f"B{number}") for number in range(count)]
         self.prefill = [self.make_prefill(number) for number in range(count)]

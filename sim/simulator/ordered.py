@@ -381,6 +381,9 @@ class Order:
 
     def land_write(self, engine: str, name: str) -> None:
         """Place the bytes of a failed write."""
+        if name not in self.failed and self.world.topology.mapped:  # a read whose offer was withdrawn
+            self.end_write(engine, name)
+            return
         self.cluster.transport.land(self.failed[name], len(self.failed[name].pages))
 
     def settle_write(self, engine: str, name: str) -> None:

@@ -7,6 +7,9 @@ failed write may still move bytes, so it settles only later. Over a transport th
 (``Topology.settles_writes``), one that was cut off settles only when its target has fenced it. Where the writer can
 destroy its own agent (``Topology.drops_writes``), such a write is dropped if it has not settled by then: it reads no
 more, and may still land.
+
+Where decode reads (``Destination.is_read``), a write stands for an offer and its read. Prefill settles it as soon as it
+fails or is withdrawn. The read may still land, also after prefill's death, and then brings bytes of no request.
 """
 
 from __future__ import annotations
@@ -158,6 +161,9 @@ class Transport:
         if network.paused and network.keeps((write.source.node,), self.finish, write, end_s):
             return
         self._flying.pop(write.serial, None)
+        if self._is_late_read(write):
+            self.land(write, len(write.pages))
+            return
         if self.is_writer_gone(write):
             return
         if self._is_cut(write):
@@ -166,6 +172,15 @@ class Transport:
         self._place(write, write.pages)
         self._settle(write, True)
         write.source.write_ended(write.own, "completed")
+
+    def _is_late_read(self, write: Write) -> bool:
+        return write.destination.is_read and write.serial not in self._unsettled and write.serial not in self.orphans
+
+    def withdraw_offers(self, node: str, own: Incarnation) -> None:
+        """Fail and settle the offers of a room."""
+        for write in [each for each in self._unsettled.values() if each.own == own and each.destination.is_read]:
+            if write.source.node == node:
+                self.fail(write, 0.0)
 
     def _is_cut(self, write: Write) -> bool:
         world, target = self.world, write.destination.node
@@ -192,7 +207,15 @@ class Transport:
         """Place the first ``count`` pages of a write, regardless of their current owner. A full last write fills the
         aux row.
         """
-        if not self.is_writer_gone(write) and not self._is_cut(write):
+        if self._is_cut(write):
+            return
+        if self._is_late_read(write):
+            world, target = self.world, self._worker(write.destination.node)
+            assert target is not None
+            world.mark(target.node, "late_read")
+            world.emit(WriteLanded(world.now, target.node, write.serial, write.destination[1], write.pages[:count]))
+            target.read_late(write.destination, write.source.node, write.pages[:count], write.last)
+        elif not self.is_writer_gone(write):
             self._place(write, write.pages[:count])
 
     def _place(self, write: Write, pages: tuple[int, ...]) -> None:
@@ -208,10 +231,12 @@ class Transport:
 
     def fail(self, write: Write, settle_s: float, is_confirmed: bool = True) -> None:
         """Report a write as failed. It settles later; if its end is not confirmed, only where the transport can."""
-        if self.is_writer_gone(write):
+        if self.is_writer_gone(write) or self._is_late_read(write):
             return
         self._failed[write.serial] = write
         write.source.write_ended(write.own, "failed")
+        if write.destination.is_read:
+            self._settle_failed(write)
         if write.serial not in self._failed:
             return
         if is_confirmed or self.world.topology.settles_writes:

@@ -56,6 +56,9 @@ class Nodes(Interface):
     def settle_writes(self, node: str, peer: PeerInstance) -> None:
         """Report the failed writes of a rank to a peer as settled."""
 
+    def withdraw_offers(self, node: str, own: Incarnation) -> None:
+        """Stop waiting for decode to read the pages of this room."""
+
     def refuse(self, node: str, own: Incarnation) -> None:
         """Place no more bytes for this room."""
 
@@ -190,6 +193,11 @@ class World(Simulated):
 
     def settle_writes(self, node: str, peer: PeerInstance) -> None:
         self.cluster.settle_writes(node, peer)
+
+    def abandon(self, node: str, own: Incarnation) -> None:
+        """A simulated write cannot be cancelled, but an offer can be withdrawn."""
+        if self.topology.mapped:
+            self.after(0.0, self.cluster.withdraw_offers, node, own)
 
     def refuse(self, node: str, own: Incarnation) -> bool:
         if self.topology.refuses_writes:

@@ -1,9 +1,14 @@
-"""How decode gets pages back from a silent writer that places bytes itself, and whose exit nobody can observe.
+"""How decode gets pages back from a silent prefill whose exit nobody can observe, over a one-sided transport.
 
-There are two ways (``Host.write_guard``), and neither depends on time:
+There are three ways. ``protection`` chooses one for each prefill instance, and none depends on time:
 
 * *Generations.* Every write goes through the generation of the transport that its room was published with. The rank
   opens a new generation for new requests, and closes the old one once all its rooms have ended. That is the fence.
+* *Reads.* A writer that has mapped the memory cannot be fenced, so prefill only offers its pages, and decode reads
+  them. Prefill may withdraw an offer and reuse the pages at once. A late read then fetches wrong bytes, which is
+  harmless: decode commits only on Status Success, and prefill sends that only if every read ended while it held the
+  pages. Decode's pages wait for its own reads alone, so prefill's acknowledgement or exit proves nothing. A read that
+  does not end is fenced with its generation.
 * *Grants.* Where there is no fence, a writer asks before its first write. Pages for which nobody was granted are free
   as soon as their request has failed.
 
@@ -14,11 +19,14 @@ Bytes that were sent before may still arrive, so prefill never reports to decode
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final
+from typing import Final, Literal
 
 from kvpoll.spec.bounded import put_newest
 from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.statemachine.ranks.host import Path
 from kvpoll.statemachine.ranks.rank import Rank
+
+Protection = Literal["generations", "reads", "grants", ""]
 
 DROPPED_MAX: Final = 1 << 16
 """How many rooms with a dropped write are remembered."""
@@ -29,11 +37,20 @@ def write_guard(refuses_writes: bool, proves_exit: bool, can_fence: bool) -> str
     return "generations" if can_fence else "" if refuses_writes or proves_exit else "grants"
 
 
+def protection(guard: str, path: Path) -> Protection:
+    """How pages are protected from one prefill instance, given ``Host.write_guard``. "": in none of these ways."""
+    if guard == "generations" and not path.may_be_mapped:
+        return "generations"
+    if guard == "generations" and path.can_offer:
+        return "reads"
+    return "grants" if guard and path.can_ask else ""
+
+
 class Generations:
     """The generations of one decode rank. At most two are open: ``oldest``, and ``current`` for new requests.
 
     exposed: the generation of each room whose pages may be written. has_failed: the host's last attempt to open or
-    close one did. on_fenced: is called with each room to which nothing can be written any more.
+    close one did. on_fenced: is called with each room whose generation has been closed.
     """
 
     def __init__(self, rank: Rank, on_fenced: Callable[[Incarnation], None]) -> None:
@@ -84,6 +101,7 @@ class Generations:
             fenced = [own for own, generation in self.exposed.items() if generation == self.oldest]
             self.oldest += 1
             for own in fenced:
+                self.exposed.pop(own, None)
                 self.on_fenced(own)
         self._changed(is_done)
 

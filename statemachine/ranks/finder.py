@@ -15,6 +15,7 @@ from kvpoll.statemachine.decisions import (
     MISMATCH,
     asks_together,
     entry_key,
+    fences,
     gives_up,
     gives_up_endpoint,
     may_use,
@@ -25,6 +26,7 @@ from kvpoll.statemachine.groups import required_layers
 from kvpoll.statemachine.machine import Local
 from kvpoll.statemachine.mapping import Mapping, map_ranks, unwritten_layers
 from kvpoll.statemachine.ranks.client import Entry
+from kvpoll.statemachine.ranks.fence import Protection, protection
 from kvpoll.statemachine.ranks.host import Listing, Plan, Reply, contacts, is_of
 from kvpoll.statemachine.ranks.rank import Rank
 from kvpoll.statemachine.ranks.rejections import Rivals
@@ -47,12 +49,14 @@ class PeerRank(NamedTuple):
     """A prefill rank that serves a room: its bit in the room's masks, its name and its epoch.
 
     A dummy gets metadata only so that its poll can finish. It writes nothing and sends no status.
+    protection: how the pages come back if it falls silent (``fence.py``).
     """
 
     bit: int
     node: str
     epoch: int
     dummy: bool
+    protection: Protection = ""
 
 
 class Finder:
@@ -266,9 +270,13 @@ class Finder:
                 self._ask_endpoint(entry, missing, dp, useless)
                 return
             real = f"/tp{mapping.tp_ranks[0]}" if mapping.has_dummies else ""
-            peers = [PeerRank(bit, node, known[node], not node.endswith(real)) for node, bit in targets.items()]
+            peers = [self._route(bit, node, known[node], not node.endswith(real)) for node, bit in targets.items()]
             self._found[engine, dp] = tuple(peers), self._gap(peers)
         self._finish(entry, *self._found[engine, dp])
+
+    def _route(self, bit: int, node: str, epoch: int, is_dummy: bool) -> PeerRank:
+        guard = self.host.write_guard if fences(self.host.profile) else ""
+        return PeerRank(bit, node, epoch, is_dummy, protection(guard, self.host.path_to(node, epoch)))
 
     def _gap(self, routes: list[PeerRank]) -> str | None:
         """Name the layers that would have no writer, for each contacted TP rank; None if none, or not known (S5)."""

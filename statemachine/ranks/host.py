@@ -51,7 +51,7 @@ class Destination(NamedTuple):
     ``nbytes``: the memory that the message takes, where the host knows it. ``generation``: of decode's transport, and
     ``asks_first``: prefill needs a grant before it writes (``fence.py``). ``groups``: of decode's cache, as in
     ``RankConfig``. ``spans``: where either side has groups, prefill sorts the pages by group and notes here where the
-    targets of each of its own groups are.
+    targets of each of its own groups are. ``is_read``: decode reads what prefill offers, and prefill writes nothing.
     """
 
     node: str
@@ -66,6 +66,7 @@ class Destination(NamedTuple):
     asks_first: bool = False
     groups: tuple[Group, ...] = ()
     spans: tuple[Span | None, ...] = ()
+    is_read: bool = False
 
     @property
     def epoch(self) -> int:
@@ -84,6 +85,18 @@ class Plan(NamedTuple):
     sizes: Sizes
     follows_room: bool
     mla: bool = False
+
+
+class Path(NamedTuple):
+    """What a decode rank's host knows of the data path from one prefill instance.
+
+    may_be_mapped: a writer could map decode's memory (CUDA IPC, NVLink), which no fence revokes. can_offer: prefill can
+    offer its pages for decode to read. can_ask: it can ask for a grant. An older release may be unable to do either.
+    """
+
+    may_be_mapped: bool = False
+    can_offer: bool = True
+    can_ask: bool = True
 
 
 class Problem(NamedTuple):
@@ -257,7 +270,7 @@ class Host(Protocol):
     def problem(self, destination: Destination) -> str | None:
         """Why this process cannot write to a destination's memory, or None. Nothing is sent."""
 
-    def abandon(self, own: Incarnation) -> None:
+    def abandon(self, node: str, own: Incarnation) -> None:
         """Cancel the writes of a failed room. Each is still reported through ``Writer.write_ended``."""
 
     def settle_writes(self, node: str, peer: PeerInstance) -> None:
@@ -287,8 +300,11 @@ class Host(Protocol):
         refuses writes or proves exits.
         """
 
-    def can_ask(self, peer: str, epoch: int) -> bool:
-        """Can this prefill instance ask for a grant before it writes? One of an older release cannot."""
+    def path_to(self, peer: str, epoch: int) -> Path:
+        """The data path from a prefill instance that has been looked up. It never changes."""
+
+    def stop_reads(self, node: str, own: Incarnation, then: Callable[[], None]) -> None:
+        """Start no more reads for a room. ``then`` is called later, if and when none of them can place a byte."""
 
     def open_generation(self, node: str, generation: int, then: Callable[[bool], None]) -> None:
         """Make the memory writable through a new generation of the transport. ``then`` gets whether that worked."""

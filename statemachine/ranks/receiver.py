@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable
+from functools import partial
 from itertools import chain
 from operator import attrgetter
 from typing import Any, ClassVar, Final
@@ -80,8 +81,8 @@ class Receiver(Rank):
         self._fences = fences(host.profile)
         self.is_starved = False
         guard = host.write_guard if self._fences else ""
-        self.generations = Generations(self, self._fenced) if guard == "generations" else None
-        self.ungranted: set[Incarnation] | None = set() if guard == "grants" else None
+        self.generations = Generations(self, self._generation_closed) if guard == "generations" else None
+        self.ungranted: set[Incarnation] | None = set() if guard else None
 
     def kept(self) -> dict[str, int]:
         rows = self.aux.size - len(self.aux.free)
@@ -165,7 +166,7 @@ class Receiver(Rank):
 
     def _writers_ask(self, own: Incarnation) -> bool:
         routes = self.routes.get(self.key(own), ())
-        return self.ungranted is not None and all(self.host.can_ask(each.node, each.epoch) for each in routes)
+        return self.ungranted is not None and all(each.protection == "grants" for each in routes)
 
     def commit(self, pair: Pair) -> None:
         """The engine decodes from the pages, and keeps them until ``release``. No effect after an abort freed them."""
@@ -214,6 +215,8 @@ class Receiver(Rank):
         """A prefill instance has no write of this room left. It cannot speak for another instance of its rank."""
         self.untold.told(incarnation, index)
         routes = [each for each in self.routes.get(self.key(incarnation), ()) if each.bit == index]
+        if self._may_be_reading(routes):
+            return
         if all(each.epoch == epoch or self.peers.is_quiet(each.node, each.epoch) for each in routes):
             self.deliver("AbortAcknowledged", incarnation, index)
 
@@ -299,7 +302,7 @@ class Receiver(Rank):
             if host.wants(Addressed):
                 host.emit(Addressed(host.now, self.node, own, each.node, each.epoch, host.true_epoch(entry.engine)))
             pages = () if each.dummy else entry.pages
-            destination = Destination(self.node, own, self.config.tp, pages, row, *rest)
+            destination = Destination(self.node, own, self.config.tp, pages, row, *rest, (), each.protection == "reads")
             row = None
             host.send(self.node, each.node, "Metadata", Incarnation(own[0], own[1], each.epoch), destination)
 
@@ -329,7 +332,7 @@ class Receiver(Rank):
         self.aux.release(own)
         if self.generations is not None:
             self.generations.withdraw(own)
-        elif self.ungranted:
+        if self.ungranted:
             self.ungranted.discard(own)
         if self.is_starved:
             self._check_starvation()
@@ -358,10 +361,16 @@ class Receiver(Rank):
         """No request can finish while all aux rows, or all pages of a group, are quarantined (O2)."""
         stuck = self.pages_in("Quarantined")
         is_starved = len(stuck) >= self.aux.size > 0 or self._exhausts(stuck.values())
-        is_starved = is_starved and (self.generations is None or self.generations.has_failed)
+        is_starved = is_starved and not self._will_be_fenced(stuck)
         if is_starved != self.is_starved:
             self.is_starved = is_starved
             self.client.health_changed()
+
+    def _will_be_fenced(self, stuck: Iterable[Pair]) -> bool:
+        generations = self.generations
+        if generations is None or generations.has_failed:
+            return False
+        return any(Incarnation(*pair, self.epoch) in generations.exposed for pair in stuck)
 
     # -- timeouts
 
@@ -372,18 +381,38 @@ class Receiver(Rank):
 
     def _fence(self, own: Incarnation) -> None:
         """The writers have had time to acknowledge. A host that can refuse their bytes now does, which is proof too."""
-        room = self.rooms.get(own.room)
-        if self.stopped or room is None or room.incarnation != own or room.local.lease not in WRITERS_MAY_WRITE:
+        room = self._draining(own)
+        if room is None:
             return
+        if reads := _mask(each for each in self.others(room) if each.protection == "reads") & ~room.local.drained:
+            self.host.stop_reads(self.node, own, partial(self._fenced, own, reads))
         ended = [each for each in self.others(room) if each.dummy and self.peers.is_quiet(each.node, each.epoch)]
         if own in (self.ungranted or ()) or self.host.refuse(self.node, own):
             self._fenced(own)
         elif ended:  # they left while the room was live, and will not acknowledge
-            self.deliver("PeerDied", own, sum(1 << each.bit for each in ended))
+            self.deliver("PeerDied", own, _mask(ended))
 
-    def _fenced(self, own: Incarnation) -> None:
-        self.host.emit(Fenced(self.host.now, self.node, own))
-        self.deliver("WritesRefused", own)
+    def _draining(self, own: Incarnation) -> Room | None:
+        room = self.rooms.get(own.room)
+        is_draining = room is not None and room.incarnation == own and room.local.lease in WRITERS_MAY_WRITE
+        return room if is_draining and not self.stopped else None
+
+    def _generation_closed(self, own: Incarnation) -> None:
+        """That does not stop a writer which has mapped the memory."""
+        routes = self.routes.get(self.key(own), ())
+        fenced = [each for each in routes if each.protection in ("generations", "reads")]
+        if fenced:
+            self._fenced(own, None if len(fenced) == len(routes) else _mask(fenced))
+
+    def _fenced(self, own: Incarnation, mask: int | None = None) -> None:
+        """No byte from these prefill ranks, by default all, can reach the pages of a room any more."""
+        if self._draining(own) is not None:
+            self.host.emit(Fenced(self.host.now, self.node, own))
+            self.deliver("WritesRefused", own, mask)
+
+    def _may_be_reading(self, routes: Iterable[PeerRank], confirmed: int = 0) -> bool:
+        """Could a read from one of these ranks be running? confirmed: the mask of those that have reported Success."""
+        return any(each.protection == "reads" and not each.dummy and not confirmed >> each.bit & 1 for each in routes)
 
     def _deadline(self, incarnation: Incarnation, name: str) -> None:
         if name == "tombstone" and self.untold.rooms and self.untold.keeps(incarnation):
@@ -434,10 +463,14 @@ class Receiver(Rank):
         is_quiet = self.peers.is_quiet(name, epoch)
         for room in self.rooms_of(name, epoch):
             lost = [each for each in self.others(room) if is_of(each.node, name) and each.epoch == epoch]
-            if not is_quiet:
+            if not is_quiet or self._may_be_reading(lost, room.local.arrived if room.local.poll in LIVE else 0):
                 self.deliver("PeerSuspected", room.incarnation)
             elif room.local.poll == "Failed" or not all(each.dummy for each in lost):
-                self.deliver("PeerDied", room.incarnation, sum(1 << each.bit for each in lost))
+                self.deliver("PeerDied", room.incarnation, _mask(lost))
                 if room.local.poll in LIVE and any(self.successors.is_known(each.node, epoch) for each in lost):
                     self.successors.tell(self.rooms[room.incarnation.room])
         self.successors.look_for(name, epoch)
+
+
+def _mask(routes: Iterable[PeerRank]) -> int:
+    return sum(1 << each.bit for each in routes)

@@ -572,7 +572,7 @@ class Sender(Rank):
             self._stop_waiting(entry, ())
         if poll == "Failed" and self._stops_writes:
             self.rows.cancel(own)
-            self.host.abandon(own)
+            self.host.abandon(self.node, own)
         elif self.backlog.early_count and poll in ("Retired", "Absent"):
             for message in self.backlog.resume(own.room):
                 self.host.after(0.0, self.receive, *message)

@@ -34,6 +34,7 @@ from support.slow_transports import SLOW as SLOWED
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, PrefillEndpoint, Settings, host
 from kvpoll.spec.protocol import load
 from kvpoll.staging.harness.worker import Worker
+from kvpoll.statemachine.ranks.host import Path as DataPath
 
 HERE = Path(__file__).parent
 SLOW = {"bytes_per_s": 4 << 20}
@@ -226,7 +227,7 @@ def test_pages_come_back_from_a_killed_prefill_that_has_no_successor(server: Boo
         options = {"fence": False} if transport == "nixl" else {}
         settings = Settings(LAYOUT, name="D", transport=transport, options=options, numbers=NUMBERS, monitored=True)
         with DecodeEndpoint(settings) as decode:
-            decode.host.can_ask = lambda peer, epoch: False
+            decode.host.path_to = lambda peer, epoch: DataPath(can_offer=False, can_ask=False)
             child.call("admit", 1)
             transfer = published(decode, server, 1)
             child.pause()

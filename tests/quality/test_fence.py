@@ -1,13 +1,17 @@
-"""Generations and grants in every interleaving, and the mistakes in them that the explorer must find."""
+"""Generations, reads and grants in every interleaving, and the mistakes in them that the explorer must find."""
 
 import pytest
 
+from kvpoll import sim
+from kvpoll.sim.campaigns import mutants
 from kvpoll.sim.explorer.counterexample import write
 from kvpoll.sim.explorer.explore import explore
 from kvpoll.sim.inputs.scenario import parse_scenario
+from kvpoll.sim.schedulers.simulated import Simulated
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import Source
 from kvpoll.statemachine.ranks.fence import Dropped, Generations
+from kvpoll.statemachine.ranks.host import Path
 from kvpoll.statemachine.ranks.sender import Sender
 
 PROTOCOL = load()
@@ -15,6 +19,7 @@ TWO_REQUESTS_ONE_PAGE = """
 title = "two requests want decode's only page"
 [topology]
 transport = "{transport}"
+{more}
 [topology.prefill]
 kv_pages = 2
 rows = 2
@@ -36,8 +41,8 @@ total = 1
 """
 
 
-def explored(transport, fault):
-    source = Source("here.toml", TWO_REQUESTS_ONE_PAGE.format(transport=transport, fault=fault))
+def explored(transport, fault, more=""):
+    source = Source("here.toml", TWO_REQUESTS_ONE_PAGE.format(transport=transport, fault=fault, more=more))
     return explore(parse_scenario(source, PROTOCOL, "here"), PROTOCOL, PROTOCOL.profile("reference"))
 
 
@@ -46,6 +51,42 @@ def test_a_fence_returns_the_pages_of_a_write_that_never_settles():
     assert not fenced.stopped and not fenced.broken and {"generation_closed", "write_dropped"} <= set(fenced.marks)
     assert not unfenced.stopped and unfenced.broken.keys() == {"R1"}, "they leak, and are never reused unsafely"
     assert write(PROTOCOL, unfenced, unfenced.broken["R1"]) is not None, "the simulator leaks in the same order"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", ["prefill_abort", "quick_restart"])
+@pytest.mark.parametrize(("more", "proof"), [("", "reads_ended"), ("ends_reads = false", "generation_closed")])
+def test_a_late_read_harms_nobody_and_all_pages_come_back(fault, more, proof):
+    found = explored("nvlink", fault, more)
+    assert not found.stopped and not found.broken and {"late_landing", proof} <= set(found.marks)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "mutant", [each for each in mutants.MUTANTS if " read" in each.scenario], ids=lambda each: each.says
+)
+def test_a_mistake_in_the_read_path_is_found(mutant):
+    with mutants.made(mutant):
+        found = explored("nvlink", "prefill_abort")
+        assert write(PROTOCOL, found, found.broken[mutant.invariant]) is not None
+
+
+def unsettled(**topology):
+    fault = {"kind": "write_unsettled", "target": "P0", "share": 1.0, "for_s": 2}
+    workload = {"kind": "requests", "requests": [{"at_s": 1, "input_tokens": 4000, "output_tokens": 2}]}
+    return sim.run({"topology": {"transport": "nvlink", **topology}, "workload": workload, "fault": [fault]}).outcome
+
+
+def test_a_room_with_two_kinds_of_path_waits_for_its_reads_and_for_the_fence():
+    outcome = unsettled(mapped="P0/tp0", prefill={"tp": 2})
+    assert not outcome.violations and {"reads_ended", "generation_closed"} <= outcome.marks.keys()
+
+
+def test_a_fence_frees_nothing_that_an_old_prefill_has_mapped(monkeypatch):
+    monkeypatch.setattr(Simulated, "path_to", lambda self, peer, epoch: Path(may_be_mapped=True, can_offer=False))
+    monkeypatch.setattr(Simulated, "close_generation", lambda self, *generation: self.after(0.2, generation[-1], True))
+    outcome = unsettled()
+    assert outcome.violations.keys() == {"R1"} and outcome.marks["generation_closed"] == 1
 
 
 def closes_the_wrong_generation(self, is_done):

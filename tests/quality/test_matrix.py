@@ -41,7 +41,7 @@ def test_no_transport_costs_safety_and_only_those_without_proof_leak_pages() -> 
     broken = {each["transport"]: set() for each in COMMITTED["found"] if each["transport"]}
     for each in COMMITTED["found"]:
         broken.get(each["transport"], set()).update(each["broken"])
-    assert broken == {"shm": set(), "tcp": set(), "nixl": set(), "unfenced": {"R1"}}
+    assert broken == {"shm": set(), "tcp": set(), "nixl": set(), "unfenced": {"R1"}, "nvlink": set()}
 
 
 def test_every_invariant_that_a_defect_is_said_to_break_is_broken_where_it_is() -> None:

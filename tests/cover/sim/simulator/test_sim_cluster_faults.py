@@ -131,7 +131,8 @@ def test_the_presets_state_what_the_shipped_transports_can_prove() -> None:
     caps["cuda_ipc"] = cuda_ipc.caps
     cuda_ipc.close()
     assert {name: (preset["refuses_writes"], preset["proves_exit"]) for name, preset in TRANSPORTS.items()} == {
-        name: (not each.one_sided, each.proves_death) for name, each in (caps | {"unfenced": caps["nixl"]}).items()
+        name: (not each.one_sided, each.proves_death)
+        for name, each in (caps | dict.fromkeys(("unfenced", "nvlink"), caps["nixl"])).items()
     }
 
 
