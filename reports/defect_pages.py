@@ -15,7 +15,7 @@ from typing import Final
 from kvpoll.reports.diagrams import markdown
 from kvpoll.sim import hooks
 from kvpoll.sim.hooks.loading import PARTS, steps_of
-from kvpoll.sim.inputs.message_fields import AUX_ROW, FIELDS
+from kvpoll.sim.inputs.message_fields import AUX_ROW, FIELDS, TYPES
 from kvpoll.spec.protocol import SPEC, Protocol, load
 from kvpoll.spec.source import Source
 from kvpoll.statemachine.words import GUARDS, TIMERS, UPDATES
@@ -35,7 +35,8 @@ def tables(protocol: Protocol) -> dict[str, str]:
     """Every generated part, by its name in the pages."""
     words = Source(SPEC / "words.toml").data
     guards = words["guard"] | {f"timer_is_{name}": f"the timer that has expired is `{name}`" for name in TIMERS}
-    messages = words["message"] | {AUX_ROW: "only for `message_field`: the aux row that prefill's last write fills"}
+    messages = words["message"] | {AUX_ROW: "Only for `message_field`: the aux row that prefill's last write fills."}
+    messages |= {name: TYPES[name.partition(" ")[0]].__doc__ for name in FIELDS if name not in messages}
     return {
         "roles": markdown(("Role", "States", "Leases", "Facts"), _roles(protocol)),
         "guards": _words(protocol, "guard", "Holds if", {name: guards[name] for name in GUARDS}),

@@ -1,18 +1,31 @@
-"""Translates between a rank's messages (a name and arguments) and the control messages on the wire."""
+"""Translates between a rank's messages and the control messages on the wire."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, Final
 
 from kvpoll.runtime.control import messages as wire
-from kvpoll.runtime.control.messages import Envelope, Message, pack_pages, shortened, unpack_pages
+from kvpoll.runtime.control.messages import Envelope, pack_pages, shortened, unpack_pages
 from kvpoll.runtime.pools.published import Published
 from kvpoll.runtime.writes import Reach, Writes
 from kvpoll.spec.bounded import put_newest
 from kvpoll.spec.trace import Pair
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.ranks.host import Destination, PeerInstance
+from kvpoll.statemachine.ranks.messages import (
+    Abort,
+    AbortAck,
+    Goodbye,
+    KeepAlive,
+    KeepAliveAck,
+    Leaving,
+    Message,
+    Metadata,
+    Status,
+    WriteGrant,
+    WriteRequest,
+)
 from kvpoll.statemachine.ranks.rank import Rank
 
 if TYPE_CHECKING:
@@ -20,8 +33,25 @@ if TYPE_CHECKING:
 
 REASONS_MAX: Final = 4096
 
-OWNED: Final[dict[str, Any]] = {each.__name__: each for each in (wire.KeepAlive, wire.WriteRequest, wire.WriteGrant)}
-"""The hints that carry the sender's own incarnation, by name."""
+OfRank = (
+    wire.Metadata
+    | wire.Status
+    | wire.Abort
+    | wire.AbortAck
+    | wire.KeepAlive
+    | wire.KeepAliveAck
+    | wire.WriteRequest
+    | wire.WriteGrant
+    | wire.Leaving
+    | wire.Goodbye
+)
+"""The wire messages that a rank receives."""
+
+
+def wire_types(kinds: Iterable[type[Message]]) -> frozenset[type[OfRank]]:
+    """The wire messages for these types: each has one of the same name, which may have variants."""
+    plain = [getattr(wire, each.__name__) for each in kinds]
+    return frozenset(variant for each in plain for variant in (each, *each.__subclasses__()))
 
 
 class FailureReasons:
@@ -38,7 +68,7 @@ class FailureReasons:
     def explain(self, own: Incarnation, reason: str) -> None:
         """Keep the first reason given for a room's failure. "" forgets it, and a full table evicts the oldest."""
         if not reason:
-            self._reasons.pop(own[:2], None)
+            self._reasons.pop(own.pair, None)
         elif own.pair not in self._reasons:
             put_newest(self._reasons, own.pair, reason, REASONS_MAX)
 
@@ -76,73 +106,98 @@ class Codec:
         self._features = features
         self._presumed = presumed
 
-    def encode(self, peer: PeerInstance, kind: str, incarnation: Incarnation, arguments: tuple[Any, ...]) -> Message:
-        """Build the wire message. For Metadata, also let the transport accept that peer's writes."""
-        if kind == "Metadata":
-            (destination,) = arguments
-            pages = pack_pages(destination.pages)
-            generation = (destination.generation,) if self._has_generations else ()
-            descriptor = b""  # a rank that gets no pages needs no access
-            if destination.pages:
-                descriptor = self._transport.invite(peer.own_name, destination.incarnation, *generation)
-            if destination.row is not None and not self._transport.caps.one_sided:
-                # The first rank that gets the page list fills the row; the others write to the same pages.
-                allows = Published(self._layout, destination.pages, destination.row)
-                self._transport.accept(destination.incarnation, allows)
-            row = -1 if destination.row is None else destination.row
-            position, own = (destination.bit, destination.siblings), destination.incarnation
-            form = wire.AskingMetadata if destination.asks_first else wire.Metadata
-            return form(incarnation, *position, own, pages, row, descriptor, self._encoded_layout)
-        if kind == "Status":
-            index, outcome, cause = arguments
-            return wire.Status(incarnation, index, outcome, cause and shortened(cause))
-        if kind == "Abort":
-            index, _, own, cause = arguments
-            return wire.Abort(incarnation, index, own, cause and self._reasons.why(own.pair, cause))
-        if kind == "AbortAck":
-            return wire.AbortAck(incarnation, arguments[0])
-        if kind == "KeepAlive" and arguments[2] and wire.SEES_STALLS in self._features.get((peer.name, peer.epoch), ()):
-            return wire.as_command(wire.PublishedKeepAlive(incarnation, arguments[1]))
-        if kind in OWNED:
-            return wire.as_command(OWNED[kind](incarnation, arguments[1]))
-        if kind == "KeepAliveAck":
-            return wire.as_command(wire.KeepAliveAck(incarnation))
-        return wire.Goodbye("closed") if kind == "Goodbye" else wire.as_command(wire.Leaving(incarnation))
+    def encode(self, peer: PeerInstance, message: Message) -> wire.Message:
+        """Build the wire message."""
+        if isinstance(message, Metadata):
+            return self._encode_metadata(peer, message.addressed, message.destination)
+        if isinstance(message, Status):
+            cause = message.cause and shortened(message.cause)
+            return wire.Status(message.addressed, message.bit, message.outcome, cause)
+        if isinstance(message, Abort):
+            cause = message.cause and self._reasons.why(message.sender.pair, message.cause)
+            return wire.Abort(message.addressed, message.bit, message.sender, cause)
+        if isinstance(message, AbortAck):
+            return wire.AbortAck(message.addressed, message.bit)
+        return wire.Goodbye("closed") if isinstance(message, Goodbye) else wire.as_command(self._hint(peer, message))
 
-    def deliver(self, node: str, envelope: Envelope, kind: str, message: Any) -> None:
-        """Unpack a message about a room, and pass it to the rank."""
-        incarnation = message.incarnation
-        if kind == "Metadata":
-            # More pages than this rank has cannot be sent; one more is enough to see that.
-            groups = self._writes.groups_in(message.layout)
-            pages = unpack_pages(message.pages[: 4 * (self._writes.most_pages(groups) + 1)])
-            memory = Reach(message.descriptor, message.layout, envelope.epoch)
-            is_listed = type(pages) is tuple or groups or self._rank.config.groups
-            nbytes = (40 if is_listed else 4) * len(pages) + len(message.descriptor) + len(message.layout)
-            place = (message.index, pages, None if message.row < 0 else message.row, message.required)
-            asks = type(message) is wire.AskingMetadata
-            destination = Destination(node, _owner(message, envelope), *place, memory, nbytes, 0, asks, groups)
-            self._rank.receive(kind, incarnation, destination)
-        elif kind == "Status":
-            if self._presumed is not None and message.outcome == "Success":
-                self._presumed.quiet(incarnation, message.index)
-            cause = message.cause and self._reasons.cause_in(incarnation, message.cause)
-            self._rank.receive(kind, incarnation, message.index, message.outcome, cause)
-        elif kind == "Abort":
-            cause, _, reason = message.cause.partition(": ") if message.cause else (None, "", "")
-            self._rank.receive(kind, incarnation, message.index, node, _owner(message, envelope), cause, reason)
-        elif kind == "AbortAck":
-            if self._presumed is not None:
-                self._presumed.quiet(incarnation, message.index, envelope.epoch)
-            self._rank.receive(kind, incarnation, message.index, envelope.epoch)
-        elif kind == "KeepAlive":
-            self._rank.receive(kind, incarnation, node, _owner(message, envelope), type(message) is not wire.KeepAlive)
-        elif kind in OWNED:
-            self._rank.receive(kind, incarnation, node, _owner(message, envelope))
-        else:
-            self._rank.receive(kind, incarnation)
+    def _hint(
+        self, peer: PeerInstance, message: KeepAlive | KeepAliveAck | WriteRequest | WriteGrant | Leaving
+    ) -> wire.Hint:
+        match message:
+            case KeepAlive():
+                sees_stalls = wire.SEES_STALLS in self._features.get((peer.name, peer.epoch), ())
+                form = wire.PublishedKeepAlive if message.has_published and sees_stalls else wire.KeepAlive
+                return form(message.addressed, message.sender)
+            case KeepAliveAck():
+                return wire.KeepAliveAck(message.addressed)
+            case WriteRequest():
+                return wire.WriteRequest(message.addressed, message.sender)
+            case WriteGrant():
+                return wire.WriteGrant(message.addressed, message.sender)
+            case Leaving():
+                return wire.Leaving(message.addressed)
+
+    def _encode_metadata(self, peer: PeerInstance, addressed: Incarnation, destination: Destination) -> wire.Metadata:
+        """Also let the transport accept that peer's writes."""
+        pages = pack_pages(destination.pages)
+        generation = (destination.generation,) if self._has_generations else ()
+        descriptor = b""  # a rank that gets no pages needs no access
+        if destination.pages:
+            descriptor = self._transport.invite(peer.own_name, destination.incarnation, *generation)
+        if destination.row is not None and not self._transport.caps.one_sided:
+            # The first rank that gets the page list fills the row; the others write to the same pages.
+            allows = Published(self._layout, destination.pages, destination.row)
+            self._transport.accept(destination.incarnation, allows)
+        row = -1 if destination.row is None else destination.row
+        position, own = (destination.bit, destination.siblings), destination.incarnation
+        form = wire.AskingMetadata if destination.asks_first else wire.Metadata
+        return form(addressed, *position, own, pages, row, descriptor, self._encoded_layout)
+
+    def deliver(self, node: str, envelope: Envelope, message: OfRank) -> None:
+        """Decode a message of the peer ``node``, and pass it to the rank."""
+        self._rank.receive(self._decode(node, envelope.epoch, message))
+
+    def _decode(self, node: str, epoch: int, message: OfRank) -> Message:
+        if isinstance(message, wire.Goodbye):
+            return Goodbye(Incarnation(0, 0, self._rank.epoch), node, epoch)
+        addressed = message.incarnation
+        match message:
+            case wire.Metadata():
+                return Metadata(addressed, self._destination(node, epoch, message))
+            case wire.Status():
+                if self._presumed is not None and message.outcome == "Success":
+                    self._presumed.quiet(addressed, message.index)
+                cause = message.cause and self._reasons.cause_in(addressed, message.cause)
+                return Status(addressed, message.index, message.outcome, cause)
+            case wire.Abort():
+                cause, _, reason = message.cause.partition(": ") if message.cause else (None, "", "")
+                return Abort(addressed, message.index, node, _sender(message.owner, epoch), cause, reason)
+            case wire.AbortAck():
+                if self._presumed is not None:
+                    self._presumed.quiet(addressed, message.index, epoch)
+                return AbortAck(addressed, message.index, epoch)
+            case wire.KeepAlive():
+                return KeepAlive(addressed, node, _sender(message.owner, epoch), type(message) is not wire.KeepAlive)
+            case wire.KeepAliveAck():
+                return KeepAliveAck(addressed)
+            case wire.WriteRequest():
+                return WriteRequest(addressed, node, _sender(message.owner, epoch))
+            case wire.WriteGrant():
+                return WriteGrant(addressed, node, _sender(message.owner, epoch))
+            case wire.Leaving():
+                return Leaving(addressed, node, epoch)
+
+    def _destination(self, node: str, epoch: int, message: wire.Metadata) -> Destination:
+        # More pages than this rank has cannot be sent; one more is enough to see that.
+        groups = self._writes.groups_in(message.layout)
+        pages = unpack_pages(message.pages[: 4 * (self._writes.most_pages(groups) + 1)])
+        memory = Reach(message.descriptor, message.layout, epoch)
+        nbytes = (40 if type(pages) is tuple else 4) * len(pages) + len(message.descriptor) + len(message.layout)
+        place = (message.index, pages, None if message.row < 0 else message.row, message.required)
+        asks = type(message) is wire.AskingMetadata
+        return Destination(node, _sender(message.owner, epoch), *place, memory, nbytes, 0, asks, groups)
 
 
-def _owner(message: wire.Metadata | wire.Abort | wire.KeepAlive, envelope: Envelope) -> Incarnation:
+def _sender(owner: Incarnation, epoch: int) -> Incarnation:
     """The sender's own incarnation in a message. Its epoch is the envelope's, by which the sender is known."""
-    return message.owner if message.owner[2] == envelope.epoch else message.owner._replace(epoch=envelope.epoch)
+    return owner if owner.epoch == epoch else owner._replace(epoch=epoch)

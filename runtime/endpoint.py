@@ -58,6 +58,7 @@ from kvpoll.runtime.metrics import EndpointMetrics, serve
 from kvpoll.runtime.own_host import begin_life, next_epoch, own_secret, own_token
 from kvpoll.runtime.page_trace import PageTrace
 from kvpoll.runtime.pools.layout import Layout, mismatch
+from kvpoll.runtime.pools.page_list import PageMask
 from kvpoll.runtime.rank_client import RankClient
 from kvpoll.runtime.settings import Settings, check, resolved
 from kvpoll.runtime.threads import Thread
@@ -68,7 +69,7 @@ from kvpoll.runtime.transports.cuda_device import selected
 from kvpoll.spec.protocol import Profile, Protocol, load
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import Computed, NodeStarted, Pair, Stream, Violated
-from kvpoll.statemachine.groups import required_layers
+from kvpoll.statemachine.groups import Pages, required_layers
 from kvpoll.statemachine.mapping import Sizes, map_ranks
 from kvpoll.statemachine.ranks.client import Entry, RankConfig
 from kvpoll.statemachine.ranks.host import rank_name
@@ -488,11 +489,11 @@ class PrefillEndpoint(Endpoint):
             transfer.pending.wanted = self.rank.wanted_by_group(transfer.pending.pair)
         return (poll, None) if cause is None else super()._prepare(transfer, poll, cause)
 
-    def pages_taken(self, entry: Entry, pages: tuple[int, ...]) -> None:
+    def pages_taken(self, entry: Entry, pages: Pages) -> None:
         """Trace the pages as computed, and copy them to where the transport reads, if that is elsewhere."""
         super().pages_taken(entry, pages)
         if self._page_trace is not None and self.host.wants(Computed):
-            self.host.emit(Computed(self.host.now, self.node, entry.incarnation, entry.chunks, pages))
+            self.host.emit(Computed(self.host.now, self.node, entry.incarnation, entry.chunks, tuple(pages)))
         self.host.fetch(pages)
 
     def admit(
@@ -559,7 +560,7 @@ class DecodeEndpoint(Endpoint):
         return self.settings.name or f"decode@{socket.gethostname()}:{os.getpid()}.{next(_numbers)}"
 
     def _make_rank(self, host: Host, config: RankConfig, watch: LiveWatch | None) -> Receiver:
-        rank = Receiver(host, self, config)
+        rank = Receiver(host, self, config, PageMask(config.pages))
         host.presumed = None if watch is None else watch.presumed(rank)
         return rank
 

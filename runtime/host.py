@@ -14,10 +14,10 @@ from contextlib import ExitStack
 from operator import attrgetter
 from random import Random
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, get_args
 
 from kvpoll.runtime.bootstrap.rows import RankInfo, Topology
-from kvpoll.runtime.codec import Codec, FailureReasons
+from kvpoll.runtime.codec import Codec, FailureReasons, wire_types
 from kvpoll.runtime.control import messages as wire
 from kvpoll.runtime.control.messages import Envelope
 from kvpoll.runtime.control.plane import ControlPlane
@@ -39,6 +39,7 @@ from kvpoll.spec.bounded import put_newest
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.trace import Answered, Delivered, Lost, Marked, Requested, Sent, Stream
 from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.statemachine.groups import Pages
 from kvpoll.statemachine.ranks.host import (
     Destination,
     Lengths,
@@ -50,6 +51,7 @@ from kvpoll.statemachine.ranks.host import (
     Writer,
     engine_of,
 )
+from kvpoll.statemachine.ranks.messages import Inquiry, Message, trace_name
 from kvpoll.statemachine.ranks.rank import Rank
 from kvpoll.statemachine.ranks.sender import Sender
 from kvpoll.statemachine.ranks.timers import Timers
@@ -73,7 +75,7 @@ SHARED_FRAME_BYTES: Final = 4096
 
 ENDED_MAX: Final = 4096
 
-ASKS: Final = (wire.Metadata, wire.Abort, wire.KeepAlive)
+ASKS: Final = wire_types(get_args(Inquiry))
 """The messages that make a decode rank a peer. Other senders are never answered, so they are not remembered."""
 
 
@@ -151,6 +153,7 @@ class Host:
             self.writes: Writes = Writes(self, self.pool, self.transport, info is not None and info.pp_size == 1)
             self.problem = self.writes.problem
             self.rank = make_rank(self)
+            self._received = wire_types(self.rank.MESSAGES)
             if isinstance(self.rank, Sender):
                 self.writes.rank = self.rank
             self.peer_watch = PeerWatch(self.rank, profile, loop, is_decode=info is None)
@@ -166,13 +169,13 @@ class Host:
         self._tick()
         self.lookups.start()
 
-    def fetch(self, pages: tuple[int, ...]) -> None:
+    def fetch(self, pages: Pages) -> None:
         """Copy pages that the engine has filled to the transport's mirror of the pool, if there is one."""
         if self._behind is not None:
             with self._behind.beside_model():
                 self.pool.copy(self._behind, pages)
 
-    def bring(self, pages: tuple[int, ...]) -> None:
+    def bring(self, pages: Pages) -> None:
         """Copy pages that the transport has filled from its mirror to the engine's pool, if there is a mirror."""
         if self._behind is not None:
             with self._behind.beside_model():
@@ -210,11 +213,11 @@ class Host:
 
     # -- outgoing messages
 
-    def send(self, node: str, to: str, message: str, incarnation: Incarnation, *arguments: Any) -> None:
-        """Send a control message to the instance of a rank whose epoch the incarnation names."""
-        peer, is_sent = self.rank.peers.find(to, incarnation[2]), False
+    def send(self, node: str, to: str, message: Message) -> None:
+        """Send a control message to the instance of a rank whose epoch it is addressed to."""
+        peer, is_sent = self.rank.peers.find(to, message.addressed.epoch), False
         if peer is not None and (not peer.has_ended or peer.answers_again):
-            encoded = self._codec.encode(peer, message.partition(" ")[0], incarnation, arguments)
+            encoded = self._codec.encode(peer, message)
             is_long = isinstance(encoded, wire.Metadata) and len(encoded.pages) > SHARED_FRAME_BYTES
             may_wait = not (self.stream.recording or is_long)  # a trace records whether each message was sent
             is_sent = self.plane.send(peer.address, peer.own_name, None, encoded, may_wait)
@@ -223,7 +226,7 @@ class Host:
             elif not is_sent:
                 self.peer_watch.unsent.add(peer)
         if self.stream.recording:
-            self.trace_sent(to, None if peer is None else peer.address, message, incarnation, is_sent)
+            self.trace_sent(to, None if peer is None else peer.address, trace_name(message), message.addressed, is_sent)
 
     def trace_sent(self, to: str, address: str | None, message: str, incarnation: Incarnation, is_sent: bool) -> None:
         """Trace the message that was last sent to an address, and its loss if the channel refused it."""
@@ -274,13 +277,13 @@ class Host:
             peer = peers.heard(name, epoch, envelope.endpoint, kind is wire.Pong or kind is wire.Metadata)
             if peer is not None:
                 self.peer_watch.heartbeats.heard(peer)
-            elif kind in ASKS and kind.__name__ in self.rank.MESSAGES:
+            elif kind in ASKS and kind in self._received:
                 peers.meet(name, Listing(epoch, envelope.endpoint))
             if kind is wire.Missed:
                 peers.restored(name)
-            elif kind is wire.Goodbye or (kind is wire.Leaving and "Leaving" in self.rank.MESSAGES):
-                self.rank.receive(kind.__name__, Incarnation(0, 0, self.epoch), name, epoch)
-        if kind is not wire.Goodbye and kind is not wire.Leaving and kind.__name__ in self.rank.MESSAGES:
+            elif kind is wire.Goodbye or (kind is wire.Leaving and kind in self._received):
+                self._codec.deliver(name, envelope, message)
+        if kind is not wire.Goodbye and kind is not wire.Leaving and kind in self._received:
             if self.stream.recording:
                 label = f"Status {message.outcome}" if kind is wire.Status else kind.__name__
                 self.emit(Delivered(self.now, self.node, names[-1], label, message.incarnation, envelope.serial))
@@ -289,7 +292,7 @@ class Host:
             self._sender = names[-1]
             if kind is wire.Status and message.cause:
                 message = self.peer_watch.with_releases(envelope, message)
-            self._for_room(message.incarnation[0], self._codec.deliver, names[-1], envelope, kind.__name__, message)
+            self._for_room(message.incarnation[0], self._codec.deliver, names[-1], envelope, message)
 
     def dropped(self, reason: str, detail: str) -> None:
         """The rank has refused, at one of its limits, the message that it is handling."""
@@ -396,7 +399,7 @@ class Host:
         destination: Destination,
         chunk: int,
         first: int,
-        pages: tuple[int, ...],
+        pages: Pages,
         last: bool,
         aux: Any = None,
     ) -> None:

@@ -62,7 +62,7 @@ class PresumedWrites:
         addressed.add(peer.bit)
         self._serial += 1
         self._open.setdefault(own, {})[peer.bit] = (self._serial, peer.node, peer.epoch)
-        pages, row = entry.pages, entry.row
+        pages, row = tuple(entry.pages), entry.row
         posted = WritePosted(event.t, peer.node, self._serial, own, rank.node, 0, True, (), pages, row)
         self._monitor.on_write_posted(posted)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from kvpoll.spec.trace import Released, Reserved
 from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.statemachine.groups import Pages
 from kvpoll.statemachine.ranks.host import Host
 
 
@@ -16,7 +17,7 @@ class PageTrace:
         self._host, self._node, self._size = host, node, size
         self._readers: dict[int, list[Incarnation]] = {}
 
-    def taken(self, own: Incarnation, pages: tuple[int, ...]) -> None:
+    def taken(self, own: Incarnation, pages: Pages) -> None:
         """A request holds these pages now."""
         fresh = tuple(dict.fromkeys(page for page in pages if page not in self._readers))
         for page in pages:
@@ -24,7 +25,7 @@ class PageTrace:
         if fresh:
             self._host.emit(Reserved(self._host.now, self._node, "kv", own, fresh))
 
-    def freed(self, pages: tuple[int, ...]) -> None:
+    def freed(self, pages: Pages) -> None:
         """A request no longer holds these pages."""
         left: dict[Incarnation, list[int]] = {}
         for page in filter(self._readers.__contains__, pages):

@@ -91,6 +91,7 @@ class PeerWatch:
         """The probe names no epoch, so that a successor at the same address answers with its own."""
         if self._plane.send(peer.address, peer.own_name, None, wire.Ping(serial)) and peer in self.unsent:
             self.unsent.remove(peer)
+            self._plane.send(peer.address, peer.own_name, None, wire.Missed(1))
             self._rank.peers.restored(peer.name)
 
     def connection_closed(self, address: str) -> None:

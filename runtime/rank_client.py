@@ -21,7 +21,8 @@ from kvpoll.runtime.pools.pool import KVPool
 from kvpoll.runtime.settings import Settings
 from kvpoll.runtime.transfer import DecodeTransfer, KVPoll, Transfer, TransferError
 from kvpoll.spec.trace import Committed, Pair, Reserved
-from kvpoll.spec.vocabulary import ROOM_MAX, Incarnation
+from kvpoll.spec.vocabulary import ROOM_MAX, Incarnation, Poll
+from kvpoll.statemachine.groups import Pages
 from kvpoll.statemachine.ranks.client import Entry
 from kvpoll.statemachine.ranks.receiver import Receiver
 from kvpoll.statemachine.ranks.sender import Sender
@@ -248,7 +249,7 @@ class RankClient:
 
     # -- events of the rank (``statemachine.ranks.client.Client``)
 
-    def polled(self, pair: Pair, poll: str, cause: str | None) -> None:
+    def polled(self, pair: Pair, poll: Poll, cause: str | None) -> None:
         """Pass a new poll state on to its transfer."""
         if poll not in POLLS or pair not in self._transfers:  # nobody polls Announced or Retired
             return
@@ -272,16 +273,16 @@ class RankClient:
         is_explained = poll is KVPoll.Failed and cause is not None
         return poll, self.host.why(transfer.pending.pair, str(cause)) if is_explained else None
 
-    def pages_taken(self, entry: Entry, pages: tuple[int, ...]) -> None:
+    def pages_taken(self, entry: Entry, pages: Pages) -> None:
         """Trace the pages."""
         if self._page_trace is not None and self.host.wants(Reserved):
             self._page_trace.taken(entry.incarnation, pages)
 
-    def pages_freed(self, own: Incarnation, pages: tuple[int, ...], were_taken: bool) -> None:
+    def pages_freed(self, own: Incarnation, pages: Pages, were_taken: bool) -> None:
         """Return pages to the engine."""
         if were_taken and self._page_trace is not None and self.host.wants(Reserved):
             self._page_trace.freed(pages)
-        self._give_back(own[:2], len(pages))
+        self._give_back(own.pair, len(pages))
 
     def _give_back(self, pair: Pair, count: int) -> None:
         transfer = self._transfers.get(pair)
@@ -304,7 +305,7 @@ class RankClient:
 
     def has_own_prompt(self, entry: Entry) -> bool:
         """Compare the payload in the aux row with what ``publish`` expected."""
-        transfer = self._transfers.get(entry.incarnation[:2])
+        transfer = self._transfers.get(entry.incarnation.pair)
         return not isinstance(transfer, DecodeTransfer) or transfer.has_expected_payload(entry.row)
 
     def setup_finished(self, entry: Entry) -> None:

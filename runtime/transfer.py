@@ -24,6 +24,7 @@ from operator import index
 from typing import Any, Final, NamedTuple, Protocol
 
 from kvpoll.runtime.pools import aux_row
+from kvpoll.runtime.pools.page_list import are_below, are_distinct, page_list
 from kvpoll.runtime.pools.pool import KVPool
 from kvpoll.runtime.settings import Settings
 from kvpoll.spec.source import BadInput
@@ -312,7 +313,7 @@ class Transfer:
         if self._shown.poll == KVPoll.Bootstrapping:
             raise TransferError(f"{what}: {self.rid} is Bootstrapping; wait until poll() is WaitingForInput")
         count = self.endpoint.settings.layout.page_count
-        if pages and not 0 <= min(pages) <= max(pages) < count:
+        if not are_below(pages, count):
             outside = next(page for page in pages if not 0 <= page < count)
             raise TransferError(f"{what}: page {outside} is outside the pool of {count} pages")
         return self._shown.poll != KVPoll.Failed
@@ -442,7 +443,7 @@ class PrefillTransfer(Transfer):
         Raises TransferError before WaitingForInput, after the last pages and after ``release``; for no pages or a page
         outside the pool; and for aux data that does not fit its field or row, or a layout without rows.
         """
-        given = numbers(pages)
+        given = page_list(pages)
         row = None
         if last and (stamp is None) == bool(self.endpoint.settings.layout.stamped):
             raise TransferError(f"send: give the last pages of {self.rid} a stamp if and only if the layout is stamped")
@@ -504,10 +505,10 @@ class DecodeTransfer(Transfer):
         Returns False, and takes no pages, if the transfer has failed. Raises TransferError before WaitingForInput, on a
         second call and after ``release``; and for no pages, a duplicate page, or a page outside the pool.
         """
-        given = numbers(pages)
+        given = page_list(pages)
         if not given:
             raise TransferError(f"publish: no pages of {self.rid}; what decode has in its cache needs no transfer")
-        if len(set(given)) < len(given):
+        if not are_distinct(given):
             [(twice, _)] = Counter(given).most_common(1)
             raise TransferError(f"publish: page {twice} is given twice; every page of a prompt is another one")
         with self._giving:
@@ -574,8 +575,3 @@ def _whole(number: Any) -> int:
         return index(number)
     except TypeError:
         return -1
-
-
-def numbers(pages: Any) -> tuple[int, ...]:
-    """Convert a list or an array of page numbers to a tuple of ints. Raises TypeError for a list of non-integers."""
-    return tuple(pages.tolist() if hasattr(pages, "tolist") else map(index, pages))

@@ -27,8 +27,8 @@ from kvpoll.runtime.transports.tcp_owner import REVOKED
 from kvpoll.runtime.transports.writer_thread import Peer, PostingTransport
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import WriteLanded, WritePosted, WriteSettled
-from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.statemachine.groups import Group, required_layers
+from kvpoll.spec.vocabulary import Incarnation, WriteOutcome
+from kvpoll.statemachine.groups import Group, Pages, required_layers
 from kvpoll.statemachine.mapping import unwritten_layers
 from kvpoll.statemachine.ranks.aux_rows import RowWrite
 from kvpoll.statemachine.ranks.host import Destination, Host, Writer, engine_of
@@ -63,7 +63,7 @@ class _Write(NamedTuple):
     serial: int
     own: Incarnation
     destination: Destination
-    pages: tuple[int, ...]
+    pages: Pages
     writer: Writer
     nbytes: int
     peer: Any
@@ -179,7 +179,7 @@ class Writes:
         destination: Destination,
         chunk: int,
         first: int,
-        pages: tuple[int, ...],
+        pages: Pages,
         last: bool,
         aux: AuxRow | Offer | None = None,
     ) -> None:
@@ -190,8 +190,8 @@ class Writes:
         row = writer.row if isinstance(writer, RowWrite) else None
         if host.wants(WritePosted):
             target_row = destination.row if last else None
-            theirs, to = destination.incarnation, destination.node
-            host.emit(WritePosted(host.now, host.node, serial, theirs, to, chunk, last, pages, (*targets,), target_row))
+            posted = (destination.incarnation, destination.node, chunk, last, (*pages,), (*targets,), target_row)
+            host.emit(WritePosted(host.now, host.node, serial, *posted))
         ranges = None
         try:
             sent = sum(span.pages for span in destination.spans if span) if destination.spans else first + len(pages)
@@ -246,8 +246,8 @@ class Writes:
         self,
         own: Incarnation,
         destination: Destination,
-        pages: tuple[int, ...],
-        targets: tuple[int, ...],
+        pages: Pages,
+        targets: Pages,
         row: int | None,
         sent: int,
         aux: AuxRow | Offer | None,
@@ -330,7 +330,7 @@ class Writes:
         if drained:
             self._drained(handle, write)
 
-    def _drained(self, handle: int, write: _Write, outcome: str = "settled") -> None:
+    def _drained(self, handle: int, write: _Write, outcome: WriteOutcome = "settled") -> None:
         if self._unsettled.pop(handle, None) is None:
             return  # the rank has had it settled meanwhile
         self._given_up.discard(handle)

@@ -7,7 +7,25 @@ Both carry the *incarnation* that they concern, because room numbers are reused 
 from __future__ import annotations
 
 from operator import itemgetter
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
+
+Outcome = Literal["Success", "Failed"]
+"""How a rank's part of a transfer has ended."""
+
+Poll = Literal["Absent", "Announced", "Bootstrapping", "WaitingForInput", "Transferring", Outcome, "Retired"]
+"""The states of a room: the five KVPoll values, and those of ``UNPOLLED``."""
+
+Lease = Literal["Unreserved", "Reserved", "Exposed", "Draining", "Quarantined", "Settled", "Released"]
+"""The states of a room's pages. A defect may add others, to which no code refers."""
+
+WriteOutcome = Literal["completed", "failed", "settled", "dropped"]
+"""What a transport reports about a write.
+
+* "completed": all its bytes have landed.
+* "failed": it has failed, and bytes may still land.
+* "settled": a failed write has ended, and no more bytes will land.
+* "dropped": its agent was destroyed, and bytes may still land.
+"""
 
 POLL_NUMBERS: Final[dict[str, int]] = {
     "Failed": 0,

@@ -11,7 +11,7 @@ from typing import Final
 
 from kvpoll.spec.protocol import REFERENCE, Profile, Protocol
 from kvpoll.spec.source import BadInput, nearest
-from kvpoll.spec.vocabulary import ROOMLESS_CAUSES
+from kvpoll.spec.vocabulary import ROOMLESS_CAUSES, Poll
 
 KNOWN: Final[dict[str, set[str]]] = {}
 """Decision -> the answers that a function here tests for."""
@@ -121,7 +121,7 @@ class Searched(typing.Protocol):
     """The fields of a room (``machine.Local``) that decide whether its prefill ranks are looked for."""
 
     @property
-    def poll(self) -> str: ...
+    def poll(self) -> Poll: ...
     @property
     def cause(self) -> str | None: ...
     @property

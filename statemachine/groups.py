@@ -10,13 +10,37 @@ then not transferred.
 
 from __future__ import annotations
 
+from abc import abstractmethod
 from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Iterable, Sequence
 from functools import partial
-from itertools import count, pairwise
+from itertools import accumulate, count, pairwise
 from typing import NamedTuple
 
-Pages = tuple[int, ...]
+Pages = Sequence[int]
+"""Page numbers: a tuple, or a ``CompactPages``. The ranks never iterate over a long list."""
+
+
+class CompactPages(Sequence[int]):
+    """A long list of pages that a host keeps in an array."""
+
+    @abstractmethod
+    def join(self, parts: Sequence[Pages]) -> Pages:
+        """The pages of all parts, in order."""
+
+    @abstractmethod
+    def split(self, firsts: Sequence[int]) -> list[Pages]:
+        """The pages below the first of these numbers, and those from each number to the next, in their order."""
+
+
+def joined(*parts: Pages) -> Pages:
+    """Concatenate lists of pages."""
+    whole: tuple[int, ...] = ()
+    for part in parts:
+        if type(part) is not tuple and isinstance(part, CompactPages):
+            return part.join(parts)
+        whole += tuple(part)
+    return whole
 
 
 class Group(NamedTuple):
@@ -79,25 +103,19 @@ def required_layers(groups: Sequence[Group], stages: Iterable[Collection[int]]) 
     return [layer for each in groups for layer in each.layers if layer not in absent]
 
 
-def split(groups: Sequence[Group], pages: Iterable[int]) -> list[Pages]:
+def split(groups: Sequence[Group], pages: Pages) -> list[Pages]:
     """The pages of each group, in their order. A number outside the pool counts for the nearest group."""
-    group_of = partial(bisect_right, [each.first for each in groups[1:]])
+    firsts = [each.first for each in groups[1:]]
+    if isinstance(pages, CompactPages):
+        return pages.split(firsts)
+    group_of = partial(bisect_right, firsts)
     ordered = tuple(sorted(pages, key=group_of))
     edges = [bisect_left(ordered, index, key=group_of) for index in range(len(groups) + 1)]
     return [ordered[begin:end] for begin, end in pairwise(edges)]
 
 
-def arranged(
-    prefill: Sequence[Group], decode: Sequence[Group], pages: Iterable[int]
-) -> tuple[Pages, tuple[Span | None, ...]]:
+def arranged(prefill: Sequence[Group], decode: Sequence[Group], pages: Pages) -> tuple[Pages, tuple[Span | None, ...]]:
     """Published pages group by group, and for each group of prefill where its targets are; None if decode lacks it."""
-    ordered, spans = tuple[int, ...](), []
-    for part in split(decode, pages):
-        spans.append(Span(len(ordered), len(part)))
-        ordered += part
-    return ordered, tuple([None if partner is None else spans[partner] for partner in partners(prefill, decode)])
-
-
-def is_any_exhausted(groups: Sequence[Group], pages: Iterable[int]) -> bool:
-    """Are these all pages of one of the groups?"""
-    return any(len(part) >= each.pages for each, part in zip(groups, split(groups, pages), strict=True))
+    parts = split(decode, pages)
+    spans = list(map(Span, accumulate(map(len, parts), initial=0), map(len, parts)))
+    return joined(*parts), tuple([None if each is None else spans[each] for each in partners(prefill, decode)])

@@ -61,9 +61,15 @@ from kvpoll.spec.protocol import Profile
 from kvpoll.spec.rows import ILLEGAL, Row
 from kvpoll.spec.source import BadInput, nearest
 from kvpoll.spec.tables import Role
-from kvpoll.spec.vocabulary import Action, Fact, Incarnation
+from kvpoll.spec.vocabulary import Action, Fact, Incarnation, Lease, Poll
 from kvpoll.statemachine.decisions import believes_in_attempts
 from kvpoll.statemachine.words import GUARDS, UPDATES, holds
+
+Argument = str | int | tuple[str | int, ...] | None
+"""What stands in the brackets of a room's action: a timer, an outcome, the index of a peer, or several of these."""
+
+UNOWNED: Final[tuple[Poll, ...]] = ("Retired", "Announced")
+"""The polls in which a later attempt may take a room over."""
 
 Orders = tuple[tuple[str, Any], ...]
 Heeds = Callable[[str, str, str, str], bool]
@@ -98,8 +104,8 @@ class Local(NamedTuple):
     an acknowledgement. cause: the first failure cause.
     """
 
-    poll: str = "Absent"
-    lease: str = "Unreserved"
+    poll: Poll = "Absent"
+    lease: Lease = "Unreserved"
     expected: int = 0
     arrived: int = 0
     contacted: int = 0
@@ -275,7 +281,7 @@ class RoomMachine(Machine):
         """
         own, local = room
         is_later = incarnation.epoch == own.epoch and incarnation.attempt > own.attempt
-        return self._strict and is_later and local.poll not in ("Retired", "Announced")
+        return self._strict and is_later and local.poll not in UNOWNED
 
     def _take_foreign(
         self, room: Room, kind: str, incarnation: Incarnation, detail: Any
@@ -293,7 +299,7 @@ class RoomMachine(Machine):
             after, orders, _ = self.take(room, kind, own, detail)
             return after, own, orders
         if incarnation.epoch == own.epoch and incarnation.attempt > own.attempt:
-            if room.local.poll in ("Retired", "Announced"):
+            if room.local.poll in UNOWNED:
                 after, orders, _ = self.take(self.absent(incarnation), kind, incarnation, detail)
                 return (room if after.local.poll == "Absent" else after), incarnation, orders
             if is_opening:

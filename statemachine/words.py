@@ -11,9 +11,10 @@ from typing import Any, Final
 
 from kvpoll.spec.protocol import Profile
 from kvpoll.spec.rows import Row
+from kvpoll.spec.vocabulary import Lease
 from kvpoll.statemachine.decisions import derives_dp_rank
 
-HELD: Final = ("Reserved", "Exposed", "Draining", "Quarantined")
+HELD: Final[tuple[Lease, ...]] = ("Reserved", "Exposed", "Draining", "Quarantined")
 """The leases in which a room holds pages."""
 
 TIMERS: Final = ("bootstrap", "transfer", "announced", "tombstone", "waiting", "admission", "drain")

@@ -18,14 +18,14 @@ kind, so that releases can be mixed during an upgrade.
 from __future__ import annotations
 
 import struct
-import sys
-from array import array
 from collections.abc import Sequence
 from typing import Annotated, Any, Final, Literal, get_args
 
 import msgspec
+import numpy as np
 from msgspec import Meta
 
+from kvpoll.runtime.pools.page_list import TUPLE_PAGES_MAX, PageList
 from kvpoll.spec import RELEASE
 from kvpoll.spec.vocabulary import Incarnation
 
@@ -39,9 +39,6 @@ _OURS: Final = b"KVP" + bytes([VERSION])
 
 MESSAGE_BYTES_MAX: Final = 64 << 20
 """Longest frame that is sent or read: a prompt of 16 million pages, at 4 bytes a page."""
-
-TUPLE_PAGES_MAX: Final = 256
-"""Longer page lists are kept as arrays, which take a tenth of the memory."""
 
 CAUSE_CHARS_MAX: Final = 1024
 NAME_CHARS_MAX: Final = 128
@@ -308,11 +305,13 @@ def shortened(cause: str) -> str:
 
 def pack_pages(numbers: Sequence[int]) -> bytes:
     """Page numbers as int32 little-endian bytes, for ``Metadata.pages``."""
+    if type(numbers) is PageList:
+        return numbers.array.astype("<i4", copy=False).tobytes()
     return struct.pack(f"<{len(numbers)}i", *numbers)
 
 
-def unpack_pages(pages: bytes) -> Any:
+def unpack_pages(pages: bytes) -> Sequence[int]:
     """The page numbers in ``Metadata.pages``, as a tuple or an array. A peer's numbers may be negative."""
-    if len(pages) > 4 * TUPLE_PAGES_MAX and len(pages) % 4 == 0 and sys.byteorder == "little":
-        return array("i", pages)
+    if len(pages) > 4 * TUPLE_PAGES_MAX and len(pages) % 4 == 0:
+        return PageList(np.frombuffer(pages, "<i4"))
     return struct.unpack(f"<{len(pages) // 4}i", pages)

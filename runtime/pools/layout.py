@@ -23,8 +23,9 @@ from typing import Any, Final, Literal, NamedTuple
 
 import msgspec
 
+from kvpoll.runtime.pools.page_list import are_below, page_list, shifted
 from kvpoll.spec.source import BadInput, nearest
-from kvpoll.statemachine.groups import Group, partners, unmatched
+from kvpoll.statemachine.groups import Group, Pages, partners, unmatched
 
 ELEMENT_BYTES: Final = {
     "float16": 2,
@@ -228,14 +229,18 @@ class Layout:
 
     def pages_of(self, name: str, indices: Iterable[int]) -> list[int]:
         """The page numbers, for ``publish`` and ``send``, of these pages of a group. Raises BadInput."""
+        return list(self.page_list_of(name, [*map(int, indices)]))
+
+    def page_list_of(self, name: str, indices: Iterable[int]) -> Pages:
+        """As ``pages_of``, but a long list stays an array. ``statemachine.groups.joined`` concatenates such lists."""
         group = next((each for each in self.outline if each.name == name), None)
         if group is None:
             raise BadInput(f"KV layout: no group {name!r}{nearest(name, [each.name for each in self.outline])}")
-        found = [*map(int, indices)]
-        if found and not 0 <= min(found) <= max(found) < group.pages:
+        found = page_list(indices)
+        if not are_below(found, group.pages):
             outside = min(found) if min(found) < 0 else max(found)
             raise BadInput(f"KV layout: page {outside} is outside the {group.pages} pages of group {name!r}")
-        return [group.first + index for index in found]
+        return shifted(found, group.first)
 
     @functools.cached_property
     def all_layers(self) -> tuple[int, ...]:

@@ -361,10 +361,10 @@ def release_and_lose_one(self: Pool, incarnation: Any) -> None:
     self.free.pop()
 
 
-def release_twice(self: Receiver, own: Any, about: Any, origin: Any) -> None:
+def release_twice(self: Receiver, own: Any) -> None:
     """Release a request's pages twice."""
-    REAL["release_pages"](self, own, about, origin)
-    REAL["release_pages"](self, own, about, origin)
+    REAL["release_pages"](self, own)
+    REAL["release_pages"](self, own)
 
 
 def reserve_seldom(self: Pool, incarnation: Any, count: int) -> Any:
@@ -389,9 +389,9 @@ def final_when_failed(*given: Any) -> Any:
     return verdict._replace(is_quiet=verdict.poll == FAILED)
 
 
-def post_the_whole_prompt(self: Sender, entry: Any, targets: Any, first: int, pages: Any, last: bool, aux: Any) -> None:
+def post_the_whole_prompt(self: Any, entry: Any, targets: Any, first: int, pages: Any, last: bool, aux: Any) -> None:
     """Write all pages of the prompt with every chunk, including those not computed yet."""
-    client: Any = self.client
+    client = self.rank.client
     REAL["post"](self, entry, targets, 0, client.by_pair[entry.incarnation.pair].pages, last, aux)
 
 
@@ -438,15 +438,15 @@ def renew_for_ever(self: Any) -> bool:
     return bool(REAL["renew"](self))
 
 
-def accuse_the_peer(self: Receiver, own: Any, about: Any, origin: Any) -> None:
+def accuse_the_peer(self: Receiver, own: Any, timer: str) -> None:
     """Apply the timeout for a silent prefill while decode waits for its own memory."""
-    REAL["arm_deadline"](self, own, "waiting" if about == "admission" else about, origin)
+    REAL["arm_deadline"](self, own, "waiting" if timer == "admission" else timer)
 
 
-def announce_for_ever(self: Sender, own: Any, about: Any, origin: Any) -> None:
+def announce_for_ever(self: Sender, own: Any, timer: str) -> None:
     """Arm no timeout for a room that only decode has announced."""
-    if about != "announced":
-        REAL["arm_deadline"](self, own, about, origin)
+    if timer != "announced":
+        REAL["arm_deadline"](self, own, timer)
 
 
 def leave_untold(self: Any, machine: Any, entry: Any, fact: str) -> bool:
@@ -458,13 +458,12 @@ def leave_untold(self: Any, machine: Any, entry: Any, fact: str) -> bool:
     return True
 
 
-def ask_at_once(self: Any) -> None:
+def ask_at_once(self: Any, engine: str, is_first: bool) -> None:
     """Repeat unanswered lookups every 10 ms, without backoff."""
-    if self._unanswered:
-        self.host.after(0.01, self._ask_again)
+    self.host.after(0.01, self._ask_again, engine)
 
 
-def unregister_at_once(self: Sender) -> None:
+def unregister_at_once(self: Any) -> None:
     """Unregister as soon as a drain begins."""
     self.registrar.register("LeaveRequested")
 
@@ -526,7 +525,7 @@ _ROWS: tuple[tuple[str, str, str, str, Callable[..., Any]], ...] = (
     ("S5", "the prompt in the aux row is not compared", "two decode engines wait in one room",
      RANKS + "receiver.Receiver._is_of_another_prompt", nothing),
     ("S5", "the pages of one cache group are not written", "cache-groups",
-     RANKS + "sender.Sender.parts", lambda *arguments: REAL["parts"](*arguments)[:-1]),
+     RANKS + "chunks.Chunks.parts", lambda *arguments: REAL["parts"](*arguments)[:-1]),
     ("S5", "cache groups are matched by position", "two windows",
      "statemachine.groups.partners", lambda prefill, decode: [*range(len(prefill))]),
     ("S6", "decode looks on the next DP rank", "two data-parallel replicas",
@@ -544,7 +543,7 @@ _ROWS: tuple[tuple[str, str, str, str, Callable[..., Any]], ...] = (
     ("S10", "metadata is sent before there is memory", "one request",
      RANKS + "receiver.Receiver._publish", publish_unreserved),
     ("S11", "the first chunk's write takes the whole prompt", "a prompt of two chunks",
-     RANKS + "sender.Sender.post", post_the_whole_prompt),
+     RANKS + "chunks.Chunks.post", post_the_whole_prompt),
     ("S12", "a newcomer takes a room that is alive", REUSED,
      "statemachine.machine.RoomMachine._take_foreign", take_the_room),
     ("L1", "no timer ever rings", "a write takes longer than any deadline",
@@ -570,7 +569,7 @@ _ROWS: tuple[tuple[str, str, str, str, Callable[..., Any]], ...] = (
     ("L8", "eight pages are never granted", "one request",
      RANKS + "pool.Pool.reserve", reserve_seldom),
     ("L8", "a draining sender unregisters at once", "prefill drains before decode has looked it up",
-     RANKS + "sender.Sender._withdraw", unregister_at_once),
+     RANKS + "departure.Departure.withdraw", unregister_at_once),
     ("L9", "any serial may be the first", "the first message is lost",
      "statemachine.serials.before_first", lambda serial: serial - 1),
     ("L9", "nothing is sent again after a gap", "the last message is lost",

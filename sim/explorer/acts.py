@@ -9,7 +9,9 @@ from kvpoll.sim.explorer.host import SURVIVOR, Process, Write
 from kvpoll.sim.simulator.bootstrap import BootstrapServer
 from kvpoll.sim.simulator.ordered import GAP, Ask, submit, without_memory
 from kvpoll.spec.trace import WriteSettled
+from kvpoll.spec.vocabulary import WriteOutcome
 from kvpoll.statemachine.ranks.host import Request, engine_of
+from kvpoll.statemachine.ranks.messages import Status
 from kvpoll.statemachine.ranks.rank import Rank
 from kvpoll.statemachine.serials import Serials
 
@@ -52,16 +54,16 @@ def hear(process: Process, to: str, message: tuple[Any, ...], begins: bool) -> N
     """Deliver a message from another rank, or a link's recovery. begins: also begin the turn that consumes it."""
     worker = process.body.workers[to]
     if message[0] == GAP:
-        _see_gap(worker.rank, message[2])
+        _see_gap(process, worker.rank, message[1])
     elif message[0] != LINK_RESTORED:
-        worker.receive(*message)
+        worker.receive(message[1])
         if begins:
             _begin_turn(process, worker)
     elif not worker.rank.stopped:
         worker.rank.restored(message[1])
 
 
-def _see_gap(rank: Rank, sender: str) -> None:
+def _see_gap(process: Process, rank: Rank, sender: str) -> None:
     """The heartbeat after a lost message arrives. Serials are not part of the state: only their difference counts,
     and whether the lost message may have been the first.
     """
@@ -69,7 +71,8 @@ def _see_gap(rank: Rank, sender: str) -> None:
     if is_known:
         serials.accept(sender, 0, 1, 1, 0.0)
     if serials.accept(sender, 0, 2 + is_known, 1, 0.0) and not rank.stopped:
-        rank.host.send(rank.node, sender, LINK_RESTORED, engine_of(rank.node))  # type: ignore[arg-type]
+        if process.body.host.alive[engine_of(sender)]:
+            process.body.host.sent.append((f"{rank.node} > {sender}", (LINK_RESTORED, engine_of(rank.node))))
         rank.restored(engine_of(sender))
 
 
@@ -142,7 +145,7 @@ def call(process: Process, node: str, name: str) -> None:
 # -- memory
 
 
-def end_write(process: Process, number: int, outcome: str) -> None:
+def end_write(process: Process, number: int, outcome: WriteOutcome) -> None:
     """Report a write as "completed", or a failed one as "settled". None of its bytes moves afterwards."""
     process.end_write(number, outcome)
 
@@ -234,7 +237,7 @@ def resume_write(process: Process, number: int, lands: bool) -> None:
     host.emit(WriteSettled(0.0, write.source, number, lands))
     if lands and write.last and not write.first:
         index = process.body.ranks[write.source].unique_index
-        host.send(write.source, write.destination.node, "Status Success", write.destination[1], index, "Success", None)
+        host.send(write.source, write.destination.node, Status(write.destination.incarnation, index, "Success"))
 
 
 def stop(process: Process, amnesia: bool) -> None:

@@ -18,7 +18,6 @@ from kvpoll.sim.explorer.system import Move, Outcome, has_news
 from kvpoll.sim.schedulers.simulated import is_refused
 from kvpoll.sim.simulator.ordered import GAP, write_name
 from kvpoll.spec.trace import FaultBegan
-from kvpoll.spec.vocabulary import NOBODY
 from kvpoll.statemachine.decisions import follows_wall_clock
 from kvpoll.statemachine.ranks.host import engine_of
 
@@ -115,7 +114,7 @@ def message_loss(cluster: Cluster) -> None:
 
     def act(sender: str, channel: tuple[Any, ...]) -> Iterator[Outcome]:
         if has_news(channel) and channel[0][0] not in (acts.LINK_RESTORED, GAP):
-            yield Outcome((((GAP, NOBODY, sender), *channel[1:]),), str(channel[0][0]))
+            yield Outcome((((GAP, sender), *channel[1:]),), str(channel[0][0]))
 
     for left, right in cluster.links() if cluster.faults.get("message_loss", 0) else ():
         if left[0] != right[0]:

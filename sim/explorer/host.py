@@ -9,7 +9,7 @@ contains no protocol logic.
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from operator import itemgetter
 from typing import Any, ClassVar, Final, NamedTuple, TypeVar
@@ -25,10 +25,11 @@ from kvpoll.sim.simulator.ordered import name_of
 from kvpoll.spec.invariants import Watch
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.trace import Pair, Requested, Stream, WritePosted, WriteSettled
-from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.spec.vocabulary import Incarnation, WriteOutcome
 from kvpoll.statemachine.agreement import FAILED, REPORTS, SUCCESS
 from kvpoll.statemachine.machine import Machine, RoomMachine
 from kvpoll.statemachine.ranks.host import Destination, PeerInstance, Request, Writer, engine_of, is_of
+from kvpoll.statemachine.ranks.messages import AnyMessage, trace_name
 from kvpoll.statemachine.ranks.sender import Sender
 from kvpoll.statemachine.roles import Machines
 
@@ -134,6 +135,11 @@ class Timers:
     def repeat(self, interval_s: float, function: Callable[[], bool]) -> None:
         """No-op, see ``renew``."""
 
+    def spread(self, function: Callable[[Shared], object], items: Sequence[Shared]) -> None:
+        """Call a function with each item now: an explored cluster has fewer rooms than one slice."""
+        for item in items:
+            function(item)
+
     def armed(self) -> int:
         """The number of running timers."""
         return len(self.running)
@@ -185,7 +191,7 @@ class Process:
         writer: Writer = holders[0] if holders else rank
         return writer
 
-    def end_write(self, number: int, outcome: str) -> None:
+    def end_write(self, number: int, outcome: WriteOutcome) -> None:
         """Report a write as "completed", "settled" or "dropped"."""
         write = self.writes.pop(number)
         self.body.host.emit(WriteSettled(0.0, write.source, number, outcome == "completed"))
@@ -294,7 +300,7 @@ def _closed(worker: Worker) -> list[tuple[str, int]]:
         holders = [rank.rooms.get(number) for number, _ in rank.held] if is_alone else []
         return [(rank.node, room[0].room) for room in holders if room and room.local.poll == "Failed"]
     unended = {number for number, (_, local) in rank.rooms.items() if local.poll not in OVER or local.outstanding}
-    engaged = unended.intersection([key[0] for key in (*rank.destinations, *rank.askers)])
+    engaged = unended.intersection([key[0] for key in (*rank.decodes.destinations, *rank.decodes.askers)])
     over = [number for number, (_, local) in rank.rooms.items() if local.owned and local.poll in OVER]
     return [(rank.node, number) for number in over if engaged <= {number}]
 
@@ -462,10 +468,10 @@ class Host(Simulated):
 
     # -- other processes
 
-    def send(self, node: str, to: str, message: str, incarnation: Incarnation, *arguments: Any) -> None:
-        """Send a control message to another rank."""
+    def send(self, node: str, to: str, message: AnyMessage) -> None:
+        """Send a control message to another rank. A channel holds (name, message)."""
         if self.alive[engine_of(to)]:
-            self.sent.append((f"{node} > {to}", (message, incarnation, *arguments)))
+            self.sent.append((f"{node} > {to}", (trace_name(message), message)))
 
     def request(self, node: str, engine: str, route: str, detail: Any, repeat: int, reply: Any) -> None:
         """Send an HTTP request."""
@@ -481,12 +487,12 @@ class Host(Simulated):
         destination: Destination,
         chunk: int,
         first: int,
-        pages: tuple[int, ...],
+        pages: Sequence[int],
         last: bool,
         aux: Any = None,
     ) -> None:
         """Post a write."""
-        placed = destination.pages[first : first + len(pages)]
+        pages, placed = tuple(pages), tuple(destination.pages[first : first + len(pages)])
         worker = self.process.body.workers[rank.node]
         request, first = worker.request_of(own), worker.kv.part_of(own, pages, first) if destination.spans else first
         write = Write(rank.node, own, destination, chunk, first, placed, last, request=request)

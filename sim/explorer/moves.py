@@ -32,7 +32,7 @@ from kvpoll.sim.schedulers.prefill import REPLACED_BY_LATER, TAKEN_BY_TURNS
 from kvpoll.sim.schedulers.simulated import is_fenced, is_refused
 from kvpoll.sim.simulator.bootstrap import BootstrapServer
 from kvpoll.sim.simulator.engines import DecodeEngine, Engine, Place, PrefillEngine
-from kvpoll.sim.simulator.ordered import Ask, call_name, write_name
+from kvpoll.sim.simulator.ordered import GAP, Ask, call_name, write_name
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.trace import FaultBegan, Healed, WriteLanded
 from kvpoll.spec.vocabulary import Incarnation
@@ -326,8 +326,8 @@ class Cluster:
             outcome = self.outcome(step, str(message[0]), channel[1:])
             if begins and "relays" in self.reductions and is_relayed(state, outcome):
                 outcome = _at_once(outcome)
-            if message[0] != acts.LINK_RESTORED and (to, message[1].room) in state.ended:
-                is_noted = "receipts" in self.reductions and is_receipt(state, outcome, to, message[1].room)
+            if message[0] not in (acts.LINK_RESTORED, GAP) and (to, room := message[1].addressed.room) in state.ended:
+                is_noted = "receipts" in self.reductions and is_receipt(state, outcome, to, room)
                 outcome = _at_once(outcome) if is_noted else self._unheeded(outcome, state)
             yield outcome
 
@@ -486,7 +486,7 @@ class Cluster:
             if "repeats" in self.reductions and message in channel:
                 continue
             if "statuses" in self.reductions and message[0] in REPLACED_BY_LATER:
-                channel = tuple([each for each in channel if each[:-1] != message[:-1]])
+                channel = tuple([each for each in channel if each[1][:-1] != message[1][:-1]])
             channel = send(channel, message)
         return channel
 

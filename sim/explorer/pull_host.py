@@ -7,7 +7,7 @@ takes no time, and ends in any order with everything else.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -57,12 +57,12 @@ class PullHost(Host):
         destination: Destination,
         chunk: int,
         first: int,
-        pages: tuple[int, ...],
+        pages: Sequence[int],
         last: bool,
         aux: Any = None,
     ) -> None:
         """Start a read."""
-        read = Write(rank.node, own, destination, chunk, first, destination.pages, last)
+        read, pages = Write(rank.node, own, destination, chunk, first, tuple(destination.pages), last), tuple(pages)
         self.process.reads[self.start_transfer(destination.node, read, pages)] = (rank, pages)
 
 

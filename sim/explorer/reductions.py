@@ -190,7 +190,7 @@ def forget_unneeded(requests: int, process: Process) -> None:
             for engine in rank.host.prefill:  # type: ignore[attr-defined]
                 rank.finder.drop(engine.name)
             has_order = len(rank.aux.free) > 1 or len(worker.kv.free) > 1
-            if has_order and all(own[:2] in rank.held or local.poll in OVER for own, local in rank.rooms.values()):
+            if has_order and all(own.pair in rank.held or local.poll in OVER for own, local in rank.rooms.values()):
                 rank.aux.free.sort()
                 worker.kv.free.sort()
 

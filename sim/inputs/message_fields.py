@@ -1,14 +1,17 @@
 """The fields of the simulated messages, by which a fault or a hook reads and changes one.
 
-A simulated message is the arguments of the call that delivers it. A field is a path into those nested tuples.
+A field is a path into the arguments of the call that delivers a message. For a typed message, those are (receiver,
+message), and the fields follow from its type.
 """
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Any, Final, get_args
 
+from kvpoll.sim.schedulers.messages import EngineMessage
 from kvpoll.spec.vocabulary import MESSAGES, Incarnation
 from kvpoll.statemachine.ranks.host import Destination, Request
+from kvpoll.statemachine.ranks.messages import Message
 
 Path = tuple[int, ...]
 
@@ -16,11 +19,28 @@ AUX_ROW: Final = "AuxRow"
 """The name under which the fault ``message_field`` finds the aux row. Its paths lead into a ``RowOwner``."""
 
 
-def _of_ranks(*names: str) -> dict[str, Path]:
-    """The fields of a message between ranks, from the names of its arguments. "sender" is the sender's incarnation."""
-    found: dict[str, Path] = _incarnation("", (2,))
-    for place, name in enumerate(names):
-        found |= _incarnation("sender_", (3, place)) if name == "sender" else {name: (3, place)}
+TYPES: Final[dict[str, Any]] = {each.__name__: each for each in get_args(Message | EngineMessage)}
+"""The typed messages, by the first word of their names."""
+
+HIDDEN: Final = frozenset({"reason", "ring", "memory", "nbytes", "groups", "spans", "is_read"})
+"""The fields that have no effect in a simulation, or no value that a scenario could give."""
+
+
+def _fields(kind: Any, path: Path) -> dict[str, Path]:
+    """The fields of a named tuple, with those of the tuples inside it."""
+    found: dict[str, Path] = {}
+    for place, name in enumerate(kind._fields):
+        inner = (*path, place)
+        if name == "addressed":
+            found |= {} if name in kind._field_defaults else _incarnation("", inner)
+        elif name in ("sender", "incarnation"):
+            found |= _incarnation("sender_", inner)
+        elif name == "destination":
+            found |= _fields(Destination, inner)
+        elif name == "report":
+            found["poll"] = (*inner, 0)
+        elif name not in HIDDEN:
+            found[name] = inner
     return found
 
 
@@ -38,22 +58,7 @@ FIELDS: Final[dict[str, dict[str, Path]]] = {name: {} for name in MESSAGES} | {
     "Cancel": {"rid": (2, 1), "cause": (2, 2)},
     "FirstToken": {"rid": (0, 0)},
     "Error": {"rid": (0, 0), "cause": (2,)},
-    "Metadata": _of_ranks()
-    | _incarnation("sender_", (3, 0, 1))
-    | _inside((3, 0), Destination._fields, "node", "bit", "pages", "row", "siblings", "generation", "asks_first"),
-    "Abort": _of_ranks("bit", "node", "sender", "cause"),
-    "AbortAck": _of_ranks("bit", "sender_epoch"),
-    **dict.fromkeys(("Status Success", "Status Failed"), _of_ranks("bit", "outcome", "cause")),
-    "KeepAlive": _of_ranks("node", "sender", "has_published"),
-    "KeepAliveAck": _of_ranks(),
-    **{name: {"node": (3, 0), "sender_epoch": (3, 1)} for name in ("Leaving", "Goodbye")},
-    **dict.fromkeys(("WriteRequest", "WriteGrant"), _of_ranks("node", "sender")),
-    "StageStatus": {"stage": (3, 0), "rid": (3, 1), "poll": (3, 2, 0)},
-    "Step": {"commands": (3, 0, 0), "batch": (3, 0, 2), "verdicts": (3, 0, 3)},
-    "Agreed": {"rids": (3, 0)},
-    "Heartbeat": _of_ranks("node", "sent_s"),
-    "HeartbeatAck": _of_ranks("sent_s"),
-    "Release": _of_ranks("node", "readers"),
+    **{name: _fields(kind, (1,)) for name in MESSAGES if (kind := TYPES.get(name.partition(" ")[0]))},
     AUX_ROW: {"room": (0, 0), "attempt": (0, 1), "first_token": (1,)},
 }
 """Message -> field -> path. ``room``, ``attempt`` and ``epoch`` are the receiver's, as the sender knows them."""

@@ -24,7 +24,10 @@ KIND_NAMES: Final[dict[Any, str]] = {
 ROLES: Final = {"P": "sender", "D": "receiver"}
 """The role of the rooms on each side."""
 
-UNSENT: Final = {"P": Sender.MESSAGES.keys() - Receiver.MESSAGES, "D": Receiver.MESSAGES.keys() - Sender.MESSAGES}
+UNSENT: Final = {
+    side: {each.__name__ for each in own.MESSAGES if each not in other.MESSAGES}
+    for side, own, other in (("P", Sender, Receiver), ("D", Receiver, Sender))
+}
 """The messages that each side only receives and never sends."""
 
 NODES: Final = ("node", "to", "sender", "peer", "server", "target")

@@ -8,10 +8,11 @@ from typing import Any, ClassVar
 
 from kvpoll.sim.schedulers.blocks import BlockPool
 from kvpoll.sim.schedulers.lockstep import Group
-from kvpoll.sim.schedulers.scheduler import NOTHING_TO_DO, Commands, Scheduler
+from kvpoll.sim.schedulers.messages import Commands
+from kvpoll.sim.schedulers.scheduler import NOTHING_TO_DO, Scheduler
 from kvpoll.sim.schedulers.worker import ROOM_IN_USE, Home, Job, rank_config
 from kvpoll.spec.trace import Decided, Pair
-from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.spec.vocabulary import Incarnation, Poll
 from kvpoll.statemachine.agreement import Memory, Report, decide_bootstrap, decide_decode, fits, given_up
 from kvpoll.statemachine.decisions import (
     agrees_by_request_id,
@@ -60,7 +61,7 @@ class DecodeScheduler(Scheduler):
     def memory_came_back(self) -> None:
         self.turns.wake()
 
-    def polled(self, pair: Pair, poll: str, cause: str | None) -> None:
+    def polled(self, pair: Pair, poll: Poll, cause: str | None) -> None:
         if poll not in NOTHING_TO_DO:
             self.turns.wake()
 
@@ -84,7 +85,7 @@ class DecodeScheduler(Scheduler):
         self.blocks.load_failed(job.own)
         self._step_pins()
 
-    def pages_freed(self, own: Incarnation, pages: tuple[int, ...], were_taken: bool) -> None:
+    def pages_freed(self, own: Incarnation, pages: Sequence[int], were_taken: bool) -> None:
         if self.blocks is None:
             super().pages_freed(own, pages, were_taken)
         elif own in self.blocks.loads.pinned:
@@ -186,7 +187,7 @@ class DecodeScheduler(Scheduler):
         job = self.new_job(request)
         if self._queues_at_arrival:
             self.enqueue(job)
-        job.entry = self.rank.admit(job.own[:2], f"P{request.prefill}", self.named_dp(request))
+        job.entry = self.rank.admit(job.own.pair, f"P{request.prefill}", self.named_dp(request))
         self.refuse_too_long(job)
 
     def enqueue(self, job: Job) -> None:
@@ -202,7 +203,7 @@ class DecodeScheduler(Scheduler):
             self.waiting.pop(job.request.rid, None)
         if is_gone:
             self.jobs.pop(job.request.rid, None)
-            self.by_pair.pop(job.own[:2], None)
+            self.by_pair.pop(job.own.pair, None)
             self.leave_room(job)
 
     def _decide(self, reports: dict[str, Report]) -> None:
@@ -257,7 +258,7 @@ class DecodeScheduler(Scheduler):
 
     def publish(self, job: Job, pages: tuple[int, ...]) -> None:
         """Hand the pages of a whole prompt to the rank."""
-        self.rank.publish(job.own[:2], self.kv.spread(pages))
+        self.rank.publish(job.own.pair, self.kv.spread(pages))
 
     def _drop(self, job: Job, cause: str) -> None:
         self._move(job, "DropAgreed")
@@ -271,7 +272,7 @@ class DecodeScheduler(Scheduler):
 
     def _commit(self, job: Job) -> None:
         """The transfer is over: the request starts to decode from its pages."""
-        self.rank.commit(job.own[:2])
+        self.rank.commit(job.own.pair)
         self._move(job, "TransferAgreed")
         if self.index == 0:
             step_s = self.engine.shape.iteration_s * self.engine.pace(self.node)

@@ -8,13 +8,13 @@ early abort or release, a decline) is made by the fault ``engine_call``. There i
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, ClassVar
 
 from kvpoll.sim.schedulers.blocks import BlockPool
 from kvpoll.sim.schedulers.worker import ROOM_IN_USE, Home, Job, Worker, rank_config
 from kvpoll.spec.trace import GivenUp, Pair
-from kvpoll.spec.vocabulary import NOBODY, Incarnation
+from kvpoll.spec.vocabulary import NOBODY, Incarnation, Poll
 from kvpoll.statemachine.agreement import FAILED, SUCCESS
 from kvpoll.statemachine.ranks.client import Entry
 from kvpoll.statemachine.ranks.host import Request
@@ -244,7 +244,7 @@ class DirectWorker(Worker):
             if each.is_open:
                 each.due(each.start)
 
-    def pages_freed(self, own: Incarnation, pages: tuple[int, ...], were_taken: bool) -> None:
+    def pages_freed(self, own: Incarnation, pages: Sequence[int], were_taken: bool) -> None:
         call = self.by_pair.get(own.pair)
         if call is not None:
             call.given -= len(pages)
@@ -261,7 +261,7 @@ class DirectPrefill(DirectWorker):
         super().__init__(engine, node)
         self.rank = Sender(self.host, self, rank_config(engine, node, dp, 0, 0))
 
-    def polled(self, pair: Pair, poll: str, cause: str | None) -> None:
+    def polled(self, pair: Pair, poll: Poll, cause: str | None) -> None:
         call = self.by_pair.get(pair)
         if isinstance(call, PrefillCall) and call.is_open:
             if poll == "WaitingForInput":
@@ -292,7 +292,7 @@ class DirectDecode(DirectWorker):
         call = self.by_pair.get(own.pair)
         return call is None or not call.given
 
-    def pages_freed(self, own: Incarnation, pages: tuple[int, ...], were_taken: bool) -> None:
+    def pages_freed(self, own: Incarnation, pages: Sequence[int], were_taken: bool) -> None:
         super().pages_freed(own, pages, were_taken)
         if self.blocks is not None and own in self.blocks.loads.pinned:
             self.step_pins()
@@ -303,7 +303,7 @@ class DirectDecode(DirectWorker):
         if blocks is not None and not self.rank.stopped and not blocks.step([blocks.report()], self.kv):
             self.host.after(self.engine.shape.iteration_s, self.step_pins)
 
-    def polled(self, pair: Pair, poll: str, cause: str | None) -> None:
+    def polled(self, pair: Pair, poll: Poll, cause: str | None) -> None:
         call = self.by_pair.get(pair)
         if isinstance(call, DecodeCall) and call.is_open:
             following = {"WaitingForInput": call.start, "Success": call.commit, "Failed": call.release}.get(poll)

@@ -56,7 +56,7 @@ class KVMemory(Pool):
         if self.cache is None:
             super().release(incarnation)
             return
-        pages = self.held.pop(incarnation[:2], ())
+        pages = self.held.pop(incarnation.pair, ())
         self.free.extend(pages)
         free = self.size * len(self.cache.groups) - sum(len(self.spread(each)) for each in self.held.values())
         self.host.emit(Released(self.host.now, self.node, "kv", incarnation, self.spread(pages), free))
@@ -67,7 +67,7 @@ class KVMemory(Pool):
 
     def part_of(self, incarnation: Incarnation, pages: tuple[int, ...], default: int) -> int:
         """Which of a request's pages, counted through all groups, the first of these source pages really holds."""
-        own = self.spread(self.held.get(incarnation[:2], ()))
+        own = self.spread(self.held.get(incarnation.pair, ()))
         return own.index(pages[0]) if pages and pages[0] in own else default
 
     def computed(self, incarnation: Incarnation, source: str, chunk: int, first: int, pages: tuple[int, ...]) -> None:

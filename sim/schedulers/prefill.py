@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections import deque
-from typing import Any, ClassVar, Final, NamedTuple
+from collections.abc import Sequence
+from typing import ClassVar
 
 from kvpoll.sim.schedulers.lockstep import Group
-from kvpoll.sim.schedulers.scheduler import NOTHING_TO_DO, Changes, Commands, Scheduler
+from kvpoll.sim.schedulers.messages import Agreed, Commands, StageStatus, Step, Work
+from kvpoll.sim.schedulers.scheduler import NOTHING_TO_DO, Scheduler
 from kvpoll.sim.schedulers.worker import Home, Job, rank_config
 from kvpoll.spec.trace import CollectiveEntered, Decided, Pair
-from kvpoll.spec.vocabulary import NOBODY, Incarnation
+from kvpoll.spec.vocabulary import Incarnation, Poll
 from kvpoll.statemachine.agreement import (
     BOOTSTRAPPING,
     UNKNOWN,
@@ -27,31 +29,10 @@ from kvpoll.statemachine.agreement import (
 )
 from kvpoll.statemachine.decisions import awaits_prefill, stage0_decides_by_id
 from kvpoll.statemachine.ranks.host import Request
+from kvpoll.statemachine.ranks.messages import AnyMessage
 from kvpoll.statemachine.ranks.rank import LIVE
 from kvpoll.statemachine.ranks.sender import Sender
 from kvpoll.statemachine.verdicts import UNDECIDED, Verdict
-
-OF_STAGES: Final = {"StageStatus": "receive_stage_status", "Step": "receive_step", "Agreed": "receive_agreed"}
-"""Messages between the schedulers of pipeline stages, and their handlers."""
-
-
-class Work(NamedTuple):
-    """A piece of a batch: this many tokens of a request, starting here."""
-
-    rid: str
-    first: int
-    tokens: int
-    last: bool
-
-
-class Step(NamedTuple):
-    """What one stage hands to the next with each turn of the pipeline: verdicts, or under a defect the ring."""
-
-    commands: Commands
-    ring: Ring
-    batch: tuple[Work, ...]
-    verdicts: Changes = ()
-
 
 NOTHING = Step((), Ring(), ())
 
@@ -94,11 +75,15 @@ class PrefillScheduler(Scheduler):
         reports = sum(map(len, self.stage_reports))
         return super().kept() | {"stage_reports": reports, "steps": len(self.steps), "agreed": len(self.agreed)}
 
-    def receive(self, message: str, incarnation: Incarnation, *arguments: Any) -> None:
-        if message in OF_STAGES:
-            getattr(self, OF_STAGES[message])(incarnation, *arguments)
+    def receive(self, message: AnyMessage) -> None:
+        if isinstance(message, StageStatus):
+            self.receive_stage_status(message)
+        elif isinstance(message, Step):
+            self.receive_step(message)
+        elif isinstance(message, Agreed):
+            self.receive_agreed(message.rids)
         else:
-            self.rank.receive(message, incarnation, *arguments)
+            self.rank.receive(message)
 
     def report(self, job: Job) -> Report:
         """With prefill first, a request is computed without waiting for decode."""
@@ -112,7 +97,7 @@ class PrefillScheduler(Scheduler):
         if self.pp == 0:
             self.turns.wake()
 
-    def polled(self, pair: Pair, poll: str, cause: str | None) -> None:
+    def polled(self, pair: Pair, poll: Poll, cause: str | None) -> None:
         if poll == "Failed" and pair not in self.rank.held:  # its pages, if any, were never sent
             self.pages_freed(Incarnation(*pair, self.rank.epoch), (), False)
         elif poll == "WaitingForInput" and self.engine.prefill_first and pair in self.by_pair:
@@ -132,7 +117,7 @@ class PrefillScheduler(Scheduler):
             self._report(job.request.rid)
 
     def _send_status(self, own: Incarnation, rid: str, report: Report | Verdict) -> None:
-        self.host.send(self.node, self.column[0], "StageStatus", own, self.pp, rid, report)
+        self.host.send(self.node, self.column[0], StageStatus(own, self.pp, rid, report))
 
     def _report(self, rid: str) -> None:
         """Send this rank's own verdict to stage 0, if it has changed."""
@@ -149,20 +134,21 @@ class PrefillScheduler(Scheduler):
         else:
             self._report(rid)
 
-    def pages_freed(self, own: Incarnation, pages: tuple[int, ...], were_taken: bool) -> None:
+    def pages_freed(self, own: Incarnation, pages: Sequence[int], were_taken: bool) -> None:
         if self.verdicts is None or self.pp == 0:
             super().pages_freed(own, pages, were_taken)
         else:
             for rid in [rid for rid, each in self.verdicts.open.items() if each.own == own and each.job is None]:
                 self._report(rid)
 
-    def receive_stage_status(self, incarnation: Incarnation, stage: int, rid: str, report: Any) -> None:
+    def receive_stage_status(self, message: StageStatus) -> None:
         """A later stage's report: its own verdict, or without verdicts its poll."""
+        _, stage, rid, report = message
         staged = self.verdicts.open.get(rid) if self.verdicts else None
-        if staged is not None and (report.is_quiet or not staged.has_failed):
+        if staged is not None and isinstance(report, Verdict) and (report.is_quiet or not staged.has_failed):
             staged.reports[stage] = report
             self.turns.wake()
-        elif self.verdicts is None and rid in self.jobs:
+        elif isinstance(report, Report) and rid in self.jobs:
             self.stage_reports[stage][rid] = report
             self.turns.wake()
 
@@ -270,16 +256,16 @@ class PrefillScheduler(Scheduler):
         if step == NOTHING and self.verdicts is not None:
             return
         if self.pp + 1 < self.stages:
-            self.host.send(self.node, self.column[self.pp + 1], "Step", NOBODY, step)
+            self.host.send(self.node, self.column[self.pp + 1], step)
         elif self.pp > 0 and self._uses_ring:
-            self.host.send(self.node, self.column[0], "Agreed", NOBODY, step.ring.candidates)
+            self.host.send(self.node, self.column[0], Agreed(step.ring.candidates))
 
-    def receive_step(self, incarnation: Incarnation, step: Step) -> None:
+    def receive_step(self, step: Step) -> None:
         """The stage before has taken a turn."""
         self.steps.append(step)
         self.turns.wake()
 
-    def receive_agreed(self, incarnation: Incarnation, candidates: tuple[str, ...]) -> None:
+    def receive_agreed(self, candidates: tuple[str, ...]) -> None:
         """The ring is closed: these requests are ready on every stage."""
         fresh = tuple(rid for rid in candidates if rid in self.jobs and self.jobs[rid].state.state == "Bootstrap")
         if fresh:
@@ -354,7 +340,7 @@ class PrefillScheduler(Scheduler):
     def _open(self, request: Request) -> None:
         job = self.jobs[request.rid] = self.new_job(self.offer_room(request))
         self._move(job, "RequestArrived")
-        job.entry = self.rank.admit(job.own[:2], self.engine.prefill_first, self.named_dp(job.request))
+        job.entry = self.rank.admit(job.own.pair, self.engine.prefill_first, self.named_dp(job.request))
         if self.report(job).poll != BOOTSTRAPPING:  # already ready or ended, so no poll change will follow
             if self.pp == 0:
                 self.turns.wake()
@@ -365,7 +351,7 @@ class PrefillScheduler(Scheduler):
     def _move(self, job: Job, fact: str) -> None:
         if self.move(self.host.machines.prefill_request, job, fact):
             del self.jobs[job.request.rid]
-            self.by_pair.pop(job.own[:2], None)
+            self.by_pair.pop(job.own.pair, None)
             for reports in self.stage_reports:
                 reports.pop(job.request.rid, None)
 
@@ -481,4 +467,4 @@ class PrefillScheduler(Scheduler):
         """Hand computed pages to the rank. They are the prompt's from page ``first`` on."""
         if self.kv.cache is not None:
             pages = self.kv.spread(job.pages, first, first + len(pages))
-        self.rank.send(job.own[:2], pages, last)
+        self.rank.send(job.own.pair, pages, last)

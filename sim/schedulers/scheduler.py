@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any, ClassVar, Final
 
 from kvpoll.sim.schedulers.lockstep import Group, Turns
+from kvpoll.sim.schedulers.messages import Changes, Commands
 from kvpoll.sim.schedulers.stages import StagedJob
 from kvpoll.sim.schedulers.worker import Home, Job, Worker
 from kvpoll.spec.trace import Queued
@@ -29,9 +30,6 @@ from kvpoll.statemachine.verdicts import UNDECIDED, Verdict, Verdicts
 
 NOTHING_TO_DO: Final = frozenset({"Absent", "Announced", "Bootstrapping", "Transferring", "Retired"})
 """Polls on which no scheduler acts. A turn that would see only these is skipped."""
-
-Commands = tuple[tuple[Any, ...], ...]
-Changes = tuple[tuple[str, Verdict], ...]
 
 
 class Scheduler(Worker):
@@ -116,7 +114,7 @@ class Scheduler(Worker):
     def report_pages(self) -> Any:
         """This rank's report to its group: the dropped requests whose pages are free here."""
         held = self.rank.held
-        return tuple([rid for rid, own in self.dropped.items() if own[:2] not in held]) if self.dropped else ()
+        return tuple([rid for rid, own in self.dropped.items() if own.pair not in held]) if self.dropped else ()
 
     def take_pages(self, reports: Sequence[Any]) -> None:
         """Free the pages that the ``report_pages`` of all ranks allow."""
@@ -248,13 +246,13 @@ class Scheduler(Worker):
 
     def finish(self, job: Job) -> None:
         """A request has succeeded on every rank of the group, so no rank holds its pages after this."""
-        self.rank.release(job.own[:2])
+        self.rank.release(job.own.pair)
         if self._frees_in_group:
             self._free(job.own)
 
     # -- pages
 
-    def pages_freed(self, own: Incarnation, pages: tuple[int, ...], were_taken: bool) -> None:
+    def pages_freed(self, own: Incarnation, pages: Sequence[int], were_taken: bool) -> None:
         """The rank has returned pages. In a group they wait for the other ranks (``finish``, ``dropped``)."""
         if self._frees_in_group:
             if own in self.dropped.values():
@@ -262,11 +260,11 @@ class Scheduler(Worker):
         elif were_taken:
             self.kv.release(own)
             self.memory_came_back()
-        elif own[:2] not in self.rank.held:
+        elif own.pair not in self.rank.held:
             self._free(own)
 
     def _free(self, own: Incarnation) -> None:
-        if own[:2] in self.kv.held:
+        if own.pair in self.kv.held:
             self.kv.release(own)
             self.memory_came_back()
 

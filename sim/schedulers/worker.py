@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections.abc import Sequence
 from typing import Any, Final, Protocol
 from zlib import crc32
 
@@ -16,6 +17,7 @@ from kvpoll.statemachine.agreement import Report
 from kvpoll.statemachine.ranks.client import Entry, RankConfig
 from kvpoll.statemachine.ranks.engine import EngineShape
 from kvpoll.statemachine.ranks.host import Destination, Host, Request
+from kvpoll.statemachine.ranks.messages import AnyMessage
 from kvpoll.statemachine.ranks.rank import Rank
 from kvpoll.statemachine.ranks.receiver import Receiver
 from kvpoll.statemachine.room_choice import RoomChoice
@@ -29,6 +31,9 @@ OTHER_REQUEST: Final = -1
 
 class EngineHost(Host, Protocol):
     """The host of a simulated engine, which also carries its answers to the router."""
+
+    def send(self, node: str, to: str, message: AnyMessage) -> None:
+        """Send a message to another rank, or to its scheduler."""
 
     def leg_answered(self, node: str, request: Request, side: str, cause: str | None) -> None:
         """Answer the router's leg with its first token, or with the cause of its failure."""
@@ -156,9 +161,9 @@ class Worker(ABC):
     def accept(self, command: tuple[Any, ...]) -> None:
         """Take a command of the router: ("open", request), ("abort", request id, cause) or ("drain",)."""
 
-    def receive(self, message: str, incarnation: Incarnation, *arguments: Any) -> None:
+    def receive(self, message: AnyMessage) -> None:
         """Pass a control message on to the rank."""
-        self.rank.receive(message, incarnation, *arguments)
+        self.rank.receive(message)
 
     def pair_of(self, request: Request) -> Pair:
         """The (room, attempt) under which the rank admits a request."""
@@ -203,7 +208,7 @@ class Worker(ABC):
 
     def request_of(self, own: Incarnation) -> Pair | None:
         """The router's id of a request, which stands for its prompt. None where attempt numbers tell prompts apart."""
-        job = None if self.engine.counts_attempts else self.by_pair.get(own[:2])
+        job = None if self.engine.counts_attempts else self.by_pair.get(own.pair)
         return None if job is None else job.request.pair
 
     def read_late(self, destination: Destination, source: str, pages: tuple[int, ...], is_last: bool) -> None:
@@ -215,7 +220,7 @@ class Worker(ABC):
     def tag_for(self, own: Incarnation, written: Pair | None) -> Pair:
         """The request whose bytes a write to this incarnation holds. written: ``request_of`` on the writer."""
         is_foreign = written is not None and self.request_of(own) not in (None, written)
-        return (own.room, OTHER_REQUEST) if is_foreign else own[:2]
+        return (own.room, OTHER_REQUEST) if is_foreign else own.pair
 
     def has_own_prompt(self, entry: Entry) -> bool:
         return self.kv.rows.get(entry.row, (None,))[0] != (entry.incarnation.room, OTHER_REQUEST)
@@ -258,14 +263,14 @@ class Worker(ABC):
         """What the pages of a request hold from each prefill rank, in the groups that the model gives that rank."""
         cache = self.kv.cache
         if cache is None:
-            return self.kv.read(entry.pages, writers)
+            return self.kv.read(tuple(entry.pages), writers)
         stages = rank.host.plan(entry.engine).sizes.pp
-        expected = {name: cache.written_by(is_last_stage(name, stages), entry.pages) for name in writers}
+        expected = {name: cache.written_by(is_last_stage(name, stages), tuple(entry.pages)) for name in writers}
         return {name: self.kv.read(pages, (name,))[name] for name, pages in expected.items()}
 
     # -- events of the rank that most engines ignore
 
-    def pages_taken(self, entry: Entry, pages: tuple[int, ...]) -> None:  # noqa: B027
+    def pages_taken(self, entry: Entry, pages: Sequence[int]) -> None:  # noqa: B027
         """No-op: the allocator has traced them."""
 
     def committed(self, entry: Entry) -> None:  # noqa: B027

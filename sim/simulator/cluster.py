@@ -14,6 +14,7 @@ from kvpoll.spec.trace import Surveyed
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.ranks.engine import share_of
 from kvpoll.statemachine.ranks.host import PeerInstance, Reply, Request, engine_of
+from kvpoll.statemachine.ranks.messages import AnyMessage
 from kvpoll.statemachine.ranks.rank import Rank
 from kvpoll.statemachine.ranks.router import Router
 
@@ -88,10 +89,10 @@ class Cluster:
 
     # -- what the world delivers (``world.Nodes``)
 
-    def hand(self, node: str, message: str, incarnation: Incarnation, arguments: tuple[Any, ...]) -> None:
+    def hand(self, node: str, message: AnyMessage) -> None:
         engine = self._engine_of[node]
         if engine.up:
-            engine.workers[node].receive(message, incarnation, *arguments)
+            engine.workers[node].receive(message)
 
     def request(self, node: str, engine: str, route: str, detail: Any, repeat: int, reply: Reply) -> None:
         self.server_of(engine).request(node, route, detail, repeat, reply)

@@ -21,8 +21,9 @@ from kvpoll.sim.schedulers.simulated import GENERATION_S, is_fenced, is_refused
 from kvpoll.sim.schedulers.worker import Worker
 from kvpoll.sim.simulator.world import World
 from kvpoll.spec.trace import Pair, WriteLanded, WritePosted, WriteSettled, covers, engine_of
-from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.spec.vocabulary import Incarnation, WriteOutcome
 from kvpoll.statemachine.ranks.host import Destination, PeerInstance, Writer
+from kvpoll.statemachine.ranks.messages import Status
 
 
 class Write(NamedTuple):
@@ -78,7 +79,7 @@ class Transport:
         world = self.world
         self._serial += 1
         target = destination.node
-        pages = destination.pages[first : first + len(source_pages)]
+        pages = tuple(destination.pages[first : first + len(source_pages)])
         row = destination.row if last else None
         theirs, number = destination.incarnation, self._serial
         if world.observers[WritePosted]:
@@ -271,7 +272,7 @@ class Transport:
             if (write.source.node, write.destination.node, write.epochs[1]) == (node, peer.name, peer.epoch):
                 self._settle_failed(write)
 
-    def _settle_failed(self, write: Write, outcome: str = "settled") -> None:
+    def _settle_failed(self, write: Write, outcome: WriteOutcome = "settled") -> None:
         if self._failed.pop(write.serial, None) is not None and not self.is_writer_gone(write):
             self._settle(write, False)
             write.source.write_ended(write.own, outcome)
@@ -296,8 +297,8 @@ class Transport:
             self._place(write, write.pages)
         self._settle(write, lands)
         if lands and write.last and not write.first:  # of a longer prompt, another chunk may have been lost
-            status = (write.destination.incarnation, write.source.unique_index, "Success", None)
-            self.world.send(write.source.node, write.destination.node, "Status Success", *status)
+            status = Status(write.destination.incarnation, write.source.unique_index, "Success")
+            self.world.send(write.source.node, write.destination.node, status)
 
     def forget(self, engine: str) -> None:
         """Drop the writes of an engine that has died, and free its network cards."""

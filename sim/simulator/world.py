@@ -7,7 +7,7 @@ from generators that are derived from the seed, so a repeated run is byte-identi
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Sequence
 from heapq import heappop, heappush
 from random import Random
 from typing import Any, ClassVar, Final
@@ -24,6 +24,7 @@ from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.trace import Marked, Stream
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.ranks.host import Destination, PeerInstance, Reply, Request, Writer
+from kvpoll.statemachine.ranks.messages import AnyMessage, trace_name
 from kvpoll.statemachine.ranks.timers import Timers
 from kvpoll.statemachine.roles import Machines
 
@@ -35,7 +36,7 @@ class Enough(Exception):
 class Nodes(Interface):
     """The processes of a world, to which it delivers what ranks ask for (``sim.simulator.cluster.Cluster``)."""
 
-    def hand(self, node: str, message: str, incarnation: Incarnation, arguments: tuple[Any, ...]) -> None:
+    def hand(self, node: str, message: AnyMessage) -> None:
         """Deliver a control message."""
 
     def request(self, node: str, engine: str, route: str, detail: Any, repeat: int, reply: Reply) -> None:
@@ -172,8 +173,8 @@ class World(Simulated):
 
     # -- what ranks ask of the rest of the cluster, as ``statemachine.ranks.host.Host`` explains it
 
-    def send(self, node: str, to: str, message: str, incarnation: Incarnation, *arguments: Any) -> None:
-        self.network.send(node, to, message, incarnation, self.cluster.hand, to, message, incarnation, arguments)
+    def send(self, node: str, to: str, message: AnyMessage) -> None:
+        self.network.send(node, to, trace_name(message), message.addressed, self.cluster.hand, to, message)
 
     def request(self, node: str, engine: str, route: str, detail: Any, repeat: int, reply: Reply) -> None:
         self.cluster.request(node, engine, route, detail, repeat, reply)
@@ -185,11 +186,11 @@ class World(Simulated):
         destination: Destination,
         chunk: int,
         first: int,
-        pages: tuple[int, ...],
+        pages: Sequence[int],
         last: bool,
         aux: Any = None,
     ) -> None:
-        self.cluster.post(rank, own, destination, chunk, first, pages, last)
+        self.cluster.post(rank, own, destination, chunk, first, tuple(pages), last)
 
     def settle_writes(self, node: str, peer: PeerInstance) -> None:
         self.cluster.settle_writes(node, peer)

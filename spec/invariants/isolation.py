@@ -251,7 +251,7 @@ class Isolated(HealthyRequests, TimedMonitor):
 
     def on_committed(self, event: trace.Committed) -> None:
         self.on_computed(event)
-        self._decoding.add((event.node, event.incarnation[:2]))
+        self._decoding.add((event.node, event.incarnation.pair))
 
     def on_write_posted(self, event: trace.WritePosted) -> None:
         if (pair := self.request_of(event.target, event.incarnation)) in self._healthy:
@@ -260,7 +260,7 @@ class Isolated(HealthyRequests, TimedMonitor):
     def on_released(self, event: trace.Released) -> None:
         if event.pool == "kv":
             super().on_released(event)
-            self._decoding.discard((event.node, event.incarnation[:2]))
+            self._decoding.discard((event.node, event.incarnation.pair))
             self._moved_t[event.node] = event.t
 
     def on_node_stopped(self, event: trace.NodeStopped) -> None:

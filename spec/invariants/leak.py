@@ -235,18 +235,18 @@ class BoundedMaps(TimedMonitor):
 
 
 class RetryBudget(Monitor):
-    """R3. In any window of one second, a node sends at most ``repeats_per_s`` Requested events with repeat > 0."""
+    """R3. In any second, a node sends one server at most ``repeats_per_s`` Requested events with repeat > 0."""
 
     invariant = "R3"
 
     def begin(self) -> None:
         one_too_many = int(self.bounds.repeats_per_s) + 1
-        self._times: defaultdict[str, deque[float]] = defaultdict(lambda: deque(maxlen=one_too_many))
+        self._times: defaultdict[tuple[str, str], deque[float]] = defaultdict(lambda: deque(maxlen=one_too_many))
 
     def on_requested(self, event: trace.Requested) -> None:
         if event.repeat <= 0:
             return
-        times = self._times[event.node]
+        times = self._times[event.node, event.server]
         times.append(event.t)
         if len(times) == times.maxlen and event.t - times[0] < WINDOW_S:
             text = (

@@ -91,7 +91,7 @@ class BoundedEnd(RequestMonitor, MortalMonitor, TimedMonitor):
         return before != after and before not in TERMINAL_POLLS and ends(step)
 
     def on_stepped(self, event: trace.Stepped) -> None:
-        pair = self.request_of(event.node, event.incarnation) if self._requests else event.incarnation[:2]
+        pair = self.request_of(event.node, event.incarnation) if self._requests else event.incarnation.pair
         opened, ending = event.poll_after in LIVE_POLLS, self._endings.get(pair)
         if ending is None or event.node not in ending.pending:
             return
@@ -182,10 +182,10 @@ class Recover(RequestMonitor, TimedMonitor):
             self._served(event.t, event.node, self._admitted_t(event))
 
     def on_committed(self, event: trace.Committed) -> None:
-        self._decoding[event.node, event.incarnation[:2]] = self._admitted_t(event) if self._pending else -math.inf
+        self._decoding[event.node, event.incarnation.pair] = self._admitted_t(event) if self._pending else -math.inf
 
     def on_released(self, event: trace.Released) -> None:
-        admitted_t = self._decoding.pop((event.node, event.incarnation[:2]), None)
+        admitted_t = self._decoding.pop((event.node, event.incarnation.pair), None)
         if admitted_t is not None and self._pending:
             self._served(event.t, event.node, admitted_t)
 
@@ -291,7 +291,7 @@ class HonestTimer(RequestMonitor, MortalMonitor):
             self._judge(event)
         if event.role != "receiver":
             return
-        pair = self.request_of(event.node, event.incarnation) if self._requests else event.incarnation[:2]
+        pair = self.request_of(event.node, event.incarnation) if self._requests else event.incarnation.pair
         after = event.poll_after
         if after in LIVE_POLLS:
             self._opened_t.setdefault((event.node, pair), event.t)

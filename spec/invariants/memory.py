@@ -73,7 +73,7 @@ class PageLifetime(Monitor):
         self._is_routed = True
 
     def on_reserved(self, event: trace.Reserved) -> None:
-        place, pair = (event.node, event.pool), event.incarnation[:2]
+        place, pair = (event.node, event.pool), event.incarnation.pair
         if self._writes:
             self._judge_handover(event, place, pair)
         owners = self._owners[place]
@@ -99,7 +99,7 @@ class PageLifetime(Monitor):
         }
 
     def on_released(self, event: trace.Released) -> None:
-        _take_back(self._owners[event.node, event.pool], event.incarnation[:2], event.pages)
+        _take_back(self._owners[event.node, event.pool], event.incarnation.pair, event.pages)
 
     def on_write_posted(self, event: trace.WritePosted) -> None:
         is_fenced = bool(self._fenced) and (event.target, event.incarnation) in self._fenced
@@ -112,7 +112,7 @@ class PageLifetime(Monitor):
     def _judge_source(self, event: trace.WritePosted) -> None:
         """Only room numbers are compared, because the two sides may count attempts differently."""
         owners, room, page = self._owners.get((event.node, "kv"), {}), event.incarnation.room, event.source_pages[0]
-        if page in owners.get(event.incarnation[:2], ()):
+        if page in owners.get(event.incarnation.pair, ()):
             return
         holders = [pair for pair, pages in owners.items() if page in pages]
         if holders and all(pair[0] != room for pair in holders):
@@ -123,7 +123,7 @@ class PageLifetime(Monitor):
 
     def on_write_landed(self, event: trace.WriteLanded) -> None:
         """Report a write that lands on a page which was allocated to another pair after the write's own."""
-        pair, pages = event.incarnation[:2], None
+        pair, pages = event.incarnation.pair, None
         for owner, theirs in reversed(self._owners[event.node, "kv"].items()):
             if owner == pair:
                 return
@@ -197,7 +197,7 @@ class CompleteSuccess(RequestMonitor):
         self.violate(event.t, event.node, event.pair, f"wrong {event.what} in {said(event.pair)}: {event.found}")
 
     def on_committed(self, event: trace.Committed) -> None:
-        pair, components = event.incarnation[:2], event.components
+        pair, components = event.incarnation.pair, event.components
         admitted = self._admitted.get(self.request_of(event.node, event.incarnation))
         if admitted is not None and event.node in admitted.decode:
             components = admitted.writers[admitted.decode.index(event.node)]
@@ -240,7 +240,7 @@ class Conservation(Monitor):
         self._totals: dict[Place, int] = {}
 
     def on_reserved(self, event: trace.Reserved) -> None:
-        place, pages, pair = (event.node, event.pool), event.pages, event.incarnation[:2]
+        place, pages, pair = (event.node, event.pool), event.pages, event.incarnation.pair
         owned, owners = self._owned[place], self._owners[place]
         before = len(owned)
         owned.update(pages)
@@ -258,7 +258,7 @@ class Conservation(Monitor):
         self.violate(event.t, event.node, pair, text)
 
     def on_released(self, event: trace.Released) -> None:
-        place, pair, pages = (event.node, event.pool), event.incarnation[:2], event.pages
+        place, pair, pages = (event.node, event.pool), event.incarnation.pair, event.pages
         owned, owners = self._owned[place], self._owners[place]
         own = owners.get(pair)
         if own is not pages and own != pages:

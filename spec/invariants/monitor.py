@@ -68,7 +68,7 @@ class Bounds(NamedTuple):
     propagate_s: until a failure has reached the other side (L2), or a wrong peer is detected (S6).
     recover_s: until a request admitted after the faults has succeeded (L4).
     step_s: the longest wait of one scheduler step (L6).
-    repeats_per_s: the most repeated HTTP requests of one node in any second (R3).
+    repeats_per_s: the most repeated HTTP requests of one node to one server in any second (R3).
     ownerless_s, ownerless_rooms: how long, and how many at once, rooms may exist without being opened (R2).
     limit_s: the overall limit of a request whose timeouts are renewed (L1, L8).
     pulls: the pull protocol is used, which always dispatches to prefill first (S9).
@@ -257,7 +257,7 @@ class RequestMonitor(Monitor):
 
         The handlers of the most frequent events skip this call while ``_requests`` is empty, for speed.
         """
-        return self._requests.get((node, incarnation), incarnation[:2]) if self._requests else incarnation[:2]
+        return self._requests.get((node, incarnation), incarnation.pair) if self._requests else incarnation.pair
 
 
 class MortalMonitor(Monitor):

@@ -135,7 +135,7 @@ class NoStall(PatientMonitor):
         return before != after and (after in LIVE_POLLS or after == "Failed" or before in LIVE_POLLS)
 
     def on_stepped(self, event: trace.Stepped) -> None:
-        pair = self.request_of(event.node, event.incarnation) if self._requests else event.incarnation[:2]
+        pair = self.request_of(event.node, event.incarnation) if self._requests else event.incarnation.pair
         poll = event.poll_after
         if event.fact == OPENING and event.poll_before in LIVE_POLLS:
             if REJECTION not in event.actions:  # it has taken the room from another request, which is for S12

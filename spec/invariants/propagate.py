@@ -58,7 +58,7 @@ class Propagate(RequestMonitor, TimedMonitor):
 
     def on_stepped(self, event: trace.Stepped) -> None:
         before, after = event.poll_before, event.poll_after
-        pair = self.request_of(event.node, event.incarnation) if self._requests else event.incarnation[:2]
+        pair = self.request_of(event.node, event.incarnation) if self._requests else event.incarnation.pair
         if after in LIVE_POLLS:
             if before not in LIVE_POLLS:
                 self._open(event, pair)

@@ -34,7 +34,7 @@ class Generation(Monitor):
             f"{event.fact} meant for {tuple(event.fact_incarnation)} moved {tuple(event.incarnation)} "
             f"from {event.poll_before}/{event.lease_before} to {event.poll_after}/{event.lease_after}"
         )
-        self.violate(event.t, event.node, event.incarnation[:2], text)
+        self.violate(event.t, event.node, event.incarnation.pair, text)
 
 
 class StickyTerminal(Monitor):
@@ -60,12 +60,12 @@ class StickyTerminal(Monitor):
         if event.poll_before in TERMINAL_POLLS:
             self._judge_ended(event)
         elif event.poll_after in TERMINAL_POLLS:
-            self._ended.remember((event.node, event.incarnation.room), event.incarnation[:2])
+            self._ended.remember((event.node, event.incarnation.room), event.incarnation.pair)
         else:
             self._report_step(event)
 
     def _judge_ended(self, event: Stepped) -> None:
-        pair = event.incarnation[:2]
+        pair = event.incarnation.pair
         ended = self._ended.pop((event.node, pair[0]), None)
         if event.poll_after not in POLL_NUMBERS:
             return
@@ -76,7 +76,7 @@ class StickyTerminal(Monitor):
 
     def _report_step(self, event: Stepped) -> None:
         text = f"{event.fact} moved the room from {event.poll_before} back to {event.poll_after}"
-        self.violate(event.t, event.node, event.incarnation[:2], text)
+        self.violate(event.t, event.node, event.incarnation.pair, text)
 
 
 class NoResurrection(Monitor):
@@ -103,10 +103,10 @@ class NoResurrection(Monitor):
         if after not in GONE:
             self._judge(event)
         elif after == "Retired" or event.poll_before in POLL_NUMBERS:
-            self._cleared[event.node].remember(event.incarnation[:2], None)
+            self._cleared[event.node].remember(event.incarnation.pair, None)
 
     def _judge(self, event: Stepped) -> None:
-        pair, after = event.incarnation[:2], event.poll_after
+        pair, after = event.incarnation.pair, event.poll_after
         if pair in self._cleared.get(event.node, ()):
             text = f"{event.fact} brought a cleared room back as {after}"
             self.violate(event.t, event.node, pair, text)
@@ -115,7 +115,7 @@ class NoResurrection(Monitor):
         """A rank that counts attempts itself may give an old number to a new request, which prefill then adopts."""
         if event.incarnation.attempt < event.request[1] and self.bounds.has_clock:
             for cleared in self._cleared.values():
-                cleared.pop(event.incarnation[:2], None)
+                cleared.pop(event.incarnation.pair, None)
 
     def on_node_stopped(self, event: NodeStopped) -> None:
         """Forget what a stopped process had cleared."""
@@ -146,14 +146,14 @@ class RoomUnique(Monitor):
         elif event.fact == OPENING:
             self._open(event, was_live)
         elif not was_live:
-            self._live[event.node][event.incarnation.room] = event.incarnation[:2]
+            self._live[event.node][event.incarnation.room] = event.incarnation.pair
         elif event.fact == RIVALRY and REJECTION not in event.actions:
-            rival, own = event.fact_incarnation[:2], event.incarnation[:2]
+            rival, own = event.fact_incarnation[:2], event.incarnation.pair
             if rival != own:
                 self._report_two(event, rival, own)
 
     def _open(self, event: Stepped, was_live: bool) -> None:
-        own, meant = event.incarnation[:2], event.fact_incarnation[:2]
+        own, meant = event.incarnation.pair, event.fact_incarnation[:2]
         live = self._live[event.node]
         present = live.get(own[0])
         if own != meant and was_live:

@@ -242,7 +242,8 @@ Heard(s, message) ==
     [] message[1] = "Abort" -> Hear(s, r, "PeerAborted", "")
     [] message[1] = "Status" -> Hear(s, r, "StatusReceived", message[2])
     [] message[1] = "AbortAck" -> Hear(s, r, "AbortAcknowledged", "")
-    [] message[1] = "LinkRestored" -> IF r.peer THEN Hear(s, r, "LinkRestored", "") ELSE r
+    [] message[1] = "LinkRestored" ->  \* P repeats nothing from a tombstone: D asks again
+         IF r.peer /\ (s = "D" \/ r.poll # "Retired") THEN Hear(s, r, "LinkRestored", "") ELSE r
 
 HasMail(s) == mail[s] # <<>> /\ ~rank[s].halted
 

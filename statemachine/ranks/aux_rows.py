@@ -6,11 +6,12 @@ transport reads that row until the write has completed or settled.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import OrderedDict
 from heapq import heappop, heappush
 from typing import Any, NamedTuple, Protocol
 
-from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.spec.vocabulary import Incarnation, WriteOutcome
+from kvpoll.statemachine.groups import Pages
 from kvpoll.statemachine.ranks.client import Client
 from kvpoll.statemachine.ranks.host import Destination, Host, Writer
 
@@ -30,7 +31,7 @@ class LastChunk(NamedTuple):
     destination: Destination
     chunk: int
     first: int
-    pages: tuple[int, ...]
+    pages: Pages
     last: bool
     aux: Any
 
@@ -53,7 +54,7 @@ class RowWrite:
         self.node, self.epoch, self.unique_index = rows.rank.node, rows.rank.epoch, rows.rank.unique_index
         self.has_failed = False
 
-    def write_ended(self, incarnation: Incarnation, outcome: str) -> None:
+    def write_ended(self, incarnation: Incarnation, outcome: WriteOutcome) -> None:
         """Take the host's report, and pass it on to the rank."""
         self.rows.ended(self, outcome)
         self.rows.rank.write_ended(incarnation, outcome)
@@ -62,22 +63,26 @@ class RowWrite:
 class AuxRows:
     """The aux rows of one prefill rank.
 
-    in_use: the write that holds each row. waiting: writes without a row, by ``User``. waiting_count: their number.
-    is_starved: every row is held by a failed write that has not settled, so no request can finish. Any thread may read
-    the last two.
+    in_use: the write that holds each row. waiting: writes without a row, by ``User`` and room. waiting_count: their
+    number. is_starved: every row is held by a failed write that has not settled, so no request can finish. Any thread
+    may read the last two.
     """
 
     def __init__(self, rank: Owner, size: int) -> None:
         self.rank, self.size = rank, size
         self.in_use: dict[int, RowWrite] = {}
-        self.waiting: dict[User, deque[LastChunk]] = {}
+        self.waiting: dict[User, OrderedDict[tuple[User, Incarnation], list[LastChunk]]] = {}
         self.waiting_count = 0
         self.is_starved = False
+        self._failed = 0
+        self._held_by: dict[User, int] = {}
         self._reserved = size // 4 or int(size > 1)
         self._returned: list[int] = []  # a heap; rows above all of these and all in use have never been taken
 
     def settle(self) -> None:
-        """Bring the free rows into one order, so that the explorer sees equal ranks as equal."""
+        """Order the free rows and the users, so that the explorer sees equal ranks as equal."""
+        if len(self._held_by) > 1:
+            self._held_by = dict(sorted(self._held_by.items()))
         if self._returned:
             self._returned = [row for row in range(max(self.in_use, default=0)) if row not in self.in_use]
 
@@ -85,32 +90,37 @@ class AuxRows:
         """Post a write now if it can have a row, or else when it can."""
         user = _user(write.destination)
         if user not in self.waiting and self._has_row_for(user):
-            self._start(write)
+            self._start(user, write)
         else:
-            self.waiting.setdefault(user, deque()).append(write)
+            self.waiting.setdefault(user, OrderedDict()).setdefault((user, write.own), []).append(write)
             self.waiting_count += 1
             self.rank.host.mark(self.rank.node, "prefill_rows_full")
 
     def _has_row_for(self, user: User) -> bool:
         """The last quarter of the rows is for users that hold none, so that an unreachable one cannot take all."""
         free = self.size - len(self.in_use)
-        return free > self._reserved or (free > 0 and all(each.user != user for each in self.in_use.values()))
+        return free > self._reserved or (free > 0 and user not in self._held_by)
 
-    def _start(self, write: LastChunk) -> None:
+    def _start(self, user: User, write: LastChunk) -> None:
         row = heappop(self._returned) if self._returned else len(self.in_use)
-        writer = self.in_use[row] = RowWrite(self, row, write.own, write.destination.node, _user(write.destination))
+        writer = self.in_use[row] = RowWrite(self, row, write.own, write.destination.node, user)
+        self._held_by[user] = self._held_by.get(user, 0) + 1
         self.rank.host.post(writer, *write)
 
-    def ended(self, write: RowWrite, outcome: str) -> None:
+    def ended(self, write: RowWrite, outcome: WriteOutcome) -> None:
         """A failed write keeps its row until it has settled."""
         if outcome == "failed":
+            self._failed += not write.has_failed
             write.has_failed = True
         else:
             del self.in_use[write.row]
+            self._failed -= write.has_failed
+            if left := self._held_by.pop(write.user) - 1:
+                self._held_by[write.user] = left
             heappush(self._returned, write.row)
             if self.waiting:
                 self.rank.host.after(0.0, self._start_waiting)
-        is_starved = len(self.in_use) == self.size and all(each.has_failed for each in self.in_use.values())
+        is_starved = self._failed == self.size
         if is_starved != self.is_starved:
             self.is_starved = is_starved
             self.rank.client.health_changed()
@@ -118,19 +128,22 @@ class AuxRows:
     def _start_waiting(self) -> None:
         for user in [] if self.rank.stopped else list(self.waiting):
             while user in self.waiting and self._has_row_for(user):
-                self._start(self._take(self.waiting[user][0]))
+                self._start(user, self._take(*next(iter(self.waiting[user]))))
 
-    def _take(self, write: LastChunk) -> LastChunk:
-        queue = self.waiting[user := _user(write.destination)]
-        queue.remove(write)
+    def _take(self, user: User, own: Incarnation) -> LastChunk:
+        queue = self.waiting[user]
+        write = queue[user, own].pop(0)
         self.waiting_count -= 1
+        if not queue[user, own]:
+            del queue[user, own]
         if not queue:
             del self.waiting[user]
         return write
 
     def cancel(self, own: Incarnation) -> None:
         """A request has failed: its writes that still wait are never posted."""
-        for write in [write for queue in self.waiting.values() for write in queue if write.own == own]:
-            self._take(write)
-            for outcome in ("failed", "settled"):
-                self.rank.host.after(0.0, self.rank.write_ended, own, outcome)
+        for user in list(self.waiting):
+            while (user, own) in self.waiting.get(user, ()):
+                self._take(user, own)
+                for outcome in ("failed", "settled"):
+                    self.rank.host.after(0.0, self.rank.write_ended, own, outcome)

@@ -7,8 +7,8 @@ from collections.abc import Callable
 from typing import Any, NamedTuple, Protocol
 
 from kvpoll.spec.trace import Pair
-from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.statemachine.groups import Group
+from kvpoll.spec.vocabulary import Incarnation, Poll
+from kvpoll.statemachine.groups import Group, Pages
 from kvpoll.statemachine.mapping import Sizes
 
 
@@ -42,7 +42,7 @@ class RankConfig(NamedTuple):
         return self.groups or (Group("", 0, self.pages, False, self.layers),)
 
 
-Chunk = tuple[tuple[int, ...], bool, Any, Callable[[], bool] | None]
+Chunk = tuple[Pages, bool, Any, Callable[[], bool] | None]
 """The arguments of a ``Sender.send`` that waits: pages, last, aux, is_computed."""
 
 
@@ -69,7 +69,7 @@ class Entry:
         self.prefill_dp = prefill_dp
         self.rejected: str | None = None
         self.earlier_abort: str | None = None
-        self.pages: tuple[int, ...] = ()
+        self.pages: Pages = ()
         self.asked: tuple[str, ...] | None = None
         self.row = -1
         self.chunks = self.progress = 0
@@ -80,13 +80,13 @@ class Entry:
 class Client(Protocol):
     """Receives the events of one rank, in the rank's thread. Implemented by endpoints and by simulated engines."""
 
-    def polled(self, pair: Pair, poll: str, cause: str | None) -> None:
+    def polled(self, pair: Pair, poll: Poll, cause: str | None) -> None:
         """A room has changed its poll state, or a request was rejected ("Failed")."""
 
-    def pages_taken(self, entry: Entry, pages: tuple[int, ...]) -> None:
+    def pages_taken(self, entry: Entry, pages: Pages) -> None:
         """The rank now holds these pages. It is about to publish them, or to write from them."""
 
-    def pages_freed(self, own: Incarnation, pages: tuple[int, ...], were_taken: bool) -> None:
+    def pages_freed(self, own: Incarnation, pages: Pages, were_taken: bool) -> None:
         """The rank returns pages. were_taken is false for pages that it refused because the request had failed."""
 
     def clear_row(self, row: int) -> None:

@@ -2,50 +2,42 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import Final
 
-from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.statemachine.ranks.host import Destination, Listing, unique_index
+from kvpoll.statemachine.ranks.decode_ranks import DecodeRanks
+from kvpoll.statemachine.ranks.host import Listing
+from kvpoll.statemachine.ranks.messages import Abort, Destination, Metadata
 from kvpoll.statemachine.ranks.rank import Rank
 from kvpoll.statemachine.ranks.uses import use_of
 
 EPOCH_CONFLICT: Final = "epoch_conflict"
 
 
-def refuses_epochs(
-    rank: Rank,
-    number: int,
-    destination: Destination,
-    destinations: Mapping[tuple[int, ...], Mapping[int, Destination]],
-    all_askers: Mapping[tuple[int, ...], Mapping[int, tuple[str, Incarnation]]],
-) -> bool:
+def refuses_epochs(decodes: DecodeRanks, message: Metadata) -> bool:
     """Fail a request whose decode ranks have different epochs. Each would be taken for another use of the room,
     and wait for its siblings for ever. They cannot be merged: after a restart, the older one is really gone.
-
-    destinations, all_askers: the sender's tables.
     """
-    room = rank.rooms.get(number)
+    rank, destination = decodes.rank, message.destination
+    room = rank.rooms.get(message.addressed.room)
     if room is None or room.local.cause not in (None, EPOCH_CONFLICT):
         return False
-    own, known = room.incarnation, destinations.get(rank.key(room.incarnation), {})
-    askers = all_askers.get(rank.key(own), {}) if room.local.cause else {}
+    own, known = room.incarnation, decodes.destinations.get(rank.key(room.incarnation), {})
+    askers = decodes.askers.get(rank.key(own), {}) if room.local.cause else {}
     aborted = [destination._replace(node=node, incarnation=its, bit=bit) for bit, (node, its) in askers.items()]
     siblings = [each for each in (*known.values(), *aborted) if _is_live_sibling(rank, each, destination)]
     odd = next((each for each in siblings if each.epoch != destination.epoch), None)
     if destination.bit in known or not (odd or (siblings and room.local.cause)):
         return False
     rank.peers.meet(destination.node, Listing(destination.epoch))
-    index = unique_index(rank.config.sizes, rank.config.pp, rank.config.tp, rank.config.cp)
     is_announced = room.local.poll == "Announced" and room.local.cause is None
     if odd is not None:
         epochs = f"{odd.node} has epoch {odd.epoch}, {destination.node} epoch {destination.epoch}"
         rank.host.explain(own, f"{epochs}; give all ranks of an engine the same epoch")
     for each in (destination, *siblings) if is_announced else (destination,):
-        status = (index, "Failed", rank.host.why(own.pair, EPOCH_CONFLICT))
-        rank.host.send(rank.node, each.node, "Status Failed", each.incarnation, *status)
+        decodes.fail(each.node, each.incarnation, rank.host.why(own.pair, EPOCH_CONFLICT))
     if is_announced:  # the request then fails when it is admitted
-        rank.deliver("PeerAborted", own, (siblings[0].bit, EPOCH_CONFLICT), siblings[0][:2])
+        abort = Abort(own, siblings[0].bit, siblings[0].node, siblings[0].incarnation, EPOCH_CONFLICT)
+        rank.deliver("PeerAborted", own, (abort.bit, abort.cause), abort)
     rank.deliver("AbortRequested", own, EPOCH_CONFLICT)
     return True
 
@@ -63,5 +55,5 @@ def _is_live_sibling(rank: Rank, known: Destination, new: Destination) -> bool:
         sibling = f"{one.node.rpartition('/tp')[0]}/tp{other.bit}", one.epoch
         if sibling != (other.node, other.epoch) and rank.peers.find(*sibling) is not None:
             return False
-    is_same_replica = use_of(*known[:2])[0] == use_of(*new[:2])[0]
+    is_same_replica = use_of(known.node, known.incarnation)[0] == use_of(new.node, new.incarnation)[0]
     return is_same_replica and known.incarnation.attempt == new.incarnation.attempt

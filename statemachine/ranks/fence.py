@@ -50,7 +50,8 @@ class Generations:
     """The generations of one decode rank. At most two are open: ``oldest``, and ``current`` for new requests.
 
     exposed: the generation of each room whose pages may be written. has_failed: the host's last attempt to open or
-    close one did. on_fenced: is called with each room whose generation has been closed.
+    close one did. on_fenced: is called with each room whose generation has been closed. quarantined: the
+    exposed rooms that need a fence.
     """
 
     def __init__(self, rank: Rank, on_fenced: Callable[[Incarnation], None]) -> None:
@@ -58,6 +59,8 @@ class Generations:
         self.on_fenced = on_fenced
         self.oldest = self.current = 0
         self.exposed: dict[Incarnation, int] = {}
+        self.quarantined: set[Incarnation] = set()
+        self._live: set[Incarnation] = set()  # the rooms of the old generation that have not failed
         self.is_changing = self.has_failed = False
 
     def settle(self) -> None:
@@ -71,8 +74,14 @@ class Generations:
 
     def withdraw(self, own: Incarnation) -> None:
         """Nothing is written to a room any more."""
+        self.quarantined.discard(own)
+        self._live.discard(own)
         if self.exposed.pop(own, None) == self.oldest != self.current:
             self.advance()
+
+    def note_failure(self, own: Incarnation) -> None:
+        """A request has failed, so it no longer keeps its generation open."""
+        self._live.discard(own)
 
     def replace(self) -> None:
         """The current generation cannot use a link that works again. The host repeats this until there is a new one."""
@@ -83,16 +92,17 @@ class Generations:
         rank = self.rank
         if self.is_changing or rank.stopped:
             return
-        rooms = [rank.rooms[own.room].local for own, generation in self.exposed.items() if generation == self.oldest]
-        if self.oldest == self.current and (is_stale or any(room.lease == "Quarantined" for room in rooms)):
+        if self.oldest == self.current and (is_stale or self.quarantined):
             self.is_changing = True
             rank.host.open_generation(rank.node, self.current + 1, self._opened)
-        elif self.oldest != self.current and all(room.poll == "Failed" for room in rooms):
+        elif self.oldest != self.current and not self._live:
             self.is_changing = True
             rank.host.close_generation(rank.node, rank.epoch, self.oldest, self._closed)
 
     def _opened(self, is_done: bool) -> None:
-        self.current += is_done
+        if is_done:
+            self.current += 1
+            self._live = {own for own in self.exposed if self.rank.rooms[own.room].local.poll != "Failed"}
         self._changed(is_done)
 
     def _closed(self, is_done: bool) -> None:
@@ -100,10 +110,13 @@ class Generations:
             self.rank.host.mark(self.rank.node, "generation_closed")
             fenced = [own for own, generation in self.exposed.items() if generation == self.oldest]
             self.oldest += 1
-            for own in fenced:
-                self.exposed.pop(own, None)
-                self.on_fenced(own)
-        self._changed(is_done)
+            self.rank.timers.spread(self._fence, fenced)
+        self.rank.timers.spread(self._changed, [is_done])
+
+    def _fence(self, own: Incarnation) -> None:
+        if self.exposed.get(own, self.oldest) < self.oldest:
+            self.withdraw(own)
+            self.on_fenced(own)
 
     def _changed(self, is_done: bool) -> None:
         """After a failure, the next attempt comes with the next drain timeout of a quarantined room."""
@@ -117,10 +130,12 @@ class Dropped:
 
     def __init__(self) -> None:
         self._rooms: dict[tuple[str, Incarnation], None] = {}
+        self._instances: dict[tuple[str, int], None] = {}
 
     def add(self, node: str, theirs: Incarnation) -> None:
         """Bytes may arrive in this room at any time."""
         put_newest(self._rooms, (node, theirs), None, DROPPED_MAX)
+        put_newest(self._instances, (node, theirs.epoch), None, DROPPED_MAX)
 
     def has(self, node: str, theirs: Incarnation) -> bool:
         """Would an acknowledgement of this room's abort be untrue?"""
@@ -128,4 +143,4 @@ class Dropped:
 
     def concerns(self, node: str, epoch: int) -> bool:
         """Would a Goodbye to this instance be untrue?"""
-        return any(name == node and theirs.epoch == epoch for name, theirs in self._rooms)
+        return (node, epoch) in self._instances

@@ -36,7 +36,7 @@ REPEATS_MAX: Final = 3
 """The count of repeated queries stops here. It only distinguishes them from first queries; a timeout ends them."""
 
 QUICK_PER_S: Final = 8
-"""How many DP rank queries per second are repeated after ``dp_query_quick_s``. R3 bounds all repeats together."""
+"""How many DP rank queries per second are repeated after ``dp_query_quick_s``, at all servers together."""
 
 Wanted = tuple[str, Entry | None]
 
@@ -81,10 +81,9 @@ class Finder:
         self._topology: set[str] = set()
         self._asking: dict[str, dict[Entry, int]] = {}
         self._attempts: dict[str, int] = {}
-        self._found: dict[tuple[str, int], tuple[tuple[PeerRank, ...], str | None]] = {}
+        self._found: dict[str, dict[int, tuple[tuple[PeerRank, ...], str | None]]] = {}
         self._unanswered: dict[str, dict[Entry, tuple[Resolution, int]]] = {}
         self._fetching: dict[Wanted, dict[Entry, tuple[int, int]]] = {}
-        self._asks_again = False
         self._quick_s: list[float] = []
         self.rivals: Rivals | None = None
 
@@ -110,16 +109,19 @@ class Finder:
         """Forget what is cached of an engine."""
         self._endpoints.pop(engine, None)
         self._topology.discard(engine)
-        self._found.clear()
+        self._found.pop(engine, None)
 
     def find(self, entry: Entry) -> None:
         """Start the lookup for a request. The result for one that was rejected goes to ``rivals``."""
         engine = entry.engine
         if entry.rejected is not None:
             self.rivals = self.rivals or Rivals(self.rank)
-            self.rivals.routes[entry] = None
+            self.rivals.put(entry, None)
         if engine in self._topology:
-            self._resolve(engine, [entry])
+            asking: dict[Entry, Resolution] = {}
+            self._resolve(asking, entry)
+            if asking:
+                self._query(engine, asking, 0)
         elif engine in self._asking:
             self._asking[engine][entry] = self._attempts[engine]
         else:
@@ -140,7 +142,9 @@ class Finder:
         if status == 200:
             self._topology.add(engine)
             del self._attempts[engine]
-            self._resolve(engine, list(asking))
+            unresolved: dict[Entry, Resolution] = {}
+            self.rank.timers.spread(partial(self._resolve, unresolved), list(asking))
+            self.rank.timers.spread(partial(self._query, engine, unresolved), [0])
             return
         for entry, since in asking.items():
             if status == MISMATCH or (self._is_open(entry) and gives_up(profile, attempt - since, attempt, status)):
@@ -154,7 +158,7 @@ class Finder:
 
     def _room(self, entry: Entry) -> Local | None:
         room = self.rank.rooms.get(entry.incarnation.room)
-        return room.local if room is not None and room[0][:2] == entry.incarnation[:2] else None
+        return room.local if room is not None and room.incarnation.pair == entry.incarnation.pair else None
 
     def _is_open(self, entry: Entry) -> bool:
         """Is the request still waiting for its lookup? One that has failed is looked up until its room is deleted."""
@@ -163,31 +167,27 @@ class Finder:
 
     def _is_wanted(self, entry: Entry) -> bool:
         if entry.rejected is not None:
-            return self.rivals is not None and entry in self.rivals.routes
+            return self.rivals is not None and entry in self.rivals.routes.get(entry.incarnation.room, ())
         room = self._room(entry)
         return room is not None and still_looks(self.host.profile, room)
 
     # -- DP rank
 
-    def _resolve(self, engine: str, entries: list[Entry]) -> None:
-        asking: dict[Entry, Resolution] = {}
-        plan = self.host.plan(engine)
+    def _resolve(self, asking: dict[Entry, Resolution], entry: Entry) -> None:
+        """Go on with a request whose DP rank follows from the topology, or else add it to ``asking``."""
+        plan = self.host.plan(entry.engine)
         dp_ranks, follows = plan.sizes.dp, plan.follows_room
-        for entry in entries:
-            chosen = entry.prefill_dp if dp_ranks > 1 else None
-            if chosen is not None and not 0 <= chosen < dp_ranks:
-                self.host.explain(entry.incarnation, f"the request names dp {chosen}, and prefill has {dp_ranks} ranks")
-                self._fail(entry, "dp_conflict")
-                continue
-            facts = (
-                (dp_ranks, follows, entry.incarnation.room % dp_ranks) if chosen is None else (dp_ranks, True, chosen)
-            )
-            state, orders = self.host.machines.resolution.step(Resolution(), "TopologyLearned", facts)
-            if orders:
-                asking[entry] = state
-            else:
-                self._fetch(entry, state.rank)
-        self._query(engine, asking, 0)
+        chosen = entry.prefill_dp if dp_ranks > 1 else None
+        if chosen is not None and not 0 <= chosen < dp_ranks:
+            self.host.explain(entry.incarnation, f"the request names dp {chosen}, and prefill has {dp_ranks} ranks")
+            self._fail(entry, "dp_conflict")
+            return
+        facts = (dp_ranks, follows, entry.incarnation.room % dp_ranks) if chosen is None else (dp_ranks, True, chosen)
+        state, orders = self.host.machines.resolution.step(Resolution(), "TopologyLearned", facts)
+        if orders:
+            asking[entry] = state
+        else:
+            self._fetch(entry, state.rank)
 
     def _query(self, engine: str, asking: dict[Entry, Resolution], repeat: int) -> None:
         """Ask a server for the DP ranks of all these requests in one batch."""
@@ -212,40 +212,35 @@ class Finder:
     def _dp_ranks_answered(
         self, engine: str, asking: dict[Entry, Resolution], repeat: int, status: int | str, body: Any
     ) -> None:
-        known = body if status == 200 else {}
+        known, found = body if status == 200 else {}, dict[Entry, int]()
         for entry, state in asking.items():
             rank = known.get(entry_key(self.host.profile, entry.incarnation.pair))
             after, orders = self.host.machines.resolution.step(state, "DpRankAnswered", rank)
             if orders:
+                if engine not in self._unanswered:
+                    self._arm_retry(engine, is_first=not repeat)
                 self._unanswered.setdefault(engine, {})[entry] = (after, min(repeat + 1, REPEATS_MAX))
-                self._arm_retry()
             else:
                 self.host.mark(self.rank.node, "dp_rank_queried")
-                self._fetch(entry, after.rank)
+                found[entry] = after.rank
+        self.rank.timers.spread(lambda entry: self._fetch(entry, found[entry]), list(found))
 
-    def _arm_retry(self) -> None:
-        """Start the retry timer. The rank has only one, so the query rate does not grow with the number of requests
-        (R3).
-        """
-        if self._unanswered and not self._asks_again:
-            self._asks_again = True
-            self.host.later(self._retry_s(), self._ask_again)
+    def _arm_retry(self, engine: str, is_first: bool) -> None:
+        """Start a server's retry timer. It has only one, so its load does not grow with the number of requests (R3)."""
+        self.host.later(self._retry_s(is_first), self._ask_again, engine)
 
-    def _retry_s(self) -> float:
+    def _retry_s(self, is_first: bool) -> float:
         """The delay of the next repeated query: quick for a request's first repeat, while this second has any left."""
         profile, timers = self.host.profile, self.rank.timers
         quick_s, now_s = profile.number("dp_query_quick_s"), timers.clock_s()
         self._quick_s = [at_s for at_s in self._quick_s if at_s > now_s - 1.0]
-        is_first = any(repeat == 1 for waiting in self._unanswered.values() for _, repeat in waiting.values())
         if not quick_s or not is_first or not timers.has_clock or len(self._quick_s) >= QUICK_PER_S:
             return profile.number("dp_query_retry_s")
         self._quick_s.append(now_s)
         return quick_s
 
-    def _ask_again(self) -> None:
-        """Repeat the unanswered queries of one server in one batch. The servers take turns."""
-        self._asks_again = False
-        engine = next(iter(self._unanswered))
+    def _ask_again(self, engine: str) -> None:
+        """Repeat the unanswered queries of one server in one batch."""
         waiting = self._unanswered.pop(engine)
         asking: dict[Entry, Resolution] = {}
         for entry, (state, _) in waiting.items():
@@ -253,7 +248,6 @@ class Finder:
             if orders:
                 asking[entry] = after
         self._query(engine, asking, max(repeat for _, repeat in waiting.values()))
-        self._arm_retry()
 
     # -- endpoints
 
@@ -262,7 +256,7 @@ class Finder:
         if not self._is_wanted(entry) or self.rank.stopped or dp is None:
             return
         engine = entry.engine
-        if (engine, dp) not in self._found:
+        if dp not in self._found.get(engine, ()):
             mapping, known = self.mapping(engine), self._endpoints.setdefault(engine, {})
             targets = contacts(engine, self.host.plan(engine).sizes, dp, mapping)
             missing = next((node for node in targets if node not in known), None)
@@ -271,8 +265,8 @@ class Finder:
                 return
             real = f"/tp{mapping.tp_ranks[0]}" if mapping.has_dummies else ""
             peers = [self._route(bit, node, known[node], not node.endswith(real)) for node, bit in targets.items()]
-            self._found[engine, dp] = tuple(peers), self._gap(peers)
-        self._finish(entry, *self._found[engine, dp])
+            self._found.setdefault(engine, {})[dp] = tuple(peers), self._gap(peers)
+        self._finish(entry, *self._found[engine][dp])
 
     def _route(self, bit: int, node: str, epoch: int, is_dummy: bool) -> PeerRank:
         guard = self.host.write_guard if fences(self.host.profile) else ""
@@ -310,7 +304,7 @@ class Finder:
             self.host.mark(self.rank.node, "stale_route_refused")
         elif listing is not None:
             self._endpoints.setdefault(engine, {})[node] = listing.epoch
-            self._found.clear()
+            self._found.pop(engine, None)
             self._go_on(wanted)
             return
         else:
@@ -340,13 +334,13 @@ class Finder:
 
     def _go_on(self, wanted: Wanted) -> None:
         """Continue the lookups that waited for this endpoint, in the order of their arrival."""
-        for entry, (dp, useless) in self._fetching.pop(wanted).items():
-            self._fetch(entry, dp, useless)
+        waiting = self._fetching.pop(wanted)
+        self.rank.timers.spread(lambda entry: self._fetch(entry, *waiting[entry]), list(waiting))
 
     def _finish(self, entry: Entry, peers: tuple[PeerRank, ...], gap: str | None) -> None:
         rank, own = self.rank, entry.incarnation
         if entry.rejected is not None and self.rivals is not None:
-            self.rivals.routes[entry] = peers
+            self.rivals.put(entry, peers)
             self.rivals.notify(own.room)
             return
         self._on_found(own, peers)
@@ -358,9 +352,12 @@ class Finder:
         rank.client.setup_finished(entry)
 
     def _fail(self, entry: Entry, cause: str) -> None:
+        self.rank.timers.spread(partial(self._fail_now, cause), [entry])  # one answer may fail thousands
+
+    def _fail_now(self, cause: str, entry: Entry) -> None:
         """Fail a lookup. The table decides what the end of the set-up then does to a failed room (sglang#24772)."""
         if entry.rejected is not None and self.rivals is not None:
-            self.rivals.routes.pop(entry, None)
+            self.rivals.discard(entry)
             return
         self.host.mark(self.rank.node, "setup_failed")
         self.rank.deliver("RouteUnavailable", entry.incarnation, cause)

@@ -1,4 +1,4 @@
-"""The interface through which a rank reaches the outside: time, messages, HTTP, writes and observations.
+"""The interfaces through which a rank reaches the outside: time, messages, HTTP, writes and observations.
 
 A host reports what it observes and makes no protocol decision. There are three: ``sim.simulator.world`` (virtual time),
 ``sim.explorer.host.Host`` (no time, every interleaving) and ``runtime.host.Host`` (the monotonic clock). Each calls a
@@ -9,17 +9,21 @@ rank is plain data that the explorer can store and restore.
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
-from typing import Any, NamedTuple, Protocol
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 from kvpoll.spec.protocol import Profile
 from kvpoll.spec.trace import Pair, Stream
 from kvpoll.spec.trace import engine_of as engine_of
 from kvpoll.spec.trace import is_of as is_of
-from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.statemachine.groups import Group, Span
+from kvpoll.spec.vocabulary import Incarnation, WriteOutcome
+from kvpoll.statemachine.groups import Pages
 from kvpoll.statemachine.mapping import Mapping, Sizes
+from kvpoll.statemachine.ranks.messages import Destination as Destination
+from kvpoll.statemachine.ranks.messages import Message
 from kvpoll.statemachine.roles import Machines, Peer
+
+Item = TypeVar("Item")
 
 Reply = Callable[[int | str, Any], None]
 """How an HTTP request ended: status code with the answer, or "refused" or "timeout" with None."""
@@ -41,42 +45,6 @@ class Request(NamedTuple):
     decode: int
     decode_dp: int
     handover: Any = None
-
-
-class Destination(NamedTuple):
-    """What a decode rank published: its name, its incarnation of the room, its bit, pages in prompt order, aux row.
-
-    ``row`` is None for all prefill ranks but the one that fills it. ``siblings``: how many decode ranks publish to that
-    prefill rank. ``memory`` is what the transport needs to reach the pages; the rank hands it on and does not look.
-    ``nbytes``: the memory that the message takes, where the host knows it. ``generation``: of decode's transport, and
-    ``asks_first``: prefill needs a grant before it writes (``fence.py``). ``groups``: of decode's cache, as in
-    ``RankConfig``. ``spans``: where either side has groups, prefill sorts the pages by group and notes here where the
-    targets of each of its own groups are. ``is_read``: decode reads what prefill offers, and prefill writes nothing.
-    """
-
-    node: str
-    incarnation: Incarnation
-    bit: int
-    pages: tuple[int, ...]
-    row: int | None
-    siblings: int = 1
-    memory: Any = None
-    nbytes: int = 0
-    generation: int = 0
-    asks_first: bool = False
-    groups: tuple[Group, ...] = ()
-    spans: tuple[Span | None, ...] = ()
-    is_read: bool = False
-
-    @property
-    def epoch(self) -> int:
-        """The epoch of the decode rank that published it."""
-        return self.incarnation.epoch
-
-    @property
-    def all_groups(self) -> tuple[Group, ...]:
-        """The groups of decode's cache, even if there is only one. Its size is then not known."""
-        return self.groups or (Group("", 0, 0),)
 
 
 class Plan(NamedTuple):
@@ -150,7 +118,7 @@ class Writer(Protocol):
     epoch: int
     unique_index: int
 
-    def write_ended(self, incarnation: Incarnation, outcome: str) -> None:
+    def write_ended(self, incarnation: Incarnation, outcome: WriteOutcome) -> None:
         """Report a write as "completed"; or as "failed", and later as "settled" when no byte of it can move."""
 
 
@@ -190,6 +158,9 @@ class Timers(Protocol):
         A host without a clock never calls it, so it may only postpone timers or end a request as a timeout would.
         """
 
+    def spread(self, function: Callable[[Item], object], items: Sequence[Item]) -> None:
+        """Call a function with each item, in order. Beyond a bounded number, other events come in between."""
+
     def armed(self) -> int:
         """How many timers run."""
 
@@ -200,22 +171,34 @@ class Timers(Protocol):
         """Apply a jump of the wall clock, for profiles whose timeouts use it."""
 
 
-class Host(Protocol):
-    """The outside of a rank. ``now`` is in seconds since the start of the trace."""
-
-    profile: Profile
-    machines: Machines
-    stream: Stream
+class Clock(Protocol):
+    """Time. ``now`` is in seconds since the start of the trace."""
 
     @property
     def now(self) -> float:
         """The time, on a clock that only moves forward."""
 
-    @property
-    def topology(self) -> Lengths:
-        """Sizes that all ranks agree on."""
+    def after(self, delay_s: float, function: Callable[..., None], *arguments: Any) -> None:
+        """Call ``function`` after a delay, such as a computation or the pause between two iterations."""
 
-    # -- events and logs
+    def later(self, delay_s: float, function: Callable[..., None], *arguments: Any) -> None:
+        """Like ``after``, for retries and expiry. A host without a clock calls it when nothing else is in flight."""
+
+    def timers(self, durations_s: dict[str, float], fire: Callable[[Incarnation, str], None]) -> Timers:
+        """The deadlines of a rank, by name, and how long each runs."""
+
+    def jitter(self, node: str, delay_s: float, low: float, high: float) -> float:
+        """``delay_s`` times a random factor between ``low`` and ``high``. A rank has no randomness of its own."""
+
+
+class Tracer(Protocol):
+    """Events for the invariants and the trace, and texts for operators."""
+
+    stream: Stream
+
+    @property
+    def now(self) -> float:
+        """The time, on a clock that only moves forward."""
 
     def wants(self, event_type: type[Any], /) -> object:
         """True if this type of event has a subscriber. Per-request events are created only then."""
@@ -232,49 +215,31 @@ class Host(Protocol):
     def dropped(self, reason: str, detail: str) -> object:
         """Count a message that the rank has refused at a limit."""
 
-    # -- time
+    def explain(self, own: Incarnation, reason: str) -> None:
+        """Keep the first reason that is given for a room's failure, for people to read. "" forgets it."""
 
-    def after(self, delay_s: float, function: Callable[..., None], *arguments: Any) -> None:
-        """Call ``function`` after a delay, such as a computation or the pause between two iterations."""
+    def why(self, pair: Pair, cause: str) -> str:
+        """A failure cause of one of this rank's rooms, followed by its reason if the host has kept one."""
 
-    def later(self, delay_s: float, function: Callable[..., None], *arguments: Any) -> None:
-        """Like ``after``, for retries and expiry. A host without a clock calls it when nothing else is in flight."""
+    def true_epoch(self, engine: str) -> int:
+        """An engine's actual epoch, as far as this host can know it. Used only for the trace."""
 
-    def timers(self, durations_s: dict[str, float], fire: Callable[[Incarnation, str], None]) -> Timers:
-        """The deadlines of a rank, by name, and how long each runs."""
 
-    def jitter(self, node: str, delay_s: float, low: float, high: float) -> float:
-        """``delay_s`` times a random factor between ``low`` and ``high``. A rank has no randomness of its own."""
+class Network(Protocol):
+    """Control messages and HTTP."""
 
-    # -- messages, HTTP and writes
-
-    def send(self, node: str, to: str, message: str, incarnation: Incarnation, *arguments: Any) -> None:
+    def send(self, node: str, to: str, message: Message) -> None:
         """Send a control message to another rank: its ``receive`` is called, if it arrives."""
 
     def request(self, node: str, engine: str, route: str, detail: Any, repeat: int, reply: Reply) -> None:
         """Send an HTTP request to the bootstrap server of a prefill engine."""
 
-    def post(
-        self,
-        rank: Writer,
-        own: Incarnation,
-        destination: Destination,
-        chunk: int,
-        first: int,
-        pages: tuple[int, ...],
-        last: bool,
-        aux: Any = None,
-    ) -> None:
-        """Write ``pages``, all of one group, to the destination's from ``first`` on; if ``last``, the aux row too."""
+    def plan(self, engine: str) -> Plan:
+        """A prefill engine whose topology has been learned."""
 
-    def problem(self, destination: Destination) -> str | None:
-        """Why this process cannot write to a destination's memory, or None. Nothing is sent."""
 
-    def abandon(self, node: str, own: Incarnation) -> None:
-        """Cancel the writes of a failed room. Each is still reported through ``Writer.write_ended``."""
-
-    def settle_writes(self, node: str, peer: PeerInstance) -> None:
-        """Stop waiting for the transport: report every failed write of rank ``node`` to this instance as settled."""
+class Prober(Protocol):
+    """Heartbeats, and observations of the peers' processes."""
 
     def watch_peer(self, node: str, peer: PeerInstance) -> None:
         """Start to send heartbeats to a peer, and report the results to the peer table of rank ``node``."""
@@ -291,8 +256,35 @@ class Host(Protocol):
         fence: also deny the peer access to this rank's memory from now on; that it has none is as good as its exit.
         """
 
-    def refuse(self, node: str, own: Incarnation) -> bool:
-        """Reject all further writes to a room of this rank. Returns False if the transport cannot guarantee that."""
+
+class Writes(Protocol):
+    """Prefill's end of the data path."""
+
+    def post(
+        self,
+        rank: Writer,
+        own: Incarnation,
+        destination: Destination,
+        chunk: int,
+        first: int,
+        pages: Pages,
+        last: bool,
+        aux: Any = None,
+    ) -> None:
+        """Write ``pages``, all of one group, to the destination's from ``first`` on; if ``last``, the aux row too."""
+
+    def problem(self, destination: Destination) -> str | None:
+        """Why this process cannot write to a destination's memory, or None. Nothing is sent."""
+
+    def abandon(self, node: str, own: Incarnation) -> None:
+        """Cancel the writes of a failed room. Each is still reported through ``Writer.write_ended``."""
+
+    def settle_writes(self, node: str, peer: PeerInstance) -> None:
+        """Stop waiting for the transport: report every failed write of rank ``node`` to this instance as settled."""
+
+
+class Guard(Protocol):
+    """Decode's end of the data path: the ways to keep late bytes out of its pages."""
 
     @property
     def write_guard(self) -> str:
@@ -303,6 +295,9 @@ class Host(Protocol):
     def path_to(self, peer: str, epoch: int) -> Path:
         """The data path from a prefill instance that has been looked up. It never changes."""
 
+    def refuse(self, node: str, own: Incarnation) -> bool:
+        """Reject all further writes to a room of this rank. Returns False if the transport cannot guarantee that."""
+
     def stop_reads(self, node: str, own: Incarnation, then: Callable[[], None]) -> None:
         """Start no more reads for a room. ``then`` is called later, if and when none of them can place a byte."""
 
@@ -312,17 +307,16 @@ class Host(Protocol):
     def close_generation(self, node: str, epoch: int, generation: int, then: Callable[[bool], None]) -> None:
         """End all writes through a generation. ``then(True)`` proves that none of them places a byte any more."""
 
-    def explain(self, own: Incarnation, reason: str) -> None:
-        """Keep the first reason that is given for a room's failure, for people to read. "" forgets it."""
 
-    def why(self, pair: Pair, cause: str) -> str:
-        """A failure cause of one of this rank's rooms, followed by its reason if the host has kept one."""
+class Host(Clock, Tracer, Network, Prober, Writes, Guard, Protocol):
+    """The whole outside of a rank."""
 
-    def plan(self, engine: str) -> Plan:
-        """A prefill engine whose topology has been learned."""
+    profile: Profile
+    machines: Machines
 
-    def true_epoch(self, engine: str) -> int:
-        """An engine's actual epoch, as far as this host can know it. Used only for the trace."""
+    @property
+    def topology(self) -> Lengths:
+        """Sizes that all ranks agree on."""
 
 
 def rank_name(engine: str, sizes: Sizes, dp: int, pp: int, tp: int, cp: int = 0) -> str:

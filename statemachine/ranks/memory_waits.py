@@ -6,6 +6,7 @@ and repeats that until prefill answers. Prefill then includes it when it reports
 
 from __future__ import annotations
 
+from heapq import heappop, heappush
 from typing import Final
 
 from kvpoll.spec.vocabulary import Incarnation
@@ -22,6 +23,7 @@ class Introductions:
     def __init__(self, rank: Rank) -> None:
         self.rank = rank
         self.due: dict[Incarnation, tuple[float, float]] = {}
+        self._queue: list[tuple[float, Incarnation]] = []  # a heap, which also has entries that are no longer due
 
     def add(self, own: Incarnation) -> None:
         """A request has found its prefill ranks, or messages to them were lost."""
@@ -29,19 +31,29 @@ class Introductions:
         if timers.has_clock:
             now_s = timers.clock_s()
             self.due[own] = now_s, now_s + FIRST_S
+            heappush(self._queue, (now_s + FIRST_S, own))
             timers.repeat(CHECK_S, self._check)
 
-    def answered(self, own: Incarnation) -> None:
-        """A prefill rank knows of the request. Its group fails the request together, so one is enough."""
-        self.due.pop(own, None)
+    def discard(self, own: Incarnation) -> None:
+        """Prefill knows of a request, or it no longer waits for memory."""
+        if self.due.pop(own, None) and not self.due:
+            self._queue.clear()
 
     def _check(self) -> bool:
-        rank, now_s = self.rank, self.rank.timers.clock_s()
-        for own, (since_s, due_s) in list(self.due.items()):
-            entry = rank.entries.get(own[:2])
-            if rank.stopped or entry is None or entry.pages or rank.poll(entry) != "WaitingForInput":
-                del self.due[own]
-            elif due_s <= now_s:
-                self.due[own] = since_s, 2 * now_s - since_s
-                rank.keep_alive(entry)
+        now_s, ready = self.rank.timers.clock_s(), []
+        while self._queue and self._queue[0][0] <= now_s:
+            due_s, own = heappop(self._queue)
+            if own in self.due and self.due[own][1] == due_s:
+                ready.append(own)
+        self.rank.timers.spread(self._introduce, ready)
         return bool(self.due)
+
+    def _introduce(self, own: Incarnation) -> None:
+        rank, entry = self.rank, self.rank.entries.get(own.pair)
+        if rank.stopped or entry is None or entry.pages or rank.poll(entry) != "WaitingForInput":
+            self.discard(own)
+        elif own in self.due and self.due[own][1] <= (now_s := rank.timers.clock_s()):
+            since_s = self.due[own][0]
+            self.due[own] = since_s, 2 * now_s - since_s
+            heappush(self._queue, (2 * now_s - since_s, own))
+            rank.keep_alive(entry)

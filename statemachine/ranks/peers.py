@@ -12,7 +12,7 @@ Hosts report observations (``heard``, ``missed``, ``listed``, ``ended``). All th
 
 from __future__ import annotations
 
-from typing import Final, Protocol
+from typing import ClassVar, Final, Protocol
 
 from kvpoll.spec.bounded import put_newest
 from kvpoll.statemachine.ranks.host import Host, Listing, PeerInstance, is_of
@@ -46,11 +46,14 @@ class Owner(Protocol):
 class PeerTable:
     """The peers of one rank. watched: name -> epoch -> instance, the most recently met last."""
 
+    FORGETTABLE: ClassVar = {"_instances"}
+
     def __init__(self, rank: Owner) -> None:
         self.rank = rank
         self.watched: dict[str, dict[int, PeerInstance]] = {}
         self._former: dict[tuple[str, int], PeerInstance] = {}
         self._aliases: dict[str, tuple[str, ...]] = {}
+        self._instances: dict[str, tuple[PeerInstance, ...]] = {}
 
     def settle(self) -> None:
         """Order the table by name, so that the explorer sees equal tables as equal."""
@@ -64,10 +67,12 @@ class PeerTable:
         instances = self.watched.get(name)
         return (instances and instances.get(epoch)) or self._former.get((name, epoch))
 
-    def instances(self, name: str = "") -> list[PeerInstance]:
+    def instances(self, name: str = "") -> tuple[PeerInstance, ...]:
         """The watched instances: all, or those of the engine or rank of that name."""
-        named = [each for known, each in self.watched.items() if not name or is_of(known, name)]
-        return [peer for instances in named for peer in instances.values()]
+        if name not in self._instances:
+            named = [each for known, each in self.watched.items() if not name or is_of(known, name)]
+            self._instances[name] = tuple([peer for instances in named for peer in instances.values()])
+        return self._instances[name]
 
     def names_of(self, own_name: str) -> tuple[str, ...]:
         """This rank's names for a peer that calls itself ``own_name``."""
@@ -102,6 +107,7 @@ class PeerTable:
         peer = PeerInstance(name, listing)
         predecessors = list(self.watched.get(name, {}).values())
         self.watched.setdefault(name, {})[peer.epoch] = peer
+        self._instances.clear()
         if name not in self._aliases.get(peer.own_name, ()) and (peer.own_name != name or name in self._aliases):
             self._aliases[peer.own_name] = (*self._others_called(peer.own_name), name)
         self.rank.host.watch_peer(self.rank.node, peer)
@@ -176,8 +182,9 @@ class PeerTable:
 
     def ended(self, name: str, epoch: int) -> None:
         """An instance of a rank, or all ranks of an engine, said Goodbye or were seen to exit."""
-        former = [each for (known, its), each in self._former.items() if its == epoch and is_of(known, name)]
-        for peer in (*self.instances(name), *former):
+        known = self.find(name, epoch)
+        former = (each for each in self._former.values() if is_of(each.name, name))
+        for peer in (known,) if known else (*self.instances(name), *former):
             if peer.epoch == epoch and not peer.has_ended:
                 peer.has_ended = True
                 self._declare_dead(peer)
@@ -223,6 +230,7 @@ class PeerTable:
 
     def _forget(self, peer: PeerInstance) -> None:
         """Stop watching an instance. One that was only lost is met again when it comes back."""
+        self._instances.clear()
         instances = self.watched.get(peer.name, {})
         if instances.pop(peer.epoch, None) is not None and not instances:
             del self.watched[peer.name]

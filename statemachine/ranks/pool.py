@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from kvpoll.spec.trace import Pair, Released, Reserved
 from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.statemachine.ranks.host import Host
+from kvpoll.statemachine.ranks.host import Tracer
 
 
 class Pool:
     """A free list of pages of one kind ("kv" or "aux"). It is LIFO, so a freed page is reused soon."""
 
-    def __init__(self, host: Host, node: str, kind: str, size: int) -> None:
+    def __init__(self, host: Tracer, node: str, kind: str, size: int) -> None:
         self.host = host
         self.node = node
         self.kind = kind
@@ -23,7 +23,7 @@ class Pool:
         cut = len(self.free) - count
         if cut < 0:
             return None
-        pages = self.held[incarnation[:2]] = tuple(self.free[cut:])
+        pages = self.held[incarnation.pair] = tuple(self.free[cut:])
         del self.free[cut:]
         host = self.host
         if host.wants(Reserved):
@@ -32,7 +32,7 @@ class Pool:
 
     def release(self, incarnation: Incarnation) -> None:
         """Free the pages of a request. A second release is traced too, so that S8 sees it."""
-        pages = self.held.pop(incarnation[:2], ())
+        pages = self.held.pop(incarnation.pair, ())
         self.free.extend(pages)
         host = self.host
         if host.wants(Released):

@@ -3,23 +3,36 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from itertools import chain
 from operator import itemgetter
-from typing import Any, ClassVar, Final, Literal, Protocol
+from typing import ClassVar, Final, Literal
 
-from kvpoll.spec.trace import IllegalFactRaised, LoopStopped, Pair, Stepped
-from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.spec.trace import Detail, IllegalFactRaised, LoopStopped, Pair, Stepped
+from kvpoll.spec.vocabulary import Incarnation, Poll
 from kvpoll.statemachine.agreement import BOOTSTRAPPING, FAILED, REPORTS, Report
 from kvpoll.statemachine.decisions import believes_in_attempts, illegal_fact_stops, renews_deadlines
-from kvpoll.statemachine.machine import IllegalFact, Room, RoomMachine
+from kvpoll.statemachine.groups import Pages
+from kvpoll.statemachine.machine import UNOWNED, Argument, IllegalFact, Room, RoomMachine
+from kvpoll.statemachine.ranks import room_index
 from kvpoll.statemachine.ranks.client import Client, Entry, RankConfig
 from kvpoll.statemachine.ranks.engine import remembered_s
 from kvpoll.statemachine.ranks.host import Host, PeerInstance, Problem, engine_of, is_of
+from kvpoll.statemachine.ranks.messages import AnyMessage, Goodbye, Inquiry, Leaving, Message
 from kvpoll.statemachine.ranks.peers import PeerTable
+from kvpoll.statemachine.ranks.quarantine import UNPROVEN, Quarantine
+from kvpoll.statemachine.ranks.room_index import Counterpart, RoomIndex
 from kvpoll.statemachine.ranks.uses import Uses
 
-LIVE: Final = frozenset({"Bootstrapping", "WaitingForInput", "Transferring"})
+LIVE: Final[frozenset[Poll]] = frozenset({"Bootstrapping", "WaitingForInput", "Transferring"})
 """The polls of a request that has not ended."""
+
+CLEARED: Final[tuple[Poll, ...]] = ("Retired", "Absent")
+"""The polls of a room that a new request may have at once."""
+
+Trigger = Inquiry | Literal["drain"] | None
+"""What has caused a fact, where an action depends on it: a message that is to be answered, or the drain timeout."""
 
 RENEWALS_PER_TIMEOUT: Final = 6
 """Keep-alives per shortest timeout. A few may be lost or late without harm."""
@@ -37,37 +50,18 @@ KEYS: Final[dict[bool, Callable[[Incarnation], tuple[int, ...]]]] = {
 """The part of an incarnation that identifies a room, by whether the profile distinguishes attempts."""
 
 
-class Counterpart(Protocol):
-    """A rank of the other side that takes part in a room."""
-
-    @property
-    def node(self) -> str:
-        """Its name."""
-
-    @property
-    def epoch(self) -> int:
-        """Its process instance."""
-
-
 class Rank(ABC):
     """The base of ``Sender`` and ``Receiver``. All methods belong to one thread, unless they say otherwise.
 
     rooms: the state of each room number. former: its previous attempts, while the next one is known. entries: the
     requests between ``admit`` and ``release``. held: the engine's pages that each request holds. key(incarnation): the
     key of per-room tables. stopped: the rank's loop has ended; its process too, if the timers have stopped.
-
-    ORDERS maps the actions of the machine, and MESSAGES the first word of a control message, to methods.
+    quarantine: None while it would be empty. open_rooms: those that are not Retired. owed_rooms: the tombstones whose
+    end the other side may not know of. MESSAGES: the types that it receives.
     """
 
     role: Literal["sender", "receiver"]
-    ORDERS: ClassVar[Mapping[str, str]] = {
-        "ArmDeadline": "arm_deadline",
-        "CancelDeadline": "cancel_deadline",
-        "RenewDeadline": "renew_deadline",
-        "ReleasePages": "release_pages",
-        "RejectRequest": "reject_request",
-    }
-    MESSAGES: ClassVar[Mapping[str, str]] = {"Goodbye": "receive_goodbye"}
+    MESSAGES: ClassVar[tuple[type[Message], ...]]
 
     def __init__(
         self, host: Host, client: Client, config: RankConfig, machine: RoomMachine, timers_s: dict[str, float]
@@ -82,21 +76,25 @@ class Rank(ABC):
         self.rooms: dict[int, Room] = {}
         self.former: dict[int, tuple[Room, ...]] = {}
         self.entries: dict[Pair, Entry] = {}
-        self.held: dict[Pair, tuple[int, ...]] = {}
+        self.held: dict[Pair, Pages] = {}
         self.peers = PeerTable(self)
         self.timers = host.timers(timers_s, self._deadline)
         self.uses = Uses(remembered_s(profile) if self.role == "receiver" else 0.0, self.timers.has_clock)
         self.stopped = self.is_draining = False
         shortest_s = min(profile.number(f"{name}_timeout_s") for name in ("bootstrap", "admission", "waiting"))
-        self._renewal_s = shortest_s / RENEWALS_PER_TIMEOUT if renews_deadlines(profile) else 0.0
+        self.renewal_s = shortest_s / RENEWALS_PER_TIMEOUT if renews_deadlines(profile) else 0.0
         self._progressed_s: float | None = None
-        self._parked: dict[int, list[Entry]] = {}
-        self._rooms_by_peer: dict[str, dict[int, None]] = {}
+        self.parked: dict[int, list[Entry]] = {}
+        self.open_rooms: RoomIndex = {}
+        self.owed_rooms: RoomIndex = {}
+        self.quarantine: Quarantine | None = None
 
     def settle(self) -> None:
-        """Order the index of rooms by peer, so that the explorer sees equal ranks as equal."""
-        if len(self._rooms_by_peer) > 1:
-            self._rooms_by_peer = dict(sorted(self._rooms_by_peer.items()))
+        """Order the indexes of rooms, so that the explorer sees equal ranks as equal."""
+        if len(self.open_rooms) > 1:
+            self.open_rooms = dict(sorted(self.open_rooms.items()))
+        if len(self.owed_rooms) > 1:
+            self.owed_rooms = dict(sorted(self.owed_rooms.items()))
 
     # -- calls of the engine
 
@@ -118,20 +116,20 @@ class Rank(ABC):
             self._reject(entry, "endpoint_draining")
         elif room is not None and room.local.cleared and room.local.poll == "Failed" and self.key is KEYS[True]:
             entry.is_parked = True
-            self._parked.setdefault(pair[0], []).append(entry)
+            self.parked.setdefault(pair[0], []).append(entry)
             self.host.later(self.host.profile.number("reuse_wait_s"), self._unpark, entry)
         else:
             self._open(entry)
-        if self._renewal_s:
-            self.timers.repeat(self._renewal_s, self._renew)
+        if self.renewal_s:
+            self.timers.repeat(self.renewal_s, self._renew)
         return entry
 
     def _unpark(self, entry: Entry) -> None:
         if entry.is_parked and not self.stopped:
             entry.is_parked, number = False, entry.incarnation.room
-            self._parked[number].remove(entry)
-            if not self._parked[number]:
-                del self._parked[number]
+            self.parked[number].remove(entry)
+            if not self.parked[number]:
+                del self.parked[number]
             self._open(entry)
 
     @abstractmethod
@@ -157,7 +155,7 @@ class Rank(ABC):
         if entry.rejected is None and not entry.is_committed:
             self.deliver("Cleared", entry.incarnation)
         elif entry.rejected is not None and pair[0] not in self.rooms:
-            self._forget_number(entry.incarnation)
+            self.forget_number(entry.incarnation)
 
     def progressed(self) -> None:
         """The engine's scheduler has taken a step. From the first call on, renewals depend on it (``is_stalled``)."""
@@ -171,11 +169,12 @@ class Rank(ABC):
     def say_goodbye(self) -> None:
         """Before the process exits: report to every peer that this rank writes no more, if that is true."""
         for peer in self.peers.instances() if self.is_draining and self.is_quiet else ():
-            self._notify(peer, "Goodbye")
+            self.notify(peer, Goodbye)
 
-    def _notify(self, peer: PeerInstance, message: str) -> None:
-        peer.last_notice = message
-        self.host.send(self.node, peer.name, message, Incarnation(0, 0, peer.epoch), self.node, self.epoch)
+    def notify(self, peer: PeerInstance, notice: type[Leaving | Goodbye]) -> None:
+        """Report this rank's departure to a peer."""
+        peer.last_notice = notice.__name__
+        self.host.send(self.node, peer.name, notice(Incarnation(0, 0, peer.epoch), self.node, self.epoch))
 
     # -- what the engine reads
 
@@ -201,7 +200,7 @@ class Rank(ABC):
     def can_serve(self) -> bool:
         """Could a new request finish on this rank, apart from a drain?"""
 
-    def poll(self, entry: Entry) -> str:
+    def poll(self, entry: Entry) -> Poll:
         """The state of a request's room; "Absent" if the room belongs to another request."""
         own = entry.incarnation
         room = self.rooms.get(own[0])
@@ -220,24 +219,6 @@ class Rank(ABC):
         local = room[1]
         return REPORTS[local.poll] if local.cause is None else Report(REPORTS[local.poll].poll, local.cause)
 
-    def pages_in(self, *leases: str) -> dict[Pair, tuple[int, ...]]:
-        """The pages of the requests whose lease is one of these."""
-        rooms = [(pair, pages, self.rooms.get(pair[0])) for pair, pages in list(self.held.items())]
-        return {pair: pages for pair, pages, room in rooms if room is not None and room.local.lease in leases}
-
-    def quarantined_pages(self) -> int:
-        """How many pages of failed requests wait for proof that their writes have ended."""
-        return sum(map(len, self.pages_in("Draining", "Quarantined").values()))
-
-    def quarantined_by_peer(self) -> dict[tuple[str, int], int]:
-        """The same pages, by the engine and epoch of the other side that they were exchanged with."""
-        found: dict[tuple[str, int], int] = {}
-        for pair, pages in self.pages_in("Draining", "Quarantined").items():
-            room = self.rooms.get(pair[0])
-            for peer in {(engine_of(each.node), each.epoch) for each in list(self.others(room) if room else ())}:
-                found[peer] = found.get(peer, 0) + len(pages)
-        return found
-
     def kept(self) -> dict[str, int]:
         """The size of every per-request table. All are 0 on an idle rank (R1)."""
         return {
@@ -246,24 +227,23 @@ class Rank(ABC):
             "by_pair": len(self.entries),
             "timers": self.timers.armed(),
             "leases": len(self.held),
-            "rooms_by_peer": len(self._rooms_by_peer),
+            "rooms_by_peer": len(self.open_rooms.keys() | self.owed_rooms),
             "room_numbers": self.uses.size,
-            "parked": len(self._parked),
+            "parked": len(self.parked),
         }
 
     # -- facts in, actions out
 
-    def receive(self, message: str, incarnation: Incarnation, *arguments: Any) -> None:
-        """Handle a control message from another rank. Only the first word of ``message`` selects the handler."""
-        if not self.stopped:
-            getattr(self, self.MESSAGES[message.partition(" ")[0]])(incarnation, *arguments)
+    @abstractmethod
+    def receive(self, message: AnyMessage) -> None:
+        """Handle a control message from another rank."""
 
-    def receive_goodbye(self, incarnation: Incarnation, node: str, epoch: int) -> None:
-        """Handle Goodbye: a peer has drained and will not write again."""
-        self.host.log("peer_left", peer=node)
-        self.peers.ended(node, epoch)
+    def receive_goodbye(self, message: Goodbye) -> None:
+        """A peer has drained and will not write again."""
+        self.host.log("peer_left", peer=message.node)
+        self.peers.ended(message.node, message.sender_epoch)
 
-    def deliver(self, kind: str, incarnation: Incarnation, detail: Any = None, origin: Any = None) -> bool:
+    def deliver(self, kind: str, incarnation: Incarnation, detail: Detail = None, trigger: Trigger = None) -> bool:
         """Offer a fact to its room and carry out the actions of the machine. Returns False if the fact was illegal."""
         number, host = incarnation[0], self.host
         room = self.rooms.get(number) or self.machine.absent(tuple.__new__(Incarnation, (number, 0, self.epoch)))
@@ -283,9 +263,13 @@ class Rank(ABC):
                 self.former.pop(number, None)
                 self._deleted(room)
                 self.forget(own)
-                self._forget_number(own)
+                self.forget_number(own)
             else:
                 self.rooms[number] = after
+                if (poll == "Retired") != (before == "Retired"):
+                    self.index(after)
+            if local.lease != room[1].lease and (self.quarantine is not None or local.lease in UNPROVEN):
+                self._count_quarantine(after)
             if self.uses.on_change is not None and "Announced" in (before, poll):
                 self.uses.on_change(number)
         elif not orders:
@@ -293,15 +277,46 @@ class Rank(ABC):
         if (change.is_news or host.stream.recording) and host.wants(Stepped):
             whose = incarnation if own == incarnation else former
             host.emit(Stepped(host.now, self.node, self.role, whose, kind, incarnation, detail, *change.summary))
-        for name, about in orders:
-            getattr(self, self.ORDERS[name])(change.whose or incarnation, about, origin)
+        whose = change.whose or incarnation
+        for action, argument in orders:
+            if action == "ArmDeadline":
+                self.arm_deadline(whose, argument)
+            elif action == "CancelDeadline":
+                self.timers.cancel(whose, argument)
+            else:
+                self.act(action, whose, argument, trigger)
         if poll != before:
             self.poll_changed(own, poll, local.cause)
-            if self._parked and poll in ("Retired", "Absent") and number in self._parked:
-                host.after(0.0, self._unpark, self._parked[number][0])
+            if self.parked and poll in CLEARED and number in self.parked:
+                host.after(0.0, self._unpark, self.parked[number][0])
         return True
 
-    def _forget_number(self, last: Incarnation) -> None:
+    def act(self, action: str, own: Incarnation, argument: Argument, trigger: Trigger) -> None:
+        """Carry out an action of the machine. A subclass adds those of its role."""
+        if action == "ReleasePages":
+            self.release_pages(own)
+        elif action == "RejectRequest":
+            self.reject_request(own)
+        elif action == "RenewDeadline":
+            if self.timers.renew(own, str(argument)):
+                self.host.mark(self.node, "deadline_renewed")
+        else:
+            raise LookupError(f"a {self.role} has no action {action}")
+
+    @abstractmethod
+    def release_pages(self, own: Incarnation) -> None:
+        """Action: return the pages of a room to the engine."""
+
+    def _count_quarantine(self, room: Room) -> None:
+        own, lease = room.incarnation, room.local.lease
+        quarantine = self.quarantine or Quarantine(self.config.all_groups)
+        quarantine.discard(own.room)
+        if lease in UNPROVEN and own.pair in self.held:
+            peers = {(engine_of(each.node), each.epoch) for each in self.others(room)}
+            quarantine.add(own.room, lease, self.held[own.pair], peers)
+        self.quarantine = quarantine if quarantine.rooms else None
+
+    def forget_number(self, last: Incarnation) -> None:
         """No room of this number is left, so a later request may get the same attempt number."""
         self.host.explain(last, "")
         if self.uses.forget(last[0], self.timers.clock_s()):
@@ -326,12 +341,12 @@ class Rank(ABC):
             self.client.health_changed()
 
     @abstractmethod
-    def poll_changed(self, own: Incarnation, poll: str, cause: str | None) -> None:
+    def poll_changed(self, own: Incarnation, poll: Poll, cause: str | None) -> None:
         """React to a new poll state, and report it to the client."""
 
     def _deleted(self, room: Room) -> None:
         """A tombstone has expired or was evicted. Remember its attempt if messages or writes for it may still come."""
-        is_kept = self.timers.has_clock and room.local.poll in ("Announced", "Retired") and self.key is KEYS[True]
+        is_kept = self.timers.has_clock and room.local.poll in UNOWNED and self.key is KEYS[True]
         if is_kept and (
             room.local.cause or self.uses.remembers(room[0][0]) or not all(map(self.answers, self.others(room)))
         ):
@@ -346,7 +361,7 @@ class Rank(ABC):
     def forget(self, incarnation: Incarnation) -> None:
         """Drop what is kept for a room that is gone."""
 
-    def reject_request(self, own: Incarnation, about: Any, origin: Any) -> None:
+    def reject_request(self, own: Incarnation) -> None:
         """Action: reject a request whose room is in use, or whose attempt is over."""
         self.host.mark(self.node, "rival_rejected")
         entry = self.entries.get(own.pair)
@@ -372,18 +387,14 @@ class Rank(ABC):
 
     # -- timeouts
 
-    def arm_deadline(self, own: Incarnation, about: Any, origin: Any) -> None:
+    def arm_deadline(self, own: Incarnation, timer: str) -> None:
         """Action: start the named timer of a room."""
-        self.timers.arm(own, about)
+        self.timers.arm(own, timer)
 
-    def cancel_deadline(self, own: Incarnation, about: Any, origin: Any) -> None:
-        """Action: stop the named timer of a room."""
-        self.timers.cancel(own, about)
-
-    def renew_deadline(self, own: Incarnation, about: Any, origin: Any) -> None:
-        """Action: restart the named timer of a room."""
-        if self.timers.renew(own, about):
-            self.host.mark(self.node, "deadline_renewed")
+    def expire(self, own: Incarnation, timer: str) -> None:
+        """Let the named timer of a room fire now."""
+        self.timers.cancel(own, timer)
+        self._deadline(own, timer)
 
     def _deadline(self, incarnation: Incarnation, name: str) -> None:
         self._note_deadline(incarnation, name)
@@ -396,14 +407,19 @@ class Rank(ABC):
 
     def _renew(self) -> bool:
         """Keep long requests alive, and fail those past the overall limit. Returns whether any request is live."""
-        now_s, limit_s = self.timers.clock_s(), self.host.profile.limit_s
-        live = [] if self.stopped else [entry for entry in self.entries.values() if self.poll(entry) in LIVE]
-        for entry in live:
-            if now_s - entry.admitted_s >= limit_s:
-                self.fail(entry.incarnation, "request_timeout", f"not finished after {limit_s:g} s")
-            elif now_s - entry.admitted_s >= self._renewal_s / 2:
-                self.keep_alive(entry)
-        return bool(live) or bool(self._parked)
+        entries = [] if self.stopped else list(self.entries.values())
+        is_any_live = any(self.poll(entry) in LIVE for entry in reversed(entries))
+        self.timers.spread(self._renew_one, entries if is_any_live else ())
+        return is_any_live or bool(self.parked)
+
+    def _renew_one(self, entry: Entry) -> None:
+        age_s = self.timers.clock_s() - entry.admitted_s
+        if self.poll(entry) not in LIVE:
+            return
+        if age_s >= (limit_s := self.host.profile.limit_s):
+            self.fail(entry.incarnation, "request_timeout", f"not finished after {limit_s:g} s")
+        elif age_s >= self.renewal_s / 2:
+            self.keep_alive(entry)
 
     @abstractmethod
     def keep_alive(self, entry: Entry) -> None:
@@ -419,42 +435,72 @@ class Rank(ABC):
     def others(self, room: Room) -> Iterable[Counterpart]:
         """The ranks of the other side that take part in a room."""
 
-    def _index(self, node: str, number: int) -> None:
-        """Note that a room involves a peer, so that a lost peer does not cost a scan of all rooms."""
-        self._rooms_by_peer.setdefault(node, {})[number] = None
+    def is_owed(self, room: Room) -> bool:
+        """May this rank have to repeat the end of a Retired room unasked? Prefill never does: decode asks again."""
+        return False
 
-    def _unindex(self, node: str, number: int) -> None:
-        numbers = self._rooms_by_peer.get(node)
-        if numbers is not None:
-            numbers.pop(number, None)
-            if not numbers:
-                del self._rooms_by_peer[node]
+    def index(self, room: Room) -> None:
+        """File a room under its peers, according to its state."""
+        others, number = self.others(room), room.incarnation.room
+        if room.local.poll != "Retired":
+            room_index.add(self.open_rooms, others, number)
+            return
+        room_index.discard(self.open_rooms, others, number)
+        if self.is_owed(room):
+            room_index.add(self.owed_rooms, others, number)
 
-    def rooms_of(self, name: str, epoch: int | None = None) -> list[Room]:
-        """The rooms that involve the engine or rank of that name: in any instance, or in the one with this epoch."""
-        numbers = {number: None for node, each in self._rooms_by_peer.items() if is_of(node, name) for number in each}
-        return [
-            room
-            for room in filter(None, map(self.rooms.get, numbers))
-            if any(is_of(other.node, name) and epoch in (None, other.epoch) for other in self.others(room))
-        ]
+    def unindex(self, others: Iterable[Counterpart], number: int) -> None:
+        """These ranks no longer take part in a room."""
+        if self.open_rooms:
+            room_index.discard(self.open_rooms, others, number)
+        if self.owed_rooms:
+            room_index.discard(self.owed_rooms, others, number)
+
+    def nodes_of(self, name: str) -> list[str]:
+        """The peer of that name, or else the ranks of that engine which have rooms here."""
+        if name in self.peers.watched or "/" in name:
+            return [name]
+        return sorted({node for node in (*self.open_rooms, *self.owed_rooms) if is_of(node, name)})
+
+    def _numbers_of(self, name: str, epoch: int | None, with_owed: bool) -> Iterator[int]:
+        indexes = (self.open_rooms, self.owed_rooms) if with_owed else (self.open_rooms,)
+        instances = [each for index in indexes for node in self.nodes_of(name) for each in index.get(node, {}).items()]
+        return chain.from_iterable([numbers for its, numbers in instances if epoch in (None, its)])
+
+    def rooms_of(self, name: str, epoch: int | None = None) -> Iterator[Room]:
+        """The open and owed rooms of an engine or rank: of any instance, or of the one with this epoch."""
+        return filter(None, map(self.rooms.get, self._numbers_of(name, epoch, True)))
+
+    def for_rooms(
+        self, name: str, epoch: int | None, function: Callable[[Room], object], with_owed: bool = False
+    ) -> None:
+        """Call a function with each open room of an engine or rank, in slices (``Timers.spread``)."""
+        numbers = sorted(set(self._numbers_of(name, epoch, with_owed)))
+        self.timers.spread(partial(self._visit, name, epoch, function), numbers)
+
+    def _visit(self, name: str, epoch: int | None, function: Callable[[Room], object], number: int) -> None:
+        """By the time of a later slice, the room may be gone or may belong to another peer's request."""
+        room = self.rooms.get(number)
+        if room and any(is_of(other.node, name) and epoch in (None, other.epoch) for other in self.others(room)):
+            function(room)
 
     def concerns(self, name: str, epoch: int) -> bool:
-        """Does a room that is not over involve this instance?"""
-        return any(room.local.poll != "Retired" for room in self.rooms_of(name, epoch))
+        """Does an open or owed room involve this instance?"""
+        return any(self.rooms_of(name, epoch))
 
     def suspect(self, name: str, epoch: int | None = None) -> None:
         """A peer is lost: its requests fail. It may still write."""
-        for room in self.rooms_of(name, epoch):
-            self.deliver("PeerSuspected", room.incarnation)
+        self.for_rooms(name, epoch, lambda room: self.deliver("PeerSuspected", room.incarnation))
 
     def refuse_peer(self, peer: PeerInstance, problem: Problem) -> None:
         """This rank cannot talk to a peer: fail its requests with that cause and reason, now and from now on."""
         peer.problem = problem
         self.rerouted(peer.name)
-        for room in self.rooms_of(peer.name, peer.epoch):
-            if room.local.poll in LIVE:
-                self.fail(room.incarnation, problem.cause, problem.reason)
+        self.for_rooms(peer.name, peer.epoch, partial(self._fail_if_live, problem))
+
+    def _fail_if_live(self, problem: Problem, room: Room) -> None:
+        if room.local.poll in LIVE:
+            self.fail(room.incarnation, problem.cause, problem.reason)
 
     @abstractmethod
     def declare_dead(self, name: str, epoch: int) -> None:
@@ -462,8 +508,11 @@ class Rank(ABC):
 
     def restored(self, name: str) -> None:
         """The link to an engine or rank is back: send again what may have been lost."""
-        for room in self.rooms_of(name):
-            self.deliver("LinkRestored", room.incarnation)
+        self.for_rooms(name, None, self.repair, with_owed=True)
+
+    @abstractmethod
+    def repair(self, room: Room) -> None:
+        """Send again what the other side may still wait for in one room."""
 
     def rerouted(self, name: str) -> None:  # noqa: B027  (only a receiver caches routes)
         """Drop cached routes to a peer that has a successor."""

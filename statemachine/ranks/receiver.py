@@ -2,31 +2,43 @@
 
 from __future__ import annotations
 
-from collections import deque
+from collections import OrderedDict
 from collections.abc import Iterable
 from functools import partial
-from itertools import chain
 from operator import attrgetter
-from typing import Any, ClassVar, Final
+from typing import ClassVar, Final, Protocol, get_args
 
 from kvpoll.spec.trace import Addressed, Fenced, Pair
-from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.spec.vocabulary import Incarnation, Poll
 from kvpoll.statemachine.decisions import fences, searches_late
-from kvpoll.statemachine.groups import is_any_exhausted
-from kvpoll.statemachine.machine import Room
+from kvpoll.statemachine.groups import Pages
+from kvpoll.statemachine.machine import Argument, Room
 from kvpoll.statemachine.ranks.client import Client, Entry, RankConfig
 from kvpoll.statemachine.ranks.engine import decode_timers
 from kvpoll.statemachine.ranks.fence import Generations
 from kvpoll.statemachine.ranks.finder import Finder, PeerRank
-from kvpoll.statemachine.ranks.host import Destination, Host, PeerInstance, engine_of, is_of
+from kvpoll.statemachine.ranks.host import Host, PeerInstance, engine_of, is_of
 from kvpoll.statemachine.ranks.memory_waits import Introductions
+from kvpoll.statemachine.ranks.messages import (
+    Abort,
+    AbortAck,
+    AnyMessage,
+    Destination,
+    Goodbye,
+    KeepAlive,
+    KeepAliveAck,
+    Leaving,
+    Metadata,
+    Status,
+    ToDecode,
+    WriteGrant,
+    WriteRequest,
+)
 from kvpoll.statemachine.ranks.pool import Pool
-from kvpoll.statemachine.ranks.rank import LIVE, Rank
+from kvpoll.statemachine.ranks.quarantine import UNPROVEN
+from kvpoll.statemachine.ranks.rank import LIVE, Rank, Trigger
 from kvpoll.statemachine.ranks.successors import Successors
 from kvpoll.statemachine.ranks.untold import Untold
-
-WRITERS_MAY_WRITE: Final = ("Draining", "Quarantined")
-"""The leases of failed rooms whose pages are still exposed."""
 
 IS_DUMMY: Final = attrgetter("dummy")
 
@@ -43,6 +55,15 @@ MISROUTED: Final = ("never_opened", "prefill_lost")
 """Causes by which prefill reports that a request may have been meant for another instance."""
 
 
+class PageSet(Protocol):
+    """A ``set`` of page numbers, or a host's faster one for long lists."""
+
+    def isdisjoint(self, pages: Pages, /) -> bool: ...
+    def update(self, pages: Pages, /) -> None: ...
+    def difference_update(self, pages: Pages, /) -> None: ...
+    def __contains__(self, page: int, /) -> bool: ...
+
+
 class Receiver(Rank):
     """One decode rank. The engine calls ``admit``, ``publish``, ``abort``, ``commit``, ``release``, ``decline`` and
     ``drain``.
@@ -53,31 +74,18 @@ class Receiver(Rank):
     """
 
     role = "receiver"
-    ORDERS: ClassVar = {
-        **Rank.ORDERS,
-        "NotifyPrefill": "notify_prefill",
-        "SendMetadata": "send_metadata",
-        "QuarantinePages": "quarantine_pages",
-    }
-    MESSAGES: ClassVar = {
-        **Rank.MESSAGES,
-        "Status": "receive_status",
-        "AbortAck": "receive_ack",
-        "KeepAliveAck": "receive_keep_alive",
-        "Leaving": "receive_leaving",
-        "WriteRequest": "receive_write_request",
-    }
+    MESSAGES: ClassVar = get_args(ToDecode)
 
-    def __init__(self, host: Host, client: Client, config: RankConfig) -> None:
+    def __init__(self, host: Host, client: Client, config: RankConfig, taken: PageSet | None = None) -> None:
         super().__init__(host, client, config, host.machines.receiver, decode_timers(host.profile))
         self.aux = Pool(host, self.node, "aux", config.rows)
         self.routes: dict[tuple[int, ...], tuple[PeerRank, ...]] = {}
-        self.rowless: deque[tuple[Entry, tuple[int, ...]]] = deque()
+        self.rowless: OrderedDict[Entry, Pages] = OrderedDict()
         self.finder = Finder(self, self._found)
         self.successors = Successors(self)
         self.introductions = Introductions(self)
         self.untold = Untold(self, self.finder.is_asking)
-        self._taken: set[int] = set()  # all pages in ``held``
+        self._taken: PageSet = set[int]() if taken is None else taken  # all pages in ``held``
         self._fences = fences(host.profile)
         self.is_starved = False
         guard = host.write_guard if self._fences else ""
@@ -121,7 +129,7 @@ class Receiver(Rank):
         self.abort(pair, DECLINED)
         self.release(pair)
 
-    def publish(self, pair: Pair, pages: tuple[int, ...]) -> None:
+    def publish(self, pair: Pair, pages: Pages) -> None:
         """Send the destination pages to the prefill ranks, as soon as an aux row is free.
 
         The rank holds the pages until ``Client.pages_freed``; those of a request that has failed come back at once.
@@ -130,21 +138,24 @@ class Receiver(Rank):
         if entry is None or self.poll(entry) != "WaitingForInput":
             self.client.pages_freed(Incarnation(*pair, self.epoch), pages, False)
         elif self.aux.size and (self.rowless or not self.aux.free):
-            self.rowless.append((entry, pages))
+            self.rowless[entry] = pages
             self._publish_waiting()
         else:
             self._publish(entry, pages)
 
     def _publish_waiting(self) -> None:
-        while self.rowless and (self.aux.free or self.is_starved):
-            entry, pages = self.rowless.popleft()
-            if self.aux.free:
-                self._publish(entry, pages)
-            else:
-                self.client.pages_freed(entry.incarnation, pages, False)
-                self.fail(entry.incarnation, "memory_quarantined", "all aux rows are quarantined; see health()")
+        while self.rowless and self.aux.free:
+            self._publish(*self.rowless.popitem(last=False))
+        if self.rowless and self.is_starved:
+            starved, self.rowless = self.rowless, OrderedDict()
+            self.timers.spread(self._fail_starved, list(starved.items()))
 
-    def _publish(self, entry: Entry, pages: tuple[int, ...]) -> None:
+    def _fail_starved(self, waiting: tuple[Entry, Pages]) -> None:
+        entry, pages = waiting
+        self.client.pages_freed(entry.incarnation, pages, False)
+        self.fail(entry.incarnation, "memory_quarantined", "all aux rows are quarantined; see health()")
+
+    def _publish(self, entry: Entry, pages: Pages) -> None:
         own = entry.incarnation
         if not self._taken.isdisjoint(pages):
             page = next(page for page in pages if page in self._taken)
@@ -153,8 +164,9 @@ class Receiver(Rank):
             reason = f"page {page} is still held by room {room} attempt {attempt}: wait for its pages_free"
             self.fail(own, "page_in_use", reason)
             return
-        entry.pages = self.held[own[:2]] = pages
+        entry.pages = self.held[own.pair] = pages
         self._taken.update(pages)
+        self.introductions.discard(own)
         self.client.pages_taken(entry, pages)
         for row in self.aux.reserve(own, min(1, self.aux.size)) or ():
             entry.row = row
@@ -162,7 +174,7 @@ class Receiver(Rank):
         if self.ungranted is not None and self._writers_ask(own):
             self.ungranted.add(own)
         if self.deliver("PagesReserved", own) and self.deliver("MetadataSent", own):
-            self.send_metadata(own, None, None)
+            self.send_metadata(own)
 
     def _writers_ask(self, own: Incarnation) -> bool:
         routes = self.routes.get(self.key(own), ())
@@ -186,12 +198,30 @@ class Receiver(Rank):
             self.commit(pair)
         super().release(pair)
         if entry.is_committed:
-            self.release_pages(entry.incarnation, None, None)
+            self.release_pages(entry.incarnation)
 
     # -- messages from prefill
 
-    def receive_status(self, incarnation: Incarnation, index: int, outcome: str, cause: str | None) -> None:
+    def receive(self, message: AnyMessage) -> None:
+        if self.stopped:
+            return
+        if isinstance(message, Status):
+            self.receive_status(message)
+        elif isinstance(message, KeepAliveAck):
+            self.introductions.discard(message.addressed)  # a group fails a request together, so one answer is enough
+            self.deliver("KeepAliveReceived", message.addressed)
+        elif isinstance(message, AbortAck):
+            self.receive_ack(message)
+        elif isinstance(message, WriteRequest):
+            self.receive_write_request(message)
+        elif isinstance(message, Leaving):
+            self.rerouted(message.node)
+        elif isinstance(message, Goodbye):
+            self.receive_goodbye(message)
+
+    def receive_status(self, message: Status) -> None:
         """A prefill rank reports how its part of a room has ended."""
+        incarnation, index, outcome, cause = message.addressed, message.bit, message.outcome, message.cause
         if cause in MISROUTED and (entry := self.entries.get(incarnation.pair)) is not None:
             self.finder.drop(entry.engine)
         if outcome == "Success" and self._is_of_another_prompt(incarnation, index):
@@ -206,13 +236,14 @@ class Receiver(Rank):
         """Has the rank that fills the aux row computed another prompt? Without attempt numbers, nothing else tells two
         requests with the same room apart when each side has seen only one of them.
         """
-        entry, routes = self.entries.get(own[:2]), self.routes.get(self.key(own))
+        entry, routes = self.entries.get(own.pair), self.routes.get(self.key(own))
         if entry is None or not entry.pages or not routes or routes[0].bit != index:
             return False
         return not self.client.has_own_prompt(entry) and entry.incarnation == own and self.poll(entry) in LIVE
 
-    def receive_ack(self, incarnation: Incarnation, index: int, epoch: int) -> None:
+    def receive_ack(self, message: AbortAck) -> None:
         """A prefill instance has no write of this room left. It cannot speak for another instance of its rank."""
+        incarnation, index, epoch = message.addressed, message.bit, message.sender_epoch
         self.untold.told(incarnation, index)
         routes = [each for each in self.routes.get(self.key(incarnation), ()) if each.bit == index]
         if self._may_be_reading(routes):
@@ -220,22 +251,14 @@ class Receiver(Rank):
         if all(each.epoch == epoch or self.peers.is_quiet(each.node, each.epoch) for each in routes):
             self.deliver("AbortAcknowledged", incarnation, index)
 
-    def receive_write_request(self, own: Incarnation, node: str, theirs: Incarnation) -> None:
+    def receive_write_request(self, message: WriteRequest) -> None:
         """A prefill rank is about to write. A request that has failed grants nothing; its abort is the answer."""
+        own = message.addressed
         entry = self.entries.get(own.pair)
         if entry is not None and entry.incarnation == own and entry.pages and self.poll(entry) == "WaitingForInput":
             if self.ungranted is not None:
                 self.ungranted.discard(own)
-            self.host.send(self.node, node, "WriteGrant", theirs, self.node, own)
-
-    def receive_keep_alive(self, incarnation: Incarnation) -> None:
-        """A prefill rank still holds the request."""
-        self.introductions.answered(incarnation)
-        self.deliver("KeepAliveReceived", incarnation)
-
-    def receive_leaving(self, incarnation: Incarnation, node: str, epoch: int) -> None:
-        """A prefill rank only finishes what it has. New requests belong to its successor."""
-        self.rerouted(node)
+            self.host.send(self.node, message.node, WriteGrant(message.sender, self.node, own))
 
     def keep_alive(self, entry: Entry) -> None:
         """Ask the prefill ranks whether they still hold a request, unless this engine cannot go on with it."""
@@ -243,20 +266,33 @@ class Receiver(Rank):
             return
         own = entry.incarnation
         for each in self.routes.get(self.key(own), ()):
-            theirs = own._replace(epoch=each.epoch)
-            self.host.send(self.node, each.node, "KeepAlive", theirs, self.node, own, bool(entry.pages))
+            theirs = Incarnation(own.room, own.attempt, each.epoch)
+            self.host.send(self.node, each.node, KeepAlive(theirs, self.node, own, bool(entry.pages)))
 
     # -- actions
 
+    def act(self, action: str, own: Incarnation, argument: Argument, trigger: Trigger) -> None:
+        if action == "NotifyPrefill":
+            self.notify_prefill(own, is_repeat=trigger == "drain")
+        elif action == "SendMetadata":
+            self.send_metadata(own)
+        elif action == "QuarantinePages":
+            self.host.mark(self.node, "pages_quarantined")
+            self._reclaim(own)
+        else:
+            super().act(action, own, argument, trigger)
+
     def _found(self, own: Incarnation, routes: tuple[PeerRank, ...]) -> None:
-        self.routes[self.key(own)] = routes
-        for each in routes:
-            self._index(each.node, own.room)
+        key = self.key(own)
+        if key in self.routes:
+            self.unindex(self.routes[key], own.room)
+        self.routes[key] = routes
+        self.index(self.rooms[own.room])
         if self.finder.rivals is not None:
             self.finder.rivals.notify(own.room)
-        if self._renewal_s:
+        if self.renewal_s:
             self.introductions.add(own)
-        if own.attempt and own.room in self.uses and self._renewal_s and (entry := self.entries.get(own[:2])):
+        if own.attempt and own.room in self.uses and self.renewal_s and (entry := self.entries.get(own.pair)):
             self.host.later(self.host.profile.number("reuse_wait_s") / 2, self._confirm_retry, entry)
 
     def _confirm_retry(self, entry: Entry) -> None:
@@ -265,31 +301,37 @@ class Receiver(Rank):
             self.keep_alive(entry)
 
     def forget(self, incarnation: Incarnation) -> None:
-        for each in self.routes.pop(self.key(incarnation), ()):
-            self._unindex(each.node, incarnation.room)
+        self.unindex(self.routes.pop(self.key(incarnation), ()), incarnation.room)
         if self.untold.rooms:
             self.untold.rooms.pop(incarnation, None)
         if self.finder.rivals is not None:
             self.finder.rivals.forget(incarnation.room)
 
-    def poll_changed(self, own: Incarnation, poll: str, cause: str | None) -> None:
-        self.client.polled(own[:2], poll, cause)
+    def poll_changed(self, own: Incarnation, poll: Poll, cause: str | None) -> None:
+        self.client.polled(own.pair, poll, cause)
         if self.finder.rivals is not None:
             self.finder.rivals.notify(own.room)
         if self.generations is not None and poll == "Success":
             self.generations.withdraw(own)
-        is_untold = poll == "Failed" or (poll == "Success" and any(map(IS_DUMMY, self.routes.get(self.key(own), ()))))
-        if is_untold and (entry := self.entries.get(own[:2])) is not None:
-            self.untold.add(entry)
-        if poll == "Failed" and self.rowless:
-            for waiting in [each for each in self.rowless if each[0].incarnation == own]:
-                self.rowless.remove(waiting)
-                self.client.pages_freed(own, waiting[1], False)
+        if poll == "Failed":
+            self._failed(own)
+        elif poll == "Success" and any(map(IS_DUMMY, self.routes.get(self.key(own), ()))) and own.pair in self.entries:
+            self.untold.add(self.entries[own.pair])
 
-    def send_metadata(self, own: Incarnation, about: Any, origin: Any) -> None:
+    def _failed(self, own: Incarnation) -> None:
+        self.introductions.discard(own)
+        if self.generations is not None:
+            self.generations.note_failure(own)
+        if (entry := self.entries.get(own.pair)) is not None:
+            self.untold.add(entry)
+            if entry in self.rowless:
+                self.client.pages_freed(own, self.rowless.pop(entry), False)
+
+    def send_metadata(self, own: Incarnation) -> None:
         """Action: send the pages of a request to each of its prefill ranks. The first of them fills the aux row."""
-        entry, host = self.entries.get(own[:2]), self.host
-        if self.rooms[own[0]][1].poll in ("Success", "Retired"):
+        entry, host = self.entries.get(own.pair), self.host
+        poll = self.rooms[own.room].local.poll
+        if poll == "Success" or poll == "Retired":
             self._remind_dummies(own)
             return
         if entry is None or not entry.pages:
@@ -304,7 +346,7 @@ class Receiver(Rank):
             pages = () if each.dummy else entry.pages
             destination = Destination(self.node, own, self.config.tp, pages, row, *rest, (), each.protection == "reads")
             row = None
-            host.send(self.node, each.node, "Metadata", Incarnation(own[0], own[1], each.epoch), destination)
+            host.send(self.node, each.node, Metadata(Incarnation(own.room, own.attempt, each.epoch), destination))
 
     def _remind_dummies(self, own: Incarnation) -> None:
         """Success needs no answer from a rank that writes nothing. Without metadata, its group would keep the KV."""
@@ -312,21 +354,21 @@ class Receiver(Rank):
             if each.dummy and not self.peers.is_quiet(each.node, each.epoch):
                 siblings = self.finder.mapping(engine_of(each.node)).destinations_required
                 destination = Destination(self.node, own, self.config.tp, (), None, siblings, groups=self.config.groups)
-                self.host.send(self.node, each.node, "Metadata", own._replace(epoch=each.epoch), destination)
+                self.host.send(self.node, each.node, Metadata(own._replace(epoch=each.epoch), destination))
 
-    def notify_prefill(self, own: Incarnation, about: Any, origin: Any) -> None:
+    def notify_prefill(self, own: Incarnation, is_repeat: bool) -> None:
         """Action: send an abort to each prefill rank of the room. A repeat is not sent to a rank's successor."""
         cause = self.cause_of(own)
         for each in self.routes.get(self.key(own), ()):
-            for epoch in self.peers.recipients(each.node, each.epoch, with_successor=origin != "drain"):
+            for epoch in self.peers.recipients(each.node, each.epoch, with_successor=not is_repeat):
                 theirs = Incarnation(own.room, own.attempt, epoch)
-                self.host.send(self.node, each.node, "Abort", theirs, self.config.tp, self.node, own, cause)
+                self.host.send(self.node, each.node, Abort(theirs, self.config.tp, self.node, own, cause))
 
-    def release_pages(self, own: Incarnation, about: Any, origin: Any) -> None:
+    def release_pages(self, own: Incarnation) -> None:
         """Action: return the pages and the aux row. A host that places bytes itself refuses what is still in flight."""
         if self._fences:
             self.host.refuse(self.node, own)
-        pages = self.held.pop(own[:2], ())
+        pages = self.held.pop(own.pair, ())
         self._taken.difference_update(pages)
         self.client.pages_freed(own, pages, True)
         self.aux.release(own)
@@ -339,44 +381,29 @@ class Receiver(Rank):
         if self.rowless:
             self._publish_waiting()
 
-    def quarantine_pages(self, own: Incarnation, about: Any, origin: Any) -> None:
-        """Action: keep the pages out of use until their writers are proven quiet."""
-        self.host.mark(self.node, "pages_quarantined")
-        self._reclaim()
-
-    def _reclaim(self) -> None:
+    def _reclaim(self, own: Incarnation) -> None:
+        """The pages of a room are overdue. Fence them if that is possible, and check what is left to serve with."""
         if self.generations is not None:
+            if own in self.generations.exposed and self.rooms[own.room].local.lease == "Quarantined":
+                self.generations.quarantined.add(own)
             self.generations.advance()
-        if not self.aux.free or self._exhausts(self.held.values()):
-            self._check_starvation()
-            self._publish_waiting()
-
-    def _exhausts(self, held: Iterable[tuple[int, ...]]) -> bool:
-        """Do these requests hold all pages of a group?"""
-        if self.config.groups:
-            return is_any_exhausted(self.config.groups, chain.from_iterable(held))
-        return sum(map(len, held)) >= self.config.pages
+        self._check_starvation()
+        self._publish_waiting()
 
     def _check_starvation(self) -> None:
         """No request can finish while all aux rows, or all pages of a group, are quarantined (O2)."""
-        stuck = self.pages_in("Quarantined")
-        is_starved = len(stuck) >= self.aux.size > 0 or self._exhausts(stuck.values())
-        is_starved = is_starved and not self._will_be_fenced(stuck)
+        stuck, fence = self.quarantine, self.generations
+        is_starved = stuck is not None and (len(stuck.overdue) >= self.aux.size > 0 or stuck.exhausts_a_group)
+        is_starved = is_starved and (fence is None or fence.has_failed or not fence.quarantined)
         if is_starved != self.is_starved:
             self.is_starved = is_starved
             self.client.health_changed()
 
-    def _will_be_fenced(self, stuck: Iterable[Pair]) -> bool:
-        generations = self.generations
-        if generations is None or generations.has_failed:
-            return False
-        return any(Incarnation(*pair, self.epoch) in generations.exposed for pair in stuck)
-
     # -- timeouts
 
-    def arm_deadline(self, own: Incarnation, about: Any, origin: Any) -> None:
-        self.timers.arm(own, about)
-        if about == "drain" and self._fences:
+    def arm_deadline(self, own: Incarnation, timer: str) -> None:
+        self.timers.arm(own, timer)
+        if timer == "drain" and self._fences:
             self.host.after(self.host.profile.number("fence_after_s"), self._fence, own)
 
     def _fence(self, own: Incarnation) -> None:
@@ -394,7 +421,7 @@ class Receiver(Rank):
 
     def _draining(self, own: Incarnation) -> Room | None:
         room = self.rooms.get(own.room)
-        is_draining = room is not None and room.incarnation == own and room.local.lease in WRITERS_MAY_WRITE
+        is_draining = room is not None and room.incarnation == own and room.local.lease in UNPROVEN
         return room if is_draining and not self.stopped else None
 
     def _generation_closed(self, own: Incarnation) -> None:
@@ -423,9 +450,9 @@ class Receiver(Rank):
         if name == "waiting" and entry is not None:  # the route may lead to a predecessor that is still running
             self.finder.drop(entry.engine)
         self._note_deadline(incarnation, name)
-        self.deliver("DeadlineReached", incarnation, name, name)
+        self.deliver("DeadlineReached", incarnation, name, "drain" if name == "drain" else None)
         if name == "drain" and self.generations is not None:
-            self._reclaim()
+            self._reclaim(incarnation)
 
     def missed(self, peer: PeerInstance, is_refused: bool) -> None:
         super().missed(peer, is_refused)
@@ -436,16 +463,16 @@ class Receiver(Rank):
     def others(self, room: Room) -> Iterable[PeerRank]:
         return self.routes.get(self.key(room.incarnation), ())
 
-    def concerns(self, name: str, epoch: int) -> bool:
-        """A room that is over counts for as long as it is remembered, if prefill may not know that."""
-        rooms, untold = self.rooms_of(name, epoch), self.untold.rooms
-        return any(room.local.poll != "Retired" or room.local.cause or room.incarnation in untold for room in rooms)
+    def is_owed(self, room: Room) -> bool:
+        return room.local.cause is not None or any(map(IS_DUMMY, self.others(room)))
 
-    def restored(self, name: str) -> None:
-        super().restored(name)
-        for room in self.rooms_of(name) if self._renewal_s else ():
-            if (room.local.poll, room.local.lease) == ("WaitingForInput", "Unreserved"):
-                self.introductions.add(room.incarnation)
+    def repair(self, room: Room) -> None:
+        own, local = room.incarnation, room.local
+        is_known = local.poll == "Retired" and self.untold.has_reached_all(room)
+        if not is_known or any(self.successors.is_known(each.node, each.epoch) for each in self.others(room)):
+            self.deliver("LinkRestored", own)
+        if self.renewal_s and local.poll == "WaitingForInput" and local.lease == "Unreserved":
+            self.introductions.add(own)
 
     def rerouted(self, name: str) -> None:
         self.finder.drop(engine_of(name))
@@ -460,16 +487,17 @@ class Receiver(Rank):
         A rank that writes nothing to this one (MLA) may drain and leave before the others' status has arrived.
         """
         self.rerouted(name)
-        is_quiet = self.peers.is_quiet(name, epoch)
-        for room in self.rooms_of(name, epoch):
-            lost = [each for each in self.others(room) if is_of(each.node, name) and each.epoch == epoch]
-            if not is_quiet or self._may_be_reading(lost, room.local.arrived if room.local.poll in LIVE else 0):
-                self.deliver("PeerSuspected", room.incarnation)
-            elif room.local.poll == "Failed" or not all(each.dummy for each in lost):
-                self.deliver("PeerDied", room.incarnation, _mask(lost))
-                if room.local.poll in LIVE and any(self.successors.is_known(each.node, epoch) for each in lost):
-                    self.successors.tell(self.rooms[room.incarnation.room])
-        self.successors.look_for(name, epoch)
+        self.for_rooms(name, epoch, partial(self._lose_prefill, name, epoch, self.peers.is_quiet(name, epoch)))
+        self.timers.spread(partial(self.successors.look_for, name), [epoch])  # after the last slice
+
+    def _lose_prefill(self, name: str, epoch: int, is_quiet: bool, room: Room) -> None:
+        lost = [each for each in self.others(room) if is_of(each.node, name) and each.epoch == epoch]
+        if not is_quiet or self._may_be_reading(lost, room.local.arrived if room.local.poll in LIVE else 0):
+            self.deliver("PeerSuspected", room.incarnation)
+        elif room.local.poll == "Failed" or not all(each.dummy for each in lost):
+            self.deliver("PeerDied", room.incarnation, _mask(lost))
+            if room.local.poll in LIVE and any(self.successors.is_known(each.node, epoch) for each in lost):
+                self.successors.tell(self.rooms[room.incarnation.room])
 
 
 def _mask(routes: Iterable[PeerRank]) -> int:

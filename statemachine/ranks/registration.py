@@ -108,7 +108,7 @@ class Registrar:
         """
         rank, before_s = self.rank, self.rank.timers.clock_s() - REFRESH_S
         for own in list(islice(self.accepted, REFRESH_CHECKS)) if not self.unsent and not rank.stopped else ():
-            entry, dp = rank.entries.get(own[:2]), self.accepted.pop(own)
+            entry, dp = rank.entries.get(own.pair), self.accepted.pop(own)
             self.accepted[own] = dp
             if entry is not None and entry.admitted_s <= before_s and not self._is_found(own):
                 self.unsent[own] = self.accepted.pop(own)

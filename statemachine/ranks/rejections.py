@@ -8,15 +8,21 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import islice
 from typing import Any, Final
 
 from kvpoll.spec.vocabulary import ROOM_MAX, Incarnation
 from kvpoll.statemachine.ranks.backlog import Backlog
 from kvpoll.statemachine.ranks.client import Entry
-from kvpoll.statemachine.ranks.rank import LIVE, Counterpart, Rank
+from kvpoll.statemachine.ranks.messages import Abort
+from kvpoll.statemachine.ranks.rank import LIVE, Rank
+from kvpoll.statemachine.ranks.room_index import Counterpart
 
 CONFLICT_CHECK_S: Final = 0.5
 """How long a room is only announced before its rank asks whether another DP rank rejected it, and how often it asks."""
+
+CHECKED_ROOMS: Final = 1024
+"""The most rooms in one check. If there are more, they take turns."""
 
 
 def conflict_key(room: int) -> int:
@@ -46,7 +52,10 @@ class Conflicts:
     def check(self) -> bool:
         """Ask the server about rooms that have been announced for a while. Returns whether any is announced."""
         rank, before_s = self.rank, self.rank.timers.clock_s() - CONFLICT_CHECK_S
-        rooms = [rank.rooms.get(number) for number, since_s in self._backlog.announced_s.items() if since_s <= before_s]
+        announced_s = self._backlog.announced_s
+        checked = {number: announced_s.pop(number) for number in list(islice(announced_s, CHECKED_ROOMS))}
+        announced_s.update(checked)
+        rooms = [rank.rooms.get(number) for number, since_s in checked.items() if since_s <= before_s]
         asked = {
             (conflict_key(room.incarnation.room), room.incarnation.attempt): room.incarnation
             for room in rooms
@@ -80,12 +89,23 @@ def _ignore_reply(status: int | str, body: Any) -> None:
 class Rivals:
     """Sends an abort to the prefill ranks of each request that decode rejected because its room was in use.
 
-    routes: for each such request, its prefill ranks; None while they are looked up.
+    routes: by room, for each such request, its prefill ranks; None while they are looked up.
     """
 
     def __init__(self, rank: Rank) -> None:
         self.rank = rank
-        self.routes: dict[Entry, Sequence[Counterpart] | None] = {}
+        self.routes: dict[int, dict[Entry, Sequence[Counterpart] | None]] = {}
+
+    def put(self, entry: Entry, routes: Sequence[Counterpart] | None) -> None:
+        """Note a rejected request, or the result of its lookup."""
+        self.routes.setdefault(entry.incarnation.room, {})[entry] = routes
+
+    def discard(self, entry: Entry) -> None:
+        """Send no abort for a request, or no further one."""
+        waiting = self.routes.get(entry.incarnation.room, {})
+        waiting.pop(entry, None)
+        if not waiting:
+            self.forget(entry.incarnation.room)
 
     def notify(self, number: int) -> None:
         """Send the aborts for a room that cannot harm the request that holds it.
@@ -93,20 +113,22 @@ class Rivals:
         A prefill rank that serves the holder may not have heard of it yet, and would apply the abort to it. Such a
         rank gets the abort only when the holder has ended.
         """
+        if number not in self.routes:
+            return
         rank, holder = self.rank, self.rank.rooms.get(number)
         is_over = holder is None or holder.local.poll not in LIVE
         serving = set() if holder is None else {each.node for each in rank.others(holder)}
-        for entry, routes in list(self.routes.items()):
+        for entry, routes in list(self.routes[number].items()):
             own = entry.incarnation
-            if own.room != number or routes is None:
+            if routes is None:
                 continue
             if is_over or (serving and serving.isdisjoint(each.node for each in routes)):
-                del self.routes[entry]
+                self.discard(entry)
                 rank.host.mark(rank.node, "rival_aborted")
                 for each in routes:
-                    theirs = own._replace(epoch=each.epoch)
-                    rank.host.send(rank.node, each.node, "Abort", theirs, rank.config.tp, rank.node, own, "room_in_use")
+                    abort = Abort(own._replace(epoch=each.epoch), rank.config.tp, rank.node, own, "room_in_use")
+                    rank.host.send(rank.node, each.node, abort)
 
     def forget(self, number: int) -> None:
         """Stop looking: the room is gone or has a new holder, whose prefill ranks a lookup would now find."""
-        self.routes = {entry: routes for entry, routes in self.routes.items() if entry.incarnation.room != number}
+        self.routes.pop(number, None)

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from kvpoll.statemachine.decisions import tells_failure
 from kvpoll.statemachine.machine import Room
-from kvpoll.statemachine.ranks.host import Listing, PeerInstance, engine_of, is_of
+from kvpoll.statemachine.ranks.host import Listing, PeerInstance, engine_of
 from kvpoll.statemachine.ranks.rank import Rank
 
 
@@ -67,9 +67,9 @@ class Successors:
         rank, engine = self.rank, engine_of(name)
         until_s = rank.timers.clock_s() + rank.host.profile.number("bootstrap_timeout_s")
         known = self.searches.get(engine, [])
-        routes = {(each.node, each.epoch) for room in rank.rooms_of(name, epoch) for each in rank.others(room)}
-        new = sorted(routes - {each[:2] for each in known})
-        gone = [node for node, its in new if is_of(node, name) and its == epoch and not self.is_known(node, epoch)]
+        sought = {each.node for each in known if each.epoch == epoch}
+        new = [node for node in rank.nodes_of(name) if node not in sought and rank.concerns(node, epoch)]
+        gone = [node for node in new if not self.is_known(node, epoch)]
         self.searches[engine] = known + [Search(node, epoch, until_s) for node in gone]
         if not known:
             self._ask(engine, 0)
@@ -79,11 +79,9 @@ class Successors:
         rank, (node, epoch, until_s) = self.rank, search
         if rank.stopped or rank.timers.clock_s() > until_s:
             return True
-        rooms = rank.rooms_of(node, epoch)
         if not self.is_known(node, epoch):
-            return not any(tells_failure(rank.host.profile, room.local) for room in rooms)
-        for room in rooms:
-            self.tell(room)
+            return not any(tells_failure(rank.host.profile, room.local) for room in rank.rooms_of(node, epoch))
+        rank.for_rooms(node, epoch, self.tell, with_owed=True)
         return True
 
     def _ask(self, engine: str, repeat: int) -> None:

@@ -2,12 +2,20 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict
-from collections.abc import Callable
+from collections import OrderedDict, deque
+from collections.abc import Callable, Sequence
 from itertools import takewhile
+from typing import Any, Final
 
 from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.statemachine.ranks.host import Host
+from kvpoll.statemachine.ranks.host import Clock, Item
+
+SLICE: Final = 64
+SLICE_PAUSE_S: Final = 0.0
+"""How many rooms a mass event handles before the host runs something else, and the delay until the next slice."""
+
+IDLE_S: Final = 0.02
+"""After this long without such work, a new slice begins."""
 
 
 class Timers:
@@ -17,7 +25,7 @@ class Timers:
 
     has_clock = True
 
-    def __init__(self, host: Host, durations_s: dict[str, float], fire: Callable[[Incarnation, str], None]) -> None:
+    def __init__(self, host: Clock, durations_s: dict[str, float], fire: Callable[[Incarnation, str], None]) -> None:
         self.host = host
         self.durations_s = durations_s
         self._fire = fire
@@ -25,6 +33,8 @@ class Timers:
         self._rings: dict[str, float] = {}
         self._jumped = False
         self._repeats: set[Callable[[], bool]] = set()
+        self._unfinished: deque[tuple[Callable[[Any], object], Sequence[Any], int]] = deque()
+        self._left_in_slice, self._worked_s = SLICE, 0.0
         self.stopped = False
 
     def arm(self, incarnation: Incarnation, name: str) -> None:
@@ -56,6 +66,29 @@ class Timers:
         self._repeats.remove(function)
         if not self.stopped and function():
             self.repeat(interval_s, function)
+
+    def spread(self, function: Callable[[Item], object], items: Sequence[Item]) -> None:
+        """All mass events share one slice, so many at once take no longer than one."""
+        if self._left_in_slice and not self._unfinished and self.host.now > self._worked_s + IDLE_S:
+            self._left_in_slice = SLICE
+        if (done := self._run(function, items, 0)) < len(items):
+            self._unfinished.append((function, items, done))
+
+    def _run(self, function: Callable[[Item], object], items: Sequence[Item], done: int) -> int:
+        while done < len(items) and self._left_in_slice:
+            self._left_in_slice, self._worked_s = self._left_in_slice - 1, self.host.now
+            if not self._left_in_slice:
+                self.host.after(SLICE_PAUSE_S, self._next_slice)
+            function(items[done])
+            done += 1
+        return done
+
+    def _next_slice(self) -> None:
+        self._left_in_slice = SLICE
+        while self._unfinished and self._left_in_slice and not self.stopped:
+            function, items, done = self._unfinished.popleft()
+            if (done := self._run(function, items, done)) < len(items):
+                self._unfinished.appendleft((function, items, done))
 
     def cancel(self, incarnation: Incarnation, name: str) -> None:
         self._due[name].pop(incarnation, None)
@@ -93,11 +126,12 @@ class Timers:
     def _ring(self, name: str, at: float) -> None:
         if self.stopped or self._rings.get(name) != at:
             return
-        now = self.host.now
+        now, left = self.host.now, SLICE
         self._rings[name] = now  # what a timer that rings arms anew is seldom the next one to ring
         try:
-            while (due := self._due[name]) and due[incarnation := next(iter(due))] <= now + 1e-9:
+            while left and (due := self._due[name]) and due[incarnation := next(iter(due))] <= now + 1e-9:
                 del due[incarnation]
+                left -= 1
                 self._fire(incarnation, name)
         finally:
             self._rings.pop(name, None)

@@ -11,6 +11,7 @@ from collections.abc import Callable
 
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.decisions import searches_late, tells_failure
+from kvpoll.statemachine.machine import Room
 from kvpoll.statemachine.ranks.client import Entry
 from kvpoll.statemachine.ranks.rank import Rank
 
@@ -43,6 +44,11 @@ class Untold:
         """A prefill rank has acknowledged the abort, or has reported the end of its part."""
         if (end := self.rooms.get(own)) is not None:
             end.told |= 1 << index
+
+    def has_reached_all(self, room: Room) -> bool:
+        """Does every prefill rank of a room know that it is over?"""
+        end = self.rooms.get(room.incarnation)
+        return end is not None and not room.local.contacted & ~end.told
 
     def keeps(self, own: Incarnation) -> bool:
         """Must the room outlive its tombstone?"""

@@ -152,12 +152,15 @@ class Uses:
         if self.on_change is not None:
             self.on_change(number)
 
-    def resolve(self, room: Room | None, message: str, addressed: Incarnation, use: Use) -> Incarnation:
-        """Map decode's attempt number (``addressed``) to the local one, and remember the mapping."""
+    def resolve(self, room: Room | None, has_pages: bool, addressed: Incarnation, use: Use) -> Incarnation:
+        """Map decode's attempt number (``addressed``) to the local one, and remember the mapping.
+
+        has_pages: the message is Metadata, not Abort.
+        """
         mapped = self._mapped.get(addressed.room, {})
         if use not in mapped:
             if room is not None:
-                attempt = self._attempt(room, message, use, mapped)
+                attempt = self._attempt(room, has_pages, use, mapped)
             else:
                 attempt = max(addressed.attempt, self._last_forgotten(addressed.room) + 1)
             mapped = {each: ours for each, ours in mapped.items() if ours >= attempt - 1} | {use: attempt}
@@ -179,7 +182,7 @@ class Uses:
                 attempt = -1  # that failure is another use's
         return addressed._replace(attempt=attempt)
 
-    def _attempt(self, room: Room, message: str, use: Use, mapped: dict[Use, int]) -> int:
+    def _attempt(self, room: Room, has_pages: bool, use: Use, mapped: dict[Use, int]) -> int:
         """Choose the local attempt number for a use of decode that is not mapped yet."""
         (replica, (number, remote_attempt, epoch)), present = use, room.incarnation.attempt
         if number not in self:  # the engine counts, or the request has not arrived yet
@@ -199,5 +202,5 @@ class Uses:
         if present in mapped.values():
             return present + 1
         if room.local.poll == "Bootstrapping":
-            return present if message == "Metadata" or remote_attempt >= present else remote_attempt
-        return max(present, remote_attempt) if message == "Metadata" else remote_attempt
+            return present if has_pages or remote_attempt >= present else remote_attempt
+        return max(present, remote_attempt) if has_pages else remote_attempt

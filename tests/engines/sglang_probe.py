@@ -22,12 +22,12 @@ from kvpoll.engines.sglang.backend import Receiver, Sender
 from kvpoll.runtime.host import Host
 from kvpoll.runtime.writes import Writes
 from kvpoll.staging.servers.server import DELAY
-from kvpoll.statemachine.ranks import sender
+from kvpoll.statemachine.ranks.chunks import Chunks
 
 HEAD_BYTES = 256
 """One head of one token in every tiny model that is not MLA."""
 
-send, publish, tell, parts = Sender.send, Receiver.send_metadata, Receiver._tell, sender.Sender.parts
+send, publish, tell, parts = Sender.send, Receiver.send_metadata, Receiver._tell, Chunks.parts
 post = Writes.post
 
 
@@ -86,11 +86,11 @@ def lose(name):
 
     def lossy_parts(self, entry, destination, pages):
         if lost := name():
-            kept = [each for each in self.config.all_groups if not each.name.startswith(lost)]
+            kept = [each for each in self.rank.config.all_groups if not each.name.startswith(lost)]
             pages = [page for page in pages if any(0 <= page - each.first < each.pages for each in kept)]
         return parts(self, entry, destination, pages)
 
-    sender.Sender.parts = lossy_parts
+    Chunks.parts = lossy_parts
 
 
 def post_late(self, writer, own, destination, chunk, first, pages, *rest):

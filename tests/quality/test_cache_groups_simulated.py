@@ -12,7 +12,7 @@ from kvpoll.cli import main
 from kvpoll.sim.inputs.scenario import find
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import WritePosted, WriteSettled
-from kvpoll.statemachine.ranks.sender import Sender
+from kvpoll.statemachine.ranks.chunks import Chunks
 
 ONE = {"kind": "requests", "requests": [{"at_s": 1, "input_tokens": 4000, "output_tokens": 2}]}
 
@@ -34,13 +34,13 @@ def test_a_write_fails_in_every_group_that_is_written_and_nothing_breaks(adapter
 
 def test_every_order_of_two_groups_holds_unless_success_waits_for_only_one():
     assert not sim.explore(small(write_partial=1, write_late=1)).violations
-    post = Sender.post
+    post = Chunks.post
 
     def post_uncounted(self, *arguments):
         post(self, *arguments)
-        self.deliver("WriteCompleted", arguments[0].incarnation)
+        self.rank.deliver("WriteCompleted", arguments[0].incarnation)
 
-    with mock.patch.object(Sender, "post", post_uncounted):
+    with mock.patch.object(Chunks, "post", post_uncounted):
         assert "S5" in {each.invariant for each in sim.explore(small(write_late=1), only=["S5"]).violations}
 
 

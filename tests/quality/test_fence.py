@@ -10,9 +10,9 @@ from kvpoll.sim.inputs.scenario import parse_scenario
 from kvpoll.sim.schedulers.simulated import Simulated
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import Source
+from kvpoll.statemachine.ranks.chunks import Chunks
 from kvpoll.statemachine.ranks.fence import Dropped, Generations
 from kvpoll.statemachine.ranks.host import Path
-from kvpoll.statemachine.ranks.sender import Sender
 
 PROTOCOL = load()
 TWO_REQUESTS_ONE_PAGE = """
@@ -100,7 +100,7 @@ def closes_the_wrong_generation(self, is_done):
     [
         ("nixl", "write_unsettled", Generations, "_opened", closes_the_wrong_generation),
         ("nixl", "write_unsettled", Dropped, "has", lambda self, node, theirs: False),
-        ("unfenced", "write_unsettled", Sender, "_has_grants", lambda self, entry: True),
+        ("unfenced", "write_unsettled", Chunks, "_has_grants", lambda self, entry: True),
     ],
     ids=["another generation is closed", "a dropped write is acknowledged", "prefill writes without a grant"],
 )

@@ -80,7 +80,7 @@ class FleetEngine(HostEngine):
             "shared_mappings": Path("/proc/self/maps").read_text().count("/memfd:"),
             "objects": sum(issubclass(type(each), Peer | Write) for each in gc.get_objects()),
             "peers": len(rank.peers.instances()),
-            "quota": len(rank.backlog.announced) if self.is_prefill else 0,
+            "quota": len(rank.inbox.backlog.announced) if self.is_prefill else 0,
             "heap_kib": (_heap_bytes() - BOUNCE_BYTES * len(bounces._free if bounces else ())) >> 10,
         }
 

@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
 from kvpoll.sim.hooks import AuxRow, DecodeHooks, Pages
 from kvpoll.sim.schedulers.decode import DecodeScheduler
 from kvpoll.sim.schedulers.lockstep import Group
-from kvpoll.sim.schedulers.scheduler import Commands
+from kvpoll.sim.schedulers.messages import Commands
 from kvpoll.sim.schedulers.worker import Home, Job
 from kvpoll.sim.simulator.mechanisms.router import RetryingRouter
 from kvpoll.sim.simulator.mechanisms.scheduler import HookedScheduler
 from kvpoll.sim.simulator.mechanisms.stage import Stage
 from kvpoll.sim.simulator.mechanisms.transport import DetailedTransport
 from kvpoll.spec.trace import Committed, GivenUp, Pair
-from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.spec.vocabulary import Incarnation, Poll
 from kvpoll.statemachine.agreement import FAILED, Memory, Report
 from kvpoll.statemachine.ranks.client import Entry
 from kvpoll.statemachine.ranks.host import Request
@@ -125,7 +126,7 @@ class DetailedDecode(HookedScheduler, DecodeScheduler):
 
     # -- the end of the transfer
 
-    def polled(self, pair: Pair, poll: str, cause: str | None) -> None:
+    def polled(self, pair: Pair, poll: Poll, cause: str | None) -> None:
         job = self.by_pair.get(pair) if poll == "Success" else None
         if job is not None and (row := self._row(job)) and not self.hooks.check_row(job, row):
             self.give_up_here(job, BAD_ROW)
@@ -157,7 +158,7 @@ class DetailedDecode(HookedScheduler, DecodeScheduler):
         """S5 checks the cached pages together with those that were transferred."""
         own, routes = entry.incarnation, self.rank.routes.get(self.rank.key(entry.incarnation), ())
         writers = tuple(each.node for each in routes if not each.dummy)
-        contents = self.kv.read(self.prefixes.get(own.pair, ()) + entry.pages, writers)
+        contents = self.kv.read(self.prefixes.get(own.pair, ()) + tuple(entry.pages), writers)
         self.host.emit(
             Committed(self.host.now, self.node, own, writers, contents, *self.kv.read_row(entry.row, routes))
         )
@@ -183,6 +184,6 @@ class DetailedDecode(HookedScheduler, DecodeScheduler):
         if not self.rank.stopped:
             DecodeScheduler.finish(self, job)
 
-    def pages_freed(self, own: Incarnation, pages: Pages, were_taken: bool) -> None:
+    def pages_freed(self, own: Incarnation, pages: Sequence[int], were_taken: bool) -> None:
         self.prefixes.pop(own.pair, None)
         super().pages_freed(own, pages, were_taken)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from kvpoll.sim.hooks import Chunk, Pages, PrefillHooks
 from kvpoll.sim.schedulers.lockstep import Group
-from kvpoll.sim.schedulers.prefill import PrefillScheduler, Work
-from kvpoll.sim.schedulers.scheduler import Commands
+from kvpoll.sim.schedulers.messages import Commands, Work
+from kvpoll.sim.schedulers.prefill import PrefillScheduler
 from kvpoll.sim.schedulers.worker import Home, Job
 from kvpoll.sim.simulator.mechanisms.scheduler import HookedScheduler
 from kvpoll.sim.simulator.mechanisms.stage import Stage

@@ -11,16 +11,19 @@ The numbers follow NixlConnector in vLLM 0.32: six heartbeats per lease, each ex
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, Protocol
 
 from kvpoll.sim.schedulers.lockstep import Group
+from kvpoll.sim.schedulers.messages import Heartbeat, HeartbeatAck, Release
 from kvpoll.sim.schedulers.worker import Home, Job, Worker, rank_config
 from kvpoll.sim.simulator.mechanisms.stage import Stage
 from kvpoll.sim.simulator.mechanisms.transport import SourceMemory
 from kvpoll.spec.trace import Committed, GivenUp, Pair, Surveyed, engine_of
-from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.spec.vocabulary import Incarnation, Poll
 from kvpoll.statemachine.ranks.host import Destination, Request, Writer
+from kvpoll.statemachine.ranks.messages import AnyMessage
 from kvpoll.statemachine.ranks.receiver import Receiver
 from kvpoll.statemachine.ranks.sender import Sender
 
@@ -80,10 +83,10 @@ class PullWorker(Worker):
         offsets = (fault.parameters["offset_s"] for fault in self.stage.active("clock_offset", self.node))
         return self.host.now + float(sum(offsets))
 
-    def polled(self, pair: Pair, poll: str, cause: str | None) -> None:
+    def polled(self, pair: Pair, poll: Poll, cause: str | None) -> None:
         """No-op: the rank is idle."""
 
-    def pages_freed(self, own: Incarnation, pages: tuple[int, ...], were_taken: bool) -> None:
+    def pages_freed(self, own: Incarnation, pages: Sequence[int], were_taken: bool) -> None:
         """No-op: the rank is idle."""
 
     def answer_error(self, request: Request, side: str, cause: str) -> None:
@@ -149,21 +152,20 @@ class Holder(PullWorker):
     def _register(self, lease: Lease) -> None:
         lease.is_registered = True
 
-    def receive(self, message: str, incarnation: Incarnation, *arguments: Any) -> None:
-        """Handle "Heartbeat" (reader, the time it was sent) and "Release" (reader, number of readers)."""
+    def receive(self, message: AnyMessage) -> None:
+        incarnation = message.addressed
         lease = self.leases.get(incarnation.pair) if incarnation.epoch == self.rank.epoch else None
         if lease is None:
             self.host.mark(self.node, "unknown_lease")
-        elif message == "Heartbeat":
-            reader, sent_s = arguments
+        elif isinstance(message, Heartbeat):
             lease.expires_s = max(lease.expires_s, self.host.now + EXTENSION * self.lease_s)
             self.host.mark(self.node, "lease_renewed")
-            self.host.send(self.node, reader, "HeartbeatAck", incarnation, sent_s)
+            self.host.send(self.node, message.node, HeartbeatAck(incarnation, message.sent_s))
             self._reap_at(lease.expires_s)
         elif lease.is_registered or self.stage.chooses("early_release", "counted"):
-            reader, readers = arguments
-            lease.readers.add(reader)
-            if len(lease.readers) == readers:
+            assert isinstance(message, Release)
+            lease.readers.add(message.node)
+            if len(lease.readers) == message.readers:
                 self._free(lease.job)
         else:
             self.host.mark(self.node, "early_release_dropped")
@@ -265,14 +267,14 @@ class Reader(PullWorker):
         if not self.stage.chooses("lease_renewal", "none"):
             own, is_known = reading.offer.own, self.stage.chooses("lease_renewal", "heartbeats")
             addressed = own if is_known else own._replace(attempt=-1 - own.attempt)
-            self.host.send(self.node, reading.offer.holder, "Heartbeat", addressed, self.node, self.host.now)
+            self.host.send(self.node, reading.offer.holder, Heartbeat(addressed, self.node, self.host.now))
         self.host.after(self.lease_s / HEARTBEATS_PER_LEASE, self._beat, reading)
 
-    def receive(self, message: str, incarnation: Incarnation, *arguments: Any) -> None:
-        """Handle "HeartbeatAck" (the time that the heartbeat was sent)."""
+    def receive(self, message: AnyMessage) -> None:
+        assert isinstance(message, HeartbeatAck)
         for reading in self.readings.values():
-            if reading.offer.own == incarnation:
-                reading.valid_s = max(reading.valid_s, arguments[0] + EXTENSION * self.lease_s)
+            if reading.offer.own == message.addressed:
+                reading.valid_s = max(reading.valid_s, message.sent_s + EXTENSION * self.lease_s)
 
     def _is_valid(self, reading: Reading, margin: float) -> bool:
         """Does the lease last for this share of its length from now, as far as this reader checks?"""
@@ -281,7 +283,7 @@ class Reader(PullWorker):
         return self.stage.chooses("lease_check", "none") or self.host.now + margin * self.lease_s < reading.valid_s
 
     def _release(self, reader: Reader, reading: Reading) -> None:
-        self.host.send(reader.node, reading.offer.holder, "Release", reading.offer.own, reader.node, len(self.replica))
+        self.host.send(reader.node, reading.offer.holder, Release(reading.offer.own, reader.node, len(self.replica)))
 
     # -- reading
 

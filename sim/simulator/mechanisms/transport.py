@@ -15,7 +15,7 @@ from kvpoll.sim.schedulers.worker import Worker
 from kvpoll.sim.simulator.mechanisms.stage import Stage
 from kvpoll.sim.simulator.transport import Transport, Write
 from kvpoll.spec.trace import LoopStopped, Pair, WriteLanded, WritePosted, WriteSettled, engine_of
-from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.spec.vocabulary import Incarnation, WriteOutcome
 from kvpoll.statemachine.ranks.host import Destination, Host, Writer
 
 Copied = tuple[tuple[Pair, int], ...]
@@ -62,7 +62,7 @@ class Posted:
         self.running = 1
         self.has_failed = self.is_dropped = self.is_over = False
 
-    def part_ended(self, outcome: str) -> None:
+    def part_ended(self, outcome: WriteOutcome) -> None:
         if outcome not in ("completed", "failed", "settled", "dropped"):
             raise ValueError(f"{outcome!r} is not an outcome of a write")
         if self.is_over:
@@ -81,12 +81,12 @@ class Posted:
 class Submission:
     """The ``Writer`` of one submitted component, which reports its end to the hooks."""
 
-    def __init__(self, write: hooks.Write, ended: Callable[[hooks.Write, str], None]) -> None:
+    def __init__(self, write: hooks.Write, ended: Callable[[hooks.Write, WriteOutcome], None]) -> None:
         writer = write.posted.writer
         self.node, self.epoch, self.unique_index = writer.node, writer.epoch, writer.unique_index
         self._write, self._ended = write, ended
 
-    def write_ended(self, incarnation: Incarnation, outcome: str) -> None:
+    def write_ended(self, incarnation: Incarnation, outcome: WriteOutcome) -> None:
         self._ended(self._write, outcome)
 
 

@@ -23,7 +23,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 
 from kvpoll.judge.rooms import UNFIT, Finding, state_of, ways_on
 from kvpoll.judge.sglang_rooms import (
@@ -41,7 +41,7 @@ from kvpoll.judge.sglang_rooms import (
 from kvpoll.judge.sglang_trace import Called, Heard, Message, Put, SglangEvent
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.trace import Stepped, Violated
-from kvpoll.spec.vocabulary import TERMINAL_POLLS, Action, Fact, Incarnation
+from kvpoll.spec.vocabulary import TERMINAL_POLLS, Action, Fact, Incarnation, Poll
 from kvpoll.statemachine.machine import ABSENT, IllegalFact, Local, Room, RoomMachine
 
 PROFILE: Final = "sglang-0.5.23"
@@ -474,7 +474,7 @@ class SglangJudge:
     def _adopt(self, node: Node, entry: Entry, put: Put) -> None:
         """Accept an unexplained put as it is and emit it to the invariants, so that later events can be checked."""
         before = entry.room
-        poll = put.after or "Absent"
+        poll = cast("Poll", put.after or "Absent")
         after = Room(
             before.incarnation, ABSENT if put.after is None else before.local._replace(poll=poll, cleared=False)
         )

@@ -26,9 +26,10 @@ from kvpoll.spec.protocol import load
 from kvpoll.spec.trace import Marked
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.staging.cluster.launcher import Launcher
+from kvpoll.statemachine.ranks import messages
+from kvpoll.statemachine.ranks.chunks import Chunks
 from kvpoll.statemachine.ranks.host import Destination, Listing
 from kvpoll.statemachine.ranks.peers import PeerTable
-from kvpoll.statemachine.ranks.sender import Sender
 
 PROTOCOL = load()
 PROFILE = PROTOCOL.profile("reference").with_values({"heartbeat_interval_s": 0.2})
@@ -75,9 +76,9 @@ class Wire:
 class Rank:
     """Notes what it is told; an acknowledgement of room 13 is more than it can bear."""
 
-    MESSAGES = ("Abort", "AbortAck")
+    MESSAGES = (messages.Abort, messages.AbortAck)
 
-    node = "D0"
+    node, epoch = "D0", 1
 
     def __init__(self, host: Host) -> None:
         self.host = host
@@ -89,13 +90,13 @@ class Rank:
     def concerns(self, node: str, epoch: int) -> bool:
         return node in self.busy_with
 
-    def receive(self, kind: str, incarnation: Incarnation, *more: Any) -> None:
-        if incarnation.room == 13:
+    def receive(self, message: messages.Message) -> None:
+        if message.addressed.room == 13:
             raise LookupError("room 13")
-        if kind == "Goodbye":
-            self.peers.ended(*more)
-        elif kind == "AbortAck":
-            self.told.append(incarnation.room)
+        if isinstance(message, messages.Goodbye):
+            self.peers.ended(message.node, message.sender_epoch)
+        elif isinstance(message, messages.AbortAck):
+            self.told.append(message.addressed.room)
 
     def missed(self, peer: Any, is_refused: bool) -> None:
         self.peers.missed(peer, is_refused)
@@ -162,7 +163,7 @@ def test_the_rank_that_fills_the_aux_row_may_do_so_though_the_others_are_told_of
     own, page = Incarnation(1, 0, 1), LAYOUT.page_bytes
     for node, row in (("P0/tp0", 1), ("P0/tp1", None)):
         host.rank.peers.meet(node, Listing(1))
-        host.send("D0", node, "Metadata", own, Destination("D0", own, 0, (2, 3), row))
+        host.send("D0", node, messages.Metadata(own, Destination("D0", own, 0, (2, 3), row)))
     assert allowed[own](np.array([2 * page, LAYOUT.row_offset(1)]), np.array([2 * page, LAYOUT.row_bytes]))
 
 
@@ -205,22 +206,22 @@ def test_a_silent_peer_is_forgotten_once_no_room_waits_for_it(host: Any) -> None
 
 def test_what_was_dropped_for_want_of_a_channel_is_said_again_when_there_is_one(host: Any) -> None:
     """No gap told of it: decode had its bytes, and waited for their Success until its deadline."""
-    own = Incarnation(1, 0, 1)
+    own, sent = Incarnation(1, 0, 1), []
     for has_channel, told in ((False, []), (True, ["P0 is back"])):
-        host.plane.send = lambda *what, is_sent=has_channel: is_sent
+        host.plane.send = lambda *what, is_sent=has_channel: sent.append(what[3]) or is_sent
         for _ in range(6):
             host.plane.hear("P0", wire.Abort(own, 0, own))
             turn(host, 0.15)
-            host.send("D0", "P0", "AbortAck", own, 0)
+            host.send("D0", "P0", messages.AbortAck(own, 0, 1))
         assert host.rank.told == told
+    assert sent.count(wire.Missed(1)) == 1, "decode has to ask again for the outcome of a room that is cleared"
 
 
 def test_a_write_that_never_drains_is_over_with_its_owner_also_where_that_has_a_successor(host: Any) -> None:
     """Only the present life of a silent peer was looked after: source pages were kept for good after a quick restart."""
     own, stuck = Incarnation(1, 0, 1), Progress("failed", False, "broken off")
     writer = SimpleNamespace(write_ended=lambda own, outcome: host.rank.told.append(outcome))
-    host.rank._writes = 1
-    host.rank.declare_dead = partial(Sender._settle_if_ended, host.rank)
+    host.rank.declare_dead = partial(Chunks.settle_if_ended, SimpleNamespace(rank=host.rank, _writes=1))
     host.plane.hear("D", wire.Abort(own, 0, own))
     host.writes.transport = Mock(poll=lambda handle: stuck)
     host.writes.post(

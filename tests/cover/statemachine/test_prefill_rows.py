@@ -9,6 +9,7 @@ from support.sim_stage import Stage, shape
 from kvpoll.sim.inputs.topology import Topology
 from kvpoll.spec.trace import HealthReported
 from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.statemachine.ranks import messages
 from kvpoll.statemachine.ranks.host import Destination, Listing
 
 
@@ -28,7 +29,7 @@ class Scene(Stage):
     def send(self, target: str, room: int, row: int | None = 0, epoch: int = 0) -> None:
         own = Incarnation(room, 0, 0)
         self.rank.admit(own.pair)
-        self.rank.receive("Metadata", own, Destination(target, own._replace(epoch=epoch), 0, (room,), row))
+        self.rank.receive(messages.Metadata(own, Destination(target, own._replace(epoch=epoch), 0, (room,), row)))
         self.rank.send(own.pair, (room,), True)
 
     def end(self, room: int, outcome: str) -> None:

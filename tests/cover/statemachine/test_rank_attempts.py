@@ -5,6 +5,7 @@ from __future__ import annotations
 from support.sim_stage import A, Stage
 
 from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.statemachine.ranks import messages
 from kvpoll.statemachine.ranks.backlog import EARLY_MAX
 from kvpoll.statemachine.ranks.host import Destination
 from kvpoll.statemachine.ranks.uses import Uses
@@ -13,7 +14,7 @@ NEXT = Incarnation(A.room, 1, 0)
 
 
 def publish(rank: object, who: Incarnation) -> None:
-    rank.receive("Metadata", who, Destination("D0", who, 0, (1, 2), 0))  # type: ignore[attr-defined]
+    rank.receive(messages.Metadata(who, Destination("D0", who, 0, (1, 2), 0)))
 
 
 def test_it_waits_until_the_room_is_over_and_is_not_lost() -> None:
@@ -23,7 +24,7 @@ def test_it_waits_until_the_room_is_over_and_is_not_lost() -> None:
     rank.deliver("RequestOpened", A, 1)
     publish(rank, NEXT)
     assert (rank.rooms[A.room].incarnation, rank.rooms[A.room].local.poll) == (A, "Bootstrapping")
-    assert rank.destinations == {}
+    assert rank.decodes.destinations == {}
     rank.deliver("AbortRequested", A, "client_left")
     rank.deliver("Cleared", A)
     stage.until(1.1)
@@ -38,7 +39,7 @@ def test_what_a_stranger_says_of_attempts_to_come_is_bounded() -> None:
     rank.deliver("RequestOpened", A, 1)
     for attempt in range(1, EARLY_MAX + 10):
         publish(rank, Incarnation(A.room, attempt, 0))
-    assert sum(map(len, rank.backlog.early.values())) == EARLY_MAX
+    assert sum(map(len, rank.inbox.backlog.early.values())) == EARLY_MAX
 
 
 def test_under_bare_room_numbers_there_is_no_next_attempt() -> None:
@@ -60,11 +61,11 @@ def test_a_room_takes_the_ranks_of_one_group_each_place_once() -> None:
     """Ranks that were given no name call their engine differently, as those of vLLM do."""
     stage = Stage()
     rank, refused = stage.cluster().rank("P0"), []
-    stage.world.send = lambda node, to, message, *told: refused.append((to, told[-1]))
+    stage.world.send = lambda node, to, message: refused.append((to, message.cause))
     stage.world.watch_peer = lambda node, peer: None  # these engines are not in the simulated cluster
     rank.uses = Uses(60.0)
     rank.deliver("RequestOpened", A, 2)
     for node in ("a/dp0/tp0", "a/dp1/tp1", "c/dp0/tp0", "b/dp0/tp1", "a/dp0/tp0"):
-        rank.receive("Metadata", A, Destination(node, A, int(node[-1]), (1, 2), 0, 2))
-    assert [each.node for each in rank.destinations[A.pair].values()] == ["a/dp0/tp0", "b/dp0/tp1"]
+        rank.receive(messages.Metadata(A, Destination(node, A, int(node[-1]), (1, 2), 0, 2)))
+    assert [each.node for each in rank.decodes.destinations[A.pair].values()] == ["a/dp0/tp0", "b/dp0/tp1"]
     assert refused == [("a/dp1/tp1", "room_in_use"), ("c/dp0/tp0", "room_in_use")]

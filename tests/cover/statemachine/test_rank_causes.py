@@ -7,6 +7,7 @@ from support.sim_stage import A, Played, Stage
 
 from kvpoll.sim.inputs.topology import Topology
 from kvpoll.spec.trace import Committed, Resulted, Stepped
+from kvpoll.statemachine.ranks import messages
 from kvpoll.statemachine.ranks.engine import EngineShape
 from kvpoll.statemachine.ranks.host import Request
 
@@ -91,7 +92,7 @@ def test_whoever_is_aborted_before_the_first_token_is_told() -> None:
 def test_an_abort_that_was_early_is_remembered_with_its_cause() -> None:
     stage = Stage()
     prefill = stage.cluster().worker("P0")
-    prefill.receive("Abort", A, 0, "D0", A, "client_left")
+    prefill.receive(messages.Abort(A, 0, "D0", A, "client_left"))
     prefill._open(Request("r0", A.pair, 1.0, 512, 4, 0, 0, 0, 0))
     (failed,) = stage.of(Stepped, node="P0", poll_after="Failed")
     assert (failed.poll_before, failed.cause) == ("Announced", "client_left")

@@ -8,8 +8,9 @@ import pytest
 from support.sim_stage import A, Stage, shape
 
 from kvpoll.sim.inputs.topology import Topology
-from kvpoll.sim.schedulers.prefill import Work
+from kvpoll.sim.schedulers.messages import Work
 from kvpoll.spec.trace import Answered, Fenced, HealthReported, Released, Requested, Sent, Stepped
+from kvpoll.statemachine.ranks import messages
 from kvpoll.statemachine.ranks.engine import EngineShape
 from kvpoll.statemachine.ranks.host import Destination, Request
 
@@ -29,7 +30,7 @@ class Scene(Stage):
         world: Any = self.world
         world.problem = lambda destination: problem
         world.explain = lambda own, reason: reason and self.explained.append(reason)
-        world.abandon = self.abandoned.append
+        world.abandon = lambda node, own: self.abandoned.append(own)
         world.refuse = lambda node, own: bool(self.refused.append(own)) or refuses
         cluster = self.cluster_of = self.cluster()
         self.prefill: Any = cluster.rank("P0")
@@ -43,7 +44,7 @@ class Scene(Stage):
 
     def publish(self, count: int = PAGES) -> None:
         """Decode's metadata arrives, with so many pages."""
-        self.prefill.receive("Metadata", A, Destination("D0", A, 0, tuple(range(count)), 0))
+        self.prefill.receive(messages.Metadata(A, Destination("D0", A, 0, tuple(range(count)), 0)))
 
     def seen(self) -> tuple[str, str | None]:
         """Poll and cause of the room on prefill; the scheduler clears it soon after its end."""
@@ -84,7 +85,7 @@ def test_what_decode_gives_up_no_life_of_prefill_waits_for() -> None:
     scene.prefill, scene.scheduler = scene.cluster_of.rank("P0"), scene.cluster_of.worker("P0")
     scene.open()
     assert scene.seen() == ("Bootstrapping", None)
-    scene.prefill.receive("Abort", A, 0, "D0", A, "prefill_lost")
+    scene.prefill.receive(messages.Abort(A, 0, "D0", A, "prefill_lost"))
     assert scene.seen() == ("Failed", "prefill_lost")
 
 
@@ -175,7 +176,7 @@ def test_who_cannot_refuse_waits_for_proof_and_tries_again() -> None:
     assert scene.refused == [A, A, A]
     assert scene.of(Fenced) == scene.of(Released, node="D0", pool="kv") == []
     assert scene.decode.rooms[A.room].local.lease == "Quarantined"
-    scene.decode.receive("AbortAck", A, 0, 0)
+    scene.decode.receive(messages.AbortAck(A, 0, 0))
     scene.until(scene.world.now + 5.0)
     assert scene.refused == [A, A, A, A] and scene.of(Released, node="D0", pool="kv")
 
@@ -184,7 +185,7 @@ def test_what_an_acknowledged_writer_had_sent_is_refused_all_the_same() -> None:
     """A proxy delivered it later, into pages that were in use again. Its word is the proof, so no fence is one."""
     scene = Scene(refuses=True)
     scene.expose()
-    scene.decode.receive("AbortAck", A, 0, 0)
+    scene.decode.receive(messages.AbortAck(A, 0, 0))
     scene.until(scene.world.now + 1.0)
     assert scene.refused == [A] and scene.of(Fenced) == []
     assert scene.of(Released, node="D0", pool="kv")
@@ -198,7 +199,7 @@ def test_no_life_of_a_writer_proves_the_end_of_another() -> None:
     scene.world.survivors["P0"] = 0
     peers.heard("P0", 1)
     assert peers.find("P0", 0).is_replaced
-    scene.decode.receive("AbortAck", A, 0, 1)
+    scene.decode.receive(messages.AbortAck(A, 0, 1))
     peers.ended("P0", 1)
     assert scene.of(Released, node="D0", pool="kv") == []
     peers.ended("P0", 0)

@@ -8,6 +8,7 @@ from support.sim_stage import Played, Stage, shape
 from kvpoll.sim.inputs.topology import Topology
 from kvpoll.spec.trace import Resulted
 from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.statemachine.ranks.messages import Abort
 
 
 @pytest.mark.parametrize("profile", ["reference", "sglang-0.5.23"])
@@ -96,7 +97,7 @@ def test_a_survey_sees_searches_and_what_came_too_early_or_could_not_be_told() -
     prefill = cluster.worker(f"P0/dp{request.prefill_dp}")
     stage.until(stage.world.now + 0.5)
     retry = Incarnation(request.pair[0], request.pair[1] + 1, 0)
-    prefill.receive("Abort", retry, 0, "D0", retry, "client_left")
+    prefill.receive(Abort(retry, 0, "D0", retry, "client_left"))
     assert dict(cluster.worker("D0").survey().tables)["searches"] == 1
     left = dict(prefill.survey().tables)
     assert (left["early"], left["untold"]) == (1, 1)

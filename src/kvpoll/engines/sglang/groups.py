@@ -15,8 +15,8 @@ from typing import Any, Final, Literal, NamedTuple
 
 from kvpoll.runtime import Layout
 from kvpoll.runtime.pools.layout import LAYERS_MAX
-from kvpoll.runtime.transfer import numbers
 from kvpoll.spec.source import BadInput
+from kvpoll.statemachine.groups import joined
 
 
 class State(NamedTuple):
@@ -159,38 +159,36 @@ class Pages:
         self._layout = layout
         self._groups = [(group.name, source) for group, source in zip(layout.outline, sources, strict=True)]
 
-    def published(self, kv_indices: Any, state_indices: Any) -> list[int]:
+    def published(self, kv_indices: Any, state_indices: Any) -> Sequence[int]:
         """Decode: the pages of all groups."""
-        return [
-            page
-            for name, source in self._groups
-            for page in self._layout.pages_of(
-                name, numbers(kv_indices) if source.component is None else _listed(state_indices[source.component])
-            )
-        ]
+        found = []
+        for name, source in self._groups:
+            own = kv_indices if source.component is None else _listed(state_indices[source.component])
+            found.append(self._layout.page_list_of(name, own))
+        return joined(*found)
 
-    def sent(self, wanted: Mapping[str, int], kv_indices: Any, left: int, state_indices: Any) -> list[int]:
+    def sent(self, wanted: Mapping[str, int], kv_indices: Any, left: int, state_indices: Any) -> Sequence[int]:
         """Prefill: the pages of a chunk that decode wants, which are the last ones of each group.
 
         left: the prompt's pages from the start of this chunk on. state_indices: None before the last chunk.
         """
-        found: list[int] = []
+        found = []
         for name, source in self._groups if any(wanted.values()) else ():
             if source.component is None:
-                own = numbers(kv_indices[max(0, left - wanted[name]) :])
+                own = kv_indices[max(0, left - wanted[name]) :]
             else:
                 own = () if state_indices is None else _listed(state_indices[source.component])
                 own = own[max(0, len(own) - wanted[name]) :] if source.is_tail else own
-            found += self._layout.pages_of(name, own)
-        return found
+            found.append(self._layout.page_list_of(name, own))
+        return joined(*found)
 
     def total_bytes(self, wanted: Mapping[str, int]) -> int:
         """The total size, given a number of pages for each group."""
         return sum(wanted[group.name] * group.page_bytes * len(group.planes) for _, group in self._layout.groups)
 
 
-def _listed(indices: Any) -> tuple[int, ...]:
+def _listed(indices: Any) -> Any:
     """The page numbers of one component. Mamba's slot comes as a list that holds an array."""
     if isinstance(indices, list):
         return tuple(map(int, indices))
-    return () if indices is None else numbers(indices.reshape(-1))
+    return () if indices is None else indices.reshape(-1)

@@ -7,12 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 from kvpoll.runtime.loop import Loop
 from kvpoll.runtime.transfer import KVPoll, Transfer, TransferError
 from kvpoll.spec.trace import Pair
-from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.spec.vocabulary import Incarnation, Poll
 from kvpoll.staging.cluster.endpoints import StagedDecode, StagedPrefill, rid_of
 from kvpoll.statemachine.agreement import Report
 from kvpoll.statemachine.decisions import waits_for_http
@@ -96,7 +96,9 @@ class EndpointRank:
     # -- callbacks, posted to the engine's thread
 
     def _polled(self, transfer: Transfer, poll: KVPoll) -> None:
-        self.client.polled(transfer.pending.pair, poll.name, _cause_of(transfer) if poll == KVPoll.Failed else None)
+        self.client.polled(
+            transfer.pending.pair, cast("Poll", poll.name), _cause_of(transfer) if poll == KVPoll.Failed else None
+        )
 
     def _pages_freed(self, transfer: Transfer) -> None:
         self._forget(transfer)

@@ -44,6 +44,7 @@ from kvpoll.staging.cluster.pattern import PatternPool
 from kvpoll.staging.cluster.staged import Staged, order_in, request_in, tell_launcher
 from kvpoll.statemachine.ranks.client import Entry
 from kvpoll.statemachine.ranks.host import Request
+from kvpoll.statemachine.ranks.messages import AnyMessage
 from kvpoll.statemachine.ranks.receiver import Receiver
 from kvpoll.statemachine.ranks.timers import Timers
 from kvpoll.statemachine.roles import Machines
@@ -186,11 +187,11 @@ class SiblingHost:
 
     def timers(self, durations_s: dict[str, float], fire: Callable[[Incarnation, str], None]) -> Timers:
         """For the rank that a scheduler's constructor makes, and that ``Member`` replaces."""
-        return Timers(self, durations_s, fire)  # type: ignore[arg-type]
+        return Timers(self, durations_s, fire)
 
-    def send(self, node: str, to: str, message: str, incarnation: Incarnation, *arguments: Any) -> None:
+    def send(self, node: str, to: str, message: AnyMessage) -> None:
         """Send a message to the scheduler of another pipeline stage."""
-        self.loop.soon(self.siblings[to].receive, message, incarnation, *arguments)
+        self.loop.soon(self.siblings[to].receive, message)
 
     def leg_answered(self, node: str, request: Request, side: Any, cause: str | None) -> None:
         """Answer the router's leg, once the other ranks of the replica have traced what led to the answer."""
@@ -331,7 +332,7 @@ class Member:
             bytes=host.writes.bytes_done,
             verified=self.memory.bytes_verified,
             failed=[*defects, *host.loop.failed][-3:],
-            quarantined=sum(map(len, rank.pages_in("Quarantined").values())),
+            quarantined=sum(map(sum, rank.quarantine.overdue.values())) if rank.quarantine else 0,
         )
 
     def committed(self, entry: Entry, request: Pair) -> None:

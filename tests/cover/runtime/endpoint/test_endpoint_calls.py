@@ -291,14 +291,14 @@ def test_decode_is_quicker_with_the_next_attempt_than_prefill_with_clearing_the_
     assert gone.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput
     gone.publish([2])
     heir = stage.decode.admit(97, stage.address)
-    until(lambda: stage.prefill.rank.backlog.early_count == 1, "prefill having heard of attempt 1")
+    until(lambda: stage.prefill.rank.inbox.backlog.early_count == 1, "prefill having heard of attempt 1")
     over(source)
     again = stage.prefill.admit(96, attempt=1)
     assert again.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput
     again.send([2], last=True)
     assert gone.wait(timeout_s=LIMIT_S) == KVPoll.Success
     over(again, gone, heir)
-    assert stage.prefill.rank.backlog.early_count == 0
+    assert stage.prefill.rank.inbox.backlog.early_count == 0
 
 
 @pytest.mark.parametrize("side", ["prefill", "decode"])

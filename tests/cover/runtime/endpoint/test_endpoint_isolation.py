@@ -36,7 +36,7 @@ def test_a_decode_that_waits_for_memory_gets_the_cause_of_prefills_abort(is_know
         source, target = stage.prefill.admit(7), stage.decode.admit(7, stage.address)
         target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S)
         if is_known:
-            until(lambda: stage.prefill.rank.waiters, "decode's first keep-alive")
+            until(lambda: stage.prefill.rank.decodes.waiters, "decode's first keep-alive")
         source.abort("client_left")
         assert (target.wait(timeout_s=LIMIT_S), target.failure) == (KVPoll.Failed, "client_left")
         over(source, target)

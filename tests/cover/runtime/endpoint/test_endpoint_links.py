@@ -159,7 +159,7 @@ def test_what_decode_publishes_twice_is_not_for_the_next_use_of_the_room() -> No
         target.commit()
         over(source)
         again = stage.prefill.admit(9)
-        stage.decode.do(stage.decode.rank.send_metadata, Incarnation(9, 0, stage.decode.epoch), None, None)
+        stage.decode.do(stage.decode.rank.send_metadata, Incarnation(9, 0, stage.decode.epoch))
         stage.served((4, 5))  # said after it, on the same channel
         assert again.poll() == KVPoll.Bootstrapping
         over(target)
@@ -247,7 +247,7 @@ def test_what_a_peer_announces_is_bounded(monkeypatch: pytest.MonkeyPatch) -> No
         for room in range(1001, 1050):
             say(wire.Metadata, room, wire.pack_pages([0]), 0, b"", b"")
         until(lambda: prefill.host.plane.dropped["too_many_rooms"] == 30, "the others being refused")
-        (announced,) = prefill.rank.destinations[1000, 0].values()
+        (announced,) = prefill.rank.decodes.destinations[1000, 0].values()
         assert len(announced.pages) == LAYOUT.page_count + 1
         assert len(prefill.rank.rooms) == 20 and prefill.health()["used_up"] == ["too_many_rooms"]
         say(wire.Abort, 1001, "at_the_limit")  # to refuse it would let prefill write to pages that decode has freed
@@ -258,20 +258,6 @@ def test_what_a_peer_announces_is_bounded(monkeypatch: pytest.MonkeyPatch) -> No
         assert len(prefill.rank.rooms) == 20 and prefill.host.plane.dropped["too_many_rooms"] == 30
         stage.served(room=1)
         assert prefill.health()["ok"]
-
-
-def test_the_silence_of_a_peer_concerns_its_own_rooms_only() -> None:
-    """All that were served in the last minutes were looked through, a second long, while everybody waited."""
-    with Stage() as stage:
-        for _ in range(3):
-            stage.served()
-        for endpoint, peer in ((stage.prefill, stage.decode.node), (stage.decode, stage.address)):
-            rank, loop = endpoint.rank, endpoint.host.loop
-            assert {room.incarnation.room for room in rank.rooms_of(peer)} == {1, 2, 3}
-            assert rank.rooms_of("another") == []
-            endpoint.do(setattr, loop, "origin", loop.origin - 1000)
-            until(lambda rank=rank: not rank.rooms, "all being forgotten")
-            assert rank._rooms_by_peer == {}
 
 
 def test_a_successor_at_another_port_hears_of_a_request_that_decode_took_to_the_dead() -> None:

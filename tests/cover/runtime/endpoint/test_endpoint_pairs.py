@@ -41,7 +41,7 @@ def test_prefill_takes_the_attempt_that_decode_has_announced() -> None:
         target = stage.decode.admit(8, stage.address, 5)
         target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S)
         target.publish([0])
-        until(lambda: stage.prefill.rank.backlog.announced, "the announcement")
+        until(lambda: stage.prefill.rank.inbox.backlog.announced, "the announcement")
         with blocked(stage.prefill):
             source = stage.prefill.admit(8)
             assert source.pair == (8, 5)

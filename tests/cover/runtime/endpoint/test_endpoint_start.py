@@ -393,7 +393,7 @@ def test_requests_of_the_successor_do_not_wait_for_a_prefill_that_drains() -> No
             assert late.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput
             late.publish([6])
             until(
-                lambda: late.poll() == KVPoll.Failed or (51, 0) in stage.prefill.rank.destinations,
+                lambda: late.poll() == KVPoll.Failed or (51, 0) in stage.prefill.rank.decodes.destinations,
                 "its end, or its arrival at the successor",
             )
             for transfer in (early, late) if late.poll() == KVPoll.Failed else (early,):

@@ -47,7 +47,7 @@ def test_an_attempt_is_of_who_came_first_and_the_other_one_is_refused(stage: Two
     for page in range(sent, 2):
         source.send([page], last=page == 1)
     assert target.wait(timeout_s=LIMIT_S) == KVPoll.Success and same_bytes(stage, (0, 1), (0, 1))
-    assert list(stage.prefill.rank._rooms_by_peer) == [stage.decode.node]
+    assert list(stage.prefill.rank.open_rooms) == [stage.decode.node]
 
 
 @pytest.mark.parametrize("is_prefill_first", [False, True])

@@ -283,9 +283,9 @@ def test_rooms_that_nobody_knows_are_asked_for_together(count: int) -> None:
     assert set(run.outcome.violations) == {"L9"}, "the requests stall, but R3 holds"
     for node in ("D0/tp0", "D0/tp1"):
         asked = run.of(Requested, node=node, route="POST /query_dp_ranks")
-        again = [event.t for event in asked if event.repeat]
         assert {event.server for event in asked if event.repeat} == {f"B{n}" for n in range(count)}
-        assert 5 <= most_in_a_second(again) <= 6
+        for server in range(count):  # no server waits for the turn of another
+            assert 5 <= most_in_a_second([each.t for each in asked if each.repeat and each.server == f"B{server}"]) <= 6
         assert most_in_a_second([event.t for event in asked if not event.repeat]) <= 12
 
 

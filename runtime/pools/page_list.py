@@ -1,0 +1,143 @@
+"""Long lists of page numbers, kept as arrays from the engine to the transport. Short ones are faster as tuples."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from operator import index
+from typing import Any, Final, overload
+
+import numpy as np
+from numpy.typing import NDArray
+
+from kvpoll.statemachine.groups import CompactPages, Pages
+
+TUPLE_PAGES_MAX: Final = 256
+"""The longest list that is kept as a tuple."""
+
+
+class PageList(CompactPages):
+    """An immutable list of pages. ``np.asarray`` and slices do not copy it."""
+
+    __slots__ = ("array",)
+
+    def __init__(self, array: NDArray[np.int32]) -> None:
+        self.array = array
+
+    def __array__(self, dtype: Any = None, copy: bool | None = None) -> NDArray[Any]:
+        return self.array.astype(dtype or np.int32, copy=bool(copy))
+
+    def __len__(self) -> int:
+        return len(self.array)
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(self.array.data)
+
+    def __contains__(self, page: object) -> bool:
+        return page in self.array
+
+    @overload
+    def __getitem__(self, place: int) -> int: ...
+    @overload
+    def __getitem__(self, place: slice) -> Pages: ...
+    def __getitem__(self, place: int | slice) -> int | Pages:
+        return _of(self.array[place]) if isinstance(place, slice) else int(self.array[place])
+
+    def join(self, parts: Sequence[Pages]) -> Pages:
+        """Concatenate lists of either kind, of which this is one."""
+        if sum(map(len, parts)) == len(self):
+            return self
+        return PageList(np.concatenate([np.asarray(part, np.int32) for part in parts]))
+
+    def split(self, firsts: Sequence[int]) -> list[Pages]:
+        """The pages of each cache group."""
+        parts, rest = [], self.array
+        for first in firsts:
+            is_below = rest < first
+            parts.append(_of(rest[is_below]))
+            rest = rest[~is_below]
+        return [*parts, _of(rest)]
+
+
+def _of(array: NDArray[np.int32]) -> Pages:
+    return PageList(array) if len(array) > TUPLE_PAGES_MAX else tuple(array.tolist())
+
+
+def page_list(pages: Any) -> Pages:
+    """Copy an engine's list, range, array or tensor of pages. Raises TypeError for a list of non-integers."""
+    if type(pages) is PageList:
+        return pages
+    if hasattr(pages, "__len__") and len(pages) > TUPLE_PAGES_MAX:
+        with suppress(ValueError):  # a ragged list, which gets its error below
+            array = _as_array(pages)
+            if array.ndim == 1 and array.dtype.kind in "iu" and _fits_int32(array):
+                return PageList(array.astype(np.int32))
+    return tuple(pages.tolist() if hasattr(pages, "tolist") else map(index, pages))
+
+
+def _as_array(pages: Any) -> NDArray[Any]:
+    if isinstance(pages, range):
+        return np.arange(pages.start, pages.stop, pages.step)
+    return np.asarray(pages.cpu() if hasattr(pages, "cpu") else pages)
+
+
+def _fits_int32(array: NDArray[Any]) -> bool:
+    return array.dtype == np.int32 or 0 <= int(np.bitwise_or.reduce(array)) < 1 << 31
+
+
+def shifted(pages: Pages, first: int) -> Pages:
+    """The pages of a cache group that begins at ``first``, as the pool numbers them."""
+    if not first:
+        return pages
+    return PageList(pages.array + first) if type(pages) is PageList else tuple([first + page for page in pages])
+
+
+def are_below(pages: Pages, count: int) -> bool:
+    """Are all pages from 0 to ``count`` - 1?"""
+    if type(pages) is PageList:
+        return int(pages.array.view(np.uint32).max()) < min(count, 1 << 31)  # a negative number is a very large one
+    return not pages or 0 <= min(pages) <= max(pages) < count
+
+
+def are_distinct(pages: Pages) -> bool:
+    """Is no page listed twice? Allocators give runs of consecutive pages, so only the runs are compared."""
+    if type(pages) is not PageList:
+        return len(set(pages)) == len(pages)
+    array = pages.array
+    is_break = array[1:] != array[:-1] + 1
+    if np.count_nonzero(is_break) > len(array) // 4:
+        firsts = lasts = np.sort(array)
+    else:
+        breaks = np.flatnonzero(is_break)
+        firsts, lasts = np.sort(array[np.append(breaks + 1, 0)]), np.sort(array[np.append(breaks, -1)])
+    return bool((firsts[1:] > lasts[:-1]).all())
+
+
+class PageMask:
+    """A set of the pages of one pool, with one byte for each (``receiver.PageSet``)."""
+
+    def __init__(self, count: int) -> None:
+        self._array = np.zeros(count, np.uint8)
+        self._bytes = self._array.data
+
+    def __contains__(self, page: int) -> bool:
+        return bool(self._bytes[page])
+
+    def isdisjoint(self, pages: Pages) -> bool:
+        """Is none of these pages in the set?"""
+        if type(pages) is PageList:
+            return not self._array[pages.array].any()
+        return not any(map(self._bytes.__getitem__, pages))
+
+    def update(self, pages: Pages, value: int = 1) -> None:
+        """Add pages."""
+        if type(pages) is PageList:
+            self._array[pages.array] = value
+        else:
+            marks = self._bytes
+            for page in pages:
+                marks[page] = value
+
+    def difference_update(self, pages: Pages) -> None:
+        """Remove pages."""
+        self.update(pages, 0)
