@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Final
 
+from kvpoll.sim.schedulers import deep_queues
 from kvpoll.sim.schedulers.blocks import BlockPool
 from kvpoll.sim.schedulers.lockstep import Group
 from kvpoll.sim.schedulers.messages import Commands
@@ -13,7 +14,16 @@ from kvpoll.sim.schedulers.scheduler import NOTHING_TO_DO, Scheduler
 from kvpoll.sim.schedulers.worker import ROOM_IN_USE, Home, Job, rank_config
 from kvpoll.spec.trace import Decided, Pair
 from kvpoll.spec.vocabulary import Incarnation, Poll
-from kvpoll.statemachine.agreement import Memory, Report, decide_bootstrap, decide_decode, fits, given_up
+from kvpoll.statemachine.agreement import (
+    REPORTS,
+    UNKNOWN,
+    Memory,
+    Report,
+    decide_bootstrap,
+    decide_decode,
+    fits,
+    given_up,
+)
 from kvpoll.statemachine.decisions import (
     agrees_by_request_id,
     queues_at_arrival,
@@ -23,6 +33,8 @@ from kvpoll.statemachine.decisions import (
 from kvpoll.statemachine.ranks.client import Entry
 from kvpoll.statemachine.ranks.host import Request
 from kvpoll.statemachine.ranks.receiver import Receiver
+
+READY: Final = REPORTS["WaitingForInput"]
 
 
 class DecodeScheduler(Scheduler):
@@ -62,6 +74,8 @@ class DecodeScheduler(Scheduler):
         self.turns.wake()
 
     def polled(self, pair: Pair, poll: Poll, cause: str | None) -> None:
+        if self.deep is not None:
+            self.touch(pair)
         if poll not in NOTHING_TO_DO:
             self.turns.wake()
 
@@ -131,10 +145,20 @@ class DecodeScheduler(Scheduler):
         if self.pauses:
             self.deferred += (self.begin_turn,)
             return
+        if (
+            self.deep is None
+            and len(self.waiting) > deep_queues.DEEP
+            and self.verdicts is None
+            and self._queues_at_arrival
+        ):
+            self.index_queues()
         slots, mine = self.engine.shape.slots - len(self.jobs), {}
-        for rid, job in self.waiting.items():
-            slots += job.state[0] == "Preallocation"
-            mine[rid] = self.report(job)
+        if self.deep is None:
+            for rid, job in self.waiting.items():
+                slots += job.state[0] == "Preallocation"
+                mine[rid] = self.report(job)
+        else:
+            slots, mine = slots + self.deep.lengths["Preallocation"], self.notable_reports(self.deep)
         memory = tuple.__new__(Memory, (len(self.kv.free), len(self.rank.aux.free), slots))
         if self.verdicts is None:
             self.agree(mine, memory)
@@ -144,6 +168,8 @@ class DecodeScheduler(Scheduler):
     def turn(self, commands: Commands, reports: dict[str, Report], memory: Memory) -> None:
         if commands:
             self._apply_commands(commands)
+            if self.deep is not None:  # an abort acts in this turn
+                reports = {each[1]: UNKNOWN for each in commands if each[0] == "abort"} | reports
         if self.waiting:
             self._decide(reports)
         self._admit(reports, memory)
@@ -208,10 +234,14 @@ class DecodeScheduler(Scheduler):
 
     def _decide(self, reports: dict[str, Report]) -> None:
         """Apply what the merged polls say: drop what failed, commit what succeeded."""
-        decisions = []
-        for rid, job in self.waiting.items():
+        decisions, read = [], self.waiting
+        if self.deep is not None:
+            read = {rid: read[rid] for rid in self.deep.in_order(reports) if rid in read}
+        for rid, job in read.items():
             if (decision := decide_decode(rid, job.state[0], job.aborted, reports.get(rid))) is not None:
                 decisions.append(decision)
+            elif self.deep is not None and job.queue == "Preallocation" and decide_bootstrap(rid, reports[rid]):
+                self.deep.add_waiting(job)
         for decision in decisions:
             self._trace_decision(decision.rid, decision.outcome)
             job = self.jobs[decision.rid]
@@ -228,10 +258,11 @@ class DecodeScheduler(Scheduler):
         """Grant memory in arrival order, within the smallest rank's. The first request that does not fit blocks the
         rest.
         """
-        for rid, job in [*self.waiting.items()]:
+        for job in [*self.waiting.values()] if self.deep is None else self.deep.each_waiting():
             if job.state[0] != "Preallocation":
                 continue
-            report = reports.get(rid)
+            rid = job.request.rid
+            report = reports.get(rid, None if self.deep is None else READY)
             if report is None or decide_bootstrap(rid, report) is None:
                 continue
             needed = self.pages_of(job.request)

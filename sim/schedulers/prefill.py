@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Sequence
 from typing import ClassVar
 
+from kvpoll.sim.schedulers import deep_queues
 from kvpoll.sim.schedulers.lockstep import Group
 from kvpoll.sim.schedulers.messages import Agreed, Commands, StageStatus, Step, Work
 from kvpoll.sim.schedulers.scheduler import NOTHING_TO_DO, Scheduler
@@ -98,6 +99,8 @@ class PrefillScheduler(Scheduler):
             self.turns.wake()
 
     def polled(self, pair: Pair, poll: Poll, cause: str | None) -> None:
+        if self.deep is not None:
+            self.touch(pair)
         if poll == "Failed" and pair not in self.rank.held:  # its pages, if any, were never sent
             self.pages_freed(Incarnation(*pair, self.rank.epoch), (), False)
         elif poll == "WaitingForInput" and self.engine.prefill_first and pair in self.by_pair:
@@ -147,6 +150,7 @@ class PrefillScheduler(Scheduler):
         staged = self.verdicts.open.get(rid) if self.verdicts else None
         if staged is not None and isinstance(report, Verdict) and (report.is_quiet or not staged.has_failed):
             staged.reports[stage] = report
+            self.touch(staged.own.pair)
             self.turns.wake()
         elif isinstance(report, Report) and rid in self.jobs:
             self.stage_reports[stage][rid] = report
@@ -175,10 +179,14 @@ class PrefillScheduler(Scheduler):
         """
         if self.rank.stopped:
             return
+        if self.deep is None and len(self.jobs) > deep_queues.DEEP and (self.stages == 1 or self.verdicts is not None):
+            self.index_queues()
         if self.pauses:
             self.deferred += (self.begin_turn,)
         elif self.pp == 0 and self.verdicts is not None:
             self.agree_on_verdicts(range(1, self.stages), tuple.__new__(Memory, (len(self.kv.free), 0, 0)))
+        elif self.pp == 0 and self.deep is not None:
+            self.agree(self.notable_reports(self.deep), Memory(self._free_pages(), 0, 0))
         elif self.pp == 0:
             reports = {}
             for rid, job in self.jobs.items():  # a comprehension costs a call, in every turn
@@ -192,6 +200,9 @@ class PrefillScheduler(Scheduler):
             self._follow(self.steps.popleft())
         else:
             self._rest()
+
+    def _has_waiting(self) -> bool:
+        return bool(self.queue("Waiting") if self.deep is None else self.deep.waiting)
 
     def _free_pages(self) -> int:
         """Pages for requests that have not begun. Without verdicts, the stages get theirs back at different times."""
@@ -212,7 +223,7 @@ class PrefillScheduler(Scheduler):
         if ring:
             self._hand_on(Step(commands, ring, batch, self.changes))
         if not batch:
-            if (bootstrap or transfer) and self.queue("Waiting"):
+            if (bootstrap or transfer) and self._has_waiting():
                 self.turns.again(self.index)  # what was decided may have made room
             self._rest()
             return
@@ -225,8 +236,8 @@ class PrefillScheduler(Scheduler):
     ) -> tuple[list[str], list[Decision], list[Decision]]:
         """The bootstrap queue, the decisions that these polls imply for it, and those for the requests past it."""
         queue, transfer = [], []
-        for rid, job in self.jobs.items():
-            state = job.state[0]
+        for rid in self.jobs if self.deep is None else reports:
+            state = self.jobs[rid].state[0]
             if state == "Bootstrap":
                 queue.append(rid)
             elif state in self._watched_states and (found := decide_transfer(rid, reports.get(rid, UNKNOWN))):
@@ -277,6 +288,8 @@ class PrefillScheduler(Scheduler):
         _, bootstrap, transfer = self._decisions(self.take_verdicts(step.verdicts))
         self._apply_commands(step.commands)
         self._apply([*bootstrap, *transfer])
+        if self.deep is not None:
+            self.deep.keep(())
         self._hand_on(step)
         self._compute_step(step, step.batch)
 
@@ -390,10 +403,11 @@ class PrefillScheduler(Scheduler):
         """
         topology = self.host.topology
         budget, page_tokens, batch, has_room = topology.chunk_tokens, topology.page_tokens, [], True
-        for rid, job in self.jobs.items():
+        deep = self.deep
+        for number, job in enumerate(self.jobs.values()) if deep is None else deep.waiting:
             if job.state[0] != "Waiting":
                 continue
-            if budget < page_tokens:
+            if budget < page_tokens or (not has_room and deep is not None and number > deep.last_begun):
                 break
             if job.computed == 0:
                 needed = self.pages_of(job.request)
@@ -403,8 +417,10 @@ class PrefillScheduler(Scheduler):
                 free_pages -= needed
             remaining = job.request.input_tokens - job.computed
             tokens = remaining if remaining <= budget else budget - budget % page_tokens
-            batch.append(tuple.__new__(Work, (rid, job.computed, tokens, tokens == remaining)))
+            batch.append(tuple.__new__(Work, (job.request.rid, job.computed, tokens, tokens == remaining)))
             budget -= tokens
+            if deep is not None:
+                deep.last_begun = max(deep.last_begun, number)
         return tuple(batch)
 
     def _compute(self, batch: tuple[Work, ...]) -> None:
@@ -423,7 +439,7 @@ class PrefillScheduler(Scheduler):
             job = self.jobs.get(work.rid)
             if job is not None:
                 self._send_chunk(job, work)
-        if self.pp == 0 and self.queue("Waiting"):
+        if self.pp == 0 and self._has_waiting():
             self.turns.again(self.index)
         self._rest()
 

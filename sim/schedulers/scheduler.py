@@ -8,16 +8,20 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, ClassVar, Final
 
+from kvpoll.sim.schedulers.deep_queues import DeepQueues
 from kvpoll.sim.schedulers.lockstep import Group, Turns
 from kvpoll.sim.schedulers.messages import Changes, Commands
 from kvpoll.sim.schedulers.stages import StagedJob
 from kvpoll.sim.schedulers.worker import Home, Job, Worker
-from kvpoll.spec.trace import Queued
+from kvpoll.spec.trace import Pair, Queued
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.agreement import (
+    UNKNOWN,
     Ballot,
     Memory,
     Report,
+    decide_bootstrap,
+    decide_transfer,
     free_in_group,
     merge_by_request,
     needs_quarantine,
@@ -40,12 +44,15 @@ class Scheduler(Worker):
     changes: the verdicts that changed in the current turn.
     pauses: the number of active faults that pause the loop.
     deferred: the calls to make when the last pause ends.
+    deep: the index of deep queues. may_index: its reports change only with the events of its rank.
     QUEUES: the queues that are agreed on one after another, if ranks vote by position.
     GAUGES: queue -> SGLang's metric for it.
     """
 
     QUEUES: ClassVar[tuple[str, ...]] = ()
     GAUGES: ClassVar[Mapping[str, str]] = {}
+    deep: DeepQueues | None = None
+    may_index = True
     pauses = 0
     deferred: tuple[Callable[[], None], ...] = ()
 
@@ -99,6 +106,30 @@ class Scheduler(Worker):
             self.rank.progressed()
             self.host.after(stall_s / 2, self._report_progress)
 
+    # -- deep queues
+
+    def index_queues(self) -> None:
+        """Start to index the queues. Under a defect the ranks of a group may differ, so every request is read."""
+        if self.may_index and not self.host.profile.defects and self._by_request_id:
+            self.deep = DeepQueues(self.verdicts.open if self.verdicts else (), self.jobs)
+
+    def touch(self, pair: Pair) -> None:
+        """The poll of a request has changed."""
+        if self.deep is not None and pair in self.by_pair:
+            self.deep.touch(self.by_pair[pair].request.rid)
+
+    def notable_reports(self, deep: DeepQueues) -> dict[str, Report]:
+        """The reports that could lead to a decision. To the merge, a request that is left out is Bootstrapping."""
+        reports = {}
+        for rid in deep.in_order(deep.notable):
+            job = self.jobs[rid]
+            is_new = job.queue == self.QUEUES[0] and not deep.is_waiting(job)
+            decide = decide_bootstrap if is_new else decide_transfer
+            if job.queue != "Running" and decide(rid, report := self.report(job)):
+                reports[rid] = report
+        deep.keep(reports)
+        return reports
+
     # -- agreement
 
     def agree(self, mine: dict[str, Report], memory: Memory) -> None:
@@ -130,7 +161,12 @@ class Scheduler(Worker):
     def agree_on_verdicts(self, stages: range, memory: Memory) -> None:
         """As ``agree``, in a pipeline. Each rank brings its own report, and those that these stages have sent it."""
         assert self.verdicts is not None
-        column = {rid: (each.own_verdict(), *map(each.reports.get, stages)) for rid, each in self.verdicts.open.items()}
+        known, deep = self.verdicts.open, self.deep
+        read = known if deep is None else {rid: known[rid] for rid in deep.notable if rid in known}
+        column = {rid: (each.own_verdict(), *map(each.reports.get, stages)) for rid, each in read.items()}
+        if deep is not None:
+            column = {rid: reports for rid, reports in column.items() if not known[rid].is_unchanged_by(reports)}
+            deep.keep(column)
         payload = (self._take_commands() if self.commands else (), column, memory)
         if self.collectives.size == 1:
             self._merge_columns([payload])
@@ -140,11 +176,11 @@ class Scheduler(Worker):
     def _merge_columns(self, payloads: list[Any]) -> None:
         assert self.verdicts is not None
         commands, columns, memories = zip(*payloads, strict=True)
-        merged = {}
-        for rid in self.verdicts.open:
+        merged, known, deep = {}, self.verdicts.open, self.deep
+        for rid in known if deep is None else deep.with_dropped(set().union(*columns)):
             reports: list[Verdict | None] = []
             for column in columns:
-                reports += column.get(rid, (None,))
+                reports += column.get(rid) or (None if deep is None else known[rid].verdict,)
             merged[rid] = self.verdicts.merge(self.host.profile, reports)
         self.changes = self.verdicts.changes(merged)
         self.turn(commands[0], self.take_verdicts(self.changes), tightest(memories))
@@ -153,14 +189,18 @@ class Scheduler(Worker):
     def take_verdicts(self, changes: Changes) -> dict[str, Report]:
         """Apply changed verdicts, and free the pages that waited for them. Returns what the scheduler now sees."""
         assert self.verdicts is not None
-        seen = dict(self.verdicts.open) if changes else self.verdicts.open
+        jobs, seen = self.jobs, self.verdicts.open
+        if self.deep is not None:
+            jobs = {rid: jobs[rid] for rid, _ in changes if rid in jobs}
+        if changes:
+            seen = {rid: seen[rid] for rid in jobs if rid in seen}
         for rid, verdict in changes:
             self.verdicts.apply(rid, verdict)
             if verdict.is_final and rid in self.dropped:
                 self._free(self.dropped.pop(rid))
         return {
             rid: tuple.__new__(Report, ((seen[rid].verdict or UNDECIDED).poll, job.aborted))
-            for rid, job in self.jobs.items()
+            for rid, job in jobs.items()
             if rid in seen
         }
 
@@ -170,6 +210,8 @@ class Scheduler(Worker):
     def _merge(self, payloads: list[Any]) -> None:
         commands, reports, memories, free = zip(*payloads, strict=True)
         self.take_pages(free)
+        if self.deep is not None:
+            reports = (dict.fromkeys(self.deep.in_order(set().union(*reports)), UNKNOWN) | reports[0], *reports[1:])
         self.turn(commands[0], merge_by_request(reports), tightest(memories))
 
     def _vote(self, ballot: Ballot, memory: Memory, commands: list[Any]) -> None:
@@ -215,6 +257,8 @@ class Scheduler(Worker):
         after = job.state = machine.step(before, fact)[0]
         if before == after:
             return False
+        if self.deep is not None:
+            self.deep.moved(job, before.state)
         host, gauges = self.host, self.GAUGES
         entered = gauges.get(after[0], "")
         if host.wants(Queued):

@@ -29,6 +29,10 @@ class StagedJob:
         """Whether the verdict is Failed. After that, only a report that a rank is quiet matters."""
         return (self.verdict or UNDECIDED).poll == FAILED
 
+    def is_unchanged_by(self, reports: tuple[Verdict | None, ...]) -> bool:
+        """Is the request live, and do these reports all repeat its verdict?"""
+        return not self.has_failed and all((each or UNDECIDED) == self.verdict for each in reports)
+
     def own_verdict(self) -> Verdict:
         """This rank's own verdict on the request."""
         worker, pair = self.worker, self.own.pair

@@ -78,8 +78,8 @@ class Propagate(RequestMonitor, TimedMonitor):
             is_published = not self.bounds.has_clock and event.fact == "MetadataSent"
             if (is_found or is_published) and pair in self._unrelayed:
                 self._unrelayed[pair].add(event.node)
-                for owed in [each for each in self._owed if each[0] == pair]:
-                    self._owe(event.t, *owed)
+                for node in [node for node in self._holders.get(pair, ()) if (pair, node) in self._owed]:
+                    self._owe(event.t, pair, node)
         elif shows_prefill_first(event.fact, event.poll_after) and pair not in self._unrelayed:
             self._unrelayed.remember(pair, set())
 
@@ -151,7 +151,8 @@ class Propagate(RequestMonitor, TimedMonitor):
     def on_lost(self, event: trace.Lost) -> None:
         """Extend the deadline after a lost message. One without a room may have been the heartbeat or its response."""
         since, room = event.t - self.bounds.propagate_s, self.request_of(event.node, event.incarnation)[0]
-        self._noticed_t = {each: t for each, t in self._noticed_t.items() if t >= since}
+        if not room or (room not in self._noticed_t and len(self._noticed_t).bit_count() == 1):  # when it has doubled
+            self._noticed_t = {each: t for each, t in self._noticed_t.items() if t >= since}
         self._noticed_t |= dict.fromkeys([room] if room else self._noticed_t, event.t + self.bounds.heartbeat_s)
 
     def on_fault_began(self, event: trace.FaultBegan) -> None:

@@ -62,6 +62,7 @@ class HookedScheduler(Scheduler):
     stage: Stage
     hooks: Any
     waits: Waits
+    may_index = False
 
     def install(self, stage: Stage, part: type[Hooks], usual: Mapping[str, Callable[..., Any]]) -> None:
         """Build the hooks, from the ``usual`` steps and actions of this side and those that both sides have."""

@@ -211,6 +211,8 @@ class SiblingHost:
 class _OnEndpoint(Worker):
     """A scheduler whose rank is an ``EndpointRank``. The endpoint chooses the attempt as it admits a request."""
 
+    may_index = False
+
     def pair_of(self, request: Request) -> Pair:
         return cast(EndpointRank, self.rank).open(request)
 

@@ -1,0 +1,82 @@
+"""Lets a scheduler with deep queues look only at the requests that have changed.
+
+A rank then leaves out each report that cannot lead to a decision, and the group merges what is left. The decisions and
+their order are those of a turn that reads every request, as ``tests/quality/test_fleet.py`` checks.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, insort
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from itertools import count
+from typing import Final
+
+from kvpoll.sim.schedulers.worker import Job
+
+DEEP: Final = 24
+"""A scheduler starts to keep this index when it has more requests than this to read in a turn."""
+
+
+class DeepQueues:
+    """The index of one scheduler.
+
+    arrival: numbers the requests in order. notable: those that the next turn has to read, with their numbers.
+    waiting: those that are ready on every rank and wait for the engine's resources, in order. lengths: of each queue.
+    last_begun: the highest number of a request that prefill has begun to compute.
+    """
+
+    def __init__(self, rids: Iterable[str], jobs: dict[str, Job]) -> None:
+        self._numbers = count()
+        self.notable = dict(zip(dict.fromkeys((*rids, *jobs)), self._numbers, strict=False))
+        self.arrival = {rid: self.notable[rid] for rid in jobs}
+        self.waiting = [(self.arrival[rid], job) for rid, job in jobs.items() if job.queue == "Waiting"]
+        self.lengths = Counter(job.queue for job in jobs.values())
+        self.last_begun = len(self.notable)
+
+    def touch(self, rid: str) -> None:
+        """The report of a request may have changed."""
+        if rid in self.arrival:
+            self.notable[rid] = self.arrival[rid]
+
+    def moved(self, job: Job, before: str) -> None:
+        """A request has arrived, changed its queue or left."""
+        rid = job.request.rid
+        if before == "Unqueued":
+            self.arrival[rid] = next(self._numbers)
+        number = self.notable[rid] = self.arrival.pop(rid) if job.queue == "Done" else self.arrival[rid]
+        self.lengths[before] -= 1
+        self.lengths[job.queue] += 1
+        place = bisect_left(self.waiting, (number,))
+        if self.waiting[place : place + 1] == [(number, job)]:
+            del self.waiting[place]
+        if job.queue == "Waiting":
+            self.add_waiting(job)
+
+    def add_waiting(self, job: Job) -> None:
+        """A request is ready on every rank. It stays so until it fails."""
+        insort(self.waiting, (self.arrival[job.request.rid], job))
+
+    def is_waiting(self, job: Job) -> bool:
+        """Is a request among ``waiting``?"""
+        place = bisect_left(self.waiting, (self.arrival[job.request.rid],))
+        return place < len(self.waiting) and self.waiting[place][1] is job
+
+    def each_waiting(self) -> Iterator[Job]:
+        """The waiting requests. Each may leave the queue when it has its turn."""
+        number = -1
+        while (place := bisect_left(self.waiting, (number + 1,))) < len(self.waiting):
+            number, job = self.waiting[place]
+            yield job
+
+    def in_order(self, rids: Iterable[str]) -> list[str]:
+        """Those of these requests that are still queued, in the order of their arrival."""
+        return sorted(filter(self.arrival.__contains__, rids), key=self.arrival.__getitem__)
+
+    def with_dropped(self, rids: Iterable[str]) -> list[str]:
+        """As ``in_order``, but also dropped requests whose verdict is open. Those stay notable on every rank."""
+        return sorted(rids, key=lambda rid: self.arrival[rid] if rid in self.arrival else self.notable[rid])
+
+    def keep(self, rids: Iterable[str]) -> None:
+        """Of the notable requests, only these have to be read again before they change."""
+        self.notable = {rid: self.notable[rid] for rid in rids}

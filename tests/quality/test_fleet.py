@@ -1,0 +1,45 @@
+"""Deep queues in the simulator: its index changes no run, slices harm none, and a fleet holds."""
+
+import pytest
+
+from kvpoll import sim
+from kvpoll.sim.schedulers import deep_queues
+from kvpoll.sim.schedulers.scheduler import Scheduler
+from kvpoll.statemachine.ranks import timers
+
+SHAPES = [({}, {}), ({"tp": 2}, {"tp": 2}), ({"tp": 2, "pp": 2}, {}), ({"dp": 2, "pp": 2}, {"pp": 2})]
+CASES = pytest.mark.parametrize(("seed", "adapter"), [(seed, each) for seed in range(4) for each in ("sglang", "vllm")])
+
+
+def overloaded(seed, adapter, **options):
+    prefill, decode = SHAPES[seed % len(SHAPES)]
+    scenario = {
+        "topology": {"prefill": {**prefill, "kv_pages": 60}, "decode": {**decode, "slots": 6}},
+        "workload": {"kind": "poisson", "rate_per_s": 10, "input_tokens": 9000, "output_tokens": 40},
+        "timing": {"hostile_s": 15},
+    }
+    return sim.run(scenario, adapter=adapter, faults="swarm", seed=seed, **options)
+
+
+@CASES
+def test_the_index_of_deep_queues_changes_no_event(monkeypatch, seed, adapter):
+    plain, indexed, used = [], [], []
+    with monkeypatch.context() as patch:
+        patch.setattr(Scheduler, "may_index", False)
+        overloaded(seed, adapter, events=plain)
+    keep = deep_queues.DeepQueues.keep
+    monkeypatch.setattr(deep_queues, "DEEP", 3)
+    monkeypatch.setattr(deep_queues.DeepQueues, "keep", lambda *given: used.append(keep(*given)))
+    overloaded(seed, adapter, events=indexed)
+    assert used and next((pair for pair in zip(plain, indexed, strict=True) if pair[0] != pair[1]), None) is None
+
+
+@CASES
+def test_other_events_may_come_between_the_slices_of_a_mass_event(monkeypatch, seed, adapter):
+    next_slice, postponed = timers.Timers._next_slice, []
+    monkeypatch.setattr(timers, "SLICE", 1)
+    monkeypatch.setattr(timers, "SLICE_PAUSE_S", 0.005)
+    monkeypatch.setattr(
+        timers.Timers, "_next_slice", lambda self: postponed.extend(self._unfinished) or next_slice(self)
+    )
+    assert not overloaded(seed, adapter).violations and postponed
