@@ -17,7 +17,8 @@
 
 One endpoint is one rank: it adds a thread and I/O to a ``Sender`` or ``Receiver``, which makes all decisions. Every
 call of the engine may come from any thread, and is a message to the endpoint's thread (``runtime.rank_client``). Only
-``wait*``, ``drain``, ``close`` and ``check`` wait for more than that thread's answer.
+``wait*``, ``drain``, ``close`` and ``check`` wait for more than that thread's answer. Polls, ``health`` and the metrics
+do not wait at all.
 
 Follow a transfer by ``poll``, by a callback, or by awaiting. Its state covers this rank only: the ranks of a group take
 the minimum (``statemachine.agreement``), and reuse pages only when they are free on every rank (``free_in_group``).
@@ -245,6 +246,7 @@ class Endpoint(RankClient, ABC):
         self.metrics = EndpointMetrics(self)
         self._start()
         self._measure()
+        host.on_tick = self._measure
 
     def _start(self) -> None:
         self.host.emit(NodeStarted(self.host.now, self.node, self.epoch))
@@ -295,8 +297,18 @@ class Endpoint(RankClient, ABC):
             self._measure()
         else:
             self._catch_up(STATUS_LIMIT_S, self._measure)
+        return self.last_status()
+
+    def last_status(self) -> health.Status:
+        """Return the status that the endpoint's thread has published last. Never blocks.
+
+        It includes every change that a transfer shows. The rest is at most a quarter of a heartbeat interval old.
+        """
+        if self._asked_s is None:  # an answer that does not come shows that the thread is stuck
+            self._asked_s = time.monotonic()
+            self.host.loop.post(self._measure)
         is_ending, defects = self.is_draining or self.is_closed, self.host.loop.defects
-        return self._status._replace(
+        return health.completed(self._status._replace(**self._counts), self.host)._replace(
             ending="closed" if not self._thread.is_alive() else "draining" if is_ending else None,
             transfers=len(self._admitted),
             defects=tuple(defects.counts),
@@ -304,12 +316,16 @@ class Endpoint(RankClient, ABC):
         )
 
     def health_changed(self) -> None:
-        """Keep the last answer current, for a caller that finds the endpoint's thread busy."""
-        self.host.loop.soon(self._measure)
+        """Have the status measured again, before the engine sees any other effect of this step."""
+        self._is_measured = False
+        self.host.loop.soon(self._publish)
 
     def health(self) -> dict[str, Any]:
-        """Return whether a request can finish here (``ok``), and why. ``runtime.health.report`` describes the keys."""
-        return health.report(self.status())
+        """Return whether a request can finish here (``ok``), and why. Never blocks (``last_status``).
+
+        ``runtime.health.report`` describes the keys.
+        """
+        return health.report(self.last_status())
 
     def waiting_for_rows(self) -> int:
         """Return how many transfers wait for an aux row of this rank."""
@@ -408,7 +424,17 @@ class Endpoint(RankClient, ABC):
             self.host.loop.run(self.host.receive)
 
     def _measure(self) -> None:
-        self._status = health.measure(self.host)
+        self._asked_s, self._is_measured = None, True
+        self._counts, self._status = health.counts(self.host), health.measure(self.host)
+
+    def _publish(self) -> None:
+        try:
+            if self._is_measured:
+                self._counts = health.counts(self.host)
+            else:
+                self._measure()
+        finally:
+            super()._publish()
 
     def _end(self) -> None:
         contain = self.host.loop.contain

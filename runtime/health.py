@@ -9,7 +9,7 @@ from kvpoll.runtime.host import Host
 from kvpoll.runtime.transports.open_files import can_open_file
 from kvpoll.runtime.transports.writer_thread import PostingTransport
 from kvpoll.spec import RELEASE
-from kvpoll.statemachine.ranks.host import engine_of
+from kvpoll.statemachine.ranks.host import PeerInstance, engine_of
 from kvpoll.statemachine.ranks.receiver import Receiver
 from kvpoll.statemachine.ranks.sender import Sender
 
@@ -18,7 +18,7 @@ class Status(NamedTuple):
     """A rank and its host at one moment. ``report`` describes most fields.
 
     last_answer: of a bootstrap server. rooms, writes: how many are kept. The fields from ``ending`` to
-    ``broken_threads`` do not depend on the endpoint's thread, so they are current even if it is stuck or gone.
+    ``obstacles`` do not depend on the endpoint's thread, so they are current even if it is stuck or gone.
     """
 
     can_serve: bool
@@ -41,13 +41,28 @@ class Status(NamedTuple):
     defects: tuple[str, ...] = ()
     broken_threads: tuple[str, ...] = ()
     obstacles: tuple[str, ...] = ()
+    peers: tuple[PeerInstance, ...] = ()
+
+
+def counts(host: Host) -> dict[str, Any]:
+    """The fields of ``Status`` that change with single requests. In the loop's thread, and cheap."""
+    rank = host.rank
+    quarantine = rank.quarantine
+    return {
+        "quarantined_pages": quarantine.pages if quarantine else 0,
+        "waiting_for": quarantine.by_peer.copy() if quarantine else {},
+        "waiting_writes": len(rank.rowless) if isinstance(rank, Receiver) else host.writes.waiting,
+        "peers": rank.peers.instances(),
+        "rooms": len(rank.rooms),
+        "writes": len(host.writes),
+        "bytes_written": host.writes.bytes_done,
+    }
 
 
 def measure(host: Host) -> Status:
-    """The status of a host's rank. In the loop's thread."""
+    """The status of a host's rank, to be ``completed``. In the loop's thread."""
     rank = host.rank
     is_blocked = isinstance(rank, Sender | Receiver) and rank.is_starved
-    waiting = len(rank.rowless) if isinstance(rank, Receiver) else host.writes.waiting
     return Status(
         can_serve=rank.can_serve(),
         is_drained=rank.is_drained,
@@ -56,26 +71,26 @@ def measure(host: Host) -> Status:
         is_bootstrap_down=host.lookups.is_bootstrap_down,
         last_answer=host.last_answer,
         state=rank.registrar.state.lower() if isinstance(rank, Sender) else "serving",
-        used_up=(*host.plane.used_up, *["aux_rows"] * bool(waiting), *["quarantine"] * is_blocked),
-        quarantined_pages=rank.quarantine.pages if rank.quarantine else 0,
-        waiting_for=rank.quarantine.by_peer.copy() if rank.quarantine else {},
-        waiting_writes=waiting,
-        peer_versions=host.peer_watch.peer_releases(),
-        rooms=len(rank.rooms),
-        writes=len(host.writes),
-        bytes_written=host.writes.bytes_done,
-        obstacles=tuple(_obstacles(host)),
+        used_up=(),
+        peer_versions={},
+        **counts(host),
     )
 
 
-def _obstacles(host: Host) -> Iterator[str]:
+def completed(status: Status, host: Host) -> Status:
+    """A measured status with the fields that need no look at the rank. Any thread."""
+    used_up = (*host.plane.used_up, *["aux_rows"] * bool(status.waiting_writes), *["quarantine"] * status.is_blocked)
+    versions, obstacles = host.peer_watch.releases_of(status.peers), tuple(_obstacles(host, status.peers))
+    return status._replace(used_up=used_up, peer_versions=versions, obstacles=obstacles)
+
+
+def _obstacles(host: Host, peers: tuple[PeerInstance, ...]) -> Iterator[str]:
     """Why the rank refuses or cannot advance work. What affects only some of its living peers is their fault."""
     if isinstance(host.transport, PostingTransport) and (obstacle := host.transport.obstacle()) is not None:
         yield obstacle
     if not can_open_file():
         yield "no file descriptor is left for a connection; raise ulimit -n"
     if host.refusals or host.writes.outages:
-        peers = host.rank.peers.instances()
         living = {engine_of(peer.name) for peer in peers if not peer.is_replaced and not peer.state.misses}
         if host.refusals.affect_all(living):
             yield "it refuses the requests of every peer at a limit; see used_up"

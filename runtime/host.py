@@ -130,6 +130,7 @@ class Host:
         self.marks: dict[str, int] = {}
         self.presumed: PresumedWrites | None = None
         self.on_command = on_command
+        self.on_tick: Callable[[], None] = lambda: None
         reasons = FailureReasons()
         self.why, self.explain = reasons.why, reasons.explain
         self._watch = watch
@@ -244,9 +245,9 @@ class Host:
         admitted it, so the message must not overtake that ``admit``.
         """
         inbox = self.plane.receive()
-        self.loop.call_posted()
+        call = self.loop.contain if self.loop.call_posted() else self.loop.post
         for envelope, message in inbox:
-            self.loop.contain(self.take, envelope, message)
+            call(self.take, envelope, message)
 
     def take(self, envelope: Envelope, message: Any) -> None:
         """Handle one message. Any message counts as a heartbeat, under each name by which its sender is known."""
@@ -321,6 +322,7 @@ class Host:
         due = self.now + TICK_S * self.loop.speed
         try:
             wanted = self.peer_watch.heartbeats.tick(self.now)
+            self.on_tick()
             if self._watch is None:
                 due = wanted
             else:

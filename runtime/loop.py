@@ -21,6 +21,9 @@ from kvpoll.runtime.threads import Defects, repeat
 WAIT_MAX_S: Final = 1.0
 """The longest sleep, in wall seconds. It only bounds the cost of a missed wake-up."""
 
+CALLS_MAX: Final = 64
+"""How many posted calls, or timers, run in a row. Then messages are read, and the engine sees what has changed."""
+
 
 class Loop:
     """Timers and posted calls of one process, around its control plane."""
@@ -111,8 +114,9 @@ class Loop:
         self._call(self._soon)  # callbacks for what has arrived, so that what they post needs no further turn
         self.call_posted()
         self._call(self._soon)
-        now = self.now
-        while self._due and self._due[0][0] <= now and not self._soon:
+        now, left = self.now, CALLS_MAX
+        while self._due and self._due[0][0] <= now and not self._soon and left:
+            left -= 1
             _, _, function, arguments = heapq.heappop(self._due)
             self.contain(function, *arguments)
         self.contain(self.plane.flush)
@@ -122,13 +126,16 @@ class Loop:
                 self.plane.wait(min(wait_s, due_s))
         self._thread = None
 
-    def call_posted(self) -> None:
-        """Run the calls that have been posted so far."""
-        self._call(self._posted)
+    def call_posted(self) -> bool:
+        """Run the calls that have been posted so far, up to ``CALLS_MAX``. Returns whether those were all."""
+        count = len(self._posted)
+        if count:
+            self._call(self._posted, min(count, CALLS_MAX))
+        return count <= CALLS_MAX
 
-    def _call(self, queue: deque[tuple[Callable[..., Any], tuple[Any, ...]]]) -> None:
-        """Run the calls that are in a queue now. Those added meanwhile wait for the next turn."""
-        for _ in range(len(queue)):
+    def _call(self, queue: deque[tuple[Callable[..., Any], tuple[Any, ...]]], count: int = 0) -> None:
+        """Run the calls that are in a queue now, or the first ``count``. Those added meanwhile wait."""
+        for _ in range(count or len(queue)):
             function, arguments = queue.popleft()
             try:  # as ``contain``, without the call
                 function(*arguments)

@@ -52,8 +52,8 @@ class Measured(Owner, Protocol):
     host: Host
     violations: list[Violated]
 
-    def status(self) -> health.Status:
-        """The current status of the rank."""
+    def last_status(self) -> health.Status:
+        """The status of the rank, without waiting for its thread."""
 
 
 class _Histogram:
@@ -99,7 +99,7 @@ class EndpointMetrics(Collector):
 
     def collect(self) -> Iterator[Metric]:
         """Every metric, as it is now. Any thread."""
-        node, status = self._endpoint.node, self._endpoint.status()
+        node, status = self._endpoint.node, self._endpoint.last_status()
         for name, when, count in (
             ("bootstrap", "before", self._bootstrap_failed),
             ("transfer", "after", self._transfer_failed),

@@ -19,7 +19,7 @@ ENGINES_MAX: Final = 4096
 
 
 class Outages:
-    """One kind of failure, by the name of the peer's engine. Only for the loop's thread.
+    """One kind of failure, by the name of the peer's engine. Only for the loop's thread, except ``affect_all``.
 
     engines_min: how many engines must be affected before this rank is to blame.
     """
@@ -45,6 +45,6 @@ class Outages:
     def affect_all(self, engines: Set[str]) -> bool:
         """Is there an outage with each of these engines, and are they enough to blame this rank?"""
         since_s = self._clock() - REMEMBERED_S
-        self._failing = {engine: times for engine, times in self._failing.items() if times[1] >= since_s}
-        out = {engine for engine, (first_s, last_s) in self._failing.items() if last_s - first_s >= LASTING_S}
+        failing = self._failing.copy().items()
+        out = {engine for engine, (first_s, last_s) in failing if last_s >= max(since_s, first_s + LASTING_S)}
         return len(engines) >= self._engines_min and engines <= out

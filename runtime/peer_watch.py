@@ -31,7 +31,7 @@ _log = logging.getLogger("kvpoll.runtime")
 
 
 class PeerWatch:
-    """The heartbeats of one rank. Only for the loop's thread, except ``peer_releases``.
+    """The heartbeats of one rank. Only for the loop's thread, except ``releases_of``.
 
     unsent: the peers to which a message was dropped. Without a channel, no gap in the serial numbers reveals that.
     on_lost: is called with the name and the epoch of a peer that has just missed its last heartbeat.
@@ -63,9 +63,8 @@ class PeerWatch:
         if peer.problem is None:
             self._plane.send(peer.address, peer.own_name, None, wire.HELLO)
 
-    def peer_releases(self) -> dict[str, str | None]:
-        """The kvpoll release of each watched peer, or None if it has reported none. Any thread."""
-        peers = [peer for instances in list(self._rank.peers.watched.values()) for peer in list(instances.values())]
+    def releases_of(self, peers: tuple[PeerInstance, ...]) -> dict[str, str | None]:
+        """The kvpoll release of each peer, or None if it has reported none. Any thread."""
         return {peer.name: self._releases.get((peer.own_name, peer.epoch)) for peer in peers}
 
     def unwatch(self, peer: PeerInstance) -> None:

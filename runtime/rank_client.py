@@ -68,7 +68,7 @@ class RankClient:
         self._unpublished: dict[Transfer, None] = {}
         self._waiting: set[threading.Event] = set()
         self._overdue: threading.Event | None = None
-        self._overdue_since_s = 0.0
+        self._asked_s: float | None = None
 
     # -- from any thread
 
@@ -106,13 +106,13 @@ class RankClient:
         self._waiting.add(done)
         self.do(self._answer, then, done)
         if not self._has_ended and not done.wait(limit_s):
-            self._overdue, self._overdue_since_s = done, time.monotonic()
+            self._overdue = done
         self._waiting.discard(done)
 
     def _is_stuck(self) -> bool:
         """Has the endpoint's thread left a caller without an answer for ``STUCK_S``?"""
-        is_overdue = self._overdue is not None and not self._overdue.is_set() and self._thread.is_alive()
-        return is_overdue and time.monotonic() - self._overdue_since_s > STUCK_S
+        asked_s = self._asked_s
+        return asked_s is not None and time.monotonic() - asked_s > STUCK_S and self._thread.is_alive()
 
     def _open(self, transfer: T, begin: Callable[..., object], *arguments: Any) -> T:
         """Have the endpoint's thread begin a transfer. One that cannot begin has failed."""

@@ -318,11 +318,12 @@ def test_a_defect_of_kvpoll_costs_one_request_and_no_server() -> None:
     from sglang.srt.disaggregation.common.conn import KVTransferError
 
     from kvpoll.engines.sglang.backend import Receiver
+    from kvpoll.engines.sglang.causes import Causes
 
     def admit(*where: Any, **more: Any) -> None:
         raise RuntimeError("a defect")
 
-    manager = SimpleNamespace(endpoint=SimpleNamespace(admit=admit), shared_cause=lambda own: own, prefill_dp=None)
+    manager = SimpleNamespace(endpoint=SimpleNamespace(admit=admit), causes=Causes(), group=None, prefill_dp=None)
     receiver = Receiver(manager, "127.0.0.1:8998", 4711)  # type: ignore[arg-type]
     assert receiver.poll() == 0
     receiver.abort()

@@ -184,7 +184,7 @@ def test_a_callback_may_unwatch_whom_it_hears_of() -> None:
     watcher.peers.meet("P1", Listing(0))
     watcher.alive.clear()
     watcher.run(60)
-    assert watcher.peers.instances() == []
+    assert watcher.peers.instances() == ()
     assert max(t for t, _, _ in watcher.asked) == 104.0  # before the third miss; nobody was asked after it
 
 
@@ -195,7 +195,7 @@ def test_a_callback_may_unwatch_somebody_else() -> None:
     watcher.peers.meet("P1", Listing(0))
     watcher.alive.clear()
     watcher.run(6)
-    assert (watcher.state("P0"), watcher.peers.instances("P1")) == ("Lost", [])
+    assert (watcher.state("P0"), watcher.peers.instances("P1")) == ("Lost", ())
     assert [node for t, node, _ in watcher.asked if t == 106.0] == ["P0"]
 
 

@@ -134,7 +134,7 @@ def test_health_is_not_ok_while_a_thread_fails_at_every_step(fault: Fault) -> No
 
 def test_a_message_that_raises_fails_its_request(fault: Fault) -> None:
     with Stage(transport="tcp") as stage:
-        fault.inject(stage.decode.rank, "receive", "kvpoll D", when=lambda kind, *more: kind == "Status")
+        fault.inject(stage.decode.rank, "receive", "kvpoll D", when=lambda message: type(message).__name__ == "Status")
         source, target = stage.ready()
         source.send((0, 1), last=True)
         assert (target.wait(timeout_s=LIMIT_S), target.failure) == (KVPoll.Failed, "internal_error")
@@ -356,7 +356,7 @@ def test_prefill_is_not_ok_while_its_bootstrap_server_fails(fault: Fault) -> Non
 def test_the_metrics_server_survives_an_exception(fault: Fault, thread: str) -> None:
     with DecodeEndpoint(Settings(LAYOUT)) as endpoint:
         url = f"http://127.0.0.1:{endpoint.serve_metrics(0)}/metrics"
-        owner, name, status = (threads.Thread, "start", None) if "server" in thread else (endpoint, "status", 500)
+        owner, name, status = (threads.Thread, "start", None) if "server" in thread else (endpoint, "last_status", 500)
         fault.inject(owner, name, thread)
         assert list(map(status_of, itertools.repeat(url, 2))) == [status, 200]
         fault.assert_survived(endpoint)

@@ -50,6 +50,7 @@ from sglang.srt.runtime_context import (
 from kvpoll.engines import identity, options, readiness
 from kvpoll.engines.containment import logged
 from kvpoll.engines.sglang import caches, dynamo, health, hooks, recompute, releases, timeouts
+from kvpoll.engines.sglang.causes import Causes
 from kvpoll.engines.sglang.groups import STATES
 from kvpoll.engines.sglang.quarantine import Quarantine
 from kvpoll.engines.sglang.transfers import Receiver, Sender, Transfer
@@ -101,6 +102,7 @@ class Manager(BaseKVManager):
         self.is_hybrid_mla_backend = args.is_hybrid_mla_backend
         self.prefill_info_table = _AnyPrefill()
         self.prefill_dp: int | None = None
+        self.causes = Causes()
         self.unreleased = deque[Transfer]()
         self._has_prefix_cache = get_disagg().disaggregation_decode_enable_radix_cache
         given, parallel = read_options(), get_parallel()
@@ -158,13 +160,6 @@ class Manager(BaseKVManager):
         if isinstance(kv_receiver, Receiver) and not self.endpoint.settings.tp and not self.endpoint.settings.pp:
             with kv_receiver.failing_on_error():
                 self.recomputes.submit(recompute.recompute, kv_receiver, payload, self.endpoint.host.profile)
-
-    def shared_cause(self, own: str | None) -> str | None:
-        """A request's cause of failure on this rank, or else on the first of its group that has one. A collective."""
-        causes = [own] * dist.get_world_size(self.group)
-        if len(causes) > 1:
-            dist.all_gather_object(causes, own, group=self.group)
-        return own or next(filter(None, causes), None)
 
     def _export_metrics(self) -> None:
         exporter = Exporter()

@@ -38,7 +38,7 @@ class Transfer:
     no method that SGLang calls raises, except ``failure_exception``.
 
     prompt: its digest. adapter: the weights of its LoRA adapter. verdict: of all pipeline stages, if there are several;
-    the scheduler then sees only that.
+    the scheduler then sees only that. on_change: is called, in any thread, when ``own_verdict`` may have changed.
     """
 
     def __init__(self, manager: Any, room: int, *where: str) -> None:
@@ -53,8 +53,17 @@ class Transfer:
         self.was_given_pages = self.was_dropped = False  # by the scheduler, so on all ranks alike
         self._ending = threading.RLock()  # a sender's pages may be sent by another thread
         self._has_logged = False
+        self.on_change: Callable[..., None] | None = None
+        manager.causes.opened(room)
         with self.failing_on_error():
-            self.transfer = manager.endpoint.admit(room, *where, prefill_dp=manager.prefill_dp)
+            polled = manager.causes.polled
+            self.transfer = manager.endpoint.admit(room, *where, on_poll=polled, prefill_dp=manager.prefill_dp)
+
+    def report_changes(self, on_change: Callable[..., None]) -> None:
+        """Set ``on_change``. A pipeline needs no shared causes: a verdict of Failed gives every rank one."""
+        self.on_change = on_change
+        if self.transfer is not None:
+            self.transfer.on_poll = self.transfer.on_pages_free = on_change
 
     @property
     def needs_quarantine(self) -> bool:
@@ -112,6 +121,8 @@ class Transfer:
             except Exception as error:
                 self.report(error)
             self.release()
+        if self.on_change is not None:
+            self.on_change()
 
     def _abort(self, cause: str) -> None:
         transfer = self.transfer
@@ -161,18 +172,23 @@ class Transfer:
 
         SGLang calls this only after a merged poll of Failed, so all ranks enter the collective together.
         """
+        has_cause_everywhere = self.verdict is not None and self.verdict.poll == KVPoll.Failed
         self.was_dropped = True
         own = None
         with self.failing_on_error():
             own = self.cause or self.transfer.failure
         with self.failing_on_error():
-            self.give_up(self.kv_mgr.shared_cause(own or self.cause) or "given up by SGLang")
+            if not has_cause_everywhere:
+                own = self.kv_mgr.causes.shared(self.room, own or self.cause, self.kv_mgr.group)
+            self.give_up(own or "given up by SGLang")
         raise KVTransferError(self.room, str(self.cause) + (SAME_ROOM if self.cause == "room_in_use" else ""))
 
     def abort(self) -> None:
         """Abort the transfer: the client has disconnected, or SGLang will not serve the request."""
-        self.was_dropped = True
+        is_news, self.was_dropped = not self.was_dropped, True
         self.give_up(ABORTED)
+        if is_news:
+            self.kv_mgr.causes.failed(self.room, self.cause)
 
     def clear(self) -> None:
         """SGLang is done with the transfer."""

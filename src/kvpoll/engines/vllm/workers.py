@@ -83,6 +83,7 @@ class Worker(ABC):
     Everything that is done for one request is contained: an exception aborts its transfer, which then ends like any
     other failed one. awaited: blocks and prompt digest of each request whose report vLLM waits for. unsent: the same,
     until one of the two threads gives them to the transfer. news: is set when a transfer may have changed.
+    unchecked: the awaited requests whose transfer may have ended.
     """
 
     endpoint: Any
@@ -92,6 +93,7 @@ class Worker(ABC):
         self.awaited: dict[str, tuple[list[Block], bytes]] = {}
         self.unsent: dict[str, tuple[list[Block], bytes]] = {}
         self.adapters: dict[str, Adapter | None] = {}
+        self.unchecked: set[str] = set()
         self.caches, self.updates, self.news = caches, updates, news
 
     @property
@@ -132,6 +134,8 @@ class Worker(ABC):
         self.live[rid] = self.endpoint.admit(room, *where, rid=rid, **callbacks, **more)
 
     def _polled(self, transfer: Any, poll: KVPoll) -> None:
+        if transfer.rid in self.awaited:
+            self.unchecked.add(transfer.rid)
         self._hand_over(transfer.rid)
         self.notify()
 
@@ -148,17 +152,25 @@ class Worker(ABC):
 
     def _settled(self) -> set[str]:
         """Remove and return the awaited requests with which vLLM may continue."""
-        done = {rid for rid in list(self.awaited) if self._is_over(rid)}
+        taken = [self.unchecked.pop() for _ in range(len(self.unchecked))]  # before the polls, so that none is missed
+        ended = {rid for rid in taken if rid in self.awaited and not self._is_running(rid)}
+        done = {rid for rid in ended if self._is_over(rid)}
+        self.unchecked |= ended - done
         for rid in done:
             for table in (self.live, self.awaited, self.unsent, self.adapters):
                 table.pop(rid, None)
         return done
 
     @contained(_abort)
+    def _is_running(self, rid: str) -> bool:
+        return not self._has_ended(rid)
+
+    @contained(_abort)
     def _is_over(self, rid: str) -> bool:
-        transfer = self.live.get(rid)
-        has_ended = transfer is None or transfer.poll() in (KVPoll.Success, KVPoll.Failed)
-        return has_ended and self._settle(rid, transfer)
+        return self._has_ended(rid) and self._settle(rid, self.live.get(rid))
+
+    def _has_ended(self, rid: str) -> bool:
+        return rid not in self.live or self.live[rid].poll() in (KVPoll.Success, KVPoll.Failed)
 
     @abstractmethod
     def _settle(self, rid: str, transfer: Any) -> bool:
@@ -194,6 +206,7 @@ class PrefillWorker(Worker):
             if rid not in self.live:
                 self._open(rid, room, computing=True)
         self.awaited |= orders.send
+        self.unchecked.update(orders.send)
         for rid, blocks in orders.send.items():
             self._computed(rid)
             if rid in self.live and rid not in self.written:
@@ -229,7 +242,7 @@ class PrefillWorker(Worker):
         transfer.send(pages, last=True, payload=prompt, after=event, stamp=stamp)
 
     def finished(self, ended: set[str]) -> set[str]:
-        aborted = ended - self.awaited.keys()  # no response has named their rooms, so nothing was sent
+        aborted = ended.difference(self.awaited)  # no response has named their rooms, so nothing was sent
         for rid in aborted & self.live.keys():
             self.give_up(rid, 0, "aborted")
         done = self._settled()
@@ -268,6 +281,7 @@ class DecodeWorker(Worker):
     def carry_out(self, orders: Orders) -> None:
         self.discarding |= orders.discard
         self.awaited |= orders.receive
+        self.unchecked.update(orders.receive)
         self.unsent |= {rid: load for rid, load in orders.receive.items() if rid not in orders.give_up}
         for rid, (room, bootstrap) in orders.expect.items():
             self._open(rid, room, bootstrap)
@@ -286,7 +300,7 @@ class DecodeWorker(Worker):
 
     def discarded(self) -> set[str]:
         """Take the requests of ``Orders.discard`` whose load is over."""
-        done = self.discarding - self.awaited.keys()
+        done = self.discarding.difference(self.awaited)
         self.discarding -= done
         return done
 

@@ -344,7 +344,7 @@ def test_goodbye_frees_what_its_peer_kept_in_quarantine() -> None:
         until(lambda: source.poll() == KVPoll.Transferring, "the write being posted")
         send = stage.prefill.host.send
         stage.prefill.host.send = lambda node, to, message, *rest: (  # type: ignore[method-assign]
-            None if message == "AbortAck" else send(node, to, message, *rest)
+            None if type(message).__name__ == "AbortAck" else send(node, to, message, *rest)
         )
         target.abort("client left")
         assert target.wait(timeout_s=LIMIT_S) == source.wait(timeout_s=LIMIT_S) == KVPoll.Failed
@@ -529,7 +529,7 @@ def test_a_prefill_that_others_will_look_for_in_vain_is_told_so(caplog: pytest.L
 
 
 def test_prefill_is_not_drained_while_it_keeps_a_chunk_that_was_never_computed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvpoll.statemachine.ranks.sender.READY_PAUSE_S", 0.3)
+    monkeypatch.setattr("kvpoll.statemachine.ranks.chunks.READY_PAUSE_S", 0.3)
     with Stage() as stage:
         source, _ = stage.ready()
         source.send([0], after=lambda: False)

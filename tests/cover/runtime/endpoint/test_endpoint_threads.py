@@ -341,4 +341,4 @@ def test_it_finds_pages_that_are_free_before_the_poll_has_ended(monkeypatch: pyt
 
 def test_it_finds_a_status_that_is_measured_by_the_caller(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(RankClient, "_catch_up", lambda own, limit_s, then=lambda: None: then())
-    assert {"reads held", "calls is_drained"} <= Run(0).trespasses
+    assert {"reads rooms", "calls is_drained"} <= Run(0).trespasses
