@@ -38,6 +38,9 @@ REPEATS_MAX: Final = 3
 QUICK_PER_S: Final = 8
 """How many DP rank queries per second are repeated after ``dp_query_quick_s``, at all servers together."""
 
+PATIENT_ROOMS: Final = 512
+"""While a query has more rooms than this, those that have failed are not asked for beyond their tombstones."""
+
 Wanted = tuple[str, Entry | None]
 
 
@@ -68,7 +71,7 @@ class Finder:
     attempts. A profile without ``endpoint_retry`` has one such entry per request.
     """
 
-    FORGETTABLE: ClassVar = {"_found", "_mappings"}
+    FORGETTABLE: ClassVar = {"_found", "_mappings", "_queried"}
 
     def __init__(self, rank: Rank, on_found: Callable[[Incarnation, tuple[PeerRank, ...]], None]) -> None:
         self.rank = rank
@@ -84,6 +87,7 @@ class Finder:
         self._found: dict[str, dict[int, tuple[tuple[PeerRank, ...], str | None]]] = {}
         self._unanswered: dict[str, dict[Entry, tuple[Resolution, int]]] = {}
         self._fetching: dict[Wanted, dict[Entry, tuple[int, int]]] = {}
+        self._queried: dict[str, int] = {}  # by engine, the size of the last repeated query
         self._quick_s: list[float] = []
         self.rivals: Rivals | None = None
 
@@ -94,8 +98,9 @@ class Finder:
         return rivals + sum(len(waiting) for table in tables for waiting in table.values())
 
     def is_asking(self, engine: str) -> bool:
-        """Does a lookup wait for this engine's topology, or for the endpoint of one of its ranks?"""
-        return engine in self._asking or any(is_of(node, engine) for node, _ in self._fetching)
+        """Does a lookup wait for this engine's topology, a DP rank, or the endpoint of one of its ranks?"""
+        is_querying = 0 < self._queried.get(engine, 0) <= PATIENT_ROOMS
+        return is_querying or engine in self._asking or any(is_of(node, engine) for node, _ in self._fetching)
 
     def mapping(self, engine: str) -> Mapping:
         """The ranks that this rank contacts in a prefill engine whose topology is known."""
@@ -192,6 +197,10 @@ class Finder:
     def _query(self, engine: str, asking: dict[Entry, Resolution], repeat: int) -> None:
         """Ask a server for the DP ranks of all these requests in one batch."""
         asking = {entry: state for entry, state in asking.items() if self._is_wanted(entry)}
+        if repeat and asking:
+            self._queried[engine] = len(asking)
+        elif repeat:
+            self._queried.pop(engine, None)
         if not asking or self.rank.stopped:
             return
         keys = tuple(
@@ -223,6 +232,8 @@ class Finder:
             else:
                 self.host.mark(self.rank.node, "dp_rank_queried")
                 found[entry] = after.rank
+        if repeat and engine not in self._unanswered:
+            self._queried.pop(engine, None)
         self.rank.timers.spread(lambda entry: self._fetch(entry, found[entry]), list(found))
 
     def _arm_retry(self, engine: str, is_first: bool) -> None:

@@ -229,8 +229,25 @@ def test_an_outage_delays_the_notice_and_no_longer(profile: str) -> None:
     assert ("L2" in run.outcome.violations) == (profile == UNTOLD)
 
 
-def test_a_dp_rank_that_the_server_never_learns_is_asked_for_no_longer_than_the_request_is_remembered() -> None:
+def test_a_prefill_dp_rank_that_is_found_after_the_tombstone_is_told_of_the_abort() -> None:
+    story = Stage(Topology(prefill=shape(dp=2), load_balance="total_requests"), profile=ALONE)
+    plant = story.cluster()
+    server, answer = plant.servers[0], plant.servers[0].request
+    server.request = lambda *call: story.world.after(26.0 * (call[1] == "POST /register_dp_rank"), answer, *call)
+    request = plant.router.submit("r", 1000, 4)
+    story.until(3.0)
+    plant.router.cancel(request, "decode", "test")
+    story.until(400.0)
+    assert {(each.node[0], each.cause) for each in story.of(Stepped, poll_after="Failed")} == {
+        ("D", "test"),
+        ("P", "test"),
+    }
+
+
+@pytest.mark.parametrize(("patient", "limit"), [(29, "decode_tombstone_timeout_s"), (30, "bootstrap_timeout_s")])
+def test_a_dp_rank_that_the_server_never_learns_is_asked_for_a_limited_time(monkeypatch, patient, limit) -> None:
     """Five times a second for all such requests of a rank together, as while they are set up (R3)."""
+    monkeypatch.setattr("kvpoll.statemachine.ranks.finder.PATIENT_ROOMS", patient)
     story = Stage(Topology(prefill=shape(dp=2), load_balance="total_requests"), profile=ALONE)
     plant = story.cluster()
     server = plant.servers[0]
@@ -245,9 +262,9 @@ def test_a_dp_rank_that_the_server_never_learns_is_asked_for_no_longer_than_the_
     story.until(3.0)
     for request in requests:
         plant.router.cancel(request, "decode", "test")
-    story.until(60.0)
+    story.until(400.0)
     asked = [event.t for event in story.of(Requested, node="D0", route="POST /query_dp_ranks")]
-    assert 3.0 + 20.0 - 1.0 < max(asked) < 3.0 + 20.0 + 1.0
+    assert max(asked) == pytest.approx(3.0 + story.world.profile.number(limit), abs=1.0)
     assert "R3" not in story.world.watch.counts
     (rank,) = plant.decode[0].ranks.values()
     assert not rank.finder._unanswered
