@@ -71,7 +71,8 @@ class Posted:
             self.running -= 1
             self.is_dropped |= outcome == "dropped"
             if not self.running:
-                self.is_over, ended = True, "dropped" if self.is_dropped else "settled"
+                self.is_over = True
+                ended: WriteOutcome = "dropped" if self.is_dropped else "settled"
                 self.writer.write_ended(self.own, ended if self.has_failed else "completed")
         elif not self.has_failed:
             self.has_failed = True

@@ -8,11 +8,12 @@ the same step. A step reads and exchanges only the reports that have changed.
 from __future__ import annotations
 
 import json
+import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
-from itertools import count
+from itertools import count, islice
 from typing import Any, Final, Protocol
 
 import torch
@@ -31,7 +32,11 @@ CARRIER: Final = "kvpoll-verdicts"
 
 JOURNAL_LENGTH: Final = "changes"
 """The store cannot tell what has changed, so a later stage keeps a journal in it: its length under this key, and the
-number of the n-th changed transfer under the key -n. An entry is deleted with its transfer."""
+number of the n-th changed transfer under the key -n. A transfer has only its latest entry."""
+
+REPEAT_S: Final = 1.0
+REPEATS_MAX: Final = 64
+"""The store loses what is in flight when it reconnects. So later stages repeat their reports in turn, at this rate."""
 
 Column = Sequence[int | None]
 """The reports of one TP rank of each stage."""
@@ -65,7 +70,8 @@ class Stages:
         self._profile = load().profile(REFERENCE)
         self._verdicts: Verdicts[int, Stage] = Verdicts()
         self._changed = deque[int]()
-        self._written, self._journal = 0, dict[int, list[int]]()
+        self._written, self._journal = 0, dict[int, int]()
+        self._repeated_s = time.monotonic()
         self._read: dict[int, int] = {}  # on stage 0: how much of each stage's journal
         self._columns: dict[int, list[Column]] = {}
 
@@ -86,6 +92,10 @@ class Stages:
             if (transfer := self._verdicts.open.get(number)) is not None:
                 with transfer.failing_on_error():
                     self._report(number, transfer.own_verdict())
+        if self._journal and time.monotonic() > self._repeated_s + REPEAT_S:
+            self._repeated_s = time.monotonic()
+            for number in list(islice(self._journal, REPEATS_MAX)):
+                self._write(number, self._store[number])
         if self._written != written:
             self._store[JOURNAL_LENGTH] = self._written
         if self._is_first and self._verdicts.open and (changes := self._decide(changed | self._journaled())):
@@ -104,18 +114,21 @@ class Stages:
 
     def _report(self, number: int, own: Verdict) -> None:
         if self._store.get(number) != (code := own.poll * 2 + own.is_quiet):  # the store carries integers
-            self._store[number] = code
-            if not self._is_first:
-                self._written += 1
-                self._store[-self._written] = number
-                self._journal.setdefault(number, []).append(-self._written)
+            self._write(number, code)
+
+    def _write(self, number: int, code: int) -> None:
+        self._store[number] = code
+        if not self._is_first:
+            self._store.pop(self._journal.pop(number, None))
+            self._written += 1
+            self._store[-self._written], self._journal[number] = number, -self._written
 
     def _apply(self, number: int, verdict: Verdict) -> None:
         self._verdicts.apply(number, verdict)
         if verdict.is_final:
             self._columns.pop(number, None)
-            for key in (*self._journal.pop(number, ()), number):
-                del self._store[key]
+            self._store.pop(self._journal.pop(number, None))
+            del self._store[number]
 
     def _journaled(self) -> set[int]:
         """The transfers on which a later stage has reported since the last call; all, if that cannot be read."""
