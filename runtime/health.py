@@ -9,7 +9,7 @@ from kvpoll.runtime.host import Host
 from kvpoll.runtime.transports.open_files import can_open_file
 from kvpoll.runtime.transports.writer_thread import PostingTransport
 from kvpoll.spec import RELEASE
-from kvpoll.statemachine.ranks.host import PeerInstance, engine_of
+from kvpoll.statemachine.ranks.host import engine_of
 from kvpoll.statemachine.ranks.receiver import Receiver
 from kvpoll.statemachine.ranks.sender import Sender
 
@@ -41,7 +41,6 @@ class Status(NamedTuple):
     defects: tuple[str, ...] = ()
     broken_threads: tuple[str, ...] = ()
     obstacles: tuple[str, ...] = ()
-    peers: tuple[PeerInstance, ...] = ()
 
 
 def counts(host: Host) -> dict[str, Any]:
@@ -52,7 +51,6 @@ def counts(host: Host) -> dict[str, Any]:
         "quarantined_pages": quarantine.pages if quarantine else 0,
         "waiting_for": quarantine.by_peer.copy() if quarantine else {},
         "waiting_writes": len(rank.rowless) if isinstance(rank, Receiver) else host.writes.waiting,
-        "peers": rank.peers.instances(),
         "rooms": len(rank.rooms),
         "writes": len(host.writes),
         "bytes_written": host.writes.bytes_done,
@@ -80,17 +78,18 @@ def measure(host: Host) -> Status:
 def completed(status: Status, host: Host) -> Status:
     """A measured status with the fields that need no look at the rank. Any thread."""
     used_up = (*host.plane.used_up, *["aux_rows"] * bool(status.waiting_writes), *["quarantine"] * status.is_blocked)
-    versions, obstacles = host.peer_watch.releases_of(status.peers), tuple(_obstacles(host, status.peers))
+    versions, obstacles = host.peer_watch.releases.copy(), tuple(_obstacles(host))
     return status._replace(used_up=used_up, peer_versions=versions, obstacles=obstacles)
 
 
-def _obstacles(host: Host, peers: tuple[PeerInstance, ...]) -> Iterator[str]:
+def _obstacles(host: Host) -> Iterator[str]:
     """Why the rank refuses or cannot advance work. What affects only some of its living peers is their fault."""
     if isinstance(host.transport, PostingTransport) and (obstacle := host.transport.obstacle()) is not None:
         yield obstacle
     if not can_open_file():
         yield "no file descriptor is left for a connection; raise ulimit -n"
     if host.refusals or host.writes.outages:
+        peers = host.peer_watch.watched.copy()
         living = {engine_of(peer.name) for peer in peers if not peer.is_replaced and not peer.state.misses}
         if host.refusals.affect_all(living):
             yield "it refuses the requests of every peer at a limit; see used_up"

@@ -277,7 +277,7 @@ class Host:
         for name in names:
             peer = peers.heard(name, epoch, envelope.endpoint, kind is wire.Pong or kind is wire.Metadata)
             if peer is not None:
-                self.peer_watch.heartbeats.heard(peer)
+                self.peer_watch.heard(peer)
             elif kind in ASKS and kind in self._received:
                 peers.meet(name, Listing(epoch, envelope.endpoint))
             if kind is wire.Missed:

@@ -29,7 +29,8 @@ class Outages:
         self._failing: dict[str, tuple[float, float]] = {}  # the first failure and the last one
 
     def __bool__(self) -> bool:
-        return bool(self._failing)
+        since_s = self._clock() - REMEMBERED_S
+        return any(last_s >= since_s for _, last_s in self._failing.copy().values())
 
     def failed(self, engine: str, has_lasted: bool = False) -> None:
         """Work for an engine has failed. has_lasted: this one failure already proves an outage."""

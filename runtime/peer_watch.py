@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
@@ -19,9 +19,6 @@ from kvpoll.statemachine.ranks.host import PeerInstance, Problem, engine_of
 from kvpoll.statemachine.ranks.probes import QuickRetries
 from kvpoll.statemachine.ranks.rank import Rank
 
-if TYPE_CHECKING:
-    pass
-
 LINGER_S: Final = 2.0
 """How long a channel stays open that was opened for a single message to a process that has ended."""
 
@@ -31,8 +28,10 @@ _log = logging.getLogger("kvpoll.runtime")
 
 
 class PeerWatch:
-    """The heartbeats of one rank. Only for the loop's thread, except ``releases_of``.
+    """The heartbeats of one rank. Only for the loop's thread, except ``watched`` and ``releases``, which any may copy.
 
+    watched: the address under which each peer is indexed.
+    releases: the kvpoll release of each watched peer by its name, or None if it has reported none.
     unsent: the peers to which a message was dropped. Without a channel, no gap in the serial numbers reveals that.
     on_lost: is called with the name and the epoch of a peer that has just missed its last heartbeat.
     """
@@ -41,6 +40,9 @@ class PeerWatch:
         self._rank, self._profile, self._loop, self._plane = rank, profile, loop, loop.plane
         self._is_decode = is_decode
         self._releases: dict[tuple[str, int], str] = {}
+        self._at: dict[str, list[PeerInstance]] = {}
+        self.watched: dict[PeerInstance, str] = {}
+        self.releases: dict[str, str | None] = {}
         self.unsent: set[PeerInstance] = set()
         self.on_lost: Callable[[str, int], None] = lambda name, epoch: None
         self.heartbeats = Heartbeats(profile.number("heartbeat_interval_s"), loop.now, self._ping, self._missed)
@@ -49,6 +51,15 @@ class PeerWatch:
     def note_release(self, envelope: Envelope, release: str) -> None:
         """Remember the kvpoll release that a process has reported in its Hello."""
         put_newest(self._releases, (envelope.node, envelope.epoch), release, RELEASES_MAX)
+        for name in self._rank.peers.names_of(envelope.node):
+            self._update_release(name)
+
+    def _update_release(self, name: str) -> None:
+        if instances := self._rank.peers.watched.get(name):
+            latest = next(reversed(instances.values()))
+            self.releases[name] = self._releases.get((latest.own_name, latest.epoch))
+        else:
+            self.releases.pop(name, None)
 
     def with_releases(self, envelope: Envelope, status: wire.Status) -> wire.Status:
         """Name both releases in a refusal of this rank's layout by another release. 0.1.0 sends no Hello."""
@@ -60,17 +71,31 @@ class PeerWatch:
     def watch(self, peer: PeerInstance) -> None:
         """Start to send heartbeats to a peer, and report this rank's release to it."""
         self.heartbeats.watch(peer)
+        self._index(peer, peer.address)
         if peer.problem is None:
             self._plane.send(peer.address, peer.own_name, None, wire.HELLO)
 
-    def releases_of(self, peers: tuple[PeerInstance, ...]) -> dict[str, str | None]:
-        """The kvpoll release of each peer, or None if it has reported none. Any thread."""
-        return {peer.name: self._releases.get((peer.own_name, peer.epoch)) for peer in peers}
+    def heard(self, peer: PeerInstance) -> None:
+        """A message has arrived from a peer, which may have corrected its address."""
+        self.heartbeats.heard(peer)
+        if self.watched.get(peer, peer.address) != peer.address:
+            self._index(peer, peer.address)
+
+    def _index(self, peer: PeerInstance, address: str | None) -> None:
+        if (former := self.watched.pop(peer, None)) is not None:
+            self._at[former].remove(peer)
+            if not self._at[former]:
+                del self._at[former]
+        if address is not None:
+            self.watched[peer] = address
+            self._at.setdefault(address, []).append(peer)
+        self._update_release(peer.name)
 
     def unwatch(self, peer: PeerInstance) -> None:
         """Stop the heartbeats to a peer, and close its channel unless another peer has the same address."""
         self.heartbeats.unwatch(peer)
         self.unsent.discard(peer)
+        self._index(peer, None)
         self._hang_up(peer.address)
 
     def hang_up_later(self, address: str) -> None:
@@ -78,7 +103,7 @@ class PeerWatch:
         self._loop.after(LINGER_S, self._hang_up, address)
 
     def _hang_up(self, address: str) -> None:
-        if all(peer.address != address for peer in self._rank.peers.instances()):
+        if address not in self._at:
             self._plane.retire(address)
 
     def probe(self, peer: PeerInstance) -> None:
@@ -95,12 +120,11 @@ class PeerWatch:
 
     def connection_closed(self, address: str) -> None:
         """Probe a peer that has closed its connection. If it is alive, its answer reveals which messages were lost."""
-        for peer in self._rank.peers.instances():
-            if peer.address == address:
-                self._ping(peer, 0)
-                if self._retries.closed(peer):
-                    self._plane.is_refused(address)  # starts to observe the channel
-                    self._plane.wake()  # the loop chose how long to sleep before this timer existed
+        for peer in tuple(self._at.get(address, ())):
+            self._ping(peer, 0)
+            if self._retries.closed(peer):
+                self._plane.is_refused(address)  # starts to observe the channel
+                self._plane.wake()  # the loop chose how long to sleep before this timer existed
 
     def _missed(self, peer: PeerInstance) -> None:
         """Report a missed heartbeat."""

@@ -456,15 +456,16 @@ class Rank(ABC):
         if self.owed_rooms:
             room_index.discard(self.owed_rooms, others, number)
 
-    def nodes_of(self, name: str) -> list[str]:
+    def nodes_of(self, name: str, epoch: int | None) -> list[str]:
         """The peer of that name, or else the ranks of that engine which have rooms here."""
-        if name in self.peers.watched or "/" in name:
+        if name in self.peers.watched or "/" in name or (epoch is not None and self.peers.find(name, epoch)):
             return [name]
         return sorted({node for node in (*self.open_rooms, *self.owed_rooms) if is_of(node, name)})
 
     def _numbers_of(self, name: str, epoch: int | None, with_owed: bool) -> Iterator[int]:
         indexes = (self.open_rooms, self.owed_rooms) if with_owed else (self.open_rooms,)
-        instances = [each for index in indexes for node in self.nodes_of(name) for each in index.get(node, {}).items()]
+        nodes = self.nodes_of(name, epoch)
+        instances = [each for index in indexes for node in nodes for each in index.get(node, {}).items()]
         return chain.from_iterable([numbers for its, numbers in instances if epoch in (None, its)])
 
     def rooms_of(self, name: str, epoch: int | None = None) -> Iterator[Room]:

@@ -68,7 +68,7 @@ class Successors:
         until_s = rank.timers.clock_s() + rank.host.profile.number("bootstrap_timeout_s")
         known = self.searches.get(engine, [])
         sought = {each.node for each in known if each.epoch == epoch}
-        new = [node for node in rank.nodes_of(name) if node not in sought and rank.concerns(node, epoch)]
+        new = [node for node in rank.nodes_of(name, epoch) if node not in sought and rank.concerns(node, epoch)]
         gone = [node for node in new if not self.is_known(node, epoch)]
         self.searches[engine] = known + [Search(node, epoch, until_s) for node in gone]
         if not known:

@@ -43,3 +43,10 @@ def test_other_events_may_come_between_the_slices_of_a_mass_event(monkeypatch, s
         timers.Timers, "_next_slice", lambda self: postponed.extend(self._unfinished) or next_slice(self)
     )
     assert not overloaded(seed, adapter).violations and postponed
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("adapter", ["sglang", "vllm"])
+def test_a_fleet_with_thousands_queued_holds_while_engines_are_replaced(adapter):
+    result = sim.run("fleet-queued", adapter=adapter)
+    assert not result.violations and result.outcome.succeeded > 2000 and result.outcome.marks["peer_died"] > 32
