@@ -26,6 +26,7 @@ import numpy as np
 from msgspec import Meta
 
 from kvpoll.runtime.pools.page_list import TUPLE_PAGES_MAX, PageList
+from kvpoll.runtime.transports.ranges import as_bytes
 from kvpoll.spec import RELEASE
 from kvpoll.spec.vocabulary import Incarnation
 
@@ -306,7 +307,7 @@ def shortened(cause: str) -> str:
 def pack_pages(numbers: Sequence[int]) -> bytes:
     """Page numbers as int32 little-endian bytes, for ``Metadata.pages``."""
     if type(numbers) is PageList:
-        return numbers.array.astype("<i4", copy=False).tobytes()
+        return as_bytes(numbers.array.astype("<i4", copy=False))
     return struct.pack(f"<{len(numbers)}i", *numbers)
 
 

@@ -15,14 +15,24 @@ from kvpoll.statemachine.groups import CompactPages, Pages
 TUPLE_PAGES_MAX: Final = 256
 """The longest list that is kept as a tuple."""
 
+BATCH_PAGES: Final = 1 << 15
+"""How many pages are processed at once, which limits the temporary arrays."""
+
 
 class PageList(CompactPages):
     """An immutable list of pages. ``np.asarray`` and slices do not copy it."""
 
-    __slots__ = ("array",)
+    __slots__ = ("_top", "array")
 
     def __init__(self, array: NDArray[np.int32]) -> None:
-        self.array = array
+        self.array, self._top = array, -1
+
+    @property
+    def top(self) -> int:
+        """The highest page. A negative number counts as a very high one."""
+        if self._top < 0:
+            self._top = int(self.array.view(np.uint32).max())
+        return self._top
 
     def __array__(self, dtype: Any = None, copy: bool | None = None) -> NDArray[Any]:
         return self.array.astype(dtype or np.int32, copy=bool(copy))
@@ -71,7 +81,7 @@ def page_list(pages: Any) -> Pages:
         with suppress(ValueError):  # a ragged list, which gets its error below
             array = _as_array(pages)
             if array.ndim == 1 and array.dtype.kind in "iu" and _fits_int32(array):
-                return PageList(array.astype(np.int32))
+                return PageList(np.frombuffer(array.astype(np.int32, copy=False).tobytes(), np.int32))
     return tuple(pages.tolist() if hasattr(pages, "tolist") else map(index, pages))
 
 
@@ -95,8 +105,16 @@ def shifted(pages: Pages, first: int) -> Pages:
 def are_below(pages: Pages, count: int) -> bool:
     """Are all pages from 0 to ``count`` - 1?"""
     if type(pages) is PageList:
-        return int(pages.array.view(np.uint32).max()) < min(count, 1 << 31)  # a negative number is a very large one
+        return pages.top < min(count, 1 << 31)
     return not pages or 0 <= min(pages) <= max(pages) < count
+
+
+def breaks_of(array: NDArray[np.int32]) -> NDArray[np.bool_]:
+    """For each page but the last: does a run of consecutive pages end there?"""
+    earlier, later = array[:-1], array[1:]
+    if len(later) <= BATCH_PAGES:
+        return np.not_equal(later - earlier, 1)
+    return np.concatenate([breaks_of(array[at : at + BATCH_PAGES + 1]) for at in range(0, len(later), BATCH_PAGES)])
 
 
 def are_distinct(pages: Pages) -> bool:
@@ -104,7 +122,7 @@ def are_distinct(pages: Pages) -> bool:
     if type(pages) is not PageList:
         return len(set(pages)) == len(pages)
     array = pages.array
-    is_break = array[1:] != array[:-1] + 1
+    is_break = breaks_of(array)
     if np.count_nonzero(is_break) > len(array) // 4:
         firsts = lasts = np.sort(array)
     else:

@@ -7,6 +7,7 @@ A plan for a few pages lists its ranges, computed by a plain loop to avoid numpy
 from __future__ import annotations
 
 from collections.abc import Sequence
+from io import BytesIO
 from operator import index
 from typing import Final
 
@@ -14,6 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from kvpoll.runtime.pools.layout import Layout, Plane, is_resharded, mismatch, paired
+from kvpoll.runtime.pools.page_list import BATCH_PAGES
 from kvpoll.runtime.pools.share import Share, segment_shares, share
 from kvpoll.runtime.transports.compact import CompactCopies, Grid, Lattice
 from kvpoll.runtime.transports.interface import Copies, Offsets
@@ -106,7 +108,8 @@ class _GroupCopier:
 
     def grid(self, source_pages: Integers, target_pages: Integers) -> Grid:
         """The ranges of pages that are inside their pools. Raises BadInput."""
-        ordered = np.sort(target_pages)
+        ordered = target_pages.astype(np.int32)
+        ordered.sort()
         _check_pairs(len(source_pages), len(ordered), ordered[1:][ordered[1:] == ordered[:-1]].tolist())
         return Grid(self._ours._replace(pages=source_pages), self._theirs._replace(pages=target_pages), self.nbytes)
 
@@ -146,13 +149,17 @@ def _numbers(side: str, pages: Pages, count: int) -> Integers:
     """The same as an array, without a loop unless something is wrong."""
     found = np.asarray(pages)
     if found.ndim == 1 and found.dtype.kind in "iu" and len(found) and 0 <= found.min() <= found.max() < count:
-        return found.astype(np.int64)
+        return found if found.dtype == np.int32 else found.astype(np.int64)
     return np.array(_listed(side, pages, count), np.int64)
 
 
 def _within(pages: Integers, first: int, count: int) -> Integers:
-    """The pages of one group, counted from its first."""
-    return pages[(pages >= first) & (pages < first + count)] - first
+    """The pages of one group, counted from its first. They lie in ``bytes``, which native code takes without a copy."""
+    batches = (pages[at : at + BATCH_PAGES] for at in range(0, len(pages), BATCH_PAGES))
+    with BytesIO() as found:
+        for batch in batches:
+            found.write(np.subtract(batch[(batch >= first) & (batch < first + count)], first, dtype=np.int64).data)
+        return np.frombuffer(found.getvalue(), np.int64)
 
 
 def _planes(layout: Layout, layers: Sequence[int]) -> Offsets:

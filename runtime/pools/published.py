@@ -9,6 +9,7 @@ from typing import NamedTuple
 import numpy as np
 
 from kvpoll.runtime.pools.layout import Layout
+from kvpoll.runtime.pools.page_list import breaks_of
 from kvpoll.runtime.transports.interface import Offsets
 from kvpoll.runtime.transports.ranges import Integers
 
@@ -52,11 +53,13 @@ class Published:
     @functools.cached_property
     def _runs(self) -> list[tuple[Integers, Integers]]:
         """For each group, the first page of each run of published pages, and the page behind its last."""
-        pages, found = np.sort(np.asarray(self._pages, np.int64)), []
+        pages, found = np.sort(np.asarray(self._pages, np.int32)), []
         for first, group in self._layout.groups:
-            own = np.append(-2, pages[(pages >= first) & (pages < first + group.pages)] - first)  # never empty
-            is_gap = np.diff(own) > 1
-            found.append((own[np.append(True, is_gap)], own[np.append(is_gap, True)] + 1))
+            begin, end = np.searchsorted(pages, np.array([first, first + group.pages], np.int32))
+            own = pages[begin:end]
+            is_edge = np.concatenate([[True], breaks_of(own), [True]])[: len(own) + 1]
+            firsts, lasts = (np.append(-2, own[each] - first) for each in (is_edge[:-1], is_edge[1:]))  # never empty
+            found.append((firsts, lasts + 1))
         return found
 
     def __call__(self, target: Offsets, nbytes: Offsets) -> bool:

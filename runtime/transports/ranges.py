@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
-from typing import NamedTuple, Protocol
+from typing import NamedTuple, Protocol, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -182,3 +182,10 @@ def _cut(pieces: Plan, ranges_max: int, bytes_max: int) -> Iterator[Plan]:
         last = max(first + 1, min(first + ranges_max, fits))
         yield pieces.pick(slice(first, last))
         first = last
+
+
+def as_bytes(array: NDArray[np.integer]) -> bytes:
+    """An array's bytes, without a copy if ``np.frombuffer`` has made it from them."""
+    base: object = array.base
+    is_whole = isinstance(base, bytes) and len(base) == array.nbytes and array.flags.c_contiguous
+    return cast(bytes, base) if is_whole else array.tobytes()

@@ -18,7 +18,7 @@ import numpy as np
 from kvpoll.runtime.transports import memcpy
 from kvpoll.runtime.transports.compact import CompactCopies, CompactPlan, Grid, Lattice
 from kvpoll.runtime.transports.interface import Copies
-from kvpoll.runtime.transports.ranges import Integers, Plan, Planned, Space, plan_of
+from kvpoll.runtime.transports.ranges import Integers, Plan, Planned, Space, as_bytes, plan_of
 
 _INT64: Final = np.dtype(np.int64)
 
@@ -137,4 +137,4 @@ def _lattice(side: _Side) -> Lattice:
 def _bytes(column: Integers) -> bytes:
     if not isinstance(column, np.ndarray) or column.dtype != _INT64 or column.ndim != 1:
         raise TypeError
-    return column.tobytes()
+    return as_bytes(column)
