@@ -20,6 +20,7 @@ from typing import Any, Final
 from campaigns import campaigns
 from engines import busy_prefill, engines
 from exploring import exploring
+from fleet import fleet
 from fuzzing import fuzzing
 from handshakes import costs, handshakes, watching
 from long_prompts import long_prompts
@@ -45,6 +46,7 @@ PARTS: Final[dict[str, Callable[[Rounds], Iterator[Row]]]] = {
     "watching": watching,
     "costs": costs,
     "peers": peers,
+    "fleet": fleet,
     "engines": engines,
     "busy-prefill": busy_prefill,
     "fuzz": fuzzing,
