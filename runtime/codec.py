@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 from kvpoll.runtime.control import messages as wire
 from kvpoll.runtime.control.messages import Envelope, pack_pages, shortened, unpack_pages
 from kvpoll.runtime.pools.published import Published
+from kvpoll.runtime.transports.paths import TwoPathTransport
 from kvpoll.runtime.writes import Reach, Writes
 from kvpoll.spec.bounded import put_newest
 from kvpoll.spec.trace import Pair
@@ -142,9 +143,11 @@ class Codec:
         pages = pack_pages(destination.pages)
         generation = (destination.generation,) if self._has_generations else ()
         descriptor = b""  # a rank that gets no pages needs no access
-        if destination.pages:
+        if destination.pages and destination.is_read and isinstance(self._transport, TwoPathTransport):
+            descriptor = self._transport.invite_offers(peer.own_name, destination.incarnation, *generation)
+        elif destination.pages:
             descriptor = self._transport.invite(peer.own_name, destination.incarnation, *generation)
-        if destination.row is not None and not self._transport.caps.one_sided:
+        if destination.row is not None and (self._has_generations or not self._transport.caps.one_sided):
             # The first rank that gets the page list fills the row; the others write to the same pages.
             allows = Published(self._layout, destination.pages, destination.row)
             self._transport.accept(destination.incarnation, allows)

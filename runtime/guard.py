@@ -1,22 +1,37 @@
-"""The runtime's side of ``statemachine/ranks/fence.py``: agents are replaced off the protocol's thread."""
+"""The runtime's side of ``statemachine/ranks/fence.py``: the path from each peer, reads, and replacing agents."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
+import msgspec
+
+from kvpoll.runtime.bootstrap.rows import RankInfo
+from kvpoll.runtime.control.messages import ASKS
 from kvpoll.runtime.loop import Loop
 from kvpoll.runtime.threads import Thread
 from kvpoll.runtime.transports.generations import AgentTransport
 from kvpoll.runtime.transports.interface import Transport, TransportError
+from kvpoll.runtime.transports.paths import OFFERS, TwoPathTransport
 from kvpoll.runtime.transports.posting import one_line
-from kvpoll.statemachine.ranks.fence import write_guard
+from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.statemachine.ranks.fence import Generations, Protection, protection, write_guard
+from kvpoll.statemachine.ranks.host import Path
 from kvpoll.statemachine.ranks.rank import Rank
 from kvpoll.statemachine.ranks.receiver import Receiver
 
 _log = logging.getLogger("kvpoll.runtime")
+
+
+class DataPath(NamedTuple):
+    """How pages are protected from one prefill rank, the reason in one line, and the facts that decide it."""
+
+    protection: Protection
+    reason: str
+    path: Path
 
 
 class Guard:
@@ -31,6 +46,8 @@ class Guard:
         caps = transport.caps
         self.kind = write_guard(not caps.one_sided, caps.proves_death, getattr(transport, "can_fence", False))
         self.closed_below = 0
+        self._reader = transport.reader if isinstance(transport, TwoPathTransport) else None
+        self._leftovers = -1  # the newest generation that has any
         self._thread: Thread | None = None
 
     def serve(self, rank: Rank) -> None:
@@ -42,6 +59,56 @@ class Guard:
             transport.write_only((number("drain_timeout_s") + 2 * number("heartbeat_interval_s")) / self._loop.speed)
         elif rank.generations is not None:
             transport.on_link_restored = partial(self._loop.post, rank.generations.replace)
+            if self._reader is not None:
+                renew = partial(self._renew_later, rank.generations, number("drain_timeout_s"))
+                self._reader.on_leftovers = partial(self._loop.post, renew)
+
+    def _renew_later(self, generations: Generations, delay_s: float, generation: int) -> None:
+        """Replace an agent that has read from a process that is gone: its mapping keeps that GPU memory allocated.
+
+        The delay lets one replacement serve all ranks of the engine.
+        """
+
+        def renew() -> None:
+            if generations.current == generation:
+                generations.replace()
+                self._loop.after(delay_s, renew)
+
+        if generation > self._leftovers:
+            self._leftovers = generation
+            self._loop.after(delay_s, renew)
+
+    def registration(self, info: RankInfo) -> RankInfo:
+        """A prefill rank's registration with what decode needs to know of its transport."""
+        own = self._transport.features if isinstance(self._transport, TwoPathTransport) else ()
+        return msgspec.structs.replace(info, features=(*(info.features or ()), *own)) if own else info
+
+    def path(self, features: Sequence[str], is_sliced: bool) -> DataPath:
+        """The path from a prefill rank with these features. is_sliced: it would write a slice of each token."""
+        transport, path = self._transport, Path(False, False, ASKS in features)
+        reason = f"{transport.name} has one path"
+        if isinstance(transport, TwoPathTransport):
+            mapper, can_offer = transport.mapped_by(features), self._reader is not None and OFFERS in features
+            prefers_reads = transport.always_reads or (is_sliced and bool(transport.on_device.any()))
+            path = Path(mapper is not None, can_offer, path.can_ask, prefers_reads)
+            if mapper is not None:
+                reason = f"{mapper} could map the memory" + (
+                    "" if OFFERS in features else ", and prefill is too old to offer"
+                )
+            elif can_offer and prefers_reads:
+                reason = "the option reads is set" if transport.always_reads else "prefill has a larger TP size"
+            else:
+                reason = "the bytes pass through a NIC"
+        return DataPath(protection(self.kind, path), reason, path)
+
+    def refuse(self, own: Incarnation) -> bool:
+        """Take no more bytes or offers for a room. True proves that none of its bytes is placed any more."""
+        return (self._reader is not None or not self._transport.caps.one_sided) and bool(self._transport.revoke(own))
+
+    def stop_reads(self, own: Incarnation, then: Callable[[], None]) -> None:
+        """Start no more reads for a room. ``then`` is called in the loop's thread once all have drained."""
+        assert self._reader is not None
+        self._reader.stop(own, partial(self._loop.post, then))
 
     def open(self, generation: int, then: Callable[[bool], None]) -> None:
         """Open a generation. ``then(succeeded)`` is called in the loop's thread."""

@@ -21,7 +21,7 @@ from kvpoll.runtime.codec import Codec, FailureReasons, wire_types
 from kvpoll.runtime.control import messages as wire
 from kvpoll.runtime.control.messages import Envelope
 from kvpoll.runtime.control.plane import ControlPlane
-from kvpoll.runtime.guard import Guard
+from kvpoll.runtime.guard import DataPath, Guard
 from kvpoll.runtime.lookups import Lookups
 from kvpoll.runtime.lookups import rank_info as rank_info
 from kvpoll.runtime.lookups import server_name as server_name
@@ -31,6 +31,7 @@ from kvpoll.runtime.memory import open_memory
 from kvpoll.runtime.outages import Outages
 from kvpoll.runtime.own_host import has_ended
 from kvpoll.runtime.peer_watch import PeerWatch
+from kvpoll.runtime.pools.plan import is_finely_sliced
 from kvpoll.runtime.probes import Probes
 from kvpoll.runtime.silences import SILENT
 from kvpoll.runtime.transports.tcp_owner import REVOKED
@@ -159,6 +160,7 @@ class Host:
                 self.writes.rank = self.rank
             self.peer_watch = PeerWatch(self.rank, profile, loop, is_decode=info is None)
             self.peer_watch.on_lost = self.writes.forget  # its rooms may keep it watched for minutes
+            info = self.info = info and self._guard.registration(info)
             self.lookups = Lookups(self.rank, profile, loop, self.pool.layout, servers, token, info, fits)
             self._codec = Codec(self.rank, self.writes, self.write_guard, reasons, self.lookups.features, self.presumed)
             undo.pop_all()
@@ -418,14 +420,21 @@ class Host:
 
     def refuse(self, node: str, own: Incarnation) -> bool:
         """Reject all further bytes for a room. Returns False unless this process places the bytes itself (tcp)."""
-        return not self.transport.caps.one_sided and self.transport.revoke(own)
+        return self._guard.refuse(own)
 
     def path_to(self, peer: str, epoch: int) -> Path:
         """The data path from a prefill instance, by what it has registered."""
-        return Path(False, False, wire.ASKS in self.lookups.features.get((peer, epoch), ()))
+        return self.data_path(peer, epoch).path
+
+    def data_path(self, peer: str, epoch: int) -> DataPath:
+        """The path from a prefill instance that has been looked up, with its protection and the reason."""
+        plan = self.lookups.plans.get(engine_of(peer))
+        is_sliced = plan is not None and is_finely_sliced(self.pool.layout, plan.sizes.tp)
+        return self._guard.path(self.lookups.features.get((peer, epoch), ()), is_sliced)
 
     def stop_reads(self, node: str, own: Incarnation, then: Callable[[], None]) -> None:
-        """No-op: ``path_to`` lets the rank read from nobody."""
+        """Start no more reads for a room, and call ``then`` once those under way have drained."""
+        self._guard.stop_reads(own, then)
 
     def open_generation(self, node: str, generation: int, then: Callable[[bool], None]) -> None:
         """Start another agent of the transport."""

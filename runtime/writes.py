@@ -9,8 +9,8 @@ peer that has become unreachable are failed here (``silences``).
 from __future__ import annotations
 
 import logging
-from functools import lru_cache
-from itertools import chain
+from collections import Counter
+from functools import lru_cache, partial
 from time import monotonic
 from typing import Any, Final, NamedTuple, Protocol, cast
 
@@ -95,9 +95,14 @@ class Writes:
         self._serial = 0
         self._pending: dict[int, _Write] = {}
         self._unsettled: dict[int, _Write] = {}
+        self._of_room: dict[Pair, dict[int, _Write]] = {}  # the pending writes
+        self._of_peer: dict[Peer, dict[int, _Write]] = {}  # those of them whose peer reports signs of life
+        self._failed_to: dict[silences.Instance, dict[int, _Write]] = {}
+        self._open: Counter[silences.Instance | str] = Counter()  # writes that have not settled, by instance and node
         self._copier = lru_cache(PEERS_KEPT)(lambda encoded: Copier(pool.layout, Layout.from_bytes(encoded)))
         self.groups_in = lru_cache(PEERS_KEPT)(_groups_in)
         self._checked_memory = lru_cache(PEERS_KEPT)(self._check_memory)
+        self._poll_again: list[int] = []
         self._given_up: set[int] = set()
         self._is_polling = self._is_looking = False
         self._silences = silences.Silences()
@@ -139,16 +144,14 @@ class Writes:
         """Ask the transport to stop the writes of a failed request. They are reported as usual when they
         have stopped.
         """
-        for handle, write in self._pending.items():
-            if write.own.pair == pair:
-                self._given_up.add(handle)
-                self.transport.abort(handle)
+        for handle in self._of_room.get(pair, ()):
+            self._given_up.add(handle)
+            self.transport.abort(handle)
 
     def settle(self, node: str, epoch: int) -> None:
         """Report the failed writes to an instance as settled, without waiting for the transport."""
-        for handle, write in list(self._unsettled.items()):
-            if write.destination.node == node and write.destination.epoch == epoch:
-                self._drained(handle, write)
+        for handle, write in list(self._failed_to.get((node, epoch), {}).items()):
+            self._drained(handle, write)
 
     def fenced(self, node: str, epoch: int, below: int) -> None:
         """A decode rank has closed its generations below this one, so the writes through them settle."""
@@ -162,14 +165,13 @@ class Writes:
         self._disconnect_if_idle((node, epoch))
 
     def _disconnect_if_idle(self, instance: silences.Instance) -> None:
-        writes = self._pending.values(), self._unsettled.values()
-        if instance not in self._departed or any(write.instance == instance for write in chain(*writes)):
+        if instance not in self._departed or instance in self._open:
             return
         self._departed.remove(instance)
         self._silences.forget(instance)
         if (disconnect := getattr(self.transport, "disconnect", None)) is not None:
             disconnect(*instance)
-        elif all(write.destination.node != instance[0] for write in chain(*writes)):
+        elif instance[0] not in self._open:
             self.transport.let_go(instance[0])
 
     def post(
@@ -210,11 +212,21 @@ class Writes:
         write = self._pending[handle] = _Write(
             serial, own, destination, targets, writer, ranges.total, peer, monotonic()
         )
+        self._of_room.setdefault(own.pair, {})[handle] = write
+        self._count(write, 1)
         progress = self.transport.poll(handle)
         if progress.state != "pending":  # it was small, and is over already
             host.loop.soon(self._ended, handle, write, progress)
-        elif not self._is_looking and isinstance(peer, Peer):  # others report no signs of life
-            self._look_later()
+        elif isinstance(peer, Peer):  # others report no signs of life
+            self._of_peer.setdefault(peer, {})[handle] = write
+            if not self._is_looking:
+                self._look_later()
+
+    def _count(self, write: _Write, change: int) -> None:
+        for key in (write.instance, write.destination.node):
+            self._open[key] += change
+            if not self._open[key]:
+                del self._open[key]
 
     def _look_later(self) -> None:
         self._is_looking = True
@@ -227,13 +239,15 @@ class Writes:
         if self._pending:
             self._look_later()
         heard_s: dict[silences.Instance, float] = {}
-        for peer, write in {write.peer: write for write in self._pending.values()}.items():
-            heard_s[write.instance] = max(heard_s.get(write.instance, 0.0), min(now_s, peer.heard_s))
+        instances = {peer: next(iter(writes.values())).instance for peer, writes in self._of_peer.items()}
+        for peer, instance in instances.items():
+            heard_s[instance] = max(heard_s.get(instance, 0.0), min(now_s, peer.heard_s))
         unreachable = self._silences.look(heard_s, now_s - looked_s)
-        for handle, write in self._pending.items() if unreachable else ():
-            if write.instance in unreachable and now_s > write.posted_s + silences.GRACE_S:
-                cause = f"{write.destination.node} {silences.SILENT} for {silences.LIMIT_S:g} s"
-                transport.expire(handle, f"{cause}; check that its host accepts packets on all its ports")
+        for peer, instance in instances.items():
+            for handle, write in self._of_peer[peer].items() if instance in unreachable else ():
+                if now_s > write.posted_s + silences.GRACE_S:
+                    cause = f"{write.destination.node} {silences.SILENT} for {silences.LIMIT_S:g} s"
+                    transport.expire(handle, f"{cause}; check that its host accepts packets on all its ports")
 
     def _refused(self, writer: Writer, own: Incarnation, serial: int) -> None:
         """Nothing was sent, so nothing is in flight: failed and settled are one moment."""
@@ -254,7 +268,9 @@ class Writes:
     ) -> tuple[Any, Any]:
         reach: Reach = destination.memory
         known = self._copier(reach.layout)
-        plan = known.plan if isinstance(self.transport, PostingTransport) else known.copies
+        plan: Any = known.plan if isinstance(self.transport, PostingTransport) else known.copies
+        if isinstance(self.transport, AgentTransport):  # only a compact plan can be staged
+            plan = partial(plan, may_list=False)
         peer = self.transport.connect(reach.descriptor, destination.node, reach.epoch)
         if row is None or destination.row is None:
             return peer, plan(pages, targets)
@@ -277,10 +293,17 @@ class Writes:
 
     def _poll(self) -> None:
         self._is_polling = False
-        for handle, write in (*self._pending.items(), *self._unsettled.items()):
+        transport = self.transport  # one of the user's own does not tell which writes have changed
+        is_own = isinstance(transport, PostingTransport) and type(transport).poll is PostingTransport.poll
+        changed = cast("Any", transport).writes.take_changed() if is_own else [*self._pending, *self._unsettled]
+        again, self._poll_again = self._poll_again, []
+        for handle in dict.fromkeys([*again, *changed]):
+            if (write := self._pending.get(handle) or self._unsettled.get(handle)) is None:
+                continue
             try:
                 self._poll_one(handle, write)
             except Exception as error:  # the other writes must still be polled
+                self._poll_again.append(handle)
                 self.host.loop.note(error)
                 self.host.loop.soon(self.rank.abort, write.own.pair, "internal_error")
 
@@ -298,6 +321,9 @@ class Writes:
         """A write is no longer pending."""
         if self._pending.pop(handle, None) is None:
             return  # already reported
+        _remove(self._of_room, write.own.pair, handle)
+        if isinstance(write.peer, Peer):
+            _remove(self._of_peer, write.peer, handle)
         if progress.state == "done":
             self._completed(handle, write)
         else:
@@ -307,6 +333,7 @@ class Writes:
         host, destination = self.host, write.destination
         self._given_up.discard(handle)
         self.transport.forget(handle)
+        self._count(write, -1)
         self.bytes_done += write.nbytes
         self._silences.forget(write.instance)
         self.outages.worked(engine_of(destination.node))
@@ -321,7 +348,7 @@ class Writes:
         self.failed += 1
         level = logging.DEBUG if handle in self._given_up else logging.WARNING
         _log.log(level, "%s: write %d to %s failed: %s", self.host.node, write.serial, write.destination.node, reason)
-        self._unsettled[handle] = write
+        self._unsettled[handle] = self._failed_to.setdefault(write.instance, {})[handle] = write
         if handle not in self._given_up and reason != REVOKED:
             self.outages.failed(engine_of(write.destination.node), silences.SILENT in (reason or ""))
         if reason is not None:
@@ -333,6 +360,8 @@ class Writes:
     def _drained(self, handle: int, write: _Write, outcome: WriteOutcome = "settled") -> None:
         if self._unsettled.pop(handle, None) is None:
             return  # the rank has had it settled meanwhile
+        _remove(self._failed_to, write.instance, handle)
+        self._count(write, -1)
         self._given_up.discard(handle)
         self.transport.forget(handle)
         self._settle(write.serial, False)
@@ -343,6 +372,11 @@ class Writes:
     def _settle(self, serial: int, ok: bool) -> None:
         if self.host.wants(WriteSettled):
             self.host.emit(WriteSettled(self.host.now, self.host.node, serial, ok))
+
+
+def _remove(index: dict[Any, dict[int, _Write]], key: object, handle: int) -> None:
+    if index.get(key, {}).pop(handle, None) is not None and not index[key]:
+        del index[key]
 
 
 def _groups_in(layout: bytes) -> tuple[Group, ...]:

@@ -65,9 +65,9 @@ class Copier:
         return found.expanded() if isinstance(found, CompactCopies) else found
 
     def plan(
-        self, source_pages: Pages, target_pages: Pages, rows: tuple[int, int] | None = None
+        self, source_pages: Pages, target_pages: Pages, rows: tuple[int, int] | None = None, may_list: bool = True
     ) -> Copies | CompactCopies:
-        """The same as ``copies``, but compact where there are many ranges."""
+        """The same as ``copies``, but compact where there are many ranges, or more than a few without ``may_list``."""
         source, target, nbytes = [], [], []
         if rows is not None:
             source, target = [self.source.row_offset(rows[0])], [self.target.row_offset(rows[1])]
@@ -79,7 +79,8 @@ class Copier:
             return Copies(np.array(source), np.array(target), np.array(nbytes))
         row = Copies(*(np.array(column, np.int64) for column in (source, target, nbytes)))
         compact = CompactCopies(self._grids(source_pages, target_pages), row)
-        return compact if sum(grid.ranges for grid in compact.grids) > LISTED_RANGES else compact.expanded()
+        is_short = may_list and sum(grid.ranges for grid in compact.grids) <= LISTED_RANGES
+        return compact.expanded() if is_short else compact
 
     def _grids(self, source_pages: Pages, target_pages: Pages) -> list[Grid]:
         """One grid for each group and size of piece that has pages here."""
@@ -124,6 +125,12 @@ class _GroupCopier:
             [page * ours + at for at in self._of_page_0[0] for page in here],
             [page * theirs + at for at in self._of_page_0[1] for page in there],
         )
+
+
+def is_finely_sliced(target: Layout, source_tp: int) -> bool:
+    """Would each rank of a prefill engine of this TP size fill only a part of each token in decode's pages?"""
+    groups = (group for _, group in target.groups)
+    return source_tp > target.tp_size and any(each.order == "NHD" and each.local_heads > 1 for each in groups)
 
 
 def _check_pairs(sources: int, targets: int, twice: list[int]) -> None:

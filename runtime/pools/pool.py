@@ -173,11 +173,11 @@ class KVPool:
 
     def copy(self, other: KVPool, pages: Sequence[int]) -> None:
         """Overwrite these pages, numbered through all groups, with those of another pool of this layout."""
-        first = 0
+        first, numbers = 0, np.asarray(pages, np.int64)
         for group in self._groups:
-            own = [page - first for page in pages if 0 <= page - first < group.pages]
+            own = numbers[(numbers >= first) & (numbers < first + group.pages)] - first
             first += group.pages
-            for plane in group.planes if own else ():
+            for plane in group.planes if len(own) else ():
                 table, new = self._planes[plane], self._like(to_host(other._planes[plane][own]))
                 table[own] = new if self.kind == "host" else new.to(table.device)
         self._finish_copies()

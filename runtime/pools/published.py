@@ -10,6 +10,7 @@ import numpy as np
 
 from kvpoll.runtime.pools.layout import Layout
 from kvpoll.runtime.pools.page_list import breaks_of
+from kvpoll.runtime.transports.compact import Lattice
 from kvpoll.runtime.transports.interface import Offsets
 from kvpoll.runtime.transports.ranges import Integers
 
@@ -72,6 +73,15 @@ class Published:
             goes_on = reach < ends
             target, ends = reach[goes_on], ends[goes_on]
         return True
+
+    def covers(self, target: Lattice, nbytes: int) -> bool:
+        """Do all ranges of a lattice lie in it? Its slices ascend, and none of its numbers is negative."""
+        planes, end = set(target.planes.tolist()), int(target.slices[-1]) + nbytes
+        return any(
+            (target.pages < ends[np.searchsorted(firsts, target.pages, side="right") - 1]).all()
+            for (_, group), (firsts, ends) in zip(self._layout.groups, self._runs, strict=True)
+            if target.stride == group.page_stride and end <= group.page_bytes and planes.issubset(group.starts)
+        )
 
     def _reach(self, at: Offsets) -> Offsets:
         """How far published memory extends from each offset within one plane; the offset itself if it is outside."""

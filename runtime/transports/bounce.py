@@ -7,6 +7,7 @@ a buffer of the same kind as the pages, so GPU memory stays on the GPU. Copies o
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, Final
@@ -15,26 +16,30 @@ from weakref import WeakSet
 import numpy as np
 
 from kvpoll.runtime.transports import cuda_device
+from kvpoll.runtime.transports.compact import Staging
 from kvpoll.runtime.transports.interface import Copies, Region
 from kvpoll.runtime.transports.memcpy import ADDRESSES, copy
 from kvpoll.runtime.transports.ranges import Integers, Plan
+from kvpoll.runtime.transports.strided import StridedCopies
 
 BOUNCE_BYTES: Final = 4 << 20
 BUFFERS_MAX: Final = 8
-"""A transport never has more than 32 MiB of buffers, and as much scratch memory on its GPU."""
+"""The default size of a buffer, and how many a transport may have."""
 
 
 class Bounces:
     """The buffers of one transport, made when first needed. Safe to use from any thread.
 
     regions: the transport's memory. is_pinned: the buffers for GPU memory are on the host, and not on the GPU.
+    nbytes: of each buffer. taken_s: when one was last taken.
     """
 
-    def __init__(self, regions: Sequence[Region], is_pinned: bool = True) -> None:
+    def __init__(self, regions: Sequence[Region], is_pinned: bool = True, nbytes: int = BOUNCE_BYTES) -> None:
         self.on_device = np.array([region.kind == "cuda" for region in regions])
         self.device = cuda_device.device_of(regions)
         self.mapped = [] if self.device is None else self.device.own(regions)
-        self.is_pinned = is_pinned
+        self.strided = None if self.device is None else StridedCopies(self.device, self.mapped)
+        self.is_pinned, self.nbytes, self.taken_s = is_pinned, nbytes, 0.0
         self._free: list[Bounce] = []
         self._slots = threading.Semaphore(BUFFERS_MAX)
 
@@ -57,12 +62,13 @@ class Bounces:
         return self._next() if self._slots.acquire(blocking=False) else None
 
     def _next(self) -> Bounce:
+        self.taken_s = time.monotonic()
         try:
             return self._free.pop()
         except IndexError:
             pass
         try:
-            return Bounce(self)
+            return Bounce(self, self.nbytes)
         except BaseException:
             self._slots.release()
             raise
@@ -76,21 +82,30 @@ class Bounces:
 class Bounce:
     """One buffer. Ranges lie in it end to end. known_to: the agents with which it is registered."""
 
-    def __init__(self, owner: Bounces) -> None:
+    def __init__(self, owner: Bounces, nbytes: int) -> None:
         self._owner = owner
         self.known_to: WeakSet[Any] = WeakSet()
-        self._staged = None if owner.device is None else owner.device.buffers(BOUNCE_BYTES, owner.is_pinned)
+        self._staged = None if owner.device is None else owner.device.buffers(nbytes, owner.is_pinned)
         if self._staged is None:
-            memory = np.empty(BOUNCE_BYTES, np.uint8)
-            self.region = Region(memory.ctypes.data, BOUNCE_BYTES, "host", memory)
+            memory = np.empty(nbytes, np.uint8)
+            self.region = Region(memory.ctypes.data, nbytes, "host", memory)
         elif owner.is_pinned:
-            self.region = Region(self._staged.pinned.data_ptr(), BOUNCE_BYTES, "host", self._staged)
+            self.region = Region(self._staged.pinned.data_ptr(), nbytes, "host", self._staged)
         else:
-            self.region = Region(self._staged.scratch.data_ptr(), BOUNCE_BYTES, "cuda", self._staged.scratch)
+            self.region = Region(self._staged.scratch.data_ptr(), nbytes, "cuda", self._staged.scratch)
 
     def give_back(self) -> None:
         """Return the buffer to its owner."""
         self._owner.give_back(self)
+
+    def start_staging(self, staging: Staging, scatters: bool) -> Callable[[], bool]:
+        """Start to copy slices into the buffer, or out of it. The result tells whether that has ended."""
+        if self._owner.strided is not None and self._staged is not None:
+            return self._owner.strided.start(staging, self._staged.scratch, scatters)
+        pool, buffer = staging.pool.starts(), staging.buffer.starts() + self.region.address
+        source, target = (buffer, pool) if scatters else (pool, buffer)
+        copy(Copies(source, target, np.full(len(pool), staging.nbytes)), ADDRESSES, ADDRESSES, True)
+        return lambda: True
 
     def gather(self, addresses: Integers, nbytes: Integers, regions: Integers) -> Integers:
         """Copy ranges of the transport's memory into the buffer. Returns their addresses in it."""

@@ -28,8 +28,34 @@ class Lattice(NamedTuple):
 
     def starts(self) -> Offsets:
         """All of them, plane by plane and page by page."""
-        within = (self.pages * self.stride)[:, None] + self.slices
-        return (self.planes[:, None] + within.ravel()).ravel()
+        return (self.planes[:, None] + self.within_plane()).ravel()
+
+    def within_plane(self) -> Offsets:
+        """Those of one plane, from its start."""
+        return ((self.pages * self.stride)[:, None] + self.slices).ravel()
+
+    def pick(self, planes: slice | Integers = slice(None), pages: slice | Integers = slice(None)) -> Lattice:
+        """Only these of its planes and pages."""
+        return Lattice(self.planes[planes], self.pages[pages], self.stride, self.slices)
+
+    def span(self, nbytes: int) -> int:
+        """The bytes from the start of a page's first slice to the end of its last."""
+        return int(self.slices[-1] - self.slices[0]) + nbytes
+
+    @property
+    def step(self) -> int | None:
+        """The distance of the slices: 0 for a single one, None if it varies."""
+        steps = set((self.slices[1:] - self.slices[:-1]).tolist())
+        return None if len(steps) > 1 else sum(steps)
+
+
+class Staging(NamedTuple):
+    """Slices of ``nbytes`` at addresses of the pool, the region of each plane, and their offsets in a buffer."""
+
+    pool: Lattice
+    regions: Integers
+    buffer: Lattice
+    nbytes: int
 
 
 class Grid(NamedTuple):
@@ -75,15 +101,15 @@ class CompactPlan:
 
     def __init__(self, copies: CompactCopies, source: Space, target: Space) -> None:
         self.total = copies.total
-        self._rest = plan_of(copies.rest, source, target)
-        self._grids = [_place(grid, source, target) for grid in copies.grids if grid.ranges]
-        self.target_region = np.concatenate([self._rest.target_region, *(each.target_region for each in self._grids)])
+        self.rest = plan_of(copies.rest, source, target)
+        self.grids = [_place(grid, source, target) for grid in copies.grids if grid.ranges]
+        self.target_region = np.concatenate([self.rest.target_region, *(each.target_region for each in self.grids)])
 
     def pieces(self) -> Iterator[Plan]:
         """The ranges, a bounded number at a time. Pages that follow each other on both sides are one range."""
-        for placed in self._grids:
+        for placed in self.grids:
             yield from _expand(placed)
-        yield from self._rest.pieces()
+        yield from self.rest.pieces()
 
 
 def _place(grid: Grid, source: Space, target: Space) -> _Placed:

@@ -154,7 +154,7 @@ class CudaDevice:
         """
         span = slice(int(ranges.target[0]), int(ranges.target[-1] + ranges.nbytes[-1]))
         ranges = ranges._replace(target=ranges.target + staged.scratch.data_ptr())
-        with self._queued() as event:
+        with self.queued() as event:
             copy_ranges(ranges, [each.tensor for each in sources], [staged.scratch])
             if staged.pinned is not None:
                 staged.pinned[span].copy_(staged.scratch[span], non_blocking=True)
@@ -172,12 +172,12 @@ class CudaDevice:
     @contextmanager
     def _until_done(self) -> Iterator[None]:
         """Work on the transport's own stream. Whether it succeeds or fails, nothing moves any more afterwards."""
-        with self._queued() as event:
+        with self.queued() as event:
             yield
         event.synchronize()
 
     @contextmanager
-    def _queued(self) -> Iterator[Any]:
+    def queued(self) -> Iterator[Any]:
         """Queue work on the transport's own stream, and yield the event of its end. After an error it is waited for.
 
         Inference mode is per thread, and only in it may tensors be written that an engine has made in it.
@@ -232,19 +232,21 @@ GATHERED_BYTES: Final = 8 << 20
 """The most temporary GPU memory that a copy may use."""
 
 
+def uploaded(numbers: Integers, device: Any) -> Any:
+    """An index on a device. It comes from pinned memory, since any other copy would wait for all that is under way."""
+    import torch
+
+    tensor = torch.from_numpy(numbers)
+    return tensor.pin_memory().to(device, non_blocking=True) if device.type == "cuda" else tensor
+
+
 def copy_ranges(ranges: Plan, sources: Sequence[Any], targets: Sequence[Any]) -> None:
     """Copy between uint8 tensors of the regions. What goes from one region to another is gathered and scattered at
     once, as rows of a length that divides all of it, which pages have; where such rows were short, range by range.
     """
-    import torch
-
-    def on(device: Any, numbers: Integers) -> Any:
-        """From pinned memory, since any other copy would wait for all that is under way."""
-        tensor = torch.from_numpy(numbers)
-        return tensor.pin_memory().to(device, non_blocking=True) if device.type == "cuda" else tensor
-
-    for here, there in np.unique(np.stack([ranges.source_region, ranges.target_region]), axis=1).T.tolist():
-        part = ranges.pick(np.flatnonzero((ranges.source_region == here) & (ranges.target_region == there)))
+    pairs = ranges.source_region * len(targets) + ranges.target_region
+    for pair in np.flatnonzero(np.bincount(pairs)).tolist():
+        (here, there), part = divmod(pair, len(targets)), ranges.pick(np.flatnonzero(pairs == pair))
         source, target = sources[here], targets[there]
         part = part._replace(source=part.source - source.data_ptr(), target=part.target - target.data_ptr())
         row = int(np.gcd.reduce(np.concatenate(part[:3])))
@@ -257,5 +259,5 @@ def copy_ranges(ranges: Plan, sources: Sequence[Any], targets: Sequence[Any]) ->
         at_once = max(1, GATHERED_BYTES // row)
         for begin in range(0, len(rows.nbytes), at_once):
             starts, ends = (side[begin : begin + at_once] // row for side in (rows.source, rows.target))
-            found = known.index_select(0, on(source.device, starts)).to(target.device, non_blocking=True)
-            into.index_copy_(0, on(target.device, ends), found)
+            found = known.index_select(0, uploaded(starts, source.device)).to(target.device, non_blocking=True)
+            into.index_copy_(0, uploaded(ends, target.device), found)

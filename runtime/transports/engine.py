@@ -19,6 +19,7 @@ from types import ModuleType
 from typing import Any, Final
 
 from kvpoll.runtime.transports.interface import Death, Wake
+from kvpoll.runtime.transports.posting import PostedWrites
 from kvpoll.runtime.transports.ranges import Planned, Space, cut
 from kvpoll.runtime.transports.writer_thread import Peer, PostingTransport
 from kvpoll.spec.source import BadInput
@@ -81,8 +82,10 @@ process with it. The process's end frees both.
 class EnginePeer(Peer):
     """An owner that is reached through the engine of ``transport``; body: its descriptor."""
 
-    def __init__(self, transport: Any, body: Any, *given: Any) -> None:
-        super().__init__(*given)
+    def __init__(self, transport: Any, body: Any, writes: PostedWrites) -> None:
+        space = Space([size for _, size in body.regions], [at for at, _ in body.regions])
+        named = (f"{transport.name}-to-{body.node}", f"{body.node} epoch {body.epoch}")
+        super().__init__(*named, writes, space, transport._cut, transport.depth)
         self.transport, self.body = transport, body
 
 
@@ -115,9 +118,7 @@ class EngineTransport(PostingTransport[EnginePeer]):
     # -- the hooks of PostingTransport
 
     def _reach(self, body: Any) -> EnginePeer:
-        space = Space([size for _, size in body.regions], [at for at, _ in body.regions])
-        named = (f"{self.name}-to-{body.node}", f"{body.node} epoch {body.epoch}")
-        return self.peer(self, body, *named, self.writes, space, self._cut, self.depth)
+        return self.peer(self, body, self.writes)
 
     def _close(self) -> None:
         """What the engine still works on stays allocated until the process ends: see ``_LEFT_BEHIND``."""

@@ -4,304 +4,77 @@ An *agent* is one instance of NIXL or Mooncake with the memory registered. Destr
 whatever the writer does. The owner therefore numbers its agents: it opens the next *generation* for new requests, and
 closes the old one when no healthy request uses it. The decode rank decides when (``statemachine/ranks/fence.py``).
 A writer replaces its own agent to get its source pages back (``renewal.py``).
-
-The writer tests a connection that has been idle or broken with one small write before it sends pages. So a dead
-connection is replaced without failing a request, and an unreachable owner holds none of the writer's pages. No
-call that waits for one owner may hold a lock of the agent, which all owners share.
 """
 
 from __future__ import annotations
 
-import contextlib
-import time
 from abc import abstractmethod
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field
-from typing import Any, Final, Protocol
+from collections.abc import Callable, Sequence
+from typing import Final
+from weakref import WeakKeyDictionary
 
 import numpy as np
 
-from kvpoll.runtime.transports import nics
-from kvpoll.runtime.transports.bounce import BOUNCE_BYTES, Bounce, Bounces
+from kvpoll.runtime.transports import nics, parts
+from kvpoll.runtime.transports.agent_peer import SCRATCH_BYTES, Agent, AgentPeer
+from kvpoll.runtime.transports.bounce import Bounce, Bounces
 from kvpoll.runtime.transports.cuda_device import index_of
-from kvpoll.runtime.transports.engine import CLOSING_S, EnginePeer, EngineTransport
-from kvpoll.runtime.transports.interface import Death, Region, Tag, TransportError, Wake
+from kvpoll.runtime.transports.engine import CLOSING_S, EngineTransport
+from kvpoll.runtime.transports.interface import Death, Region, TransportError, Wake
 from kvpoll.runtime.transports.open_files import listeners, open_files
-from kvpoll.runtime.transports.posting import Body, Write, encode, one_line
-from kvpoll.runtime.transports.ranges import Integers, Plan, Planned, cut
+from kvpoll.runtime.transports.posting import Body, encode
 from kvpoll.runtime.transports.renewal import Renewal
-from kvpoll.runtime.transports.writer_thread import Broken, Refused, pause_s
 from kvpoll.spec.vocabulary import Incarnation
 
-SCRATCH: Final = -1
-"""In place of a region's number: host memory of the transport's own."""
-
-GATHERED: Final = -2
-"""In place of a region's number: a bounce buffer, which is GPU memory if the pages are."""
-
-SCRATCH_BYTES: Final = 64
-IDLE_S: Final = 0.5
-TEST_LIMIT_S: Final = 30.0
-TEST_ATTEMPTS: Final = 3
-"""A test is given up after this many errors, or after the limit."""
-
-FRESH_AFTER_S: Final = 5.0
-"""A test without an answer starts again on a new connection, since the pauses of TCP's retries grow to minutes. The
-first one after an answer gets twice as long.
-"""
-
-LOST_AFTER_S: Final = 60.0
-"""A part counts as broken off when the owner has been silent this long. NIXL itself would wait without a limit."""
-
-SLICE_BYTES: Final = 16 << 10
-"""Ranges that are shorter on average are gathered, if that at least halves their number."""
-
-PIECE_RANGES: Final = 1 << 15
 PORTS_REMEMBERED: Final = 256
 OPEN_ATTEMPTS: Final = 50
 
 
-class Agent(Protocol):
-    """One instance of an engine. ``body`` is an owner's descriptor. Safe to use from several threads."""
-
-    def register(self, regions: Sequence[Region]) -> None:
-        """Register more memory. Raises TransportError."""
-
-    def describe(self, regions: Sequence[Region], **common: Any) -> Body:
-        """The descriptor, with these fields of every descriptor."""
-
-    def write(self, body: Any, part: Plan) -> Any:
-        """Start to write ranges whose regions are of one kind on each side. Raises Refused or Broken."""
-
-    def landed(self, ticket: Any) -> bool:
-        """Are all its bytes placed? Raises Broken."""
-
-    def disconnect(self, body: Any) -> None:
-        """Drop the connection to an owner; the next write makes a new one."""
-
-    def close(self) -> None:
-        """Destroy it. When this returns, nothing can be written through it."""
-
-
-@dataclass(eq=False)
-class _Ticket:
-    """A part in flight: its agent and connection, its write (a test has none), the agent's own ticket, and the buffer
-    that it is read from.
-    """
-
-    agent: Agent
-    connection: int
-    write: Write | None
-    inner: Any = None
-    bounce: Bounce | None = None
-    begun_s: float = field(default_factory=time.monotonic)
-
-
-class AgentPeer(EnginePeer):
-    """One generation of an owner."""
-
-    transport: AgentTransport
-
-    def __init__(self, transport: Any, body: Any, *given: Any) -> None:
-        super().__init__(transport, body, *given)
-        self.generation = body.generation
-        self._connection = 0
-        self._answered_s = -IDLE_S
-        self._tickets: set[_Ticket] = set()
-        self._agent: Agent | None = None
-        self._is_silent = False
-        self._cut = self._parts_of
-
-    def connect(self) -> None:
-        """Test the connection if that is due."""
-        is_busy = any(flight.write.is_pending for flight in self._flying)
-        is_idle = time.monotonic() > self._answered_s + IDLE_S or self._agent is not self.transport.agent
-        if self.body.scratch and not is_busy and is_idle:
-            self._test()
-
-    def begin(self, part: Plan, tag: Tag) -> _Ticket:
-        """Write a part."""
-        return self._write(part, self._current)
-
-    def landed(self, ticket: _Ticket) -> bool:
-        """Has the agent confirmed it? Raises Broken."""
-        with self._watching(ticket):
-            has_landed = ticket.agent.landed(ticket.inner)
-            if not has_landed and time.monotonic() > max(ticket.begun_s, self._heard_s) + LOST_AFTER_S:
-                raise Broken(f"{self._owner} has not answered for {LOST_AFTER_S:g} s")
-        if has_landed:
-            self._answered_s, self._is_silent = time.monotonic(), False
-            self._give_back(ticket)
-        return has_landed
-
-    def close(self) -> None:
-        """Release the connection and the buffers. What the agent cannot release comes back when it is replaced."""
-        is_abandoned = bool(self._tickets) or self._is_silent
-        for ticket in list(self._tickets):
-            self._give_back(ticket)
-        with contextlib.suppress(Exception):  # the transport may have closed
-            self.transport.agent.disconnect(self.body)
-        used, self._agent, renewal = self._agent, None, self.transport.renewal
-        if used is not None and renewal is not None and (is_abandoned or self.transport.keeps_connections):
-            renewal.has_leftovers(used)
-
-    def _write(self, part: Plan, write: Write | None) -> _Ticket:
-        renewal = self.transport.renewal
-        self._agent = self.transport.agent if renewal is None else renewal.take()
-        ticket = _Ticket(self._agent, self._connection, write)
-        self._tickets.add(ticket)
-        try:
-            part = self._gathered(part, ticket)
-        except Exception as error:  # of the device, or of registering the buffer
-            self._give_back(ticket)
-            raise Refused(f"the ranges cannot be gathered: {one_line(error)}") from None
-        with self._watching(ticket):
-            ticket.inner = ticket.agent.write(self.body, part)
-        return ticket
-
-    @contextlib.contextmanager
-    def _watching(self, ticket: _Ticket) -> Iterator[None]:
-        """After an error the connection is replaced: a failed UCX endpoint stays failed.
-
-        The buffer is reused at once. Whatever is still read from it goes to the pages of a request that has failed.
-        """
-        try:
-            yield
-        except Exception as error:
-            if self.transport.renewal is not None and ticket.write is not None and not isinstance(error, Refused):
-                self.transport.renewal.broke(ticket.agent, self, ticket.write)
-            self._give_back(ticket)
-            self._disconnect(ticket)
-            raise
-
-    def _disconnect(self, ticket: _Ticket) -> None:
-        if ticket.connection == self._connection:
-            self._connection, self._answered_s = self._connection + 1, -IDLE_S
-            ticket.agent.disconnect(self.body)
-
-    def _give_back(self, ticket: _Ticket) -> None:
-        """Release a part's buffer and agent, once."""
-        if ticket in self._tickets:
-            self._tickets.remove(ticket)
-            if ticket.bounce is not None:
-                ticket.bounce.give_back()
-            if self.transport.renewal is not None:
-                self.transport.renewal.give_back(ticket.agent)
-
-    def _test(self) -> None:
-        """Write to the owner's scratch memory, and wait. Raises Refused: no byte of a page was sent."""
-        columns = self.transport.scratch.address, self.body.scratch, SCRATCH_BYTES, SCRATCH, SCRATCH
-        part, until_s, errors = Plan(*(np.array([each]) for each in columns)), time.monotonic() + TEST_LIMIT_S, 0
-        why = f"no answer within {TEST_LIMIT_S:g} s"
-        while errors < TEST_ATTEMPTS and time.monotonic() < until_s:
-            if not self._is_wanted():
-                return
-            try:
-                if self._is_answered(self._write(part, None)):
-                    return
-            except (Broken, Refused) as error:
-                why, errors = one_line(error), errors + 1
-        raise Refused(f"{self._owner} cannot be reached: {why}")
-
-    def _is_answered(self, ticket: _Ticket) -> bool:
-        """Wait for a test. A connection is kept while parts of failed writes may still land through it."""
-        until_s = ticket.begun_s + FRESH_AFTER_S * (1 if self._is_silent else 2)
-        try:
-            while not self.landed(ticket):
-                is_holding = self._current is not None and not self._current.is_pending
-                if time.monotonic() > until_s or self._gone is not None or is_holding:
-                    self._is_silent = True
-                    if not self._flying:
-                        self._disconnect(ticket)
-                    return False
-                self._look()
-                time.sleep(pause_s(ticket.begun_s))
-            return True
-        finally:
-            self._give_back(ticket)
-
-    def _is_wanted(self) -> bool:
-        waiting = [self._current] if self._current is not None else self._queue.copy()
-        return self._gone is None and any(write.is_pending for write in waiting)
-
-    def _parts_of(self, ranges: Planned) -> Iterator[Plan]:
-        """Parts with one kind of memory on each side. Those that will be gathered fit a bounce buffer."""
-        transport, on_host = self.transport, getattr(self.body, "on_host", ())
-        for piece in cut(ranges, PIECE_RANGES, transport.part_bytes):
-            parts = [piece]
-            if on_host or transport.on_device.any():
-                kinds = 2 * transport.on_device[piece.source_region] + np.isin(piece.target_region, on_host)
-                parts = [piece.pick(np.flatnonzero(kinds == kind)) for kind in np.unique(kinds)]
-            for part in parts:
-                if self._runs_to_gather(part) is None:
-                    yield from cut(part, transport.part_ranges, transport.part_bytes)
-                else:
-                    yield from cut(part, PIECE_RANGES, BOUNCE_BYTES)
-
-    def _runs_to_gather(self, part: Plan) -> Integers | None:
-        """``_target_runs``, if the part's memory is of the kind that the bounce buffers have."""
-        bounces, regions = self.transport.bounces, part.source_region[:1]
-        if bounces is None or regions[0] == SCRATCH or bounces.touch_device(regions) != (bounces.device is not None):
-            return None
-        return _target_runs(part)
-
-    def _gathered(self, part: Plan, ticket: _Ticket) -> Plan:
-        """The same bytes as fewer ranges from a bounce buffer, where that is worthwhile and a buffer is free."""
-        bounces = self.transport.bounces
-        if bounces is None or part.total > BOUNCE_BYTES or (firsts := self._runs_to_gather(part)) is None:
-            return part
-        bounce = ticket.bounce = bounces.take()
-        if bounce is None:
-            return part
-        if ticket.agent not in bounce.known_to:
-            ticket.agent.register([bounce.region])
-            bounce.known_to.add(ticket.agent)
-        source = bounce.gather(part.source, part.nbytes, part.source_region)[firsts]
-        nbytes, own = np.add.reduceat(part.nbytes, firsts), np.full(len(firsts), GATHERED)
-        return Plan(source, part.target[firsts], nbytes, own, part.target_region[firsts])
-
-
-def _target_runs(part: Plan) -> Integers | None:
-    """The first range of each run that is contiguous in the target. None if gathering them is not worthwhile."""
-    if part.total > SLICE_BYTES * len(part.nbytes):
-        return None
-    follows = (part.target[:-1] + part.nbytes[:-1] == part.target[1:]) & (np.diff(part.target_region) == 0)
-    firsts = np.flatnonzero(np.append(True, ~follows))
-    return firsts if 2 * len(firsts) <= len(part.nbytes) else None
-
-
 class AgentTransport(EngineTransport):
-    """A transport over agents. ``can_fence``: closing a generation is known to end the writes through it.
+    """A transport over agents. ``can_fence``: a decode rank may replace its agent.
 
     renewal: replaces the agent of a process that only writes. on_link_restored: called from any thread, repeatedly,
     while a link works that the newest agent has seen down. is_written_to: cleared before ``register`` on prefill.
     keeps_connections: its agents cannot close a connection, so one to an owner that is gone lasts as long as they do.
+    reaches_host: they can move host memory; otherwise none is registered. needs_progress: they have no thread that
+    serves a peer's reads. scratch, read_scratch: the targets of the tests of connections.
     """
 
     peer = AgentPeer
     can_fence = False
     is_written_to = True
     keeps_connections = False
+    reaches_host = True
+    needs_progress = False
 
     def __init__(self, node: str, epoch: int, wake: Wake, on_death: Death) -> None:
         super().__init__(node, epoch, wake, on_death)
         memory = np.zeros(SCRATCH_BYTES, np.uint8)
-        self.scratch = Region(memory.ctypes.data, SCRATCH_BYTES, "host", memory)
+        self.scratch = self.read_scratch = Region(memory.ctypes.data, SCRATCH_BYTES, "host", memory)
         self.renewal: Renewal[Agent] | None = None
         self.on_link_restored: Callable[[], None] = lambda: None
         self._newest: Agent
         self._nics: set[str] | None = None  # those that the first agent has opened
         self._watch: nics.LinkWatch | None = None
         self.bounces: Bounces | None = None
-        self._agents: dict[int, Agent] = {}
-        self._descriptors: dict[int, bytes] = {}
+        self.agents: dict[int, Agent] = {}
+        self.descriptor_of: WeakKeyDictionary[Agent, bytes] = WeakKeyDictionary()
         self._ports: deque[int] = deque(maxlen=PORTS_REMEMBERED)
 
     @property
     def agent(self) -> Agent:
         """The agent that this process writes through."""
         return self._newest if self.renewal is None else self.renewal.current
+
+    def take_agent(self) -> Agent:
+        """``agent``, which is not destroyed before ``give_back``."""
+        return self._newest if self.renewal is None else self.renewal.take()
+
+    def give_back(self, agent: Agent) -> None:
+        """The part for which an agent was taken is over."""
+        if self.renewal is not None:
+            self.renewal.give_back(agent)
 
     def obstacle(self) -> str | None:
         """Without RDMA no new agent is accepted, and the old one reaches nobody."""
@@ -314,10 +87,6 @@ class AgentTransport(EngineTransport):
     @abstractmethod
     def _make_agent(self) -> Agent:
         """A new agent without memory. Raises TransportError."""
-
-    def _fence_holds(self, regions: Sequence[Region]) -> bool:
-        """Does destroying an agent end all writes to this memory, on every path that the agent may choose?"""
-        return False
 
     # -- agents
 
@@ -358,20 +127,27 @@ class AgentTransport(EngineTransport):
     # -- the owner
 
     def _export(self, regions: Sequence[Region], generation: int = 0) -> Body:
-        self.agent.register([*regions, self.scratch])
-        common = {"node": self.node, "epoch": self.epoch, "generation": generation, "scratch": self.scratch.address}
-        body = self.agent.describe(regions, **common)
-        self._agents[generation], self._descriptors[generation] = self.agent, encode(self.name, body)
         if not generation:
-            self.can_fence = self._fence_holds(regions)
             self.on_device = np.array([region.kind == "cuda" for region in regions])
-            if not self.on_device.any() or index_of(regions) is not None:  # gathering on a GPU needs the tensors
-                self.bounces = Bounces(regions, is_pinned=False)
+            if not self.on_device.any() or index_of(regions) is not None:  # staging on a GPU needs the tensors
+                self.bounces = Bounces(regions, is_pinned=False, nbytes=parts.STAGING_BYTES)
+                if self.bounces.device is not None and self.is_written_to:
+                    self.read_scratch = Bounce(self.bounces, SCRATCH_BYTES).region
+        body = self._register_with(self.agent, regions, generation)
+        self.agents[generation] = self.agent
+        return body
+
+    def _register_with(self, agent: Agent, regions: Sequence[Region], generation: int = 0) -> Body:
+        own = [self.scratch] if self.read_scratch is self.scratch else [self.scratch, self.read_scratch]
+        agent.register([each for each in (*regions, *own) if self.reaches_host or each.kind != "host"])
+        scratch = self.scratch.address if self.reaches_host else 0
+        body = agent.describe(regions, node=self.node, epoch=self.epoch, generation=generation, scratch=scratch)
+        self.descriptor_of[agent] = encode(self.name, body)
         return body
 
     def invite(self, node: str, incarnation: Incarnation, generation: int = 0) -> bytes:
         """The descriptor of a generation that is open."""
-        return self._descriptors[generation]
+        return self.descriptor_of[self.agents[generation]]
 
     def open_generation(self, generation: int) -> None:
         """Register the memory with a new agent. Blocks, up to seconds. Raises TransportError."""
@@ -387,21 +163,21 @@ class AgentTransport(EngineTransport):
 
     def close_generation(self, generation: int) -> None:
         """Destroy the agent of a generation. Blocks until nothing can be written through it any more."""
-        self._agents[generation].close()
-        del self._agents[generation], self._descriptors[generation]
+        if generation in self.agents:
+            self.agents[generation].close()
+            del self.agents[generation]
 
     # -- the writer
 
     def write_only(self, delay_s: float) -> None:
         """Declare that this process only writes, so it may replace its agent once a write is broken for ``delay_s``."""
-        self.renewal = Renewal(self.node, self._agents.pop(0), self._next_writer, delay_s)
+        self.renewal = Renewal(self.node, self.agents.pop(0), self._next_writer, delay_s)
         self.on_link_restored = self.renewal.replace_now
 
     def _next_writer(self) -> Agent:
         agent = self._new_agent()
         try:
-            agent.register([*self.regions, self.scratch])
-            agent.describe(self.regions, node=self.node, epoch=self.epoch)
+            self._register_with(agent, self.regions)
         except BaseException:
             agent.close()
             raise
@@ -422,9 +198,9 @@ class AgentTransport(EngineTransport):
         if self._watch is not None:
             self._watch.close()
         if self.renewal is not None and self.renewal.close(CLOSING_S):
-            self._agents = dict(enumerate([*self.renewal.former, self.renewal.current]))
+            self.agents = dict(enumerate([*self.renewal.former, self.renewal.current]))
         super()._close()
 
     def _shut(self) -> None:
-        for agent in self._agents.values():
+        for agent in self.agents.values():
             agent.close()

@@ -1,4 +1,4 @@
-"""Mooncake's transfer engine: one-sided writes into the memory of another process, over tcp (or rdma).
+"""Mooncake's transfer engine: one-sided writes and reads of the memory of another process, over tcp, RDMA or NVLink.
 
 What was measured and what is done about it:
 
@@ -18,7 +18,8 @@ What was measured and what is done about it:
   drops packets. So the segment is fetched before, by a call without that lock.
 - It never closes a connection to an owner, and never notices that a writer's host has vanished. So a writer replaces
   its engine after an owner has gone, and an owner's ports get TCP keep-alives.
-- GPU memory has not been tried.
+- From its source: an engine uses NVLink for all peers or for none, and then reaches only GPU memory. Between machines,
+  the memory that is read must come from its fabric allocator. No GPU has been tried.
 """
 
 from __future__ import annotations
@@ -38,11 +39,11 @@ from kvpoll.runtime.addresses import advertised, resolve
 from kvpoll.runtime.linux import leave_network as leave_network
 from kvpoll.runtime.transports.cuda_device import index_of
 from kvpoll.runtime.transports.engine import load_engine
-from kvpoll.runtime.transports.generations import SCRATCH, AgentTransport
 from kvpoll.runtime.transports.interface import Caps, Death, Region, TransportError, Wake
 from kvpoll.runtime.transports.open_files import diverted, listeners
+from kvpoll.runtime.transports.parts import Part
+from kvpoll.runtime.transports.paths import Mapper, TwoPathTransport
 from kvpoll.runtime.transports.posting import Body, Places, one_line
-from kvpoll.runtime.transports.ranges import Plan
 from kvpoll.runtime.transports.retired import accepts_retired_options
 from kvpoll.runtime.transports.tcp_owner import keep_alive
 from kvpoll.runtime.transports.writer_thread import Broken, Refused
@@ -85,8 +86,15 @@ SETTINGS: Final = {
 
 
 BATCH_RANGES: Final = 1024
-MAPPING: Final = ("MC_FORCE_MNNVL", "MC_INTRANODE_NVLINK", "MC_CXL_DEV_PATH")
-"""Settings with which a writer maps the owner's memory, so that no fence holds."""
+NVLINK: Final = {"MC_INTRANODE_NVLINK": "SUPPORT_INTRA_NVLINK", "MC_FORCE_MNNVL": "SUPPORT_MNNVL"}
+"""The settings that select NVLink, with any value, and the attribute of a build that has each."""
+
+MAPPING: Final = (*NVLINK, "MC_CXL_DEV_PATH", "MC_USE_TENT", "MC_USE_TEV1")
+"""Settings with which a writer may map the owner's memory, so that no fence holds."""
+
+FABRIC_ADVICE: Final = (
+    "; with MC_FORCE_MNNVL, prefill's KV must be fabric memory (in SGLang, SGLANG_MOONCAKE_CUSTOM_MEM_POOL=True)"
+)
 
 
 class Descriptor(Body, omit_defaults=True):
@@ -162,31 +170,44 @@ class MooncakeAgent:
         places = [(each.address, each.nbytes) for each in regions]
         return Descriptor(session=self._session, regions=places, data_port=self._data_port, **common)
 
-    def write(self, body: Descriptor, part: Plan) -> int | None:
-        """Write in batches, and wait for each. Raises Broken unless the engine reports that all of it is placed.
+    def start(self, body: Descriptor, part: Part, is_read: bool, is_test: bool = False) -> int | None:
+        """Move a part in batches, and wait for each. Raises Broken unless the engine reports that all of it is placed.
 
         A test of the connection is only started, and its batch is the ticket. Mooncake can poll a single range only.
         """
-        if part.target_region[0] == SCRATCH:
-            return self._start_test(body, part)
-        for first in range(0, len(part.nbytes), BATCH_RANGES):
-            batch = [column[first : first + BATCH_RANGES].tolist() for column in part[:3]]
-            number = self._engine.batch_transfer_async_write(body.session, *batch)
+        columns = (
+            part.own.addresses().tolist(),
+            part.theirs.addresses().tolist(),
+            part.nbytes.tolist() * len(part.own.rows),
+        )
+        if is_test:
+            return self._start_test(body, is_read, columns)
+        for first in range(0, len(columns[0]), BATCH_RANGES):
+            batch = [column[first : first + BATCH_RANGES] for column in columns]
+            number = self._submit(body, is_read, batch)
             status = self._engine.get_batch_transfer_status([number]) if number else -1
             if status != 0:
                 raise Broken(f"mooncake returned {status} for {len(batch[0])} ranges to {body.session}")
         return None
 
-    def _start_test(self, body: Descriptor, part: Plan) -> int:
+    def _submit(self, body: Descriptor, is_read: bool, batch: Sequence[list[int]]) -> int:
+        submit = self._engine.batch_transfer_async_read if is_read else self._engine.batch_transfer_async_write
+        return int(submit(body.session, *batch))
+
+    def progress(self) -> None:
+        """No-op: the engine has its own threads."""
+
+    def _start_test(self, body: Descriptor, is_read: bool, batch: Sequence[list[int]]) -> int:
         has_answered = self._has_answered.get(body.session)
         if has_answered is False and body.data_port:
             _dial(body.session.rpartition(":")[0].strip("[]"), body.data_port)
         if not has_answered and not self._fetch_segment(body.session):
             raise Refused(f"mooncake gets no answer from {body.session}")
         self._has_answered[body.session] = True
-        if number := self._engine.batch_transfer_async_write(body.session, *(column.tolist() for column in part[:3])):
-            return int(number)
-        raise Refused(f"mooncake does not take a write to {body.session}")
+        if number := self._submit(body, is_read, batch):
+            return number
+        advice = FABRIC_ADVICE if is_read and "MC_FORCE_MNNVL" in os.environ else ""
+        raise Refused(f"mooncake does not take a {'read from' if is_read else 'write to'} {body.session}{advice}")
 
     def _fetch_segment(self, session: str) -> bool:
         """Without the C++ call, a probe shows at least that the owner answers."""
@@ -196,7 +217,7 @@ class MooncakeAgent:
         return bool(self._open_segment(self._engine.get_engine_ptr(), _String(name, len(name))) != -1)
 
     def landed(self, ticket: int | None) -> bool:
-        """True for pages, for which ``write`` has waited."""
+        """True for pages, for which ``start`` has waited."""
         status = 1 if ticket is None else self._engine.transfer_check_status(ticket)
         if status < 0:
             raise Broken(f"mooncake returned {status} for a test of the connection")
@@ -239,19 +260,19 @@ def _dial(host: str, port: int) -> None:
         return
 
 
-class MooncakeTransport(AgentTransport):
+class MooncakeTransport(TwoPathTransport):
     """One process's side of Mooncake.
 
     host, advertise: the address that peers are given is ``advertise``, or else ``host``. protocol, device: as
     ``TransferEngine.initialize`` takes them; device may be a table from GPU number to its NICs. allow_all_interfaces:
-    start although the engine's ports are open to other machines. fence: whether replacing the engine stops late writes;
-    by default for host memory over tcp and rdma.
+    start although the engine's ports are open to other machines. fence, reads: see ``TwoPathTransport``.
     """
 
     name = "mooncake"
     caps = Caps(one_sided=True, proves_death=False, memory=frozenset({"host", "cuda"}))
     form = Descriptor
     part_ranges = BATCH_RANGES
+    depth = 2
     keeps_connections = True
 
     @accepts_retired_options
@@ -268,29 +289,49 @@ class MooncakeTransport(AgentTransport):
         allow_all_interfaces: bool = False,
         advertise: str | None = None,
         fence: bool | None = None,
+        reads: bool | None = None,
     ) -> None:
-        super().__init__(node, epoch, wake, on_death)
+        super().__init__(node, epoch, wake, on_death, (host, advertise), fence, reads)
         if not allow_all_interfaces:
             refuse_open_interfaces()
-        self._host, self._protocol, self._fence = resolve(advertised(host, advertise)), protocol, fence
+        self._host, self._protocol = resolve(advertised(host, advertise)), protocol
         self._devices, self._device = device, ""
         ipv6 = {"MC_USE_IPV6": "1"} if ":" in self._host else {}
         for setting, value in (SETTINGS | ipv6).items():
             os.environ.setdefault(setting, value)
-        load_engine("mooncake.engine", "mooncake")
+        self._module = load_engine("mooncake.engine", "mooncake")
 
     def _export(self, regions: Sequence[Region], generation: int = 0) -> Body:
         if not generation:
             self._device = nics_of(self._devices, index_of(regions) or 0)
             self.start_agent()
+            self.reaches_host = not (any(each.kind == "cuda" for each in regions) and self._uses_nvlink())
         return super()._export(regions, generation)
 
     def _make_agent(self) -> MooncakeAgent:
         return MooncakeAgent(self._host, self._protocol, self._device)
 
-    def _fence_holds(self, regions: Sequence[Region]) -> bool:
-        is_plain = self._protocol in ("tcp", "rdma") and os.environ.keys().isdisjoint(MAPPING)
-        return is_plain and all(each.kind == "host" for each in regions) if self._fence is None else self._fence
+    def _uses_nvlink(self) -> bool:
+        """A build with NVLink between machines also takes it when it finds no NIC."""
+        is_asked = any(name in os.environ and getattr(self._module, built, True) for name, built in NVLINK.items())
+        is_default = getattr(self._module, "SUPPORT_MNNVL", False) and not self._nics
+        return "MC_FORCE_TCP" not in os.environ and (is_asked or is_default)
+
+    def _find_mapper(self, regions: Sequence[Region]) -> Mapper | None:
+        if not self.reaches_host:
+            return Mapper("Mooncake's NVLink")
+        if named := [name for name in MAPPING if name in os.environ]:
+            return Mapper(f"Mooncake's {named[0]}")
+        if self._protocol not in ("tcp", "rdma"):
+            return Mapper(f"Mooncake's protocol {self._protocol}")
+        if all(each.kind == "host" for each in regions) or "MC_FORCE_TCP" in os.environ:
+            return None
+        is_known = bool(self._nics) or hasattr(self._module, "SUPPORT_MNNVL")
+        has_other_ipc = any(getattr(self._module, built, False) for built in ("SUPPORT_HIP", "SUPPORT_MUSA"))
+        return None if is_known and not has_other_ipc else Mapper("this build of Mooncake")
+
+    def _port_range(self) -> tuple[str, str]:
+        return os.environ.get("MC_MIN_RPC_PORT", ""), os.environ.get("MC_MAX_RPC_PORT", "")
 
 
 def nics_of(device: str | Mapping[Any, str], gpu: int) -> str:

@@ -1,4 +1,4 @@
-"""NIXL: one-sided writes into the memory of another process, by default through its UCX backend.
+"""NIXL: one-sided writes and reads of the memory of another process, by default through its UCX backend.
 
 What was measured, and what follows from it:
 
@@ -39,10 +39,11 @@ import numpy as np
 from kvpoll.runtime.addresses import is_loopback
 from kvpoll.runtime.transports.cuda_device import index_of
 from kvpoll.runtime.transports.engine import load_engine
-from kvpoll.runtime.transports.generations import GATHERED, SCRATCH, AgentTransport
 from kvpoll.runtime.transports.interface import Caps, Death, Region, TransportError, Wake
+from kvpoll.runtime.transports.parts import Part, Side
+from kvpoll.runtime.transports.paths import Mapper, TwoPathTransport
 from kvpoll.runtime.transports.posting import Body, Places, one_line
-from kvpoll.runtime.transports.ranges import Plan
+from kvpoll.runtime.transports.ranges import Integers
 from kvpoll.runtime.transports.retired import accepts_retired_options
 from kvpoll.runtime.transports.writer_thread import Broken, Refused
 
@@ -59,6 +60,9 @@ BYPASSES: Final = {
     "rocm_ipc": ("rocm",),
 }
 """UCX transports by which a writer reaches memory without the owner's agent, and the aliases that include each."""
+
+IMEX: Final = Path("/dev/nvidia-caps-imex-channels")
+"""Without these devices, no GPU memory can be shared with another machine over NVLink."""
 
 PROGRESS_PAUSE_US: Final = 1000
 """How long the progress thread may sleep without an event. NIXL's Python API sets 0, which keeps a core busy."""
@@ -124,7 +128,6 @@ class NixlAgent:
         self.name, self._device = name, device
         self._lock = _TimedLock()
         self._registered: list[Any] = []
-        self._kinds: dict[int, Kind] = {SCRATCH: "host"}
         self._remotes: set[str] = set()
         self._tickets: weakref.WeakSet[_Ticket] = weakref.WeakSet()
         self._agent = api.nixl_agent(name, api.nixl_agent_config(enable_prog_thread=has_thread, backends=[]))
@@ -154,9 +157,7 @@ class NixlAgent:
             raise TransportError(f"nixl does not register the memory: {one_line(error)}") from None
 
     def describe(self, regions: Sequence[Region], **common: Any) -> Descriptor:
-        self._kinds |= {place: region.kind for place, region in enumerate(regions)}
-        kind: Kind = "cuda" if "cuda" in self._kinds.values() else "host"
-        self._kinds[GATHERED] = kind
+        kind: Kind = "cuda" if any(region.kind == "cuda" for region in regions) else "host"
         on_host = tuple(place for place, region in enumerate(regions) if region.kind != kind)
         with self._lock:
             metadata = self._agent.get_agent_metadata()
@@ -174,27 +175,38 @@ class NixlAgent:
     def _number(self, kind: Kind) -> int:
         return (self._device or 0) if kind == "cuda" else 0
 
-    def write(self, body: Descriptor, part: Plan) -> _Ticket:
-        ours, region = self._kinds[int(part.source_region[0])], int(part.target_region[0])
-        theirs = "host" if region == SCRATCH or region in body.on_host else body.kind
+    def start(self, body: Descriptor, part: Part, is_read: bool, is_test: bool = False) -> _Ticket:
         with self._lock:
             try:
                 if body.agent not in self._remotes:
                     self._agent.add_remote_agent(body.metadata)
                     self._remotes.add(body.agent)
-                local = self._ranges(part.source, part.nbytes, self._number(ours), ours)
-                remote = self._ranges(part.target, part.nbytes, body.device if theirs == "cuda" else 0, theirs)
-                ticket = _Ticket(self._agent.initialize_xfer("WRITE", local, remote, body.agent))
+                ticket = _Ticket(self._request("READ" if is_read else "WRITE", body, part))
             except Exception as error:  # nothing was posted
                 raise Refused(f"nixl: {one_line(error)}") from None
             self._tickets.add(ticket)
             self._state(self._agent.transfer, ticket)
         return ticket
 
-    def _ranges(self, addresses: Any, nbytes: Any, device: int, kind: Kind) -> Any:
-        rows = np.empty((len(addresses), 3), np.uint64)
-        rows[:, 0], rows[:, 1], rows[:, 2] = addresses, nbytes, device
-        return self._agent.get_xfer_descs(rows, MEMORY[kind])
+    def _request(self, operation: str, body: Descriptor, part: Part) -> Any:
+        local = self._ranges(part.own, part.nbytes, self._number("cuda"))
+        return self._agent.initialize_xfer(
+            operation, local, self._ranges(part.theirs, part.nbytes, body.device), body.agent
+        )
+
+    def _ranges(self, side: Side, nbytes: Integers, device: int) -> Any:
+        rows = np.empty((len(side.rows), len(nbytes), 3), np.int64)
+        np.add(side.rows[:, None], side.columns, out=rows[..., 0])
+        rows[..., 1], rows[..., 2] = nbytes, device if side.on_device else 0
+        return self._agent.get_xfer_descs(
+            rows.view(np.uint64).reshape(-1, 3), MEMORY["cuda" if side.on_device else "host"]
+        )
+
+    def progress(self) -> None:
+        """Asking for notifications drives UCX's workers."""
+        with self._lock:
+            if self._agent is not None:
+                self._agent.get_new_notifs()
 
     def landed(self, ticket: _Ticket) -> bool:
         with self._lock:
@@ -233,19 +245,19 @@ class NixlAgent:
             raise TransportError("nixl: the agent is still referenced, so it was not destroyed")
 
 
-class NixlTransport(AgentTransport):
+class NixlTransport(TwoPathTransport):
     """One process's side of NIXL.
 
     module: the NIXL package; by default the one that is installed. device: number of the GPU; by default that of the
     memory. backend, parameters: as ``create_backend`` takes them. host: on a loopback address, UCX listens only there.
-    fence: whether replacing the agent stops late writes; by default where no transport of ``BYPASSES`` can be in use.
+    advertise, fence, reads: see ``TwoPathTransport``.
     progress_thread: whether a prefill rank starts NIXL's progress thread; by default only for host memory.
     """
 
     name = "nixl"
     caps = Caps(one_sided=True, proves_death=False, memory=frozenset({"host", "cuda"}))
     form = Descriptor
-    part_ranges = 4096
+    part_ranges = 8192
     depth = 2
 
     @accepts_retired_options
@@ -263,14 +275,16 @@ class NixlTransport(AgentTransport):
         host: str = "127.0.0.1",
         fence: bool | None = None,
         progress_thread: bool | None = None,
+        advertise: str | None = None,
+        reads: bool | None = None,
     ) -> None:
-        super().__init__(node, epoch, wake, on_death)
+        super().__init__(node, epoch, wake, on_death, (host, advertise), fence, reads)
         os.environ.setdefault("NIXL_LOG_LEVEL", "ERROR")
         module = module or next(filter(_is_installed, MODULES), MODULES[0])
         self._api = load_engine(f"{module}._api", "nixl")
         logging.getLogger(self._api.__name__).setLevel(logging.WARNING)
         self._device, self._backend, self._parameters = device, backend, dict(parameters or {})
-        self._is_local, self._fence = is_loopback(host), fence
+        self._is_local = is_loopback(host)
         self._progress_thread = progress_thread
 
     def _export(self, regions: Sequence[Region], generation: int = 0) -> Body:
@@ -279,6 +293,7 @@ class NixlTransport(AgentTransport):
             self._choose_transports(is_host_memory)
             if self._progress_thread is None:
                 self._progress_thread = is_host_memory
+            self.needs_progress = not (self._progress_thread or self.is_written_to)
             self.start_agent()
         return super()._export(regions, generation)
 
@@ -300,18 +315,27 @@ class NixlTransport(AgentTransport):
     def _make_agent(self) -> NixlAgent:
         # Names must differ between agents, or an old one's metadata would be taken for the new one's.
         name = f"{self.node}#{self.epoch}#{secrets.token_hex(4)}"
-        has_thread = self._progress_thread or self.is_written_to
+        has_thread = not self.needs_progress
         try:
             return NixlAgent(self._api, name, self._backend, self._parameters, self._device, has_thread)
         except Exception as error:  # NIXL's exceptions share no class
             text = f"nixl does not start with its backend {self._backend}: {one_line(error)}"
             raise TransportError(f"{text}; check UCX_TLS and UCX_NET_DEVICES") from None
 
-    def _fence_holds(self, regions: Sequence[Region]) -> bool:
-        if self._fence is not None or self._backend != "UCX":
-            return bool(self._fence)
+    def _setting(self, name: str) -> str:
         given = dict(each.partition("=")[::2] for each in self._parameters.get("engine_config", "").split(","))
-        return not bypasses(os.environ.get("UCX_TLS") or given.get("TLS", "all"), regions)
+        return os.environ.get(f"UCX_{name}") or given.get(name, "")
+
+    def _find_mapper(self, regions: Sequence[Region]) -> Mapper | None:
+        if self._backend != "UCX":
+            return Mapper(f"NIXL's backend {self._backend}")
+        found = bypasses(self._setting("TLS") or "all", regions)
+        asked = self._setting("CUDA_IPC_ENABLE_MNNVL").lower()
+        has_fabric = asked in ("y", "yes", "on", "1") or (asked not in ("n", "no", "off", "0") and IMEX.exists())
+        return Mapper(f"UCX's {' or '.join(found)}", "cuda_ipc" in found and has_fabric) if found else None
+
+    def _port_range(self) -> tuple[str, str]:
+        return self._setting("TCP_PORT_RANGE").partition("-")[::2]
 
 
 def bypasses(selection: str, regions: Sequence[Region]) -> list[str]:

@@ -154,6 +154,8 @@ class Write:
     * dropped: how many of the holds are parts whose agent has been destroyed.
     * aborted: set by ``abort``, and read by the thread that performs the write.
     * stop: one byte that is set when the write has failed, for native code to read.
+    * is_offer: the owner reads it (``offers.py``), so it has drained as soon as it has failed.
+    * nudge: wakes the thread that performs it.
     """
 
     tag: Tag
@@ -166,6 +168,8 @@ class Write:
     aborted: bool = False
     forgotten: bool = False
     stop: bytearray = field(default_factory=lambda: bytearray(1))
+    is_offer: bool = False
+    nudge: Wake | None = None
 
     @property
     def is_pending(self) -> bool:
@@ -189,6 +193,7 @@ class PostedWrites:
         self._wake = wake
         self._writes: dict[int, Write] = {}
         self._last = 0
+        self._unseen: dict[int, None] = {}
 
     def __len__(self) -> int:
         return len(self._writes)
@@ -216,6 +221,12 @@ class PostedWrites:
         """Return the state of a write. Raises KeyError for an unknown or forgotten handle."""
         return self._writes[handle].progress
 
+    def take_changed(self) -> list[int]:
+        """The handles whose state has changed since the last call."""
+        with self.lock:
+            changed, self._unseen = list(self._unseen), {}
+        return changed
+
     def is_dropped(self, handle: int) -> bool:
         """Whether only parts whose agent was destroyed hold the write.
 
@@ -226,7 +237,7 @@ class PostedWrites:
             return 0 < write.holds == write.dropped
 
     def abort(self, handle: int) -> bool:
-        """Fail a write. Returns True if its thread must be woken.
+        """Fail a write, and wake its thread. Returns whether it still has holds.
 
         A write without holds has drained at once. Any other drains when its holds are released.
         """
@@ -236,6 +247,8 @@ class PostedWrites:
                 return False
             write.aborted = True
         self.fail(write, "aborted by its user")
+        if write.holds and (nudge := write.nudge) is not None:
+            nudge()
         return write.holds > 0
 
     def fail_handle(self, handle: int, reason: str) -> None:
@@ -246,6 +259,7 @@ class PostedWrites:
         """Remove a handle. The thread that performs the write keeps its own reference."""
         with self.lock:
             write = self._writes.pop(handle, None)
+            self._unseen.pop(handle, None)
             if write is not None:
                 write.forgotten = True
 
@@ -267,13 +281,15 @@ class PostedWrites:
         with self.lock:
             write.holds -= 1
             changed = write.holds == 0 and self._changed(write, DONE)
-        if changed or write.dropped:
+            changed |= write.dropped > 0 and self._note(write)
+        if changed:
             self.tell()
 
     def drop(self, write: Write) -> None:
         """Record that the agent of one of the write's interrupted parts has been destroyed."""
         with self.lock:
             write.dropped += 1
+            self._note(write)
         self.tell()
 
     def fail(self, write: Write, reason: str, *, drained: bool = False) -> None:
@@ -287,7 +303,7 @@ class PostedWrites:
             for write in writes:
                 if drained:
                     write.holds = 0
-                changed |= self._changed(write, Progress("failed", write.holds == 0, reason))
+                changed |= self._changed(write, Progress("failed", write.holds == 0 or write.is_offer, reason))
         if changed:  # outside the lock: the user may call back from here
             self.tell()
 
@@ -315,6 +331,12 @@ class PostedWrites:
         before = write.progress
         write.progress = after if write.is_pending else before._replace(drained=before.drained or write.holds == 0)
         write.stop[0] = write.progress.state == "failed"
-        if write.progress.drained:
-            write.plan = write.parts = None
-        return write.progress != before and not write.forgotten
+        if write.holds <= 0:
+            write.plan = write.parts = write.nudge = None
+        return write.progress != before and self._note(write)
+
+    def _note(self, write: Write) -> bool:
+        """Record a change, unless the write is forgotten. The caller holds the lock."""
+        if not write.forgotten:
+            self._unseen[write.handle] = None
+        return not write.forgotten

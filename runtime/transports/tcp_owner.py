@@ -139,7 +139,7 @@ _BIN: Final = memoryview(bytearray(1 << 20))
 """All threads receive discarded bytes into this buffer, which is never read."""
 
 
-class _Invalid(Exception):
+class Invalid(Exception):
     """A writer has sent something invalid, which ends its connection. reason: one of ``discards.REASONS``."""
 
     def __init__(self, reason: str, detail: object) -> None:
@@ -163,8 +163,10 @@ class Receiver:
         self._lock = threading.Lock()
         self.accepted: dict[Incarnation, Allows] = {}
         self.writers: dict[Incarnation, set[str]] = {}
-        self._lanes: dict[Lane, Hello] = {}
-        self._open: dict[Lane, None] = {}  # in the order in which they came
+        self._lanes: dict[str, dict[Lane, Hello]] = {}  # by node
+        self._open: set[Lane] = set()
+        self._unidentified: dict[Lane, None] = {}  # in the order in which they came
+        self._placing: dict[Incarnation, set[Lane]] = {}
         self.closing = False
         try:
             self._listener = keep_from_children(listen(host, port))
@@ -188,8 +190,9 @@ class Receiver:
             lane = self._lane(self, connection)
             undo.callback(self.left, lane)
             with self._lock:
-                self._open[lane] = None
-                unidentified = [other for other in self._open if not other.node]
+                self._open.add(lane)
+                self._unidentified[lane] = None
+                unidentified = list(self._unidentified)
             if len(unidentified) > _STRANGERS_MAX:
                 unidentified[0].end(_RETIRE_LIMIT_S)
             lane.thread.start()
@@ -205,15 +208,15 @@ class Receiver:
             refusal = refusal_of(hello, (self.secret_of(hello.node), self.cookie))
             if refusal is not None:
                 return refusal
-            same_node = {
-                other: other_hello for other, other_hello in self._lanes.items() if other_hello.node == hello.node
-            }
+            same_node = dict(self._lanes.get(hello.node, {}))
             if any(
                 other_hello.epoch == hello.epoch and other_hello.writer != hello.writer
                 for other_hello in same_node.values()
             ):
                 return "another engine of this name and epoch is writing: give each a name, or an epoch, of its own"
-            self._lanes[lane] = hello
+            self._lanes.setdefault(hello.node, {})[lane] = hello
+            self._unidentified.pop(lane, None)
+            lane.node, lane.epoch, lane.memory = hello.node, hello.epoch, hello.memory
         place = (hello.epoch, hello.connection)
         older = [
             other for other, other_hello in same_node.items() if (other_hello.epoch, other_hello.connection) == place
@@ -228,8 +231,20 @@ class Receiver:
     def left(self, lane: Lane) -> None:
         """A lane's thread has ended."""
         with self._lock:
-            self._open.pop(lane, None)
-            self._lanes.pop(lane, None)
+            self._open.discard(lane)
+            self._unidentified.pop(lane, None)
+            if self._lanes.get(lane.node, {}).pop(lane, None) is not None and not self._lanes[lane.node]:
+                del self._lanes[lane.node]
+
+    def enter(self, lane: Lane, incarnation: Incarnation) -> Allows | None:
+        """What an incarnation accepts, if anything. Its revocation will pass this lane's gate."""
+        with self._lock:
+            allows = self.accepted.get(incarnation)
+            if allows is not None:
+                if lane.node not in self.writers.get(incarnation, (lane.node,)):
+                    raise Invalid("wrong_writer", "bytes for pages that were published to another rank")
+                self._placing.setdefault(incarnation, set()).add(lane)
+        return allows
 
     # --- called by the transport's user ------------------------------------------------------------
 
@@ -237,11 +252,10 @@ class Receiver:
         """When this returns, no byte of this incarnation can be placed any more. Waits for one turn of placing, where
         one is under way for it.
         """
-        self.writers.pop(incarnation, None)
-        if self.accepted.pop(incarnation, None) is None:
-            return
         with self._lock:
-            lanes = list(self._open)
+            self.writers.pop(incarnation, None)
+            self.accepted.pop(incarnation, None)
+            lanes = self._placing.pop(incarnation, ())
         for lane in lanes:
             lane.stop_placing(incarnation)
 
@@ -262,7 +276,9 @@ class Receiver:
 
 
 class Lane(ABC):
-    """One connection of one writer, and its thread. node, memory: from the writer's hello, once it is admitted."""
+    """One connection of one writer, and its thread. node, epoch, memory: from the hello of an admitted writer."""
+
+    form: type[Frame] = Frame
 
     def __init__(self, receiver: Receiver, connection: socket.socket) -> None:
         self._receiver = receiver
@@ -270,7 +286,8 @@ class Lane(ABC):
         self._gate = threading.Lock()
         self._stop = bytearray(1)  # set to end the turn of placing
         self._ending = False
-        self.node, self.memory = "", b""
+        self.node, self.epoch, self.memory = "", 0, b""
+        self._answering = threading.Lock()
         self._placing: Incarnation | None = None
         self._arriving: Incarnation | None = None  # of the frame that is being received
         self.thread = threads.Thread("kvpoll-tcp-lane", self._run, threads.no_recovery)  # the writer sees the end
@@ -299,7 +316,7 @@ class Lane(ABC):
             if self._greet():
                 while True:
                     self._take_frame()
-        except _Invalid as error:
+        except Invalid as error:
             self._discard(error.reason, str(error))
         except OSError as error:  # the connection has ended
             if self._arriving is not None:
@@ -307,7 +324,8 @@ class Lane(ABC):
                 self._discard("interrupted" if is_wanted else "revoked", one_line(error))
         finally:
             # Closed only here, after the last placement: the writer reads the connection's end as "nothing more".
-            self._connection.close()
+            with self._answering:
+                self._connection.close()
             self._receiver.left(self)
 
     def _discard(self, reason: str, detail: str) -> None:
@@ -317,31 +335,30 @@ class Lane(ABC):
         """Receive the hello and answer it. True if the writer is admitted."""
         try:
             hello = self._hear(Hello, _HELLO_LIMIT_S)
-        except _Invalid:  # not a writer, so no write is lost
+        except Invalid:  # not a writer, so no write is lost
             self._answer(MISHEARD)
             return False
         refusal = self._receiver.admit(self, hello)
         if refusal is not None:
             self._receiver.discards.add("not_admitted", hello.node, None, refusal)
         self._answer(refusal)
-        if refusal is None:
-            self.node, self.memory = hello.node, hello.memory
         return refusal is None
 
     def _take_frame(self) -> None:
-        receiver, frame = self._receiver, self._hear(Frame, None)
-        self._arriving = frame.room
+        frame = self._hear(self.form, None)
+        self._arriving = self._placing = frame.room
+        self._serve(frame, self._receiver.enter(self, frame.room))
+        self._arriving = None
+
+    def _serve(self, frame: Frame, allows: Allows | None) -> None:
+        """Check a frame, place its bytes and answer. allows: None if its room is not accepted."""
         try:
             ranges = Copies(*(np.frombuffer(each, np.int64) for each in (frame.source, frame.target, frame.nbytes)))
-            regions = receiver.space.regions_of("target", ranges.target, ranges.nbytes)
+            regions = self._receiver.space.regions_of("target", ranges.target, ranges.nbytes)
         except ValueError as error:
-            raise _Invalid("bad_range", error) from None
-        allows = receiver.accepted.get(frame.room)
+            raise Invalid("bad_range", error) from None
         if allows is not None and not allows(ranges.target, ranges.nbytes):
-            raise _Invalid("unpublished_pages", "bytes for pages that were not published")
-        if self.node not in receiver.writers.get(frame.room, (self.node,)):
-            raise _Invalid("wrong_writer", "bytes for pages that were published to another rank")
-        self._placing = frame.room
+            raise Invalid("unpublished_pages", "bytes for pages that were not published")
         refusal = self._place(ranges, regions, frame.room if allows is not None else None)
         if refusal is not None:
             self._discard("revoked" if refusal == REVOKED else "copy_failed", refusal)
@@ -360,11 +377,11 @@ class Lane(ABC):
         return room in self._receiver.accepted and not self._ending
 
     def _hear(self, form: type[M], limit_s: float | None) -> M:
-        """Receive the next message. Raises _Invalid unless it has this type."""
+        """Receive the next message. Raises Invalid unless it has this type."""
         length = int.from_bytes(self._take(4, limit_s), "little")
         message = heard(self._take(length, STALL_S), form) if length <= MESSAGE_BYTES_MAX else None
         if message is None:
-            raise _Invalid("malformed", f"a {form.__name__} was expected")
+            raise Invalid("malformed", f"a {form.__name__} was expected")
         return message
 
     def _take(self, nbytes: int, limit_s: float | None) -> bytes:
@@ -399,13 +416,14 @@ class Lane(ABC):
             raise TimeoutError
 
     def _answer(self, refusal: str | None, number: int = 0) -> None:
-        self._connection.sendall(pack(Answer(refusal, number)))
+        with self._answering:
+            self._connection.sendall(pack(Answer(refusal, number)))
 
 
 class ReceivingLane(Lane):
     """Receives the bytes behind a frame into the pages. A frame is answered only when they are there, on a GPU too."""
 
-    def __init__(self, bounces: Bounces, receiver: Receiver, connection: socket.socket) -> None:
+    def __init__(self, bounces: Bounces | None, receiver: Receiver, connection: socket.socket) -> None:
         super().__init__(receiver, connection)
         self._bounces = bounces
 

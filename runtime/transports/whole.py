@@ -23,7 +23,8 @@ from kvpoll.runtime.transports.ranges import Integers, Plan, Planned, Space, as_
 _INT64: Final = np.dtype(np.int64)
 
 _Side = tuple[bytes, bytes, int, bytes]
-_Packed = tuple[tuple[tuple[_Side, _Side, int], ...], bytes, bytes, bytes]
+PackedGrid = tuple[_Side, _Side, int]
+_Packed = tuple[tuple[PackedGrid, ...], bytes, bytes, bytes]
 """The grids, and the columns of the further ranges, as ``_plans.h`` reads them."""
 
 
@@ -89,15 +90,16 @@ class WholePlan:
     @property
     def target_region(self) -> Integers:
         """See ``Planned``."""
-        return self._in_python.target_region
+        return self.in_python.target_region
 
     def pieces(self) -> Iterator[Plan]:
         """See ``Planned``."""
-        return self._in_python.pieces()
+        return self.in_python.pieces()
 
     @cached_property
-    def _in_python(self) -> Planned:
-        grids = [Grid(_lattice(ours), _lattice(theirs), nbytes) for ours, theirs, nbytes in self._packed[0]]
+    def in_python(self) -> Planned:
+        """The same ranges as a ``Plan`` or a ``CompactPlan``."""
+        grids = [unpack_grid(each) for each in self._packed[0]]
         rest = Copies(*(np.frombuffer(column, np.int64) for column in self._packed[1:]))
         return _in_python(CompactCopies(grids, rest) if grids else rest, *self._spaces)
 
@@ -119,10 +121,20 @@ def _packed(copies: Copies | CompactCopies) -> _Packed | None:
     """Pack the copies for native code. Returns None unless all columns are one-dimensional int64 arrays."""
     grids, rest = copies if isinstance(copies, CompactCopies) else ((), copies)
     try:
-        packed = tuple((_side(grid.source), _side(grid.target), grid.nbytes) for grid in grids if grid.ranges)
+        packed = tuple(pack_grid(grid) for grid in grids if grid.ranges)
         return packed, _bytes(rest.source), _bytes(rest.target), _bytes(rest.nbytes)
     except TypeError:
         return None
+
+
+def pack_grid(grid: Grid) -> PackedGrid:
+    """A grid with its arrays as bytes. Raises TypeError unless they are int64."""
+    return _side(grid.source), _side(grid.target), grid.nbytes
+
+
+def unpack_grid(packed: PackedGrid) -> Grid:
+    """The inverse of ``pack_grid``. Raises ValueError."""
+    return Grid(_lattice(packed[0]), _lattice(packed[1]), packed[2])
 
 
 def _side(side: Lattice) -> _Side:

@@ -208,9 +208,13 @@ class Peer(ABC):
 
     def join(self, limit_s: float) -> bool:
         """Wait for the thread's end; True when it has ended, and nothing moves any more."""
+        return self.has_stopped(limit_s) and self.holds <= self._dropped
+
+    def has_stopped(self, limit_s: float) -> bool:
+        """Wait for the thread's end. The library may still be moving what it was given."""
         if self._thread is not None:
             self._thread.join(max(0.0, limit_s))
-        return (self._thread is None or not self._thread.is_alive()) and self.holds <= self._dropped
+        return self._thread is None or not self._thread.is_alive()
 
     def _fail_all(self) -> None:
         """Fail all writes. ``end`` calls this too, since the thread may be blocked in the library."""
@@ -429,7 +433,7 @@ class PostingTransport(ABC, Generic[P]):
 
     def _start(self, peer: P, tag: Tag, plan: Planned) -> int:
         """Start a write of one or more checked ranges, and return its handle."""
-        write = self.writes.add(Write(tag, plan))
+        write = self.writes.add(Write(tag, plan, nudge=peer.nudge))
         with threads.starting_with(self._select_device):
             peer.submit(write)
         return write.handle
@@ -534,9 +538,7 @@ class PostingTransport(ABC, Generic[P]):
 
     def abort(self, handle: int) -> None:
         """Ask a write to stop. This does not prove that it has."""
-        if self.writes.abort(handle):
-            for peer in self.peers:
-                peer.nudge()
+        self.writes.abort(handle)
 
     def expire(self, handle: int, reason: str) -> None:
         """``abort``, with this as the reason of the failure."""

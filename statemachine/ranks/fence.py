@@ -39,7 +39,7 @@ def write_guard(refuses_writes: bool, proves_exit: bool, can_fence: bool) -> str
 
 def protection(guard: str, path: Path) -> Protection:
     """How pages are protected from one prefill instance, given ``Host.write_guard``. "": in none of these ways."""
-    if guard == "generations" and not path.may_be_mapped:
+    if guard == "generations" and not path.may_be_mapped and not (path.prefers_reads and path.can_offer):
         return "generations"
     if guard == "generations" and path.can_offer:
         return "reads"

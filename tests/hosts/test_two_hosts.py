@@ -144,6 +144,31 @@ def test_without_a_fence_only_pages_that_a_writer_could_have_started_on_wait_for
     settled(pair.decode)
 
 
+@ONE_SIDED
+def test_when_decode_reads_every_page_comes_back_after_a_pause_a_cut_and_a_kill_of_either_side(pair, transport):
+    options = {"reads": True} | ({"progress_thread": False} if transport == "nixl" else {})  # as on GPUs with NVLink
+    settings, prefill, decode = {"numbers": QUICK, "monitored": True, "options": options}, pair.prefill, pair.decode
+    decode.environment["MC_TRANSFER_TIMEOUT"] = "5"
+    pair.start(transport, **settings)
+    assert [pair.serve(1), pair.serve(2, LONG)] == ["ok", "ok"] and decode.call("protections") == {"reads"}
+    faults = [
+        (prefill.pause, [decode], prefill.resume),
+        (decode.cut, [prefill, decode], lambda: (decode.reconnect(), decode.await_connections())),
+        (prefill.kill, [decode], lambda: prefill.start("prefill", transport, **settings)),
+        (decode.pause, [prefill], decode.resume),
+        (decode.kill, [prefill], lambda: decode.start("decode", transport, **settings)),
+    ]
+    for room, (strike, running, repair) in enumerate(faults, 10):
+        pair.in_the_middle_of_a_write(room)
+        strike()
+        settled(*running)
+        repair()
+        assert strike == decode.kill or pair.end_of(room) != "ok"
+        settled(prefill, decode)
+        assert pair.serve(10 + room, 100) == "ok"
+    settled(prefill, decode)
+
+
 def test_an_engine_that_holds_the_gil_for_ten_seconds_loses_nothing(pair):
     pair.start("tcp")
     for room, host in ((1, pair.prefill), (2, pair.decode)):

@@ -45,9 +45,10 @@ class Engine(host_engine.HostEngine):
 class Group:
     """All TP ranks of an engine in one process. It reports once they have started."""
 
-    def __init__(self, report: Report, side: str, transport: str, size: int) -> None:
+    def __init__(self, report: Report, side: str, transport: str, size: int, options: dict[str, bool]) -> None:
         tune_nixl()
         common = host_engine.guide_settings(transport, NICS[side])["common"] | {"numbers": NUMBERS, "epoch": 1}
+        common["options"] = common.get("options", {}) | options
         self.is_prefill, self.bootstrap = side == "prefill", "10.0.0.1:8998"
         if self.is_prefill:
             self.server = BootstrapServer(load(), load().profile("reference"), "0.0.0.0", 8998, common["token"]).start()

@@ -18,7 +18,10 @@ PAGE_BYTES = Engine.layout.kv_bytes // Engine.layout.pages
 
 
 class Pair:
-    def __init__(self, network: RdmaNetwork, transport: str) -> None:
+    def __init__(self, network: RdmaNetwork, transport: str, path: str = "") -> None:
+        self.options = {"reads": True} if path else {}
+        if path and transport == "nixl":
+            self.options["progress_thread"] = False
         self.transport, self.prefill, self.decode = transport, network.add_host(), network.add_host()
         self.rooms, self.is_healthy = itertools.count(1), False
         self.ended: dict[Any, dict[int, str]] = {self.prefill: {}, self.decode: {}}
@@ -28,7 +31,9 @@ class Pair:
         is_reused, self.is_healthy = self.is_healthy and not sides and not options, False
         for side in () if is_reused else sides or ("prefill", "decode"):
             getattr(self, side).kill()
-            getattr(self, side).start(side, self.transport, numbers=NUMBERS, monitored=True, options=options)
+            getattr(self, side).start(
+                side, self.transport, numbers=NUMBERS, monitored=True, options=self.options | options
+            )
 
     def admit(self, pages: int) -> int:
         room = next(self.rooms)
@@ -63,10 +68,10 @@ class Pair:
         self.serve(50)
 
 
-@pytest.fixture(scope="module", params=["mooncake", "nixl"])
+@pytest.fixture(scope="module", params=["mooncake", "nixl", "mooncake-reads", "nixl-reads"])
 def shared_pair(request: pytest.FixtureRequest) -> Iterator[Pair]:
     with RdmaNetwork() as network:
-        yield Pair(network, request.param)
+        yield Pair(network, *request.param.split("-"))
 
 
 @pytest.fixture
@@ -81,11 +86,12 @@ def pair(shared_pair: Pair) -> Iterator[Pair]:
 def test_the_guide_moves_the_bytes_over_rdma(pair: Pair) -> None:
     pair.start()
     pair.serve(LONG)
+    assert pair.decode.call("protections") == {"reads" if pair.options else "generations"}
 
 
 def test_nixl_without_a_progress_thread_on_prefill_as_on_a_gpu(pair: Pair) -> None:
-    if pair.transport != "nixl":
-        pytest.skip("an option of nixl")
+    if pair.transport != "nixl" or pair.options:
+        pytest.skip("an option of nixl, which all tests of its reads have")
     pair.start(progress_thread=False)
     pair.serve(LONG)
     pair.is_healthy = False
@@ -199,6 +205,8 @@ def test_the_carrier_is_lost_until_decode_wants_to_fence(pair: Pair) -> None:
 
 @NEEDS_SWITCH
 def test_control_without_the_fence_a_paused_writer_overwrites_freed_pages(pair: Pair) -> None:
+    if pair.options:
+        pytest.skip("reads need the fence")
     pause_the_writer_until_its_request_fails(pair, fence=False)
     until(lambda: pair.decode.call("health")["waiting_for"], "the quarantine")
     pair.decode.call("declare_dead", pair.prefill.name, pair.prefill.epoch)  # which is not true
@@ -210,7 +218,7 @@ def test_unequal_tp(pair: Pair, sizes: tuple[int, int]) -> None:
     pair.is_healthy = False
     for side, size in zip(("prefill", "decode"), sizes, strict=True):
         getattr(pair, side).kill()
-        getattr(pair, side).worker.start(Group, side, pair.transport, size)
+        getattr(pair, side).worker.start(Group, side, pair.transport, size, pair.options)
         getattr(pair, side).worker.receive()
     before, count = packets(), 24
     pair.prefill.worker.post("transfer_in_group", count)

@@ -14,8 +14,7 @@ from pathlib import Path
 
 from kvpoll.runtime import KVPool, outages, silences
 from kvpoll.runtime.pools.pool import bytes_of
-from kvpoll.runtime.transports import generations, tcp_owner
-from kvpoll.runtime.transports.bounce import BOUNCE_BYTES
+from kvpoll.runtime.transports import agent_peer, tcp_owner
 from kvpoll.runtime.transports.open_files import listeners, open_files
 from kvpoll.runtime.transports.posting import Write
 from kvpoll.runtime.transports.writer_thread import Peer
@@ -35,7 +34,7 @@ NUMBERS = {
 MIDWAY = "midway"
 """In place of a condition: the packets that follow the first part of a long write."""
 
-LIMITS = {"LIMIT_S": silences, "REMEMBERED_S": outages, "LOST_AFTER_S": generations, "STALL_S": tcp_owner}
+LIMITS = {"LIMIT_S": silences, "REMEMBERED_S": outages, "LOST_AFTER_S": agent_peer, "STALL_S": tcp_owner}
 
 
 class FleetEngine(HostEngine):
@@ -81,7 +80,7 @@ class FleetEngine(HostEngine):
             "objects": sum(issubclass(type(each), Peer | Write) for each in gc.get_objects()),
             "peers": len(rank.peers.instances()),
             "quota": len(rank.inbox.backlog.announced) if self.is_prefill else 0,
-            "heap_kib": (_heap_bytes() - BOUNCE_BYTES * len(bounces._free if bounces else ())) >> 10,
+            "heap_kib": (_heap_bytes() - (bounces.nbytes * len(bounces._free) if bounces else 0)) >> 10,
         }
 
 

@@ -92,6 +92,11 @@ class HostEngine(Engine):
         """Of decode's newest agent."""
         return self.endpoint.rank.generations.current
 
+    def protections(self):
+        """Of the paths from the prefill ranks that decode has looked up."""
+        host = self.endpoint.host
+        return {host.data_path(*each).protection for each in list(host.lookups.features)}
+
     def declare_dead(self, name, epoch):
         self.endpoint.declare_dead(name, epoch)
 

@@ -15,7 +15,7 @@ class Library:
     """
 
     def __init__(self, monkeypatch, on_call=lambda: None, reach=int):
-        self.reach = reach
+        self.reach, self.operations = reach, set()
         self.agents, self.outcome, self.written, self.on_call = weakref.WeakValueDictionary(), "DONE", [], on_call
         api = SimpleNamespace(
             __name__="nixl_double", nixl_agent=lambda name, config: Agent(self, name, **config), nixl_agent_config=dict
@@ -53,6 +53,9 @@ class Agent:
     def initialize_xfer(self, operation, local, remote, peer):
         assert all(self.agent.holds(*each) for each in local), "a source range is not registered"
         assert all(self.nixl.agents[peer].holds(*each) for each in remote), "a target range is not registered"
+        if operation == "READ":
+            local, remote = remote, local
+        self.nixl.operations.add(operation)
         is_test = sum(nbytes for _, _, nbytes in local) <= 64
         state = "DONE" if is_test else self.nixl.outcome
         return SimpleNamespace(ranges=list(zip(local, remote, strict=True)), state=state, keeps=self.agent)
@@ -73,4 +76,5 @@ class Agent:
     def _no_op(self, *arguments):
         self.nixl.on_call()
 
+    get_new_notifs = _no_op
     create_backend = deregister_memory = add_remote_agent = remove_remote_agent = release_xfer_handle = _no_op

@@ -4,14 +4,13 @@ import sys
 import time
 from types import SimpleNamespace
 
-import numpy as np
 import pytest
 from support.endpoint_stage import LIMIT_S, SOON, Stage, until
 from support.nixl_double import OPTIONS, Library
 
 from kvpoll.runtime import KVPoll
-from kvpoll.runtime.transports import generations, mooncake, nics
-from kvpoll.runtime.transports.ranges import Plan
+from kvpoll.runtime.transports import agent_peer, mooncake, nics
+from kvpoll.runtime.transports.parts import Part
 from kvpoll.runtime.transports.writer_thread import Broken
 
 QUICK = SOON | {"heartbeat_interval_s": 0.05, "heartbeat_max_failure": 40, "drain_timeout_s": 0.1}
@@ -64,7 +63,7 @@ def test_the_old_agent_lasts_until_its_other_writes_have_ended(library):
 
 def test_a_write_that_nixl_never_ends_gives_its_pages_back(library, monkeypatch):
     """As to a host that has vanished. Without a fence, nothing else would end it."""
-    monkeypatch.setattr(generations, "LOST_AFTER_S", 0.2)
+    monkeypatch.setattr(agent_peer, "LOST_AFTER_S", 0.2)
     with stage_of(fence=False) as stage:
         first, (source, _) = stage.prefill.transport.agent.name, written(stage, library, "PROC")
         assert source.wait(timeout_s=LIMIT_S) == KVPoll.Failed and "has not answered for 0.2 s" in source.failure
@@ -136,6 +135,6 @@ class FlakyMooncake:
 
 def test_mooncake_reports_a_batch_whose_first_submission_has_failed(monkeypatch):
     monkeypatch.setitem(sys.modules, "mooncake.engine", SimpleNamespace(TransferEngine=FlakyMooncake))
-    agent, part = mooncake.MooncakeAgent("127.0.0.1", "tcp", ""), Plan(*[np.array([8])] * 5)
+    agent, part = mooncake.MooncakeAgent("127.0.0.1", "tcp", ""), Part.single((8, False), (8, False), 8)
     with pytest.raises(Broken):
-        agent.write(mooncake.Descriptor("D", 0, "127.0.0.1:2", []), part)
+        agent.start(mooncake.Descriptor("D", 0, "127.0.0.1:2", []), part, is_read=False)
