@@ -284,7 +284,7 @@ test-pythons:
 ALONE := unshare -rn sh -ec 'ip link set lo up; exec "$$@"' -
 engines: $(SGLANG)/.installed
 	@$(ALONE) $(SGLANG)/bin/python -P -m pytest -n $(WORKERS) -m engines $(ARGS) \
-	    tests/hosts tests/integration tests/conformance
+	    tests/hosts tests/integration tests/conformance tests/compat/test_mixed_pair.py
 	@test -n '$(subst ',,$(ARGS))' || $(ALONE) $(SGLANG)/bin/python -P -m pytest -m engines tests/engines/test_pools_mooncake.py
 
 soak-hosts: $(SGLANG)/.installed

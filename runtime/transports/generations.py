@@ -57,7 +57,8 @@ class AgentTransport(EngineTransport):
         self._newest: Agent
         self._nics: set[str] | None = None  # those that the first agent has opened
         self._watch: nics.LinkWatch | None = None
-        self.bounces: Bounces | None = None
+        self.bounces: Bounces | None = None  # for staging
+        self.pinned: Bounces | None = None  # for bytes that go in tcp's frames
         self.agents: dict[int, Agent] = {}
         self.descriptor_of: WeakKeyDictionary[Agent, bytes] = WeakKeyDictionary()
         self._ports: deque[int] = deque(maxlen=PORTS_REMEMBERED)
@@ -131,6 +132,7 @@ class AgentTransport(EngineTransport):
             self.on_device = np.array([region.kind == "cuda" for region in regions])
             if not self.on_device.any() or index_of(regions) is not None:  # staging on a GPU needs the tensors
                 self.bounces = Bounces(regions, is_pinned=False, nbytes=parts.STAGING_BYTES)
+                self.pinned = Bounces(regions)
                 if self.bounces.device is not None and self.is_written_to:
                     self.read_scratch = Bounce(self.bounces, SCRATCH_BYTES).region
         body = self._register_with(self.agent, regions, generation)

@@ -12,6 +12,7 @@ What was measured, and what follows from it:
 - That thread has no CUDA context and can crash a process that writes from a GPU (ai-dynamo/nixl#2102). Such a process
   starts none: its peers' threads, which have selected the GPU, make progress when they poll.
 - Lists that are prepared once for all pages of a pool were no faster than one for each write.
+- Over TCP, UCX emulates a read with messages, and the process that serves it can crash if the reader vanishes.
 - Deregistering memory does not stop a write in flight. Destroying the agent does, unless the writer reaches the memory
   by itself (``BYPASSES``).
 
@@ -41,7 +42,7 @@ from kvpoll.runtime.transports.cuda_device import index_of
 from kvpoll.runtime.transports.engine import load_engine
 from kvpoll.runtime.transports.interface import Caps, Death, Region, TransportError, Wake
 from kvpoll.runtime.transports.parts import Part, Side
-from kvpoll.runtime.transports.paths import Mapper, TwoPathTransport
+from kvpoll.runtime.transports.paths import Mapper, TwoPathTransport, machine
 from kvpoll.runtime.transports.posting import Body, Places, one_line
 from kvpoll.runtime.transports.ranges import Integers
 from kvpoll.runtime.transports.retired import accepts_retired_options
@@ -70,6 +71,9 @@ PROGRESS_PAUSE_US: Final = 1000
 
 NON_BLOCKING: Final = "TCP_CONN_NB=y"
 """``UCX_TCP_CONN_NB``, as UCX takes it from a program. A later setting of the user replaces it."""
+
+IPC_READS: Final = "CUDA_IPC_ENABLE_GET_ZCOPY=on"
+"""Without it, UCX reads through CUDA IPC only if the GPUs have NVLink."""
 
 STUCK_S: Final = 10.0
 
@@ -302,7 +306,7 @@ class NixlTransport(TwoPathTransport):
         if self._backend != "UCX":
             return
         own = ("TLS=tcp,NET_DEVICES=lo" if self._is_local else "TLS=^cma") if is_host_memory else ""
-        settings = [NON_BLOCKING, self._parameters.get("engine_config", own)]
+        settings = [NON_BLOCKING, "" if is_host_memory else IPC_READS, self._parameters.get("engine_config", own)]
         self._parameters["engine_config"] = ",".join(filter(None, settings))
 
     def obstacle(self) -> str | None:
@@ -330,9 +334,20 @@ class NixlTransport(TwoPathTransport):
         if self._backend != "UCX":
             return Mapper(f"NIXL's backend {self._backend}")
         found = bypasses(self._setting("TLS") or "all", regions)
+        return Mapper(f"UCX's {' or '.join(found)}", "cuda_ipc" in found and self._has_fabric()) if found else None
+
+    def _has_fabric(self) -> bool:
         asked = self._setting("CUDA_IPC_ENABLE_MNNVL").lower()
-        has_fabric = asked in ("y", "yes", "on", "1") or (asked not in ("n", "no", "off", "0") and IMEX.exists())
-        return Mapper(f"UCX's {' or '.join(found)}", "cuda_ipc" in found and has_fabric) if found else None
+        return asked in ("y", "yes", "on", "1") or (asked not in ("n", "no", "off", "0") and IMEX.exists())
+
+    def _find_links(self, regions: Sequence[Region]) -> tuple[str, ...]:
+        """All but those on which UCX emulates reads. Its IPC handles are valid within one PID namespace."""
+        if self._backend != "UCX":
+            return super()._find_links(regions)
+        has_ipc = not {"cuda_ipc", "rocm_ipc"}.isdisjoint(bypasses(self._setting("TLS") or "all", regions))
+        namespace = f"{machine()} {Path('/proc/self/ns/pid').readlink()}"
+        found = {"rdma": bool(self._nics), "fabric": has_ipc and self._has_fabric(), namespace: has_ipc}
+        return tuple(name for name, exists in found.items() if exists)
 
     def _port_range(self) -> tuple[str, str]:
         return self._setting("TCP_PORT_RANGE").partition("-")[::2]

@@ -3,7 +3,8 @@
 An offer is a frame of ``tcp_owner.py`` that holds a compact plan instead of bytes. The write is done when decode has
 answered that its read has completed. A failed offer has drained at once, because what a late read fetches is never
 committed (docs/decisions/0017-fences.md). Beside GPU memory, ranges of host memory such as aux rows travel in ordinary
-frames, so the library needs to reach only the pages.
+frames, so the library needs to reach only the pages. So does everything if the two share no link on which the
+library reads safely.
 """
 
 from __future__ import annotations
@@ -40,9 +41,10 @@ _NO_RANGES: Final = Copies(*[np.empty(0, np.int64)] * 3)
 
 
 class Invitation(wire.Descriptor):
-    """Where a decode rank takes offers. on_host: the regions that are host memory."""
+    """Where a decode rank takes offers. on_host: the regions that are host memory. links: it can read on these."""
 
     on_host: tuple[int, ...]
+    links: tuple[str, ...]
 
 
 class Offer(wire.Frame, frozen=True):
@@ -75,23 +77,30 @@ def _is_well_formed(grid: Grid) -> bool:
     return grid.nbytes > 0 and len(shapes) == 1
 
 
-class OfferPeer(TcpPeer):
-    """A decode rank that reads. An offer keeps its agent from being replaced until it is answered."""
+class SendingPeer(TcpPeer):
+    """A decode rank that has asked for offers, and gets the bytes."""
 
     generation = sys.maxsize  # decode's fences do not concern it
 
     def __init__(self, transport: AgentTransport, body: Invitation, hello: Hello) -> None:
-        super().__init__(body, hello, None, transport.writes)
+        super().__init__(body, hello, transport.pinned, transport.writes)
         self._transport, self.body = transport, body
+
+    def submit(self, write: Write) -> None:
+        write.is_offer = True
+        super().submit(write)
+
+
+class OfferPeer(SendingPeer):
+    """A decode rank that reads. An offer keeps its agent from being replaced until it is answered."""
+
+    def __init__(self, transport: AgentTransport, body: Invitation, hello: Hello) -> None:
+        super().__init__(transport, body, hello)
         self._on_host = np.isin(np.arange(len(body.sizes)), body.on_host)
         self._has_gpu = bool(transport.on_device.any() or not self._on_host.all())
         self._named: Agent | None = None
         self._offered: dict[int, Agent] = {}
         self._late_until_s = 0.0
-
-    def submit(self, write: Write) -> None:
-        write.is_offer = True
-        super().submit(write)
 
     def frames(self, plan: Planned) -> Iterator[Any]:
         """``CompactCopies`` to offer, and ``Plan``s whose bytes are sent."""
@@ -137,7 +146,7 @@ class OfferPeer(TcpPeer):
             self._late_until_s = time.monotonic() + LATE_READS_S
 
     def _wait(self, connection: socket.socket | None, events: int, limit_s: float | None) -> int:
-        """UCX accepts connections, and serves reads over TCP, only while somebody drives it."""
+        """UCX accepts connections only while somebody drives it."""
         if self._transport.needs_progress and (self._offered or time.monotonic() < self._late_until_s):
             for agent in {self._transport.agent, *self._offered.values()}:
                 agent.progress()

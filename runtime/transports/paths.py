@@ -8,6 +8,7 @@ counts as mapped if in doubt. The rule itself is ``statemachine.ranks.fence.prot
 from __future__ import annotations
 
 import hashlib
+import logging
 import os
 import random
 import time
@@ -23,7 +24,7 @@ from kvpoll.runtime.addresses import advertised, listening_host
 from kvpoll.runtime.transports.cuda_device import index_of, torch_with_cuda
 from kvpoll.runtime.transports.generations import AgentTransport
 from kvpoll.runtime.transports.interface import Allows, Death, Region, TransportError, Wake
-from kvpoll.runtime.transports.offers import Invitation, OfferPeer
+from kvpoll.runtime.transports.offers import Invitation, OfferPeer, SendingPeer
 from kvpoll.runtime.transports.posting import Body, Hello, decode, encode, is_descriptor_of, one_line
 from kvpoll.runtime.transports.ranges import Space
 from kvpoll.runtime.transports.reads import Reader
@@ -39,6 +40,8 @@ STOP_LIMIT_S: Final = 90.0
 
 PORTS_TRIED: Final = 64
 
+_log = logging.getLogger("kvpoll.runtime")
+
 
 class Mapper(NamedTuple):
     """A means by which a writer could map this process's memory, and whether it works from another machine."""
@@ -48,7 +51,7 @@ class Mapper(NamedTuple):
 
 
 @cache
-def _machine() -> str:
+def machine() -> str:
     """As in UCX, processes with one boot id are on one machine, whatever their containers."""
     return MACHINE + hashlib.blake2b(Path("/proc/sys/kernel/random/boot_id").read_bytes(), digest_size=8).hexdigest()
 
@@ -81,6 +84,7 @@ class TwoPathTransport(AgentTransport):
         self.always_reads, self._may_read = bool(reads), self.can_fence and (reads is None or bool(reads))
         self._listens, self._is_never_mapped = listens, bool(fence)
         self._mapper: Mapper | None = None
+        self.links: tuple[str, ...] = ()
         self._writer = os.urandom(8)
 
     # -- what an adapter provides
@@ -93,24 +97,29 @@ class TwoPathTransport(AgentTransport):
     def _port_range(self) -> tuple[str, str]:
         """The first and last port that the environment allows the library. A firewall lets these through."""
 
+    def _find_links(self, regions: Sequence[Region]) -> tuple[str, ...]:
+        """Names for the links on which the library reads safely. Two processes with a name in common can use it."""
+        return ("any",)
+
     # -- the path to a peer
 
     @property
     def features(self) -> tuple[str, ...]:
         """What a prefill rank adds to its registration."""
-        return (OFFERS, _machine()) if self.reaches_host else (OFFERS, _machine(), GPU_ONLY)
+        return (OFFERS, machine()) if self.reaches_host else (OFFERS, machine(), GPU_ONLY)
 
     def mapped_by(self, features: Sequence[str]) -> str | None:
         """How a prefill rank with these features could map this memory; None if it cannot."""
-        is_elsewhere = any(each.startswith(MACHINE) and each != _machine() for each in features)
+        is_elsewhere = any(each.startswith(MACHINE) and each != machine() for each in features)
         return self._mapper.name if self._mapper and (self._mapper.crosses_machines or not is_elsewhere) else None
 
     def _export(self, regions: Sequence[Region], generation: int = 0) -> Body:
         body = super()._export(regions, generation)
+        self.links = self._find_links(regions)
         if generation or not self.is_written_to:
             return body
         self._mapper = None if self._is_never_mapped and self.reaches_host else self._find_mapper(regions)
-        if self._may_read and (self.always_reads or self._mapper or self.on_device.any()):
+        if self._may_read and self.pinned and (self.always_reads or self._mapper or self.on_device.any()):
             first, last = (each.strip() for each in self._port_range())
             allowed = range(int(first), int(last) + 1) if first.isdecimal() and last.isdecimal() else range(0)
             ports = random.SystemRandom().sample(allowed, min(len(allowed), PORTS_TRIED)) or [0]
@@ -129,7 +138,9 @@ class TwoPathTransport(AgentTransport):
         self.reader.invite(node, incarnation, generation)
         receiver, on_host = self.reader.receiver, tuple(np.flatnonzero(~self.on_device).tolist())
         place = self._advertised, receiver.port, receiver.secret_of(node)
-        return encode(self._offers, Invitation(self.node, self.epoch, *place, self.space.sizes.tolist(), on_host))
+        return encode(
+            self._offers, Invitation(self.node, self.epoch, *place, self.space.sizes.tolist(), on_host, self.links)
+        )
 
     def accept(self, incarnation: Incarnation, allows: Allows) -> None:
         """Read this incarnation's offers where ``allows`` permits. Writes cannot be checked."""
@@ -189,6 +200,12 @@ class TwoPathTransport(AgentTransport):
         return super()._decode(descriptor, node, epoch)
 
     def _reach(self, body: Any) -> Any:
-        if isinstance(body, Invitation):
-            return OfferPeer(self, body, Hello(self.node, self.epoch, body.cookie, writer=self._writer))
-        return super()._reach(body)
+        if not isinstance(body, Invitation):
+            return super()._reach(body)
+        if self.pinned is None:
+            raise TransportError(f"{self.name}: to be offered, each region of GPU memory must keep its tensor")
+        hello = Hello(self.node, self.epoch, body.cookie, writer=self._writer)
+        if not set(self.links).isdisjoint(body.links):
+            return OfferPeer(self, body, hello)
+        _log.warning("%s: neither RDMA nor NVLink leads to %s, so its KV goes over tcp", self.node, body.node)
+        return SendingPeer(self, body, hello)

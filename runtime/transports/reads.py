@@ -19,10 +19,10 @@ from kvpoll.runtime.transports import tcp_owner as wire
 from kvpoll.runtime.transports.agent_peer import AgentPeer
 from kvpoll.runtime.transports.compact import CompactCopies, CompactPlan
 from kvpoll.runtime.transports.generations import AgentTransport
-from kvpoll.runtime.transports.interface import Allows, Copies, Tag, TransportError
+from kvpoll.runtime.transports.interface import Allows, Tag, TransportError
 from kvpoll.runtime.transports.offers import Offer
 from kvpoll.runtime.transports.posting import PostedWrites, Write, decode
-from kvpoll.runtime.transports.ranges import Integers, Space
+from kvpoll.runtime.transports.ranges import Space
 from kvpoll.spec.vocabulary import Incarnation
 
 SIGN_S: Final = 0.5
@@ -55,7 +55,7 @@ class Reader:
     """
 
     def __init__(self, transport: AgentTransport, space: Space, host: str, ports: Sequence[int]) -> None:
-        self._transport, self._space, self.on_device = transport, space, transport.on_device
+        self._transport, self._space, self.pinned = transport, space, transport.pinned
         self.on_leftovers: Callable[[int], None] = lambda generation: None
         self._lock = threading.RLock()
         self._posted = PostedWrites(self._report)
@@ -204,7 +204,7 @@ class _OfferLane(wire.ReceivingLane):
     form = Offer
 
     def __init__(self, reader: Reader, receiver: wire.Receiver, connection: socket.socket) -> None:
-        super().__init__(None, receiver, connection)
+        super().__init__(reader.pinned, receiver, connection)
         self._reader, self.agent, self._signed_s = reader, b"", 0.0
         self.unanswered: dict[int, int] = {}
 
@@ -227,11 +227,6 @@ class _OfferLane(wire.ReceivingLane):
                 return
         self._discard("revoked", wire.REVOKED)
         self.reply(frame.number, wire.REVOKED)
-
-    def _place(self, ranges: Copies, regions: Integers, room: Incarnation | None) -> str | None:
-        if self._reader.on_device[regions].any():
-            raise wire.Invalid("bad_range", "bytes for GPU memory, which must be offered")
-        return super()._place(ranges, regions, room)
 
     def reply(self, number: int, refusal: str | None) -> None:
         """Answer an offer, from any thread and without blocking."""

@@ -7,6 +7,7 @@ import os
 import subprocess
 import sys
 from contextlib import ExitStack
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -25,6 +26,11 @@ CASES = [
     *[("64d13b9", old, "tcp", message) for old in ROLES for message in RECEIVERS],
     ("64d13b9", "decode", "tcp", "until Metadata"),
     ("64d13b9", "prefill", "tcp", "until Status"),
+    *[
+        pytest.param("5966bdc", old, kind, "none", marks=pytest.mark.engines)
+        for old in ROLES
+        for kind in ("nixl", "mooncake", "nixl mapped")
+    ],
 ]
 """(release, its role, transport, loss). 64d13b9 does not notice that all first frames of a channel are lost."""
 
@@ -37,7 +43,11 @@ def released(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFa
 @pytest.mark.slow
 @pytest.mark.parametrize(("released", "old", "transport", "loss"), CASES, indirect=["released"])
 def test_requests_succeed_and_fail_alike_on_both_sides(released: Path, old: str, transport: str, loss: str) -> None:
+    if transport not in ("tcp", "shm") and find_spec("mooncake") is None:
+        pytest.skip("needs NIXL and Mooncake: make engines")
     message, protocol = loss.removeprefix("until "), load()
+    transport, _, mapped = transport.partition(" ")
+    environment = os.environ | ({"UCX_TLS": "tcp,sm"} if mapped else {})  # where two of today would read
     with ExitStack() as stack:
         server = stack.enter_context(BootstrapServer(protocol, protocol.profile("reference"), port=0))
         ranks = {}
@@ -48,7 +58,7 @@ def test_requests_succeed_and_fail_alike_on_both_sides(released: Path, old: str,
                 text=True,
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
-                env=os.environ | ({"PYTHONPATH": str(released)} if role == old else {}),
+                env=environment | ({"PYTHONPATH": str(released)} if role == old else {}),
             )
             stack.enter_context(rank)
             stack.callback(rank.kill)

@@ -1,4 +1,4 @@
-"""Small slices over the real NIXL and Mooncake: they are gathered, and arrive byte by byte."""
+"""Small slices over the real NIXL and Mooncake: they are staged, and arrive byte by byte."""
 
 import multiprocessing
 import os
@@ -11,6 +11,7 @@ from support.transport_stage import eventually
 from kvpoll.runtime import KVPool, Layout
 from kvpoll.runtime.pools.plan import Copier
 from kvpoll.runtime.pools.pool import bytes_of
+from kvpoll.runtime.pools.published import Published
 from kvpoll.runtime.transports import make
 from kvpoll.runtime.transports.interface import DONE, Tag
 from kvpoll.spec.vocabulary import Incarnation
@@ -19,19 +20,25 @@ SOURCE = Layout((0, 1), pages=2048, page_tokens=16, heads=2, head_dim=64)
 TARGET = replace(SOURCE, tp_rank=1, tp_size=2)
 
 
-def write_one_head(name, results):
+def write_one_head(name, reads, results):
     """In a process of its own, since NIXL can crash at exit. Sends whether the bytes are right, and the ranges."""
     pools = [KVPool.on_host(layout) for layout in (SOURCE, TARGET)]
     source, target = (bytes_of(pool.regions()[0]).reshape(4, SOURCE.pages, 16, -1, 128) for pool in pools)
     draw = np.random.default_rng(0)
     source[:] = draw.integers(1, 256, source.shape, np.uint8)
     ours, theirs = (draw.permutation(SOURCE.pages)[:1500] for _ in range(2))
-    writer, owner = (make(name, node, 0, int, print) for node in ("P", "D"))
+    writer, owner = (make(name, node, 0, int, print, reads=reads) for node in ("P", "D"))
     writer.register(pools[0].regions())
-    ranges, write = [], writer.agent.write
-    writer.agent.write = lambda body, part: ranges.append(len(part.nbytes)) or write(body, part)
-    peer = writer.connect(owner.register(pools[1].regions()), "D", 0)
-    handle = writer.post(peer, Copier(SOURCE, TARGET).plan(ours, theirs), Tag(Incarnation(1, 0, 0), 1))
+    descriptor, room = owner.register(pools[1].regions()), Incarnation(1, 0, 0)
+    if reads:
+        writer.links = owner.links = ("tcp",)  # nobody vanishes here
+        descriptor = owner.invite_offers("P", room)
+        owner.accept(room, Published(TARGET, theirs, 0))
+    agent = (owner if reads else writer).agent
+    ranges, start = [], agent.start
+    agent.start = lambda body, part, *how: ranges.append(len(part.own.addresses())) or start(body, part, *how)
+    peer = writer.connect(descriptor, "D", 0)
+    handle = writer.post(peer, Copier(SOURCE, TARGET).plan(ours, theirs), Tag(room, 1))
     eventually(lambda: writer.poll(handle).state != "pending")
     expected = np.zeros_like(target)
     expected[:, theirs] = source[:, ours, :, 1:]
@@ -41,11 +48,14 @@ def write_one_head(name, results):
 
 @pytest.mark.engines
 @pytest.mark.parametrize("name", ["nixl", "mooncake"])
-def test_slices_that_are_adjacent_on_decode_go_as_whole_pages(name):
+@pytest.mark.parametrize("reads", [False, True], ids=["writes", "reads"])
+def test_slices_go_as_whole_pages(name, reads):
     results, theirs = multiprocessing.Pipe(duplex=False)
-    process = multiprocessing.get_context("spawn").Process(target=write_one_head, args=(name, theirs), daemon=True)
+    process = multiprocessing.get_context("spawn").Process(
+        target=write_one_head, args=(name, reads, theirs), daemon=True
+    )
     process.start()
     theirs.close()
     progress, is_right, ranges = results.recv()
     process.join()
-    assert progress == DONE and is_right and ranges <= 4 * 1500, "96,000 slices"
+    assert progress == DONE and is_right and 0 < ranges <= 4 * 1500, "96,000 slices"

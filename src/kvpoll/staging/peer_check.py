@@ -27,6 +27,7 @@ from kvpoll.runtime.own_host import next_epoch, own_secret
 from kvpoll.runtime.probes import LIMIT_S as WRITE_LIMIT_S
 from kvpoll.runtime.probes import PROBE_ROOM
 from kvpoll.runtime.transports.interface import TransportError
+from kvpoll.runtime.transports.paths import GPU_ONLY
 from kvpoll.runtime.transports.shm_memory import allocate, as_array
 from kvpoll.spec import RELEASE
 from kvpoll.spec.protocol import load
@@ -182,6 +183,8 @@ class PeerCheck:
             raise Skipped("prefill is too old to write a test pattern")
         if name not in ("shm", "tcp", "nixl", "mooncake"):
             raise Skipped(f"the transport {name} has no test pattern; see `make test-gpu`")
+        if any(GPU_ONLY in (rank.features or ()) for rank in self._ranks):
+            raise Skipped("prefill uses Mooncake's NVLink, which cannot move a test pattern in host memory")
         name = "tcp" if name == "shm" and not is_loopback(self._advertised) else name
         options = {**transports.listens(name, self._host, self._advertised), **self.options}
         made = transports.make(name, self._plane.node, self._plane.epoch, lambda: None, lambda *life: None, **options)

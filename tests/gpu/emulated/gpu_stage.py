@@ -24,7 +24,7 @@ def pool_on(layout, index):
     return KVPool(layout, regions), backing(memory).numpy()
 
 
-def hand_over(transport, layout=SMALL, decode=2):
+def hand_over(transport, layout=SMALL, decode=2, **settings):
     """Send pages that GPU 1 is still computing. At Success, decode must hold them and no other bytes.
 
     decode: its GPU; None for host memory.
@@ -33,7 +33,9 @@ def hand_over(transport, layout=SMALL, decode=2):
     draw, seen, model = np.random.default_rng(0), [], torch.cuda.current_stream(1)
     computed = draw.integers(1, 256, len(source), np.uint8)
     sent, published = (draw.permutation(layout.pages)[: layout.pages * 11 // 32] for _ in range(2))
-    with Stage(transport=transport, layout=layout, prefill={"pool": ours}, decode={"pool": theirs}) as stage:
+    with Stage(
+        transport=transport, layout=layout, prefill={"pool": ours}, decode={"pool": theirs}, **settings
+    ) as stage:
         if not decode:
             target = bytes_of(stage.decode.pool.regions()[0])[: layout.kv_bytes]
         with model_running():

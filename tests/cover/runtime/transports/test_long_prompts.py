@@ -14,7 +14,7 @@ from kvpoll.runtime.pools import plan
 from kvpoll.runtime.pools.plan import Copier
 from kvpoll.runtime.pools.pool import bytes_of
 from kvpoll.runtime.pools.published import Published
-from kvpoll.runtime.transports import compact, memcpy
+from kvpoll.runtime.transports import compact, memcpy, parts
 from kvpoll.runtime.transports.compact import CompactPlan
 from kvpoll.runtime.transports.ranges import BadRange, Space, cut
 
@@ -53,8 +53,8 @@ def test_a_compact_plan_moves_the_same_bytes_as_the_listed_ranges(source, target
         patch.setattr(plan, "LISTED_RANGES", 0)
         patch.setattr(compact, "PIECE_RANGES", piece)
         copies = copier.plan(*given)
-        parts = list(cut(CompactPlan(copies, Space([size(source)]), Space([size(target)])), 5, 7))
-    assert byte_pairs(*map(np.concatenate, list(zip(*parts, strict=True))[:3])) == byte_pairs(*listed)
+        pieces = list(cut(CompactPlan(copies, Space([size(source)]), Space([size(target)])), 5, 7))
+    assert byte_pairs(*map(np.concatenate, list(zip(*pieces, strict=True))[:3])) == byte_pairs(*listed)
     assert copies.total == listed.total
     pages_only, too_small = (
         copies._replace(rest=listed._make(column[:0] for column in listed)),
@@ -62,6 +62,34 @@ def test_a_compact_plan_moves_the_same_bytes_as_the_listed_ranges(source, target
     )
     with pytest.raises(BadRange, match="target"):
         CompactPlan(pages_only, Space([size(source)]), Space([too_small]))
+
+
+def moved(part, is_read):
+    """(own, theirs) of each byte that a part moves to or from the pool."""
+    pairs = byte_pairs(part.own.addresses(), part.theirs.addresses(), np.tile(part.nbytes, len(part.own.rows)))
+    if part.staging is None:
+        return pairs
+    pool, buffer, theirs = part.staging.pool.starts(), part.staging.buffer.starts(), dict(pairs)
+    found = [(own, theirs[at]) for own, at in byte_pairs(pool, buffer, [part.staging.nbytes] * len(pool))]
+    assert max(theirs) < parts.STAGING_BYTES and len(theirs) == len(pairs) and (is_read or len(found) == len(pairs))
+    assert found == sorted(pair for each in part.unstaged for pair in moved(each, is_read))
+    return found
+
+
+@given(layouts(), layouts(), PAGES, PAGES, st.booleans(), st.integers(1, 30), st.integers(1, 200))
+def test_parts_move_the_same_bytes_as_the_listed_ranges(source, target, ours, theirs, is_read, ranges_max, bytes_max):
+    copier, on_host = Copier(replace(source, order=target.order), target), np.array([False])
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(plan, "FEW_RANGES", 0)
+        patch.setattr(parts, "STAGING_BYTES", bytes_max)
+        copies = copier.plan(ours[:5], theirs[:5], (0, 1), may_list=False)
+        cutter = parts.Cutter(on_host, on_host, is_read, True, ranges_max, bytes_max)
+        made = cutter.parts(CompactPlan(copies, Space([size(source)]), Space([size(target)])))
+        found = [pair[::-1] if is_read else pair for part in made for pair in moved(part, is_read)]
+    assert sorted(found) == byte_pairs(*copies.expanded())
+    [grid] = copies.grids
+    covers = [Published(target, pages, 0).covers(grid.target, grid.nbytes) for pages in (theirs[:5], theirs[1:])]
+    assert covers == [True, False]
 
 
 @given(layouts(), st.sets(st.integers(0, 5)), st.integers(0, 1))
