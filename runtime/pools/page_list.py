@@ -113,7 +113,7 @@ def breaks_of(array: NDArray[np.int32]) -> NDArray[np.bool_]:
     """For each page but the last: does a run of consecutive pages end there?"""
     earlier, later = array[:-1], array[1:]
     if len(later) <= BATCH_PAGES:
-        return np.not_equal(later - earlier, 1)
+        return np.asarray(later - earlier != 1)
     return np.concatenate([breaks_of(array[at : at + BATCH_PAGES + 1]) for at in range(0, len(later), BATCH_PAGES)])
 
 

@@ -1,4 +1,4 @@
-"""Scenario titles that release 0.1.0 wrote into traces.
+"""Scenario titles that earlier releases wrote into traces.
 
 A trace header holds the scenario's title and a digest of the whole scenario file. Rewording a title changes both
 without changing any run, so ``kvpoll replay`` must not report it as a changed scenario.
@@ -20,6 +20,7 @@ TITLES: Final = {
     "decode-aborts": "decode alone gives a request up",
     "decode-paused": "decode stands still for twenty seconds while it waits for its KV",
     "dp-one-astray": "one request goes astray, small enough to try every order",
+    "main": "ten minutes of real traffic on 2P2D with every kind of fault",
     "memory-late": "decode has no memory for six minutes, and prefill takes it for dead",
     "next-attempt": "a room number that comes back while the last request in it is being cleared",
     "notices": "who tells the other side of a failure",
@@ -51,6 +52,9 @@ def as_recorded(scenario: Scenario, digest: object) -> Scenario:
         return scenario
     title = TITLES.get(scenario.name, scenario.title)
     text = scenario.source.text.replace(f'title = "{scenario.title}"', f'title = "{title}"', 1)
+    retitled = dataclasses.replace(scenario, title=title, source=Source(scenario.source.name, text))
+    if retitled.digest == digest:
+        return retitled
     text = text.replace(f"format = {FORMAT}\n", "", 1)
     if scenario.name in LATER_ANALOGUES:
         text = text.replace(f'analogue = "{scenario.analogue}"\n', "", 1)

@@ -514,7 +514,7 @@ WORKLOADS: Final[dict[str, dict[str, type]]] = {
         "output_tokens": int, "until_s": float,
     },
     "synthetic": {},
-    "file": {"path": str, "time_unit": str},
+    "file": {"path": str, "time_unit": str, "fields": str},
     "mooncake": {"path": str, "time_unit": str},  # the released name of "file"
 }  # fmt: skip
 REQUEST: Final = {"at_s": float, "input_tokens": int, "output_tokens": int, "leaves_at_s": float, "room": int}
@@ -524,7 +524,7 @@ def _workload(source: Source, entry: Mapping[str, Any]) -> Callable[[random.Rand
     place = ("workload",)
     kind = _kind(source, place, entry, WORKLOADS, "workload")
     forms = {"kind": str, **WORKLOADS[kind]}
-    source.require_forms(place, entry, forms, forms.keys() - {"until_s", "time_unit"}, f"workload {kind!r}")
+    source.require_forms(place, entry, forms, forms.keys() - {"until_s", "time_unit", "fields"}, f"workload {kind!r}")
     _require_above_0(source, place, entry, ("rate_per_s",) if kind == "bursts" else ())
     _require_token_limit(source, place, entry)
     if kind == "requests":
@@ -535,7 +535,7 @@ def _workload(source: Source, entry: Mapping[str, Any]) -> Callable[[random.Rand
         if not Path(entry["path"]).is_file():
             raise source.error((*place, "path"), f"path {entry['path']!r} is not a file; give a workload file")
         source.require_known((*place, "time_unit"), [entry.get("time_unit", "s")], TIME_UNITS, "time unit")
-        return WorkloadFile(entry["path"], entry.get("time_unit"))
+        return WorkloadFile(entry["path"], entry.get("time_unit"), entry.get("fields"))
     lengths, rate = fixed(entry["input_tokens"], entry["output_tokens"]), entry["rate_per_s"]
     if kind == "bursts" and entry["period_s"] <= entry["burst_s"]:
         raise source.error((*place, "period_s"), f"period_s must be above burst_s ({entry['burst_s']!r})")

@@ -230,12 +230,13 @@ class Played(NamedTuple):
 class WorkloadFile:
     """A recorded workload in one of the formats of ``workload_formats``. The file is read once, when first needed."""
 
-    def __init__(self, path: Path | str, time_unit: str | None = None) -> None:
-        self.path, self.time_unit = Path(path), time_unit
+    def __init__(self, path: Path | str, time_unit: str | None = None, fields: str | None = None) -> None:
+        """fields: the names of the time, the prompt length and the output length, with commas between them."""
+        self.path, self.time_unit, self.fields = Path(path), time_unit, fields
 
     @functools.cached_property
     def _requests(self) -> Requests:
-        return read_requests(self.path, self.time_unit)
+        return read_requests(self.path, self.time_unit, self.fields)
 
     def __call__(self, rng: random.Random, until_s: float) -> list[Arrival]:
         return self.played(until_s).arrivals

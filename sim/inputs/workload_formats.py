@@ -6,13 +6,14 @@ import contextlib
 import math
 import re
 from array import array
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from kvpoll.sim.inputs.workload_rows import read_rows
+from kvpoll.sim.inputs.workload_nesting import Fields, flattened, lists_in, name_sets
+from kvpoll.sim.inputs.workload_rows import NAME_THEM, normalized, read_rows
 from kvpoll.spec.source import BadInput
 
 TIME_UNITS: Final = {"s": 1, "ms": 1_000, "us": 1_000_000, "ns": 1_000_000_000}
@@ -27,6 +28,9 @@ UNIX_TIMES_S: Final = (1e9, 4e9)
 
 PLAUSIBLE_PER_S: Final = 1_000
 """A file that claims more requests a second in its format's unit may well use another unit."""
+
+SESSION_LISTS: Final = ("requests", "subrequests", "turns")
+"""A session's list may have any name. Under one of these it may also be empty, or stand beside the session's totals."""
 
 
 class Format(NamedTuple):
@@ -43,6 +47,8 @@ FORMATS: Final = (
     Format("Azure LLM inference", ("timestamp", "contexttokens", "generatedtokens"), None),
     Format("BurstGPT", ("timestamp", "requesttokens", "responsetokens"), "s"),
     Format("Vidur", ("arrivedat", "numprefilltokens", "numdecodetokens"), "s"),
+    Format("LLMServingSim", ("arrivaltimens", "inputtoks", "outputtoks"), "ns"),
+    Format("Weka", ("t", "in", "out", "requests"), "s"),
 )
 
 _TIMES: Final = ("timestamp", "time", "arrival", "arrivaltime", "arrivaltimestamp", "arrivedat", "at", "t", "ts")
@@ -65,6 +71,17 @@ def format_of(names: Collection[str]) -> Format | None:
     return Format("generic", columns, _UNIT_OF_COLUMN[columns[0]]) if all(columns) else None
 
 
+def named_format(fields: str) -> Format:
+    """The format with the fields "TIME,INPUT,OUTPUT". A suffix such as "_ms" gives the unit. Raises BadInput."""
+    columns = tuple(map(normalized, fields.split(",")))
+    if len(columns) != 3 or not all(columns):
+        raise BadInput(
+            f"--trace-fields {fields!r}: give three names: the time, the prompt length and the output length"
+        )
+    suffix = re.findall(r"[A-Z]?[a-z]+|[A-Z]+", fields.split(",")[0])[-1:]
+    return Format("custom", columns, next((each.lower() for each in suffix if each.lower() in TIME_UNITS), None))
+
+
 @dataclass
 class Requests:
     """All rows of a workload file, in the file's order. times: in ``unit``, or in seconds if they were dates."""
@@ -78,23 +95,33 @@ class Requests:
     outputs: array[int] = field(default_factory=lambda: array("i"))
 
 
-def read_requests(path: Path, time_unit: str | None = None) -> Requests:
+def read_requests(path: Path, time_unit: str | None = None, fields: str | None = None) -> Requests:
     """Read a workload file whole. A damaged row is refused, or it would pass for a lighter load. Raises BadInput."""
     found, known, clock = Requests(), None, _Clock()
-    for found.container, (number, row) in read_rows(path, lambda names: format_of(names) is not None):
-        known = known or format_of(row)
+    named = None if fields is None else named_format(fields)
+
+    def recognized(names: Collection[str]) -> Format | None:
+        return format_of(names) if named is None else named if all(each in names for each in named.columns) else None
+
+    for found.container, (number, row) in read_rows(path, lambda names: recognized(names) is not None):
         try:
+            if known is None or not all(map(row.__contains__, known.columns)):
+                row = flattened(row)
+            known = known or recognized(row) or next(filter(None, map(recognized, name_sets(row))), None)
+            if known is None and [] in row.values() and any(name in row for name in SESSION_LISTS):
+                continue
             if known is None:
-                problem = f"no time, prompt length and output length among the keys {', '.join(row)[:200]}"
-                raise ValueError(f"{problem}; name them time_s, input_tokens and output_tokens")
-            found.times.append(clock.time_of(row, known.columns[0]))
-            found.inputs.append(_tokens(row.get(known.columns[1]), "prompt length"))
-            found.outputs.append(_tokens(row.get(known.columns[2]), "output length"))
+                wanted = fields or "time, prompt length and output length"
+                raise ValueError(f"no {wanted} among the keys {', '.join(next(name_sets(row)))[:200]}; {NAME_THEM}")
+            for time, request in clock.requests_in(row, known.columns, time_unit or known.unit):
+                found.times.append(time)
+                found.inputs.append(_tokens(request.get(known.columns[1]), "prompt length"))
+                found.outputs.append(_tokens(request.get(known.columns[2]), "output length"))
             if len(found.times) > ROWS_MAX:
                 raise ValueError(f"at most {ROWS_MAX:,} rows are read; cut the file")
         except ValueError as error:
             raise BadInput(f"{path}:{number}: {error}") from None
-    if known is None:
+    if known is None or not found.times:
         raise BadInput(f"{path}:1: the file has no rows; give a workload with one request a row")
     if clock.doubtful and not clock.has_decimal_comma:
         problem = f"the time {clock.doubtful!r} may have a decimal comma or a thousands separator"
@@ -150,6 +177,8 @@ def _number(value: Any) -> float:
 
 
 def _tokens(value: Any, what: str) -> int:
+    if isinstance(value, list) and value and all(type(each) is int for each in value):  # token ids
+        return len(value)
     if value is None or value == "":
         raise ValueError(f"the row has no {what}; fill it in, or delete the row")
     if isinstance(value, str) and re.fullmatch(r"\s*[1-9]\d{0,2}\.000\s*", value):
@@ -168,6 +197,43 @@ class _Clock:
         self.has_decimal_comma = False
         self.doubtful = ""
         self._sessions: dict[str, float] = {}
+
+    def requests_in(
+        self, row: Fields, columns: tuple[str, ...], unit: str | None, time: float | None = None
+    ) -> Iterator[tuple[float, Fields]]:
+        """The requests of a row or a session, with their times. time: the row's, if its session has determined it."""
+        column, lists = columns[0], []
+        is_listed = any(type(row.get(name)) is list for name in SESSION_LISTS)
+        if is_listed or columns[1] not in row:
+            lists = [each for each in lists_in(row) if any(columns[1] in n for one in each for n in name_sets(one))]
+        if not lists:
+            if columns[1] in row or all(row.get(name) != [] for name in SESSION_LISTS):
+                yield self.time_of(row, column) if time is None else time, row
+            return
+        start = self._read(row[column]) if time is None and row.get(column) is not None else time
+        for turns in lists:
+            own = [None if each.get(column) is None else self._read(each[column]) for each in turns]
+            origin = start if start and any(each is not None and each < start for each in own) else 0.0
+            time = start
+            for turn, given in zip(turns, own, strict=True):
+                if given is not None:
+                    time = origin + given
+                elif time is not None:
+                    time += self._pause(turn, "delay", unit)
+                yield from self.requests_in(turn, columns, unit, time)
+                time = None if time is None else time + self._pause(turn, "toolduration", unit)
+
+    def _pause(self, turn: Fields, name: str, unit: str | None) -> float:
+        """A pause of a turn in the unit of the file's times. Its name may end with a unit of its own."""
+        suffix = next((each for each in ("", *TIME_UNITS) if turn.get(name + each) is not None), None)
+        if suffix is None:
+            return 0.0
+        if not 0 <= (pause := _number(turn[name + suffix])) < math.inf:
+            raise ValueError(f"{name + suffix} must be a number from 0 on, got {str(turn[name + suffix])[:40]!r}")
+        unit = "s" if self.has_dates else unit
+        if suffix and unit is None:
+            raise ValueError(f"{name + suffix} cannot be added to a time of unknown unit; pass --time-unit")
+        return pause * TIME_UNITS[str(unit)] / TIME_UNITS[suffix] if suffix else pause
 
     def time_of(self, row: Mapping[str, Any], column: str) -> float:
         value, session = row.get(column), row.get("sessionid")

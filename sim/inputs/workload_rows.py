@@ -29,6 +29,7 @@ LINE_CHARACTERS_MAX: Final = 1 << 28
 """The limit of one line, and of a JSON array, because each is held in memory whole."""
 
 SEPARATORS: Final = ",;\t| "
+NAME_THEM: Final = "name the fields with --trace-fields TIME,INPUT,OUTPUT (in a scenario file: fields)"
 NOT_JSON: Final = "not a whole JSON object; is the line truncated? Fetch the file again, or delete the line"
 
 
@@ -82,6 +83,8 @@ def _detect(
 ) -> tuple[str, Iterator[Row]]:
     for place, (_, line) in enumerate(head):
         lines = itertools.chain(head[place:], rest)
+        if re.fullmatch(r"\s*\{(.*[\[{])?\s*", line):  # objects over several lines
+            return "JSON", _json_array(path, lines, brackets="[]")
         if line.lstrip().startswith("{"):
             return "JSON Lines", _json_lines(path, lines)
         if re.match(r"\s*\[\s*([{\]]|$)", line):
@@ -93,10 +96,7 @@ def _detect(
                     return "CSV", _csv(path, lines, separator)
     if not head:
         raise BadInput(f"{path}:1: the file is empty; give a workload with one request a row")
-    raise BadInput(
-        f"{path}:{head[0][0]}: no JSON and no known CSV header in {head[0][1].strip()[:80]!r}; "
-        "name the columns time_s, input_tokens and output_tokens"
-    )
+    raise BadInput(f"{path}:{head[0][0]}: no JSON and no known CSV header in {head[0][1].strip()[:80]!r}; {NAME_THEM}")
 
 
 def _object(path: Path, number: int, value: Any) -> Row:
@@ -114,15 +114,19 @@ def _json_lines(path: Path, lines: Iterator[tuple[int, str]]) -> Iterator[Row]:
         yield _object(path, number, value)
 
 
-def _json_array(path: Path, lines: Iterator[tuple[int, str]]) -> Iterator[Row]:
-    """Decodes one element at a time, so that each has its line number and its hashes are dropped at once."""
+def _json_array(path: Path, lines: Iterator[tuple[int, str]], brackets: str = "") -> Iterator[Row]:
+    """Decodes one element at a time, so that each has its line number and its hashes are dropped at once.
+
+    brackets: those that the text lacks.
+    """
     buffer, last = io.StringIO(), 0
     for number, line in lines:
         buffer.write("\n" * (number - last - 1) + line)
         last = number
         if buffer.tell() > LINE_CHARACTERS_MAX:
             raise BadInput(f"{path}: the JSON array is over {LINE_CHARACTERS_MAX >> 20} MiB; use JSON Lines or CSV")
-    text, decoder, gap = buffer.getvalue(), json.JSONDecoder(), re.compile(r"[\s,]*")
+    text = brackets[:1] + buffer.getvalue() + brackets[1:]
+    decoder, gap = json.JSONDecoder(), re.compile(r"[\s,]*")
     end, counted, number = text.index("[") + 1, 0, 1
     while (found := gap.match(text, end)) and not text.startswith("]", start := found.end()):
         number, counted = number + text.count("\n", counted, start), start

@@ -14,8 +14,8 @@ from kvpoll.sim.inputs import workload
 from kvpoll.sim.inputs.workload import Arrival, Lengths, Table
 
 PROJECT = Path(__file__).resolve().parents[4]
-TRACE = PROJECT.parent / "shared" / "traces" / "mooncake_conversation.jsonl"
-needs_trace = pytest.mark.skipif(not TRACE.exists(), reason="the recorded hour does not lie beside the project")
+TRACE = Path(__file__).with_name("mooncake_conversation.csv.gz")
+"""The times and lengths of FAST25-release/traces/conversation_trace.jsonl in kvcache-ai/Mooncake (Apache-2.0)."""
 
 
 def row(timestamp: int = 0, **changes: int) -> str:
@@ -190,7 +190,6 @@ def hour() -> list[Arrival]:
     return workload.read_mooncake(TRACE)
 
 
-@needs_trace
 def test_the_recorded_hour_is_read_whole(hour: list[Arrival]) -> None:
     assert len(hour) == 12_031
     assert (hour[0], hour[-1]) == (Arrival(0.0, 6758, 500), Arrival(3536.999, 20774, 508))
@@ -199,13 +198,11 @@ def test_the_recorded_hour_is_read_whole(hour: list[Arrival]) -> None:
     assert first == [arrival for arrival in hour if arrival.t < 60.0]
 
 
-@needs_trace
 def test_the_committed_model_is_the_fit_to_the_recorded_hour(hour: list[Arrival]) -> None:
     committed = (workload.WORKLOADS / "conversation.toml").read_text()
     assert workload_fit.to_toml(workload_fit.fit(hour), len(hour)) == committed
 
 
-@needs_trace
 def test_the_drawn_hour_resembles_the_recorded_one_and_the_page_shows_it(hour: list[Arrival]) -> None:
     real = workload_fit.recorded(hour)
     synthetic = workload_fit.drawn(workload.synthetic(random.Random(1), 3540.0), real.tick_s)

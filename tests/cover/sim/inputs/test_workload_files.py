@@ -2,6 +2,7 @@
 
 import gzip
 import json
+import shlex
 from pathlib import Path
 
 import pytest
@@ -24,7 +25,26 @@ def lines(objects):
 
 AZURE = "TIMESTAMP,ContextTokens,GeneratedTokens\r\n2023-11-20 23:59:59.1200300,600,5\r\n2023-11-21 00:00:00.6200300,1200,7\r\n2023-11-21 00:00:02.1200300,90,1\r\n"
 BURST = "Timestamp,Model,Request tokens,Response tokens,Total tokens,Log Type\n0,A,600,5,605,x\n1.5,B,1200,7,1207,x\n2,B,0,0,0,x\n3,B,90,0,90,x\n"
+SERVING_SIM = ("arrival_time_ns", "input_toks", "output_toks")
+TURNS = rows([15 * 10**8] * 3, ("tool_duration_ns", *SERVING_SIM[1:]))
+
+
+def weka(*times):
+    first, *later = rows(times, ("t", "in", "out"))
+    return {"id": "a", "requests": [first, {"t": 1, "type": "subagent", "requests": later}, {"t": 2, "requests": []}]}
+
+
 FILES = {
+    "llmservingsim": (lines(rows((0, 15e8, 3e9), SERVING_SIM)), "LLMServingSim", "ns"),
+    "a session": (lines([{"sub_requests": []}, {"arrival_time_ns": 0, "sub_requests": TURNS}]), "LLMServingSim", "ns"),
+    "requests and sessions": (
+        lines([rows(names=SERVING_SIM)[0], {"arrival_time_ns": 15e8, "sub_requests": TURNS[1:]}]),
+        "LLMServingSim",
+        "ns",
+    ),
+    "subagents": (lines([weka(0, 1.5, 3)]), "Weka", "s"),
+    "subagents with their own clock": (json.dumps(weka(0, 0.5, 2), indent=1), "Weka", "s"),
+    "a wrapped list": (json.dumps({"tools": [{"name": "x"}], "data": rows()}), "Mooncake", "ms"),
     "mooncake": (lines(rows(hash_ids=[1, 2])), "Mooncake", "ms"),
     "blank lines, no hashes": ("\n" + lines(rows()).replace("\n", "\n \n"), "Mooncake", "ms"),
     "floats and extra keys": (lines(rows((0.0, 1500.0, 3e3), model="m")).replace("600", "600.0"), "Mooncake", "ms"),
@@ -72,6 +92,32 @@ def test_every_form_of_one_workload_plays_the_same_requests(name, packing):
     text, known, unit = FILES[name]
     found = played(PACKINGS[packing](text))
     assert (found.arrivals, found.format, found.time_unit) == (WANTED, known, unit)
+
+
+OWN = rows(names=("Began", "Q", "A"))
+
+
+@pytest.mark.parametrize(
+    ("text", "fields"),
+    [
+        ("A;Q;Began\n5;600;0\n7;1200;1500\n1;90;3000", "Began, Q, A"),
+        (lines([{"calls": OWN}]), "began,q,a"),
+        (lines([{"calls": OWN}]), "calls.began,calls.q,calls.a"),
+        (
+            lines({"at": each["Began"], "q": {"n": each["Q"]}, "a": {"n": [7] * each["A"]}} for each in OWN),
+            "at,q.n,a.n",
+        ),
+    ],
+)
+def test_any_fields_can_be_named(text, fields, capsys):
+    with pytest.raises(BadInput, match="--trace-fields"):
+        played(text)
+    result = sim.run("happy", workload="w", workload_fields=fields.split(","), time_unit="ms")
+    in_file = sim.run({"workload": {"kind": "file", "path": "w", "fields": fields, "time_unit": "ms"}})
+    assert result.prepared.played.arrivals == in_file.prepared.played.arrivals == WANTED
+    assert main(shlex.split(result.outcome.line)[1:]) == 0 and "3 of 3 rows" in capsys.readouterr().out
+    for wrong in ("at,q", "x,y,z"):
+        assert main(["run", "--trace", "w", "--trace-fields", wrong]) == 2
 
 
 def test_relative_times_keep_their_offset_and_the_run_ends_before_its_last_moment():
