@@ -94,8 +94,9 @@ def _methods(kind: type[hooks.Hooks]) -> str:
 def _signature(name: str, member: object) -> str:
     if not inspect.isfunction(member):
         return name
-    parameters = list(inspect.signature(member).parameters.values())[1:]
-    return f"{name}({', '.join(str(each.replace(annotation=each.empty)) for each in parameters)})"
+    signature = inspect.signature(member)
+    text = str(signature.replace(parameters=list(signature.parameters.values())[1:]))
+    return name + re.sub(r"(: |-> )(['\"])(.*?)\2", r"\1\3", text).removesuffix(" -> None")
 
 
 if __name__ == "__main__":

@@ -6,6 +6,7 @@ import hashlib
 import math
 import os
 import shlex
+import warnings
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import IO, Any, TypedDict, Unpack
@@ -19,6 +20,7 @@ from kvpoll.sim.explorer.explore import explore as search
 from kvpoll.sim.explorer.search import Progress as SearchProgress
 from kvpoll.sim.explorer.search import Search
 from kvpoll.sim.hooks import Hooks
+from kvpoll.sim.hooks.doubts import HookWarning
 from kvpoll.sim.inputs.scenario_text import write
 from kvpoll.sim.outcomes.findings import SAVED, Counterexample, ExploreResult, RunResult, ShrinkResult, Violation
 from kvpoll.sim.simulator.run import Progress
@@ -50,6 +52,8 @@ class Options(TypedDict, total=False):
     """A workload file to take the requests from (``--trace``). Not for ``explore``, nor are the following."""
     time_unit: str
     """The unit of that file's times: "s", "ms", "us" or "ns" (``--time-unit``)."""
+    workload_fields: str | Sequence[str]
+    """The names of that file's fields for time, prompt length and output length (``--trace-fields``)."""
     minutes: float
     """The duration of traffic and faults (``--minutes``)."""
     faults: str
@@ -75,11 +79,14 @@ def run(
     * options: see ``Options``.
 
     Ctrl-C ends the run early, with ``interrupted`` set in the result. Raises BadInput for input that cannot be run, and
-    TypeError for an unknown option.
+    TypeError for an unknown option. Warns with ``HookWarning`` about a hook that may have had no effect.
     """
     prepared = _prepared(scenario, options)
     prepared.require_requests([seed])
-    return RunResult(prepared, prepared.run(seed, trace=record, collect=events, progress=progress)())
+    outcome = prepared.run(seed, trace=record, collect=events, progress=progress)()
+    for text in prepared.hook_warnings(outcome.uncalled):
+        warnings.warn(text, HookWarning, stacklevel=2)
+    return RunResult(prepared, outcome)
 
 
 def explore(
@@ -107,7 +114,7 @@ def explore(
     Raises BadInput for an unknown invariant or a scenario that cannot be explored, and TypeError for an option that is
     unknown or applies only to runs.
     """
-    for name in options.keys() & {"workload", "time_unit", "minutes", "faults"}:
+    for name in options.keys() & {"workload", "workload_fields", "time_unit", "minutes", "faults"}:
         raise TypeError(f"explore() takes no {name!r}: it uses the scenario's listed requests and fault budget")
     prepared = _prepared(scenario, options)
 
@@ -178,6 +185,7 @@ def _prepared(scenario: ScenarioLike, options: Options) -> Prepared:
         raise TypeError("invariants must be a list of functions or classes decorated with @kvpoll.testing.invariant")
     files, classes = _split_hooks(options.get("hooks", ()))
     name, text = _named(scenario)
+    fields = options.get("workload_fields", "")
     plan = Plan(
         name,
         options.get("profile"),
@@ -189,6 +197,7 @@ def _prepared(scenario: ScenarioLike, options: Options) -> Prepared:
         options.get("time_unit"),
         adapter=options.get("adapter"),
         hooks=files,
+        trace_fields=(fields if isinstance(fields, str) else ",".join(fields)) or None,
     )
     return prepare(plan, invariants, text, classes)
 

@@ -11,13 +11,14 @@ import itertools
 import math
 import random
 import shlex
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 from kvpoll.sim.campaigns.swarm import draw_swarm
 from kvpoll.sim.hooks import Hooks, loading
+from kvpoll.sim.hooks.doubts import doubts
 from kvpoll.sim.inputs.faults import Fault, draw_faults
 from kvpoll.sim.inputs.own_invariants import load_invariants, reference_to
 from kvpoll.sim.inputs.scenario import Expectation, Scenario, find, knowing, parse_scenario
@@ -52,7 +53,7 @@ class Plan:
 
     scenario, defects: by name or path.
     changes: "name=value" each.
-    trace: the path of a workload file, whose times are in ``time_unit``.
+    trace: the path of a workload file, whose times are in ``time_unit``. trace_fields: "TIME,INPUT,OUTPUT".
     minutes: the duration of traffic and faults.
     faults: one of FAULT_MODES, or SWARM.
     checks, hooks: the user's invariants and hook classes, "FILE.py:NAME" each.
@@ -70,6 +71,7 @@ class Plan:
     checks: Sequence[str] = ()
     adapter: str | None = None
     hooks: Sequence[str] = ()
+    trace_fields: str | None = None
 
     @property
     def fault_mode(self) -> str:
@@ -95,7 +97,8 @@ class Plan:
     def line(self, seed: int, *more: str) -> str:
         """The command that repeats this run exactly. It omits defaults, but never the profile or the seed."""
         words = ["kvpoll", "run", *self.words]
-        for option, value in (("--trace", self.trace), ("--time-unit", self.time_unit)):
+        trace = {"--trace": self.trace, "--trace-fields": self.trace_fields, "--time-unit": self.time_unit}
+        for option, value in trace.items():
             words += [] if value is None else [option, value]
         if self.minutes is not None:
             words += ["--minutes", f"{self.minutes:g}"]
@@ -183,6 +186,10 @@ class Prepared:
             "workload": workload,
         } | {key: own for key, own in (("checks", self._own_invariants()), ("hooks", self._own_hooks())) if own}
 
+    def hook_warnings(self, uncalled: Collection[str]) -> list[str]:
+        """Why the user's hooks may have had no effect, given the steps that no run has called."""
+        return doubts(self.protocol, self.profile.hooks, uncalled)
+
     def _own_hooks(self) -> list[str]:
         files = {name: Path(loading.file_of(each)) for name, each in self.protocol.hooks.items()}
         return [f"{name} {_digest(file.read_bytes())}" for name, file in files.items()]
@@ -229,10 +236,10 @@ def prepare(
     file = scenario.workload if plan.trace is None else WorkloadFile(plan.trace)
     played = None
     if isinstance(file, WorkloadFile):
-        file.time_unit = plan.time_unit or file.time_unit
+        file.time_unit, file.fields = plan.time_unit or file.time_unit, plan.trace_fields or file.fields
         played = file.played(scenario.timing.hostile_s)
-    elif plan.time_unit is not None:
-        raise BadInput("--time-unit requires --trace FILE")
+    elif plan.time_unit or plan.trace_fields:
+        raise BadInput(f"{'--time-unit' if plan.time_unit else '--trace-fields'} requires --trace FILE")
     arrivals = played.arrivals if played is not None and plan.trace is not None else None
     return Prepared(plan, protocol, scenario, profile, _expectation(plan, scenario, profile), arrivals, played)
 

@@ -9,8 +9,11 @@ repeat, delay or replace it:
 
 steps: the four classes. values: what their steps are given. loading: reads and checks a user's classes. chain: puts
 them in front of the simulator's own steps. decisions: the engine decisions of ``spec/engine.toml``, written as hooks.
+polls: the result of ``poll``. doubts: warnings about hooks that may have had no effect.
 """
 
+from kvpoll.sim.hooks.doubts import HookWarning
+from kvpoll.sim.hooks.polls import KVPoll
 from kvpoll.sim.hooks.steps import (
     DecodeHooks,
     Hooks,
@@ -28,6 +31,6 @@ from kvpoll.spec.trace import Pair
 from kvpoll.statemachine.ranks.host import Request
 
 __all__ = [
-    "AuxRow", "Chunk", "DecodeHooks", "Hooks", "Job", "Message", "Outcome", "Pages", "Pair", "Poll", "PrefillHooks",
-    "Request", "RouterHooks", "SchedulerHooks", "Side", "TransportHooks", "Write",
+    "AuxRow", "Chunk", "DecodeHooks", "HookWarning", "Hooks", "Job", "KVPoll", "Message", "Outcome", "Pages", "Pair",
+    "Poll", "PrefillHooks", "Request", "RouterHooks", "SchedulerHooks", "Side", "TransportHooks", "Write",
 ]  # fmt: skip

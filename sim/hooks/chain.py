@@ -6,14 +6,14 @@ import contextlib
 import functools
 import inspect
 import traceback
-import typing
 from collections.abc import Callable, Iterator, Mapping
 from types import SimpleNamespace
 from typing import Any, Final
 
 from kvpoll.sim.hooks.decisions import HOOKS_OF
 from kvpoll.sim.hooks.loading import HookError, overridden, own_members, place_of_class
-from kvpoll.sim.hooks.steps import Hooks, Poll
+from kvpoll.sim.hooks.polls import KVPoll, as_poll
+from kvpoll.sim.hooks.steps import Hooks
 from kvpoll.sim.inputs.model import Model
 from kvpoll.sim.inputs.user_files import place_of
 from kvpoll.sim.simulator.world import Enough, World
@@ -21,7 +21,7 @@ from kvpoll.spec.source import BadInput, nearest
 from kvpoll.spec.trace import engine_of
 from kvpoll.statemachine.ranks.host import Request
 
-POLLS: Final = typing.get_args(Poll)
+POLLS: Final = tuple(KVPoll)
 
 RESULTS: Final[dict[str, tuple[str, Callable[[Any], bool]]]] = {
     "poll": (f"one of {', '.join(POLLS)}", lambda result: result in POLLS),
@@ -37,7 +37,7 @@ CALLS_AT_ONCE_MAX: Final = 100_000
 class Chains:
     """The hooks of one run. own: the user's. Each leaves the mark ``hook:NAME`` when one of its steps is called.
 
-    retry: the router's, which the cluster sets.
+    retry: the router's, which the cluster sets. uncalled: the user's steps that have not run, "Class.step" each.
     """
 
     retry: Callable[[Request, bool], None]
@@ -51,6 +51,7 @@ class Chains:
                 fix = "if you trust that code, pass --hooks FILE.py (hooks=[...] in Python, kvpoll_hooks in pytest)"
                 raise HookError(f"{defect.places['hooks']}: {problem}; {fix}")
         self.own: list[type[Hooks]] = [known[name] for name in profile.hooks]
+        self.uncalled = {f"{each.__name__}.{name}" for each in self.own for name in overridden(each)}
         decided = [each for name in profile.engine_changes for each in HOOKS_OF.get(f"{name}={profile[name]}", ())]
         self.classes = [*decided, *self.own]
         self._world = world
@@ -87,12 +88,13 @@ class Chains:
     def _call(self, method: Callable[..., Any], name: str, node: str, hooks: Hooks, *arguments: Any) -> Any:
         """Call a step of a user's hooks, and check what it returns."""
         self._latest, owner = method, type(hooks).__name__
+        self.uncalled.discard(f"{owner}.{name}")
         if f"hook:{owner}" not in self._world.marks:
             self._world.mark(node, f"hook:{owner}")
         result = method(hooks, *arguments)
         if name in RESULTS and not RESULTS[name][1](result):
             raise HookError(f"{place_of(method)}: {owner}.{name} must return {RESULTS[name][0]}, got {result!r}")
-        return result
+        return as_poll(result) if name == "poll" else result
 
     def _after(self, node: str, epoch: int, delay_s: float, function: Callable[..., object], *arguments: Any) -> None:
         if not delay_s >= 0:

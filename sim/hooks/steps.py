@@ -12,11 +12,13 @@ from collections.abc import Callable, Iterable
 from random import Random
 from typing import Any, Literal, TypeVar, TypeVarTuple
 
+from kvpoll.sim.hooks.polls import KVPoll, as_poll
 from kvpoll.sim.hooks.values import AuxRow, Chunk, Message, Pages, Write
 from kvpoll.sim.inputs.model import Model
 from kvpoll.sim.inputs.topology import Topology
 from kvpoll.sim.schedulers.worker import Job
 from kvpoll.spec.trace import Pair
+from kvpoll.spec.vocabulary import WriteOutcome
 from kvpoll.statemachine.ranks.host import Request
 
 Arguments = TypeVarTuple("Arguments")
@@ -24,16 +26,9 @@ Method = TypeVar("Method", bound=Callable[..., Any])
 
 Side = Literal["prefill", "decode"]
 """The side of a transfer that a rank or a request's leg belongs to."""
-Poll = Literal["Failed", "Bootstrapping", "WaitingForInput", "Transferring", "Success"]
-"""The name of a ``KVPoll`` state."""
-Outcome = Literal["completed", "failed", "settled", "dropped"]
-"""What the transport reports about a write.
-
-* "completed": all its bytes have landed.
-* "failed": it has failed, and bytes may still land.
-* "settled": a failed write has ended, and no more bytes will land.
-* "dropped": its agent was destroyed, and bytes may still land.
-"""
+Poll = KVPoll | Literal["Failed", "Bootstrapping", "WaitingForInput", "Transferring", "Success"] | int
+"""What the step ``poll`` may return: a state, its name or its number."""
+Outcome = WriteOutcome
 
 
 def step(method: Method) -> Method:
@@ -111,7 +106,7 @@ class SchedulerHooks(Hooks):
     @step
     def poll(self, job: Job) -> Poll:
         """The scheduler reads the state of a transfer, before its group agrees on it."""
-        return self._next.poll(job)
+        return as_poll(self._next.poll(job))
 
     @step
     def allocate(self, pair: Pair, count: int) -> Pages | None:

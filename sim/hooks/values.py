@@ -6,11 +6,12 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
+from kvpoll.sim.hooks.polls import KVPoll, as_poll
 from kvpoll.sim.inputs import message_fields
 from kvpoll.sim.schedulers.worker import Job
 from kvpoll.spec.source import nearest
 from kvpoll.spec.trace import Pair
-from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.spec.vocabulary import POLL_NUMBERS, Incarnation
 
 Pages = tuple[int, ...]
 """Page numbers of one rank's KV memory, in the order of the prompt."""
@@ -55,12 +56,15 @@ class Message:
         return self.about.room
 
     def __getitem__(self, name: str) -> Any:
-        return message_fields.read(self.arguments, self._path(name))
+        value = message_fields.read(self.arguments, self._path(name))
+        return as_poll(value) if name == "outcome" and value in POLL_NUMBERS else value
 
     def replace(self, **fields: Any) -> Message:
         """A copy with other values in these fields."""
         arguments = self.arguments
         for name, value in fields.items():
+            if name in ("outcome", "poll") and value in tuple(KVPoll):
+                value = as_poll(value).value if name == "outcome" else int(as_poll(value))
             arguments = message_fields.changed(arguments, self._path(name), value)
         return replace(self, arguments=arguments)
 

@@ -70,6 +70,7 @@ def as_object(outcome: Outcome, said: Expectation | None) -> dict[str, Any]:
         "failed_by_first_cause": by_count(outcome.causes),
         "ttft_s": percentiles(outcome.ttft_s),
         "marks": dict(sorted(outcome.marks.items())),
+        **({"uncalled_hooks": outcome.uncalled} if outcome.uncalled else {}),
         "events": outcome.events,
         "simulated_s": outcome.simulated_s,
         "wall_s": round(outcome.wall_s, 3),

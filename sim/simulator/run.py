@@ -57,6 +57,7 @@ class Outcome:
     simulated_s, wall_s: the duration in simulated and in real seconds.
     digest: a hash of the trace, or None if none was recorded.
     interrupted: Ctrl-C ended the run early.
+    uncalled: the steps of the user's hooks that never ran, "Class.step" each.
     """
 
     scenario: str
@@ -77,6 +78,7 @@ class Outcome:
     digest: str | None = None
     interrupted: bool = False
     faults: list[Fault] = field(default_factory=list)
+    uncalled: list[str] = field(default_factory=list)
 
     @property
     def holds(self) -> bool:
@@ -182,6 +184,7 @@ class Run:
             digest=recorder.digest if recorder is not None else None,
             interrupted=interrupted,
             faults=injector.faults,
+            uncalled=sorted(chains.uncalled),
         )
 
     def _play_to_end(self, world: World, cluster: Cluster, injector: Injector, arrivals: list[Arrival]) -> bool:

@@ -4,7 +4,7 @@
 
 ``make incidents`` does it for both engines, with kvpoll and with what they have built in; ``kvpoll.reports.engines`` makes the
 page and the picture of the file. An incident that is in the file already is measured anew. Servers that one has harmed
-are not used for the next.
+are not used for the next. The servers' logs are kept in ``out/incidents``.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ from __future__ import annotations
 import json
 import os
 import platform
+import shutil
 import sys
-import tempfile
 import time
 from dataclasses import asdict
 from pathlib import Path
@@ -30,7 +30,10 @@ def measure(engine: str, connector: str, names: list[str], keep: Any) -> None:
     """One pair after the other, until each of the names has been played. keep(name, result, why not)."""
     left = list(names)
     while left:
-        with tempfile.TemporaryDirectory() as folder, serving(engine, connector, Path(folder), print) as (pair, inside):
+        folder = Path("out", "incidents", f"{engine}-{connector}-{left[0]}").resolve()
+        shutil.rmtree(folder, ignore_errors=True)
+        folder.mkdir(parents=True)
+        with serving(engine, connector, folder, print) as (pair, inside):
             is_sound = True
             while left and is_sound:
                 name, begun = left.pop(0), time.monotonic()

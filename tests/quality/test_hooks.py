@@ -179,9 +179,44 @@ def test_an_exception_in_a_worker_process_ends_the_campaign(kvpoll):
     assert status == 2 and printed.count("mine.py:4: in send: LookupError") == 1
 
 
-def test_hooks_that_never_ran_are_pointed_out(kvpoll):
-    printed = kvpoll("run", "happy", "--hooks", write_hooks("def preempt(self, job): pass"))[1]
-    assert "no step of Mine was called" in printed
+@pytest.mark.parametrize("command", ["run", "run --json", "run --seeds 2 --jobs 1", "view --out page.html"])
+def test_hooks_that_never_ran_are_pointed_out(kvpoll, command):
+    words, idle = (*command.split(), "happy", "--hooks"), "def preempt(self, job): pass"
+    assert kvpoll(*words, write_hooks(idle))[1].count("no step of Mine was called") == 1
+    assert "Mine.preempt was never called" in kvpoll(*words, write_hooks(f"{idle}\ndef end_turn(self): pass"))[1]
+    assert "warning" not in kvpoll(*words, write_hooks("def end_turn(self): pass"))[1]
+
+
+def test_reproduce_names_the_classes_that_it_leaves_out(kvpoll):
+    assert "Mine does not run" in kvpoll("reproduce", "happy", "--hooks", write_hooks("def end_turn(self): pass"))[1]
+
+
+def failing_when(condition, module="kvpoll.runtime"):
+    body = f"def poll(self, job):\n    poll = super().poll(job)\n    return KVPoll.Failed if {condition} else poll"
+    file = Path(write_hooks(body, "DecodeHooks"))
+    file.write_text(f"{file.read_text()}\nfrom {module} import KVPoll")
+    return sim.run("happy", hooks=[file])
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("module", ["kvpoll.runtime", "kvpoll.sim.hooks"])
+@pytest.mark.parametrize(
+    "condition",
+    [
+        "poll == KVPoll.Success", "not KVPoll.Success != poll", "poll > KVPoll.WaitingForInput", "poll == 4",
+        "poll in (KVPoll.Success,)", "poll in {'Success'} and job.queue == 'Transfer'", "poll.name[0] == 'S'",
+    ],
+)  # fmt: skip
+def test_a_poll_equals_its_name_and_its_number(module, condition):
+    assert failing_when(condition, module).outcome.succeeded == 0
+
+
+@pytest.mark.parametrize(
+    "condition", ["poll is KVPoll.Success", "poll in {KVPoll.Success}", "poll == 'success'", "job.queue == 'Transfers'"]
+)
+def test_a_comparison_that_cannot_hold_is_pointed_out(condition):
+    with pytest.warns(hooks.HookWarning, match=r"mine.py:5: .* never"):
+        assert failing_when(condition).outcome.succeeded
 
 
 # --- every step -----------------------------------------------------------------------------------

@@ -25,6 +25,7 @@ from kvpoll.commands.screen import HOLDS, INTERRUPTED, VIOLATED, Screen, plural,
 from kvpoll.commands.verdict import show_violations
 from kvpoll.moved import forward
 from kvpoll.sim.campaigns.races import Row, choose, race_names
+from kvpoll.sim.hooks.loading import load_hooks
 from kvpoll.sim.outcomes.results import as_object, in_order
 from kvpoll.sim.outcomes.symptoms import symptom, with_names
 from kvpoll.spec.protocol import load
@@ -80,6 +81,9 @@ def play(arguments: argparse.Namespace, screen: Screen) -> list[Row]:
         except BadInput:
             if arguments.names:  # some of the known races cannot be staged on real processes
                 raise
+    used = {name for prepared, _ in runs for name in prepared.profile.hooks}
+    loaded = {each.__name__ for file in getattr(arguments, "hooks", ()) for each in load_hooks(file)}
+    screen.warn(*(f"{name} does not run, because no expected defect lists it" for name in sorted(loaded - used)))
     rows: list[Row] = []
     with screen.progress("reproducing") as advance:
         for number, (prepared, run) in enumerate(runs):
@@ -90,6 +94,7 @@ def play(arguments: argparse.Namespace, screen: Screen) -> list[Row]:
             name = re.sub(r"[^\w.+=-]+", "-", f"{scenario.name}-{prepared.profile.name}")
             with nullcontext() if folder is None else open_to_write(Path(folder, f"{name}.jsonl")) as run.trace:
                 outcome = run()
+            screen.warn(*prepared.hook_warnings(outcome.uncalled))
             rows.append(Row(scenario.race or scenario.name, prepared.expectation, outcome, simulated, scenario.title))
             if outcome.interrupted:
                 break

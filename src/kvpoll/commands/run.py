@@ -62,6 +62,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add_seed(parser)
     says = "take the requests from this workload file (Mooncake, Azure, BurstGPT, ...; CSV or JSON, may be gzipped)"
     parser.add_argument("--trace", metavar="FILE", help=says)
+    says = "names of the workload file's fields for time, prompt length and output length (default: detected)"
+    parser.add_argument("--trace-fields", metavar="TIME,INPUT,OUTPUT", help=says)
     says = "unit of the times in the workload file (default: detected)"
     parser.add_argument("--time-unit", choices=tuple(TIME_UNITS), help=says)
     parser.add_argument(
@@ -98,15 +100,12 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
         prepared.scenario.require_plain(prepared.profile, "--engine")
         return engine.act(prepared, arguments, screen)
     record = None if arguments.record is None else Path(arguments.record)
-    if arguments.real:
-        result = sim.RunResult(prepared, play(run_of(prepared, arguments), record, screen))
-    else:
-        with _recording(f"{prepared.scenario.name}, seed {arguments.seed}", record, screen) as (file, progress):
-            result = sim.run(prepared, seed=arguments.seed, record=file, progress=progress)
+    result = sim.RunResult(prepared, play(run_of(prepared, arguments), record, screen))
     if arguments.json:
         screen.json(result.as_json())
     else:
         show(prepared, result.outcome, record, screen)
+    screen.warn(*prepared.hook_warnings(result.outcome.uncalled))
     return status(result.outcome)
 
 
@@ -227,8 +226,6 @@ def _show_verdict(outcome: Outcome, prepared: Prepared, screen: Screen) -> None:
     said = prepared.expectation
     if outcome.interrupted:
         screen.say(f"interrupted after {outcome.simulated_s:,.1f} simulated s; the results are partial", "bold")
-    for name in (name for name in prepared.profile.hooks if f"hook:{name}" not in outcome.marks):
-        screen.say(f"no step of {name} was called, so this run says nothing about it", "yellow")
     if outcome.holds:
         screen.say("holds: no invariant broke", "green")
     else:

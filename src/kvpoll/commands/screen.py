@@ -58,6 +58,11 @@ class Screen:
         """Print text that may be wrapped at words on a terminal."""
         print(text) if self.out is None else self.out.print(text)
 
+    def warn(self, *texts: str) -> None:
+        """Print warnings on standard error."""
+        for text in texts:
+            print(f"kvpoll: warning: {text}", file=sys.stderr, flush=True)
+
     def json(self, value: Any) -> None:
         """One JSON object on one line."""
         print(json.dumps(value, separators=(",", ":"), allow_nan=False), flush=True)

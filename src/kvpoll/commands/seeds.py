@@ -48,6 +48,8 @@ def act(plan: Plan, arguments: argparse.Namespace, screen: Screen) -> int:
     except KeyboardInterrupt:
         interrupted = True
     done = [records[seed] for seed in wanted if seed in records]
+    if uncalled := [set(record.get("uncalled_hooks", ())) for record in done]:
+        screen.warn(*prepared.hook_warnings(set.intersection(*uncalled)))
     return _conclude(prepared.plan, arguments, done, earlier, interrupted, screen)
 
 

@@ -25,6 +25,7 @@ TRACE_SUFFIXES: Final = (".jsonl", ".json", ".gz")
 
 SIMULATION_ONLY: Final = {
     "trace": "--trace", "time_unit": "--time-unit", "minutes": "--minutes", "faults": "--faults or --swarm",
+    "trace_fields": "--trace-fields",
     "seed": "--seed", "checks": "--check", "hooks": "--hooks",
 }  # fmt: skip
 
@@ -86,8 +87,9 @@ def _play(prepared: Prepared, seed: int, screen: Screen) -> Shown:
     run, notices = prepared.run(seed, listen=lambda stream: stream.subscribe_all(excerpt.append)), []
     with screen.progress(f"{prepared.scenario.name}, {prepared.profile.name}", " simulated s") as run.progress:
         try:
-            if run().interrupted:
+            if (outcome := run()).interrupted:
                 raise KeyboardInterrupt
+            screen.warn(*prepared.hook_warnings(outcome.uncalled))
         except Missing as error:
             notices.append(f"The run stops early, because this profile cannot follow the scenario's order: {error}")
     return _shown(prepared.profile.name, excerpt, notices, prepared.protocol, prepared.profile)
