@@ -35,7 +35,8 @@ def in_release(engine, release, *words):
     folder = Path(f".venv-{engine}", "releases", release)
     if not (ROOT / folder / ".unpacked").exists():
         subprocess.run(["make", "-C", ROOT, folder / ".unpacked"], check=True)
-    variables = {"PYTHONPATH": str(ROOT / folder), "TRITON_INTERPRET": "1", "PYTHONWARNINGS": "ignore"}
+    path = os.pathsep.join([str(ROOT / folder), str(ROOT / "src")])
+    variables = {"PYTHONPATH": path, "PYTHONHASHSEED": "0", "TRITON_INTERPRET": "1", "PYTHONWARNINGS": "ignore"}
     command = [ROOT / f".venv-{engine}" / "bin" / "python", __file__, *words]
     return subprocess.run(command, env=os.environ | variables).returncode
 

@@ -51,7 +51,8 @@ generator for all races and is not told what to look for.
 
 
 def in_release(release, script, *words):
-    environment = os.environ | {"PYTHONPATH": str(RELEASES / release), "PYTHONWARNINGS": "ignore"}
+    path = os.pathsep.join([str(RELEASES / release), str(FOLDER.parents[1] / "src")])
+    environment = os.environ | {"PYTHONPATH": path, "PYTHONHASHSEED": "0", "PYTHONWARNINGS": "ignore"}
     subprocess.run([sys.executable, Path(__file__).with_name(script), *words], env=environment, check=True)
 
 

@@ -12,7 +12,8 @@ from typing import Any, Final
 
 from kvpoll.runtime import KVPoll
 from kvpoll.testing import sglang_rank
-from kvpoll.testing.fuzzing.polls import rooms_in, watch_statuses
+from kvpoll.testing.fuzzing.polls import watch_statuses
+from kvpoll.testing.fuzzing.tables import is_room, requests_in
 from kvpoll.testing.sglang_rank import PAGES, Place
 
 Order = tuple[Any, ...]
@@ -60,7 +61,7 @@ class Rank(sglang_rank.Rank):
 
     def survey(self) -> dict[str, int]:
         """The rooms in the manager's tables."""
-        return rooms_in(self.manager)
+        return requests_in(self.manager, is_room, is_deep=False)
 
     def _pages(self, number: int) -> list[int]:
         pages = [(REQUEST_PAGES * number + page) % PAGES for page in range(REQUEST_PAGES)]

@@ -194,6 +194,7 @@ class Fault(Data, frozen=True, tag="fault", tag_field="step"):
     pause: SIGSTOP. slow: the process runs only for a moment every two seconds.
     message_delay, message_drop: after ``spared`` more, its ZeroMQ messages are held until the fault ends, or lost.
     The bootstrap server's HTTP responses can be lost too. ``FAULTS`` describes the other kinds.
+    part: a fault of a transfer waits for one that writes to this pool.
     """
 
     kind: FaultKind
@@ -201,6 +202,7 @@ class Fault(Data, frozen=True, tag="fault", tag_field="step"):
     for_s: Seconds
     rank: Annotated[int, Meta(ge=0)] = 0
     spared: Annotated[int, Meta(ge=0, le=1000)] = 0
+    part: Literal["aux", "window", "mamba"] | None = None
 
 
 Step = Request | Abort | Wait | Fault | Retry
@@ -260,6 +262,27 @@ def ingredients(case: Case) -> frozenset[str]:
     return frozenset(names)
 
 
+def circumstances(case: Case) -> frozenset[str]:
+    """The sizes and times of a case that are special. The shrinker removes those that a violation does not need."""
+    requests = [step for step in case.steps if isinstance(step, Request)]
+    faults = [step for step in case.steps if isinstance(step, Fault)]
+    prefill, decode = case.topology.prefill.tp, case.topology.decode.tp
+    found = {
+        "shared prefix": any(each.shared for each in requests),
+        "small pools": case.setup != Setup(options=case.setup.options),
+        "fault past the timeout": any(each.for_s >= case.timeout_s for each in faults),
+        "tp 4": max(prefill, decode) == 4,
+    }
+    found |= {f"{each.part} transfer": True for each in faults if each.part}
+    for name, rest in (
+        ("prompt just short of a page", PAGE_TOKENS - 1),
+        ("whole pages", 0),
+        ("prompt just past a page", 1),
+    ):
+        found[name] = any(each.tokens % PAGE_TOKENS == rest for each in requests)
+    return frozenset(name for name, is_there in found.items() if is_there)
+
+
 def describe(case: Case) -> list[str]:
     """A case in words: the deployment, and then one line for each step."""
     topology, setup, parts = case.topology, case.setup, []
@@ -303,4 +326,5 @@ def _describe_step(step: Step, topology: Topology) -> str:
     name = node_of(step, topology).name
     what = "the bootstrap server" if name == SERVER else step.target if step.kind in ("late_start", *COMMANDS) else name
     spared = f", {'not counting' if step.kind in LIBRARY_FAULTS else 'except'} the first {step.spared}"
-    return FAULTS[step.kind].format(what=what, s=f"{step.for_s:g}") + spared * bool(step.spared)
+    text = FAULTS[step.kind].replace("next transfer", f"next {step.part} transfer") if step.part else FAULTS[step.kind]
+    return text.format(what=what, s=f"{step.for_s:g}") + spared * bool(step.spared)

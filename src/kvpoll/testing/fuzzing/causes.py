@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import json
 import re
 from collections.abc import Iterable
@@ -13,14 +14,20 @@ import msgspec
 from kvpoll.spec.invariants import INVARIANTS
 from kvpoll.spec.source import BadInput, nearest
 from kvpoll.spec.trace import Violated
-from kvpoll.testing.fuzzing.case import LIBRARY_FAULTS, Case, Data, ingredients
+from kvpoll.testing.fuzzing.case import LIBRARY_FAULTS, Case, Data, circumstances, ingredients
 from kvpoll.testing.fuzzing.player import Run
 from kvpoll.testing.fuzzing.sources import without_line
 
 FORMAT: Final = 1
 FILE_BYTES_MAX: Final = 8 << 20
-WORST: Final = ("S5", "S1", "S10", "S7", "R1", "L1", "L4")
-"""Wrong KV, late writes, crashes, diverging ranks, leaks and hangs. The search examines these first, in this order."""
+FAMILIES: Final = {
+    "bootstrap": "^bootstrap ", "error": "_(fail|partial|late)$", "abort": "(abort|rejects)$", "room": "retry$|^room ",
+    "delay": "(slow|block|pause|starve|delay)$", "loss": "(lost|drop|very late|late_start|override)$",
+    "crash": "crash$",
+}  # fmt: skip
+"""Disturbances that often reach the same mistake, as patterns of ingredients."""
+
+_INCIDENTAL: Final = ("no cancelling router", "fault past the timeout", "small pools")
 
 Symptom = tuple[str, str]
 
@@ -28,8 +35,8 @@ Symptom = tuple[str, str]
 class Cause(Data, frozen=True):
     """What the violations with one cause have in common.
 
-    symptom: the violation's text without what varies. needs: the ``ingredients`` of the case. logs: the functions of
-    the tested code that logged a warning. note: for the reader of a file.
+    symptom: the violation's text without what varies. needs: the ``ingredients`` and ``circumstances`` of the case.
+    logs: the functions of the tested code that logged a warning. note: for the reader of a file.
     """
 
     invariant: str
@@ -46,9 +53,19 @@ class Cause(Data, frozen=True):
         """Whether the other has this symptom, in a run with at least these ingredients and warnings."""
         return self.key == other.key and {*self.needs} <= {*other.needs} and {*self.logs} <= {*other.logs}
 
+    def resembles(self, other: Cause) -> bool:
+        """The same, with any disturbance of each family and any warnings. The other is then probably nothing new."""
+        return self.key == other.key and _families(self.needs) <= _families(other.needs)
+
     def matches(self, shrunk: Cause) -> bool:
-        """The same for a shrunk case, which may reach the same warnings by other steps."""
-        return self.explains(shrunk) or (self.key == shrunk.key and self.logs == shrunk.logs != ())
+        """``explains`` for a shrunk case, which may reach the same warnings by other disturbances."""
+        ours, theirs = (_families(each.needs) - {*FAMILIES, *_INCIDENTAL} for each in (self, shrunk))
+        return self.explains(shrunk) or (self.key == shrunk.key and self.logs == shrunk.logs != () and ours <= theirs)
+
+
+@functools.cache
+def _families(needs: tuple[str, ...]) -> frozenset[str]:
+    return frozenset(next((name for name, form in FAMILIES.items() if re.search(form, each)), each) for each in needs)
 
 
 def symptoms(violated: Violated) -> list[Symptom]:
@@ -68,17 +85,18 @@ def symptoms(violated: Violated) -> list[Symptom]:
 def causes_of(case: Case, run: Run, is_shrunk: bool = False) -> dict[Symptom, Cause]:
     """The causes in one run. An exception is identified by its place alone.
 
-    Of the liveness violations only the first of the worst kind counts, because the others follow from it. So does
-    wrong KV from a late write.
+    Of the liveness violations only the first counts, and the ranks that hang, because the others follow from those. So
+    does wrong KV from a late write.
 
     A fault that never fired is not needed. A leg that the router cancels counts as an abort, unless ``is_shrunk``.
     """
-    has, violations = ingredients(case), run.violations
+    has, violations = ingredients(case) | circumstances(case), run.violations
     needs = tuple(sorted(has - ({*LIBRARY_FAULTS} - run.fired) | (set() if is_shrunk else run.fired)))
     logs = tuple(sorted(set(map(without_line, run.logged))))
     stuck = [each for name in ("L1", "L4", "L8", "L10") for each in violations if each.invariant == name]
     overwritten = {each.node for each in violations if each.invariant == "S1"}
-    effects = stuck[1:] + [each for each in violations if each.invariant == "S5" and each.node in overwritten]
+    effects = [each for each in stuck[1:] if each.invariant != "L1" or each.node == "R"]
+    effects += [each for each in violations if each.invariant == "S5" and each.node in overwritten]
     keys = [key for each in violations if each not in effects for key in symptoms(each)]
     return {key: Cause(*key) if key[0] == "S10" else Cause(*key, needs, logs) for key in keys}
 

@@ -97,6 +97,11 @@ class Cluster(ABC):
         """Whether it can run these options together, in a topology that it accepts."""
         return setup == Setup() and topology.second is None
 
+    @classmethod
+    def parts(cls, setup: Setup) -> tuple[str, ...]:
+        """What a request transfers besides its KV, as ``Fault.part`` names it."""
+        return ()
+
     @abstractmethod
     def make(self, node: Node) -> Any:
         """Create the object that ``processes.call`` calls. This runs in the node's new process, and may block."""

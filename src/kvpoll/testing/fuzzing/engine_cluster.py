@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import logging
 import os
 import tempfile
@@ -16,10 +17,13 @@ from kvpoll.testing.fuzzing.case import COMMANDS, LIBRARY_FAULTS, Case, Node, Re
 from kvpoll.testing.fuzzing.cluster import Cluster, Job
 from kvpoll.testing.fuzzing.libraries.fabric import Fabric
 from kvpoll.testing.fuzzing.memory import Memory
-from kvpoll.testing.fuzzing.virtual.kernel import Kernel, Signal, current, running, wait
+from kvpoll.testing.fuzzing.virtual.kernel import Kernel, Signal, Task, current, rest, running
 
 RANK_GAP_S: Final = 0.0005
 """The time between the steps of two ranks in one turn, so that their timeouts do not expire together."""
+
+TRANSPORTS: Final = ("nixl", "mooncake", "tcp")
+"""Those of kvpoll's adapters. The first is the default."""
 
 SKIP: Final = 0.1
 """In a case with an interleaving, the chance that a busy rank misses a turn."""
@@ -32,7 +36,7 @@ class EngineCluster(Cluster):
     cases, so ``make`` may read only the ``deployment`` of its case.
 
     warm_up: cases that run before any fork, so that lazy imports and caches are shared. batch: how many generated cases
-    use one start. has_rooms: the router chooses rooms, and may reuse one.
+    use one start of two ranks. has_rooms: the router chooses rooms, and may reuse one.
     """
 
     invariants: ClassVar[tuple[str, ...]] = ("S1", "S5", "S10", "L1", "L4", "L8", "L10", "R1")
@@ -50,6 +54,7 @@ class EngineCluster(Cluster):
         self.folder = tempfile.mkdtemp()
         self.is_active = False
         self._waiting: dict[str, tuple[Callable[[], Any], Signal]] = {}
+        self._blocked: dict[Task, tuple[float, float, str]] = {}  # first and last seen, and where
         _Log.install(self)
 
     @classmethod
@@ -83,7 +88,7 @@ class EngineCluster(Cluster):
         """
         name, signal = current().name, Signal()
         self._waiting[name] = has_work, signal
-        wait(lambda: name not in self._waiting, (signal,))
+        rest(lambda: name not in self._waiting, signal)
 
     def turn_order(self) -> list[str]:
         """The processes in the order in which they step, in a case without an interleaving."""
@@ -91,6 +96,7 @@ class EngineCluster(Cluster):
 
     def turn(self) -> None:
         kernel, names = self.kernel, self.turn_order()
+        self._note_stalls()
         if kernel.order:
             kernel.order.shuffle(names)
         for name in names:
@@ -102,12 +108,24 @@ class EngineCluster(Cluster):
             kernel.settle()
             kernel.clock.advance(RANK_GAP_S)
 
+    def _note_stalls(self) -> None:
+        """Report a scheduler or worker that has waited for something other than its turn or its own ranks."""
+        now, before, self._blocked = self.kernel.clock.now, self._blocked, {}
+        for process in self.kernel.values():
+            for task in process.tasks if process.is_ready and not (process.is_paused or process.is_starved) else ():
+                if task.is_main and not task.is_resting:
+                    first_t, _, where = before.pop(task, None) or (now, now, _waits_in(task))
+                    self._blocked[task] = first_t, now, where
+        for task, (first_t, last_t, where) in before.items():
+            if last_t - first_t >= 1:
+                self.emit(trace.Stalled, task.process.name, round(last_t - first_t, 1), where)
+
     def forget(self, side: str) -> None:
         self._waiting = {name: each for name, each in self._waiting.items() if name in self.kernel}
 
     def waits_in(self, name: str) -> str:
         """The source line at which a process's main thread waits."""
-        return sources.innermost(traceback.walk_stack(self.kernel[name].main.greenlet.gr_frame))
+        return _waits_in(self.kernel[name].main)
 
     def holds_anything(self) -> bool:
         """Whether a survey would find something now."""
@@ -121,6 +139,24 @@ class EngineCluster(Cluster):
         """Record that a request's poll has changed on a rank."""
         role, own = "sender" if node[0] == "P" else "receiver", job.incarnation
         self.emit(trace.Stepped, node, role, own, fact, own, None, before, after, "Unreserved", "Unreserved", cause, ())
+
+
+def _waits_in(task: Task) -> str:
+    return sources.innermost(traceback.walk_stack(task.greenlet.gr_frame))
+
+
+@functools.cache
+def _secret_file() -> str:
+    with tempfile.NamedTemporaryFile("w", delete=False) as file:
+        file.write("only-for-virtual-processes-" * 2)
+    return file.name
+
+
+def kvpoll_options(setup: Setup, given: dict[str, Any]) -> dict[str, Any]:
+    """The options of kvpoll's adapters. Each process counts as a host of its own, so default secrets would differ."""
+    transport = next((each for each in TRANSPORTS if each in setup.options), TRANSPORTS[0])
+    secrets = dict.fromkeys(("secret_file", "token_file"), _secret_file())
+    return {"transport": transport, "model": "tags", **given, **secrets}
 
 
 class _Log:

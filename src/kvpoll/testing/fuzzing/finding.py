@@ -29,9 +29,10 @@ LOGS_SHOWN: Final = 4
 class Finding:
     """A case that violates invariants.
 
-    violations: the first of each invariant. is_shrunk: False if the time ran out first. seen: how many generated cases
-    had one of its symptoms and all of its ingredients. found_s, found_cpu_s: what the search had used when it was
-    shrunk. invariants, bounds: what the events were checked with. is_repeatable: False if it showed only once.
+    violations: the first of each invariant and symptom. is_shrunk: False if the time ran out first.
+    seen: how many generated cases had one of its symptoms and all of its ingredients.
+    found_s, found_cpu_s: what the search had used when it was shrunk.
+    invariants, bounds: what the events were checked with. is_repeatable: False if it showed only once.
     tested: the code and its release. logged: the first warning from each of its source lines. causes: what a file of
     known findings holds for it.
     """
@@ -53,7 +54,7 @@ class Finding:
     @property
     def broken(self) -> list[str]:
         """The ids of the violated invariants."""
-        return [violated.invariant for violated in self.violations]
+        return list(dict.fromkeys(violated.invariant for violated in self.violations))
 
     @property
     def name(self) -> str:
@@ -104,13 +105,13 @@ class Finding:
         path.write_text("\n".join(lines) + "\n", encoding="utf-8")
 
 
-def finding_of(driver: type[Cluster], case: Case, run: Run, wanted: Symptom | None = None) -> Finding:
-    """A run, with what is needed to check it again. A violation with the wanted symptom is preferred."""
-    first: dict[str, Violated] = {}
-    for violated in sorted(run.violations, key=lambda each: wanted not in symptoms(each)):
-        first.setdefault(violated.invariant, violated)
-    violations = sorted(first.values(), key=run.violations.index)
-    causes = tuple(causes_of(case, run, is_shrunk=True).values())
+def finding_of(driver: type[Cluster], case: Case, run: Run) -> Finding:
+    """A run, with what is needed to check it again."""
+    first, found = dict[str | Symptom, Violated](), causes_of(case, run, is_shrunk=True)
+    for violated in run.violations:
+        for key in (violated.invariant, *found.keys() & symptoms(violated)):
+            first.setdefault(key, violated)
+    violations, causes = [each for each in run.violations if id(each) in map(id, first.values())], tuple(found.values())
     about: dict[str, Any] = {"tested": driver.title, "logged": run.logged, "causes": causes}
     return Finding(case, violations, run.events, driver.invariants, bounds_of(case, driver), **about)
 

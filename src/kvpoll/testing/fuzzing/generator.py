@@ -19,16 +19,15 @@ from kvpoll.testing.fuzzing.case import (
     SIDES,
     Abort,
     Case,
-    Engine,
     Fault,
     Request,
     Retry,
-    Setup,
     Step,
     Topology,
     Wait,
 )
 from kvpoll.testing.fuzzing.cluster import Cluster
+from kvpoll.testing.fuzzing.deployments import Deployments, deck
 from kvpoll.testing.fuzzing.engine_cluster import EngineCluster
 
 DURATIONS_S: Final = (0.5, 3.0, 8.0, 20.0, 45.0)
@@ -43,17 +42,16 @@ TURNS: Final = (1, 2, 3, 4, 5, 6, 10)
 LENGTHS: Final = (1, 2, *(end + by for end in range(PAGE_TOKENS, PROMPT_MAX, PAGE_TOKENS) for by in (-1, 0, 1)))
 """Around the ends of pages, which include those of the window and of chunks."""
 
-REQUESTS_ENOUGH: Final = 6
+REQUESTS_ENOUGH: Final = 3
 """A case with more gets no further episode."""
 
 SERVER_FAULTS: Final = ("crash", "message_drop", "late_start", "pause", "slow")
 
-RARE_GAP: Final = 7
-RARE: Final[tuple[dict[Any, Any], ...]] = (
-    *({side: Engine(4)} for side in SIDES), dict.fromkeys(SIDES, Engine(pp=2)), {"prefill": Engine(dp=2, pp=2)},
-    {"decode": Engine(2, 2)},
-)  # fmt: skip
-"""Sizes that cost more than they usually show. They take turns, with ``RARE_GAP`` other deployments between."""
+WEIGHTS: Final = {"abort": 4, "load": 4, "transfer_fail": 4, "crash": 2, "retract": 2, "late": 2, "retry": 2}
+"""How often a kind leads a case in each round, if more than once. These can hit a request in many different states."""
+
+DELAYS: Final = ("transfer_slow", "transfer_slow", "transfer_slow", "transfer_block", "message_delay", "starve")
+"""Faults that keep one rank in a state which is otherwise brief, so that another disturbance meets it there."""
 
 Kind = tuple[str, Any]
 """A kind of disturbance, and whom it hits."""
@@ -66,132 +64,135 @@ def generate(seed: int, driver: type[Cluster] = Cluster) -> Iterator[Case]:
 
 def batches(seed: int, driver: type[Cluster]) -> Iterator[list[Case]]:
     """The same stream, in runs of cases that have one topology and set-up."""
-    draw = _Draw(seed, driver)
+    order = random.Random(seed)
+    deployments, draw = Deployments(driver, order), _Draw(driver, order)
     while True:
-        base = draw.deployment()
-        if driver.accepts(base.topology) and driver.accepts_setup(base.topology, base.setup):
-            yield [draw.case(base) for _ in range(getattr(driver, "batch", 1))]
+        if not issubclass(driver, EngineCluster):
+            yield [draw.case(deployments.without_setup())]
+            continue
+        base = deployments.small()
+        yield [draw.case(base) for _ in range(2 * driver.batch // (len(base.topology.nodes()) - 1))]
+        for base in (deployments.varied(), deployments.varied()):
+            yield [draw.traffic(base), *(draw.case(base) for _ in range(4 if base.topology.second else 1))]
 
 
 class _Draw:
-    """The kinds of disturbance lead a case in turn, so that none depends on luck. A case has only a few kinds, so that
-    a frequent violation does not hide the others.
+    """The kinds of disturbance lead a case in turn. A case has only a few kinds, so that a frequent violation does not
+    hide the others.
     """
 
-    def __init__(self, seed: int, driver: type[Cluster]) -> None:
-        self._driver, self._is_engine, self._random = driver, issubclass(driver, EngineCluster), random.Random(seed)
+    def __init__(self, driver: type[Cluster], order: random.Random) -> None:
+        self._driver, self._is_engine, self._random = driver, issubclass(driver, EngineCluster), order
         kinds: list[Kind] = [(kind, "bootstrap") for kind in SERVER_FAULTS if "bootstrap" in driver.targets]
-        kinds += [(kind, None) for kind in driver.faults if kind != "slow"]
         kinds += [("message_drop", "bootstrap" if "bootstrap" in driver.targets else None), ("message_drop", None)]
-        kinds += [("abort", side) for side in SIDES] + [("late", None)] + [("route", each) for each in driver.routes]
-        kinds += [("room", None), ("dp_shift", None)] * getattr(driver, "has_rooms", True)
-        kinds += [("retry", None), *[("load", None), ("abort", None), ("transfer_slow", None)] * 3] * self._is_engine
+        own: list[Kind] = [(kind, None) for kind in driver.faults if kind != "slow"]
+        own += [("abort", side) for side in SIDES] + [("late", None)] + [("route", each) for each in driver.routes]
+        own += [("room", None)] * getattr(driver, "has_rooms", True)
+        own += [("retry", None), ("load", None)] * self._is_engine
+        kinds += [each for each in own for _ in range(WEIGHTS.get(each[0], 1) if self._is_engine else 1)]
         self._kinds = [each for each in kinds if each[0] not in FAULTS or each[0] in driver.faults]
-        self._round: list[Kind] = []
-        rare: list[Any] = [each for each in RARE if driver.accepts(Topology(**each))]
-        self._random.shuffle(rare)
-        gap: list[Any] = [None] * RARE_GAP
-        self._rare = itertools.cycle([sizes for each in rare for sizes in (*gap, each)] or gap)
+        self._leads: dict[Topology | None, Iterator[Kind]] = {}
 
     def _pick(self, *choices: Any) -> Any:
         return self._random.choice(choices)
 
-    def deployment(self) -> Case:
-        """Seldom more than two ranks along an axis, small pools, and half of the groups of options."""
-        pick, engines = self._pick, []
-        for side in SIDES:
-            axis = pick(None, None, "dp", "pp") if side == "prefill" else pick(None, None, None, None, None, "dp")
-            sizes: dict[str, Any] = {axis: 2} if axis else {}
-            engines.append(Engine(pick(1, 1, 2) if side == "prefill" or not axis else 1, **sizes))
-        balance = pick("follow_bootstrap_room", "round_robin") if engines[0].dp > 1 else Topology().balance
-        topology = Topology(engines[0], engines[1], balance)
-        if not self._is_engine:
-            return Case(topology)
-        if sizes := next(self._rare):
-            topology = Topology(**sizes)
-        options = sorted(pick(*group) for group in self._driver.options if self._random.random() < 0.5)
-        setup = Setup(pick(10, 14, 24, 40), pick(10, 10, 14, 24), pick(1, 2, 4, 4, 8), tuple(options))
-        return Case(replace(topology, second=pick(*[None] * 8, *SIDES)), setup=setup)
+    def _chance(self, share: float) -> bool:
+        return self._random.random() < share
+
+    def traffic(self, base: Case) -> Case:
+        """No fault: a long prompt, and then others that find none, some and all of theirs in the prefix caches."""
+        self._topology, self._rooms, self._shares = base.topology, itertools.count(1), False
+        first, *later = (self._request(is_long) for is_long in (True, True, False))
+        first = replace(first, shared=first.tokens)
+        later[0] = replace(later[0], shared=self._pick(PAGE_TOKENS, 40, later[0].tokens))
+        later.append(replace(first, room=next(self._rooms)))
+        self._random.shuffle(later)
+        return replace(base, steps=(first, Wait(until="answer"), *later))
 
     def case(self, base: Case) -> Case:
-        """Steps for a deployment: up to three episodes, each a request with one or two disturbances around it."""
-        pick, topology = self._pick, replace(base.topology, router_cancels=self._pick(True, False))
-        can_shift = topology.prefill.dp > 1 and topology.balance == Topology().balance
-        if all(kind == "dp_shift" for kind, _ in self._round):
-            self._round = self._round[:1] + self._random.sample(self._kinds, len(self._kinds))
-        first = next(each for each in self._round if can_shift or each[0] != "dp_shift")
-        self._round.remove(first)
-        others = [each for each in self._kinds if each[0] not in ("late_start", "dp_shift")]
-        kinds = [first, *self._random.sample(others, pick(0, 0, 0, 1, 1, 2))]
-        kinds += [(kind, None) for kind in ("abort", "load") if self._is_engine and pick(False, False, True)]
-        self._topology, self._rooms, self._shares = topology, itertools.count(1), pick(False, True)
-        steps: list[Step] = [self._request(), self._wait()] if pick(True, False) else []
-        for number in range(pick(1, 1, 2, 3)):
-            if sum(isinstance(each, Request | Retry) for each in steps) > REQUESTS_ENOUGH:
-                break
-            steps += [self._wait()] * bool(number)
-            steps += self._episode(self._random.sample(kinds, pick(1, len(kinds))) if number else kinds)
-            kinds = [("load", None) if kind[0] in ("late_start", "crash") else kind for kind in kinds]
+        """Steps for a deployment: one or two episodes, each a request with a few disturbances around it."""
+        pick, topology = self._pick, replace(base.topology, router_cancels=self._chance(0.4))
+        shape = base.topology if self._is_engine else None
+        kinds = [next(self._leads.setdefault(shape, deck(self._kinds, self._random)))]
+        if topology.prefill.dp > 1 and topology.balance == Topology().balance and self._chance(0.25):
+            kinds = [("dp_shift", None)]
+        kinds += self._random.sample([each for each in self._kinds if each[0] != "late_start"], pick(0, 0, 0, 1, 1, 2))
+        self._topology, self._rooms, self._parts = topology, itertools.count(1), self._driver.parts(base.setup)
+        self._shares = (any("cache" in each for each in base.setup.options) and self._chance(0.6)) or self._chance(0.2)
+        steps: list[Step] = [self._request(), self._wait()] if self._chance(0.6 if self._shares else 0.25) else []
+        steps += self._episode(kinds)
+        again = [each for each in kinds if each[0] not in ("late_start", "crash", "load")]
+        if self._chance(0.25) and sum(isinstance(each, Request) for each in steps) <= REQUESTS_ENOUGH:
+            steps += [self._wait(), *self._episode(again)]
         interleaving = pick(0, self._random.randrange(1, 1000)) * self._is_engine
         return replace(
             base, topology=topology, steps=tuple(each for each in steps if each != Wait()), interleaving=interleaving
         )
 
     def _episode(self, kinds: list[Kind]) -> list[Step]:
-        """A fault begins before its request or in the middle of it. More requests follow, and reuse what is freed."""
-        pick, request = self._pick, self._request()
-        before: list[Step] = []
-        after: list[Step] = []
+        """A fault begins before its request or in the middle of it. Other requests wait for what is freed."""
+        pick, names = self._pick, {kind for kind, _ in kinds}
+        is_crowded = self._is_engine and ("load" in names or self._chance(0.25))
+        request = self._request(is_crowded)
+        others = [self._request(is_long=True) for _ in range(pick(1, 2, 2) * is_crowded)]
+        if names & {"load", "retract"}:  # they outgrow the pool, or are still running
+            answer = pick(6, 18, 18, ANSWER_MAX) if "load" in names else 6
+            fitting = {"tokens": pick(*LENGTHS[5:14])} if pick(True, False) else {}
+            request, *others = (replace(each, answer=answer, **fitting) for each in (request, *others))
+        ahead = pick(0, 0, 1, len(others))
+        before, behind, after = list[Step](others[:ahead]), others[ahead:], list[Step]()
         for kind, whom in kinds:
             if kind in ("abort", "retry"):
-                after += [
-                    self._moment(),
-                    (Abort if kind == "abort" else Retry)(whom or pick(*SIDES, "decode"), pick(0, 0, 0, 1)),
-                ]
-            elif kind == "load":
-                before += [self._request(is_long=True) for _ in range(pick(1, 2, 2, 3))]
-                if pick(False, False, False, True):  # the pool stays full
-                    before[-1] = replace(before[-1], late=pick(*SIDES), late_s=20.0)
+                back = pick(len(behind), len(behind), self._random.randint(0, len(others)))
+                step = (Abort if kind == "abort" else Retry)(whom or pick(*SIDES, "decode"), back)
+                after += [self._moment(request), step]
             elif kind == "late":
                 request = replace(request, late=pick(*SIDES), late_s=self._duration(3))
             elif kind in ("route", "room", "dp_shift"):
                 request = replace(request, **{kind: {"route": whom, "room": pick(1, 2), "dp_shift": 1}[kind]})
-            else:
-                spared = pick(0, 1, 2) if "message" in kind else pick(0, 0, 0, 1, 1, 2) if "transfer" in kind else 0
-                fault = Fault(
-                    pick(kind),
-                    whom or pick(*SIDES),
-                    0.0 if kind == "flush" or (kind == "transfer_fail" and pick(True, False)) else self._duration(),
-                    pick(0, 1, 2, 3),
-                    spared,
-                )
-                if kind in LIBRARY_FAULTS or (kind not in COMMANDS and pick(True, False)):
-                    before.insert(0, fault)
-                else:
-                    after += [self._moment(), fault]
-        for _ in range(pick(0, 1, 1, 2)):
-            route = pick("both", *self._driver.routes) if self._random.random() < 0.1 else "both"
+            elif kind in LIBRARY_FAULTS or (
+                kind not in (*COMMANDS, "load") and self._chance(0.2 if kind == "crash" else 0.5)
+            ):
+                before.insert(0, self._fault(kind, whom))
+            elif kind != "load":
+                after += [self._moment(request), self._fault(kind, whom)]
+        if self._is_engine and self._chance(0.45) and (kind := pick(*DELAYS)) in self._driver.faults:
+            for_s = pick(0.03, 0.1, 0.5, 0.5, 3.0, *[DURATIONS_S[-1]] * (4 if others[:ahead] else 1))
+            before.insert(pick(0, int(bool(before))), replace(self._fault(kind, None), for_s=for_s))
+        if "room" in names or self._chance(0.3):
+            route = pick("both", *self._driver.routes) if self._chance(0.3) else "both"
             after += [Wait(pick(0, 0, *TURNS)), replace(self._request(), route=route)]
-        return [*before, request, *after]
+        return [*before, request, *behind, *after]
+
+    def _fault(self, kind: Any, whom: Any) -> Fault:
+        pick, is_transfer = self._pick, "transfer" in kind
+        part = pick(None, None, *self._parts) if is_transfer else None
+        spared = pick(0, 1, 2) if "message" in kind else pick(0, 0, 0, 0, 1, 2) if is_transfer and not part else 0
+        for_s = 0.0 if kind == "flush" or (kind.endswith("_fail") and pick(True, False)) else self._duration()
+        return Fault(kind, whom or pick(*SIDES), for_s, pick(0, 1, 2, 3), spared, part)
 
     def _request(self, is_long: bool = False) -> Request:
         pick, request = self._pick, Request(next(self._rooms))
         if not self._is_engine:
             return request
-        tokens = pick(*LENGTHS[8 * is_long :], *(self._random.randint(3, PROMPT_MAX) for _ in range(4)))
+        others = (self._random.randint(50 if is_long else 3, PROMPT_MAX) for _ in range(4))
+        tokens = pick(*(LENGTHS[8:] if is_long else (1, *LENGTHS)), *others)
         shared = pick(0, PAGE_TOKENS, 40, 4 * PAGE_TOKENS, tokens, tokens) * self._shares
-        answer = pick(2, 18, ANSWER_MAX) if is_long else pick(1, 2, 2, 2, 3, 6)
         second = bool(self._topology.second) and pick(False, True)
-        return replace(request, tokens=tokens, answer=answer, shared=min(shared, tokens), second=second)
+        return replace(request, tokens=tokens, answer=pick(1, 2, 2, 2, 2, 3), shared=min(shared, tokens), second=second)
 
     def _duration(self, count: int = len(DURATIONS_S)) -> float:
-        return float(self._pick(*(MOMENTS_S * 2 + DURATIONS_S if self._is_engine else DURATIONS_S[:count])))
+        """With schedulers, a fault may also end just when a timeout does."""
+        timed = (*MOMENTS_S, *MOMENTS_S[1:], *DURATIONS_S, Case().timeout_s, DURATIONS_S[-1])
+        return float(self._pick(*(timed if self._is_engine else DURATIONS_S[:count])))
 
-    def _moment(self) -> Wait:
+    def _moment(self, request: Request | None = None) -> Wait:
         """Some point in the life of the latest request."""
+        if request and request.answer > 3 and self._chance(0.5):
+            return Wait(self._random.randint(3, request.answer + 2), until="transfer")
         until = self._pick(None, "decode", "transfer", "transfer") if self._is_engine else None
-        return Wait(self._pick(0, 0, 1, 2, 4) if until else self._pick(0, *TURNS), until=until)
+        return Wait(self._pick(0, 0, 0, 1, 1, 2, 3, 4) if until else self._pick(0, *TURNS), until=until)
 
     def _wait(self) -> Wait:
-        ends = [Wait(until="answer")] * 3 * self._is_engine
+        ends = [Wait(until="answer")] * 4 * self._is_engine
         return self._random.choice([Wait(), self._moment(), self._moment(), Wait(for_s=self._duration()), *ends])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import bisect
+import ctypes
 import itertools
 from collections.abc import Callable, Collection, Iterable
 from operator import attrgetter
@@ -117,6 +118,17 @@ class Memory:
         fields = target.name, 0, row is not None, _numbers(reads), _numbers(writes), row
         self._cluster.emit(trace.WritePosted, source.name, write.number, job.incarnation if job else NOBODY, *fields)
         return write
+
+    def spoil(self, write: Write, ranges: list[list[int]]) -> None:
+        """Mark what these ranges have just copied from free pages, which another request could have overwritten."""
+        pages = self._pages(write.source, ranges, 0)
+        free = {page for page in pages if page[0] != "aux" and self._holders_of(write.source, page) is None}
+        for address, stride, _, pool in self._regions[write.source] if free else ():
+            starts = [address + page * stride for name, page in free if name == pool]
+            for start, (source, target, size) in itertools.product(starts, ranges):
+                begin, end = max(start, source), min(start + stride, source + size)
+                if begin < end:
+                    ctypes.memset(target + begin - source, tags.FREED, end - begin)
 
     def landed(self, write: Write, ranges: list[list[int]]) -> None:
         """Record that these ranges of a transfer have been written, and report a page that has changed hands."""

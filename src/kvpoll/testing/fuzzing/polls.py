@@ -1,4 +1,4 @@
-"""Turns what an SGLang backend shows into events: its polls, its table of statuses, and the rooms that it keeps."""
+"""Turns what an SGLang backend shows into events: its polls and its table of statuses."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from typing import Any
 from kvpoll.spec import trace
 from kvpoll.spec.vocabulary import POLL_NUMBERS, TERMINAL_POLLS
 from kvpoll.testing.backend_cluster import NAMES
-from kvpoll.testing.fuzzing.case import ROOM_BASE
 from kvpoll.testing.fuzzing.cluster import Cluster, Job
 
 
@@ -89,17 +88,3 @@ def watch_statuses(manager: Any, stored: Callable[[int, int], None]) -> None:
 
     if type(getattr(manager, "request_status", None)) is dict:
         manager.request_status = Table(manager.request_status)
-
-
-def rooms_in(manager: Any, is_deep: bool = False) -> dict[str, int]:
-    """For each dictionary or set of a manager, how many of its keys are rooms.
-
-    is_deep: also count in the sets that a dictionary holds. SGLang cleans those only at its next heartbeat.
-    """
-    found = {}
-    for name, table in vars(manager).items():
-        if isinstance(table, dict | set):
-            values = table.values() if is_deep and isinstance(table, dict) else ()
-            keys = set(table).union(*(each for each in values if isinstance(each, set)))
-            found[name] = sum(type(key) is int and ROOM_BASE < key < 2 * ROOM_BASE for key in keys)
-    return found

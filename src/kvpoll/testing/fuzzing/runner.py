@@ -29,7 +29,7 @@ from kvpoll.testing.fuzzing.processes import Processes, prepare_to_fork
 from kvpoll.testing.fuzzing.virtual import patches, watchdog
 from kvpoll.testing.fuzzing.virtual.kernel import Kernel
 
-TEMPLATES_MAX: Final = 4
+TEMPLATES_MAX: Final = 8
 
 _copy_process: Final = ctypes.PyDLL(None).fork
 """Unlike ``os.fork``, this runs no fork handler of the tested code, which would close sockets and forget threads."""
@@ -37,6 +37,7 @@ _copy_process: Final = ctypes.PyDLL(None).fork
 
 def prepare(driver: type[Cluster], real_time: bool = False) -> None:
     """Import the tested code. Raises BadInput."""
+    gc.disable()  # collections would take a quarter of an engine's import
     try:
         if issubclass(driver, EngineCluster):
             modules.install(real_time)
@@ -45,6 +46,9 @@ def prepare(driver: type[Cluster], real_time: bool = False) -> None:
         raise
     except Exception as error:
         raise BadInput(f"the backend cannot be imported: {type(error).__name__}: {error}{_hint(error)}") from None
+    finally:
+        gc.freeze()
+        gc.enable()
     load()
 
 

@@ -1,7 +1,7 @@
 """The search: run generated cases, put aside the violations that a known cause explains, and shrink the others.
 
-Shrinking gets about half of the CPU time. Symptoms take turns, so that a frequent one does not hold up the rest, and
-the worst get more turns.
+Shrinking gets up to half of the CPU time, and little for violations that resemble a finding. Symptoms take turns, so
+that a frequent one does not hold up the rest, and the worst get more turns.
 """
 
 from __future__ import annotations
@@ -11,13 +11,12 @@ import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from functools import partial
 from multiprocessing.connection import wait
 from typing import Any, Final
 
 from kvpoll.spec.source import BadInput
 from kvpoll.testing.fuzzing.case import Case
-from kvpoll.testing.fuzzing.causes import WORST, Cause, Symptom, causes_of
+from kvpoll.testing.fuzzing.causes import Cause, Symptom, causes_of
 from kvpoll.testing.fuzzing.cluster import Cluster
 from kvpoll.testing.fuzzing.finding import Finding, finding_of
 from kvpoll.testing.fuzzing.forks import Child
@@ -30,7 +29,13 @@ REFUSALS_MAX: Final = 100
 """Cases whose deployment does not start are replaced by others, unless nearly all are like that."""
 
 SUSPECTS_MAX: Final = 50
-"""For each symptom, only the simplest so many wait to be shrunk."""
+"""For each symptom, only the most promising so many wait to be shrunk."""
+
+SEVERITY: Final = {"S5": 4, "S1": 4, "S10": 4, "S7": 4, "L1": 3, "R1": 2, "L2": 2, "L4": 2, "L8": 2}
+"""A symptom's share of the turns, if it is more than 1."""
+
+FAMILIAR: Final = 2
+"""Violations that resemble a finding are shrunk only while generated cases have had so many times more CPU time."""
 
 
 @dataclass
@@ -58,6 +63,10 @@ class Report:
     refused: dict[str, int] = field(default_factory=dict)
 
 
+def _size(suspect: Suspect) -> int:
+    return len(suspect.cause.needs) + len(suspect.case.steps)
+
+
 class Search:
     """One search. began: its start on the monotonic clock. cases: how many to generate."""
 
@@ -80,7 +89,7 @@ class Search:
             jobs,
         )
         self._suspects: dict[Symptom, list[Suspect]] = {}
-        self._credit_s = 0.0  # the CPU time of generated cases, less that of shrinking
+        self._exploring_s = self._shrinking_s = 0.0
         self._shrinks: Counter[Symptom] = Counter()
         self._shrinking: dict[Child, Symptom] = {}
 
@@ -93,7 +102,8 @@ class Search:
             worker = next(each for each in workers if each.answers in ready)
             answer = worker.receive()
             spent_s, used[worker] = answer.cpu_s - used.get(worker, answer).cpu_s, answer
-            self._credit_s += -spent_s if worker in self._shrinking else spent_s
+            self._shrinking_s += spent_s * (worker in self._shrinking)
+            self._exploring_s += spent_s * (worker not in self._shrinking)
             report.runs, report.elapsed_s = sum(each.runs for each in used.values()), time.monotonic() - self._began
             report.cpu_s = cpu_s() + sum(each.cpu_s for each in used.values())
             if answer.what != "idle":
@@ -110,30 +120,37 @@ class Search:
         self._shrinking.pop(worker, None)
         if time.monotonic() >= self._end_t:
             return None
+        found = [cause for finding in self.report.findings for cause in finding.causes]
         waiting = [key for key, each in self._suspects.items() if each and key not in self._shrinking.values()]
-        if key := min(waiting, key=self._rank, default=None):
-            is_urgent = key[0] in WORST[:4] and not self._shrinks[key]
-            if is_urgent or (not self._cases_left if self._is_counted else self._credit_s >= 0):
+        for rank, is_familiar, key in sorted((*self._rank(key, found), key) for key in waiting):
+            has_time = self._shrinking_s * (FAMILIAR if is_familiar else 1) <= self._exploring_s
+            is_urgent = rank <= 1 / max(SEVERITY.values())
+            if is_urgent or (not self._cases_left if self._is_counted else has_time):
                 self._shrinks[key] += 1
                 self._shrinking[worker] = key
-                found = [cause for finding in self.report.findings for cause in finding.causes]
-                self._suspects[key].sort(key=partial(self._familiarity, [each for each in found if each.key == key]))
                 return self._suspects[key].pop(0), [*self._known, *found]
         batch = next(self._batches)
         del batch[int(min(len(batch), self._cases_left)) :]
         self._cases_left -= len(batch)
         return batch
 
-    @staticmethod
-    def _familiarity(found: list[Cause], suspect: Suspect) -> tuple[int, int]:
-        """A suspect that has few of the warnings and ingredients of its symptom's findings is likely a new cause."""
-        has = {*suspect.cause.needs, *suspect.cause.logs}
-        return sum(len(has & {*each.needs, *each.logs}) for each in found), len(suspect.case.steps)
+    def _rank(self, key: Symptom, found: list[Cause]) -> tuple[float, bool]:
+        """Put a symptom's most promising suspect first. Returns its rank, of which the lowest is next, and whether it
+        resembles a finding. One with a warning that no finding of the symptom has does not.
+        """
+        causes, suspects = [each for each in found if each.key == key], self._suspects[key]
+        logs = {place for each in causes for place in each.logs}
 
-    def _rank(self, key: Symptom) -> float:
-        """The symptom with the lowest rank is next."""
-        weight = 2 + WORST.index(key[0]) if key[0] in WORST else 2 * len(WORST)
-        return weight * (self._shrinks[key] + 0.15)
+        def familiarity(suspect: Suspect) -> tuple[int, int]:
+            alike = sum(each.resembles(suspect.cause) for each in causes)
+            return alike and 2 * alike - (not logs.issuperset(suspect.cause.logs)), _size(suspect)
+
+        suspects.sort(key=familiarity)
+        if not self._is_counted:
+            self.report.unexamined += len(suspects[SUSPECTS_MAX:])
+            del suspects[SUSPECTS_MAX:]
+        alike, turns = familiarity(suspects[0])[0], 1 + self._shrinks[key] + len(causes)
+        return turns * (1 + alike) / SEVERITY.get(key[0], 1), alike > 1
 
     def _take(self, what: str, value: Any) -> None:
         if what == "ran":
@@ -153,11 +170,7 @@ class Search:
         seen = [finding.seen for finding in self.report.findings]
         for key, cause in causes_of(case, run).items():
             if not self._is_explained(cause):
-                suspects = self._suspects.setdefault(key, [])
-                suspects.append(Suspect(cause, case, run))
-                suspects.sort(key=lambda each: (len(each.cause.needs), len(each.case.steps)))
-                if len(suspects) > SUSPECTS_MAX and not self._is_counted:
-                    self.report.unexamined += bool(suspects.pop())
+                self._suspects.setdefault(key, []).append(Suspect(cause, case, run))
         for finding, before in zip(self.report.findings, seen, strict=True):
             finding.seen = min(finding.seen, before + 1)
 
@@ -176,7 +189,7 @@ class Search:
         return False
 
     def _add(self, suspect: Suspect, is_shrunk: bool, is_repeatable: bool = True) -> None:
-        report, finding = self.report, finding_of(self._driver, suspect.case, suspect.run, suspect.cause.key)
+        report, finding = self.report, finding_of(self._driver, suspect.case, suspect.run)
         finding.is_shrunk, finding.is_repeatable = is_shrunk, is_repeatable
         finding.found_s, finding.found_cpu_s = report.elapsed_s, report.cpu_s
         report.findings.append(finding)
@@ -185,8 +198,8 @@ class Search:
     def _finish(self) -> None:
         """Report one case of each symptom that no finding has. Raises BadInput if nothing has been tested."""
         report = self.report
-        for key in sorted(self._suspects, key=self._rank):
-            suspects = self._suspects[key]
+        for key in sorted(self._suspects, key=lambda key: -SEVERITY.get(key[0], 1)):
+            suspects = sorted(self._suspects[key], key=_size)
             if suspects and not any(cause.key == key for finding in report.findings for cause in finding.causes):
                 self._add(suspects.pop(0), is_shrunk=False)
             report.unexamined += len(suspects)

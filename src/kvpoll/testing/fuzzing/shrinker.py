@@ -11,7 +11,21 @@ from typing import Any, Final
 
 from msgspec.structs import fields, replace
 
-from kvpoll.testing.fuzzing.case import SIDES, Case, Fault, Request, Setup, Step, Topology, Wait
+from kvpoll.testing.fuzzing.case import (
+    LIBRARY_FAULTS,
+    PAGE_TOKENS,
+    ROOM_BASE,
+    SIDES,
+    Abort,
+    Case,
+    Fault,
+    Request,
+    Retry,
+    Setup,
+    Step,
+    Topology,
+    Wait,
+)
 from kvpoll.testing.fuzzing.generator import DURATIONS_S, TURNS
 
 SIMPLER: Final = {
@@ -21,16 +35,21 @@ SIMPLER: Final = {
 }
 """Ordinary faults, with those that they can often replace, so that their findings become one."""
 
+SHORT: Final = {name: getattr(Request(), name) for name in ("tokens", "answer", "shared", "second")}
+
 Candidates = Iterator[tuple[tuple[Any, ...], Case]]
 """Simpler cases, each with a name for what was changed."""
 
 
-def shrink(case: Case, fails: Callable[[Case], bool]) -> Case:
-    """A simpler case that still fails. No single step, option or rank can be removed from it."""
+def shrink(case: Case, fails: Callable[[Case], bool], room: int | None = None) -> Case:
+    """A simpler case that still fails. No single step, option or rank can be removed from it.
+
+    room: that of the request which the violation names.
+    """
     tried, rejected = {case}, set[Any]()
     is_last_round = False
     while True:
-        for what, candidate in _simpler(case):
+        for what, candidate in _simpler(case, room):
             if candidate in tried or what in rejected:
                 continue
             tried.add(candidate)
@@ -44,7 +63,7 @@ def shrink(case: Case, fails: Callable[[Case], bool]) -> Case:
             is_last_round, rejected = True, {what for what in rejected if what[0] not in ("step", "deployment")}
 
 
-def _simpler(case: Case) -> Candidates:
+def _simpler(case: Case, room: int | None) -> Candidates:
     steps = case.steps
 
     def with_steps(*new: Step) -> Case:
@@ -52,17 +71,24 @@ def _simpler(case: Case) -> Candidates:
             new = new[:-1]
         return replace(case, steps=new)
 
-    yield ("plain",), Case(Topology(router_cancels=case.topology.router_cancels), steps, case.timeout_s)
+    plain = Topology(router_cancels=case.topology.router_cancels)
+    requests = {at: step for at, step in enumerate(steps) if isinstance(step, Request)}
+    yield ("plain",), Case(plain, steps, case.timeout_s)
+    if others := [at for at, step in requests.items() if room and ROOM_BASE + step.room != room]:
+        yield ("others",), with_steps(*_without(steps, others))
+    yield ("topology",), replace(case, topology=plain)
+    yield ("setup",), replace(case, setup=Setup())
+    yield ("lengths",), with_steps(*(replace(each, **SHORT) if isinstance(each, Request) else each for each in steps))
     yield ("deployment", "interleaving"), replace(case, interleaving=0)
-    kinds = list(dict.fromkeys(map(_kind, steps)))
-    if len(steps) > 3:
+    kinds = [kind for kind in dict.fromkeys(map(_kind, steps)) if kind is not Request]
+    if len(steps) > 5:
         yield ("front", len(steps) // 4), with_steps(*steps[: len(steps) // 2])
         yield ("back", len(steps) // 4), with_steps(*steps[len(steps) // 2 :])
     for kind in kinds:
         yield ("without", kind), with_steps(*(step for step in steps if _kind(step) != kind))
     for index, step in reversed(list(enumerate(steps))):
         before, after = steps[:index], steps[index + 1 :]
-        yield ("step", step, after.count(step)), with_steps(*before, *after)
+        yield ("step", step, after.count(step)), with_steps(*_without(steps, [index]))
         if isinstance(step, Wait) and after and isinstance(later := after[0], Wait) and not later.until:
             merged = Wait(step.turns + later.turns, step.for_s + later.for_s, step.until)
             yield ("merge", step, later), with_steps(*before, merged, *after[1:])
@@ -73,15 +99,25 @@ def _simpler(case: Case) -> Candidates:
             yield ("value", index, *changes.items()), with_steps(*steps[:index], other, *steps[index + 1 :])
 
 
+def _without(steps: tuple[Step, ...], removed: list[int]) -> Iterator[Step]:
+    """The other steps. An abort or a retry stays with its request."""
+    sent: list[int] = []
+    for index, step in enumerate(steps):
+        if index not in removed:
+            if isinstance(step, Abort | Retry) and step.back:
+                yield replace(step, back=sum(each not in removed for each in sent[-step.back :]))
+            else:
+                yield step
+        sent += [index] * isinstance(step, Request | Retry)
+
+
 def _kind(step: Step) -> Any:
     return (step.kind, step.target) if isinstance(step, Fault) else type(step)
 
 
 def _simpler_deployments(case: Case) -> Candidates:
     topology, setup = case.topology, case.setup
-    yield ("setup",), replace(case, setup=Setup())
-    yield ("pools",), replace(case, setup=Setup(options=setup.options))
-    yield ("topology",), replace(case, topology=Topology(router_cancels=topology.router_cancels))
+    yield ("deployment", "pools"), replace(case, setup=Setup(options=setup.options))
     changes: list[dict[str, Any]] = [{side: replace(topology.engine(side), tp=1) for side in SIDES}]
     for side in SIDES:
         changes += [{side: replace(topology.engine(side), **{axis.name: 1})} for axis in fields(topology.prefill)]
@@ -97,7 +133,10 @@ def _simpler_deployments(case: Case) -> Candidates:
 def _simpler_values(step: Step, before: tuple[Step, ...], steps: tuple[Step, ...]) -> Iterator[dict[str, Any]]:
     if isinstance(step, Request):
         plain = Request()
-        yield {"tokens": plain.tokens, "answer": plain.answer, "shared": 0, "second": False}
+        yield SHORT
+        if (step.tokens + 1) % PAGE_TOKENS < 3:  # away from the end of a page
+            end = (step.tokens + 1) // PAGE_TOKENS * PAGE_TOKENS
+            yield from ({"tokens": tokens} for tokens in (end - 4, end + 4) if tokens > 0)
         yield {"late": None, "late_s": 0.0}
         yield from ({name: getattr(plain, name)} for name in ("dp_shift", "route", "shared", "second"))
         yield {"answer": min(step.answer, plain.answer)}
@@ -109,8 +148,9 @@ def _simpler_values(step: Step, before: tuple[Step, ...], steps: tuple[Step, ...
         yield from [{"turns": TURNS[-1], "for_s": 0.0}] * bool(step.for_s)
         yield {"turns": min(step.turns, 0 if step.until else 1)}
     elif isinstance(step, Fault):
+        yield from [{"for_s": 0.0}] * (step.kind in LIBRARY_FAULTS)
         yield from ({"kind": kind} for kind, others in SIMPLER.items() if step.kind in others)
-        yield from ({"rank": 0}, {"spared": 0})
+        yield from ({"rank": 0}, {"spared": 0}, {"part": None})
     else:
         yield {"back": 0}
     if isinstance(step, Wait | Fault):

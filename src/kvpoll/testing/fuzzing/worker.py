@@ -10,7 +10,7 @@ from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import WritePosted
 from kvpoll.testing.fuzzing import namespace
 from kvpoll.testing.fuzzing.case import Case, Request, late_starts
-from kvpoll.testing.fuzzing.causes import Cause, causes_of
+from kvpoll.testing.fuzzing.causes import Cause, causes_of, symptoms
 from kvpoll.testing.fuzzing.cluster import Cluster
 from kvpoll.testing.fuzzing.engine_cluster import EngineCluster
 from kvpoll.testing.fuzzing.player import Run
@@ -97,8 +97,8 @@ class Worker:
                 suspect = Suspect(cause, candidate, run)
             return cause is not None
 
-        repeats = fails(suspect.case) or fails(suspect.case)
-        if repeats:
-            shrink(suspect.case, fails)
+        first = suspect.case
+        rooms = [each.pair[0] for each in suspect.run.violations if each.pair and suspect.cause.key in symptoms(each)]
+        repeats = shrink(first, fails, rooms[0] if rooms else None) != first or fails(first) or fails(first)
         is_late = time.monotonic() >= self._end_t
         return self._answer("unshrunk" if is_late else "shrunk" if repeats else "unrepeatable", suspect)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import ctypes
 import sys
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import Any, ClassVar, Final
 
@@ -84,6 +84,8 @@ class Transfer:
         for index, (source, target, size) in enumerate(() if self._move else ranges):
             ctypes.memmove(target, self._sent[index] if self._sent else source, size)
         if self.write is not None:
+            if ranges and not self._sent:
+                memory.spoil(self.write, ranges)
             if ranges:
                 memory.landed(self.write, ranges)
             memory.settled(self.write, share == 1)
@@ -109,10 +111,14 @@ class Fabric:
         self.flying: list[Transfer] = []
         self.armed: list[Armed] = []
 
-    def fire(self, call: str, *ports: Port) -> Fault | None:
-        """The fault of a "transfer", "notify" or "connect" between these agents, if one is due."""
+    def fire(self, call: str, *ports: Port, pools: Collection[str] = ()) -> Fault | None:
+        """The fault of a "transfer", "notify" or "connect" between these agents, if one is due.
+
+        pools: those that the transfer writes to.
+        """
         for armed in self.armed:
-            if armed.fault.kind.startswith(call) and any(each.process.name == armed.node for each in ports):
+            is_meant = armed.fault.kind.startswith(call) and armed.fault.part in (None, *pools)
+            if is_meant and any(each.process.name == armed.node for each in ports):
                 armed.spared -= 1
                 if armed.spared < 0:
                     self.armed.remove(armed)
@@ -130,7 +136,8 @@ class Fabric:
         """Start a transfer of checked ranges. This may block. A read that has failed writes nothing more."""
         switch_point()
         transfer = Transfer(own, peer, ranges, is_read, move)
-        fault = self.fire("transfer", own, peer) if transfer.write else None
+        write = transfer.write
+        fault = self.fire("transfer", own, peer, pools={pool for pool, _ in write.holders}) if write else None
         kind, delay_s = (fault.kind, fault.for_s) if fault else ("", 0.0)
         share = {"transfer_fail": 0.0, "transfer_partial": 0.5, "transfer_late": 0.5 if is_read else 1.0}.get(kind, 1.0)
         if kind == "transfer_fail" and not delay_s:

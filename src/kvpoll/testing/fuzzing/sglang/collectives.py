@@ -18,16 +18,16 @@ import torch.distributed as distributed
 from kvpoll.spec import trace
 from kvpoll.testing.fuzzing.cluster import Cluster
 from kvpoll.testing.fuzzing.virtual import private
-from kvpoll.testing.fuzzing.virtual.kernel import Signal, current, wait
+from kvpoll.testing.fuzzing.virtual.kernel import Signal, current, rest
 
 REDUCTIONS: Final[dict[str, Any]] = {"SUM": torch.add, "MIN": torch.minimum, "MAX": torch.maximum}
 
 
 class World:
-    """What the ranks of one engine share. waiting: those that wait for another rank now."""
+    """What the ranks of one engine share."""
 
     def __init__(self, cluster: Cluster) -> None:
-        self.cluster, self.waiting = cluster, set[str]()
+        self.cluster = cluster
         self.meetings: dict[tuple[str, int], tuple[Any, dict[int, Any], Work]] = {}
         self.unmatched: defaultdict[Any, deque[tuple[Any, Work]]] = defaultdict(deque)
 
@@ -55,9 +55,7 @@ class Work:
 
     def wait(self, *_: Any) -> bool:
         if not self._is_done:
-            Own.world.waiting.add(current().name)
-            wait(self.is_completed, (self._changed,))
-            Own.world.waiting.discard(current().name)
+            rest(self.is_completed, self._changed)
         return True
 
 

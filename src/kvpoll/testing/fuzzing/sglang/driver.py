@@ -6,20 +6,21 @@ import os
 import re
 import time
 from importlib import import_module
-from pathlib import Path
 from typing import Any, ClassVar, Final
 
-from kvpoll.spec import trace
 from kvpoll.spec.source import BadInput
 from kvpoll.testing.backend import BackendConformance
 from kvpoll.testing.fuzzing.case import Case, Engine, Node, Request, Setup, Topology
 from kvpoll.testing.fuzzing.cluster import Job
-from kvpoll.testing.fuzzing.engine_cluster import EngineCluster
+from kvpoll.testing.fuzzing.engine_cluster import TRANSPORTS, EngineCluster
 from kvpoll.testing.fuzzing.sglang import options
 from kvpoll.testing.sglang_backends import BUILT_IN, LAUNCHED, title_of
 
 TIMEOUT_TURNS: Final = 6
 """Each rank has its own timeout for a request. The clock stops just after each for so many iterations."""
+
+QUIET_S: Final = 12.0
+"""After so long without an event, the schedulers only wait for timeouts."""
 
 JUST_AFTER_S: Final = 1e-4
 UNSUPPORTED: Final = re.compile(r"PD Disaggregation does NOT support [^.]*")
@@ -65,7 +66,7 @@ class SchedulerCluster(EngineCluster):
         cls.options = tuple(filter(None, groups))
         if cls.backend == "kvpoll":
             _part("host").adapt_kvpoll()
-            cls.options += (options.TRANSPORTS,)
+            cls.options += (TRANSPORTS,)
         cls.title = title_of(cls.suite)
 
     @classmethod
@@ -76,20 +77,20 @@ class SchedulerCluster(EngineCluster):
     def accepts_setup(cls, topology: Topology, setup: Setup) -> bool:
         return options.fit(topology, setup)
 
+    @classmethod
+    def parts(cls, setup: Setup) -> tuple[str, ...]:
+        return "aux", *[each for each in setup.options if each in ("window", "mamba")] * 2
+
     def __init__(self, case: Case, processes: Any) -> None:
         super().__init__(case, processes)
         self.jobs: dict[int, Job] = {}
         self.worlds: dict[Node, Any] = {}
         self.reopened: set[int | None] = set()
         self._ranks: dict[str, Any] = {}
-        self._key = Path(self.folder, "key")
-        self._key.touch(0o600)
-        self._key.write_text("only-for-virtual-processes-" * 2, encoding="ascii")
         self._servers: list[Any] = []
-        self._blocked: dict[str, tuple[float, float, str]] = {}  # by rank: first and last seen, and where
 
     def start(self, node: Node) -> Any:
-        os.environ.update(options.environment(self.case, self._key), **{LAUNCHED: str(time.time_ns() // 1000)})
+        os.environ.update(options.environment(self.case), **{LAUNCHED: str(time.time_ns() // 1000)})
         if node.side == "bootstrap":
             self._servers.append(_part("launch").start_server(self.case, node, self.backend))
             return None
@@ -99,7 +100,6 @@ class SchedulerCluster(EngineCluster):
     def forget(self, side: str) -> None:
         super().forget(side)
         self._ranks = {name: each for name, each in self._ranks.items() if name in self.kernel}
-        self._blocked = {name: each for name, each in self._blocked.items() if name in self.kernel}
         self.worlds = {node: each for node, each in self.worlds.items() if node.name in self.kernel}
 
     def submit(self, side: str, job: Job) -> None:
@@ -152,7 +152,6 @@ class SchedulerCluster(EngineCluster):
 
     def turn(self) -> None:
         kernel = self.kernel
-        self._note_stalls()
         for name in list(self._ranks) * TIMEOUT_TURNS * any(t <= kernel.clock.now for t in self.stops):
             if name in self._waiting and not kernel[name].is_paused and self._waiting[name][0]():
                 self._waiting.pop(name)[1].notify()
@@ -162,7 +161,7 @@ class SchedulerCluster(EngineCluster):
         self._check_support()
         due = (t for name, each in self._ranks.items() if "/" in name for t in each.timeouts.values())
         self.stops = [round(t + JUST_AFTER_S, 6) for t in due if t > now]
-        self.is_only_polling = all(each.is_idle for each in self._ranks.values())
+        self.is_only_polling = now > self.events[-1].t + QUIET_S or all(each.is_idle for each in self._ranks.values())
 
     def _check_support(self) -> None:
         """Raises BadInput if the backend has refused the deployment, which SGLang's do only at the first transfer."""
@@ -170,17 +169,3 @@ class SchedulerCluster(EngineCluster):
         for text in (*errors, *(cause for _, _, cause in self.ended if cause)):
             if refusal := UNSUPPORTED.search(text):
                 raise BadInput(refusal[0])
-
-    def _note_stalls(self) -> None:
-        """Report a scheduler that has waited for something other than its turn or its own ranks."""
-        now = self.kernel.clock.now
-        for name, rank in self._ranks.items():
-            process = self.kernel[name]
-            is_excused = process.is_paused or process.is_starved or process.main.is_done
-            if not (is_excused or name in self._waiting or name in rank.world.waiting):
-                first_t, _, where = self._blocked.get(name) or (now, now, self.waits_in(name))
-                self._blocked[name] = first_t, now, where
-            elif name in self._blocked:
-                first_t, last_t, where = self._blocked.pop(name)
-                if last_t - first_t >= 1:
-                    self.emit(trace.Stalled, name, round(last_t - first_t, 1), where)

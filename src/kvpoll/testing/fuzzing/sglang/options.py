@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import json
-from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from kvpoll.testing.fuzzing import tags
 from kvpoll.testing.fuzzing.case import CHUNK_TOKENS, PAGE_TOKENS, WINDOW_TOKENS, Case, Engine, Node, Setup, Topology
+from kvpoll.testing.fuzzing.engine_cluster import kvpoll_options
 
 BOOTSTRAP_PORT, API_PORT = 18998, 30000
 CONTEXT_TOKENS: Final = 256
@@ -63,9 +63,6 @@ GROUPS: Final = (
     ("one_kv_head", "logprobs"),
     ("optimistic_prefill", "late_allocation", "polling_interval", "aux_over_tcp", "query_dp_rank"),
 )  # fmt: skip
-TRANSPORTS: Final = ("nixl", "mooncake", "tcp")
-"""Those of kvpoll's backend. The first is the default."""
-
 FLAGS: Final = (
     "--device=cpu", "--dtype=bfloat16", "--host=127.0.0.1", f"--page-size={PAGE_TOKENS}", "--load-format=dummy",
     "--attention-backend=torch_native", "--sampling-backend=pytorch", "--grammar-backend=none", "--random-seed=0",
@@ -128,11 +125,8 @@ def flags(case: Case, node: Node, has_attention_dp: bool) -> list[str]:
     return found + [flag for each in options if (flag := getattr(FEATURES.get(each), side, ""))]
 
 
-def environment(case: Case, key: Path) -> dict[str, str]:
-    """The environment variables of all processes. key: a file with the secret and the token for kvpoll's backend."""
+def environment(case: Case) -> dict[str, str]:
+    """The environment variables of all processes."""
     found = {f"SGLANG_DISAGGREGATION_{name}_TIMEOUT": str(case.timeout_s) for name in ("BOOTSTRAP", "WAITING")}
-    transport = next((each for each in case.setup.options if each in TRANSPORTS), TRANSPORTS[0])
-    found["KVPOLL_OPTIONS"] = json.dumps(
-        {"transport": transport, "model": "tags", "token_file": str(key), "secret_file": str(key)}
-    )
+    found["KVPOLL_OPTIONS"] = json.dumps(kvpoll_options(case.setup, {}))
     return found | {name: "1" for each in case.setup.options if (name := FEATURES.get(each, Feature()).variable)}

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from kvpoll.spec import trace
 from kvpoll.testing.backend import BackendConformance
-from kvpoll.testing.fuzzing import polls
+from kvpoll.testing.fuzzing import polls, tables
 from kvpoll.testing.fuzzing.case import Node
 from kvpoll.testing.fuzzing.cluster import Job
 from kvpoll.testing.fuzzing.sglang import collectives, front, host, launch, model
@@ -73,7 +73,7 @@ class Rank:
     def held(self) -> dict[str, int]:
         """What the scheduler and the backend's manager hold now."""
         queues = {f"{queue}_queue": len(self._members(queue)) for queue in QUEUES}
-        return self._pools.used() | queues | polls.rooms_in(self._manager, is_deep=True)
+        return self._pools.used() | queues | tables.requests_in(self._manager, tables.is_room)
 
     # -- the event loop
 

@@ -73,12 +73,13 @@ class Signal(dict[Callable[[], Any], None]):
 
 
 class Task:
-    """One thread. due: when its timed wait ends. is_main: it is the first of its process."""
+    """One thread. due: when its timed wait ends. is_main: it is the first of its process. is_resting: see ``rest``."""
 
     def __init__(self, process: Process, thread: threading.Thread, is_main: bool = False) -> None:
         self.process, self.thread, self.is_main, self.ident = process, thread, is_main, next(_idents)
         self.due, self.is_ready, self.is_done, self.ended = math.inf, False, False, Signal()
         self.polls = self.runs = 0
+        self.is_resting = False
         self.event_loop: Any = None
         self.greenlet = greenlet(self._run, process.kernel.player)
         vars(thread).update(_ident=self.ident, _native_id=self.ident, _virtual_task=self)
@@ -310,6 +311,15 @@ def wait(is_done: Callable[[], Any], signals: Iterable[Signal] = (), timeout_s: 
     task.due, task.polls = math.inf, 0
     for signal in signals:
         signal.pop(wake, None)
+    return result
+
+
+def rest(is_done: Callable[[], Any], signal: Signal) -> Any:
+    """``wait`` for a scheduler's turn, or for the other ranks of its engine. That does not count as a blocked step."""
+    task = running.task or current().main
+    task.is_resting = True
+    result = wait(is_done, (signal,))
+    task.is_resting = False
     return result
 
 

@@ -87,7 +87,8 @@ class Link:
             kernel.messages.append(record(kernel.clock.now if theirs.is_open else None))
             theirs.take(peer, frames)
 
-        if not process.send(deliver):
+        # The links within an engine are as reliable as its collectives.
+        if not process.send(deliver, may_drop=process.name.split("/")[0] != theirs.process.name.split("/")[0]):
             kernel.messages.append(record(None))
 
     def close(self) -> None:

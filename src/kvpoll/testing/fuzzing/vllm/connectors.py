@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import copy
-import functools
-import tempfile
 from collections.abc import Collection, Iterator
 from typing import Any, Final
 
 from kvpoll.spec.source import BadInput
 from kvpoll.testing.fuzzing.case import Case, Node, Topology
+from kvpoll.testing.fuzzing.engine_cluster import TRANSPORTS, kvpoll_options
 
 Config = dict[str, Any]
 
@@ -115,7 +114,7 @@ class Connectors:
             ["no_streaming", "speculation"],
             shapes,
             modes,
-            ["mooncake", "tcp"] * (family == "kvpoll" and self.fixes("transport") is None),
+            [*TRANSPORTS[1:]] * (family == "kvpoll" and self.fixes("transport") is None),
         ]
         return tuple(tuple(each) for each in groups if each)
 
@@ -172,26 +171,16 @@ _OF_THE_SITE: Final = (
 """The keys that name the user's machines and files."""
 
 
-@functools.cache
-def _secret_file() -> str:
-    """Each process counts as a host of its own, so kvpoll's default secrets would differ."""
-    with tempfile.NamedTemporaryFile("w", delete=False) as file:
-        file.write("0123456789abcdef" * 4)
-    return file.name
-
-
 def _extra(family: str, given: Config, case: Case, own_port: int) -> Config:
     options, timeout_s = case.setup.options, case.timeout_s
     given = {key: value for key, value in given.items() if not (family and key in _OF_THE_SITE)}
     if family == "kvpoll":
-        transport = next((each for each in ("mooncake", "tcp") if each in options), "nixl")
         if isinstance(numbers := given.get("numbers", {}), dict):
             numbers = _at_most(numbers, timeout_s, "bootstrap_timeout_s", "waiting_timeout_s")
             if numbers["bootstrap_timeout_s"] == timeout_s:
                 numbers = _at_most(numbers, 0.95 * timeout_s, "admission_timeout_s")
         own = {"numbers": numbers, "host": HOST, "name": f"decode{own_port}", "bootstrap": f"{HOST}:{own_port}"}
-        own |= dict.fromkeys(("secret_file", "token_file"), _secret_file())
-        return {"transport": transport, "model": "tags", **given, **own}
+        return kvpoll_options(case.setup, given | own)
     if family in ("pull", "push"):
         turns = {"bidirectional_kv_xfer": True, "kv_recompute_threshold": 8} if "bidirectional" in options else {}
         return _at_most(turns | given, timeout_s, "kv_lease_duration", "decoder_kv_blocks_ttl")

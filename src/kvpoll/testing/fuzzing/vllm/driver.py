@@ -35,10 +35,11 @@ class VllmCluster(EngineCluster):
     """Each worker is a process, and the first of an engine also runs its core."""
 
     connectors: ClassVar[Connectors]
+    invariants = (*EngineCluster.invariants, "L2", "L6")
     targets = SIDES
     faults = tuple(kind for kind in EngineCluster.faults if kind != "late_start")  # no engine starts with a peer
     has_rooms = False
-    batch = 8
+    batch = 16
 
     def __init__(self, case: Case, processes: Any) -> None:
         super().__init__(case, processes)

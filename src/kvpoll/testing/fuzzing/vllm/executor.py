@@ -12,7 +12,7 @@ from typing import Any
 from vllm.distributed import parallel_state
 from vllm.v1.executor.abstract import Executor
 
-from kvpoll.testing.fuzzing.virtual.kernel import Signal, running, wait
+from kvpoll.testing.fuzzing.virtual.kernel import Signal, rest, running
 from kvpoll.testing.fuzzing.vllm.platform import GROUPS
 from kvpoll.testing.fuzzing.vllm.worker import Worker
 
@@ -31,7 +31,7 @@ class Answers:
 
     def take(self) -> list[Any]:
         """Wait for all values."""
-        wait(lambda: len(self._values) == self._count, (self._complete,))
+        rest(lambda: len(self._values) == self._count, self._complete)
         return [pickle.loads(self._values[rank]) for rank in range(self._count)]
 
 
@@ -80,7 +80,7 @@ class Workers:
         for name in GROUPS:
             ranks = members.get(name, [rank])
             setattr(parallel_state, name, Group(ranks, rank, self._rounds.setdefault((name, *ranks), {})))
-        while wait(lambda: calls, (self._called,)):
+        while rest(lambda: calls, self._called):
             method, arguments, answers = calls.popleft()
             answers.give(rank, getattr(worker, method)(*pickle.loads(arguments)))
 

@@ -3,19 +3,11 @@
 from __future__ import annotations
 
 import functools
-import re
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Iterable
-from typing import Any, Final
+from typing import Any
 
-from kvpoll.testing.fuzzing.case import ROOM_BASE
-from kvpoll.testing.fuzzing.vllm.proxy import MARK
-
-_ID: Final = re.compile(rf"{MARK}{ROOM_BASE // 1000}\d\d\d")
-"""Leaves out the probes: an idle engine takes no step, so a connector may still list its last request."""
-
-_TOMBSTONES: Final = re.compile("tombstone|retired|expired|recent|history|seen")
-"""The names of tables whose purpose is to remember ended requests."""
+from kvpoll.testing.fuzzing.tables import is_request_id, requests_in
 
 
 @functools.cache
@@ -38,12 +30,10 @@ def tables(owners: Iterable[Any]) -> Counter[str]:
     """How many ids of requests each attribute of these objects has, as keys or as items that do not expire."""
     found = Counter[str]()
     for owner in owners:
-        for name, table in vars(owner).items():
-            if isinstance(table, (dict, set, list, deque)) and table and not getattr(table, "maxlen", None):
-                count = sum(isinstance(key, (str, bytes, tuple)) and bool(_ID.search(str(key))) for key in table)
-                has_deadlines = isinstance(table, dict) and isinstance(next(iter(table.values())), float)
-                if count and not has_deadlines and not _TOMBSTONES.search(name):
-                    found[f"{type(owner).__name__}.{name}"] += count
+        for name, count in requests_in(owner, is_request_id).items():
+            table = vars(owner)[name]
+            if not (isinstance(table, dict) and isinstance(next(iter(table.values())), float)):
+                found[f"{type(owner).__name__}.{name}"] += count
     return found
 
 

@@ -8,14 +8,12 @@ from typing import Any, Final
 from kvpoll.testing.fuzzing import tags
 from kvpoll.testing.fuzzing.case import Engine
 from kvpoll.testing.fuzzing.cluster import Job
+from kvpoll.testing.fuzzing.tables import MARK
 from kvpoll.testing.fuzzing.virtual.kernel import running
 from kvpoll.testing.fuzzing.vllm.connectors import HOST, port
 
 CONCURRENT: Final = ("push", "mooncake")
 """The families whose proxy sends both legs at once. The others pass prefill's answer on to decode."""
-
-MARK: Final = "room"
-"""Every id of a request or a transfer has this word, followed by the room."""
 
 
 def call_id(job: Job) -> str:

@@ -7,6 +7,7 @@ from collections.abc import Collection
 from typing import TYPE_CHECKING, Final
 
 from kvpoll.spec import trace
+from kvpoll.testing.fuzzing.cluster import Job
 from kvpoll.testing.fuzzing.engine_cluster import EngineCluster
 
 if TYPE_CHECKING:
@@ -14,6 +15,9 @@ if TYPE_CHECKING:
 
 OVERDUE_S: Final = 8.0
 """Prefill must free a request this long after its timeout."""
+
+NOTICE_S: Final = 10.0
+"""Without a fault, prefill must free a request this long after decode has ended it."""
 
 IDLE_S, IDLE_STEPS = 3.0, 5
 """Decode must not run nothing for so long and so many steps while a request has its KV."""
@@ -25,6 +29,7 @@ class Queues:
     def __init__(self, cluster: EngineCluster) -> None:
         self._cluster, self._clock = cluster, cluster.kernel.clock
         self._excused: set[str] = set()
+        self._noticed: set[str] = set()
         self._needed_t: dict[str, float] = {}
         self._loaded: dict[str, tuple[float, int, int]] = {}  # the time, and the engine's steps and passes by then
 
@@ -66,6 +71,18 @@ class Queues:
                 if now > self._needed_t[rid] + limit_s:
                     self._needed_t[rid] = math.inf
                     self._report(prefill, "requests past their timeout")
+            elif now > self._needed_t[rid] + NOTICE_S and rid not in self._noticed:
+                self._noticed.add(rid)
+                self._check_notice(prefill, prefill.jobs[rid])
+
+    def _check_notice(self, prefill: Engine, job: Job) -> None:
+        """Report a request that only its timeout will free, although decode could have told prefill."""
+        events = self._cluster.events
+        if not any(isinstance(each, trace.FaultBegan) and each.kind not in ("slow_link", "flush") for each in events):
+            answers = [each for each in events if isinstance(each, trace.Stepped) and each.fact == "Answered"]
+            ends = [each for each in answers if each.role == "receiver" and each.incarnation == job.incarnation]
+            for end in ends[:1]:
+                self._report(prefill, f"requests that decode has {'given up' if end.cause else 'served'}")
 
     def _hindered_t(self) -> float:
         """The last time at which a fault may have held up a thread. A write that has failed may still read."""

@@ -1,0 +1,44 @@
+"""Finds the requests that the tables of a connector or backend still name."""
+
+from __future__ import annotations
+
+import re
+from collections import deque
+from collections.abc import Callable
+from typing import Any, Final
+
+from kvpoll.testing.fuzzing.case import ROOM_BASE
+
+MARK: Final = "room"
+"""In vLLM, every id of a request or a transfer has this word, followed by the room."""
+
+_ID: Final = re.compile(rf"{MARK}{ROOM_BASE // 1000}\d\d\d")
+"""Leaves out the probes: an idle vLLM takes no step, so a connector may still list its last request."""
+
+_TOMBSTONES: Final = re.compile("tombstone|retired|expired|recent|history|seen")
+"""The names of tables whose purpose is to remember ended requests."""
+
+
+def is_room(key: Any) -> bool:
+    """Whether a key is one of SGLang's rooms, or a tuple with one."""
+    return any(map(is_room, key)) if type(key) is tuple else type(key) is int and ROOM_BASE < key < 2 * ROOM_BASE
+
+
+def is_request_id(key: Any) -> bool:
+    """Whether a key contains one of vLLM's ids."""
+    return isinstance(key, str | bytes | tuple) and bool(_ID.search(str(key)))
+
+
+def requests_in(owner: Any, is_request: Callable[[Any], bool], is_deep: bool = True) -> dict[str, int]:
+    """For each unbounded container among an object's attributes, how many of its keys or items name a request.
+
+    is_deep: also count in the sets and dictionaries that a dictionary holds. SGLang cleans those at its next heartbeat.
+    """
+    found = {}
+    for name, table in list(vars(owner).items()):
+        if isinstance(table, dict | set | list | deque) and table and not getattr(table, "maxlen", None):
+            values = table.values() if is_deep and isinstance(table, dict) else ()
+            keys = [*table, *(key for each in values if isinstance(each, set | dict) for key in each)]
+            if (count := sum(map(is_request, keys))) and not _TOMBSTONES.search(name):
+                found[name] = count
+    return found
