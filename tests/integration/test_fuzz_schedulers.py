@@ -3,11 +3,12 @@
 import json
 import subprocess
 import sys
+from pathlib import Path
 
 import msgspec
 import pytest
 
-from kvpoll.spec.trace import Resulted
+from kvpoll.spec.trace import Queued, Resulted
 from kvpoll.testing import fuzz, replay
 from kvpoll.testing.fuzzing.api import replay_all
 from kvpoll.testing.fuzzing.case import Abort, Case, Engine, Fault, Request, Setup, Topology, Wait
@@ -53,6 +54,21 @@ def test_window_pages_that_were_not_transferred_stay_out_of_decodes_prefix_cache
     setups = [Setup(options=("window", "decode_cache", *more)) for more in ((), ("page_size_1",))]
     cases = [Case(steps=(Request(tokens=tokens, shared=40),), setup=each) for each in setups for tokens in (63, 64)]
     assert [each.broken for each in replay_all("kvpoll", cases)] == [[]] * 4
+
+
+def test_retracted_requests_resume_with_their_own_state_and_do_not_block_a_transfer():
+    """SGLang saved a Mamba state one token ahead. And it never ended the transfer whose pages a retracted one needed."""
+    mamba = Setup(decode_pages=10, options=("mamba", "async_scheduling"))
+    requests = [Request(room, tokens=30, answer=36) for room in range(1, 7)]
+    cases = [
+        Case(Topology(decode=sizes), tuple(requests[:count]), setup=mamba)
+        for sizes, count in ((Engine(), 3), (Engine(tp=2), 3), (Engine(dp=2), 5))
+    ]
+    cases.append(Path(__file__).parents[2] / "reports" / "fuzz" / "kvpoll-retraction.jsonl")
+    for found in replay_all("kvpoll", cases):
+        assert not found.broken, found
+        assert any(isinstance(each, Queued) and each.entered == "decode_retracted" for each in found.events), found
+        assert all(each.ok for each in found.events if isinstance(each, Resulted))
 
 
 def test_each_dp_rank_of_a_pipeline_gets_its_own_verdicts():

@@ -49,7 +49,7 @@ from sglang.srt.runtime_context import (
 
 from kvpoll.engines import identity, options, readiness
 from kvpoll.engines.containment import logged
-from kvpoll.engines.sglang import caches, dynamo, health, hooks, recompute, releases, timeouts
+from kvpoll.engines.sglang import caches, dynamo, health, hooks, recompute, releases, retraction, timeouts
 from kvpoll.engines.sglang.causes import Causes
 from kvpoll.engines.sglang.groups import STATES
 from kvpoll.engines.sglang.quarantine import Quarantine
@@ -121,7 +121,7 @@ class Manager(BaseKVManager):
         self.group = _scheduler_group()
         self.quarantine = Quarantine(self.group)
         self.stages = _stages(self.group)
-        hooks.install(self._hooks())
+        hooks.install(self._hooks() | _retraction_hooks(args, server_args, disaggregation_mode.value))
         first = parallel.world_group.broadcast_object(_of_first_rank(given), src=0)
         epoch, machine, name, port, address, board = first
         options.check_node(given, machine)
@@ -132,12 +132,6 @@ class Manager(BaseKVManager):
             self.endpoint = PrefillEndpoint(replace(settings, http_port=port))
         else:
             self.endpoint = DecodeEndpoint(options.settings(given, pool, name=name, place=place))
-            has_overlap = parallel.pp_size == 1 and not getattr(server_args, "disable_overlap_schedule", False)
-            if has_overlap and any(each.value == "mamba" for each in args.state_types):
-                logger.warning(
-                    "kvpoll: with overlap scheduling, SGLang can corrupt the Mamba state of a request that it "
-                    "retracts; start decode with --disable-overlap-schedule"
-                )
         logging.getLogger(logs.NAME).setLevel(logging.WARNING)  # SGLang has a line for each request already
         self.admin = options.begin([self.endpoint], given, place)
         if board:
@@ -356,6 +350,19 @@ def _keeps_unsent_window(req: Any, scheduler: Any, args: Any) -> bool:
 
 def _loras(scheduler: Any) -> Any:
     return scheduler.tp_worker.model_runner.lora_manager
+
+
+def _retraction_hooks(args: Any, server_args: Any, side: str) -> dict[str, Callable[..., Any]]:
+    """Raises BadInput. A pipeline has a loop of its own, without overlap."""
+    found: dict[str, Callable[..., Any]] = {}
+    if side == "decode" and get_parallel().pp_size == 1:
+        if releases.stops_receiving():
+            found[hooks.PROCESS_QUEUES] = retraction.keep_receiving
+        has_overlap = not getattr(server_args, "disable_overlap_schedule", False)
+        if has_overlap and any(each.value == "mamba" for each in args.state_types):
+            releases.require(["mamba overlap"])
+            found |= retraction.SettledRetraction().hooks
+    return found
 
 
 def _stages(group: Any) -> Stages | None:

@@ -25,6 +25,10 @@ SPLIT_INPUT: Final = (
     "managers.scheduler_components.request_receiver.SchedulerRequestReceiver._split_work_and_control_reqs"
 )
 PREPARE_ABORT: Final = "disaggregation.utils.prepare_abort"
+PROCESS_QUEUES: Final = "managers.scheduler.Scheduler.process_decode_queue"
+PLAN_DECODE: Final = "managers.scheduler.Scheduler.get_next_disagg_decode_batch_to_run"
+UPDATE_BATCH: Final = "managers.scheduler.Scheduler.update_running_batch"
+RETRACT: Final = "managers.schedule_batch.ScheduleBatch.retract_decode"
 UPDATER: Final = "managers.scheduler_components.weight_updater.SchedulerWeightUpdaterManager"
 BEGIN_UPDATE: Final = f"{UPDATER}.begin_weight_update"
 END_UPDATE: Final = f"{UPDATER}.end_weight_update"

@@ -145,6 +145,7 @@ def _features() -> dict[str, Feature]:
         "lora.lora_manager.LoRAManager.lora_refs": (),
     }
     retraction = {"managers.schedule_batch.Req.build_rebootstrap_payload": ("self",)}
+    settling = {hooks.PLAN_DECODE: ("self", "running_batch"), hooks.UPDATE_BATCH: ("self", "batch"), hooks.RETRACT: ()}
     mamba = "state_layer_ids state_dim_per_tensor state_slice_outer_counts state_conv_shard_groups"
     limits = ("BOOTSTRAP_TIMEOUT", "WAITING_TIMEOUT", "HEARTBEAT_INTERVAL", "HEARTBEAT_MAX_FAILURE")
     variables = " ".join(f"SGLANG_DISAGGREGATION_{each}" for each in limits)
@@ -153,6 +154,7 @@ def _features() -> dict[str, Feature]:
         "dp": _feature("DP ranks", "use --dp-size 1", {}, envs="SGLANG_DISAGGREGATION_FORCE_QUERY_PREFILL_DP_RANK"),
         "prefix cache": _feature("decode's prefix cache", "drop --disaggregation-decode-enable-radix-cache", prefix),
         "mamba": _feature("Mamba state", "serve a model without it", {}, args=mamba),
+        "mamba overlap": _feature("Mamba state with overlap scheduling", "use --disable-overlap-schedule", settling),
         "lora": _feature("LoRA adapters", "drop --enable-lora and --lora-paths", lora),
         "images": _feature("multimodal models", "serve a text model", {}, envs="SGLANG_MM_SKIP_COMPUTE_HASH"),
         "updates": _feature("weight updates that have no weight version", "", updates),
@@ -264,6 +266,12 @@ def kv_pool(given: Any) -> Any:
 def is_paused(scheduler: Any) -> bool:
     """True between ``/pause_generation`` and ``/continue_generation``. SGLang 1.0 keeps this in an object."""
     return bool(scheduler.pause_state.paused if hasattr(scheduler, "pause_state") else scheduler._engine_paused)
+
+
+def stops_receiving() -> bool:
+    """Whether decode leaves its transfers alone while a retracted request waits. SGLang 1.0 moves them in each step."""
+    queue = getattr(import_module("sglang.srt.disaggregation.decode"), "DecodeTransferQueue", None)
+    return hasattr(queue, "pop_transferred") and not hasattr(queue, "move_transferred")
 
 
 def match_prefix_target() -> str:
