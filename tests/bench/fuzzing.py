@@ -6,6 +6,7 @@ shrinking. As a script, this measures one backend in the engine's environment: `
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import json
 import subprocess
@@ -22,7 +23,7 @@ TARGETS: Final = {
     "vllm": {"NixlConnector": 10.0, "KvpollConnector": 3.0},
     "sglang": {"mooncake": 3.0, "nixl": 3.0, "kvpoll": 3.0},
 }
-FIRST_SEED, DEPLOYMENTS = 9000, 6
+FIRST_SEED, ROUND_CPU_S = 9000, 8.0
 
 
 def fuzzing(rounds: Rounds) -> Iterator[Row]:
@@ -33,7 +34,7 @@ def fuzzing(rounds: Rounds) -> Iterator[Row]:
             if not python.exists():
                 yield Row(f"{engine}, {backend}", None, " cases/s", least, f"make .venv-{engine}/.installed")
                 continue
-            rounds.tell(f"{engine} with {backend}, a minute")
+            rounds.tell(f"{engine} with {backend}, about {15 + 10 * rounds.count} s")
             ran = subprocess.run([python, __file__, backend, str(rounds.count)], stdout=subprocess.PIPE, check=True)
             title, *measured = json.loads(ran.stdout.splitlines()[-1])
             rates = [cases / cpu_s for cases, cpu_s in measured]
@@ -43,6 +44,7 @@ def fuzzing(rounds: Rounds) -> Iterator[Row]:
 
 def measure(backend: str, rounds: int) -> list:
     """The title of the tested code, and (cases, CPU seconds) of each round."""
+    from kvpoll.spec.source import BadInput
     from kvpoll.testing.fuzzing import generator, namespace, runner, targets
 
     def run() -> Iterator:
@@ -50,8 +52,11 @@ def measure(backend: str, rounds: int) -> list:
         player = runner.Runner(driver)
         yield driver.title
         for seed in range(FIRST_SEED, FIRST_SEED + rounds):
-            began_s, batches = player.cpu_s, itertools.islice(generator.batches(seed, driver), DEPLOYMENTS)
-            runs = [player.play(case, is_traced=False) for batch in batches for case in batch]
+            began_s, batches, runs = player.cpu_s, generator.batches(seed, driver), []
+            while player.cpu_s < began_s + ROUND_CPU_S:
+                for batch in itertools.islice(batches, 3):  # one small deployment and two varied ones
+                    with contextlib.suppress(BadInput):  # as in a search, a refused deployment only costs time
+                        runs += [player.play(case, is_traced=False) for case in batch]
             assert any(each.has_loaded for each in runs), "no KV was transferred"
             yield len(runs), player.cpu_s - began_s
 

@@ -14,7 +14,6 @@ from typing import Any
 
 import pytest
 import requests
-import saving_connector
 from asking import alone, answered, is_free
 from deployments import MODELS, running
 from test_vllm_timeouts import ask_decode, fault, paused
@@ -23,6 +22,7 @@ from kvpoll.staging.cluster.launcher import free_port
 from kvpoll.staging.servers.model import make
 from kvpoll.staging.servers.server import Server, Tokens, prompt
 from kvpoll.staging.servers.vllm import EXTRA, VLLM, VLLMPair
+from kvpoll.testing.fuzzing.vllm.connectors import PARTNER
 
 COUNT = 8
 NUMBERS = {"heartbeat_interval_s": 0.5, "heartbeat_max_silent": 12, "engine_stall_s": 4}
@@ -40,7 +40,7 @@ class Fleet(VLLMPair):
             return own
         own[EXTRA]["ready_port"] = READY_PORT
         policy = {"kv_load_failure_policy": own.pop("kv_load_failure_policy")}
-        both = {"connectors": [own, saving_connector.CONFIG]}
+        both = {"connectors": [own, PARTNER]}
         return {"kv_connector": "MultiConnector", "kv_role": "kv_consumer", **policy, EXTRA: both}
 
     async def through_healthy(self, asked: Tokens) -> Tokens | str:

@@ -11,7 +11,6 @@ from typing import Any
 from unittest import mock
 
 import pytest
-import saving_connector
 import vllm_cache_sets as sets
 from vllm.model_executor.layers.attention import Attention
 from vllm.v1.engine import FinishReason
@@ -19,6 +18,7 @@ from vllm.v1.request import RequestStatus
 from vllm_without_model import LIMIT_S, Engine
 
 from kvpoll.staging.servers.server import Tokens, prompt
+from kvpoll.testing.fuzzing.vllm.connectors import PARTNER
 
 BLOCK = 32
 THERE = {"do_remote_decode": True}
@@ -188,7 +188,7 @@ def test_a_request_fails_if_the_pinned_blocks_that_it_needs_stay_away(start: Sta
 @pytest.mark.parametrize("end", ["client leaves", "load fails"])
 def test_blocks_that_a_partner_keeps_too_are_freed_once_when_both_are_done(start: Start, end: str, first: str) -> None:
     """vllm#43226. vLLM frees a request's blocks at the first report, and exits at the second."""
-    prefill, decode = start("prefill"), start("decode", partner=saving_connector.CONFIG, tensor_parallel_size=2)
+    prefill, decode = start("prefill"), start("decode", partner=PARTNER, tensor_parallel_size=2)
     savers = [rank.connector.sub_connectors[1] for rank in decode.ranks]
     for each in savers:
         each.is_slow = first == "load"

@@ -17,6 +17,7 @@ from kvpoll.spec.trace import Violated
 from kvpoll.testing.fuzzing.case import LIBRARY_FAULTS, Case, Data, circumstances, ingredients
 from kvpoll.testing.fuzzing.player import Run
 from kvpoll.testing.fuzzing.sources import without_line
+from kvpoll.testing.fuzzing.tags import FROM_FREED
 
 FORMAT: Final = 1
 FILE_BYTES_MAX: Final = 8 << 20
@@ -77,6 +78,8 @@ def symptoms(violated: Violated) -> list[Symptom]:
         return [(invariant, re.sub(r"(\): [^\d\[{]{0,60}).*", r"\1", text.partition(": ")[2]).strip())]
     if invariant in ("L1", "L4", "L8", "L10", "S7"):  # the text depends on which rank is first
         return [(invariant, side.strip("R"))]
+    if text.endswith(FROM_FREED):
+        return [(invariant, f"{side}: {FROM_FREED}")]
     text = re.sub(r"\b([PD])\d(/\w+)*(, \1\d(/\w+)*)*", r"\1", text)
     text = re.split(r" of token | in room | page \d+, ", text)[0] if invariant in ("S1", "S5") else text
     return [(invariant, f"{side}: " + re.sub(r"\d+(\.\d+)?", "N", text)[:120])]
@@ -85,7 +88,7 @@ def symptoms(violated: Violated) -> list[Symptom]:
 def causes_of(case: Case, run: Run, is_shrunk: bool = False) -> dict[Symptom, Cause]:
     """The causes in one run. An exception is identified by its place alone.
 
-    Of the liveness violations only the first counts, and the ranks that hang, because the others follow from those. So
+    Of the liveness violations only the ranks that hang count, or else the first, because the others follow. So
     does wrong KV from a late write.
 
     A fault that never fired is not needed. A leg that the router cancels counts as an abort, unless ``is_shrunk``.
@@ -94,8 +97,9 @@ def causes_of(case: Case, run: Run, is_shrunk: bool = False) -> dict[Symptom, Ca
     needs = tuple(sorted(has - ({*LIBRARY_FAULTS} - run.fired) | (set() if is_shrunk else run.fired)))
     logs = tuple(sorted(set(map(without_line, run.logged))))
     stuck = [each for name in ("L1", "L4", "L8", "L10") for each in violations if each.invariant == name]
+    hanging = [each for each in stuck if "has not ended" in each.text] or stuck[:1]
     overwritten = {each.node for each in violations if each.invariant == "S1"}
-    effects = [each for each in stuck[1:] if each.invariant != "L1" or each.node == "R"]
+    effects = [each for each in stuck if each not in hanging]
     effects += [each for each in violations if each.invariant == "S5" and each.node in overwritten]
     keys = [key for each in violations if each not in effects for key in symptoms(each)]
     return {key: Cause(*key) if key[0] == "S10" else Cause(*key, needs, logs) for key in keys}

@@ -47,7 +47,7 @@ REQUESTS_ENOUGH: Final = 3
 
 SERVER_FAULTS: Final = ("crash", "message_drop", "late_start", "pause", "slow")
 
-WEIGHTS: Final = {"abort": 4, "load": 4, "transfer_fail": 4, "crash": 2, "retract": 2, "late": 2, "retry": 2}
+WEIGHTS: Final = {"abort": 4, "load": 4, "transfer_fail": 4, "crash": 2, "retract": 2, "late": 2, "route": 2}
 """How often a kind leads a case in each round, if more than once. These can hit a request in many different states."""
 
 DELAYS: Final = ("transfer_slow", "transfer_slow", "transfer_slow", "transfer_block", "message_delay", "starve")
@@ -117,9 +117,15 @@ class _Draw:
         if topology.prefill.dp > 1 and topology.balance == Topology().balance and self._chance(0.25):
             kinds = [("dp_shift", None)]
         kinds += self._random.sample([each for each in self._kinds if each[0] != "late_start"], pick(0, 0, 0, 1, 1, 2))
+        kinds += [("abort", None)] * (
+            self._is_engine and self._chance(0.35 if kinds[0][0] in ("load", "retract") else 0.1)
+        )
         self._topology, self._rooms, self._parts = topology, itertools.count(1), self._driver.parts(base.setup)
         self._shares = (any("cache" in each for each in base.setup.options) and self._chance(0.6)) or self._chance(0.2)
         steps: list[Step] = [self._request(), self._wait()] if self._chance(0.6 if self._shares else 0.25) else []
+        if "transfer_slow" in self._driver.faults and self._chance(0.3 if kinds[0][0] in ("route", "late") else 0.04):
+            stuck = Fault("transfer_slow", pick(*SIDES), DURATIONS_S[-1])  # an earlier request outlasts the timeouts
+            steps += [stuck, self._request(), Wait(until="transfer")]
         steps += self._episode(kinds)
         again = [each for each in kinds if each[0] not in ("late_start", "crash", "load")]
         if self._chance(0.25) and sum(isinstance(each, Request) for each in steps) <= REQUESTS_ENOUGH:
@@ -157,7 +163,7 @@ class _Draw:
             elif kind != "load":
                 after += [self._moment(request), self._fault(kind, whom)]
         if self._is_engine and self._chance(0.45) and (kind := pick(*DELAYS)) in self._driver.faults:
-            for_s = pick(0.03, 0.1, 0.5, 0.5, 3.0, *[DURATIONS_S[-1]] * (4 if others[:ahead] else 1))
+            for_s = pick(0.03, 0.1, 0.1, 0.5, 0.5, 3.0, DURATIONS_S[-1])
             before.insert(pick(0, int(bool(before))), replace(self._fault(kind, None), for_s=for_s))
         if "room" in names or self._chance(0.3):
             route = pick("both", *self._driver.routes) if self._chance(0.3) else "both"

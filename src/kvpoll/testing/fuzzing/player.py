@@ -28,6 +28,12 @@ TURN_S: Final = 0.01
 TICK_MAX_S, IDLE_TICK_MAX_S = 1.0, 4.0
 """While nothing happens, the time between two scheduler steps grows to the first; to the second if no timer is due."""
 
+HANG_S, HANG_TICK_S = 20.0, 6.0
+"""When nothing has happened for the timeout and the first of these, that time grows to the second, whatever is due."""
+
+BUSY_TURNS: Final = 300
+"""If no leg ends in so many steps that do something, the time between them grows too. That shortens a livelock."""
+
 QUICK_TURNS: Final = 3
 """An engine's scheduler gets so many turns after an event before that time grows."""
 
@@ -77,7 +83,7 @@ class Player:
         self._injector = Injector(cluster, self._router, self._later)
         self._agenda: list[tuple[float, int, Callable[[], None]]] = []
         self._numbers = itertools.count()
-        self._tick_s, self._quiet_turns = TURN_S, 0
+        self._tick_s, self._quiet_turns, self._busy_turns, self._end_t = TURN_S, 0, 0, math.inf
 
     @property
     def _now(self) -> float:
@@ -96,9 +102,12 @@ class Player:
             if self._engines and (waiting := [name for name, each in self._processes.items() if not each.is_ready]):
                 raise BadInput(f"{waiting[0]} does not start: it waits in {self._engines.waits_in(waiting[0])}")
 
-    def play(self, case: Case, is_traced: bool = True) -> Run:
-        """Perform the steps, and probe. is_traced: return the events even if all invariants hold."""
-        cluster, engines = self._cluster, self._engines
+    def play(self, case: Case, is_traced: bool = True, end_t: float = math.inf) -> Run:
+        """Perform the steps, and probe. is_traced: return the events even if all invariants hold.
+
+        end_t: the case is cut off at this time.
+        """
+        cluster, engines, self._end_t = self._cluster, self._engines, end_t
         cluster.case, bounds = case, bounds_of(case, type(cluster))
         if engines and case.interleaving:
             engines.kernel.order = random.Random(case.interleaving)
@@ -106,7 +115,10 @@ class Player:
             if step not in late_starts(case) and not cluster.is_broken:
                 self._perform(step)
         self._finish(bounds.end_s)
-        if not self._probe():
+        is_open = engines and any(routed.legs for routed in self._router.requests)
+        now = [trace.Marked(self._now, router.NAME, "end")]
+        hangs = is_open and invariants.judge(cluster.events + now, bounds, ["L1"]).violations
+        if not hangs and not self._probe():
             self._run(lambda: False, GRACE_S)
             self._emit(trace.Healed, router.NAME)
             self._probe()
@@ -172,13 +184,19 @@ class Player:
         for name, process in self._processes.items():
             for thread, error in process.errors[:1]:
                 cluster.crashed(name, thread, error)
+        self._busy_turns = 0 if cluster.ended else self._busy_turns + (self._quiet_turns <= QUICK_TURNS)
         self._router.collect()
         is_quiet = len(cluster.events) == seen and not (engines and engines.is_active)
         self._quiet_turns = self._quiet_turns + 1 if is_quiet else 0
         longest_s = TICK_MAX_S if self._quiet_turns > (QUICK_TURNS if engines else 0) else TURN_S
         if longest_s > TURN_S and cluster.is_only_polling and self._processes.clock.is_virtual:
             longest_s = min(max(TICK_MAX_S, self._processes.next_alarm() - self._now), IDLE_TICK_MAX_S)
+        if longest_s > TURN_S and engines and self._now > cluster.events[-1].t + cluster.case.timeout_s + HANG_S:
+            longest_s = HANG_TICK_S if self._processes.clock.is_virtual else longest_s
+        cluster.is_broken |= self._now > self._end_t
         self._tick_s = min(3 * self._tick_s, longest_s)
+        if self._busy_turns > BUSY_TURNS and self._processes.clock.is_virtual:
+            self._tick_s = max(self._tick_s, min(TURN_S * (self._busy_turns - BUSY_TURNS), TICK_MAX_S))
 
     def _later(self, delay_s: float, action: Callable[[], None]) -> None:
         heapq.heappush(self._agenda, (round(self._now + delay_s, 6), next(self._numbers), action))

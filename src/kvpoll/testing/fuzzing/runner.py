@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import gc
+import math
 import resource
 import signal
 import traceback
@@ -105,8 +106,8 @@ class Runner:
         """The CPU time of this process and of all that it has started."""
         return cpu_s() + sum(used_s for _, used_s in self._templates.values())
 
-    def play(self, case: Case, is_traced: bool = True) -> Run:
-        """Run a case once. Raises BadInput if the driver cannot run it, or its cluster does not start."""
+    def play(self, case: Case, is_traced: bool = True, end_t: float = math.inf) -> Run:
+        """As ``Player.play``. Raises BadInput if the driver cannot run the case, or its cluster does not start."""
         is_engine = issubclass(self._driver, EngineCluster)
         if problem := obstacle(self._driver, case):
             remedy = "change the case" if is_engine else "add --schedulers, or change the case"
@@ -114,7 +115,7 @@ class Runner:
         if not is_engine:
             return self._in_processes(case)
         if self._real_time:  # a fork would lose the threads of the real libraries
-            return self._in_copy(None, case, is_traced)
+            return self._in_copy(None, case, is_traced, end_t)
         key = deployment(case)
         if key not in self._templates and len(self._templates) == TEMPLATES_MAX:
             self._templates.pop(next(iter(self._templates)))[0].close()
@@ -122,7 +123,7 @@ class Runner:
             self._templates.pop(key)[0] if key in self._templates else Child(partial(self._serve, key), _copy_process)
         )
         try:
-            template.send((case, is_traced))
+            template.send((case, is_traced, end_t))
             run, used_s = template.receive()
         except EOFError:
             raise BadInput(f"the engines do not start: {_death(template.close())}") from None
@@ -147,17 +148,17 @@ class Runner:
         player.start()
         return player
 
-    def _serve(self, key: Case, requests: Iterable[tuple[Case, bool]]) -> Iterator[tuple[Run, float]]:
+    def _serve(self, key: Case, requests: Iterable[tuple[Case, bool, float]]) -> Iterator[tuple[Run, float]]:
         gc.disable()  # a case is short, and a collection would make it depend on the cases before it
         with watchdog.watching():
             player = self._started(key)
-        for case, is_traced in requests:
-            yield self._in_copy(player, case, is_traced), cpu_s()
+        for request in requests:
+            yield self._in_copy(player, *request), cpu_s()
 
-    def _in_copy(self, player: Player | None, case: Case, is_traced: bool) -> Run:
+    def _in_copy(self, player: Player | None, case: Case, is_traced: bool, end_t: float) -> Run:
         def play(_: Any) -> Iterator[Run]:
             with watchdog.watching():
-                yield (player or self._started(case)).play(case, is_traced)
+                yield (player or self._started(case)).play(case, is_traced, end_t)
 
         child = Child(play, _copy_process)
         try:

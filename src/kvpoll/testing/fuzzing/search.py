@@ -1,6 +1,6 @@
 """The search: run generated cases, put aside the violations that a known cause explains, and shrink the others.
 
-Shrinking gets up to half of the CPU time, and little for violations that resemble a finding. Symptoms take turns, so
+Shrinking gets about half of the CPU time, and less for violations that resemble a finding. Symptoms take turns, so
 that a frequent one does not hold up the rest, and the worst get more turns.
 """
 
@@ -34,8 +34,8 @@ SUSPECTS_MAX: Final = 50
 SEVERITY: Final = {"S5": 4, "S1": 4, "S10": 4, "S7": 4, "L1": 3, "R1": 2, "L2": 2, "L4": 2, "L8": 2}
 """A symptom's share of the turns, if it is more than 1."""
 
-FAMILIAR: Final = 2
-"""Violations that resemble a finding are shrunk only while generated cases have had so many times more CPU time."""
+NEW, FAMILIAR = 1.25, 0.5
+"""The most CPU time for shrinking, as a multiple of that for generated cases; less for what resembles a finding."""
 
 
 @dataclass
@@ -123,7 +123,7 @@ class Search:
         found = [cause for finding in self.report.findings for cause in finding.causes]
         waiting = [key for key, each in self._suspects.items() if each and key not in self._shrinking.values()]
         for rank, is_familiar, key in sorted((*self._rank(key, found), key) for key in waiting):
-            has_time = self._shrinking_s * (FAMILIAR if is_familiar else 1) <= self._exploring_s
+            has_time = self._shrinking_s <= self._exploring_s * (FAMILIAR if is_familiar else NEW)
             is_urgent = rank <= 1 / max(SEVERITY.values())
             if is_urgent or (not self._cases_left if self._is_counted else has_time):
                 self._shrinks[key] += 1

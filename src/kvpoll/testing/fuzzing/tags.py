@@ -20,8 +20,8 @@ TOKENS_MAX: Final = PROMPT_MAX + ANSWER_MAX + 8
 SHARED, OWN, AFTER_SHARED, ANSWER = 99, 100, 200, 400
 """The token id of the shared text, and the first ids of the other kinds."""
 
-FREED: Final = -1
-"""What a transfer reads from a free page."""
+FREED, FROM_FREED = -1, "it was sent from a page that had been freed"
+"""What a transfer reads from a free page, and how a violation describes that."""
 
 
 def prompt(job: Job) -> list[int]:
@@ -54,7 +54,7 @@ def difference(found: int, expected: int, pairs: dict[int, Pair]) -> str:
     """Say what a wrong tag is. pairs: of the requests, by their number."""
     token, position = found >> 32, found >> 16 & 0xFFFF
     if found == FREED:
-        return "it was sent from a page that had been freed"
+        return FROM_FREED
     if not (0 < token < VOCABULARY and position < TOKENS_MAX):
         return "it holds no tag" if found else "nothing was written there"
     if token != expected >> 32:

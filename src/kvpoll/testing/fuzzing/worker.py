@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Iterable, Iterator
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import WritePosted
@@ -16,6 +17,12 @@ from kvpoll.testing.fuzzing.engine_cluster import EngineCluster
 from kvpoll.testing.fuzzing.player import Run
 from kvpoll.testing.fuzzing.runner import Runner
 from kvpoll.testing.fuzzing.shrinker import shrink
+
+SHRINK_CPU_S: Final = 15.0
+"""In a search of an engine that has a budget, one violation is shrunk for at most this long."""
+
+LATER_S: Final = 5.0
+"""A simpler case is cut off so long after the time of the violation that it is to show."""
 
 
 class Suspect(NamedTuple):
@@ -38,7 +45,7 @@ class Answer(NamedTuple):
 
 
 class Worker:
-    """end_t: on the monotonic clock; no run starts later."""
+    """end_t: on the monotonic clock; only a run that completes a finding starts later."""
 
     def __init__(self, driver: type[Cluster], end_t: float) -> None:
         self._driver, self._end_t, self._runs = driver, end_t, 0
@@ -56,9 +63,9 @@ class Worker:
     def _answer(self, what: str, value: Any = None) -> Answer:
         return Answer(what, value, self._runs, self._runner.cpu_s)
 
-    def _play(self, case: Case) -> Run:
+    def _play(self, case: Case, end_t: float = math.inf) -> Run:
         self._runs += 1
-        return self._runner.play(case, is_traced=False)
+        return self._runner.play(case, is_traced=False, end_t=end_t)
 
     def _check_plain_request(self) -> None:
         """A backend that cannot transfer one request is not set up correctly, and its search would mean nothing."""
@@ -85,20 +92,30 @@ class Worker:
                 return
 
     def _shrink(self, suspect: Suspect, known: list[Cause]) -> Answer:
-        def fails(candidate: Case) -> bool:
+        first, key = suspect, suspect.cause.key
+        violated = next(each for each in suspect.run.violations if key in symptoms(each))
+        has_limit = issubclass(self._driver, EngineCluster) and self._end_t < math.inf
+        limit_s = self._runner.cpu_s + (SHRINK_CPU_S if has_limit else math.inf)
+
+        def is_late() -> bool:
+            return time.monotonic() >= self._end_t or self._runner.cpu_s > limit_s
+
+        def shows(candidate: Case, end_t: float = math.inf) -> bool:
             nonlocal suspect
-            if time.monotonic() >= self._end_t or any(each.explains(suspect.cause) for each in known):
-                return False
             try:
-                run = self._play(candidate)
+                run = self._play(candidate, end_t)
             except BadInput:
                 return False
-            if cause := causes_of(candidate, run).get(suspect.cause.key):
+            if cause := causes_of(candidate, run).get(key):
                 suspect = Suspect(cause, candidate, run)
             return cause is not None
 
-        first = suspect.case
-        rooms = [each.pair[0] for each in suspect.run.violations if each.pair and suspect.cause.key in symptoms(each)]
-        repeats = shrink(first, fails, rooms[0] if rooms else None) != first or fails(first) or fails(first)
-        is_late = time.monotonic() >= self._end_t
-        return self._answer("unshrunk" if is_late else "shrunk" if repeats else "unrepeatable", suspect)
+        def fails(candidate: Case) -> bool:
+            is_over = is_late() or any(each.explains(suspect.cause) for each in known)
+            return not is_over and shows(candidate, violated.t + LATER_S if violated.t else math.inf)
+
+        smallest = shrink(first.case, fails, violated.pair[0] if violated.pair else None)
+        outcome = "unshrunk" if is_late() else "shrunk"
+        if shows(smallest) or shows(smallest):
+            return self._answer(outcome, suspect)
+        return self._answer("unrepeatable" if smallest == first.case else "unshrunk", first)

@@ -15,7 +15,9 @@ class NoOrders(KVConnectorMetadata):
 
 
 class SavingPartner(KVConnectorBase_V1, SupportsHMA):
-    """Like a cache store, it keeps the blocks of each request for a few steps after its end."""
+    """Like a cache store, it keeps the blocks of each request for a few steps after its end, and while ``is_slow``."""
+
+    is_slow = False
 
     def __init__(self, vllm_config: Any, role: Any, kv_cache_config: Any) -> None:
         super().__init__(vllm_config, role, kv_cache_config)
@@ -23,6 +25,9 @@ class SavingPartner(KVConnectorBase_V1, SupportsHMA):
 
     def get_finished(self, finished_req_ids: set[str]) -> tuple[set[str], None]:
         self._saving.append(set(finished_req_ids))
+        if self.is_slow:
+            self._saving[0].update(self._saving.pop())
+            return set(), None
         return self._saving.popleft(), None
 
     def request_finished(self, request: Any, block_ids: Any) -> tuple[bool, None]:
