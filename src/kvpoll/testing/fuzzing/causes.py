@@ -59,7 +59,12 @@ class Cause(Data, frozen=True):
         return self.key == other.key and _families(self.needs) <= _families(other.needs)
 
     def matches(self, shrunk: Cause) -> bool:
-        """``explains`` for a shrunk case, which may reach the same warnings by other disturbances."""
+        """``explains`` for a shrunk case, which may reach the same warnings by other disturbances, or the same
+        race without the delay that has widened it.
+        """
+        undelayed = tuple(each for each in self.needs if not re.search(FAMILIES["delay"], each))
+        if undelayed == shrunk.needs != () and (self.key, self.logs) == (shrunk.key, shrunk.logs):
+            return True
         ours, theirs = (_families(each.needs) - {*FAMILIES, *_INCIDENTAL} for each in (self, shrunk))
         return self.explains(shrunk) or (self.key == shrunk.key and self.logs == shrunk.logs != () and ours <= theirs)
 

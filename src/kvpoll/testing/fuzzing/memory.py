@@ -113,6 +113,8 @@ class Memory:
         holders = {page: tuple(self._holders_of(target, page) or ()) for page in writes}
         owners = itertools.chain(holders.values(), (self._holders_of(source, page) or () for page in reads))
         job = next(itertools.chain.from_iterable(owners), None)
+        if any(self._holders_of(target, page) is None for page in writes if not holders[page]):
+            posted_by += ", whose target was already free,"
         write = Write(next(self._numbers), source, target, job, holders, posted_by)
         row, self.posts = next((page for pool, page in writes if pool == "aux"), None), self.posts + 1
         fields = target.name, 0, row is not None, _numbers(reads), _numbers(writes), row

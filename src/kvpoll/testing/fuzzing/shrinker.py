@@ -12,7 +12,6 @@ from typing import Any, Final
 from msgspec.structs import fields, replace
 
 from kvpoll.testing.fuzzing.case import (
-    LIBRARY_FAULTS,
     PAGE_TOKENS,
     ROOM_BASE,
     SIDES,
@@ -148,7 +147,7 @@ def _simpler_values(step: Step, before: tuple[Step, ...], steps: tuple[Step, ...
         yield from [{"turns": TURNS[-1], "for_s": 0.0}] * bool(step.for_s)
         yield {"turns": min(step.turns, 0 if step.until else 1)}
     elif isinstance(step, Fault):
-        yield from [{"for_s": 0.0}] * (step.kind in LIBRARY_FAULTS)
+        yield from [{"for_s": 0.0}] * step.kind.endswith(("_fail", "_partial"))
         yield from ({"kind": kind} for kind, others in SIMPLER.items() if step.kind in others)
         yield from ({"rank": 0}, {"spared": 0}, {"part": None})
     else:
