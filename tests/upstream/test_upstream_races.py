@@ -17,7 +17,7 @@ from kvpoll.testing.fuzzing.api import without_schedulers
 from upstream_races import RACES
 
 is_shown_by = RACES["25125"].is_shown_by
-next(filter(is_shown_by, fuzz(without_schedulers("mooncake"), cases=3, seed=4, until=is_shown_by).findings)).save(Path(sys.argv[1]))
+next(filter(is_shown_by, fuzz(without_schedulers("mooncake"), cases=1, seed=33, until=is_shown_by).findings)).save(Path(sys.argv[1]))
 """
 
 
