@@ -97,6 +97,16 @@ def listen(host: str, port: int, backlog: int = 128) -> socket.socket:
         raise OSError(errno.EAFNOSUPPORT, os.strerror(errno.EAFNOSUPPORT)) from None
 
 
+def is_own(host: str) -> bool:
+    """Whether a name or address belongs to an interface of this machine. Blocks for a name. No packet is sent to it."""
+    with suppress(BadInput, OSError):
+        family, place = _look_up(parse_host(host), 9)[0]
+        with socket.socket(family, socket.SOCK_DGRAM) as probe:  # bind takes any address under ip_nonlocal_bind
+            probe.connect(place)
+            return is_loopback(place[0]) or bool(probe.getsockname()[0] == place[0])
+    return False
+
+
 def listening_host(host: str, advertise: str | None) -> str:
     """The IP address to bind for ``host``. Blocks. Raises BadInput.
 

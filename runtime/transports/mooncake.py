@@ -40,6 +40,7 @@ from kvpoll.runtime.linux import leave_network as leave_network
 from kvpoll.runtime.transports.cuda_device import index_of
 from kvpoll.runtime.transports.engine import load_engine
 from kvpoll.runtime.transports.interface import Caps, Death, Region, TransportError, Wake
+from kvpoll.runtime.transports.nics import chosen, of_gpu
 from kvpoll.runtime.transports.open_files import diverted, listeners
 from kvpoll.runtime.transports.parts import Part
 from kvpoll.runtime.transports.paths import Mapper, TwoPathTransport
@@ -266,6 +267,7 @@ class MooncakeTransport(TwoPathTransport):
     host, advertise: the address that peers are given is ``advertise``, or else ``host``. protocol, device: as
     ``TransferEngine.initialize`` takes them; device may be a table from GPU number to its NICs. allow_all_interfaces:
     start although the engine's ports are open to other machines. fence, reads: see ``TwoPathTransport``.
+    nics: like device, but checked; see ``nics.of_gpu``.
     """
 
     name = "mooncake"
@@ -290,12 +292,13 @@ class MooncakeTransport(TwoPathTransport):
         advertise: str | None = None,
         fence: bool | None = None,
         reads: bool | None = None,
+        nics: str | Mapping[Any, str] = "",
     ) -> None:
         super().__init__(node, epoch, wake, on_death, (host, advertise), fence, reads)
         if not allow_all_interfaces:
             refuse_open_interfaces()
         self._host, self._protocol = resolve(advertised(host, advertise)), protocol
-        self._devices, self._device = device, ""
+        self._devices, self._wanted_nics, self._device = device, nics, ""
         ipv6 = {"MC_USE_IPV6": "1"} if ":" in self._host else {}
         for setting, value in (SETTINGS | ipv6).items():
             os.environ.setdefault(setting, value)
@@ -303,7 +306,9 @@ class MooncakeTransport(TwoPathTransport):
 
     def _export(self, regions: Sequence[Region], generation: int = 0) -> Body:
         if not generation:
-            self._device = nics_of(self._devices, index_of(regions) or 0)
+            gpu = index_of(regions) or 0
+            other = "MC_FORCE_TCP" if "MC_FORCE_TCP" in os.environ else "the option device" if self._devices else None
+            self._device = ",".join(chosen(self._wanted_nics, gpu, other)) or nics_of(self._devices, gpu)
             self.start_agent()
             self.reaches_host = not (any(each.kind == "cuda" for each in regions) and self._uses_nvlink())
         return super()._export(regions, generation)
@@ -336,10 +341,7 @@ class MooncakeTransport(TwoPathTransport):
 
 def nics_of(device: str | Mapping[Any, str], gpu: int) -> str:
     """The NICs of one GPU. Raises TransportError if a table has none for it."""
-    found = device if isinstance(device, str) else device.get(gpu, device.get(str(gpu)))
-    if found is None:
-        raise TransportError(f"mooncake: the option device names no NIC for GPU {gpu}; add it, or give one string")
-    return found
+    return ",".join(of_gpu(device, gpu))
 
 
 def refuse_open_interfaces() -> None:

@@ -3,15 +3,21 @@
 from __future__ import annotations
 
 import contextlib
+import json
+import logging
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from kvpoll.runtime import threads
+from kvpoll.runtime.transports.interface import TransportError
 
 CLASSES: Final = Path("/sys/class")
 WATCH_PAUSE_S: Final = 0.5
+FORMS: Final = 'give names such as "mlx5_0,mlx5_1", or a table such as {"0": "mlx5_0", "1": "mlx5_1"}'
+
+_log = logging.getLogger("kvpoll.runtime")
 
 
 def present() -> list[str]:
@@ -31,9 +37,51 @@ def behind(files: Iterable[str]) -> set[str]:
     return {_read(CLASSES / "infiniband_verbs" / node / "ibdev") for node in nodes} - {""}
 
 
+def of_gpu(given: str | Mapping[Any, str], gpu: int) -> list[str]:
+    """The NICs that the option ``nics`` names for a GPU. Raises TransportError.
+
+    given: names with commas between them, or a table of such by GPU number, also as JSON or the path of a .json file.
+    """
+    found: Any = given.strip() if isinstance(given, str) else given
+    if isinstance(found, str) and (found.startswith("{") or found.endswith(".json")):
+        try:
+            found = json.loads(found if found.startswith("{") else Path(found).read_bytes())
+        except (OSError, ValueError) as error:
+            raise TransportError(f"the table of NICs {given} cannot be read: {error}; {FORMS}") from None
+    if isinstance(found, Mapping):
+        found = found.get(gpu, found.get(str(gpu)))
+    if not isinstance(found, str):
+        raise TransportError(f"{given!r} names no NIC for GPU {gpu}; {FORMS}")
+    return found.replace(",", " ").split()
+
+
+def chosen(given: str | Mapping[Any, str], gpu: int, overridden_by: str | None) -> list[str]:
+    """``of_gpu``, checked: for a NIC that does not exist, a library may fall back to TCP. Raises TransportError.
+
+    overridden_by: a setting that takes precedence, so that none is chosen.
+    """
+    if given and overridden_by:
+        _log.warning("kvpoll does not use the NICs %s: %s takes precedence", given, overridden_by)
+        return []
+    names = of_gpu(given, gpu)
+    if missing := [name for name in names if name not in present()]:
+        raise TransportError(f"there is no RDMA device {missing[0]}; this machine has {', '.join(present()) or 'none'}")
+    return names
+
+
+def traffic(is_sent: bool) -> dict[str, int]:
+    """The bytes that each network interface and RDMA device has sent or received so far."""
+    lines = (line.rpartition(":") for line in _read(Path("/proc/net/dev")).splitlines()[2:])
+    found = {name.strip(): int(counts.split()[8 if is_sent else 0]) for name, _, counts in lines}
+    for name in present():
+        ports = (CLASSES / "infiniband" / name).glob(f"ports/*/counters/port_{'xmit' if is_sent else 'rcv'}_data")
+        found[f"{name} (RDMA)"] = 4 * sum(int(words) for words in map(_read, ports) if words.isdecimal())
+    return found
+
+
 def _read(path: Path) -> str:
     with contextlib.suppress(OSError):  # the device may have been removed
-        return path.read_text(encoding="ascii").strip()
+        return path.read_text(encoding="ascii", errors="replace").strip()
     return ""
 
 

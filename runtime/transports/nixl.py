@@ -30,7 +30,7 @@ import secrets
 import threading
 import time
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from types import ModuleType
 from typing import Any, Final, Literal
@@ -41,6 +41,7 @@ from kvpoll.runtime.addresses import is_loopback
 from kvpoll.runtime.transports.cuda_device import index_of
 from kvpoll.runtime.transports.engine import load_engine
 from kvpoll.runtime.transports.interface import Caps, Death, Region, TransportError, Wake
+from kvpoll.runtime.transports.nics import chosen
 from kvpoll.runtime.transports.parts import Part, Side
 from kvpoll.runtime.transports.paths import Mapper, TwoPathTransport, machine
 from kvpoll.runtime.transports.posting import Body, Places, one_line
@@ -254,7 +255,7 @@ class NixlTransport(TwoPathTransport):
 
     module: the NIXL package; by default the one that is installed. device: number of the GPU; by default that of the
     memory. backend, parameters: as ``create_backend`` takes them. host: on a loopback address, UCX listens only there.
-    advertise, fence, reads: see ``TwoPathTransport``.
+    advertise, fence, reads: see ``TwoPathTransport``. nics: see ``nics.of_gpu``.
     progress_thread: whether a prefill rank starts NIXL's progress thread; by default only for host memory.
     """
 
@@ -281,6 +282,7 @@ class NixlTransport(TwoPathTransport):
         progress_thread: bool | None = None,
         advertise: str | None = None,
         reads: bool | None = None,
+        nics: str | Mapping[Any, str] = "",
     ) -> None:
         super().__init__(node, epoch, wake, on_death, (host, advertise), fence, reads)
         os.environ.setdefault("NIXL_LOG_LEVEL", "ERROR")
@@ -289,11 +291,12 @@ class NixlTransport(TwoPathTransport):
         logging.getLogger(self._api.__name__).setLevel(logging.WARNING)
         self._device, self._backend, self._parameters = device, backend, dict(parameters or {})
         self._is_local = is_loopback(host)
-        self._progress_thread = progress_thread
+        self._progress_thread, self._wanted_nics = progress_thread, nics
 
     def _export(self, regions: Sequence[Region], generation: int = 0) -> Body:
         if not generation:
             is_host_memory = all(region.kind == "host" for region in regions)
+            self._choose_nics(index_of(regions) or self._device or 0)
             self._choose_transports(is_host_memory)
             if self._progress_thread is None:
                 self._progress_thread = is_host_memory
@@ -301,11 +304,22 @@ class NixlTransport(TwoPathTransport):
             self.start_agent()
         return super()._export(regions, generation)
 
+    def _choose_nics(self, gpu: int) -> None:
+        """NIXL splits its list at ", ", and appends port 1 to each name."""
+        others = {
+            f"the backend {self._backend}": self._backend != "UCX",
+            "UCX_NET_DEVICES": self._setting("NET_DEVICES"),
+            "the parameter device_list": self._parameters.get("device_list"),
+        }
+        if names := chosen(self._wanted_nics, gpu, next(filter(others.get, others), None)):
+            self._parameters["device_list"] = ", ".join(names)
+
     def _choose_transports(self, is_host_memory: bool) -> None:
         """For host memory, leave out cma, which would defeat the fence. UCX's environment variables take precedence."""
         if self._backend != "UCX":
             return
-        own = ("TLS=tcp,NET_DEVICES=lo" if self._is_local else "TLS=^cma") if is_host_memory else ""
+        is_local = self._is_local and "device_list" not in self._parameters
+        own = ("TLS=tcp,NET_DEVICES=lo" if is_local else "TLS=^cma") if is_host_memory else ""
         settings = [NON_BLOCKING, "" if is_host_memory else IPC_READS, self._parameters.get("engine_config", own)]
         self._parameters["engine_config"] = ",".join(filter(None, settings))
 

@@ -40,12 +40,13 @@ class SmallCache(SGLangPair):
 
     def start(self, name: str, *more: str) -> Any:
         own = ["--max-total-tokens", "512", "--num-reserved-decode-tokens", "8"]
-        return super().start(name, *more, *(own if name == "decode" else []))
+        return super().start(name, *more, "--disaggregation-ib-device", "mlx5_0", *(own if name == "decode" else []))
 
 
 @pytest.fixture(scope="module")
 def pair(model: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[SGLangPair]:
     variables = {f"{PREFIX}{name}_TIMEOUT": str(TIMEOUT_S) for name in ("BOOTSTRAP", "WAITING")}
+    variables[f"{PREFIX}THREAD_POOL_SIZE"] = "4"
     options = {"numbers": {"heartbeat_interval_s": HEARTBEAT_S}}
     found = SmallCache(model, tmp_path_factory.mktemp("pair"), options=options, variables=variables)
     try:
@@ -63,6 +64,16 @@ def served_s(pair: SGLangPair, asked: list[int]) -> float:
     took_s = time.monotonic() - start_s
     assert got == alone(pair, asked, COUNT)
     return took_s
+
+
+def test_the_settings_of_a_recipe_that_have_no_effect_are_named(pair: SGLangPair) -> None:
+    for server in (pair.prefill, pair.decode):
+        named = " ".join(line for line in server.log.read_text().splitlines() if "kvpoll does not use" in line)
+        assert [named.count(each) for each in ("--disaggregation-ib-device", "THREAD_POOL_SIZE", "_TIMEOUT")] == [
+            1,
+            1,
+            0,
+        ]
 
 
 def test_a_request_arrives_during_a_long_prefill_step(pair: SGLangPair, step_s: float = TIMEOUT_S - 2) -> None:

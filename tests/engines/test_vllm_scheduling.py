@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -11,6 +12,7 @@ from typing import Any
 from unittest import mock
 
 import pytest
+import vllm
 import vllm_cache_sets as sets
 from vllm.model_executor.layers.attention import Attention
 from vllm.v1.engine import FinishReason
@@ -290,3 +292,15 @@ def test_the_token_of_a_shortened_prompt_must_not_be_appended(start: Start) -> N
     decode.add("r", prompt(100) + prefill.ended["r"].new_token_ids, told)
     run(lambda: "r" in decode.ended and not prefill.held)
     assert decode.ended["r"].finish_reason == FinishReason.ERROR and transfers(decode) == {"first_token_appended": 1}
+
+
+def test_every_setting_of_the_built_in_connectors_is_translated_or_named(start: Start) -> None:
+    folder = Path(vllm.__file__).parent / "distributed/kv_transfer/kv_connector/v1"
+    source = "".join(path.read_text() for kind in ("nixl", "mooncake") for path in (folder / kind).glob("*.py"))
+    names = set(re.findall(r'extra_config(?:\.get)?\(\s*(?:#.*\s*)?"(\w+)"', source))
+    with mock.patch("kvpoll.engines.vllm.connector.logger") as logger:
+        connector = start("prefill", options=dict.fromkeys(names, 40)).scheduler.connector
+    named = set(re.findall(r"\w+", str(logger.warning.call_args_list)))
+    assert names - named - {"transfer_timeout_s"} == {"kv_lease_duration"}
+    assert "VLLM_NIXL_SIDE_CHANNEL_PORT" in named and "kv_buffer_device" not in named
+    assert connector.extra["numbers"]["bootstrap_timeout_s"] == 40

@@ -1,19 +1,27 @@
-"""``kvpoll doctor``: which transports work on this machine, or whether a prefill engine can serve it."""
+"""``kvpoll doctor``: which transports work on this machine, whether a prefill engine can serve it, or whether the
+path between two hosts is fit for KV.
+"""
 
 from __future__ import annotations
 
 import argparse
 import json
+import re
+import sys
 from pathlib import Path
 from typing import Any, Final
 
 from kvpoll.commands.options import lasting
 from kvpoll.commands.screen import HOLDS, VIOLATED, Screen
+from kvpoll.engines import recipes
 from kvpoll.moved import forward
-from kvpoll.runtime.addresses import parse_address
-from kvpoll.runtime.transports import NAMES
+from kvpoll.runtime.addresses import is_loopback, is_own, parse_address, parse_host, resolve
+from kvpoll.runtime.own_host import own_secret
+from kvpoll.runtime.transports import NAMES, checked
 from kvpoll.spec.source import BadInput, nearest
 from kvpoll.staging.peer_check import PeerCheck
+from kvpoll.staging.qualification.rank import PORTS, Setup
+from kvpoll.staging.qualification.session import GPU_MIB, HOST_MIB, Session
 from kvpoll.staging.transport_check import try_one
 
 DEFAULTS: Final = ("shm", "tcp")
@@ -22,31 +30,56 @@ DEFAULTS: Final = ("shm", "tcp")
 
 LIMIT_S: Final = 60.0
 
+BETWEEN_HOSTS: Final = ("tcp", "nixl", "mooncake")
+PORT: Final = 8990
+MIB_MAX: Final = 16_384
+REPORT: Final = "kvpoll-doctor-ROLE.json"
+
 
 def add(parser: argparse.ArgumentParser) -> None:
     """Declare the options of ``kvpoll doctor``."""
-    parser.epilog = "Exit status: 0 if the default transports (shm, tcp) work, or no step of --peer fails; 1 otherwise."
-    parser.add_argument("names", nargs="*", metavar="NAME", help="transports to test (default: all)")
+    parser.epilog = "Exit status: 0 if shm and tcp work, or no step of --peer or --hosts fails; 1 otherwise."
+    parser.add_argument("names", nargs="*", metavar="NAME", help="transports to test (default: all; with --hosts, tcp)")
     parser.add_argument(
         "--limit-s",
         metavar="S",
         type=lasting,
         default=LIMIT_S,
-        help="timeout for each transport, in seconds (default: 60)",
+        help="timeout for each transport, or with --hosts for each wait, in seconds (default: 60)",
     )
     parser.add_argument(
         "--peer",
         metavar="HOST:PORT",
         help="from a decode host, check the prefill engine with this bootstrap server: network, secret, versions, data",
     )
-    parser.add_argument("--secret-file", metavar="FILE", type=Path, help="with --peer: the cluster's secret")
+    parser.add_argument("--secret-file", metavar="FILE", type=Path, help="with --peer or --hosts: the cluster's secret")
     parser.add_argument("--host", metavar="ADDRESS", help="with --peer: listen here (default: on the route to it)")
     parser.add_argument("--advertise", metavar="ADDRESS", help="with --peer: the address by which it reaches this host")
-    parser.add_argument("--options", metavar="JSON", help="with --peer: the transport's options")
+    parser.add_argument("--options", metavar="JSON", help="with --peer or --hosts: the transport's options")
+    parser.add_argument(
+        "--hosts",
+        nargs=2,
+        metavar="HOST",
+        help="run on both of these hosts, prefill's first, to check each device: bytes, path, speed and late writes",
+    )
+    parser.add_argument(
+        "--devices", metavar="LIST", help="with --hosts: such as cuda:0,cuda:1 (default: every GPU, or else cpu)"
+    )
+    parser.add_argument(
+        "--mib", metavar="N", type=int, help=f"with --hosts: MiB in a request (default: {GPU_MIB}; {HOST_MIB} with cpu)"
+    )
+    parser.add_argument(
+        "--port", metavar="N", type=int, help=f"with --hosts: the first of {len(PORTS)} ports (default: {PORT})"
+    )
+    parser.add_argument("--report", metavar="FILE", type=Path, help=f"with --hosts: the report (default: {REPORT})")
 
 
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
     """Run the checks, print the results, and return the exit status."""
+    if arguments.hosts:
+        return _qualify(arguments, screen)
+    if any(each is not None for each in (arguments.devices, arguments.mib, arguments.port, arguments.report)):
+        raise BadInput("--devices, --mib, --port and --report need --hosts PREFILL DECODE")
     if arguments.peer is not None:
         return _check_peer(arguments, screen)
     if any((arguments.secret_file, arguments.host, arguments.advertise, arguments.options)):
@@ -95,6 +128,73 @@ def _check_peer(arguments: argparse.Namespace, screen: Screen) -> int:
         screen.say()
         screen.say(*(("no step failed", "green") if failed is None else (f"failed: {failed}", "red")))
     return HOLDS if failed is None else VIOLATED
+
+
+def _qualify(arguments: argparse.Namespace, screen: Screen) -> int:
+    _check_arguments(arguments)
+    hosts = dict(zip(("prefill", "decode"), (resolve(parse_host(each)) for each in arguments.hosts), strict=True))
+    roles = [role for role, host in hosts.items() if is_own(host)]
+    setup = _setup(arguments, hosts, roles)
+    path = arguments.report or Path(REPORT.replace("ROLE", setup.role))
+    say = (lambda line: print(line, file=sys.stderr, flush=True)) if arguments.json else screen.say
+    with screen.status("starting") as tell:
+        session = Session(setup, say, tell)
+        _write(path, session.report)  # to fail before the checks, if at all
+        try:
+            session.run(hosts["prefill"], len(roles) == len(hosts), arguments.mib)
+        finally:
+            _write(path, session.report)
+    if arguments.json:
+        screen.json(session.report)
+    else:
+        screen.say()
+        failed = session.report["problem"] or ", ".join(session.steps("failed"))
+        screen.say(*((f"failed: {failed}", "red") if failed else ("no step failed", "green")))
+        if unproven := session.steps("unproven"):
+            screen.say(f"unproven: {', '.join(unproven)}", "yellow")
+        if not arguments.devices and any(not each["gpus"] for each in session.report["hosts"].values()):
+            screen.say("host memory was tested where torch is missing or sees no GPU", "yellow")
+        screen.say(f"report: {path}")
+    return HOLDS if session.report["healthy"] else VIOLATED
+
+
+def _check_arguments(arguments: argparse.Namespace) -> None:
+    """Raises BadInput for an argument that does not fit ``--hosts``."""
+    if any((arguments.peer, arguments.host, arguments.advertise)):
+        raise BadInput("--hosts starts its own processes at those addresses; leave out --peer, --host and --advertise")
+    if len(arguments.names) > 1 or not set(arguments.names) <= set(BETWEEN_HOSTS):
+        raise BadInput(f"--hosts tests one transport; name one of {', '.join(BETWEEN_HOSTS)}")
+    for name, most in (("mib", MIB_MAX), ("port", 65_536 - len(PORTS))):
+        if (value := getattr(arguments, name)) is not None and not 1 <= value <= most:
+            raise BadInput(f"--{name} {value}: give a number from 1 to {most}")
+
+
+def _setup(arguments: argparse.Namespace, hosts: dict[str, str], roles: list[str]) -> Setup:
+    """This host's settings. roles: those whose address is its own. Raises BadInput."""
+    local = [is_loopback(host) for host in hosts.values()]
+    if not roles or any(local) != all(local):
+        problem = "one is a loopback address" if roles else "neither is an address of this machine"
+        raise BadInput(f"--hosts {' '.join(hosts.values())}: {problem}; give those by which the two reach each other")
+    if arguments.secret_file is None and not all(local):
+        raise BadInput("--hosts needs --secret-file, the same on both hosts; make one: openssl rand -hex 32 > secret")
+    devices = tuple((arguments.devices or "").replace(",", " ").split())
+    if not all(re.fullmatch("cpu|cuda:[0-9]{1,2}", each) for each in devices):
+        raise BadInput(f"--devices {arguments.devices}: give cpu, or GPUs such as cuda:0,cuda:1")
+    [transport] = arguments.names or ["tcp"]
+    options = recipes.from_sglang({"transport": transport, "options": _options(arguments.options)}, None).options[
+        "options"
+    ]
+    checked(transport, options)
+    port = arguments.port or (0 if len(roles) == len(hosts) else PORT)
+    secret = _secret(arguments.secret_file) or own_secret()
+    return Setup(roles[-1], hosts[roles[-1]], port, secret, transport, options, devices, arguments.limit_s)
+
+
+def _write(path: Path, report: dict[str, Any]) -> None:
+    try:
+        path.write_text(json.dumps(report, indent=1) + "\n", encoding="utf-8")
+    except OSError as error:
+        raise BadInput(f"{path}: cannot be written: {error.strerror}; choose another --report") from None
 
 
 def _secret(path: Path | None) -> bytes | None:

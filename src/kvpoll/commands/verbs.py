@@ -38,7 +38,7 @@ VERBS: Final = {
     "list": "List scenarios, profiles, defects, decisions, timeouts, invariants and faults.",
     "up": "Start a local cluster of real processes under load, watch it and inject faults.",
     "serve": "Run the bootstrap server, where prefill ranks register and decode ranks find them.",
-    "doctor": "Test each transport on this machine and report what is missing and how to fix it.",
+    "doctor": "Test the transports of this machine, or qualify the KV path between two hosts.",
     "bench": "Benchmark kvpoll against comparable tools on this machine (needs a checkout).",
 }
 

@@ -184,7 +184,7 @@ class PeerCheck:
         if name not in ("shm", "tcp", "nixl", "mooncake"):
             raise Skipped(f"the transport {name} has no test pattern; see `make test-gpu`")
         if any(GPU_ONLY in (rank.features or ()) for rank in self._ranks):
-            raise Skipped("prefill uses Mooncake's NVLink, which cannot move a test pattern in host memory")
+            raise Skipped("prefill uses Mooncake's NVLink, which moves only GPU memory; use `kvpoll doctor --hosts`")
         name = "tcp" if name == "shm" and not is_loopback(self._advertised) else name
         options = {**transports.listens(name, self._host, self._advertised), **self.options}
         made = transports.make(name, self._plane.node, self._plane.epoch, lambda: None, lambda *life: None, **options)

@@ -55,6 +55,25 @@ def test_what_is_missing_is_told_with_the_mend(
     assert "a default transport does not work" in capsys.readouterr().out
 
 
+LOCAL = "--hosts localhost localhost"
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ("--mib 3", "need --hosts"),
+        (f"shm {LOCAL}", "tcp, nixl, mooncake"),
+        (f"{LOCAL} --mib 999999", "from 1 to"),
+        (f"{LOCAL} --devices gpu0", "cuda:0"),
+        (f'{LOCAL} --options {{"nic":1}}', "no option 'nic'"),
+        (f"{LOCAL} --report .", "cannot be written"),
+    ],
+)
+def test_a_qualification_with_bad_arguments_does_not_start(arguments, message, capsys) -> None:
+    assert verbs.perform(["doctor", *arguments.split()]) == BAD_INPUT
+    assert message in capsys.readouterr().err
+
+
 def test_an_engine_that_crashes_is_a_finding(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transport_check, "use", crashes)
     assert try_one("nixl", LIMIT_S) == Finding("nixl", False, "the test process was killed by SIGSEGV")

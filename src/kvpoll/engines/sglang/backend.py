@@ -47,7 +47,7 @@ from sglang.srt.runtime_context import (
     get_serving,
 )
 
-from kvpoll.engines import identity, options, readiness
+from kvpoll.engines import identity, options, readiness, recipes
 from kvpoll.engines.containment import logged
 from kvpoll.engines.sglang import caches, dynamo, health, hooks, recompute, releases, retraction, timeouts
 from kvpoll.engines.sglang.causes import Causes
@@ -105,7 +105,9 @@ class Manager(BaseKVManager):
         self.causes = Causes()
         self.unreleased = deque[Transfer]()
         self._has_prefix_cache = get_disagg().disaggregation_decode_enable_radix_cache
-        given, parallel = read_options(), get_parallel()
+        (given, warnings), parallel = _read_recipe(), get_parallel()
+        for warning in () if parallel.attn_tp_rank else warnings:
+            logger.warning("%s", warning)
         is_mla = bool(is_mla_backend or args.is_hybrid_mla_backend)
         model = ModelConfig.from_server_args(server_args)
         _check_features(args, server_args, model, given)
@@ -308,7 +310,11 @@ CLASSES: Final[dict[str, Any]] = {
 
 
 def read_options() -> dict[str, Any]:
-    """The options in ``VARIABLE``, with SGLang's timeouts as defaults. Raises BadInput."""
+    """The options in ``VARIABLE``, with SGLang's own settings as defaults. Raises BadInput."""
+    return _read_recipe().options
+
+
+def _read_recipe() -> recipes.Recipe:
     try:
         given = json.loads(os.environ.get(VARIABLE, "{}"))
     except ValueError as error:
@@ -317,7 +323,8 @@ def read_options() -> dict[str, Any]:
         raise BadInput(f'{VARIABLE} is no JSON object; give {{"NAME": VALUE, ...}}')
     options.check(given, VARIABLE)
     numbers = timeouts.numbers(given.get("numbers", {}))
-    return {"transport": ADAPTERS["sglang"].transport, **given, "numbers": numbers}
+    given = {"transport": ADAPTERS["sglang"].transport, **given, "numbers": numbers}
+    return recipes.from_sglang(given, getattr(get_disagg(), "disaggregation_ib_device", None))
 
 
 def prompt_digest(req: Any, scheduler: Any) -> bytes:

@@ -45,7 +45,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
 )
 from vllm.distributed.parallel_state import get_pp_group, get_tp_group
 
-from kvpoll.engines import identity, options
+from kvpoll.engines import identity, options, recipes
 from kvpoll.engines.containment import contained, logged
 from kvpoll.engines.vllm import caches as vllm_caches
 from kvpoll.engines.vllm import dynamo, health, internals, timeouts, weights
@@ -94,10 +94,9 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         for handler in logging.getLogger("vllm").handlers:  # vLLM prints only the loggers below its own
             logging.getLogger("kvpoll").addHandler(handler)
         logging.getLogger(logs.NAME).setLevel(logging.WARNING)
-        self.extra = {"transport": ADAPTERS["vllm"].transport, **self._kv_transfer_config.kv_connector_extra_config}
+        self.extra = self._read_options(role)
         self.kv_role = self._kv_transfer_config.kv_role
         internals.check_hooks(KvpollConnector)
-        options.check(self.extra, "kv_connector_extra_config", "bootstrap", vllm_caches.GROUP_BY_HEADS)
         internals.check_settings(vllm_config, kv_cache_config, self.extra["transport"])
         self.extra["numbers"] = timeouts.numbers(self.extra.get("numbers", {}))
         self.groups = releases.groups(kv_cache_config, vllm_config)
@@ -122,6 +121,19 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         self._last_samples: Snapshot = []
         self.news = threading.Event()
         self._stats_due_s = 0.0
+
+    def _read_options(self, role: KVConnectorRole) -> dict[str, Any]:
+        """The options, completed from the settings of vLLM's own connectors. Raises BadInput."""
+        config = self._kv_transfer_config
+        own, theirs = recipes.split_vllm({"transport": ADAPTERS["vllm"].transport, **config.kv_connector_extra_config})
+        options.check(own, "kv_connector_extra_config", "bootstrap", vllm_caches.GROUP_BY_HEADS)
+        for name in ("kv_buffer_device", "enable_permute_local_kv"):
+            if getattr(config, name, None) != getattr(type(config)(), name, None):
+                theirs[name] = getattr(config, name)
+        recipe = recipes.carry_over(own, theirs, recipes.VLLM)
+        for warning in recipe.warnings if role is KVConnectorRole.SCHEDULER else ():
+            logger.warning("%s", warning)
+        return recipe.options
 
     @classmethod
     def get_required_kvcache_layout(cls, vllm_config: Any) -> str | None:

@@ -1,0 +1,169 @@
+"""Carries the settings of an engine's built-in connectors over to kvpoll's options (``docs/recipes.md``).
+
+Each one is translated, or named in a warning. The transport is never inferred: both servers must have the same one,
+and their recipes may differ. This module imports no engine.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from collections.abc import Callable, Mapping
+from typing import Any, Final, NamedTuple
+
+from kvpoll.engines import options
+from kvpoll.runtime.addresses import WILDCARDS, is_loopback, is_own
+from kvpoll.spec.source import BadInput
+
+
+class Translation(NamedTuple):
+    """The option that replaces a setting, such as ``options.nics``. transports: those that have it, if not all do."""
+
+    option: str
+    transports: tuple[str, ...] = ()
+    convert: Callable[[Any], Any] = lambda value: value
+
+
+class Recipe(NamedTuple):
+    """The completed options, and a warning for the settings that have no effect on them."""
+
+    options: dict[str, Any]
+    warnings: list[str]
+
+
+Rules = Mapping[str, Translation | str | None]
+"""By a pattern for a setting's name: its translation, the reason why it is not used, or None if it still has its
+effect. The first match applies, and of two settings for one option the earlier wins.
+"""
+
+
+def _parameters(value: Any) -> dict[str, str]:
+    table = json.loads(value) if isinstance(value, str) else value
+    if not isinstance(table, dict):
+        raise ValueError("give a JSON object")
+    return {name: str(each) for name, each in table.items()}
+
+
+def _only_backend(names: Any) -> str:
+    if not isinstance(names, list) or len(names) != 1:
+        raise ValueError('kvpoll uses one backend of NIXL; give a list such as ["UCX"]')
+    return str(names[0])
+
+
+ADVERTISE: Final = Translation("advertise")
+NICS: Final = Translation("options.nics", ("nixl", "mooncake"))
+PROTOCOL: Final = Translation("options.protocol", ("mooncake",))
+PARAMETERS: Final = Translation("options.parameters", ("nixl",), _parameters)
+LEASE: Final = Translation("numbers.bootstrap_timeout_s", convert=float)
+
+THREADS: Final = "each peer has a thread of its own"
+HEARTBEATS: Final = "heartbeats find peers that have failed or returned"
+BOOTSTRAP: Final = "set the option bootstrap on prefill"
+NO_COUNTERPART: Final = "it has no such setting"
+
+SGLANG: Final[Rules] = {
+    "--disaggregation-ib-device": NICS,
+    "MOONCAKE_PROTOCOL": PROTOCOL,
+    "SGLANG_DISAGGREGATION_NIXL_BACKEND": Translation("options.backend", ("nixl",)),
+    "SGLANG_DISAGGREGATION_NIXL_BACKEND_PARAMS": PARAMETERS,
+    "SGLANG_HOST_IP": ADVERTISE,
+    "HOST_IP": ADVERTISE,
+    "SGLANG_LOCAL_IP_NIC": "set the option advertise, or SGLANG_HOST_IP",
+    "SGLANG_DISAGGREGATION_((BOOTSTRAP|WAITING)_TIMEOUT|HEARTBEAT_(INTERVAL|MAX_FAILURE))": None,  # sglang/timeouts.py
+    "SGLANG_DISAGGREGATION_FORCE_QUERY_PREFILL_DP_RANK|SGLANG_MOONCAKE_CUSTOM_MEM_POOL": None,
+    "SGLANG_DISAGGREGATION_SAMPLING_MASK_.*": None,  # the scheduler's
+    "SGLANG_(MOONCAKE|NIXL)_EP_.*|SGLANG_MORI_.*(EP_|MOE|DISPATCH|COMBINE|RECV).*": None,  # expert parallelism's
+    "SGLANG_DISAGGREGATION_(THREAD_POOL|QUEUE)_SIZE": THREADS,
+    "SGLANG_DISAGGREGATION_.*_RELEASE.*": "pages are held until no write can reach them, and never freed on a timer",
+    "SGLANG_DISAGGREGATION_ALL_CP_RANKS_TRANSFER": "the first CP rank sends",
+    "SGLANG_(ENABLE_)?FAILED_SESSION_.*": HEARTBEATS,
+    "SGLANG_((DISAGG_)?STAGING|PLB_SCATTER|(ENABLE_)?NIXL_KV_PACK).*": "it gathers slices in buffers of its own",
+    "SGLANG_(DISAGGREGATION|MOONCAKE|NIXL|MORI)_.*": NO_COUNTERPART,
+}
+
+VLLM: Final[Rules] = {
+    "device_name": NICS,
+    "mooncake_protocol": PROTOCOL,
+    "backends": Translation("options.backend", ("nixl",), _only_backend),
+    "ucx_backend_params": PARAMETERS,
+    "kv_lease_duration": LEASE,
+    "VLLM_(NIXL|MOONCAKE)_ABORT_REQUEST_TIMEOUT": LEASE,
+    "transfer_timeout_s": Translation("numbers.waiting_timeout_s", convert=float),
+    "VLLM_NIXL_SIDE_CHANNEL_HOST": ADVERTISE,
+    "VLLM_HOST_IP": ADVERTISE,
+    "VLLM_NIXL_SIDE_CHANNEL_PORT|VLLM_MOONCAKE_BOOTSTRAP_PORT|bootstrap_server_address": BOOTSTRAP,
+    "num_threads|num_workers": THREADS,
+    "engine_ttl": HEARTBEATS,
+    "bidirectional_kv_xfer|decoder_kv_blocks_ttl|kv_recompute_threshold": "KV moves only from prefill to decode",
+    "enforce_handshake_compat": "the servers are always compared; see the options model and skip_checks",
+    "kv_buffer_device": "the transport tcp copies through the host, and the others register the cache itself",
+    "enable_permute_local_kv|canonical_kv": "it asks vLLM for the same cache layout on both sides",
+    "push_registration_timeout|mamba_checkpoint_backoff|transfer_mode|layerwise_transfer_interval": NO_COUNTERPART,
+    "tent_config|preferred_segment|VLLM_(NIXL|MOONCAKE)_.*": NO_COUNTERPART,
+}
+
+LIBRARIES: Final = {"mooncake": "MC_.*", "nixl": "UCX_(?!HOME|VERSION|RCACHE_MAX_UNRELEASED).*"}
+"""The variables that each transport's library reads by itself, without those that images and vLLM always set."""
+
+
+def from_sglang(given: Mapping[str, Any], ib_device: str | None) -> Recipe:
+    """Complete checked options from SGLang's variables and ``--disaggregation-ib-device``. Raises BadInput."""
+    return carry_over(given, {"--disaggregation-ib-device": ib_device}, SGLANG)
+
+
+def split_vllm(extra: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Divide ``kv_connector_extra_config`` into kvpoll's options and those of the built-in connectors."""
+    theirs = {name: value for name, value in extra.items() if any(re.fullmatch(each, name) for each in VLLM)}
+    return {name: value for name, value in extra.items() if name not in theirs}, theirs
+
+
+def carry_over(given: Mapping[str, Any], settings: Mapping[str, Any], rules: Rules) -> Recipe:
+    """Complete checked options from these settings and the environment. What was given wins. Raises BadInput."""
+    found = {name: value for name, value in {**os.environ, **settings}.items() if value not in (None, "")}
+    own = dict(given)
+    others = {names: _needs(own, (kind,)) for kind, names in LIBRARIES.items()}
+    unused: dict[str, list[str]] = {}
+    for pattern, rule in {**rules, **others}.items():
+        for name in sorted(filter(re.compile(pattern).fullmatch, found)):
+            value = found.pop(name)
+            if reason := _translate(own, name, value, rule) if isinstance(rule, Translation) else rule:
+                unused.setdefault(reason, []).append(name)
+    return Recipe(own, [f"kvpoll does not use {', '.join(names)}: {reason}" for reason, names in unused.items()])
+
+
+def _translate(own: dict[str, Any], name: str, value: Any, rule: Translation) -> str | None:
+    """Set the option for one setting, or return the reason against it."""
+    if rule is ADVERTISE:
+        if value == options.host(own) or value == own.get("advertise"):
+            return None
+        if reason := _against_advertising(own, value):
+            return reason
+    if reason := _needs(own, rule.transports):
+        return reason
+    group, _, key = rule.option.rpartition(".")
+    table = dict(own.get(group, {})) if group else own
+    try:
+        converted = rule.convert(value)
+    except (TypeError, ValueError) as error:
+        raise BadInput(f"{name} is {value!r}: {error}") from None
+    if table.setdefault(key, converted) != converted:
+        return f"the option {key} is already {table[key]!r}"
+    if group:
+        own[group] = table
+    return None
+
+
+def _needs(own: Mapping[str, Any], transports: tuple[str, ...]) -> str | None:
+    if not transports or own["transport"] in transports:
+        return None
+    return f"the option transport is {own['transport']}, not {' or '.join(transports)}"
+
+
+def _against_advertising(own: Mapping[str, Any], host: str) -> str | None:
+    """A variable never makes kvpoll listen elsewhere. Launchers may copy the first node's value to all nodes."""
+    if options.host(own) not in WILDCARDS:
+        return f"it listens on {options.host(own)}; to change that, set the option host"
+    if is_loopback(host) or not is_own(host):
+        return "other machines do not reach this one at that address; set the option advertise"
+    return None

@@ -1,0 +1,105 @@
+"""The KV memory of a test process, on the host or a GPU. It is filled and compared where it lies."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from contextlib import nullcontext
+from typing import Any, Final
+
+import numpy as np
+
+from kvpoll.runtime import KVPool, Layout
+from kvpoll.runtime.pools.pool import bytes_of
+from kvpoll.runtime.transports.cuda_device import torch_with_cuda
+from kvpoll.runtime.transports.engine import load_engine
+from kvpoll.spec.source import BadInput
+
+PLANES: Final = 16
+PAGE_BYTES: Final = 64 << 10
+"""In one plane, so that a page is 1 MiB over all planes."""
+
+MARK_STRIDE: Final = 4 << 10
+"""One byte in this many is a *mark*. Clearing or counting the marks is much faster than a transfer."""
+
+SHIFTS: Final = 4093
+"""Each plane of each request holds the same random bytes, shifted by one of this many distances."""
+
+
+class Pages:
+    """A pool, and the scattered pages in it that every request uses. No byte of a request is zero.
+
+    device: "cpu" or "cuda:N". count: pages of a request. seed: for their order. Raises BadInput.
+    """
+
+    def __init__(self, device: str, count: int, seed: int) -> None:
+        shape = PLANES, count + count // 4 + 1, PAGE_BYTES
+        layout = Layout(tuple(range(PLANES // 2)), shape[1], 64, heads=8, head_dim=128, dtype="uint8", rows=4)
+        order = np.random.default_rng(seed).permutation(layout.pages)
+        random = np.frombuffer(hashlib.shake_128().digest(count * PAGE_BYTES + SHIFTS), np.uint8).clip(1)
+        self.numbers: list[int] = order[:count].tolist()
+        arrays: list[Any] = [order[:count], order[count:], random]
+        self._torch = None if device == "cpu" else torch_with_cuda(device)
+        if self._torch is None:
+            self.pool = KVPool.on_host(layout)
+            self._planes = bytes_of(self.pool.regions()[0])[: np.prod(shape)].reshape(shape)
+        else:
+            self._planes = self._allocate(self._torch, device, shape)
+            self.pool = KVPool.adopt(layout, dict(zip(layout.planes, self._planes, strict=True)))
+            arrays = [self._torch.from_numpy(each).to(device) for each in arrays]
+        self._used, self._others, self._random = arrays
+        self._marks = self._planes[:, :, MARK_STRIDE - 1 :: MARK_STRIDE]
+        self.clear()
+
+    def _allocate(self, torch: Any, device: str, shape: tuple[int, ...]) -> Any:
+        """NVLink between machines reaches only fabric memory, which is selected as in SGLang."""
+        index = torch.device(device).index
+        if index >= torch.cuda.device_count():
+            raise BadInput(f"torch sees {torch.cuda.device_count()} GPUs, so there is no {device}; change --devices")
+        torch.cuda.set_device(index)
+        self._fabric = None
+        if os.environ.get("SGLANG_MOONCAKE_CUSTOM_MEM_POOL", "").lower() in ("true", "nvlink"):
+            allocator = load_engine("mooncake.allocator", "mooncake").NVLinkAllocator.get_allocator(device)
+            self._fabric = torch.cuda.MemPool(allocator.allocator())
+        with nullcontext() if self._fabric is None else torch.cuda.use_mem_pool(self._fabric):
+            return torch.empty(shape, dtype=torch.uint8, device=device)
+
+    def fill(self, room: int) -> None:
+        """Write the bytes of a request."""
+        for number, plane in enumerate(self._planes):
+            plane[self._used] = self._expected(room, number)
+        self._finish()
+
+    def wrong_bytes(self, room: int) -> int:
+        """How many bytes differ from those of a request, or from zero outside its pages."""
+        return sum(
+            self._nonzero(plane[self._used] != self._expected(room, number)) + self._nonzero(plane[self._others])
+            for number, plane in enumerate(self._planes)
+        )
+
+    def clear(self) -> None:
+        """Zero the pool."""
+        self._planes[:] = 0
+        self._finish()
+
+    def clear_marks(self) -> None:
+        """Zero the marks, as the next user of the pages would overwrite them."""
+        self._marks[:] = 0
+        self._finish()
+
+    def written_bytes(self) -> int:
+        """About how many bytes were written since the marks were zero."""
+        return self._nonzero(self._marks) * MARK_STRIDE
+
+    def _expected(self, room: int, plane: int) -> Any:
+        shift = (room * PLANES + plane) % SHIFTS
+        return self._random[shift : shift - SHIFTS].reshape(-1, PAGE_BYTES)
+
+    def _nonzero(self, array: Any) -> int:
+        if self._torch is None:
+            return int(np.count_nonzero(array))
+        return int((array != 0).sum()) if array.any() else 0  # a sum takes eight times the memory
+
+    def _finish(self) -> None:
+        if self._torch is not None:
+            self._torch.cuda.current_stream().synchronize()
