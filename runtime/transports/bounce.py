@@ -24,7 +24,8 @@ from kvpoll.runtime.transports.strided import StridedCopies
 
 BOUNCE_BYTES: Final = 4 << 20
 BUFFERS_MAX: Final = 8
-"""The default size of a buffer, and how many a transport may have."""
+TOTAL_BYTES_MAX: Final = 128 << 20
+"""The default size of a buffer, and the limits of all buffers together."""
 
 
 class Bounces:
@@ -41,7 +42,7 @@ class Bounces:
         self.strided = None if self.device is None else StridedCopies(self.device, self.mapped)
         self.is_pinned, self.nbytes, self.taken_s = is_pinned, nbytes, 0.0
         self._free: list[Bounce] = []
-        self._slots = threading.Semaphore(BUFFERS_MAX)
+        self._slots = threading.Semaphore(min(BUFFERS_MAX, TOTAL_BYTES_MAX // nbytes))
 
     def touch_device(self, regions: Integers) -> bool:
         """Is one of these regions GPU memory?"""

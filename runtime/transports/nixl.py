@@ -11,7 +11,6 @@ What was measured, and what follows from it:
 - Without its progress thread, a target that is busy in Python receives nothing, so an owner always has one.
 - That thread has no CUDA context and can crash a process that writes from a GPU (ai-dynamo/nixl#2102). Such a process
   starts none: its peers' threads, which have selected the GPU, make progress when they poll.
-- Lists that are prepared once for all pages of a pool were no faster than one for each write.
 - Over TCP, UCX emulates a read with messages, and the process that serves it can crash if the reader vanishes.
 - Deregistering memory does not stop a write in flight. Destroying the agent does, unless the writer reaches the memory
   by itself (``BYPASSES``).
@@ -29,6 +28,7 @@ import os
 import secrets
 import threading
 import time
+import traceback
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -42,6 +42,7 @@ from kvpoll.runtime.transports.cuda_device import index_of
 from kvpoll.runtime.transports.engine import load_engine
 from kvpoll.runtime.transports.interface import Caps, Death, Region, TransportError, Wake
 from kvpoll.runtime.transports.nics import chosen
+from kvpoll.runtime.transports.nixl_lists import Lists
 from kvpoll.runtime.transports.parts import Part, Side
 from kvpoll.runtime.transports.paths import Mapper, TwoPathTransport, machine
 from kvpoll.runtime.transports.posting import Body, Places, one_line
@@ -134,6 +135,7 @@ class NixlAgent:
         self._lock = _TimedLock()
         self._registered: list[Any] = []
         self._remotes: set[str] = set()
+        self._lists: dict[str, Lists] = {}
         self._tickets: weakref.WeakSet[_Ticket] = weakref.WeakSet()
         self._agent = api.nixl_agent(name, api.nixl_agent_config(enable_prog_thread=has_thread, backends=[]))
         with contextlib.suppress(AttributeError, TypeError):  # other bindings keep the busy thread
@@ -167,6 +169,7 @@ class NixlAgent:
         with self._lock:
             metadata = self._agent.get_agent_metadata()
         places = [(region.address, region.nbytes) for region in regions]
+        self._lists[""] = Lists("", places, self._number(kind))
         return Descriptor(
             agent=self.name,
             metadata=metadata,
@@ -186,14 +189,22 @@ class NixlAgent:
                 if body.agent not in self._remotes:
                     self._agent.add_remote_agent(body.metadata)
                     self._remotes.add(body.agent)
+                    self._lists[body.agent] = Lists(body.agent, body.regions, body.device)
                 ticket = _Ticket(self._request("READ" if is_read else "WRITE", body, part))
             except Exception as error:  # nothing was posted
+                traceback.clear_frames(error.__traceback__)  # their lists would keep the agent alive
                 raise Refused(f"nixl: {one_line(error)}") from None
             self._tickets.add(ticket)
             self._state(self._agent.transfer, ticket)
         return ticket
 
     def _request(self, operation: str, body: Descriptor, part: Part) -> Any:
+        if (paged := part.paged) is not None:
+            own = self._lists[""].find(self._agent, paged.own, paged.nbytes, _memory(part.own))
+            theirs = self._lists[body.agent].find(self._agent, paged.theirs, paged.nbytes, _memory(part.theirs))
+            if own is not None and theirs is not None:
+                here, there = own.indices(paged.own, paged.planes), theirs.indices(paged.theirs, paged.planes)
+                return self._agent.make_prepped_xfer(operation, own.handle, here, theirs.handle, there)
         local = self._ranges(part.own, part.nbytes, self._number("cuda"))
         return self._agent.initialize_xfer(
             operation, local, self._ranges(part.theirs, part.nbytes, body.device), body.agent
@@ -203,9 +214,7 @@ class NixlAgent:
         rows = np.empty((len(side.rows), len(nbytes), 3), np.int64)
         np.add(side.rows[:, None], side.columns, out=rows[..., 0])
         rows[..., 1], rows[..., 2] = nbytes, device if side.on_device else 0
-        return self._agent.get_xfer_descs(
-            rows.view(np.uint64).reshape(-1, 3), MEMORY["cuda" if side.on_device else "host"]
-        )
+        return self._agent.get_xfer_descs(rows.view(np.uint64).reshape(-1, 3), _memory(side))
 
     def progress(self) -> None:
         """Asking for notifications drives UCX's workers."""
@@ -232,6 +241,7 @@ class NixlAgent:
 
     def disconnect(self, body: Descriptor) -> None:
         with self._lock, contextlib.suppress(Exception):  # NIXL removes one whose connection broke by itself
+            self._lists.pop(body.agent, None)
             self._remotes.remove(body.agent)
             self._agent.remove_remote_agent(body.agent)
 
@@ -239,6 +249,7 @@ class NixlAgent:
         with self._lock:
             for ticket in self._tickets:
                 ticket.handle = None
+            self._lists.clear()
             while self._remotes:  # which ends what is still being sent to them
                 with contextlib.suppress(Exception):
                     self._agent.remove_remote_agent(self._remotes.pop())
@@ -375,6 +386,10 @@ def bypasses(selection: str, regions: Sequence[Region]) -> list[str]:
         possible += ["cuda_ipc", *(["rocm_ipc"] if Path("/dev/kfd").exists() else [])]
     is_named = {name: not names.isdisjoint({name, "all", *BYPASSES[name]}) for name in possible}
     return [name for name in possible if is_named[name] != selection.startswith("^")]
+
+
+def _memory(side: Side) -> str:
+    return MEMORY["cuda" if side.on_device else "host"]
 
 
 def _is_installed(module: str) -> bool:

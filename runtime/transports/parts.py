@@ -18,11 +18,12 @@ from kvpoll.runtime.transports.compact import PIECE_RANGES, CompactPlan, Lattice
 from kvpoll.runtime.transports.ranges import Integers, Plan, Planned, cut
 from kvpoll.runtime.transports.whole import WholePlan
 
-STAGING_BYTES: Final = 16 << 20
+STAGING_BYTES: Final = 32 << 20
 """The size of one staging buffer."""
 
 SLICE_BYTES: Final = 16 << 10
-"""Ranges that are no longer than this on average are staged, if that at least halves their number."""
+GAIN_MIN: Final = 4
+"""Ranges of at most this average size are staged if that divides their number by this; tiny ones if it halves it."""
 
 RANGES_PER_KERNEL: Final = 32
 """On a GPU, staging must also save this many ranges in each plane, to pay for the kernel's launch."""
@@ -46,11 +47,20 @@ class Side(NamedTuple):
         return (self.rows[:, None] + self.columns).ravel()
 
 
+class Paged(NamedTuple):
+    """One range of ``nbytes`` for each page, in some ``planes`` of two lattices."""
+
+    own: Lattice
+    theirs: Lattice
+    nbytes: int
+    planes: slice
+
+
 class Part(NamedTuple):
     """Ranges between this process and a peer. nbytes: of each column.
 
     staging: if set, ``own`` has offsets in a staging buffer, which stands for these slices of the pool.
-    unstaged: the same bytes without a buffer.
+    unstaged: the same bytes without a buffer. paged: the same bytes page by page, if the pages are scattered.
     """
 
     own: Side
@@ -58,6 +68,7 @@ class Part(NamedTuple):
     nbytes: Integers
     staging: Staging | None = None
     unstaged: Iterator[Part] | None = None
+    paged: Paged | None = None
 
     @classmethod
     def single(cls, own: tuple[int, bool], theirs: tuple[int, bool], nbytes: int) -> Part:
@@ -126,7 +137,9 @@ class Cutter:
 
     def _direct(self, whole: _Block) -> Iterator[Part]:
         slices = len(whole.own.slices)
-        for pages in spans(len(whole.own.pages), min(self.bytes_max // whole.nbytes, PIECE_RANGES) // slices):
+        is_scattered = slices > 1 or 2 * len(whole.runs()[0]) >= len(whole.own.pages)
+        ranges_max = min(self.bytes_max // whole.nbytes, self.ranges_max if is_scattered else PIECE_RANGES)
+        for pages in spans(len(whole.own.pages), ranges_max // slices):
             block = whole.pick(pages=pages)
             firsts, counts = block.runs()
             here, there = (side.pick(pages=firsts).within_plane() for side in (block.own, block.theirs))
@@ -136,7 +149,10 @@ class Cutter:
                 for columns in spans(len(nbytes), self.ranges_max):
                     own = Side(block.own.planes[planes], here[columns], block.on_device[0])
                     theirs = Side(block.theirs.planes[planes], there[columns], block.on_device[1])
-                    yield Part(own, theirs, nbytes[columns])
+                    paged = (
+                        Paged(block.own, block.theirs, block.nbytes, planes) if is_scattered and slices == 1 else None
+                    )
+                    yield Part(own, theirs, nbytes[columns], paged=paged)
 
     def _pitch(self, block: _Block) -> int | None:
         """The distance of pages in a staging buffer; None if staging is not possible or not worthwhile."""
@@ -147,7 +163,8 @@ class Cutter:
             return None
         pitch = theirs.stride if span <= theirs.stride <= most else span
         before, after = len(block.runs()[0]) * len(own.slices), len(_runs(pitch == theirs.stride, theirs.pages)[0])
-        saves = before - after >= max(after, RANGES_PER_KERNEL if block.on_device[0] else 0)
+        launch = RANGES_PER_KERNEL if block.on_device[0] else 0
+        saves = before >= max(after * (2 if block.nbytes < TINY_BYTES else GAIN_MIN), after + launch)
         is_fine = wanted * len(own.pages) <= SLICE_BYTES * before
         return pitch if saves and is_fine and own.step is not None and theirs.step is not None else None
 

@@ -23,6 +23,7 @@ from exploring import exploring
 from fleet import fleet
 from fuzzing import fuzzing
 from handshakes import costs, handshakes, watching
+from host_cost import host_cost
 from long_prompts import long_prompts
 from measured import Rounds, Row
 from peers import peers
@@ -42,6 +43,7 @@ PARTS: Final[dict[str, Callable[[Rounds], Iterator[Row]]]] = {
     "campaigns": campaigns,
     "transfers": transfers,
     "long-prompts": long_prompts,
+    "host-cost": host_cost,
     "handshakes": handshakes,
     "watching": watching,
     "costs": costs,

@@ -10,11 +10,12 @@ import numpy as np
 import pytest
 import torch
 from sglang.srt.mem_cache.memory_pool import MHATokenToKVPool, MLATokenToKVPool
-from support.emulated_cuda.memory import backing
+from support.emulated_cuda.memory import allocation_at, backing
 from support.emulated_cuda.mutants import mutated
 from support.emulated_cuda.streams import gpu_0_unused, model_running
 from support.emulated_cuda.torch_api import install
 from support.endpoint_stage import PROTOCOL, REFERENCE, until
+from test_pools_mooncake import describe, hybrid, linear_states
 
 from kvpoll.engines.sglang import backend, caches, hooks
 from kvpoll.runtime import BootstrapServer, KVPoll
@@ -27,10 +28,18 @@ install()
 
 PAGES, PAGE_TOKENS = 8, 16
 SENT, PUBLISHED = [3, 1, 2], [6, 2, 4]
+SLOTS, SENT_SLOT, PUBLISHED_SLOT = 4, 1, 3
+
+
+def views(addresses, item_bytes, count, *shape):
+    for address, nbytes in zip(addresses, item_bytes, strict=True):
+        yield backing(caches.memory(address, count * nbytes)).view(count, *shape, -1)
 
 
 class OnGpu(Kvpoll):
     """Gives one rank a pool. pages: the bytes of each of its buffers, as [pages, tokens, heads, content]."""
+
+    states = ()
 
     def __init__(self, kind, index, tp_size):
         self.kind, self.index, self.heads = kind, index, 1 if kind == "mla" else HEADS // tp_size
@@ -46,8 +55,14 @@ class OnGpu(Kvpoll):
         self.pages = [backing(each).view(torch.uint8).view(PAGES, PAGE_TOKENS, self.heads, -1) for each in buffers]
         args.kv_data_ptrs, args.kv_data_lens, args.kv_item_lens = pool.get_contiguous_buf_infos()
         args.page_size, args.kv_data_mem_kinds = PAGE_TOKENS, ["VRAM"] * len(buffers)
+        if self.kind == "hybrid":
+            describe(args, hybrid(linear_states(HEADS // self.heads, device=device), [1, 3], HEADS // self.heads))
+            args.kv_data_mem_kinds = ["VRAM"] * len(args.kv_data_ptrs)
+            self.pages = [*views(args.kv_data_ptrs, args.kv_item_lens, PAGES, PAGE_TOKENS, self.heads)]
+            self.states = [*views(args.state_data_ptrs[0], args.state_item_lens[0], SLOTS)]
+            torch.cuda.synchronize(device)
         manager = backend.Manager(args, mode, server_args, self.kind == "mla")
-        manager.rows = caches.Rows(args, "cpu")
+        manager.rows = caches.Rows(args, "cuda" if allocation_at(args.aux_data_ptrs[0]) else "cpu")
         return manager
 
 
@@ -62,7 +77,8 @@ def start(tmp_path, monkeypatch):
         for tp in range(size):
             if torch.distributed.is_initialized():
                 torch.distributed.destroy_process_group()
-            rank = sglang_rank.Rank(OnGpu(kind, index, size), side, server.port, tmp_path, Place(tp, size))
+            with torch.cuda.device(index):
+                rank = sglang_rank.Rank(OnGpu(kind, index, size), side, server.port, tmp_path, Place(tp, size))
             stack.callback(rank.manager.endpoint.close)
             yield rank
 
@@ -98,10 +114,12 @@ def send_early(rank):
     copied = stream.record_event()
     for pages, content in zip(rank.suite.pages, computed(rank), strict=True):
         stream.launch(partial(pages.copy_, content))
+    for number, state in enumerate(rank.suite.states, 1):
+        stream.launch(partial(state[SENT_SLOT].fill_, number))
     setattr(sender, hooks.WAIT_EVENTS[0], stream.record_event())
-    rank.metadata.output_ids[0][0] = 7
+    rank.metadata.output_ids[0][0].fill_(7)
     sender.init(len(SENT), 0)
-    sender.send(numbers, indices_event=copied)
+    sender.send(numbers, [[np.array(SENT_SLOT)]] if rank.suite.states else None, indices_event=copied)
 
 
 def hand_over(prefill, decode):
@@ -110,23 +128,29 @@ def hand_over(prefill, decode):
         for rank in (*prefill, *decode):
             rank.open(0, 5)
         for rank in decode:
-            reached(rank, KVPoll.WaitingForInput)
-            rank.publish(0, PUBLISHED)
+            states = [[np.array(PUBLISHED_SLOT)]] if rank.suite.states else None
+            reached(rank, KVPoll.WaitingForInput).send_metadata(np.array(PUBLISHED, np.int32), 0, states, 0)
         for rank in prefill:
             send_early(rank)
         for rank in (*decode, *prefill):
             reached(rank, KVPoll.Success)
-            assert rank.metadata.output_ids[0][0] == 7
-    return all(map(has_arrived, decode))
+    is_right = all(map(has_arrived, decode))
+    assert all(rank.metadata.output_ids[0][0].item() == 7 for rank in decode), "wrong metadata"
+    return is_right
 
 
 def has_arrived(rank):
     wanted = torch.zeros_like(computed(rank))
     wanted[:, PUBLISHED] = computed(rank)[:, SENT]
+    for number, state in enumerate(rank.suite.states, 1):
+        assert (state[PUBLISHED_SLOT] == number).all() and not state[:PUBLISHED_SLOT].any()
     return torch.equal(torch.stack(rank.suite.pages), wanted)
 
 
-@pytest.mark.parametrize(("kind", "sizes"), [("mha", (1, 1)), ("mha", (1, 4)), ("mha", (2, 1)), ("mla", (1, 2))])
+@pytest.mark.parametrize(
+    ("kind", "sizes"),
+    [("mha", (1, 1)), ("mha", (1, 4)), ("mha", (2, 1)), ("mla", (1, 2)), ("hybrid", (1, 2)), ("hybrid", (2, 1))],
+)
 def test_kv_arrives_without_a_wait_for_the_model(start, kind, sizes):
     assert hand_over(*start(kind, sizes))
 
@@ -142,3 +166,9 @@ def test_kv_arrives_without_a_wait_for_the_model(start, kind, sizes):
 def test_a_missing_wait_gives_wrong_bytes(start, change):
     with mutated(*change):
         assert not hand_over(*start("mha", (1, 1)))
+
+
+def test_metadata_rows_on_the_gpu_do_not_make_the_scheduler_wait(start, monkeypatch):
+    monkeypatch.setenv("SGLANG_MOONCAKE_CUSTOM_MEM_POOL", "INTRA_NODE_NVLINK")
+    prefill, decode = start("mha", (1, 1))
+    assert decode[0].metadata.output_ids.is_cuda and hand_over(prefill, decode)

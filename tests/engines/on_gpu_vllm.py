@@ -16,6 +16,8 @@ from support.emulated_cuda.memory import backing
 from support.emulated_cuda.mutants import mutated
 from support.emulated_cuda.streams import gpu_0_unused, model_running
 from support.emulated_cuda.torch_api import install
+from support.nixl_double import OPTIONS
+from support.nvlink_doubles import Link
 from test_caches_vllm import CASES, Case, folder, layout_of, wrong_layers  # noqa: F401
 from vllm.model_executor.models import registry
 from vllm.v1.attention.backends.utils import get_supported_kv_cache_layouts
@@ -105,6 +107,18 @@ ON_GPU = {name: CASES[name] for name in ("dsa-mtp-tp2-to-tp1", "deepseek-v4-tp1-
 @pytest.mark.parametrize("name", ON_GPU)
 def test_every_layer_arrives_without_a_wait_for_the_model(start, name):
     assert not wrong_after_a_request(start(ON_GPU[name]))
+
+
+@pytest.mark.parametrize("order", ["NHD", "HND"])
+@pytest.mark.parametrize("name", ["qwen3.5-tp1-to-tp2", "mamba2-tp2-to-tp1"])
+def test_hybrid_caches_in_either_order_are_read_over_nvlink(start, monkeypatch, name, order):
+    monkeypatch.setenv("VLLM_KV_CACHE_LAYOUT", order)
+    monkeypatch.delenv("UCX_TLS", raising=False)
+    link = Link(monkeypatch)
+    pair = start(CASES[name], transport="nixl", options=OPTIONS)
+    groups = [each for side in (pair.prefill, pair.decode) for _, each in layout_of(side).groups]
+    assert {each.order for each in groups if each.local_heads > 1} == {order}
+    assert not wrong_after_a_request(pair) and link.operations == {"READ"}
 
 
 @pytest.mark.parametrize("known_to", ["config", "module"])

@@ -14,7 +14,8 @@ from typing import Any
 
 import numpy as np
 
-from kvpoll.runtime.transfer import DecodeTransfer, PrefillTransfer, numbers
+from kvpoll.runtime.pools.page_list import page_list
+from kvpoll.runtime.transfer import DecodeTransfer, PrefillTransfer
 from kvpoll.staging.servers.server import DELAY
 
 send, publish, commit = PrefillTransfer.send, DecodeTransfer.publish, DecodeTransfer.commit
@@ -49,14 +50,14 @@ def record(transfer: Any, side: str) -> None:
 
 
 def probed_send(self: Any, pages: Any, last: bool = False, **more: Any) -> bool:
-    self.probed = (*getattr(self, "probed", ()), *numbers(pages))
+    self.probed = (*getattr(self, "probed", ()), *page_list(pages))
     if last:
         record(self, "prefill")
     return send(self, pages, last, **more)
 
 
 def probed_publish(self: Any, pages: Any, **more: Any) -> bool:
-    self.probed = numbers(pages)
+    self.probed = tuple(page_list(pages))
     return publish(self, pages, **more)
 
 

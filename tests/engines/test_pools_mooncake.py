@@ -72,7 +72,7 @@ def deepseek_v4():
     return target, draft
 
 
-def linear_states(tp_size, blocks=(64, 64, 128)):
+def linear_states(tp_size, blocks=(64, 64, 128), device="cpu"):
     """The pool of a gated delta net, or without blocks of Mamba-2, whose convolution state SGLang does not describe."""
     shape = Mamba2StateShape.create(
         tp_world_size=tp_size,
@@ -87,12 +87,12 @@ def linear_states(tp_size, blocks=(64, 64, 128)):
     params = Mamba2CacheParams(
         shape=shape, layers=[0, 2], dtype=Mamba2StateDType(conv=torch.float16, temporal=torch.float32)
     )
-    return MambaPool(size=4, spec_state_size=4, cache_params=params, mamba_layer_ids=[0, 2], device="cpu")
+    return MambaPool(size=4, spec_state_size=4, cache_params=params, mamba_layer_ids=[0, 2], device=device)
 
 
-def hybrid(states, layers):
-    heads = sglang_rank.HEADS, sglang_rank.HEAD_DIM
-    return HybridLinearKVPool(128, torch.float16, 16, *heads, layers, "cpu", states)
+def hybrid(states, layers, tp_size=1):
+    heads = sglang_rank.HEADS // tp_size, sglang_rank.HEAD_DIM
+    return HybridLinearKVPool(128, torch.float16, 16, *heads, layers, states.device, states)
 
 
 def qwen3_5():

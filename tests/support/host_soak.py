@@ -1,6 +1,6 @@
 """The two-host soak: requests between two hosts whose processes are killed, paused and cut off in the middle of writes.
 
-    PYTHONPATH=tests python -P -m support.host_soak TRANSPORT [--requests 10000] [--faults 50] [--seed 0]
+    PYTHONPATH=tests python -P -m support.host_soak TRANSPORT [--requests 10000] [--faults 50] [--seed 0] [--reads]
 
 It passes if no page ever held a wrong byte, requests succeed after the last fault, and both sides end with every page
 and aux row free. Nobody calls ``declare_dead``.
@@ -59,8 +59,8 @@ def settled(*hosts):
 
 
 class Soak:
-    def __init__(self, network, transport, seed, pace):
-        self.pace = pace
+    def __init__(self, network, transport, seed, pace, reads=False):
+        self.pace, self.options = pace, {"reads": True} if reads else {}
         self.transport, self.draw, self.rooms = transport, random.Random(seed), itertools.count(1)
         self.hosts = {side: network.add_host() for side in ("prefill", "decode")}
         self.prefill, self.decode = self.hosts.values()
@@ -71,7 +71,7 @@ class Soak:
         self.wrong_pages = self.struck_writes = 0
 
     def start(self, side):
-        self.hosts[side].start(side, self.transport, numbers=self.pace.numbers, monitored=True)
+        self.hosts[side].start(side, self.transport, numbers=self.pace.numbers, monitored=True, options=self.options)
 
     def admit(self, rooms):
         for host in self.hosts.values():
@@ -122,10 +122,10 @@ class Soak:
         until(lambda: self.collect() or not self.live, lambda: f"stuck: {self.live}")
 
 
-def soak(transport, requests, faults, seed=0, make_network=Network, pace=None):
+def soak(transport, requests, faults, seed=0, make_network=Network, pace=None, reads=False):
     """Run it and return its counts. Raises AssertionError if it fails."""
     with make_network() as network:
-        run, began_s = Soak(network, transport, seed, pace or Pace()), time.monotonic()
+        run, began_s = Soak(network, transport, seed, pace or Pace(), reads), time.monotonic()
         for number, fault in zip(range(faults), itertools.cycle(FAULTS)):
             run.serve(requests * (number + 1) // faults - requests * number // faults - 1)
             run.strike(*fault)
@@ -149,4 +149,5 @@ if __name__ == "__main__":
     parser.add_argument("--requests", type=int, default=10_000)
     parser.add_argument("--faults", type=int, default=50)
     parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--reads", action="store_true", help="decode reads, as over NVLink")
     print(json.dumps(soak(**vars(parser.parse_args()))))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import ctypes
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any, Final
@@ -261,12 +261,25 @@ class Rows:
         self._sizes = [each.shape[1] for each in (*self._pieces, *self._draft_pieces)]
         self._plain_bytes = sum(self._sizes[: len(self._pieces)])
 
-    def read(self, row: int) -> tuple[bytes, bytes]:
-        """The bytes of a row that every decode needs, and those that a draft model needs. On a GPU this follows the
-        scheduler's writes, which use the same stream.
+    def start_reading(self, row: int) -> Callable[[], tuple[bytes, bytes]]:
+        """Take a copy of a row. The result returns the bytes that every decode needs, and those for a draft model.
+
+        On a GPU the copy is queued behind the scheduler's writes, and only the result waits for it.
         """
-        whole = torch.cat([each[row] for each in (*self._pieces, *self._draft_pieces)]).cpu().numpy().tobytes()
-        return whole[: self._plain_bytes], whole[self._plain_bytes :]
+        whole, copied = torch.cat([each[row] for each in (*self._pieces, *self._draft_pieces)]), None
+        if whole.is_cuda:
+            stream: Any = torch.cuda.current_stream(whole.device)
+            with torch.cuda.device(whole.device):
+                pinned = torch.empty(len(whole), dtype=torch.uint8, device="cpu", pin_memory=True)
+                whole, copied = pinned.copy_(whole, non_blocking=True), stream.record_event()
+
+        def finish() -> tuple[bytes, bytes]:
+            if copied is not None:
+                copied.synchronize()
+            data = whole.numpy().tobytes()
+            return data[: self._plain_bytes], data[self._plain_bytes :]
+
+        return finish
 
     def problem(self, data: bytes) -> str | None:
         """Why prefill's row does not fit this one, or None."""
@@ -276,7 +289,13 @@ class Rows:
         return f"{text}; run the same version with the same options on both sides"
 
     def write(self, row: int, data: bytes) -> None:
-        """Store what ``read`` has returned on prefill. What a prefill without a draft model lacks becomes zero."""
+        """Store prefill's row. What a prefill without a draft model lacks becomes zero.
+
+        On a GPU the copies are only queued, on the stream on which the scheduler reads the row.
+        """
         whole = torch.frombuffer(bytearray(data.ljust(sum(self._sizes), b"\0")), dtype=torch.uint8)
+        if self._pieces[0].is_cuda:
+            with torch.cuda.device(self._pieces[0].device):
+                whole = whole.pin_memory()
         for buffer, piece in zip((*self._pieces, *self._draft_pieces), torch.split(whole, self._sizes), strict=True):
-            buffer[row].copy_(piece)
+            buffer[row].copy_(piece, non_blocking=True)

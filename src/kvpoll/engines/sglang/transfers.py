@@ -239,9 +239,7 @@ class Sender(Transfer, BaseKVSender):
         first, self.sent = self.sent, self.sent + len(pages)
         row = None
         if self.sent == self.pages:
-            payload, for_draft = self.kv_mgr.rows.read(self.row)
-            stamp = self.kv_mgr.weights.stamp(self.mark, self.adapter)
-            row = {"payload": self.prompt + payload, "optional_payload": for_draft, "stamp": stamp}
+            row = self.kv_mgr.rows.start_reading(self.row), self.kv_mgr.weights.stamp(self.mark, self.adapter)
         after = next(filter(None, [self.__dict__.pop(name, None) for name in hooks.WAIT_EVENTS]), None)
         send = partial(self._send, first, pages, state_indices, row, after)
         if self.kv_mgr.copies is None:
@@ -257,14 +255,18 @@ class Sender(Transfer, BaseKVSender):
             self.give_up(f"not_computed: {type(error).__name__}: {error}")
         self.contained(send)
 
-    def _send(self, first: int, pages: Any, state_indices: Any, row: dict[str, Any] | None, after: Any) -> None:
-        """Send the pages that decode lacks, which are the last ones. row: None before the last chunk."""
+    def _send(self, first: int, pages: Any, state_indices: Any, row: tuple[Any, Any] | None, after: Any) -> None:
+        """Send the last pages, which decode lacks. row: with the last chunk, its reader and stamp."""
         wanted = self.transfer.wanted_by_group
         if wanted is None:  # it failed before decode published
             return
         new = self.kv_mgr.pages.sent(wanted, pages, self.pages - first, state_indices if row else None)
         if row:
-            self.transfer.send(new, True, **row, after=after)
+            read, stamp = row
+            payload, draft = read()
+            self.transfer.send(
+                new, True, payload=self.prompt + payload, optional_payload=draft, stamp=stamp, after=after
+            )
         elif new:
             self.transfer.send(new, after=after)
 

@@ -71,6 +71,18 @@ def test_a_write_that_nixl_never_ends_gives_its_pages_back(library, monkeypatch)
         assert source.wait_pages_free(LIMIT_S) and first not in library.agents
 
 
+def test_the_end_of_one_write_polls_no_other(library, monkeypatch):
+    with Stage(transport="nixl", options=OPTIONS) as stage:
+        sources = [written(stage, library, "PROC", (page,))[0] for page in range(5)]
+        writes, polled = stage.prefill.transport.writes, set()
+        until(lambda: len(stage.prefill.host.writes._pending) == 5, "five writes")
+        poll = writes.poll
+        monkeypatch.setattr(writes, "poll", lambda handle: polled.add(handle) or poll(handle))
+        sources[-1].abort(), sources[-1].release()
+        assert sources[-1].wait_pages_free(LIMIT_S) and polled == {5}
+        library.outcome = "DONE"
+
+
 @pytest.fixture
 def link(monkeypatch, tmp_path):
     """The state file of the one NIC, which every agent opens."""

@@ -67,6 +67,9 @@ def test_a_compact_plan_moves_the_same_bytes_as_the_listed_ranges(source, target
 def moved(part, is_read):
     """(own, theirs) of each byte that a part moves to or from the pool."""
     pairs = byte_pairs(part.own.addresses(), part.theirs.addresses(), np.tile(part.nbytes, len(part.own.rows)))
+    if paged := part.paged:
+        own, theirs = (each.pick(paged.planes).starts() for each in paged[:2])
+        assert byte_pairs(own, theirs, [paged.nbytes] * len(own)) == pairs
     if part.staging is None:
         return pairs
     pool, buffer, theirs = part.staging.pool.starts(), part.staging.buffer.starts(), dict(pairs)
