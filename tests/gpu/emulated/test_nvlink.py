@@ -121,8 +121,9 @@ def test_decode_drops_its_mappings_of_a_prefill_that_is_gone(link):
     with stage_of(MOONCAKE)[0] as stage:
         stage.served()
         first = {session for session, engine in link.engines.items() if len(engine.batches) > 1}
+        assert len(first) == 1
         stage.prefill.close()
-        until(lambda: first and first.isdisjoint(list(link.engines)), "decode's engine being replaced")
+        until(lambda: first.isdisjoint(list(link.engines)), "decode's engine being replaced")
 
 
 @pytest.mark.parametrize(
