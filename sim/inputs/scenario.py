@@ -110,6 +110,7 @@ class Scenario:
     analogue: how the scenario differs from its upstream report, if it shares only the symptom.
     has_moves: the file is a counterexample of the first release, which only that release's models could execute.
     model: optional behaviour of the engines.
+    logs, fixed_in: the messages that its race leaves in an engine's log (``sim/logs``), and the release with the fix.
     """
 
     title: str
@@ -132,11 +133,14 @@ class Scenario:
     has_moves: bool = False
     analogue: str = ""
     model: Model = field(default_factory=Model)
+    logs: tuple[str, ...] = ()
+    fixed_in: str = ""
 
     @property
     def digest(self) -> str:
         """A hash of the file's text, which identifies it in traces."""
-        return hashlib.sha256(self.source.text.encode()).hexdigest()[:12]
+        text = re.sub(r"(?m)^(logs|fixed_in) = .*\n", "", self.source.text)  # they change no run
+        return hashlib.sha256(text.encode()).hexdigest()[:12]
 
     def as_adapter(self, name: str) -> Scenario:
         """This scenario with the settings of an engine adapter: "vllm" or "sglang". Raises BadInput.
@@ -265,6 +269,8 @@ def parse_scenario(source: Source, protocol: Protocol, name: str) -> Scenario:
         upstream=data.get("upstream"),
         race=data.get("race"),
         analogue=data.get("analogue", ""),
+        logs=tuple(data.get("logs", ())),
+        fixed_in=data.get("fixed_in", ""),
         model=_model(source),
         topology=topology,
         timing=Timing(**timing),
@@ -286,7 +292,7 @@ def parse_scenario(source: Source, protocol: Protocol, name: str) -> Scenario:
 KEYS: Final = {
     "title": str, "story": str, "upstream": str, "race": str, "profile": str, "seed": int, "topology": dict,
     "workload": dict, "timing": dict, "faults": dict, "order": list, "fault": tuple, "expect": tuple, "defect": dict,
-    "analogue": str, "model": dict, "format": int,
+    "analogue": str, "model": dict, "format": int, "logs": list, "fixed_in": str,
 }  # fmt: skip
 FAULT: Final = {"kind": str, "target": str, "at_s": float, "for_s": float, "trigger": dict}
 EXPECTATION: Final = {

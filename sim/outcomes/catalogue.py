@@ -13,7 +13,10 @@ from kvpoll.spec.protocol import REFERENCE, Profile, Protocol
 
 
 class Race(NamedTuple):
-    """One known race. upstream: "owner/repository#number". analogue: how it differs from its report, or ""."""
+    """One known race. upstream: "owner/repository#number". analogue: how it differs from its report, or "".
+
+    logs: the messages of ``sim/logs`` that it can produce, the most typical first. fixed_in: a release, or "".
+    """
 
     name: str
     upstream: str
@@ -21,11 +24,17 @@ class Race(NamedTuple):
     cause: str
     invariants: tuple[str, ...]
     analogue: str
+    logs: tuple[str, ...] = ()
+    fixed_in: str = ""
 
     @property
     def command(self) -> str:
         """The command that runs the race with and without its defect."""
         return f"kvpoll reproduce {self.name}"
+
+    def as_json(self) -> dict[str, object]:
+        """Its fields, the link to its report, and its command."""
+        return {**self._asdict(), "link": link(self.upstream), "command": self.command}
 
     def matches(self, words: Sequence[str]) -> bool:
         """Does every word occur in its texts, or in what its invariants mean? Case does not matter."""
@@ -77,4 +86,5 @@ def _defects(profile: Profile) -> set[str]:
 def _race(scenario: Scenario) -> Race:
     shown = dict.fromkeys(name for expected in scenario.expectations for name in expected.shows)
     cause = " ".join(scenario.story.split())
-    return Race(scenario.name, scenario.upstream or "", scenario.title, cause, tuple(shown), scenario.analogue)
+    known = (scenario.analogue, scenario.logs, scenario.fixed_in)
+    return Race(scenario.name, scenario.upstream or "", scenario.title, cause, tuple(shown), *known)

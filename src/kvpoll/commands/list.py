@@ -6,6 +6,7 @@ import argparse
 import shlex
 from typing import Any, Final
 
+from kvpoll.commands import list_logs
 from kvpoll.commands.options import add_changes, add_profile
 from kvpoll.commands.screen import HOLDS, Screen, plural
 from kvpoll.sim.campaigns.plan import chosen_profile
@@ -41,7 +42,7 @@ HEADINGS: Final = {
 
 def add(parser: argparse.ArgumentParser) -> None:
     """Declare the options of ``kvpoll list``."""
-    says = f"any of {', '.join(SECTIONS)} (default: all of these); or `races`, and words to search them for"
+    says = f"any of {', '.join(SECTIONS)} (default: all of these); or `races`, with search words, an error or log files"
     parser.add_argument("sections", nargs="*", metavar="SECTION", help=says)
     add_profile(
         parser, "reference", "profile whose races, defects, decisions and timeouts are shown (default: reference)"
@@ -81,19 +82,27 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
 
 
 def _races(words: list[str], profile: Profile, as_json: bool, screen: Screen) -> int:
-    """Print the known races that match all words. Any profile but the reference limits them to those that it has."""
+    """Print the races that match all words, or else the logs that they name.
+
+    Any profile but the reference limits the races to those that it has.
+    """
     is_all = profile.name == REFERENCE
     races = known_races(load()) if is_all else races_of(profile, load())
     found = [race for race in races if race.matches(words)]
+    if words and ("-" in words or not found):
+        logs = list_logs.diagnosis_of(words, screen)
+        if logs.files or logs.groups:
+            screen.json(list_logs.as_json(logs, races)) if as_json else list_logs.show(logs, races, screen)
+            return HOLDS
     if as_json:
-        entries = [{**race._asdict(), "link": link(race.upstream), "command": race.command} for race in found]
-        screen.json({"races": entries})
+        screen.json({"races": [race.as_json() for race in found]})
         return HOLDS
     for race in found:
         screen.wrap(f"{race.name}: {race.symptom} ({', '.join(race.invariants)})", 0, 4, "bold")
         if words:
             screen.wrap(race.cause + (f" An analogue: {race.analogue}." if race.analogue else ""), 4, 4)
-            screen.say(f"    {link(race.upstream)}\n    {race.command}\n")
+            fixed = f" (fixed in {race.fixed_in})" if race.fixed_in else ""
+            screen.say(f"    {link(race.upstream)}{fixed}\n    {race.command}\n")
     if not is_all:
         matching = f" matching {shlex.join(words)}" if words else ""
         screen.say(f"\nThe defects of {profile.name} cause {plural(len(found), 'known race')}{matching}.")
@@ -102,6 +111,8 @@ def _races(words: list[str], profile: Profile, as_json: bool, screen: Screen) ->
         )
         screen.say(shlex.join(["kvpoll", "list", "defects", "--profile", profile.name]))
     elif words:
+        if not found:
+            screen.say("This is no file, and no known transfer error of SGLang or vLLM.")
         screen.say(f"{len(found)} of {len(races)} races match {shlex.join(words)}")
     else:
         screen.say(f"\n{len(races)} races; add a word to search them and see causes: kvpoll list races abort")

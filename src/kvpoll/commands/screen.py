@@ -10,6 +10,7 @@ import json
 import os
 import sys
 import textwrap
+import time
 from collections.abc import Callable, Iterator, Sequence
 from importlib.util import find_spec
 from typing import Any, Final, TextIO
@@ -90,10 +91,21 @@ class Screen:
                 self.say(f"  {row[columns.index(below)]}")
 
     @contextlib.contextmanager
-    def status(self, label: str) -> Iterator[Callable[[str], None]]:
-        """Show a spinner with a label on a terminal's standard error. Yields the function that changes the label."""
+    def status(self, label: str, in_logs: bool = False) -> Iterator[Callable[[str], None]]:
+        """Show a spinner with a label on a terminal's standard error. Yields the function that changes the label.
+
+        in_logs: without a terminal, print the label every few seconds.
+        """
+        told_s = time.monotonic()
+
+        def tell(text: str) -> None:
+            nonlocal told_s
+            if in_logs and time.monotonic() > told_s + 3.0:
+                told_s = time.monotonic()
+                print(text, file=sys.stderr, flush=True)
+
         if self.err is None:
-            yield lambda text: None
+            yield tell
             return
         with self.err.status(label, spinner="line" if self.err.options.ascii_only else "dots") as spinner:
             self.drawing = True

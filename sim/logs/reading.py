@@ -1,0 +1,113 @@
+"""Streams a log in blocks, and yields the lines that contain certain texts, without colour codes and JSON wrapping."""
+
+from __future__ import annotations
+
+import codecs
+import contextlib
+import gzip
+import io
+import json
+import re
+import sys
+import zlib
+from collections.abc import Callable, Collection, Iterator
+from pathlib import Path
+from typing import Any, Final
+
+from kvpoll.spec.source import BadInput
+
+BLOCK_BYTES: Final = 1 << 18
+LINE_BYTES_MAX: Final = 1 << 22
+"""A longer line is searched in pieces."""
+
+OVERLAP_BYTES: Final = 100
+OTHER_ARCHIVES: Final = (b"PK\x03\x04", b"\x28\xb5\x2f\xfd", b"\xfd7zXZ", b"BZh9", b"7z\xbc\xaf")
+COLOUR: Final = re.compile(rb"(?:\x1b|\\{1,8}(?:u001[bB]|x1[bB]|033)|#033|\^\[)\[[0-9;]{0,40}[mK]")
+
+
+class LogFile:
+    """A log that is read once; "-" is standard input. is_truncated: its gzip data ended early or was damaged."""
+
+    def __init__(self, name: str) -> None:
+        self.name, self.lines, self.is_truncated = name, 0, False
+
+    def lines_with(
+        self, anchors: Collection[str], advance: Callable[[int], None]
+    ) -> Iterator[tuple[int, str, list[str]]]:
+        """The lines that contain any of these lower-case texts, with their numbers and those texts.
+
+        advance: is told how many bytes of the file have been read. Raises BadInput.
+        """
+        is_line_open = False
+        for block in self._blocks(advance):
+            if any(each in block for each in (b"\x1b", b"\\", b"#033", b"^")):
+                block = COLOUR.sub(b"", block)
+            lowered, hits, counted = block.lower(), dict[tuple[int, int], list[str]](), 0
+            for anchor in anchors:
+                end, sought = 0, anchor.encode()
+                while (at := lowered.find(sought, end)) >= 0:
+                    end = block.find(b"\n", at) + 1 or len(block)
+                    hits.setdefault((block.rfind(b"\n", 0, at) + 1, end), []).append(anchor)
+            for (start, end), found in sorted(hits.items()):
+                self.lines, counted = self.lines + block.count(b"\n", counted, start), start
+                yield self.lines + 1, block[start:end].decode(errors="replace"), found
+            self.lines += block.count(b"\n", counted)
+            is_line_open = not block.endswith(b"\n")
+        self.lines += is_line_open
+
+    def _blocks(self, advance: Callable[[int], None]) -> Iterator[bytes]:
+        """Whole lines in UTF-8."""
+        rest = b""
+        for data in self._data(advance):
+            rest += data
+            if b"\n" not in rest:
+                rest = rest[:-1].replace(b"\r", b"\n") + rest[-1:]
+            if end := rest.rfind(b"\n") + 1:
+                yield rest[:end]
+                rest = rest[end:]
+            elif len(rest) > LINE_BYTES_MAX:
+                yield rest
+                rest = rest[-OVERLAP_BYTES:]
+        yield from filter(None, [rest])
+
+    def _data(self, advance: Callable[[int], None]) -> Iterator[bytes]:
+        done, pending = 0, b""
+        try:
+            with contextlib.ExitStack() as stack:
+                raw: Any = sys.stdin.buffer if self.name == "-" else stack.enter_context(Path(self.name).open("rb"))
+                raw = raw if hasattr(raw, "peek") else io.BufferedReader(raw)
+                file = gzip.GzipFile(fileobj=raw) if raw.peek(2).startswith(b"\x1f\x8b") else raw
+                if file.peek(8).startswith(OTHER_ARCHIVES):
+                    raise BadInput(f"{self.name}: only gzip is unpacked; unpack this archive, or pipe its text to `-`")
+                is_wide = file.peek(2).startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+                decoder = codecs.getincrementaldecoder("utf-16")(errors="replace")
+                while data := file.read1(BLOCK_BYTES):  # `read` would lose the text before a damaged place
+                    done, pending = done + len(data), pending + (decoder.decode(data).encode() if is_wide else data)
+                    if len(pending) >= BLOCK_BYTES // 2:
+                        advance(raw.tell() if raw.seekable() else done)
+                        yield pending
+                        pending = b""
+        except (gzip.BadGzipFile, EOFError, zlib.error):
+            if not done:
+                raise BadInput(f"{self.name}: the gzip data is damaged; fetch the file again") from None
+            self.is_truncated = True
+        except OSError as error:
+            raise BadInput(f"{self.name}: cannot be read: {error.strerror}; check the path") from None
+        yield pending
+
+
+def unwrapped(line: str) -> str:
+    """A line in which a JSON object is replaced by its strings, one per line. Log collectors nest such objects."""
+    if found := re.search(r'\{\s*"', line):
+        with contextlib.suppress(ValueError, RecursionError):
+            value, end = json.JSONDecoder(strict=False).raw_decode(line, found.start())
+            return "\n".join([line[: found.start()], *_strings(value), line[end:]])
+    return line
+
+
+def _strings(value: Any) -> Iterator[str]:
+    if isinstance(value, str):
+        yield unwrapped(value)
+    elif isinstance(value, dict | list):
+        for each in value.values() if isinstance(value, dict) else value:
+            yield from _strings(each)
