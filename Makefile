@@ -100,19 +100,19 @@ differential: $(FULL_STAMP)
 	@PYTHONPATH=tests/conformance $(VENV_PYTHON) -P -c 'import differential, sys; sys.exit(differential.main(*sys.argv[1:]))' $(SEEDS) $(ARGS)
 
 figures: $(FULL_STAMP)
-	@$(RUN) kvpoll.reports.races reports/figures
+	@$(RUN) kvpoll.reports.drawing.races reports/figures
 	@$(RUN) kvpoll.commands.picture reports/figures
 	@$(RUN) kvpoll view sglang-24772 --out out/race.html
 	@$(RUN) kvpoll.reports.viewer.screenshot out/race.html reports/figures/view.png
 
 docs: $(FULL_STAMP)
-	@$(RUN) kvpoll.reports.diagrams
+	@$(RUN) kvpoll.reports.pages.diagrams
 	@$(RUN) kvpoll.commands.reference docs/commands.md
-	@$(RUN) kvpoll.reports.race_list docs/races.md
-	@$(RUN) kvpoll.reports.defect_pages docs
+	@$(RUN) kvpoll.reports.pages.race_list docs/races.md
+	@$(RUN) kvpoll.reports.pages.defect_pages docs
 
 matrix: $(FULL_STAMP)
-	@$(RUN) kvpoll.reports.matrix reports $(ARGS)
+	@$(RUN) kvpoll.reports.pages.matrix reports $(ARGS)
 
 mutants: $(FULL_STAMP)
 	@$(RUN) pytest -q -s tests/quality/test_mutants.py
@@ -124,7 +124,7 @@ reductions: $(FULL_STAMP)
 	@$(VENV_PYTHON) -P tests/quality/unreduced.py $(ARGS)
 
 tlc: $(FULL_STAMP)
-	@$(RUN) kvpoll.reports.tlc $(ARGS)
+	@$(RUN) kvpoll.reports.model_checking.tlc $(ARGS)
 
 # Two real vLLM servers on the CPU, in their own environment. The image and audio packages that pip pulls in are built
 # for another torch and keep vLLM from starting, so they are removed.
@@ -331,7 +331,7 @@ incidents: $(VLLM)/.installed $(SGLANG)/.installed $(FULL_STAMP)
 	@$(VLLM)/bin/python -m pip install -qq --disable-pip-version-check --no-deps nixl==1.5.1
 	@$(ALONE) sh -ec 'for each in "$(VLLM) vllm kvpoll" "$(VLLM) vllm nixl" "$(SGLANG) sglang kvpoll" "$(SGLANG) sglang mooncake"; do \
 	        set -- $$each; $$1/bin/python tests/engines/incidents.py $$2 $$3 reports/engines.json $(ARGS); done'
-	@$(RUN) kvpoll.reports.engines reports
+	@$(RUN) kvpoll.reports.pages.engines reports
 
 # Leaves the names of the checks that failed in the shell variable 'failed'.
 define CHECKS

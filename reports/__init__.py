@@ -12,10 +12,7 @@ give the same picture::
     draw([Panel("Before", "profile before-sglang-27028", before)], Path("race.png"), "sglang#26912",
          extra=[gauge_row("num_prefill_bootstrap_queue_reqs")])
 
-spacetime: draws one request on every rank that took part, with its violations.
-reading: extracts the same request as data.
-gauges: plots queue lengths, and success rates with confidence intervals.
-style: colors, the time axis, and reproducible output files.
+The code is in the packages ``drawing``, ``viewer``, ``pages`` and ``model_checking``. All other files are results.
 
 Names are imported on first use, because matplotlib is optional and takes half a second to import.
 """
@@ -25,10 +22,10 @@ from typing import TYPE_CHECKING, Any
 from kvpoll.lazy import import_lazily
 
 if TYPE_CHECKING:
-    from kvpoll.reports.gauges import draw_gauge, draw_success_curve, gauge_row, gauge_series, wilson
-    from kvpoll.reports.reading import Story, bars, pick_focus, story
-    from kvpoll.reports.spacetime import ExtraRow, Panel, draw
-    from kvpoll.reports.style import Warp, warp
+    from kvpoll.reports.drawing.gauges import draw_gauge, draw_success_curve, gauge_row, gauge_series, wilson
+    from kvpoll.reports.drawing.reading import Story, bars, pick_focus, story
+    from kvpoll.reports.drawing.spacetime import ExtraRow, Panel, draw
+    from kvpoll.reports.drawing.style import Warp, warp
 
 __all__ = [
     "ExtraRow",
@@ -58,7 +55,7 @@ def __getattr__(name: str) -> Any:
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     try:
-        return getattr(import_lazily(f"{__name__}.{_HOMES.get(name, 'spacetime')}"), name)
+        return getattr(import_lazily(f"{__name__}.drawing.{_HOMES.get(name, 'spacetime')}"), name)
     except ModuleNotFoundError as error:
         if (error.name or "").partition(".")[0] != "matplotlib":
             raise

@@ -20,8 +20,8 @@ from pathlib import Path
 from string import Template
 from typing import Any, Final
 
-from kvpoll.reports import palette
-from kvpoll.reports.timeline import Timeline
+from kvpoll.reports.drawing import palette
+from kvpoll.reports.drawing.timeline import Timeline
 from kvpoll.reports.viewer import wording
 from kvpoll.sim.outcomes.symptoms import symptom
 from kvpoll.spec import trace

@@ -181,7 +181,7 @@ def from_model(rng: random.Random, model: Model, duration_s: float) -> list[Arri
 
 
 def read_model(path: Path) -> Model:
-    """The model in a file that ``reports/workload_fit.py`` has written."""
+    """The model in a file that ``reports/drawing/workload_fit.py`` has written."""
     data = Source(path).data
     prompts, answers = (
         Table(tuple(map(float, data[name]["probabilities"])), tuple(data[name]["tokens"]))

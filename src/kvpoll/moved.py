@@ -1,4 +1,4 @@
-"""Aliases that keep the import paths of release 0.1.0 working after code has moved. New code uses the new paths.
+"""Aliases that keep the import paths of earlier releases working after code has moved. New code uses the new paths.
 
 ``kvpoll/__init__.py`` installs an import hook that asks ``find_spec`` about modules that are not on disk. A module
 that still exists but lost some names ends with ``__getattr__ = forward(__name__)``.
@@ -26,14 +26,17 @@ PACKAGES: Final = {
 }
 """Old package -> its new name and its released modules."""
 
-SIM: Final = {
-    "inputs": "own_invariants released scenario topology triggers workload workload_formats workload_rows",
-    "simulator": "bootstrap cluster collector detectors engines run transport world",
-    "schedulers": "simulated",
-    "campaigns": "campaign mutants plan races ray_campaign replay seed_file seed_store shrink swarm",
-    "outcomes": "catalogue findings results shrunk_text steps symptoms",
+GROUPED: Final = {
+    "sim.inputs": "own_invariants released scenario topology triggers workload workload_formats workload_rows",
+    "sim.simulator": "bootstrap cluster collector detectors engines run transport world",
+    "sim.schedulers": "simulated",
+    "sim.campaigns": "campaign mutants plan races ray_campaign replay seed_file seed_store shrink swarm",
+    "sim.outcomes": "catalogue findings results shrunk_text steps symptoms",
+    "reports.drawing": "gauges palette perfetto races reading spacetime style timeline workload_fit",
+    "reports.pages": "defect_pages diagrams engines matrix presets race_list",
+    "reports.model_checking": "tla tlc",
 }
-"""Package of ``kvpoll.sim`` -> its modules that were released directly in ``kvpoll.sim``."""
+"""Package -> its modules that were released directly in its parent."""
 
 ENGINES: Final = {
     "sglang": "caches hooks plugin quarantine recompute stages timeouts transfers",
@@ -42,7 +45,15 @@ ENGINES: Final = {
 """Package of ``kvpoll.engines`` -> its modules that were released as ``ENGINE_MODULE``."""
 
 MODULES: Final = {
-    **{f"kvpoll.sim.{name}": f"kvpoll.sim.{new}.{name}" for new, names in SIM.items() for name in names.split()},
+    **{
+        f"kvpoll.{new.partition('.')[0]}.{name}": f"kvpoll.{new}.{name}"
+        for new, names in GROUPED.items()
+        for name in names.split()
+    },
+    **{
+        f"kvpoll.compat.{name}": f"kvpoll.commands.released.{name}"
+        for name in ("campaign", "convert", "flags", "saved", "up", "verbs")
+    },
     **{
         f"kvpoll.engines.{new}_{name}": f"kvpoll.engines.{new}.{name}"
         for new, names in ENGINES.items()

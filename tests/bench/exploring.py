@@ -8,7 +8,7 @@ from typing import Final
 
 from measured import Rounds, Row
 
-from kvpoll.reports import tlc
+from kvpoll.reports.model_checking import tlc
 from kvpoll.spec.protocol import load
 
 TITLE: Final = f"every order of a pair of ranks, {len(tlc.PROFILES)} profiles, {len(tlc.INVARIANTS)} invariants"

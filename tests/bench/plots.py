@@ -15,7 +15,7 @@ LONG_PROMPT: Final = re.compile(r"((?:32|128)k tokens, page \d+), TP4 to (TP\d):
 
 def _bars(axes: Any, title: str, series: dict[str, dict[str, float]]) -> None:
     """Horizontal bars with their values. series: for each legend entry, the value of each label."""
-    from kvpoll.reports import style
+    from kvpoll.reports.drawing import style
 
     labels = list(dict.fromkeys(label for values in series.values() for label in values))
     for offset, color, (name, values) in zip((-0.2, 0.2), (style.BLUE, style.ORANGE), series.items(), strict=False):
@@ -56,7 +56,7 @@ def _long_prompts(figure: Any, rows: Sequence[Row]) -> None:
 
 
 def _peers(figure: Any, rows: Sequence[Row]) -> None:
-    from kvpoll.reports import style
+    from kvpoll.reports.drawing import style
 
     titles = ("Memory of a decode endpoint, MiB", "A request, median, ms")
     for axes, title, curve in zip(figure.subplots(1, 2), titles, (rows[::2], rows[1::2]), strict=True):
@@ -77,7 +77,7 @@ class Plot(NamedTuple):
 
     def draw(self, rows: Sequence[Row], out: Path) -> None:
         """Write the picture."""
-        from kvpoll.reports import style  # loads matplotlib, which the measured processes must not have
+        from kvpoll.reports.drawing import style  # loads matplotlib, which the measured processes must not have
 
         with style.dressed():
             figure = style.blank(self.height, 9.0)

@@ -1,4 +1,4 @@
-"""What the unmodified SGLang 0.5.23 does in the situations of candidates C1, C2, C3, C4 and C7 (reports/candidates.toml).
+"""What the unmodified SGLang 0.5.23 does in the situations of candidates C1, C2, C3, C4 and C7 (reports/pages/candidates.toml).
 
 Each script in ``sglang_witness/`` runs in a process of its own and prints one line of JSON: what it saw.
 

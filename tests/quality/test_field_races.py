@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from kvpoll.cli import main
-from kvpoll.reports import race_list
+from kvpoll.reports.pages import race_list
 from kvpoll.sim.campaigns.races import FIELD, choose
 from kvpoll.sim.inputs.scenario import names_available
 from kvpoll.sim.outcomes.results import deviations

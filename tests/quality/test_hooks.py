@@ -13,7 +13,7 @@ import pytest
 
 from kvpoll import sim
 from kvpoll.cli import main
-from kvpoll.reports import defect_pages
+from kvpoll.reports.pages import defect_pages
 from kvpoll.sim import hooks
 from kvpoll.sim.hooks.decisions import HOOKS_OF
 from kvpoll.sim.hooks.loading import PARTS, checked, steps_of

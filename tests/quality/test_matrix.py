@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from kvpoll.reports import matrix
+from kvpoll.reports.pages import matrix
 from kvpoll.sim.explorer.explore import Limits, explore
 from kvpoll.sim.inputs.scenario import find, load_scenario
 from kvpoll.spec.adapters import ADAPTERS

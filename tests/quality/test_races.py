@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from kvpoll.reports.races import FIGURES
+from kvpoll.reports.drawing.races import FIGURES
 from kvpoll.sim.inputs.faults import draw_faults
 from kvpoll.sim.inputs.scenario import Expectation, Scenario, find, load_scenario, names_available
 from kvpoll.sim.inputs.workload import Arrival

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from kvpoll.reports.tlc import by_explorer, by_tlc, missing
+from kvpoll.reports.model_checking.tlc import by_explorer, by_tlc, missing
 from kvpoll.spec.protocol import load
 
 FAULTS = ("slow_rank", "decode_abort", "bootstrap_error", "write_partial")

@@ -10,7 +10,7 @@ import math
 import sys
 from collections.abc import Iterator
 
-from kvpoll.reports.matrix import profile_digests
+from kvpoll.reports.pages.matrix import profile_digests
 from kvpoll.sim.campaigns.mutants import MUTANTS, made
 from kvpoll.sim.explorer.explore import Limits, explore
 from kvpoll.sim.explorer.reductions import ALL, OF_PROOFS

@@ -11,9 +11,9 @@ from typing import Final
 
 from kvpoll.commands.options import Parser, add_checks
 from kvpoll.commands.plan import plan_of
+from kvpoll.commands.released.flags import rewritten
 from kvpoll.commands.run import add_arguments
 from kvpoll.commands.screen import HOLDS, INTERRUPTED, VIOLATED, Screen
-from kvpoll.compat.flags import rewritten
 from kvpoll.sim.campaigns.plan import prepare
 from kvpoll.sim.campaigns.replay import recorded_line, replay
 from kvpoll.spec.source import BadInput

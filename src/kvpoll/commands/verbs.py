@@ -21,8 +21,8 @@ from typing import Any, Final
 from kvpoll import __version__
 from kvpoll.commands.encoding import escape_unprintable
 from kvpoll.commands.options import Paragraphs, Parser
+from kvpoll.commands.released.flags import rewritten
 from kvpoll.commands.screen import BAD_INPUT, DEFECT, HOLDS, INTERRUPTED, VIOLATED, Screen
-from kvpoll.compat.flags import rewritten
 from kvpoll.spec.source import BadInput, nearest
 
 VERBS: Final = {
@@ -51,7 +51,7 @@ RELEASED_VERBS: Final = {
     "mutants": "Make deliberate mistakes in the protocol code; an invariant must catch each.",
     "report": "Draw every known race before and after its fix.",
 }
-"""Subcommands for users of the first release, in ``kvpoll.compat``. The main help leaves them out."""
+"""Subcommands for users of the first release, in ``released/``. The main help leaves them out."""
 
 EXAMPLES: Final = {
     "demo": ("kvpoll demo",),
@@ -168,8 +168,8 @@ def _implementation(verb: str) -> Any:
     if verb in VERBS:
         return import_module(f"kvpoll.commands.{verb}")
     if verb in ("campaign", "convert"):
-        return import_module(f"kvpoll.compat.{verb}")
-    return getattr(import_module("kvpoll.compat.verbs"), verb)
+        return import_module(f"kvpoll.commands.released.{verb}")
+    return getattr(import_module("kvpoll.commands.released.verbs"), verb)
 
 
 def read(words: Sequence[str]) -> argparse.Namespace:

@@ -93,7 +93,7 @@ def _request(subject: Subject, given: str | None) -> str | None:
 
 
 def _draw(subject: Subject, out: Path, request: str | None, by_order: bool) -> None:
-    from kvpoll.reports.spacetime import Panel, draw
+    from kvpoll.reports.drawing.spacetime import Panel, draw
 
     first = subject.runs[0].timeline
     request = request or (first.names.get(first.focus) if first.focus else None)
@@ -107,7 +107,7 @@ def _draw(subject: Subject, out: Path, request: str | None, by_order: bool) -> N
 
 
 def _export(subject: Subject, out: Path) -> Path:
-    from kvpoll.reports.perfetto import export
+    from kvpoll.reports.drawing.perfetto import export
 
     data = export({shown.name: shown.timeline for shown in subject.runs})
     open_to_write(out).close()

@@ -13,7 +13,7 @@ from kvpoll.commands.screen import Screen
 from kvpoll.judge import Traces, judge
 from kvpoll.judge.excerpt import Excerpt, Salvaged
 from kvpoll.judge.rows_taken import rows_taken
-from kvpoll.reports.timeline import Timeline
+from kvpoll.reports.drawing.timeline import Timeline
 from kvpoll.reports.viewer import Shown
 from kvpoll.sim.campaigns.plan import Prepared, chosen_profile, prepare, prepare_with_listed_hooks, recorded_profile
 from kvpoll.sim.simulator.ordered import Missing

@@ -16,7 +16,7 @@ from support import sglang_lines
 
 from kvpoll.cli import main
 from kvpoll.judge.excerpt import Excerpt
-from kvpoll.reports.timeline import Timeline
+from kvpoll.reports.drawing.timeline import Timeline
 from kvpoll.spec import trace
 from kvpoll.spec.vocabulary import Incarnation
 

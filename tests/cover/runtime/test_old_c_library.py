@@ -74,7 +74,7 @@ from {package} import {name}
         ("kvpoll.runtime", "Sizes", "kvpoll.statemachine.mapping"),
         ("kvpoll.runtime.bootstrap", "Caller", "kvpoll.runtime.bootstrap.client"),
         ("kvpoll.sim", "Scenario", "kvpoll.sim.inputs.scenario"),
-        ("kvpoll.reports", "Story", "kvpoll.reports.reading"),
+        ("kvpoll.reports", "Story", "kvpoll.reports.drawing.reading"),
         ("kvpoll.testing", "invariant", "kvpoll.sim.inputs.own_invariants"),
         ("kvpoll.runtime.embedded", "SenderRank", "kvpoll.statemachine.ranks.sender"),
     ],

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from kvpoll import sim
-from kvpoll.reports.diagrams import COMMAND, documents, mermaid, svg, write_docs
+from kvpoll.reports.pages.diagrams import COMMAND, documents, mermaid, svg, write_docs
 from kvpoll.spec.protocol import SPEC, Profile, Protocol, load, parse, with_profiles
 from kvpoll.spec.source import BadInput, Source, nearest
 from kvpoll.spec.vocabulary import POLL_NUMBERS, TERMINAL_POLLS, UNPOLLED

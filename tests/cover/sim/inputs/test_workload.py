@@ -9,7 +9,7 @@ from statistics import fmean
 
 import pytest
 
-from kvpoll.reports import workload_fit
+from kvpoll.reports.drawing import workload_fit
 from kvpoll.sim.inputs import workload
 from kvpoll.sim.inputs.workload import Arrival, Lengths, Table
 

@@ -1,4 +1,4 @@
-"""TLC and the explorer, side by side: ``make tlc``, or ``python -m kvpoll.reports.tlc PROFILE ...``.
+"""TLC and the explorer, side by side: ``make tlc``, or ``python -m kvpoll.reports.model_checking.tlc PROFILE ...``.
 
 Both check one request between one prefill and one decode rank. TLC reads ``spec/tla/Pair.tla`` and the tables of the
 profile; the explorer runs the ranks that ship. What they have in common is the tables, and nothing else.
@@ -18,7 +18,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from kvpoll.reports.tla import tables
+from kvpoll.reports.model_checking.tla import tables
 from kvpoll.sim.explorer.faults import add_faults
 from kvpoll.sim.explorer.judges import Judge, judges
 from kvpoll.sim.explorer.moves import Cluster

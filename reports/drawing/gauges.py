@@ -14,9 +14,9 @@ from typing import Any, Final, NamedTuple
 from matplotlib.axes import Axes
 from matplotlib.ticker import MaxNLocator
 
-from kvpoll.reports import style
-from kvpoll.reports.reading import lane_order
-from kvpoll.reports.spacetime import ExtraRow, Panel
+from kvpoll.reports.drawing import style
+from kvpoll.reports.drawing.reading import lane_order
+from kvpoll.reports.drawing.spacetime import ExtraRow, Panel
 from kvpoll.spec import trace
 
 Series = dict[str, tuple[list[float], list[int]]]

@@ -1,6 +1,6 @@
 """The results of each incident on real engines: a page and a picture of what ``make incidents`` has measured.
 
-    python -m kvpoll.reports.engines REPORTS
+    python -m kvpoll.reports.pages.engines REPORTS
 
 writes engines.md and figures/engines.png into that folder. It checks nothing: a cell shows what clients got, after how
 long, and what memory requests held when all was answered.
@@ -15,7 +15,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from kvpoll.reports import style
+from kvpoll.reports.drawing import style
 from kvpoll.sim.inputs.scenario import find, load_scenario, names_available
 from kvpoll.spec.protocol import load
 

@@ -1,8 +1,8 @@
 """Builds the invariant matrix: each invariant under each profile, from explorations and runs of the known races.
 
-``python -m kvpoll.reports.matrix FOLDER [SCENARIO ...]`` writes ``matrix.json`` and ``matrix.md``, with one process per
-core. If scenarios are named, only those are explored. A counterexample is replayed in the simulator before it is
-recorded.
+``python -m kvpoll.reports.pages.matrix FOLDER [SCENARIO ...]`` writes ``matrix.json`` and ``matrix.md``, with one
+process per core. If scenarios are named, only those are explored. A counterexample is replayed in the simulator before
+it is recorded.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from kvpoll import sim, spec, statemachine
-from kvpoll.reports import presets
+from kvpoll.reports.pages import presets
 from kvpoll.sim.explorer.counterexample import write
 from kvpoll.sim.explorer.explore import UNENDED, Limits, explore
 from kvpoll.sim.inputs.scenario import Scenario, find, load_scenario, names_available
@@ -383,6 +383,8 @@ def _settled(candidate: Mapping[str, Any], by_profile: Mapping[str, Sequence[Any
 
 def main(folder: Path, names: Sequence[str]) -> None:
     """Compute or resume the matrix, and write its page. Exits with 1 if a counterexample did not replay."""
+    if not folder.is_dir():
+        sys.exit(f"{folder}: no such folder; give the one for matrix.json and matrix.md")
     matrix = make(folder, names or names_available("small"), os.cpu_count() or 1)
     (folder / "matrix.md").write_text(page(matrix), encoding="utf-8")
     dreamt = [each for each in matrix["found"] if each.get("not_played")]

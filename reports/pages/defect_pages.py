@@ -1,6 +1,6 @@
 """The generated tables of docs/defects.md and docs/hooks.md: the words of a row, the messages, and the hooks.
 
-``python -m kvpoll.reports.defect_pages docs`` rewrites them; a test fails when they are stale.
+``python -m kvpoll.reports.pages.defect_pages docs`` rewrites them; a test fails when they are stale.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from kvpoll.reports.diagrams import markdown
+from kvpoll.reports.pages.diagrams import markdown
 from kvpoll.sim import hooks
 from kvpoll.sim.hooks.loading import PARTS, steps_of
 from kvpoll.sim.inputs.message_fields import AUX_ROW, FIELDS, TYPES

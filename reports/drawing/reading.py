@@ -10,13 +10,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
-from kvpoll.reports import style
-from kvpoll.reports.style import Warp, clock, warp
-from kvpoll.reports.timeline import ROLES as ROLES
-from kvpoll.reports.timeline import Timeline
-from kvpoll.reports.timeline import lane_order as lane_order
-from kvpoll.reports.timeline import pair_of as pair_of
-from kvpoll.reports.timeline import pick_focus as pick_focus
+from kvpoll.reports.drawing import style
+from kvpoll.reports.drawing.style import Warp, clock, warp
+from kvpoll.reports.drawing.timeline import ROLES as ROLES
+from kvpoll.reports.drawing.timeline import Timeline
+from kvpoll.reports.drawing.timeline import lane_order as lane_order
+from kvpoll.reports.drawing.timeline import pair_of as pair_of
+from kvpoll.reports.drawing.timeline import pick_focus as pick_focus
 from kvpoll.spec import trace
 from kvpoll.spec.trace import Pair
 

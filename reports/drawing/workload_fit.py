@@ -1,6 +1,6 @@
 """Fit ``sim/workloads/conversation.toml`` to a recorded hour, and show how close the drawn arrivals come.
 
-``python -m kvpoll.reports.workload_fit TRACE`` reads a trace in the Mooncake format, writes the model, draws
+``python -m kvpoll.reports.drawing.workload_fit TRACE`` reads a trace in the Mooncake format, writes the model, draws
 the figure and prints the tables that docs/workload.md repeats. The same trace gives the same model, byte for
 byte.
 """
@@ -24,7 +24,7 @@ from kvpoll.spec.source import BadInput
 
 Number = TypeVar("Number", int, float)
 
-FIGURE: Final = Path(__file__).parent / "figures" / "workload_fit.png"
+FIGURE: Final = Path(__file__).parents[1] / "figures" / "workload_fit.png"
 TREND_BIN_S: Final = 60.0
 LEVEL_S: Final = 30.0  # the excess over Poisson is slight at 3 s and full at 60 s: levels last something between
 PROBABILITIES: Final = (
@@ -156,7 +156,7 @@ def to_toml(model: dict[str, Any], requests: int) -> str:
     arrivals = model["arrivals"]
     lines = [
         f"# Fitted to {requests:,} requests in {arrivals['ramp_s']:.0f} s by",
-        "#     python -m kvpoll.reports.workload_fit TRACE",
+        "#     python -m kvpoll.reports.drawing.workload_fit TRACE",
         "# Quantiles are stored, not requests. docs/workload.md names the trace and shows the match.",
         "",
         "[arrivals]",
@@ -290,7 +290,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _options(arguments: Sequence[str] | None) -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="python -m kvpoll.reports.workload_fit", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m kvpoll.reports.drawing.workload_fit", description=__doc__)
     parser.add_argument("trace", type=Path, metavar="TRACE", help="a trace in the Mooncake format")
     parser.add_argument("--seed", type=int, default=1, help="of the drawn hour (default 1)")
     model = WORKLOADS / "conversation.toml"

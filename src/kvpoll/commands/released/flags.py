@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from kvpoll.commands.options import Parser, folder_to_write
-from kvpoll.compat.saved import saved
+from kvpoll.commands.released.saved import saved
 from kvpoll.spec.source import BadInput
 
 RENAMED: Final = {"explore": {"--max-states": "--states"}}
@@ -31,7 +31,7 @@ def rewritten(verb: str, words: Sequence[str]) -> list[str]:
     if verb in TAKE_SPEC:
         rest = _spec(verb, rest)
     if verb == "up":
-        rest = import_module("kvpoll.compat.up").rewritten(rest)
+        rest = import_module("kvpoll.commands.released.up").rewritten(rest)
     rest = {"run": _run, "explore": _explore, "bench": _bench}.get(verb, list)(rest)
     return [new for word in rest for new in ARGUMENTS.get(verb, {}).get(word, [word])]
 

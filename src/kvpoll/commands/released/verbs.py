@@ -42,7 +42,7 @@ def _add_check(parser: argparse.ArgumentParser) -> None:
 
 
 def _check(arguments: argparse.Namespace, screen: Screen) -> int:
-    from kvpoll.reports import tlc
+    from kvpoll.reports.model_checking import tlc
 
     for name in arguments.models:
         if Path(name).stem != PAIR:
@@ -73,7 +73,7 @@ def _add_matrix(parser: argparse.ArgumentParser) -> None:
 
 
 def _matrix(arguments: argparse.Namespace, screen: Screen) -> int:
-    from kvpoll.reports import matrix
+    from kvpoll.reports.pages import matrix
 
     names, jobs = arguments.models or names_available("small"), arguments.workers or os.cpu_count() or 1
     profiles = [load().profile(name).name for name in arguments.profiles or load().profiles]
@@ -170,7 +170,7 @@ def _add_report(parser: argparse.ArgumentParser) -> None:
 
 
 def _report(arguments: argparse.Namespace, screen: Screen) -> int:
-    from kvpoll.reports.races import draw_all
+    from kvpoll.reports.drawing.races import draw_all
 
     with screen.status("drawing") as tell:
         paths = [str(path) for path in draw_all(folder_to_write(Path(arguments.out)), tell)]
@@ -185,7 +185,7 @@ def _add_diagram(parser: argparse.ArgumentParser) -> None:
 
 
 def _diagram(arguments: argparse.Namespace, screen: Screen) -> int:
-    from kvpoll.reports.diagrams import mermaid
+    from kvpoll.reports.pages.diagrams import mermaid
 
     profile = chosen_profile(load(), arguments.profile, arguments.defects)
     for name in arguments.roles:

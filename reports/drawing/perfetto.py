@@ -13,7 +13,7 @@ from typing import Any
 
 from perfetto.protos.perfetto.trace.perfetto_trace_pb2 import Trace, TrackDescriptor, TrackEvent
 
-from kvpoll.reports.timeline import Timeline
+from kvpoll.reports.drawing.timeline import Timeline
 from kvpoll.reports.viewer import wording
 
 

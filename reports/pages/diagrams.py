@@ -1,7 +1,7 @@
 """The machines of the protocol as pictures, and the page that shows them with all defects.
 
-``python -m kvpoll.reports.diagrams`` rewrites docs/protocol.md and docs/diagrams/; a test fails when they are stale.
-The page does not repeat the rows of ``spec/protocol.toml``.
+``python -m kvpoll.reports.pages.diagrams`` rewrites docs/protocol.md and docs/diagrams/; a test fails when they are
+stale. The page does not repeat the rows of ``spec/protocol.toml``.
 
 The SVG is drawn here, with plain rectangles and lines, because no pure Python library lays out labelled edges. States
 are placed in one column in the order of the spec; every label is on the line that leaves its state; all lines into one
@@ -19,14 +19,14 @@ from pathlib import Path
 from typing import Final, NamedTuple
 from xml.sax.saxutils import escape
 
-from kvpoll.reports import style
+from kvpoll.reports.drawing import style
 from kvpoll.spec.invariants import INVARIANTS
 from kvpoll.spec.protocol import REFERENCE, Protocol, load
 from kvpoll.spec.tables import Role
 from kvpoll.spec.vocabulary import POLL_NUMBERS
 
-HOUSE: Final = Path(__file__).resolve().parents[1]
-COMMAND: Final = "python -m kvpoll.reports.diagrams"
+HOUSE: Final = Path(__file__).resolve().parents[2]
+COMMAND: Final = "python -m kvpoll.reports.pages.diagrams"
 
 # ----------------------------------------------------------------------------------------------------
 # Edges: what both pictures draw

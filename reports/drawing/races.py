@@ -1,7 +1,8 @@
 """One figure per race, from real runs: the same request before and after the fix, with what an operator sees.
 
 `draw_all` runs every race scenario under the profiles named here, records the events, and draws them. Nothing in
-a figure is typed in by hand but the choice of the request to follow. ``python -m kvpoll.reports.races FOLDER`` does it.
+a figure is typed in by hand but the choice of the request to follow.
+``python -m kvpoll.reports.drawing.races FOLDER`` does it.
 """
 
 from __future__ import annotations
@@ -13,8 +14,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from kvpoll.reports.gauges import draw_success_curve, gauge_row
-from kvpoll.reports.spacetime import Panel, draw
+from kvpoll.reports.drawing.gauges import draw_success_curve, gauge_row
+from kvpoll.reports.drawing.spacetime import Panel, draw
 from kvpoll.sim.inputs.scenario import Expectation, Scenario, find, load_scenario
 from kvpoll.sim.inputs.workload import Arrival
 from kvpoll.sim.simulator.run import Run

@@ -24,9 +24,22 @@ from matplotlib import patheffects
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from kvpoll.reports import style
-from kvpoll.reports.reading import Arrow, Fault, Story, axes_of, findings, lane_order, look_of, story
-from kvpoll.reports.style import LINE, MARGIN, SWATCH, Box, Picture, Places, Segment, Sheet, Warp, centred, clock, flow
+from kvpoll.reports.drawing import style
+from kvpoll.reports.drawing.reading import Arrow, Fault, Story, axes_of, findings, lane_order, look_of, story
+from kvpoll.reports.drawing.style import (
+    LINE,
+    MARGIN,
+    SWATCH,
+    Box,
+    Picture,
+    Places,
+    Segment,
+    Sheet,
+    Warp,
+    centred,
+    clock,
+    flow,
+)
 from kvpoll.spec.trace import Pair
 
 

@@ -7,7 +7,7 @@ import random
 from typing import Any, Final
 
 from kvpoll.commands.options import Parser, counted, lasting, whole
-from kvpoll.compat.saved import saved
+from kvpoll.commands.released.saved import saved
 from kvpoll.sim.inputs.faults import FOR_EVER_S
 from kvpoll.sim.inputs.scenario import find
 from kvpoll.sim.inputs.scenario_text import write

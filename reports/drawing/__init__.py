@@ -1,0 +1,7 @@
+"""Reads traces into timelines, and draws the figures.
+
+spacetime: draws one request on every rank that took part, with its violations.
+reading: extracts the same request as data.
+gauges: plots queue lengths, and success rates with confidence intervals.
+style: colors, the time axis, and reproducible output files.
+"""

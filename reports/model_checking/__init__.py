@@ -1,0 +1,1 @@
+"""Checks the protocol's tables with TLC, beside the explorer."""

@@ -1,0 +1,1 @@
+"""The subcommands and flags of the first release. See docs/compatibility.md."""
