@@ -62,7 +62,9 @@ def test_every_link_to_a_section_resolves() -> None:
     assert [f"{page}: {file.name}#{anchor}" for page, file, anchor in found if anchor not in anchors(file)] == []
 
 
-@pytest.mark.parametrize(("index", "folder"), [("README.md", "docs"), ("docs/decisions/README.md", "docs/decisions")])
+@pytest.mark.parametrize(
+    ("index", "folder"), [("docs/README.md", "docs"), ("docs/decisions/README.md", "docs/decisions")]
+)
 def test_every_page_is_listed_in_its_index(index: str, folder: str) -> None:
     listed = {file for file, _ in links(ROOT / index)}
     assert set((ROOT / folder).glob("*.md")) - listed - {ROOT / index} == set()
