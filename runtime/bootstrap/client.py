@@ -19,9 +19,9 @@ from typing import Any, Final, Literal, NamedTuple, Self
 import aiohttp
 import msgspec
 
-from kvpoll.runtime import threads
-from kvpoll.runtime.addresses import parse_address
 from kvpoll.runtime.bootstrap.rows import EPOCH_HEADER, TOPOLOGY, Coordinate, Endpoint, RankInfo, Topology, one_line
+from kvpoll.runtime.system import threads
+from kvpoll.runtime.system.addresses import parse_address
 from kvpoll.spec.protocol import Profile
 
 ANSWER_BYTES_MAX: Final = 4 << 20

@@ -28,8 +28,6 @@ from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
 from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, Counter, Gauge, generate_latest
 
-from kvpoll.runtime import threads
-from kvpoll.runtime.addresses import Address, is_loopback, listen, parse_host
 from kvpoll.runtime.bootstrap.rows import (
     EPOCH_HEADER,
     TOPOLOGY,
@@ -42,9 +40,11 @@ from kvpoll.runtime.bootstrap.rows import (
     read,
 )
 from kvpoll.runtime.bootstrap.table import DpEntries, RankTable
-from kvpoll.runtime.forks import keep_port_from_children
-from kvpoll.runtime.logs import is_due
-from kvpoll.runtime.own_host import next_epoch, own_token
+from kvpoll.runtime.observability.logs import is_due
+from kvpoll.runtime.system import threads
+from kvpoll.runtime.system.addresses import Address, is_loopback, listen, parse_host
+from kvpoll.runtime.system.forks import keep_port_from_children
+from kvpoll.runtime.system.own_host import next_epoch, own_token
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import NodeStarted, NodeStopped

@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 import numpy as np
 
-from kvpoll.runtime import threads
+from kvpoll.runtime.system import threads
 from kvpoll.runtime.transports.interface import Region, TransportError
 from kvpoll.runtime.transports.posting import one_line
 from kvpoll.runtime.transports.ranges import Integers, Plan, split

@@ -6,7 +6,7 @@ import logging
 import threading
 from typing import Final
 
-from kvpoll.runtime.logs import Moments, is_due
+from kvpoll.runtime.observability.logs import Moments, is_due
 from kvpoll.spec.vocabulary import Incarnation
 
 REASONS: Final = (

@@ -35,8 +35,8 @@ import weakref
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from kvpoll.runtime.addresses import advertised, resolve
-from kvpoll.runtime.linux import leave_network as leave_network
+from kvpoll.runtime.system.addresses import advertised, resolve
+from kvpoll.runtime.system.linux import leave_network as leave_network
 from kvpoll.runtime.transports.cuda_device import index_of
 from kvpoll.runtime.transports.engine import load_engine
 from kvpoll.runtime.transports.interface import Caps, Death, Region, TransportError, Wake

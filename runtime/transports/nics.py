@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from kvpoll.runtime import threads
+from kvpoll.runtime.system import threads
 from kvpoll.runtime.transports.interface import TransportError
 
 CLASSES: Final = Path("/sys/class")

@@ -37,7 +37,7 @@ from typing import Any, Final, Literal
 
 import numpy as np
 
-from kvpoll.runtime.addresses import is_loopback
+from kvpoll.runtime.system.addresses import is_loopback
 from kvpoll.runtime.transports.cuda_device import index_of
 from kvpoll.runtime.transports.engine import load_engine
 from kvpoll.runtime.transports.interface import Caps, Death, Region, TransportError, Wake

@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple
 
 import numpy as np
 
-from kvpoll.runtime.addresses import advertised, listening_host
+from kvpoll.runtime.system.addresses import advertised, listening_host
 from kvpoll.runtime.transports.cuda_device import index_of, torch_with_cuda
 from kvpoll.runtime.transports.generations import AgentTransport
 from kvpoll.runtime.transports.interface import Allows, Death, Region, TransportError, Wake

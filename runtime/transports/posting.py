@@ -15,7 +15,7 @@ from typing import Annotated, Any, Final, Literal, TypeVar
 
 import msgspec
 
-from kvpoll.runtime import threads
+from kvpoll.runtime.system import threads
 from kvpoll.runtime.transports.interface import DONE, PENDING, Progress, Tag, TransportError, Wake
 from kvpoll.runtime.transports.ranges import Planned
 

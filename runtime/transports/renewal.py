@@ -16,7 +16,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Final, Generic, Protocol, TypeVar
 
-from kvpoll.runtime import threads
+from kvpoll.runtime.system import threads
 from kvpoll.runtime.transports.interface import TransportError
 from kvpoll.runtime.transports.posting import Write, one_line
 from kvpoll.runtime.transports.writer_thread import Peer

@@ -35,8 +35,8 @@ from typing import Final
 import msgspec
 import numpy as np
 
-from kvpoll.runtime import threads
-from kvpoll.runtime.forks import keep_from_children
+from kvpoll.runtime.system import threads
+from kvpoll.runtime.system.forks import keep_from_children
 from kvpoll.runtime.transports.compact import CompactCopies
 from kvpoll.runtime.transports.discards import Discards
 from kvpoll.runtime.transports.interface import Caps, Copies, Death, Region, Tag, TransportError, Wake

@@ -19,7 +19,7 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
-from kvpoll.runtime import linux
+from kvpoll.runtime.system import linux
 from kvpoll.runtime.transports.interface import Region, TransportError
 
 _SEALS: Final = linux.F_SEAL_SHRINK | linux.F_SEAL_GROW | linux.F_SEAL_SEAL

@@ -26,8 +26,8 @@ from typing import Any, Final
 
 import msgspec
 
-from kvpoll.runtime.addresses import WILDCARDS, listening_host, parse_host, resolve_all
-from kvpoll.runtime.forks import keep_from_children
+from kvpoll.runtime.system.addresses import WILDCARDS, listening_host, parse_host, resolve_all
+from kvpoll.runtime.system.forks import keep_from_children
 from kvpoll.runtime.transports import tcp_owner as wire
 from kvpoll.runtime.transports.bounce import Bounces
 from kvpoll.runtime.transports.interface import Allows, Caps, Death, Region, Tag, TransportError, Wake

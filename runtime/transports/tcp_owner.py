@@ -28,9 +28,9 @@ from typing import Annotated, Final
 import msgspec
 import numpy as np
 
-from kvpoll.runtime import linux, threads
-from kvpoll.runtime.addresses import listen
-from kvpoll.runtime.forks import keep_from_children
+from kvpoll.runtime.system import linux, threads
+from kvpoll.runtime.system.addresses import listen
+from kvpoll.runtime.system.forks import keep_from_children
 from kvpoll.runtime.transports.bounce import Bounces
 from kvpoll.runtime.transports.discards import Discards
 from kvpoll.runtime.transports.interface import Allows, Copies, TransportError

@@ -22,8 +22,8 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, ClassVar, Final, Generic, NamedTuple, TypeVar
 
-from kvpoll.runtime import threads
-from kvpoll.runtime.forks import keep_from_children
+from kvpoll.runtime.system import threads
+from kvpoll.runtime.system.forks import keep_from_children
 from kvpoll.runtime.transports.compact import CompactCopies
 from kvpoll.runtime.transports.cuda_device import selected, selector
 from kvpoll.runtime.transports.discards import Discards

@@ -32,6 +32,12 @@ GROUPED: Final = {
     "sim.schedulers": "simulated",
     "sim.campaigns": "campaign mutants plan races ray_campaign replay seed_file seed_store shrink swarm",
     "sim.outcomes": "catalogue findings results shrunk_text steps symptoms",
+    "runtime.api": "endpoint rank_client settings transfer",
+    "runtime.hosting": "codec guard host lookups loop memory outages peer_watch probes silences writes",
+    "runtime.observability": (
+        "admin health live_watch logs metrics metrics_export metrics_server page_trace readiness trace_file"
+    ),
+    "runtime.system": "addresses forks linux own_host threads",
     "reports.drawing": "gauges palette perfetto races reading spacetime style timeline workload_fit",
     "reports.pages": "defect_pages diagrams engines matrix presets race_list",
     "reports.model_checking": "tla tlc",

@@ -21,7 +21,7 @@ from attack_stage import SMALL, SOON, new_decode, new_prefill, reaches, request,
 
 from kvpoll.runtime import KVPoll, Layout
 from kvpoll.runtime.control.plane import ControlPlane
-from kvpoll.runtime.loop import Loop
+from kvpoll.runtime.hosting.loop import Loop
 
 LONG = Layout((0,), pages=50_000, page_tokens=1, heads=1, head_dim=8, rows=8)
 
@@ -131,7 +131,7 @@ def d10_wheel_without_symlinks():
         return set(zipfile.ZipFile(next(clone.glob("*.whl"))).namelist())
 
     whole, without = built(True), built(False)
-    assert "kvpoll/runtime/endpoint.py" in whole and without == whole, f"{len(without)} of {len(whole)} files"
+    assert "kvpoll/runtime/api/endpoint.py" in whole and without == whole, f"{len(without)} of {len(whole)} files"
 
 
 def d13_close_races_with_admit():

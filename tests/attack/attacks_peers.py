@@ -14,7 +14,7 @@ from attack_stage import SMALL, SOON, WAIT_S, metric, new_decode, new_prefill, n
 from kvpoll.runtime import KVPoll, Sizes
 from kvpoll.runtime.control.messages import Abort, Pong
 from kvpoll.runtime.control.plane import FILES_A_PEER, ControlPlane
-from kvpoll.runtime.own_host import own_secret
+from kvpoll.runtime.system.own_host import own_secret
 from kvpoll.spec.vocabulary import Incarnation
 
 FOUR_ROWS = {"layout": replace(SMALL, rows=4), "transport": "tcp"}

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 from differential import SETTINGS, compare, generate
 
-from kvpoll.runtime.rank_client import RankClient
-from kvpoll.runtime.transfer import KVPoll, Transfer
+from kvpoll.runtime.api.rank_client import RankClient
+from kvpoll.runtime.api.transfer import KVPoll, Transfer
 from kvpoll.staging.cluster import launcher, process
 
 EPISODES = {

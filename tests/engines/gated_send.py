@@ -9,7 +9,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from kvpoll.runtime.transfer import PrefillTransfer, numbers
+from kvpoll.runtime.api.transfer import PrefillTransfer, numbers
 
 send = PrefillTransfer.send
 

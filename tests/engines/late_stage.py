@@ -4,7 +4,7 @@ from typing import Any
 
 import probed_sender  # noqa: F401
 
-from kvpoll.runtime.writes import Writes
+from kvpoll.runtime.hosting.writes import Writes
 from kvpoll.statemachine.ranks.sender import Sender
 
 LATE, BROKEN = range(7000, 7100), range(7100, 7200)

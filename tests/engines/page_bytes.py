@@ -16,7 +16,7 @@ from typing import Any
 
 from asking import alone, answered
 
-from kvpoll.runtime.transfer import DecodeTransfer, PrefillTransfer, numbers
+from kvpoll.runtime.api.transfer import DecodeTransfer, PrefillTransfer, numbers
 from kvpoll.staging.servers.server import DELAY, Pair, prompt
 
 FILE = "pages.jsonl"

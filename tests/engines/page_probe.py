@@ -14,8 +14,8 @@ from typing import Any
 
 import numpy as np
 
+from kvpoll.runtime.api.transfer import DecodeTransfer, PrefillTransfer
 from kvpoll.runtime.pools.page_list import page_list
-from kvpoll.runtime.transfer import DecodeTransfer, PrefillTransfer
 from kvpoll.staging.servers.server import DELAY
 
 send, publish, commit = PrefillTransfer.send, DecodeTransfer.publish, DecodeTransfer.commit

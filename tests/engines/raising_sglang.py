@@ -21,8 +21,8 @@ from sglang.srt.runtime_context import get_disagg, get_parallel
 from kvpoll.engines.sglang import backend as sglang
 from kvpoll.engines.sglang import caches, quarantine, recompute, releases, stages
 from kvpoll.runtime import DecodeEndpoint, PrefillEndpoint
-from kvpoll.runtime.endpoint import Endpoint
-from kvpoll.runtime.transfer import DecodeTransfer, PrefillTransfer, Transfer
+from kvpoll.runtime.api.endpoint import Endpoint
+from kvpoll.runtime.api.transfer import DecodeTransfer, PrefillTransfer, Transfer
 from kvpoll.staging.servers.server import DELAY
 
 THREADS = ("MainThread", "kvpoll metrics", "kvpoll recompute")

@@ -19,8 +19,8 @@ import numpy as np
 from sglang.srt.runtime_context import get_parallel
 
 from kvpoll.engines.sglang.backend import Receiver, Sender
-from kvpoll.runtime.host import Host
-from kvpoll.runtime.writes import Writes
+from kvpoll.runtime.hosting.host import Host
+from kvpoll.runtime.hosting.writes import Writes
 from kvpoll.staging.servers.server import DELAY
 from kvpoll.statemachine.ranks.chunks import Chunks
 

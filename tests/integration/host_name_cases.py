@@ -12,9 +12,9 @@ import pytest
 from support.endpoint_stage import LAYOUT, LIMIT_S, PROTOCOL, REFERENCE, Stage
 
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, PrefillEndpoint, Settings
-from kvpoll.runtime.addresses import Address, advertised
 from kvpoll.runtime.control.messages import Ping
 from kvpoll.runtime.control.plane import ControlPlane
+from kvpoll.runtime.system.addresses import Address, advertised
 from kvpoll.runtime.transports.shm_memory import allocate
 from kvpoll.runtime.transports.tcp import TcpTransport
 from kvpoll.staging.peer_check import PeerCheck

@@ -31,7 +31,8 @@ from endpoint_rank import (
 )
 from support.slow_transports import SLOW as SLOWED
 
-from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, PrefillEndpoint, Settings, host
+from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, PrefillEndpoint, Settings
+from kvpoll.runtime.hosting import host
 from kvpoll.spec.protocol import load
 from kvpoll.staging.harness.worker import Worker
 from kvpoll.statemachine.ranks.host import Path as DataPath

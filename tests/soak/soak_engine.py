@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, Layout, PrefillEndpoint, Settings
-from kvpoll.runtime.trace_file import TraceFile
+from kvpoll.runtime.observability.trace_file import TraceFile
 from kvpoll.spec.protocol import load
 from kvpoll.staging.harness.engine import Engine, Moment, Script
 from kvpoll.staging.harness.worker import Report

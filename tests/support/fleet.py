@@ -12,7 +12,8 @@ import subprocess
 from collections import Counter
 from pathlib import Path
 
-from kvpoll.runtime import KVPool, outages, silences
+from kvpoll.runtime import KVPool
+from kvpoll.runtime.hosting import outages, silences
 from kvpoll.runtime.pools.pool import bytes_of
 from kvpoll.runtime.transports import agent_peer, tcp_owner
 from kvpoll.runtime.transports.open_files import listeners, open_files

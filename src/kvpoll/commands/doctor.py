@@ -15,8 +15,8 @@ from kvpoll.commands.options import lasting
 from kvpoll.commands.screen import HOLDS, VIOLATED, Screen
 from kvpoll.engines import recipes
 from kvpoll.moved import forward
-from kvpoll.runtime.addresses import is_loopback, is_own, parse_address, parse_host, resolve
-from kvpoll.runtime.own_host import own_secret
+from kvpoll.runtime.system.addresses import is_loopback, is_own, parse_address, parse_host, resolve
+from kvpoll.runtime.system.own_host import own_secret
 from kvpoll.runtime.transports import NAMES, checked
 from kvpoll.spec.source import BadInput, nearest
 from kvpoll.staging.peer_check import PeerCheck

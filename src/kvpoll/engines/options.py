@@ -12,10 +12,10 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from kvpoll.runtime import BootstrapServer, KVPool, Settings
-from kvpoll.runtime.addresses import Address, is_loopback, parse_host
-from kvpoll.runtime.admin import Admin
-from kvpoll.runtime.endpoint import Endpoint
-from kvpoll.runtime.host import Host
+from kvpoll.runtime.api.endpoint import Endpoint
+from kvpoll.runtime.hosting.host import Host
+from kvpoll.runtime.observability.admin import Admin
+from kvpoll.runtime.system.addresses import Address, is_loopback, parse_host
 from kvpoll.spec.protocol import REFERENCE, load
 from kvpoll.spec.source import BadInput, nearest
 from kvpoll.statemachine.mapping import Sizes

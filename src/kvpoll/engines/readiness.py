@@ -15,10 +15,10 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from kvpoll.engines import options
-from kvpoll.runtime.addresses import Address, advertised, listening_host
-from kvpoll.runtime.endpoint import Endpoint
-from kvpoll.runtime.own_host import own_token
-from kvpoll.runtime.readiness import Board, Reporter
+from kvpoll.runtime.api.endpoint import Endpoint
+from kvpoll.runtime.observability.readiness import Board, Reporter
+from kvpoll.runtime.system.addresses import Address, advertised, listening_host
+from kvpoll.runtime.system.own_host import own_token
 
 
 def open_board(given: Mapping[str, Any], has_one_node: bool = False) -> Board:

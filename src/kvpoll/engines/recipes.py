@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple
 
 from kvpoll.engines import options
-from kvpoll.runtime.addresses import WILDCARDS, is_loopback, is_own
+from kvpoll.runtime.system.addresses import WILDCARDS, is_loopback, is_own
 from kvpoll.spec.source import BadInput
 
 

@@ -25,9 +25,9 @@ from typing import Any, Final
 from kvpoll.runtime.control import messages as wire
 from kvpoll.runtime.control.messages import Envelope
 from kvpoll.runtime.control.plane import ControlPlane
-from kvpoll.runtime.host import server_name
-from kvpoll.runtime.own_host import own_secret
-from kvpoll.runtime.trace_file import TraceFile, began, unwritten
+from kvpoll.runtime.hosting.host import server_name
+from kvpoll.runtime.observability.trace_file import TraceFile, began, unwritten
+from kvpoll.runtime.system.own_host import own_secret
 from kvpoll.sim.inputs.faults import Fault
 from kvpoll.sim.inputs.scenario import Scenario
 from kvpoll.sim.inputs.workload import Arrival

@@ -17,15 +17,15 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from kvpoll.runtime import transports
-from kvpoll.runtime.addresses import Address, advertised, is_loopback, listening_host, parse_host, resolve
 from kvpoll.runtime.bootstrap.client import BootstrapClient, ask
 from kvpoll.runtime.bootstrap.rows import Endpoint, Topology
 from kvpoll.runtime.control import messages as wire
 from kvpoll.runtime.control.plane import ControlPlane
-from kvpoll.runtime.memory import PROBE
-from kvpoll.runtime.own_host import next_epoch, own_secret
-from kvpoll.runtime.probes import LIMIT_S as WRITE_LIMIT_S
-from kvpoll.runtime.probes import PROBE_ROOM
+from kvpoll.runtime.hosting.memory import PROBE
+from kvpoll.runtime.hosting.probes import LIMIT_S as WRITE_LIMIT_S
+from kvpoll.runtime.hosting.probes import PROBE_ROOM
+from kvpoll.runtime.system.addresses import Address, advertised, is_loopback, listening_host, parse_host, resolve
+from kvpoll.runtime.system.own_host import next_epoch, own_secret
 from kvpoll.runtime.transports.interface import TransportError
 from kvpoll.runtime.transports.paths import GPU_ONLY
 from kvpoll.runtime.transports.shm_memory import allocate, as_array

@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 
 import numpy as np
 
-from kvpoll.runtime.linux import leave_network
+from kvpoll.runtime.system.linux import leave_network
 from kvpoll.runtime.transports import make, memcpy
 from kvpoll.runtime.transports.interface import Copies, Tag
 from kvpoll.runtime.transports.shm_memory import allocate, as_array

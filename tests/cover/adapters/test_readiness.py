@@ -12,8 +12,8 @@ from support.endpoint_stage import LAYOUT, LIMIT_S, PROTOCOL, REFERENCE, SOON, S
 
 from kvpoll.engines import options, readiness
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, KVPool, PrefillEndpoint
-from kvpoll.runtime.addresses import Address
-from kvpoll.runtime.readiness import SILENCE_S, Board, Reporter, problem_of
+from kvpoll.runtime.observability.readiness import SILENCE_S, Board, Reporter, problem_of
+from kvpoll.runtime.system.addresses import Address
 from kvpoll.spec.source import BadInput
 from kvpoll.staging.cluster.launcher import free_port
 from kvpoll.statemachine.mapping import Sizes

@@ -14,7 +14,7 @@ from support.endpoint_stage import LAYOUT
 from kvpoll.engines import options
 from kvpoll.runtime import DecodeEndpoint, Settings, Sizes
 from kvpoll.runtime.control.plane import ControlPlane
-from kvpoll.runtime.own_host import own_secret
+from kvpoll.runtime.system.own_host import own_secret
 from kvpoll.spec.source import BadInput
 from kvpoll.staging.cluster.config import LAUNCHER
 from kvpoll.staging.servers.server import Server

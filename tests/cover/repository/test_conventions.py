@@ -131,14 +131,14 @@ STARTS_THREADS = {
 
 
 def unwatched_threads(path: PurePosixPath, text: str) -> list[str]:
-    """Threads other than those of ``runtime/threads.py``, whose exceptions would not reach the endpoint's health."""
+    """Threads other than those of ``runtime/system/threads.py``, whose exceptions would not reach the endpoint's health."""
     lines = [line for line, name in imports(path, text) if name.startswith("threading.")]
     for node in nodes(text):
         if isinstance(node, ast.Call) and (
             call_name(node) in STARTS_THREADS or ast.unparse(node.func) == "threading.Thread"
         ):
             lines.append(node.lineno)
-    return [f"{path}:{line}: use kvpoll.runtime.threads.Thread" for line in lines]
+    return [f"{path}:{line}: use kvpoll.runtime.system.threads.Thread" for line in lines]
 
 
 # --- rule: every test can fail --------------------------------------------------------------------
@@ -293,7 +293,7 @@ def test_a_long_function_is_named_with_its_length() -> None:
 @pytest.mark.parametrize("text", ["threading.Thread(target=f)", "from threading import Thread", "asyncio.to_thread(f)"])
 def test_an_unwatched_thread_is_named(text: str) -> None:
     path = PurePosixPath("runtime/a.py")
-    assert unwatched_threads(path, text) == ["runtime/a.py:1: use kvpoll.runtime.threads.Thread"]
+    assert unwatched_threads(path, text) == ["runtime/a.py:1: use kvpoll.runtime.system.threads.Thread"]
     assert unwatched_threads(path, "threads.Thread('name', f)") == []
 
 

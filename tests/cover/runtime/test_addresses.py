@@ -6,7 +6,7 @@ import pytest
 from support.endpoint_stage import LIMIT_S
 
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, Layout, PrefillEndpoint, Settings
-from kvpoll.runtime.addresses import parse_address, parse_host
+from kvpoll.runtime.system.addresses import parse_address, parse_host
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
 

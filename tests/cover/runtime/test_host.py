@@ -16,12 +16,12 @@ from support.memory_transport import Fabric, MemoryTransport
 
 from kvpoll.runtime.control import messages as wire
 from kvpoll.runtime.control.messages import Envelope
-from kvpoll.runtime.host import Host
-from kvpoll.runtime.loop import Loop
-from kvpoll.runtime.memory import Memory
-from kvpoll.runtime.trace_file import TraceFile
+from kvpoll.runtime.hosting.host import Host
+from kvpoll.runtime.hosting.loop import Loop
+from kvpoll.runtime.hosting.memory import Memory
+from kvpoll.runtime.hosting.writes import Reach
+from kvpoll.runtime.observability.trace_file import TraceFile
 from kvpoll.runtime.transports.interface import Progress
-from kvpoll.runtime.writes import Reach
 from kvpoll.spec.protocol import load
 from kvpoll.spec.trace import Marked
 from kvpoll.spec.vocabulary import Incarnation

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from kvpoll.runtime import linux
+from kvpoll.runtime.system import linux
 
 PYTHONS = Path(__file__).parents[2] / "pythons"
 

@@ -15,8 +15,9 @@ from typing import Any
 import pytest
 from support.endpoint_stage import LAYOUT
 
-from kvpoll.runtime import DecodeEndpoint, Settings, own_host
-from kvpoll.runtime.own_host import begin_life, has_ended, is_loopback, next_epoch, own_secret, own_token
+from kvpoll.runtime import DecodeEndpoint, Settings
+from kvpoll.runtime.system import own_host
+from kvpoll.runtime.system.own_host import begin_life, has_ended, is_loopback, next_epoch, own_secret, own_token
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.vocabulary import Incarnation
 
@@ -56,7 +57,7 @@ def test_an_epoch_is_larger_than_the_last_one_though_the_clock_was_set_back(home
 def test_a_life_is_over_when_its_process_has_ended_whatever_its_children_do(home: Path) -> None:
     """Nobody saw that over NIXL and Mooncake: decode kept what a killed prefill had been told of until it was restarted."""
     told = "begin_life('P', 7); begin_life('P', 8)(); os.fork() and time.sleep(600); print(flush=True); time.sleep(600)"
-    code = f"import os, time; from kvpoll.runtime.own_host import begin_life; {told}"
+    code = f"import os, time; from kvpoll.runtime.system.own_host import begin_life; {told}"
     with subprocess.Popen([sys.executable, "-P", "-c", code], stdout=subprocess.PIPE, process_group=0) as process:
         try:
             assert process.stdout is not None and process.stdout.readline()

@@ -15,10 +15,11 @@ from typing import Any
 import pytest
 from support.endpoint_stage import LAYOUT, LIMIT_S, REFERENCE, SOON, Stage, over, until
 
-from kvpoll.runtime import DecodeEndpoint, KVPoll, Layout, Settings, threads
+from kvpoll.runtime import DecodeEndpoint, KVPoll, Layout, Settings
 from kvpoll.runtime.bootstrap import client
 from kvpoll.runtime.bootstrap.client import BootstrapClient, ask
-from kvpoll.runtime.guard import Guard
+from kvpoll.runtime.hosting.guard import Guard
+from kvpoll.runtime.system import threads
 from kvpoll.runtime.transports import shm, tcp, tcp_owner
 from kvpoll.runtime.transports.payload import Payload
 from kvpoll.runtime.transports.posting import PostedWrites, Write

@@ -9,9 +9,10 @@ import pytest
 from support.endpoint_stage import LAYOUT, LIMIT_S, SOON, Stage, until
 from support.nixl_double import OPTIONS, Library
 
-from kvpoll.runtime import DecodeEndpoint, KVPoll, Settings, outages, silences
-from kvpoll.runtime.outages import LASTING_S, REMEMBERED_S, Outages
-from kvpoll.runtime.silences import LOOK_S, Silences
+from kvpoll.runtime import DecodeEndpoint, KVPoll, Settings
+from kvpoll.runtime.hosting import outages, silences
+from kvpoll.runtime.hosting.outages import LASTING_S, REMEMBERED_S, Outages
+from kvpoll.runtime.hosting.silences import LOOK_S, Silences
 from kvpoll.runtime.transports import nixl
 from kvpoll.statemachine.ranks import backlog
 

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 from support.endpoint_stage import LAYOUT
 
+from kvpoll.runtime.hosting.writes import Reach, Writes
 from kvpoll.runtime.pools.pool import KVPool
 from kvpoll.runtime.transports.interface import PENDING, Progress
-from kvpoll.runtime.writes import Reach, Writes
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.ranks.host import Destination
 

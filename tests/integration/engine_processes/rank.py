@@ -17,7 +17,7 @@ import numpy as np
 from support.json_calls import serve
 
 from kvpoll.runtime import transports
-from kvpoll.runtime.linux import memfd_create
+from kvpoll.runtime.system.linux import memfd_create
 from kvpoll.runtime.transports.interface import Copies, Region, Tag
 from kvpoll.spec.vocabulary import Incarnation
 

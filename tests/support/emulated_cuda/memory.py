@@ -11,7 +11,7 @@ from pathlib import Path
 import numpy as np
 import torch
 
-from kvpoll.runtime.linux import memfd_create
+from kvpoll.runtime.system.linux import memfd_create
 
 UNINITIALIZED = 0xEE
 MAP_FIXED, DLPACK_CUDA = 0x10, 2

@@ -55,10 +55,11 @@ from kvpoll.engines.sglang.groups import STATES
 from kvpoll.engines.sglang.quarantine import Quarantine
 from kvpoll.engines.sglang.transfers import Receiver, Sender, Transfer
 from kvpoll.engines.sglang.updates import Updates
-from kvpoll.runtime import DecodeEndpoint, PrefillEndpoint, logs
-from kvpoll.runtime.addresses import Address, advertised, parse_address
+from kvpoll.runtime import DecodeEndpoint, PrefillEndpoint
 from kvpoll.runtime.bootstrap.client import checked_address
-from kvpoll.runtime.metrics_export import Exporter, snapshot
+from kvpoll.runtime.observability import logs
+from kvpoll.runtime.observability.metrics_export import Exporter, snapshot
+from kvpoll.runtime.system.addresses import Address, advertised, parse_address
 from kvpoll.runtime.transports.cuda_device import selector
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.source import BadInput

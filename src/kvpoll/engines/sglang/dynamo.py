@@ -17,7 +17,7 @@ from importlib.util import find_spec
 from typing import Any, Final
 
 from kvpoll.engines import options
-from kvpoll.runtime.addresses import WILDCARDS, advertised, is_loopback, parse_address, parse_host, resolve
+from kvpoll.runtime.system.addresses import WILDCARDS, advertised, is_loopback, parse_address, parse_host, resolve
 from kvpoll.spec.source import BadInput
 
 logger = logging.getLogger(__name__)

@@ -15,8 +15,8 @@ from typing import Any, Final
 
 from kvpoll.engines import readiness
 from kvpoll.engines.containment import logged
-from kvpoll.runtime.addresses import Address
-from kvpoll.runtime.readiness import Board
+from kvpoll.runtime.observability.readiness import Board
+from kvpoll.runtime.system.addresses import Address
 
 BOARD: Final = "KVPOLL_BOARD"
 """The environment variable in which the main process passes the board's address to its schedulers."""

@@ -10,8 +10,8 @@ from typing import Any, Final
 import requests
 
 from kvpoll.engines.sglang.transfers import Receiver
-from kvpoll.runtime.addresses import parse_address
 from kvpoll.runtime.bootstrap.client import BootstrapClient, ask
+from kvpoll.runtime.system.addresses import parse_address
 from kvpoll.spec.protocol import Profile
 
 AT_ONCE: Final = 16

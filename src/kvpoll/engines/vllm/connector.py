@@ -55,12 +55,13 @@ from kvpoll.engines.vllm.metrics import PromMetrics, Stats
 from kvpoll.engines.vllm.offers import Offers, without_room
 from kvpoll.engines.vllm.scheduler import Scheduler
 from kvpoll.engines.vllm.workers import DecodeWorker, Orders, PrefillWorker, Quarantine, logger
-from kvpoll.runtime import BootstrapServer, logs
-from kvpoll.runtime.addresses import WILDCARDS, Address, advertised, parse_address
-from kvpoll.runtime.admin import Admin
+from kvpoll.runtime import BootstrapServer
 from kvpoll.runtime.bootstrap.server import PORT
-from kvpoll.runtime.metrics_export import Snapshot, snapshot
-from kvpoll.runtime.own_host import next_epoch
+from kvpoll.runtime.observability import logs
+from kvpoll.runtime.observability.admin import Admin
+from kvpoll.runtime.observability.metrics_export import Snapshot, snapshot
+from kvpoll.runtime.system.addresses import WILDCARDS, Address, advertised, parse_address
+from kvpoll.runtime.system.own_host import next_epoch
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.source import BadInput
 from kvpoll.statemachine.mapping import Sizes

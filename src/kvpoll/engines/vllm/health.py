@@ -21,9 +21,9 @@ from vllm.logger import init_logger
 from kvpoll.engines import options, readiness
 from kvpoll.engines.containment import logged
 from kvpoll.engines.vllm import releases
-from kvpoll.runtime.addresses import Address, is_loopback, parse_address
-from kvpoll.runtime.endpoint import Endpoint
-from kvpoll.runtime.readiness import SILENCE_S, Board, Reporter
+from kvpoll.runtime.api.endpoint import Endpoint
+from kvpoll.runtime.observability.readiness import SILENCE_S, Board, Reporter
+from kvpoll.runtime.system.addresses import Address, is_loopback, parse_address
 
 logger = init_logger("vllm.kvpoll")
 

@@ -9,8 +9,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, cast
 
-from kvpoll.runtime.loop import Loop
-from kvpoll.runtime.transfer import KVPoll, Transfer, TransferError
+from kvpoll.runtime.api.transfer import KVPoll, Transfer, TransferError
+from kvpoll.runtime.hosting.loop import Loop
 from kvpoll.spec.trace import Pair
 from kvpoll.spec.vocabulary import Incarnation, Poll
 from kvpoll.staging.cluster.endpoints import StagedDecode, StagedPrefill, rid_of

@@ -12,10 +12,10 @@ from dataclasses import replace
 from random import Random
 from typing import Any, Final, Protocol
 
-from kvpoll.runtime.endpoint import DecodeEndpoint, Endpoint, PrefillEndpoint
-from kvpoll.runtime.loop import Loop
-from kvpoll.runtime.settings import Settings
-from kvpoll.runtime.transfer import Transfer
+from kvpoll.runtime.api.endpoint import DecodeEndpoint, Endpoint, PrefillEndpoint
+from kvpoll.runtime.api.settings import Settings
+from kvpoll.runtime.api.transfer import Transfer
+from kvpoll.runtime.hosting.loop import Loop
 from kvpoll.spec import protocol as spec
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import Assigned, Pair

@@ -23,9 +23,9 @@ from typing import Any, Final
 
 from kvpoll.runtime.control import messages as wire
 from kvpoll.runtime.control.plane import ControlPlane
-from kvpoll.runtime.loop import Loop
-from kvpoll.runtime.own_host import own_secret
-from kvpoll.runtime.trace_file import TraceFile
+from kvpoll.runtime.hosting.loop import Loop
+from kvpoll.runtime.observability.trace_file import TraceFile
+from kvpoll.runtime.system.own_host import own_secret
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import FaultBegan, FaultEnded, GivenUp, HealthReported, Marked, NodeStopped, Stream, decode

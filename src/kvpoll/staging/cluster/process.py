@@ -24,10 +24,10 @@ from kvpoll.runtime.bootstrap.server import BootstrapServer
 from kvpoll.runtime.control import messages as wire
 from kvpoll.runtime.control.messages import Envelope
 from kvpoll.runtime.control.plane import ControlPlane
-from kvpoll.runtime.host import Host
-from kvpoll.runtime.loop import Loop
-from kvpoll.runtime.own_host import own_secret, own_token
-from kvpoll.runtime.trace_file import TraceFile
+from kvpoll.runtime.hosting.host import Host
+from kvpoll.runtime.hosting.loop import Loop
+from kvpoll.runtime.observability.trace_file import TraceFile
+from kvpoll.runtime.system.own_host import own_secret, own_token
 from kvpoll.sim.schedulers.decode import DecodeScheduler
 from kvpoll.sim.schedulers.lockstep import Group
 from kvpoll.sim.schedulers.prefill import PrefillScheduler

@@ -24,7 +24,7 @@ from kvpoll.statemachine.ranks.host import Request, engine_of
 
 if TYPE_CHECKING:
     from kvpoll.runtime.control.plane import ControlPlane
-    from kvpoll.runtime.host import Host
+    from kvpoll.runtime.hosting.host import Host
 
 ORDERS_S: Final = 5.0
 """The longest wait for the launcher at an event that triggers a fault."""

@@ -15,9 +15,9 @@ from typing import Any, Final, Literal, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from kvpoll.runtime.endpoint import DecodeEndpoint, PrefillEndpoint
+from kvpoll.runtime.api.endpoint import DecodeEndpoint, PrefillEndpoint
+from kvpoll.runtime.api.transfer import KVPoll
 from kvpoll.runtime.pools.pool import KVPool, bytes_of
-from kvpoll.runtime.transfer import KVPoll
 from kvpoll.spec.trace import Pair
 
 FREE: Final = -1

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from kvpoll.runtime.addresses import listen
+from kvpoll.runtime.system.addresses import listen
 from kvpoll.runtime.transports.generations import AgentTransport
 from kvpoll.runtime.transports.parts import Part, Side
 from kvpoll.runtime.transports.posting import decode

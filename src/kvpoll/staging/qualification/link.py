@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from msgspec import DecodeError, msgpack
 
-from kvpoll.runtime.addresses import Address, listen
+from kvpoll.runtime.system.addresses import Address, listen
 from kvpoll.runtime.transports.tcp_owner import keep_alive
 from kvpoll.spec.source import BadInput
 from kvpoll.staging.peer_check import Failed

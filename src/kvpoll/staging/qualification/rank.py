@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from kvpoll.engines.options import SWITCH_S
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, PrefillEndpoint, Settings
-from kvpoll.runtime.addresses import Address
+from kvpoll.runtime.system.addresses import Address
 from kvpoll.runtime.transports.generations import AgentTransport
 from kvpoll.spec.protocol import REFERENCE, load
 from kvpoll.staging.qualification.bare import BareLibrary, BareSocket

@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final
 
-from kvpoll.runtime.addresses import Address
+from kvpoll.runtime.system.addresses import Address
 from kvpoll.staging.peer_check import Failed, Skipped
 from kvpoll.staging.qualification import link
 from kvpoll.staging.qualification.checks import Checks

@@ -13,7 +13,7 @@ from collections.abc import Callable, Generator, Iterable
 from pathlib import Path
 from typing import Any, TypeVar
 
-from kvpoll.runtime.linux import leave_network
+from kvpoll.runtime.system.linux import leave_network
 from kvpoll.spec.source import BadInput
 from kvpoll.testing.fuzzing.forks import Child
 

@@ -11,7 +11,7 @@ from support.endpoint_stage import LAYOUT, LIMIT_S, SOON, Stage, over, until
 from kvpoll.runtime import DecodeEndpoint, KVPoll, PrefillEndpoint
 from kvpoll.runtime.control import messages as wire
 from kvpoll.runtime.control.plane import ControlPlane
-from kvpoll.runtime.own_host import own_secret
+from kvpoll.runtime.system.own_host import own_secret
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.staging.cluster.staged import Faults, Staged
 from kvpoll.statemachine.ranks import backlog

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from support.endpoint_stage import LIMIT_S, Stage, over, until
 
 from kvpoll.runtime import KVPoll
-from kvpoll.runtime.endpoint import Endpoint
+from kvpoll.runtime.api.endpoint import Endpoint
 
 
 @contextmanager

@@ -25,8 +25,8 @@ from support.endpoint_stage import LAYOUT, LIMIT_S, PROTOCOL, REFERENCE, SOON, S
 from support.memory_transport import Fabric, MemoryTransport
 
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, KVPool, Layout, PrefillEndpoint, Settings, Sizes
-from kvpoll.runtime.metrics import CONNECTIONS_MAX, serve
-from kvpoll.runtime.own_host import own_token
+from kvpoll.runtime.observability.metrics import CONNECTIONS_MAX, serve
+from kvpoll.runtime.system.own_host import own_token
 from kvpoll.spec.source import BadInput
 
 
@@ -514,10 +514,14 @@ print(*sys.modules)
 """
     told = subprocess.run([sys.executable, "-P", "-c", work], capture_output=True, text=True, timeout=120)
     loaded = set(told.stdout.split())
-    assert "kvpoll.runtime.endpoint" in loaded, told.stderr
+    assert "kvpoll.runtime.api.endpoint" in loaded, told.stderr
     packages = {name.split(".")[1] for name in loaded if name.startswith("kvpoll.")}
     assert packages == {"runtime", "spec", "statemachine", "lazy"}
-    assert not loaded & {"kvpoll.staging.cluster", "kvpoll.runtime.bootstrap.server", "kvpoll.runtime.live_watch"}
+    assert not loaded & {
+        "kvpoll.staging.cluster",
+        "kvpoll.runtime.bootstrap.server",
+        "kvpoll.runtime.observability.live_watch",
+    }
     assert not loaded & {"aiohttp.web", "joblib", "matplotlib", "rich", "scipy", "simpy", "torch", "transitions"}
 
 

@@ -38,10 +38,10 @@ from kvpoll.runtime import (
     rank_client,
     transfer,
 )
+from kvpoll.runtime.api.endpoint import Endpoint
+from kvpoll.runtime.api.rank_client import RankClient
+from kvpoll.runtime.api.transfer import Transfer
 from kvpoll.runtime.control.messages import Envelope
-from kvpoll.runtime.endpoint import Endpoint
-from kvpoll.runtime.rank_client import RankClient
-from kvpoll.runtime.transfer import Transfer
 
 SEEDS = range(*map(int, os.environ.get("THREAD_SEEDS", "0:20").split(":")))
 SWITCHED = {module.__file__ for module in (endpoint, health, loop, metrics, rank_client, transfer)} | {__file__}

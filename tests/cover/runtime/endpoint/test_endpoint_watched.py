@@ -16,7 +16,8 @@ import pytest
 from support.endpoint_stage import LAYOUT, LIMIT_S, SOON, Stage, over, until
 from support.memory_transport import Fabric, MemoryTransport
 
-from kvpoll.runtime import KVPoll, logs
+from kvpoll.runtime import KVPoll
+from kvpoll.runtime.observability import logs
 from kvpoll.spec.trace import read_trace
 
 # -- logs

@@ -6,9 +6,10 @@ from support.endpoint_stage import LIMIT_S, SOON, Stage
 
 import kvpoll
 from kvpoll.cli import main
-from kvpoll.runtime import KVPoll, endpoint
+from kvpoll.runtime import KVPoll
+from kvpoll.runtime.api import endpoint
 from kvpoll.runtime.control.messages import VERSION
-from kvpoll.runtime.lookups import rank_info
+from kvpoll.runtime.hosting.lookups import rank_info
 
 
 def doctor(capsys, stage, *options):

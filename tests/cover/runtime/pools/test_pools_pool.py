@@ -15,11 +15,11 @@ from typing import Any
 import numpy as np
 import pytest
 
-from kvpoll.runtime.linux import memfd_create
 from kvpoll.runtime.pools.layout import ELEMENT_BYTES, Layout, Plane
 from kvpoll.runtime.pools.plan import Copier
 from kvpoll.runtime.pools.pool import ALIGNMENT, KVPool, bytes_of, to_host
 from kvpoll.runtime.pools.published import Published
+from kvpoll.runtime.system.linux import memfd_create
 from kvpoll.runtime.transports.interface import Region
 from kvpoll.runtime.transports.ranges import Space, plan_of
 from kvpoll.runtime.transports.shm_memory import allocate, as_tensor

@@ -19,7 +19,7 @@ from support.own_process import sockets
 from support.slow_transports import SlowShm
 from support.transport_stage import LIMIT_S, eventually
 
-from kvpoll.runtime.linux import MFD_ALLOW_SEALING, memfd_create
+from kvpoll.runtime.system.linux import MFD_ALLOW_SEALING, memfd_create
 from kvpoll.runtime.transports import posting as descriptors
 from kvpoll.runtime.transports import shm as wire
 from kvpoll.runtime.transports.interface import Copies, Progress, Region, Tag, TransportError

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from kvpoll.runtime.control.plane import ControlPlane
-from kvpoll.runtime.threads import Defects, repeat
+from kvpoll.runtime.system.threads import Defects, repeat
 
 WAIT_MAX_S: Final = 1.0
 """The longest sleep, in wall seconds. It only bounds the cost of a missed wake-up."""

@@ -11,7 +11,7 @@ import msgspec
 from kvpoll.runtime.control import messages as wire
 from kvpoll.runtime.control.heartbeat import Heartbeats
 from kvpoll.runtime.control.messages import Envelope
-from kvpoll.runtime.loop import Loop
+from kvpoll.runtime.hosting.loop import Loop
 from kvpoll.spec import RELEASE
 from kvpoll.spec.bounded import put_newest
 from kvpoll.spec.protocol import Profile

@@ -46,25 +46,25 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from kvpoll.runtime import health
-from kvpoll.runtime.addresses import is_loopback, parse_address
+from kvpoll.runtime.api.rank_client import RankClient
+from kvpoll.runtime.api.settings import Settings, check, resolved
+from kvpoll.runtime.api.transfer import DecodeTransfer, KVPoll, PrefillTransfer, Transfer, TransferError
 from kvpoll.runtime.bootstrap.client import BootstrapClient, ask, checked_address
 from kvpoll.runtime.bootstrap.rows import Coordinate, RankInfo, Topology
 from kvpoll.runtime.control.plane import ControlPlane
-from kvpoll.runtime.host import Host
-from kvpoll.runtime.lookups import UNLISTED_LAYERS, rank_info
-from kvpoll.runtime.loop import Loop
-from kvpoll.runtime.memory import Memory
-from kvpoll.runtime.metrics import EndpointMetrics, serve
-from kvpoll.runtime.own_host import begin_life, next_epoch, own_secret, own_token
-from kvpoll.runtime.page_trace import PageTrace
+from kvpoll.runtime.hosting.host import Host
+from kvpoll.runtime.hosting.lookups import UNLISTED_LAYERS, rank_info
+from kvpoll.runtime.hosting.loop import Loop
+from kvpoll.runtime.hosting.memory import Memory
+from kvpoll.runtime.observability import health
+from kvpoll.runtime.observability.metrics import EndpointMetrics, serve
+from kvpoll.runtime.observability.page_trace import PageTrace
+from kvpoll.runtime.observability.trace_file import TraceFile, began, unwritten
 from kvpoll.runtime.pools.layout import Layout, mismatch
 from kvpoll.runtime.pools.page_list import PageMask
-from kvpoll.runtime.rank_client import RankClient
-from kvpoll.runtime.settings import Settings, check, resolved
-from kvpoll.runtime.threads import Thread
-from kvpoll.runtime.trace_file import TraceFile, began, unwritten
-from kvpoll.runtime.transfer import DecodeTransfer, KVPoll, PrefillTransfer, Transfer, TransferError
+from kvpoll.runtime.system.addresses import is_loopback, parse_address
+from kvpoll.runtime.system.own_host import begin_life, next_epoch, own_secret, own_token
+from kvpoll.runtime.system.threads import Thread
 from kvpoll.runtime.transports import listens
 from kvpoll.runtime.transports.cuda_device import selected
 from kvpoll.spec.protocol import Profile, Protocol, load
@@ -78,7 +78,7 @@ from kvpoll.statemachine.ranks.receiver import DECLINED, Receiver
 from kvpoll.statemachine.ranks.sender import Sender
 
 if TYPE_CHECKING:
-    from kvpoll.runtime.live_watch import LiveWatch
+    from kvpoll.runtime.observability.live_watch import LiveWatch
 
 __all__ = [
     "CLOSE_LIMIT_S",
@@ -186,7 +186,7 @@ class Endpoint(RankClient, ABC):
     def _build(self, undo: ExitStack) -> None:
         settings, stream, watch = self.settings, Stream(), None
         if settings.monitored:
-            from kvpoll.runtime.live_watch import LiveWatch
+            from kvpoll.runtime.observability.live_watch import LiveWatch
 
             watch = LiveWatch(stream, self.protocol.bounds_of(self.profile), self._violated)
         loop = self._make_loop()

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import prometheus_client
 
-from kvpoll.runtime.metrics import MILLISECONDS, EndpointMetrics
+from kvpoll.runtime.observability.metrics import MILLISECONDS, EndpointMetrics
 
 LATENCY: Final = "kvpoll_transfer_latency_ms"
 

@@ -13,8 +13,8 @@ from prometheus_client import CollectorRegistry, make_wsgi_app
 from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
-from kvpoll.runtime.endpoint import Endpoint
-from kvpoll.runtime.metrics import serve
+from kvpoll.runtime.api.endpoint import Endpoint
+from kvpoll.runtime.observability.metrics import serve
 
 BODY_BYTES_MAX: Final = 4096
 ROUTES: Final = {"/health": "GET", "/declare_dead": "POST"}

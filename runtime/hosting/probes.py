@@ -8,8 +8,8 @@ from typing import Final
 import numpy as np
 
 from kvpoll.runtime.control.messages import HELLO, Envelope, Probe, ProbeResult, as_command, shortened
-from kvpoll.runtime.loop import Loop
-from kvpoll.runtime.memory import PROBE
+from kvpoll.runtime.hosting.loop import Loop
+from kvpoll.runtime.hosting.memory import PROBE
 from kvpoll.runtime.transports.interface import Copies, Tag, Transport, TransportError
 from kvpoll.spec.vocabulary import Incarnation
 

@@ -11,9 +11,9 @@ from functools import partial
 from typing import Any, Final
 from wsgiref.simple_server import WSGIRequestHandler
 
-from kvpoll.runtime import threads
-from kvpoll.runtime.addresses import listen
-from kvpoll.runtime.forks import keep_port_from_children
+from kvpoll.runtime.system import threads
+from kvpoll.runtime.system.addresses import listen
+from kvpoll.runtime.system.forks import keep_port_from_children
 from kvpoll.runtime.transports.writer_thread import accept
 
 CONNECTIONS_MAX: Final = 16

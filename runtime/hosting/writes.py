@@ -14,9 +14,9 @@ from functools import lru_cache, partial
 from time import monotonic
 from typing import Any, Final, NamedTuple, Protocol, cast
 
-from kvpoll.runtime import silences
-from kvpoll.runtime.loop import Loop
-from kvpoll.runtime.outages import Outages
+from kvpoll.runtime.hosting import silences
+from kvpoll.runtime.hosting.loop import Loop
+from kvpoll.runtime.hosting.outages import Outages
 from kvpoll.runtime.pools.aux_row import AuxRow, Offer, pack
 from kvpoll.runtime.pools.layout import Layout, mismatch
 from kvpoll.runtime.pools.plan import Copier

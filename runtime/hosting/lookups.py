@@ -13,7 +13,7 @@ from kvpoll.runtime.bootstrap.client import Reply as HttpReply
 from kvpoll.runtime.bootstrap.rows import Coordinate, Endpoint, RankInfo, Topology
 from kvpoll.runtime.control import messages as wire
 from kvpoll.runtime.control.plane import ControlPlane
-from kvpoll.runtime.loop import Loop
+from kvpoll.runtime.hosting.loop import Loop
 from kvpoll.runtime.pools.layout import Layout
 from kvpoll.spec.bounded import put_newest
 from kvpoll.spec.protocol import Profile

@@ -11,8 +11,8 @@ import msgspec
 
 from kvpoll.runtime.bootstrap.rows import RankInfo
 from kvpoll.runtime.control.messages import ASKS
-from kvpoll.runtime.loop import Loop
-from kvpoll.runtime.threads import Thread
+from kvpoll.runtime.hosting.loop import Loop
+from kvpoll.runtime.system.threads import Thread
 from kvpoll.runtime.transports.generations import AgentTransport
 from kvpoll.runtime.transports.interface import Transport, TransportError
 from kvpoll.runtime.transports.paths import OFFERS, TwoPathTransport

@@ -18,7 +18,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import IO, Final
 
-from kvpoll.runtime.addresses import is_loopback as is_loopback
+from kvpoll.runtime.system.addresses import is_loopback as is_loopback
 from kvpoll.spec.source import BadInput
 
 SECRET_BYTES: Final = 32

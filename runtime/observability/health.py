@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from kvpoll.runtime.host import Host
+from kvpoll.runtime.hosting.host import Host
 from kvpoll.runtime.transports.open_files import can_open_file
 from kvpoll.runtime.transports.writer_thread import PostingTransport
 from kvpoll.spec import RELEASE

@@ -15,7 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
-from kvpoll.runtime import linux
+from kvpoll.runtime.system import linux
 
 _sockets: Final[weakref.WeakSet[socket.socket]] = weakref.WeakSet()
 _addresses: Final[dict[object, tuple[str, int]]] = {}

@@ -19,10 +19,10 @@ from typing import Any, Final
 
 import msgspec
 
-from kvpoll.runtime import threads
-from kvpoll.runtime.addresses import Address
-from kvpoll.runtime.endpoint import Endpoint
-from kvpoll.runtime.metrics_server import MetricsServer
+from kvpoll.runtime.api.endpoint import Endpoint
+from kvpoll.runtime.observability.metrics_server import MetricsServer
+from kvpoll.runtime.system import threads
+from kvpoll.runtime.system.addresses import Address
 from kvpoll.spec.source import BadInput
 
 REPORT_S, SICK_REPORT_S = 1.0, 0.25

@@ -12,14 +12,14 @@ import time
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
-from kvpoll.runtime.host import Host
-from kvpoll.runtime.logs import Moments
-from kvpoll.runtime.metrics import EndpointMetrics
-from kvpoll.runtime.page_trace import PageTrace
+from kvpoll.runtime.api.settings import Settings
+from kvpoll.runtime.api.transfer import DecodeTransfer, KVPoll, Transfer, TransferError
+from kvpoll.runtime.hosting.host import Host
+from kvpoll.runtime.observability.logs import Moments
+from kvpoll.runtime.observability.metrics import EndpointMetrics
+from kvpoll.runtime.observability.page_trace import PageTrace
 from kvpoll.runtime.pools.aux_row import read_row
 from kvpoll.runtime.pools.pool import KVPool
-from kvpoll.runtime.settings import Settings
-from kvpoll.runtime.transfer import DecodeTransfer, KVPoll, Transfer, TransferError
 from kvpoll.spec.trace import Committed, Pair, Reserved
 from kvpoll.spec.vocabulary import ROOM_MAX, Incarnation, Poll
 from kvpoll.statemachine.groups import Pages

@@ -18,13 +18,13 @@ from prometheus_client import CollectorRegistry, generate_latest, make_wsgi_app
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from kvpoll.runtime import health
-from kvpoll.runtime.addresses import Address, parse_host
-from kvpoll.runtime.host import Host
-from kvpoll.runtime.metrics_server import CONNECTIONS_MAX as CONNECTIONS_MAX
-from kvpoll.runtime.metrics_server import MetricsServer
-from kvpoll.runtime.threads import Defects
-from kvpoll.runtime.transfer import KVPoll, Owner, Transfer
+from kvpoll.runtime.api.transfer import KVPoll, Owner, Transfer
+from kvpoll.runtime.hosting.host import Host
+from kvpoll.runtime.observability import health
+from kvpoll.runtime.observability.metrics_server import CONNECTIONS_MAX as CONNECTIONS_MAX
+from kvpoll.runtime.observability.metrics_server import MetricsServer
+from kvpoll.runtime.system.addresses import Address, parse_host
+from kvpoll.runtime.system.threads import Defects
 from kvpoll.runtime.transports.writer_thread import PostingTransport
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import Violated

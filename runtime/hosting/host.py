@@ -17,25 +17,25 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, get_args
 
 from kvpoll.runtime.bootstrap.rows import RankInfo, Topology
-from kvpoll.runtime.codec import Codec, FailureReasons, wire_types
 from kvpoll.runtime.control import messages as wire
 from kvpoll.runtime.control.messages import Envelope
 from kvpoll.runtime.control.plane import ControlPlane
-from kvpoll.runtime.guard import DataPath, Guard
-from kvpoll.runtime.lookups import Lookups
-from kvpoll.runtime.lookups import rank_info as rank_info
-from kvpoll.runtime.lookups import server_name as server_name
-from kvpoll.runtime.loop import Loop
-from kvpoll.runtime.memory import Memory as Memory
-from kvpoll.runtime.memory import open_memory
-from kvpoll.runtime.outages import Outages
-from kvpoll.runtime.own_host import has_ended
-from kvpoll.runtime.peer_watch import PeerWatch
+from kvpoll.runtime.hosting.codec import Codec, FailureReasons, wire_types
+from kvpoll.runtime.hosting.guard import DataPath, Guard
+from kvpoll.runtime.hosting.lookups import Lookups
+from kvpoll.runtime.hosting.lookups import rank_info as rank_info
+from kvpoll.runtime.hosting.lookups import server_name as server_name
+from kvpoll.runtime.hosting.loop import Loop
+from kvpoll.runtime.hosting.memory import Memory as Memory
+from kvpoll.runtime.hosting.memory import open_memory
+from kvpoll.runtime.hosting.outages import Outages
+from kvpoll.runtime.hosting.peer_watch import PeerWatch
+from kvpoll.runtime.hosting.probes import Probes
+from kvpoll.runtime.hosting.silences import SILENT
+from kvpoll.runtime.hosting.writes import Writes
 from kvpoll.runtime.pools.plan import is_finely_sliced
-from kvpoll.runtime.probes import Probes
-from kvpoll.runtime.silences import SILENT
+from kvpoll.runtime.system.own_host import has_ended
 from kvpoll.runtime.transports.tcp_owner import REVOKED
-from kvpoll.runtime.writes import Writes
 from kvpoll.spec.bounded import put_newest
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.trace import Answered, Delivered, Lost, Marked, Requested, Sent, Stream
@@ -59,7 +59,7 @@ from kvpoll.statemachine.ranks.timers import Timers
 from kvpoll.statemachine.roles import Machines
 
 if TYPE_CHECKING:
-    from kvpoll.runtime.live_watch import PresumedWrites
+    from kvpoll.runtime.observability.live_watch import PresumedWrites
     from kvpoll.spec.invariants import Watch
 
 TICK_S: Final = 0.05

@@ -8,10 +8,10 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 
-from kvpoll.runtime.addresses import WILDCARDS, advertised, is_loopback, listening_host, parse_address
 from kvpoll.runtime.pools.aux_row import ROW_BYTES
 from kvpoll.runtime.pools.layout import Layout
 from kvpoll.runtime.pools.pool import KVPool
+from kvpoll.runtime.system.addresses import WILDCARDS, advertised, is_loopback, listening_host, parse_address
 from kvpoll.spec.protocol import labelled
 from kvpoll.spec.source import BadInput
 from kvpoll.statemachine.mapping import Sizes

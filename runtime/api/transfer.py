@@ -23,10 +23,10 @@ from enum import IntEnum
 from operator import index
 from typing import Any, Final, NamedTuple, Protocol
 
+from kvpoll.runtime.api.settings import Settings
 from kvpoll.runtime.pools import aux_row
 from kvpoll.runtime.pools.page_list import are_below, are_distinct, page_list
 from kvpoll.runtime.pools.pool import KVPool
-from kvpoll.runtime.settings import Settings
 from kvpoll.spec.source import BadInput
 from kvpoll.statemachine.ranks.rank import Rank
 from kvpoll.statemachine.ranks.receiver import Receiver

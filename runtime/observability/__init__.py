@@ -1,0 +1,1 @@
+"""What an operator sees of an endpoint: health, metrics, logs, traces and monitored invariants."""
