@@ -61,7 +61,7 @@ class TransferError(Exception):
 
 
 class Owner(Protocol):
-    """What a transfer needs from its endpoint (``runtime.endpoint.Endpoint``)."""
+    """What a transfer needs from its endpoint (``runtime.api.endpoint.Endpoint``)."""
 
     node: str
     settings: Settings

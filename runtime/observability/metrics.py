@@ -47,7 +47,7 @@ PORT_MAX: Final = 65_535
 
 
 class Measured(Owner, Protocol):
-    """What the metrics need from their endpoint (``runtime.endpoint.Endpoint``)."""
+    """What the metrics need from their endpoint (``runtime.api.endpoint.Endpoint``)."""
 
     host: Host
     violations: list[Violated]

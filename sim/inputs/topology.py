@@ -33,7 +33,7 @@ TRANSPORTS: Final[dict[str, dict[str, Any]]] = {
 "unfenced" is NIXL or Mooncake with the fence turned off, and "nvlink" either of them where decode reads.
 
 No preset has the proof by file lock on a shared host, which assumes that bytes land within 5 s of the writer's exit
-(``runtime.host.PLACED_S``).
+(``runtime.hosting.host.PLACED_S``).
 """
 
 SERIALS: Final[dict[str, Any]] = {"numbers_messages": True, "stall_s": 0.0}

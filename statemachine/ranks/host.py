@@ -1,7 +1,7 @@
 """The interfaces through which a rank reaches the outside: time, messages, HTTP, writes and observations.
 
 A host reports what it observes and makes no protocol decision. There are three: ``sim.simulator.world`` (virtual time),
-``sim.explorer.host.Host`` (no time, every interleaving) and ``runtime.host.Host`` (the monotonic clock). Each calls a
+``sim.explorer.host.Host`` (no time, every interleaving) and ``runtime.hosting`` (the monotonic clock). Each calls a
 rank from one thread only. A deferred call is a method and its arguments, never a closure, so that between two calls a
 rank is plain data that the explorer can store and restore.
 """

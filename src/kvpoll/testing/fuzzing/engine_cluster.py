@@ -114,7 +114,7 @@ class EngineCluster(Cluster):
         for process in self.kernel.values():
             for task in process.tasks if process.is_ready and not (process.is_paused or process.is_starved) else ():
                 if task.is_main and not task.is_resting:
-                    first_t, _, where = before.pop(task, None) or (now, now, _waits_in(task))
+                    first_t, _, where = before.pop(task) if task in before else (now, now, _waits_in(task))
                     self._blocked[task] = first_t, now, where
         for task, (first_t, last_t, where) in before.items():
             if last_t - first_t >= 1:

@@ -109,7 +109,8 @@ def finding_of(driver: type[Cluster], case: Case, run: Run) -> Finding:
     """A run, with what is needed to check it again."""
     first, found = dict[str | Symptom, Violated](), causes_of(case, run, is_shrunk=True)
     for violated in sorted(run.violations, key=lambda each: found.keys().isdisjoint(symptoms(each))):
-        for key in (violated.invariant, *found.keys() & symptoms(violated)):
+        first.setdefault(violated.invariant, violated)
+        for key in found.keys() & symptoms(violated):
             first.setdefault(key, violated)
     violations, causes = [each for each in run.violations if id(each) in map(id, first.values())], tuple(found.values())
     about: dict[str, Any] = {"tested": driver.title, "logged": run.logged, "causes": causes}
