@@ -16,7 +16,7 @@
     transfer.release()
 
 One endpoint is one rank: it adds a thread and I/O to a ``Sender`` or ``Receiver``, which makes all decisions. Every
-call of the engine may come from any thread, and is a message to the endpoint's thread (``runtime.api.rank_client``). Only
+call of the engine may come from any thread, and is a message to the endpoint's thread (``rank_client``). Only
 ``wait*``, ``drain``, ``close`` and ``check`` wait for more than that thread's answer. Polls, ``health`` and the metrics
 do not wait at all.
 
