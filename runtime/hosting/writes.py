@@ -35,6 +35,8 @@ from kvpoll.statemachine.ranks.host import Destination, Host, Writer, engine_of
 from kvpoll.statemachine.ranks.sender import Sender
 
 Pair = tuple[int, int]
+POLL_RETRY_S: Final = 0.5
+
 PEERS_KEPT: Final = 1024
 """The size of the caches of peers' layouts, and of the checks of their memory."""
 
@@ -104,7 +106,7 @@ class Writes:
         self._checked_memory = lru_cache(PEERS_KEPT)(self._check_memory)
         self._poll_again: list[int] = []
         self._given_up: set[int] = set()
-        self._is_polling = self._is_looking = False
+        self._is_polling = self._is_looking = self._is_retrying = False
         self._silences = silences.Silences()
         self._departed: set[silences.Instance] = set()
         self.outages = Outages(engines_min=2)
@@ -306,6 +308,13 @@ class Writes:
                 self._poll_again.append(handle)
                 self.host.loop.note(error)
                 self.host.loop.soon(self.rank.abort, write.own.pair, "internal_error")
+        if self._poll_again and not self._is_retrying:  # such a write may never change again
+            self._is_retrying = True
+            self.host.loop.after(POLL_RETRY_S, self._retry_polls)
+
+    def _retry_polls(self) -> None:
+        self._is_retrying = False
+        self.wake()
 
     def _poll_one(self, handle: int, write: _Write) -> None:
         if handle in self._pending and (progress := self.transport.poll(handle)).state != "pending":

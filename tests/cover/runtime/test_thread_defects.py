@@ -160,9 +160,8 @@ def test_a_poll_of_a_write_that_raises_fails_its_request(fault: Fault) -> None:
         source.send((0, 1), last=True)
         until(lambda: len(stage.prefill.host.writes), "the write is posted")
         fault.inject(stage.prefill.host.writes, "_poll_one", "kvpoll ")
-        stage.prefill.host.writes.wake()
+        stage.moving = True  # only a write that has changed is polled
         assert (source.wait(timeout_s=LIMIT_S), source.failure) == (KVPoll.Failed, "internal_error")
-        stage.moving = True
         over(source, target)
         fault.assert_survived(stage.prefill)
         stage.served()
