@@ -42,6 +42,7 @@ class LogFile:
         for block in self._blocks(advance):
             if any(each in block for each in (b"\x1b", b"\\", b"#033", b"^")):
                 block = COLOUR.sub(b"", block)
+            block = block if block.isascii() else block.replace("\N{NO-BREAK SPACE}".encode(), b" ")
             lowered, hits, counted = block.lower(), dict[tuple[int, int], list[str]](), 0
             for anchor in anchors:
                 end, sought = 0, anchor.encode()

@@ -80,6 +80,7 @@ FORMS = {
     "docker": each_line(lambda line: json.dumps({"log": f"\x1b[31m{line}\x1b[0m\n"}).replace("=", "\\u003d")),
     "nested json": each_line(lambda line: "pod " + json.dumps({"log": json.dumps({"message": f"{line}\x1b[0m"})})),
     "gzip": lambda text: gzip.compress(text[:9000].encode()) + gzip.compress(text[9000:].encode()),
+    "copied from a page": lambda text: text.replace(" ", "\xa0").encode(),
     "utf-16": lambda text: text.encode("utf-16"),
     "bad bytes": lambda text: b"\xff\0" + text.encode().rstrip(),
 }
