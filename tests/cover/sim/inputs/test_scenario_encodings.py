@@ -38,10 +38,10 @@ def test_encoding_and_line_ending_do_not_change_it(tmp_path: Path, mark: bytes, 
     ("old", "new", "message"),
     [
         ("title =", "```toml\ntitle =", ":1: not valid TOML: .*; remove the Markdown code fence"),
-        ("hostile_s = ", "hostile_s =\u00a0", ":18: not valid TOML: .*U.00A0 NO-BREAK SPACE"),
-        ('"P0"', "\u201cP0\u201d", ":22: not valid TOML: .*LEFT DOUBLE QUOTATION MARK"),
-        ("hostile_s = 20", 'hostile_s = "20"', ":18: .* got '20'; write it without quotes"),
-        ('"requests"', '"REQUESTS"', ":14: unknown workload 'REQUESTS' .did you mean 'requests'"),
+        ("hostile_s = ", "hostile_s =\u00a0", ":20: not valid TOML: .*U.00A0 NO-BREAK SPACE"),
+        ('"P0"', "\u201cP0\u201d", ":24: not valid TOML: .*LEFT DOUBLE QUOTATION MARK"),
+        ("hostile_s = 20", 'hostile_s = "20"', ":20: .* got '20'; write it without quotes"),
+        ('"requests"', '"REQUESTS"', ":16: unknown workload 'REQUESTS' .did you mean 'requests'"),
     ],
 )
 def test_a_paste_error_names_its_line_and_fix(tmp_path: Path, old: str, new: str, message: str) -> None:
@@ -50,5 +50,5 @@ def test_a_paste_error_names_its_line_and_fix(tmp_path: Path, old: str, new: str
 
 
 def test_a_unicode_line_separator_in_a_title_does_not_shift_line_numbers(tmp_path: Path) -> None:
-    with pytest.raises(BadInput, match=":18: unknown key"):
+    with pytest.raises(BadInput, match=":20: unknown key"):
         read(tmp_path, TEXT.replace("prefill dies", "prefill\u2028dies").replace("hostile_s", "hostil_s").encode())
