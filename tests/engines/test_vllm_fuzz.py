@@ -12,7 +12,8 @@ import vllm.v1.engine.core  # noqa: F401  (each search is forked from here, and 
 from kvpoll.spec import trace
 from kvpoll.spec.source import BadInput
 from kvpoll.testing import fuzz, replay
-from kvpoll.testing.fuzzing.case import Case, Engine, Request, Setup, Topology
+from kvpoll.testing.fuzzing.api import replay_all
+from kvpoll.testing.fuzzing.case import Case, Engine, Fault, Request, Setup, Topology
 
 RECIPE = {"kv_connector": "NixlConnector", "kv_role": "kv_both", "kv_buffer_device": "cuda"}
 OFFLOADING = {"kv_connector": "OffloadingConnector", "kv_connector_extra_config": {"cpu_bytes_to_use": 10**11}}
@@ -34,6 +35,13 @@ def test_decode_runs_on_the_bytes_of_both_prefill_ranks(name: str) -> None:
     own = [each for each in found.events if getattr(each, "incarnation", (0,))[0] == 7001]
     assert {each.node for each in own if isinstance(each, trace.WritePosted)} == {"P0/tp0", "P0/tp1"}
     assert [each.chunk for each in own if isinstance(each, trace.Computed) and each.node == "D0"] == [2]
+
+
+def test_a_read_of_freed_blocks_and_a_blocked_step_are_reported() -> None:
+    """NixlConnector's lease ends after 30 s. No other request has to reuse the blocks."""
+    cases = [Case(steps=(Request(late="decode", late_s=late_s),)) for late_s in (20, 45)]
+    cases.append(Case(steps=(Fault("transfer_block", "decode", 8), Request())))
+    assert [each.broken for each in replay_all(RECIPE, cases)] == [[], ["S5"], ["L6"]]
 
 
 def test_a_short_search_finds_nothing_in_kvpoll() -> None:

@@ -7,6 +7,7 @@ The races must have the same release and backend, because one search serves all 
 
 import json
 import sys
+import time
 from importlib.metadata import version
 from pathlib import Path
 
@@ -14,6 +15,7 @@ import msgspec
 from upstream_races import RACES
 
 from kvpoll.testing import fuzz
+from kvpoll.testing.fuzzing import namespace, runner
 from kvpoll.testing.fuzzing.targets import driver_of
 
 FOLDER = Path(__file__).parents[2] / "reports" / "upstream"
@@ -36,11 +38,16 @@ def driver(race):
 
 
 def search(numbers, seeds):
-    race = RACES[numbers[0]]
+    """Yields a line for each result. The seeds share one import of SGLang, whose time is added to each."""
+    race, began = RACES[numbers[0]], time.monotonic()
     assert version("sglang") == race.present, f"SGLang {version('sglang')} is on the path, not {race.present}"
+    tested = driver(race)
+    if race.is_in_scheduler:
+        runner.prepare(tested)
+    import_s, import_cpu_s = time.monotonic() - began, runner.cpu_s()
 
     def stop_when_spent(report):
-        if min(report.elapsed_s, report.cpu_s) > BUDGET_S:
+        if import_cpu_s + report.cpu_s > BUDGET_S:
             raise KeyboardInterrupt  # ends the search, and keeps its report
 
     for seed in seeds:
@@ -50,22 +57,21 @@ def search(numbers, seeds):
             found |= {each: finding for each in numbers if each not in found and RACES[each].is_shown_by(finding)}
             return len(found) == len(numbers)
 
-        report = fuzz(driver(race), budget_s=BUDGET_S * PATIENCE, seed=seed, until=has_all, progress=stop_when_spent)
+        report = fuzz(tested, budget_s=BUDGET_S * PATIENCE, seed=seed, until=has_all, progress=stop_when_spent)
         for number in numbers:
             finding, results = found.get(number), stored(number)
             wall_s, cpu_s = (finding.found_s, finding.found_cpu_s) if finding else (report.elapsed_s, report.cpu_s)
             results["searches"][str(seed)] = result = {
                 "kvpoll": version("kvpoll"),
-                "wall_s": round(wall_s),
-                "cpu_s": round(cpu_s),
+                "wall_s": round(import_s + wall_s),
+                "cpu_s": round(import_cpu_s + cpu_s),
                 "case": finding and msgspec.json.encode(finding.case).decode(),
             }
             store(number, results)
-            print(
-                f"#{number}, seed {seed}: {'found' if finding else 'not found'} after {result['wall_s']} s", flush=True
-            )
+            yield f"#{number}, seed {seed}: {'found' if finding else 'not found'} after {result['cpu_s']} CPU s"
 
 
 if __name__ == "__main__":
     first, last, *wanted = sys.argv[1:]
-    search(wanted, range(int(first), int(last) + 1))
+    for line in namespace.isolated(lambda: search(wanted, range(int(first), int(last) + 1))):
+        print(line, flush=True)
