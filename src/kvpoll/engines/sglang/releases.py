@@ -27,6 +27,8 @@ TESTED: Final = ("0.5.21", "0.5.23", "1.0.1")
 
 MATCH_PREFIX: Final = "mem_cache.common.match_kv_cache"
 MATCH_PREFIX_0_5_21: Final = "managers.schedule_policy.match_prefix_for_req"
+RETRACT: Final = "managers.schedule_batch.retract_decode"
+RETRACT_0_5: Final = "managers.schedule_batch.ScheduleBatch.retract_decode"
 STAGE_STORE: Final = "sglang.srt.disaggregation.pp_consensus_store"
 
 SHARDING: Final = (
@@ -145,7 +147,8 @@ def _features() -> dict[str, Feature]:
         "lora.lora_manager.LoRAManager.lora_refs": (),
     }
     retraction = {"managers.schedule_batch.Req.build_rebootstrap_payload": ("self",)}
-    settling = {hooks.PLAN_DECODE: ("self", "running_batch"), hooks.UPDATE_BATCH: ("self", "batch"), hooks.RETRACT: ()}
+    settling: dict[str, Any] = {hooks.PLAN_DECODE: ("self", "running_batch"), hooks.UPDATE_BATCH: ("self", "batch")}
+    settling[f"{RETRACT_0_5}|{RETRACT}"] = ()
     mamba = "state_layer_ids state_dim_per_tensor state_slice_outer_counts state_conv_shard_groups"
     limits = ("BOOTSTRAP_TIMEOUT", "WAITING_TIMEOUT", "HEARTBEAT_INTERVAL", "HEARTBEAT_MAX_FAILURE")
     variables = " ".join(f"SGLANG_DISAGGREGATION_{each}" for each in limits)
@@ -276,11 +279,20 @@ def stops_receiving() -> bool:
 
 def match_prefix_target() -> str:
     """The function with which decode looks a prompt up in its prefix cache."""
+    return _newer_or(MATCH_PREFIX, MATCH_PREFIX_0_5_21)
+
+
+def retract_target() -> str:
+    """The function that retracts running requests when decode's pool is full."""
+    return _newer_or(RETRACT, RETRACT_0_5)
+
+
+def _newer_or(newer: str, older: str) -> str:
     try:
-        resolve_name(f"sglang.srt.{MATCH_PREFIX}")
+        resolve_name(f"sglang.srt.{newer}")
     except (ImportError, AttributeError):
-        return MATCH_PREFIX_0_5_21
-    return MATCH_PREFIX
+        return older
+    return newer
 
 
 def match_prefix_hook(limit_of: Callable[[Any], int | None]) -> dict[str, Callable[..., Any]]:

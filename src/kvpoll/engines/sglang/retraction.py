@@ -6,7 +6,7 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
-from kvpoll.engines.sglang import hooks
+from kvpoll.engines.sglang import hooks, releases
 
 
 def keep_receiving(process: Callable[..., Any], scheduler: Any, *rest: Any, **more: Any) -> Any:
@@ -36,12 +36,12 @@ class SettledRetraction:
         self.hooks: dict[str, Callable[..., Any]] = {
             hooks.PLAN_DECODE: self._plan,
             hooks.UPDATE_BATCH: self._update,
-            hooks.RETRACT: self._retract,
+            releases.retract_target(): self._retract,
         }
 
     def _plan(self, plan: Callable[..., Any], scheduler: Any, *rest: Any, **more: Any) -> Any:
         last = scheduler.last_batch  # with DP attention, a rank that skips a step runs an idle batch
-        self._is_in_flight = scheduler.enable_overlap and last is not None and not last.forward_mode.is_idle()
+        self._is_in_flight = last is not None and not last.forward_mode.is_idle()
         planned = plan(scheduler, *rest, **more)
         batch, self._postponed = self._postponed, None
         return planned if batch is None else type(planned)(batch_to_run=planned.batch_to_run, running_batch=batch)
