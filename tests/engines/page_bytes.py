@@ -16,7 +16,8 @@ from typing import Any
 
 from asking import alone, answered
 
-from kvpoll.runtime.api.transfer import DecodeTransfer, PrefillTransfer, numbers
+from kvpoll.runtime.api.transfer import DecodeTransfer, PrefillTransfer
+from kvpoll.runtime.pools.page_list import page_list
 from kvpoll.staging.servers.server import DELAY, Pair, prompt
 
 FILE = "pages.jsonl"
@@ -51,13 +52,13 @@ def digests(transfer: Any, pages: Sequence[int]) -> list[str]:
 
 
 def noted_send(self: PrefillTransfer, pages: Any, *rest: Any, **more: Any) -> bool:
-    found = numbers(pages)
+    found = tuple(page_list(pages))
     note(self.endpoint.settings.trace, self.pair[0], "held", dict(zip(found, digests(self, found), strict=True)))
     return send(self, pages, *rest, **more)
 
 
 def noted_publish(self: Any, pages: Any, **more: Any) -> bool:
-    self.noted = numbers(pages)
+    self.noted = tuple(page_list(pages))
     return publish(self, pages, **more)
 
 

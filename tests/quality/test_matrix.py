@@ -13,7 +13,7 @@ from kvpoll.sim.inputs.scenario import find, load_scenario
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.protocol import load
 
-COMMITTED = json.loads(Path(matrix.__file__).with_name("matrix.json").read_text(encoding="utf-8"))
+COMMITTED = json.loads(Path(matrix.__file__).parent.with_name("matrix.json").read_text(encoding="utf-8"))
 
 
 def test_the_matrix_is_of_these_tables_and_the_reference_breaks_in_no_cell() -> None:
@@ -24,7 +24,7 @@ def test_the_matrix_is_of_these_tables_and_the_reference_breaks_in_no_cell() -> 
     of_reference = [each for each in COMMITTED["found"] if each["profile"] == "reference" and not each["transport"]]
     assert len(of_reference) > 10 and not any(each["broken"] for each in of_reference)
     assert not [each for each in COMMITTED["found"] if each.get("not_played")], "every counterexample replays"
-    assert matrix.page(COMMITTED) == Path(matrix.__file__).with_name("matrix.md").read_text(encoding="utf-8")
+    assert matrix.page(COMMITTED) == Path(matrix.__file__).parent.with_name("matrix.md").read_text(encoding="utf-8")
 
 
 def test_the_digest_of_the_protocol_follows_its_code_and_not_its_docstrings(tmp_path: Path) -> None:
