@@ -9,13 +9,14 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from kvpoll.runtime.api.transfer import PrefillTransfer, numbers
+from kvpoll.runtime.api.transfer import PrefillTransfer
+from kvpoll.runtime.pools.page_list import page_list
 
 send = PrefillTransfer.send
 
 
 def send_gated(self: PrefillTransfer, pages: Any, last: bool = False, **more: Any) -> bool:
-    gate, pages = Path(self.endpoint.settings.trace).with_name("gate"), numbers(pages)
+    gate, pages = Path(self.endpoint.settings.trace).with_name("gate"), tuple(page_list(pages))
     if (own := gate.with_name(f"gate.{self.room}")).exists():
         gate = own
     if not last or len(pages) < 2 or not gate.exists():

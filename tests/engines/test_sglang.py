@@ -261,13 +261,13 @@ def test_page_numbers_that_are_still_on_the_gpu_are_awaited_beside_the_scheduler
 
     sent, copied, forward = [], threading.Event(), object()
     transfer = mock.Mock(wanted_by_group={"": 2}, failure=None)
-    transfer.send = lambda pages, last, **more: sent.append((pages, last, more))
+    transfer.send = lambda pages, last, **more: sent.append((list(pages), last, more))
     endpoint, rows = (
         SimpleNamespace(admit=lambda *_, **__: transfer),
-        SimpleNamespace(read=lambda row: (bytes(row), b"")),
+        SimpleNamespace(start_reading=lambda row: lambda: (bytes(row), b"")),
     )
     with ThreadPoolExecutor(1) as copies:
-        manager = SimpleNamespace(endpoint=endpoint, prefill_dp=None, copies=copies, rows=rows)
+        manager = SimpleNamespace(endpoint=endpoint, prefill_dp=None, copies=copies, rows=rows, causes=mock.Mock())
         manager.pages = Pages(Layout((0,), 9, 1, 1, 1), [Source(None)])
         manager.weights = SimpleNamespace(stamp=lambda mark, adapter: "stamp")
         kept, aborted = Sender(manager, "", 1), Sender(manager, "", 2)
