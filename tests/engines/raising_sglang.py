@@ -71,7 +71,7 @@ for owner, names in (
     (PrefillEndpoint, "admit"),
     (DecodeEndpoint, "admit"),
     (Endpoint, "progressed"),
-    (caches.Rows, "read write"),
+    (caches.Rows, "start_reading write"),
     (sglang, "prompt_digest snapshot"),
     (sglang.Sender, "_total_bytes"),
     (quarantine.Quarantine, "watch"),

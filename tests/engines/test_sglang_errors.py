@@ -98,7 +98,7 @@ class TestTensorParallel:
     @pytest.mark.parametrize(
         ("side", "name"),
         [
-            *(("prefill", name) for name in ("admit", "watch", "prompt_digest", "poll", "read", "send")),
+            *(("prefill", name) for name in ("admit", "watch", "prompt_digest", "poll", "start_reading", "send")),
             *(("decode", name) for name in ("admit", "watch", "poll", "publish", "write", "commit")),
         ],
     )
