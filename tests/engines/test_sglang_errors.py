@@ -178,16 +178,17 @@ def test_an_exception_in_the_page_number_thread_fails_its_request_and_the_thread
     broken, working = (mock.Mock(wanted_by_group={"": 1}, failure=None) for _ in range(2))
     broken.send.side_effect = broken.abort.side_effect = RuntimeError("injected")
     endpoint = mock.Mock(admit=mock.Mock(side_effect=[broken, working]))
-    rows = SimpleNamespace(read=lambda row: (b"", b""))
+    rows = SimpleNamespace(start_reading=lambda row: lambda: (b"", b""))
     with ThreadPoolExecutor(1) as copies:
         manager = SimpleNamespace(endpoint=endpoint, prefill_dp=None, copies=copies, rows=rows, weights=mock.Mock())
+        manager.causes = mock.Mock()
         manager.pages = Pages(Layout((0,), 9, 1, 1, 1), [Source(None)])
         first, second = Sender(manager, "", 1), Sender(manager, "", 2)
         for sender in (first, second):
             sender.init(1, 0)
             sender.send([5])
     assert (first.poll(), first.cause, broken.release.call_count) == (0, "internal_error: RuntimeError: injected", 1)
-    assert second.cause is None and working.send.call_args.args == ([5], True)
+    assert second.cause is None and working.send.call_args.args == ((5,), True)
 
 
 def test_an_argument_of_a_newer_sglang_fails_the_request_by_name() -> None:
