@@ -19,7 +19,7 @@ from pathlib import Path
 import attack_stage as stage
 from attack_stage import SMALL, SOON, new_decode, new_prefill, reaches, request, until
 
-from kvpoll.runtime import KVPoll, Layout
+from kvpoll.runtime import DecodeTransfer, KVPoll, Layout
 from kvpoll.runtime.control.plane import ControlPlane
 from kvpoll.runtime.hosting.loop import Loop
 
@@ -176,7 +176,12 @@ def serve_long_prompts(report, address, within):
             os.eventfd_write = write
             time.sleep(stage.WAIT_S)
 
-    os.eventfd_write = waking
+    def giving(*arguments, give=DecodeTransfer._give):
+        """``publish`` holds its lock too briefly for a signal to hit by chance."""
+        give(*arguments)
+        time.sleep(stage.WAIT_S if within == "giving" else 0)
+
+    os.eventfd_write, DecodeTransfer._give = waking, giving
     signal.signal(signal.SIGTERM, leave)
     report(None)
     for room in itertools.count(1):
@@ -191,7 +196,7 @@ def d15_close_in_signal_handler():
     """``close`` in a SIGTERM handler waited for a lock that its own thread held in ``publish``: 3 of 6 engines hung."""
     prefill = new_prefill(layout=LONG)
     # Three are struck wherever they are, the others again and again until they are within this function.
-    for number, within in enumerate((None, None, None, "publish", "numbers", "waking")):
+    for number, within in enumerate((None, None, None, "giving", "_as_array", "waking")):
         engine, _ = stage.spawn(serve_long_prompts, prefill.name, within)
         time.sleep(0.5 + 0.0137 * number)
         until(
