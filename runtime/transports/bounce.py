@@ -10,17 +10,21 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, Final
 from weakref import WeakSet
 
 import numpy as np
+from numpy.typing import NDArray
 
 from kvpoll.runtime.transports import cuda_device
-from kvpoll.runtime.transports.compact import Staging
+from kvpoll.runtime.transports.compact import CompactPlan, Grid, Placed, Staging
+from kvpoll.runtime.transports.cuda_device import Wait, copy_ranges
 from kvpoll.runtime.transports.interface import Copies, Region
 from kvpoll.runtime.transports.memcpy import ADDRESSES, copy
-from kvpoll.runtime.transports.ranges import Integers, Plan
+from kvpoll.runtime.transports.ranges import Integers, Plan, Planned, cut
 from kvpoll.runtime.transports.strided import StridedCopies
+from kvpoll.runtime.transports.whole import WholePlan
 
 BOUNCE_BYTES: Final = 4 << 20
 BUFFERS_MAX: Final = 8
@@ -108,37 +112,49 @@ class Bounce:
         copy(Copies(source, target, np.full(len(pool), staging.nbytes)), ADDRESSES, ADDRESSES, True)
         return lambda: True
 
-    def gather(self, addresses: Integers, nbytes: Integers, regions: Integers) -> Integers:
-        """Copy ranges of the transport's memory into the buffer. Returns their addresses in it."""
-        return self.start_gathering(addresses, nbytes, regions)()
+    def start_copy(self, part: Plan | Placed, gathers: bool) -> Wait:
+        """Start to copy a part's source into this pinned buffer, or the buffer into its target.
 
-    def start_gathering(self, addresses: Integers, nbytes: Integers, regions: Integers) -> Callable[[], Integers]:
-        """Start ``gather`` on the GPU. The result finishes it, and must be called before the buffer is given back."""
-        offsets, wait = np.cumsum(nbytes) - nbytes, None
-        remote, local = self._divide(Plan(addresses, offsets, nbytes, regions, np.zeros_like(regions)), regions)
-        assert self.region.kind == "host" or not len(local.nbytes), "host memory is not gathered on the GPU"
-        if self._owner.device is not None and self._staged is not None and len(remote.nbytes):
-            wait = self._owner.device.start_gathering(remote, self._owner.mapped, self._staged)
+        The result finishes the copy, and must be called before the buffer is used again or given back.
+        """
+        owner, staged = self._owner, self._staged
+        assert owner.device is not None and owner.strided is not None and staged is not None
+        start = owner.device.start_download if gathers else owner.device.start_upload
+        if isinstance(part, Placed):
+            kernels = partial(owner.strided.launch, part.staging(gathers), staged.scratch, not gathers)
+            return start(kernels, staged, part.total)
+        addresses, regions = (part.source, part.source_region) if gathers else (part.target, part.target_region)
+        offsets, on_device, turn = np.cumsum(part.nbytes) - part.nbytes, owner.on_device[regions], 1 if gathers else -1
+        places = offsets + np.where(on_device, staged.scratch.data_ptr(), self.region.address)
+        (source, target), (here, there) = [addresses, places][::turn], [regions, np.zeros_like(regions)][::turn]
+        ranges = Plan(source, target, part.nbytes, here, there)
+        remote, local = ranges.pick(np.flatnonzero(on_device)), ranges.pick(np.flatnonzero(~on_device))
+        tensors = [[each.tensor for each in owner.mapped], [staged.scratch]][::turn]
+        wait = start(partial(copy_ranges, remote, *tensors), staged, part.total) if on_device.any() else None
 
-        def finish() -> Integers:
+        def finish() -> None:
             if wait is not None:
                 wait()
-            copy(Copies(local.source, local.target + self.region.address, local.nbytes), ADDRESSES, ADDRESSES, True)
-            return offsets + self.region.address
+            copy(Copies(local.source, local.target, local.nbytes), ADDRESSES, ADDRESSES, True)
 
         return finish
 
-    def scatter(self, addresses: Integers, nbytes: Integers, regions: Integers, skip: int = 0) -> None:
-        """Copy from the buffer, from byte ``skip`` on, into ranges of the transport's memory."""
-        offsets = np.cumsum(nbytes) - nbytes + skip
-        remote, local = self._divide(Plan(offsets, addresses, nbytes, np.zeros_like(regions), regions), regions)
-        if self._owner.device is not None and self._staged is not None and len(remote.nbytes):
-            self._owner.device.upload(remote, self._staged, self._owner.mapped)
-        copy(Copies(local.source + self.region.address, local.target, local.nbytes), ADDRESSES, ADDRESSES, True)
 
-    def _divide(self, ranges: Plan, regions: Integers) -> tuple[Plan, Plan]:
-        """The ranges that are on the GPU, and the others."""
-        if self._owner.device is None:
-            return ranges.pick(slice(0)), ranges
-        on_device = self._owner.on_device[regions]
-        return ranges.pick(np.flatnonzero(on_device)), ranges.pick(np.flatnonzero(~on_device))
+def is_strided(grid: Grid) -> bool:
+    """Whether a grid's slices are evenly spaced, and each of its pages fits into a bounce buffer."""
+    return grid.source.step is not None and grid.target.step is not None and grid.page_bytes <= BOUNCE_BYTES
+
+
+def gpu_parts(
+    plan: Planned, sources: NDArray[np.bool_], targets: NDArray[np.bool_], ranges_max: int, bytes_max: int
+) -> Iterator[Plan | Placed]:
+    """Cut a plan. Grids between the marked regions stay page lists, and everything else is listed range by range."""
+    plan = plan.in_python if isinstance(plan, WholePlan) else plan
+    for placed in plan.grids if isinstance(plan, CompactPlan) else ():
+        is_kept = sources[placed.source_region].all() and targets[placed.target_region].all()
+        is_short = len(placed.grid.source.planes) + len(placed.grid.source.slices) < ranges_max // 2  # for one message
+        if is_kept and is_short and is_strided(placed.grid):
+            yield from placed.blocks(bytes_max, ranges_max)
+        else:
+            yield from cut(placed, ranges_max, bytes_max)
+    yield from cut(plan.rest if isinstance(plan, CompactPlan) else plan, ranges_max, bytes_max)

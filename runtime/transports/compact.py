@@ -11,11 +11,13 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from kvpoll.runtime.transports.interface import Copies, Offsets
+from kvpoll.runtime.transports.interface import Allows, Copies, Offsets
 from kvpoll.runtime.transports.ranges import Integers, Plan, Space, plan_of
 
 PIECE_RANGES: Final = 1 << 16
 """About this many ranges exist at a time for one write: 2.5 MiB."""
+
+NO_RANGES: Final = Copies(*[np.empty(0, np.int64)] * 3)
 
 
 class Lattice(NamedTuple):
@@ -70,6 +72,23 @@ class Grid(NamedTuple):
         """How many ranges there are before adjacent ones are joined."""
         return len(self.source.planes) * len(self.source.pages) * len(self.source.slices)
 
+    @property
+    def page_bytes(self) -> int:
+        """The bytes of one page of one plane."""
+        return len(self.source.slices) * self.nbytes
+
+    @property
+    def is_well_formed(self) -> bool:
+        """Do both sides have one shape, slices that do not overlap, and offsets that cannot overflow?"""
+        shapes = set()
+        for planes, pages, stride, slices in (self.source, self.target):
+            shapes.add((len(planes), len(pages), len(slices)))
+            if min(planes.min(), pages.min(), slices.min()) < 0 or (slices[1:] - slices[:-1] < self.nbytes).any():
+                return False
+            if int(slices[-1]) + self.nbytes > stride or int(planes.max()) + (int(pages.max()) + 1) * stride >> 62:
+                return False
+        return self.nbytes > 0 and len(shapes) == 1
+
 
 class CompactCopies(NamedTuple):
     """What ``Copies`` describes, as grids and a few further ranges. The shipped transports take either."""
@@ -87,13 +106,55 @@ class CompactCopies(NamedTuple):
         parts = [(grid.source.starts(), grid.target.starts(), np.full(grid.ranges, grid.nbytes)) for grid in self.grids]
         return Copies(*(np.concatenate(column) for column in zip(*parts, self.rest, strict=True)))
 
+    def is_allowed(self, allows: Allows) -> bool:
+        """Whether all targets are published. ``pools.published.Published`` checks a grid without expanding it."""
+        covers = getattr(allows, "covers", None)
+        listed = self.expanded() if covers is None else self.rest
+        if covers is not None and not all(covers(grid.target, grid.nbytes) for grid in self.grids):
+            return False
+        return allows(listed.target, listed.nbytes)
 
-class _Placed(NamedTuple):
+
+class Placed(NamedTuple):
     """A grid whose planes are addresses, and the region of each plane."""
 
     grid: Grid
     source_region: Integers
     target_region: Integers
+
+    @property
+    def total(self) -> int:
+        """Bytes of all ranges together."""
+        return self.grid.ranges * self.grid.nbytes
+
+    def pieces(self) -> Iterator[Plan]:
+        """The ranges, a bounded number at a time. Pages that follow each other on both sides are one range."""
+        return _expand(self)
+
+    def blocks(self, bytes_max: int, pages_max: int = PIECE_RANGES) -> Iterator[Placed]:
+        """Smaller grids, whose ranges follow each other as in ``Lattice.starts``. Each has at least one page."""
+        source, target, nbytes = self.grid
+        fitting = bytes_max // self.grid.page_bytes
+        runs = [(source.pages[at], target.pages[at]) for at in spans(len(source.pages), min(fitting, pages_max))]
+        for planes in spans(len(source.planes), 1 if runs[1:] else fitting // len(source.pages)):
+            for pages in runs:
+                here = Lattice(source.planes[planes], pages[0], source.stride, source.slices)
+                there = Lattice(target.planes[planes], pages[1], target.stride, target.slices)
+                yield Placed(Grid(here, there, nbytes), self.source_region[planes], self.target_region[planes])
+
+    def staging(self, is_source: bool) -> Staging:
+        """One side, with its ranges end to end in a buffer."""
+        grid, size = self.grid, self.grid.page_bytes
+        pool, regions = (grid.source, self.source_region) if is_source else (grid.target, self.target_region)
+        planes, pages, slices = (np.arange(len(each)) for each in (pool.planes, pool.pages, pool.slices))
+        return Staging(
+            pool, regions, Lattice(planes * len(pages) * size, pages, size, slices * grid.nbytes), grid.nbytes
+        )
+
+    def as_offsets(self, source: Space) -> Grid:
+        """The grid as a peer knows it: with offsets in place of the source's addresses."""
+        planes = source.offsets_of(self.grid.source.planes, self.source_region)
+        return self.grid._replace(source=self.grid.source._replace(planes=planes))
 
 
 class CompactPlan:
@@ -102,25 +163,31 @@ class CompactPlan:
     def __init__(self, copies: CompactCopies, source: Space, target: Space) -> None:
         self.total = copies.total
         self.rest = plan_of(copies.rest, source, target)
-        self.grids = [_place(grid, source, target) for grid in copies.grids if grid.ranges]
+        self.grids = [place(grid, source, target) for grid in copies.grids if grid.ranges]
         self.target_region = np.concatenate([self.rest.target_region, *(each.target_region for each in self.grids)])
 
     def pieces(self) -> Iterator[Plan]:
-        """The ranges, a bounded number at a time. Pages that follow each other on both sides are one range."""
+        """The ranges, a bounded number at a time."""
         for placed in self.grids:
-            yield from _expand(placed)
+            yield from placed.pieces()
         yield from self.rest.pieces()
 
 
-def _place(grid: Grid, source: Space, target: Space) -> _Placed:
-    """Every range of a plane is in one region if the span from its first to its last is."""
+def spans(count: int, most: int) -> Iterator[slice]:
+    """Slices that cover ``count`` items, with ``most`` each, or at least one."""
+    most = max(1, most)
+    return (slice(first, first + most) for first in range(0, count, most))
+
+
+def place(grid: Grid, source: Space, target: Space) -> Placed:
+    """Check a grid. Every range of a plane is in one region if the span from its first to its last is."""
     sides, regions = [], []
     for name, side, space in (("source", grid.source, source), ("target", grid.target, target)):
         low = int(side.pages.min()) * side.stride + int(side.slices[0])
         high = int(side.pages.max()) * side.stride + int(side.slices[-1]) + grid.nbytes
         regions.append(space.regions_of(name, side.planes + low, np.full(len(side.planes), high - low)))
         sides.append(side._replace(planes=space.addresses_of(side.planes, regions[-1])))
-    return _Placed(Grid(sides[0], sides[1], grid.nbytes), regions[0], regions[1])
+    return Placed(Grid(sides[0], sides[1], grid.nbytes), regions[0], regions[1])
 
 
 def _runs(grid: Grid) -> tuple[Integers, Integers, Integers]:
@@ -133,7 +200,7 @@ def _runs(grid: Grid) -> tuple[Integers, Integers, Integers]:
     return source[firsts], target[firsts], np.diff(firsts, append=len(order)) * grid.nbytes
 
 
-def _expand(placed: _Placed) -> Iterator[Plan]:
+def _expand(placed: Placed) -> Iterator[Plan]:
     grid = placed.grid
     source, target, nbytes = _runs(grid)
     slices = len(grid.source.slices)

@@ -16,6 +16,9 @@ from kvpoll.runtime.transports.posting import one_line
 from kvpoll.runtime.transports.ranges import Integers, Plan, split
 from kvpoll.spec.source import BadInput
 
+Wait = Callable[[], None]
+"""Waits for some queued copies, and for no later ones."""
+
 
 class Mapped(NamedTuple):
     """Memory of one region as this process sees it. ``tensor`` is its uint8 tensor on a GPU."""
@@ -137,7 +140,7 @@ class CudaDevice:
 
     def buffers(self, nbytes: int, is_pinned: bool) -> Staged:
         """The memory of one bounce buffer, with or without its half on the host."""
-        with self._until_done():
+        with self.until_done():
             scratch = self.torch.empty(nbytes, dtype=self.torch.uint8, device=self.device)
             if not is_pinned:
                 return Staged(None, scratch)
@@ -145,32 +148,25 @@ class CudaDevice:
 
     def copy(self, ranges: Plan, sources: Sequence[Mapped], targets: Sequence[Mapped]) -> None:
         """Copy between regions on GPUs."""
-        with self._until_done():
+        with self.until_done():
             copy_ranges(ranges, [each.tensor for each in sources], [each.tensor for each in targets])
 
-    def start_gathering(self, ranges: Plan, sources: Sequence[Mapped], staged: Staged) -> Callable[[], None]:
-        """Queue copies to ascending offsets of the scratch memory, and from there in one piece to the pinned memory if
-        there is any. What lies between them is overwritten. The result waits for these copies, and for no later ones.
-        """
-        span = slice(int(ranges.target[0]), int(ranges.target[-1] + ranges.nbytes[-1]))
-        ranges = ranges._replace(target=ranges.target + staged.scratch.data_ptr())
+    def start_download(self, gather: Callable[[], None], staged: Staged, nbytes: int) -> Wait:
+        """Queue the kernels that fill the scratch memory, and one copy from there to the pinned memory."""
         with self.queued() as event:
-            copy_ranges(ranges, [each.tensor for each in sources], [staged.scratch])
-            if staged.pinned is not None:
-                staged.pinned[span].copy_(staged.scratch[span], non_blocking=True)
-        wait: Callable[[], None] = event.synchronize
-        return wait
+            gather()
+            staged.pinned[:nbytes].copy_(staged.scratch[:nbytes], non_blocking=True)
+        return partial(event.synchronize)
 
-    def upload(self, ranges: Plan, staged: Staged, targets: Sequence[Mapped]) -> None:
-        """Copy from ascending offsets of the pinned memory, in one piece."""
-        span = slice(int(ranges.source[0]), int(ranges.source[-1] + ranges.nbytes[-1]))
-        ranges = ranges._replace(source=ranges.source + staged.scratch.data_ptr())
-        with self._until_done():
-            staged.scratch[span].copy_(staged.pinned[span], non_blocking=True)
-            copy_ranges(ranges, [staged.scratch], [each.tensor for each in targets])
+    def start_upload(self, scatter: Callable[[], None], staged: Staged, nbytes: int) -> Wait:
+        """Queue one copy from the pinned to the scratch memory, and the kernels that empty that."""
+        with self.queued() as event:
+            staged.scratch[:nbytes].copy_(staged.pinned[:nbytes], non_blocking=True)
+            scatter()
+        return partial(event.synchronize)
 
     @contextmanager
-    def _until_done(self) -> Iterator[None]:
+    def until_done(self) -> Iterator[None]:
         """Work on the transport's own stream. Whether it succeeds or fails, nothing moves any more afterwards."""
         with self.queued() as event:
             yield

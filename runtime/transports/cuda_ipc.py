@@ -18,18 +18,23 @@ from typing import Any, Final
 
 import msgspec
 
-from kvpoll.runtime.transports.cuda_device import CudaDevice, Mapped, index_of
+from kvpoll.runtime.transports.bounce import gpu_parts
+from kvpoll.runtime.transports.compact import Grid, Placed, place
+from kvpoll.runtime.transports.cuda_device import GATHERED_BYTES, CudaDevice, Mapped, index_of
 from kvpoll.runtime.transports.interface import Caps, Copies, Death, Region, Wake
 from kvpoll.runtime.transports.payload import Payload
 from kvpoll.runtime.transports.posting import Hello, one_line
-from kvpoll.runtime.transports.ranges import Integers, Plan, Planned, Space, cut, plan_of
+from kvpoll.runtime.transports.ranges import Integers, Plan, Planned, Space, plan_of
 from kvpoll.runtime.transports.retired import accepts_retired_options
+from kvpoll.runtime.transports.strided import StridedCopies
 from kvpoll.runtime.transports.tcp import TcpPeer, TcpTransport
 from kvpoll.runtime.transports.tcp_owner import REVOKED, Descriptor, Frame, Lane, Receiver, pack
+from kvpoll.runtime.transports.whole import pack_grid
 from kvpoll.spec.vocabulary import Incarnation
 
 RANGES_MAX: Final = 1 << 15
-"""The most ranges in a frame, which is one copy."""
+FRAME_BYTES: Final = 512 << 20
+"""The limits of a frame, which is one copy."""
 
 
 class CopyingLane(Lane):
@@ -42,33 +47,49 @@ class CopyingLane(Lane):
         self._device, self._own = device, own
         self._space = Space([each.nbytes for each in own], [each.address for each in own])
         self._theirs: list[Mapped] = []
+        self._scatter, self._gather = StridedCopies(device, own), StridedCopies(device, self._theirs)
 
-    def _place(self, ranges: Copies, regions: Integers, room: Incarnation | None) -> str | None:
+    def _place(self, ranges: Copies | Grid, regions: Integers, room: Incarnation | None) -> str | None:
         if room is None:
             return REVOKED
         try:
             if not self._theirs:
                 exports = msgspec.msgpack.decode(self.memory, type=list[bytes])
-                self._theirs = [self._device.open(export) for export in exports]
+                self._theirs += [self._device.open(export) for export in exports]
             theirs = Space([each.nbytes for each in self._theirs], [each.address for each in self._theirs])
-            plan = plan_of(ranges, theirs, self._space)
+            spaces = theirs, self._space
+            plan = place(ranges, *spaces) if isinstance(ranges, Grid) else plan_of(ranges, *spaces)
             with self._gate:
                 if not self._may_place(room):
                     return REVOKED
-                self._device.copy(plan, self._theirs, self._own)
+                if isinstance(plan, Placed):
+                    self._copy_pages(plan)
+                else:
+                    self._device.copy(plan, self._theirs, self._own)
         except Exception as error:  # of torch, of the driver, or of a writer that does not know its memory
             return f"it cannot be copied: {one_line(error)}"
         return None
+
+    def _copy_pages(self, placed: Placed) -> None:
+        """Gather on the writer's GPU and scatter on ours, with one wait for the whole frame."""
+        with self._device.until_done():
+            for block in placed.blocks(GATHERED_BYTES):
+                buffer = self._theirs[0].tensor.new_empty(block.total)
+                self._gather.launch(block.staging(is_source=True), buffer, scatters=False)
+                buffer = buffer.to(self._device.device, non_blocking=True)
+                self._scatter.launch(block.staging(is_source=False), buffer, scatters=True)
 
 
 class CudaIpcPeer(TcpPeer):
     """An owner that is sent the offsets of the bytes, and copies them itself."""
 
-    def frames(self, plan: Planned) -> Iterator[Plan]:
-        return cut(plan, RANGES_MAX, plan.total)
+    def frames(self, plan: Planned) -> Iterator[Plan | Placed]:
+        return gpu_parts(plan, self._source.sizes > 0, self._on_device, RANGES_MAX, FRAME_BYTES)
 
-    def frame(self, part: Plan, room: Incarnation, number: int) -> list[Payload]:
+    def frame(self, part: Plan | Placed, room: Incarnation, number: int) -> list[Payload]:
         space: Space = self._source
+        if isinstance(part, Placed):
+            return Payload.framed(pack(Frame(number, room, b"", b"", grid=pack_grid(part.as_offsets(space)))))
         source = space.offsets_of(part.source, part.source_region)
         ranges = (part.target.tobytes(), part.nbytes.tobytes(), source.tobytes())
         return Payload.framed(pack(Frame(number, room, *ranges)))

@@ -19,10 +19,9 @@ import numpy as np
 
 from kvpoll.runtime.transports import tcp_owner as wire
 from kvpoll.runtime.transports.agent_peer import Agent
-from kvpoll.runtime.transports.compact import CompactCopies, CompactPlan, Grid
+from kvpoll.runtime.transports.compact import NO_RANGES, CompactCopies, CompactPlan, Grid, Placed, spans
 from kvpoll.runtime.transports.generations import AgentTransport
 from kvpoll.runtime.transports.interface import Copies
-from kvpoll.runtime.transports.parts import spans
 from kvpoll.runtime.transports.payload import Payload
 from kvpoll.runtime.transports.posting import Hello, Write
 from kvpoll.runtime.transports.ranges import Plan, Planned, cut
@@ -37,14 +36,11 @@ PROGRESS_S: Final = 0.001
 LATE_READS_S: Final = 10.0
 """An agent without a progress thread is driven at this interval, until this long after an offer has failed."""
 
-_NO_RANGES: Final = Copies(*[np.empty(0, np.int64)] * 3)
-
 
 class Invitation(wire.Descriptor):
-    """Where a decode rank takes offers. on_host: the regions that are host memory. links: it can read on these."""
+    """Where a decode rank takes offers. links: it can read on these."""
 
-    on_host: tuple[int, ...]
-    links: tuple[str, ...]
+    links: tuple[str, ...] = ()
 
 
 class Offer(wire.Frame, frozen=True):
@@ -59,22 +55,10 @@ class Offer(wire.Frame, frozen=True):
     def copies(self) -> CompactCopies:
         """The offered ranges. Raises ValueError for a malformed plan."""
         grids = [unpack_grid(each) for each in self.grids]
-        if not all(map(_is_well_formed, grids)):
+        if not all(grid.is_well_formed for grid in grids):
             raise ValueError("a grid of the offer is malformed")
         listed = (np.frombuffer(column, np.int64) for column in (self.source, self.target, self.nbytes))
         return CompactCopies(grids, Copies(*listed))
-
-
-def _is_well_formed(grid: Grid) -> bool:
-    """Do both sides have one shape, slices that do not overlap, and offsets that cannot overflow?"""
-    shapes = set()
-    for planes, pages, stride, slices in (grid.source, grid.target):
-        shapes.add((len(planes), len(pages), len(slices)))
-        if min(planes.min(), pages.min(), slices.min()) < 0 or (slices[1:] - slices[:-1] < grid.nbytes).any():
-            return False
-        if int(slices[-1]) + grid.nbytes > stride or int(planes.max()) + (int(pages.max()) + 1) * stride >> 62:
-            return False
-    return grid.nbytes > 0 and len(shapes) == 1
 
 
 class SendingPeer(TcpPeer):
@@ -96,7 +80,7 @@ class OfferPeer(SendingPeer):
 
     def __init__(self, transport: AgentTransport, body: Invitation, hello: Hello) -> None:
         super().__init__(transport, body, hello)
-        self._on_host = np.isin(np.arange(len(body.sizes)), body.on_host)
+        self._on_host = ~self._on_device
         self._has_gpu = bool(transport.on_device.any() or not self._on_host.all())
         self._named: Agent | None = None
         self._offered: dict[int, Agent] = {}
@@ -105,11 +89,11 @@ class OfferPeer(SendingPeer):
     def frames(self, plan: Planned) -> Iterator[Any]:
         """``CompactCopies`` to offer, and ``Plan``s whose bytes are sent."""
         plan, space = plan.in_python if isinstance(plan, WholePlan) else plan, self._transport.space
-        for grid, regions, _ in plan.grids if isinstance(plan, CompactPlan) else ():
-            source = grid.source._replace(planes=space.offsets_of(grid.source.planes, regions))
+        for placed in plan.grids if isinstance(plan, CompactPlan) else ():
+            source, target, nbytes = placed.as_offsets(space)
             for pages in spans(len(source.pages), ITEMS_MAX):
-                part = Grid(source.pick(pages=pages), grid.target.pick(pages=pages), grid.nbytes)
-                yield CompactCopies([part], _NO_RANGES)
+                part = Grid(source.pick(pages=pages), target.pick(pages=pages), nbytes)
+                yield CompactCopies([part], NO_RANGES)
         for listed in cut(plan.rest if isinstance(plan, CompactPlan) else plan, ITEMS_MAX, plan.total):
             is_sent = ~self._transport.on_device[listed.source_region] & self._on_host[listed.target_region]
             is_sent &= self._has_gpu
@@ -118,15 +102,15 @@ class OfferPeer(SendingPeer):
                 yield CompactCopies([], Copies(offsets, read.target, read.nbytes))
             yield from listed.pick(np.flatnonzero(is_sent)).pieces()
 
-    def frame(self, part: Plan | CompactCopies, room: Incarnation, number: int) -> list[Payload]:
-        if isinstance(part, Plan):
+    def frame(self, part: Plan | Placed | CompactCopies, room: Incarnation, number: int) -> list[Payload]:
+        if not isinstance(part, CompactCopies):
             return super().frame(part, room, number)
         agent = self._offered[number] = self._transport.take_agent()
         descriptor = b"" if agent is self._named else self._transport.descriptor_of[agent]
         self._named = agent
         source, target, nbytes = (column.tobytes() for column in part.rest)
         grids = tuple(map(pack_grid, part.grids))
-        return Payload.framed(wire.pack(Offer(number, room, target, nbytes, source, grids, descriptor)))
+        return Payload.framed(wire.pack(Offer(number, room, target, nbytes, source, None, grids, descriptor)))
 
     def _note(self, answers: list[wire.Answer]) -> None:
         super()._note(answers)

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from kvpoll.runtime.transports.compact import PIECE_RANGES, CompactPlan, Lattice, Staging
+from kvpoll.runtime.transports.compact import PIECE_RANGES, CompactPlan, Lattice, Staging, spans
 from kvpoll.runtime.transports.ranges import Integers, Plan, Planned, cut
 from kvpoll.runtime.transports.whole import WholePlan
 
@@ -187,12 +187,6 @@ class Cutter:
                     Staging(pool, block.regions[planes], buffer, block.nbytes),
                     self._direct(block.pick(planes)),
                 )
-
-
-def spans(count: int, most: int) -> Iterator[slice]:
-    """Slices that cover ``count`` items, with ``most`` each, or at least one."""
-    most = max(1, most)
-    return (slice(first, first + most) for first in range(0, count, most))
 
 
 def _runs(may_join: bool, *sides: Integers) -> tuple[Integers, Integers]:

@@ -136,10 +136,10 @@ class TwoPathTransport(AgentTransport):
         """The descriptor with which ``node`` offers its pages to a room. This generation reads them."""
         assert self.reader is not None, "this transport does not read"
         self.reader.invite(node, incarnation, generation)
-        receiver, on_host = self.reader.receiver, tuple(np.flatnonzero(~self.on_device).tolist())
+        receiver, on_device = self.reader.receiver, tuple(np.flatnonzero(self.on_device).tolist())
         place = self._advertised, receiver.port, receiver.secret_of(node)
         return encode(
-            self._offers, Invitation(self.node, self.epoch, *place, self.space.sizes.tolist(), on_host, self.links)
+            self._offers, Invitation(self.node, self.epoch, *place, self.space.sizes.tolist(), on_device, self.links)
         )
 
     def accept(self, incarnation: Incarnation, allows: Allows) -> None:

@@ -17,7 +17,7 @@ from typing import Final
 
 from kvpoll.runtime.transports import tcp_owner as wire
 from kvpoll.runtime.transports.agent_peer import AgentPeer
-from kvpoll.runtime.transports.compact import CompactCopies, CompactPlan
+from kvpoll.runtime.transports.compact import CompactPlan
 from kvpoll.runtime.transports.generations import AgentTransport
 from kvpoll.runtime.transports.interface import Allows, Tag, TransportError
 from kvpoll.runtime.transports.offers import Offer
@@ -118,7 +118,7 @@ class Reader:
             plan = CompactPlan(copies, peer.space, self._space)
         except (ValueError, TransportError) as error:
             raise wire.Invalid("bad_range", error) from None
-        if not _is_allowed(copies, allows):
+        if not copies.is_allowed(allows):
             raise wire.Invalid("unpublished_pages", "an offer for pages that were not published")
         with self._lock:
             read = self._posted.add(Write(Tag(offer.room, offer.number), plan))
@@ -187,15 +187,6 @@ class Reader:
             peer.write_off(FENCED)
         with self._lock:
             self._peers.pop(generation, None)
-
-
-def _is_allowed(copies: CompactCopies, allows: Allows) -> bool:
-    """``pools.published.Published`` can check a grid without expanding it."""
-    covers = getattr(allows, "covers", None)
-    listed = copies.expanded() if covers is None else copies.rest
-    if covers is not None and not all(covers(grid.target, grid.nbytes) for grid in copies.grids):
-        return False
-    return allows(listed.target, listed.nbytes)
 
 
 class _OfferLane(wire.ReceivingLane):

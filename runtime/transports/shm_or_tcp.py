@@ -13,12 +13,13 @@ from typing import Any, Final
 import numpy as np
 
 from kvpoll.runtime.transports import shm, tcp, tcp_owner
-from kvpoll.runtime.transports.bounce import BOUNCE_BYTES, Bounces
-from kvpoll.runtime.transports.compact import CompactCopies
+from kvpoll.runtime.transports.bounce import BOUNCE_BYTES, Bounces, gpu_parts
+from kvpoll.runtime.transports.compact import NO_RANGES, CompactCopies, Placed
 from kvpoll.runtime.transports.interface import Copies, Region, Tag, Wake
 from kvpoll.runtime.transports.memcpy import ADDRESSES
 from kvpoll.runtime.transports.posting import Body, Hello, PostedWrites, decode, is_descriptor_of
-from kvpoll.runtime.transports.ranges import cut
+from kvpoll.runtime.transports.ranges import Plan, Planned, Space
+from kvpoll.runtime.transports.whole import planned
 from kvpoll.runtime.transports.writer_thread import Peer, PostingTransport, Refused
 
 FOLLOWED: Final[dict[str, Any]] = {"shm": shm.ShmTransport, "tcp": tcp.TcpTransport}
@@ -30,15 +31,28 @@ class GatheringPeer(shm.ShmPeer):
     def __init__(self, owner: shm.Descriptor, bounces: Bounces, writes: PostedWrites, node: str, epoch: int) -> None:
         super().__init__(owner, ADDRESSES, writes, node, epoch)
         self._bounces = bounces
-        self._cut = lambda plan: cut(plan, shm.PIECE_RANGES, BOUNCE_BYTES)
+        self._cut = lambda plan: gpu_parts(
+            plan, bounces.on_device, np.array(owner.shared), shm.PIECE_RANGES, BOUNCE_BYTES
+        )
 
     def begin(self, part: Any, tag: Tag) -> None:
         try:
             with self._bounces.borrowed() as bounce:
-                gathered = bounce.gather(part.source, part.nbytes, part.source_region)
-                super().begin(part._replace(source=gathered, source_region=np.zeros_like(part.source_region)), tag)
+                bounce.start_copy(part, gathers=True)()
+                for piece in shm.pieces(self._from_buffer(part, bounce.region.address)):
+                    super().begin(piece, tag)
+                    if self._current is None or not self._current.is_pending:
+                        return
         except RuntimeError as error:  # of torch or the driver
             raise Refused(f"the copy from the GPU failed: {error}") from None
+
+    def _from_buffer(self, part: Plan | Placed, address: int) -> Planned:
+        """The plan that copies a gathered part into the owner's pool."""
+        buffer = Space([part.total], [address])
+        if isinstance(part, Placed):
+            grid = part.grid._replace(source=part.staging(is_source=True).buffer)
+            return planned(CompactCopies([grid], NO_RANGES), buffer, self.space)
+        return planned(Copies(np.cumsum(part.nbytes) - part.nbytes, part.target, part.nbytes), buffer, self.space)
 
 
 class ShmOrTcpWriter(PostingTransport[Peer]):

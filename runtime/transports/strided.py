@@ -37,24 +37,28 @@ class StridedCopies:
 
     def start(self, staging: Staging, buffer: Any, scatters: bool) -> Callable[[], bool]:
         """Queue the copies on the transport's stream. The result tells, without waiting, whether they have ended."""
+        with self._device.queued() as event:
+            self.launch(staging, buffer, scatters)
+        has_ended: Callable[[], bool] = event.query
+        return has_ended
+
+    def launch(self, staging: Staging, buffer: Any, scatters: bool) -> None:
+        """Queue the copies on the current stream. buffer: bytes on the GPU of the regions."""
         torch, pool, packed = self._device.torch, staging.pool, staging.buffer
         starts, shape = (pool.planes + pool.slices[0]).tolist(), (len(pool.slices), staging.nbytes)
         strides = pool.stride, pool.step or staging.nbytes
         within = len(pool.pages) * packed.stride, packed.stride, packed.step or staging.nbytes
         word = math.gcd(max(WORDS), staging.nbytes, *strides, *within, *starts)
-        with self._device.queued() as event:
-            pages, index = self._index
-            if pages is not pool.pages:
-                _, index = self._index = pool.pages, uploaded(pool.pages, self._device.device)
-            slots = _view(torch, buffer, (len(starts), len(pool.pages), *shape), within, word).unbind()
-            for region, start, slot in zip(staging.regions.tolist(), starts, slots, strict=True):
-                plane = self._plane(region, start, shape, strides, word)
-                if scatters:
-                    plane.index_copy_(0, index, slot)
-                else:
-                    torch.index_select(plane, 0, index, out=slot)
-        has_ended: Callable[[], bool] = event.query
-        return has_ended
+        pages, index = self._index
+        if pages is not pool.pages:
+            _, index = self._index = pool.pages, uploaded(pool.pages.copy(), buffer.device)  # torch wants it writable
+        slots = _view(torch, buffer, (len(starts), len(pool.pages), *shape), within, word).unbind()
+        for region, start, slot in zip(staging.regions.tolist(), starts, slots, strict=True):
+            plane = self._plane(region, start, shape, strides, word)
+            if scatters:
+                plane.index_copy_(0, index, slot)
+            else:
+                torch.index_select(plane, 0, index, out=slot)
 
 
 def _view(torch: Any, memory: Any, shape: tuple[int, ...], strides: tuple[int, ...], word: int) -> Any:

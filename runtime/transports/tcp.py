@@ -25,17 +25,19 @@ from functools import lru_cache, partial
 from typing import Any, Final
 
 import msgspec
+import numpy as np
 
 from kvpoll.runtime.system.addresses import WILDCARDS, listening_host, parse_host, resolve_all
 from kvpoll.runtime.system.forks import keep_from_children
 from kvpoll.runtime.transports import tcp_owner as wire
-from kvpoll.runtime.transports.bounce import Bounces
+from kvpoll.runtime.transports.bounce import Bounces, gpu_parts
+from kvpoll.runtime.transports.compact import Grid, Placed
 from kvpoll.runtime.transports.interface import Allows, Caps, Death, Region, Tag, TransportError, Wake
 from kvpoll.runtime.transports.payload import Payload
 from kvpoll.runtime.transports.posting import Hello, PostedWrites, Write, encode
 from kvpoll.runtime.transports.ranges import Plan, Planned, Space, cut
 from kvpoll.runtime.transports.retired import accepts_retired_options
-from kvpoll.runtime.transports.whole import WholePlan
+from kvpoll.runtime.transports.whole import WholePlan, pack_grid
 from kvpoll.runtime.transports.writer_thread import Peer, PostingTransport, Refused
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.vocabulary import Incarnation
@@ -67,13 +69,13 @@ def _frame_limits(plan: Planned) -> tuple[int, int]:
 class _Parts:
     """The frames of one write, which two threads take in turns."""
 
-    def __init__(self, frames: Iterator[Plan | WholePlan]) -> None:
+    def __init__(self, frames: Iterator[Plan | Placed | WholePlan]) -> None:
         self._frames, self._lock = frames, threading.Lock()
 
     def __iter__(self) -> _Parts:
         return self
 
-    def __next__(self) -> Plan | WholePlan:
+    def __next__(self) -> Plan | Placed | WholePlan:
         with self._lock:
             return next(self._frames)
 
@@ -94,6 +96,7 @@ class TcpPeer(Peer):
     def __init__(self, owner: wire.Descriptor, hello: Hello, source: Any, writes: PostedWrites) -> None:
         super().__init__(f"kvpoll-tcp-to-{owner.node}", str(owner), writes, Space(owner.sizes), self.frames, FRAMES_MAX)
         self._descriptor, self._hello, self._source = owner, hello, source
+        self._on_device = np.isin(np.arange(len(owner.sizes)), owner.on_device)
         # Only the thread touches what follows.
         self._connection: socket.socket | None = None
         self._sent = 0
@@ -104,16 +107,20 @@ class TcpPeer(Peer):
         self._heard = bytearray()
         self._progress_s = 0.0
 
-    def frames(self, plan: Planned) -> Iterator[Plan | WholePlan]:
+    def frames(self, plan: Planned) -> Iterator[Plan | Placed | WholePlan]:
         """The parts of a write. GPU memory goes frame by frame, through bounce buffers."""
-        if isinstance(plan, WholePlan) and self._source.device is None:
-            return plan.until_taken()
-        return cut(plan, *_frame_limits(plan))
+        if self._source.device is not None:
+            return gpu_parts(plan, self._source.on_device, self._on_device, *_frame_limits(plan))
+        return plan.until_taken() if isinstance(plan, WholePlan) else cut(plan, *_frame_limits(plan))
 
-    def frame(self, part: Plan, room: Incarnation, number: int) -> list[Payload]:
+    def frame(self, part: Plan | Placed, room: Incarnation, number: int) -> list[Payload]:
         """A frame, and the pages that follow it."""
-        head = wire.pack(wire.Frame(number, room, part.target.tobytes(), part.nbytes.tobytes()))
-        return Payload.framed(head, part, self._source)
+        if isinstance(part, Placed):
+            grid = Grid(part.staging(is_source=True).buffer, part.grid.target, part.grid.nbytes)
+            frame = wire.Frame(number, room, b"", b"", grid=pack_grid(grid))
+        else:
+            frame = wire.Frame(number, room, part.target.tobytes(), part.nbytes.tobytes())
+        return Payload.framed(wire.pack(frame), part, self._source)
 
     # --- the thread --------------------------------------------------------------------------------
 
@@ -126,7 +133,7 @@ class TcpPeer(Peer):
             except (OSError, BadInput, _Lost) as error:  # nothing has been sent
                 raise Refused(f"{self._owner} cannot be reached: {error}") from None
 
-    def begin(self, part: Plan | WholePlan, tag: Tag) -> range:
+    def begin(self, part: Plan | Placed | WholePlan, tag: Tag) -> range:
         """Send frames."""
         assert self._connection is not None
         first = self._sent + 1
@@ -138,7 +145,7 @@ class TcpPeer(Peer):
             self._turn(out)
         return range(first, self._sent + 1)
 
-    def _send_frame(self, part: Plan, room: Incarnation) -> list[Payload]:
+    def _send_frame(self, part: Plan | Placed, room: Incarnation) -> list[Payload]:
         """Begin to send one frame. Returns what is left of it."""
         self._sent += 1
         self._answers[self._sent] = None
@@ -170,7 +177,7 @@ class TcpPeer(Peer):
         except (OSError, _Lost) as error:
             self._lose(f"the connection to {self._owner} failed: {error}")
             return []
-        return [Payload.begun(sent.addresses, sent.nbytes, sent.done)] if len(sent.nbytes) else []
+        return [Payload(sent.addresses, sent.nbytes, sent.done)] if len(sent.nbytes) else []
 
     def landed(self, ticket: range) -> bool:
         """Has the owner placed all of them? The first refusal is final: nothing of them is still being sent."""
@@ -402,8 +409,9 @@ class TcpTransport(PostingTransport[TcpPeer]):
         sizes = [region.nbytes for region in regions]
         space = Space(sizes, [each.address for each in regions])
         self._receiver = wire.Receiver(space, lane, self._host, self._port, self.discards)
+        on_device = tuple(place for place, region in enumerate(regions) if region.kind == "cuda")
         self._body = wire.Descriptor(
-            self.node, self.epoch, self._advertise, self._receiver.port, self._receiver.cookie, sizes
+            self.node, self.epoch, self._advertise, self._receiver.port, self._receiver.cookie, sizes, on_device
         )
         return self._body
 

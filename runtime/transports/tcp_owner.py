@@ -31,10 +31,11 @@ import numpy as np
 from kvpoll.runtime.system import linux, threads
 from kvpoll.runtime.system.addresses import listen
 from kvpoll.runtime.system.forks import keep_from_children
-from kvpoll.runtime.transports.bounce import Bounces
+from kvpoll.runtime.transports.bounce import Bounces, is_strided
+from kvpoll.runtime.transports.compact import CompactCopies, Grid, place
 from kvpoll.runtime.transports.discards import Discards
 from kvpoll.runtime.transports.interface import Allows, Copies, TransportError
-from kvpoll.runtime.transports.payload import Payload
+from kvpoll.runtime.transports.payload import GpuPayload, Payload
 from kvpoll.runtime.transports.posting import (
     MISHEARD,
     SECRET_BYTES,
@@ -47,7 +48,8 @@ from kvpoll.runtime.transports.posting import (
     one_line,
     refusal_of,
 )
-from kvpoll.runtime.transports.ranges import Integers, Space
+from kvpoll.runtime.transports.ranges import Integers, Plan, Space
+from kvpoll.runtime.transports.whole import PackedGrid, unpack_grid
 from kvpoll.runtime.transports.writer_thread import accept
 from kvpoll.spec.vocabulary import Incarnation
 
@@ -59,12 +61,16 @@ REVOKED: Final = "revoked by its owner"
 
 
 class Descriptor(Body):
-    """host, port: where the owner listens. cookie: what admits a writer. sizes: bytes of each region."""
+    """host, port: where the owner listens. cookie: what admits a writer. sizes: bytes of each region.
+
+    on_device: the regions for which a frame may have a grid. An owner of kvpoll 0.2.0 names none.
+    """
 
     host: str
     port: Annotated[int, msgspec.Meta(gt=0, lt=1 << 16)]
     cookie: Secret
     sizes: Sizes
+    on_device: tuple[int, ...] = ()
 
     def __str__(self) -> str:
         return f"{self.node} epoch {self.epoch} at {self.host}:{self.port}"
@@ -74,7 +80,7 @@ class Frame(msgspec.Struct, array_like=True, frozen=True):
     """Writer to owner: ranges to fill for an incarnation, whose bytes follow.
 
     target, nbytes: int64[n], little-endian. source: where the bytes are in the writer's memory, if the owner fetches
-    them; then none follow.
+    them; then none follow. grid: page lists in place of all three. If its bytes follow, they are its source.
     """
 
     number: int
@@ -82,6 +88,7 @@ class Frame(msgspec.Struct, array_like=True, frozen=True):
     target: bytes
     nbytes: bytes
     source: bytes = b""
+    grid: PackedGrid | None = None
 
     def __post_init__(self) -> None:
         """Raises ValueError unless the columns are int64 arrays of equal length."""
@@ -355,18 +362,28 @@ class Lane(ABC):
         try:
             ranges = Copies(*(np.frombuffer(each, np.int64) for each in (frame.source, frame.target, frame.nbytes)))
             regions = self._receiver.space.regions_of("target", ranges.target, ranges.nbytes)
+            grid = None if frame.grid is None else self._checked(frame.grid)
         except ValueError as error:
             raise Invalid("bad_range", error) from None
-        if allows is not None and not allows(ranges.target, ranges.nbytes):
+        if allows is not None and not (
+            allows(ranges.target, ranges.nbytes) if grid is None else CompactCopies([grid], ranges).is_allowed(allows)
+        ):
             raise Invalid("unpublished_pages", "bytes for pages that were not published")
-        refusal = self._place(ranges, regions, frame.room if allows is not None else None)
+        refusal = self._place(grid or ranges, regions, frame.room if allows is not None else None)
         if refusal is not None:
             self._discard("revoked" if refusal == REVOKED else "copy_failed", refusal)
         self._arriving = None
         self._answer(refusal, frame.number)
 
+    def _checked(self, packed: PackedGrid) -> Grid:
+        """Raises ValueError unless strided copies can fill this grid."""
+        grid = unpack_grid(packed)
+        if not (grid.is_well_formed and is_strided(grid) and grid.ranges * grid.nbytes <= self._receiver.space.total):
+            raise ValueError("the frame's grid is malformed")
+        return grid
+
     @abstractmethod
-    def _place(self, ranges: Copies, regions: Integers, room: Incarnation | None) -> str | None:
+    def _place(self, ranges: Copies | Grid, regions: Integers, room: Incarnation | None) -> str | None:
         """Place a frame's bytes while holding the gate, as long as ``_may_place(room)``; none if ``room`` is None.
 
         Returns why not all of them were placed, or None.
@@ -427,9 +444,23 @@ class ReceivingLane(Lane):
         super().__init__(receiver, connection)
         self._bounces = bounces
 
-    def _place(self, ranges: Copies, regions: Integers, room: Incarnation | None) -> str | None:
-        addresses = self._receiver.space.addresses_of(ranges.target, regions)
-        payload = Payload(addresses, ranges.nbytes, regions, self._bounces)
+    def _payload(self, ranges: Copies | Grid, regions: Integers) -> Payload:
+        space, bounces = self._receiver.space, self._bounces
+        if isinstance(ranges, Grid):
+            try:
+                placed = place(ranges, Space([ranges.ranges * ranges.nbytes]), space)
+            except ValueError as error:
+                raise Invalid("bad_range", error) from None
+            if bounces is None or not bounces.on_device[placed.target_region].all():
+                raise Invalid("bad_range", "a grid for host memory")
+            return GpuPayload(placed, bounces)
+        addresses = space.addresses_of(ranges.target, regions)
+        if bounces is not None and bounces.touch_device(regions):
+            return GpuPayload(Plan(addresses, addresses, ranges.nbytes, regions, regions), bounces)
+        return Payload(addresses, ranges.nbytes)
+
+    def _place(self, ranges: Copies | Grid, regions: Integers, room: Incarnation | None) -> str | None:
+        payload = self._payload(ranges, regions)
         while payload.left:
             with self._gate:
                 self._stop[0] = 0  # before the check: ``revoke`` sets it after withdrawing the room

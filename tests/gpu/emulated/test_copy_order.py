@@ -2,6 +2,7 @@
 
 import threading
 from dataclasses import replace
+from statistics import mode
 
 import numpy as np
 import pytest
@@ -70,18 +71,20 @@ def test_pages_of_an_aborted_request_are_free_only_after_the_copy_into_them():
 
 
 def test_tcp_copies_the_next_window_from_the_gpu_while_it_sends_one(monkeypatch):
-    steps, stream, start = [], payload.stream, bounce.Bounce.start_gathering
+    steps, stream, start = [], payload.stream, bounce.Bounce.start_copy
 
     def noted(step, function):
-        return lambda *given: (steps.append((threading.get_ident(), step(*given))), function(*given))[1]
+        return lambda *given, **named: (steps.append((threading.get_ident(), step(*given))), function(*given, **named))[
+            1
+        ]
 
     def direction(connection, sends, addresses, nbytes, *rest):
-        return "send" if sends and nbytes[0] == bounce.BOUNCE_BYTES else ""
+        return "send" if sends and nbytes[0] > bounce.BOUNCE_BYTES // 2 else ""
 
     monkeypatch.setattr(payload, "stream", noted(direction, stream))
-    monkeypatch.setattr(bounce.Bounce, "start_gathering", noted(lambda *given: "copy", start))
+    monkeypatch.setattr(bounce.Bounce, "start_copy", noted(lambda *given: "copy", start))
     hand_over("tcp", LAYOUT)
-    sender = next(thread for thread, step in steps if step == "send")
+    sender = mode(thread for thread, step in steps if step == "send")  # the other connection gets one window
     assert [step for thread, step in steps if thread == sender and step][:3] == ["copy", "copy", "send"]
 
 

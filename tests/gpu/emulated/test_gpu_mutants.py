@@ -17,11 +17,11 @@ from kvpoll.staging.cluster.child import Child
 STALL = "synchronized the model's stream"
 MUTANTS = {
     "no wait for the model": (PrefillTransfer.send, 'getattr(after, "query", after)', "None", "wrong bytes"),
-    "no wait for the download": (CudaDevice.start_gathering, "event.synchronize", "int", "wrong bytes"),
-    "no wait for the upload": (CudaDevice.upload, "_until_done", "queued", "wrong bytes"),
+    "no wait for the download": (CudaDevice.start_download, "event.synchronize", "int", "wrong bytes"),
+    "no wait for the upload": (CudaDevice.start_upload, "event.synchronize", "int", "wrong bytes"),
     "threads stay on GPU 0": (selector, "set_device, index", "set_device, 0", "wrong device"),
     "copies on the model's stream": (CudaDevice.__init__, "cuda.Stream", "cuda.current_stream", STALL),
-    "a wait for the whole device": (CudaDevice.start_gathering, "event.synchronize", "self.torch.cuda.synchronize", STALL),
+    "a wait for the whole device": (CudaDevice.start_download, "event.synchronize", "self.torch.cuda.synchronize", STALL),
 }  # fmt: skip
 
 
