@@ -304,3 +304,15 @@ def test_every_setting_of_the_built_in_connectors_is_translated_or_named(start: 
     assert names - named - {"transfer_timeout_s"} == {"kv_lease_duration"}
     assert "VLLM_NIXL_SIDE_CHANNEL_PORT" in named and "kv_buffer_device" not in named
     assert connector.extra["numbers"]["bootstrap_timeout_s"] == 40
+
+
+def test_an_engine_reports_a_declined_request_before_it_goes_idle(start: Start) -> None:
+    """vLLM collects metrics only in a step. The endpoint's thread is slower here than all steps of the request."""
+    prefill, decode, asked, reported = start("prefill"), start("decode"), prompt(70, 1), []
+    connector = own(decode.ranks[0])
+    samples = connector._samples
+    decode.add("r", asked, computed(prefill, "r", asked), prompt_logprobs=1)
+    with mock.patch.object(connector, "_samples", lambda: reported.append(samples()) or reported[-1]):
+        connector.receiver.endpoint.do(time.sleep, 0.3)
+        run(lambda: not decode.scheduler.has_requests(), decode)
+    assert [value for *_, labels, value in reported[-1] if labels.get("cause") == "declined"] == [1]

@@ -415,6 +415,10 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
             done = self._finished(set())
         if any(done) or finished_req_ids:
             self._stats_due_s = 0.0
+        for worker in self.workers:  # metrics leave only in a step, and one without a pass may be the last
+            if worker.has_given_up and not self._get_connector_metadata().has_forward:
+                worker.catch_up()
+                self._stats_due_s = 0.0
         return done
 
     def _finished(self, ended: set[str]) -> tuple[set[str] | None, set[str] | None]:

@@ -83,7 +83,7 @@ class Worker(ABC):
     Everything that is done for one request is contained: an exception aborts its transfer, which then ends like any
     other failed one. awaited: blocks and prompt digest of each request whose report vLLM waits for. unsent: the same,
     until one of the two threads gives them to the transfer. news: is set when a transfer may have changed.
-    unchecked: the awaited requests whose transfer may have ended.
+    unchecked: the awaited requests whose transfer may have ended. has_given_up: since the last ``catch_up``.
     """
 
     endpoint: Any
@@ -94,6 +94,7 @@ class Worker(ABC):
         self.unsent: dict[str, tuple[list[Block], bytes]] = {}
         self.adapters: dict[str, Adapter | None] = {}
         self.unchecked: set[str] = set()
+        self.has_given_up = False
         self.caches, self.updates, self.news = caches, updates, news
 
     @property
@@ -113,12 +114,19 @@ class Worker(ABC):
     @contained()
     def give_up(self, rid: str, room: int, cause: str) -> None:
         """End a request's transfer with this cause. If it has none, log and count the cause."""
+        self.has_given_up = True
         if rid not in self.live:
             self.endpoint.note_failure(cause, (room, 0) if room else None, rid)
             return
         self.live[rid].abort(cause)
         if rid not in self.awaited:
             self.live.pop(rid).release()
+
+    @contained()
+    def catch_up(self) -> None:
+        """Wait until the endpoint has counted the requests that were given up, for which vLLM does not wait."""
+        self.has_given_up = False
+        self.endpoint.status()
 
     def _open_failed(self, cause: str, rid: str, room: int, *rest: Any, **more: Any) -> None:
         self.give_up(rid, room, cause)
@@ -328,5 +336,6 @@ class DecodeWorker(Worker):
             cause = transfer.failure or transfer.given_up_as
             if transfer.poll() == KVPoll.Success:  # the endpoint has seen no failure
                 self.endpoint.note_failure(cause, transfer.pair, rid)
+                self.has_given_up = True
             logger.warning("%s, room %d: its KV did not arrive: %s", rid, transfer.pair[0], cause)
         return True
