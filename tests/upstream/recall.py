@@ -3,7 +3,7 @@
     recall.py SEED [WORD...]
 
 WORD selects the bugs with this engine, half, backend or release. Bugs with the same release and backend share a search.
-The fuzzer is told nothing about them. A finding counts if it fits a bug's `shows` and `needs`, and its case has no such
+The fuzzer is told nothing about them. A finding or its variant counts if it fits a bug's `shows` and `needs`, and its case has no such
 violation in the release with the fix.
 """
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import shlex
 import sys
+from collections import defaultdict
 from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -112,6 +113,7 @@ def _search(api: Any, backend: Any, arguments: argparse.Namespace, screen: Scree
     if arguments.update_known:
         add_known(arguments.known, [])
     paths: list[Path] = []
+    variants: defaultdict[Path, list[Path]] = defaultdict(list)
     printed_s = 0.0
     with screen.status("importing the backend") as tell:
 
@@ -121,6 +123,11 @@ def _search(api: Any, backend: Any, arguments: argparse.Namespace, screen: Scree
                 paths.append(_save(finding, folder, arguments))
                 if not arguments.json:
                     screen.say(f"{finding!r}\n  saved as {paths[-1]}\n")
+            for finding, path in zip(report.findings, paths, strict=True):
+                for variant in finding.variants[len(variants[path]) :]:
+                    variants[path].append(_save(variant, folder_to_write(path.with_suffix("")), arguments))
+                    if not arguments.json:
+                        screen.say(f"probably the same cause as {path.name}: {variants[path][-1]}\n")
             limit = "" if arguments.cases else f" of {budget_s:,.0f}"
             tell(line := f"{report.elapsed_s:,.0f}{limit} s: {_counts(report)}")
             if screen.err is None and report.elapsed_s >= printed_s + PROGRESS_S:
@@ -133,7 +140,10 @@ def _search(api: Any, backend: Any, arguments: argparse.Namespace, screen: Scree
     if arguments.update_known:
         add_known(arguments.known, [cause for finding in report.findings for cause in finding.causes])
     if arguments.json:
-        findings = [_as_json(finding, path) for finding, path in zip(report.findings, paths, strict=False)]
+        findings = [
+            _as_json(finding, path) | {"variants": list(map(_as_json, finding.variants, variants[path]))}
+            for finding, path in zip(report.findings, paths, strict=False)
+        ]
         screen.json(vars(report) | {"findings": findings})
     else:
         _summarize(report, arguments, screen)

@@ -46,7 +46,7 @@ def fuzz(
       "mooncake", "nixl" or "kvpoll", a ``BackendClasses`` or a subclass of ``BackendConformance``. Or a driver.
     * budget_s: no run starts after this many seconds.
     * seed: selects the generated cases.
-    * until: stop at the first finding for which this returns true.
+    * until: stop at the first finding or variant for which this returns true.
     * progress: called with the report after each case, and once a second during a long step.
     * log: the file for the backend's output.
     * cases: instead of the budget, generate so many cases, and shrink all that they find.
@@ -66,10 +66,12 @@ def fuzz(
 
     def search() -> Iterator[tuple[Report, list[Finding], list[Any]]]:
         prepare(driver)
-        sent = 0
+        sent: list[int] = []  # the number of each finding's variants
         for each in Search(driver, seed, began, *limits, jobs, causes):
-            yield replace(each, findings=[]), each.findings[sent:], [(one.seen, one.causes) for one in each.findings]
-            sent = len(each.findings)
+            earlier = zip(each.findings, sent, strict=False)
+            changes = [(one.seen, one.causes, one.variants[count:]) for one, count in earlier]
+            yield replace(each, findings=[]), each.findings[len(sent) :], changes
+            sent = [len(one.variants) for one in each.findings]
 
     def tick() -> None:
         if progress:
@@ -77,10 +79,12 @@ def fuzz(
 
     try:
         with contextlib.closing(isolated(search, log, tick)) as updates:
-            for counts, new, seen in updates:
+            for counts, new, changes in updates:
                 report = replace(counts, findings=report.findings + new)
-                for finding, latest in zip(report.findings, seen, strict=True):
-                    finding.seen, finding.causes = latest
+                for finding, (seen, known_as, variants) in zip(report.findings, changes, strict=False):
+                    finding.seen, finding.causes = seen, known_as
+                    finding.variants += variants
+                    new += variants
                 if progress:
                     progress(report)
                 if until and any(map(until, new)):

@@ -214,6 +214,7 @@ class BackendCluster(Cluster):
             contents = {"prefill": (trace.PageTag(job.pair, "prefill", 0, 0) if has_pages else None,)}
             self.emit(trace.Committed, name, job.incarnation, ("prefill",), contents, job.pair if has_token else None)
         else:
+            self.emit(trace.Released, name, "kv", self._jobs[number].incarnation, (), 0)
             if value is not None:
                 polls.dropped(number, value)
             polls.cleared(number, value)

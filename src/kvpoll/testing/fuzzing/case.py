@@ -15,7 +15,7 @@ Side = Literal["prefill", "decode"]
 FaultKind = Literal[
     "late_start", "crash", "pause", "slow", "message_delay", "message_drop", "starve", "retract", "flush",
     "transfer_fail", "transfer_partial", "transfer_late", "transfer_slow", "transfer_block", "notify_fail",
-    "connect_fail",
+    "connect_fail", "busy",
 ]  # fmt: skip
 Route = Literal["both", "prefill_lost", "decode_lost", "prefill_rejects", "decode_rejects", "local"]
 Pages = Annotated[int, Meta(ge=10, le=256)]
@@ -43,6 +43,7 @@ FAULTS: Final = {
     "message_delay": "messages of {what} are delayed for {s} s",
     "message_drop": "messages of {what} are lost for {s} s",
     "starve": "the background threads of {what} do not run for {s} s",
+    "busy": "the engine of {what} takes long for each step, for {s} s",
     "retract": "{what} preempts its running requests, and continues after {s} s",
     "flush": "{what} flushes its prefix cache",
     "transfer_fail": "the next transfer of {what} fails after {s} s",

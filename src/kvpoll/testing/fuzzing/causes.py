@@ -23,12 +23,13 @@ FORMAT: Final = 1
 FILE_BYTES_MAX: Final = 8 << 20
 FAMILIES: Final = {
     "bootstrap": "^bootstrap ", "error": "_(fail|partial|late)$", "abort": "(abort|rejects)$", "room": "retry$|^room ",
-    "delay": "(slow|block|pause|starve|delay)$", "loss": "(lost|drop|very late|late_start|override)$",
+    "delay": "(slow|block|pause|starve|delay|busy)$", "loss": "(lost|drop|very late|late_start|override)$",
     "crash": "crash$",
 }  # fmt: skip
 """Disturbances that often reach the same mistake, as patterns of ingredients."""
 
 _INCIDENTAL: Final = ("no cancelling router", "fault past the timeout", "small pools")
+_ANY_POOL: Final = re.compile(r" landed on \w+$")
 
 Symptom = tuple[str, str]
 
@@ -56,7 +57,7 @@ class Cause(Data, frozen=True):
 
     def resembles(self, other: Cause) -> bool:
         """The same, with any disturbance of each family and any warnings. The other is then probably nothing new."""
-        return self.key == other.key and _families(self.needs) <= _families(other.needs)
+        return self.key == other.key and (self.names_its_place or _families(self.needs) <= _families(other.needs))
 
     def matches(self, shrunk: Cause) -> bool:
         """``explains`` for a shrunk case, which may reach the same warnings by other disturbances, or the same
@@ -67,6 +68,19 @@ class Cause(Data, frozen=True):
             return True
         ours, theirs = (_families(each.needs) - {*FAMILIES, *_INCIDENTAL} for each in (self, shrunk))
         return self.explains(shrunk) or (self.key == shrunk.key and self.logs == shrunk.logs != () and ours <= theirs)
+
+    def is_akin(self, shrunk: Cause) -> bool:
+        """Whether a shrunk case probably reaches this mistake in another way."""
+        if (self.invariant, _ANY_POOL.sub("", self.symptom)) != (shrunk.invariant, _ANY_POOL.sub("", shrunk.symptom)):
+            return False
+        ours, theirs = (_families(each.needs) - {*_INCIDENTAL} for each in (self, shrunk))
+        return self.names_its_place or ours == theirs or self.matches(shrunk)
+
+    @property
+    def names_its_place(self) -> bool:
+        """Whether the symptom has the function, table or transition that is wrong, whatever has led there."""
+        is_table = self.invariant == "R1" and "_" in self.symptom and not self.symptom.endswith("_queue")
+        return is_table or self.invariant in ("S3", "S4", "S12", "L6") or self.symptom.endswith(FROM_FREED)
 
 
 @functools.cache

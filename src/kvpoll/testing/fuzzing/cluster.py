@@ -59,6 +59,7 @@ class Cluster(ABC):
     is_only_polling: the schedulers have no timers of their own now, so time may pass in larger steps.
     title: names the tested code and its release, after ``prepare``. targets, faults, routes: what steps may name.
     options: what ``Setup.options`` may name, in groups of which a case has at most one each.
+    lookup_s: the longest search for prefill. SGLang's decode asks 15 times, and each can take 6 s.
     is_prefill_first: decode gets a request when prefill has answered it.
     logged: the source lines at which the tested code has logged warnings. has_loaded: decode has used transferred KV.
     """
@@ -70,6 +71,7 @@ class Cluster(ABC):
     faults: ClassVar[tuple[str, ...]] = ("crash", "message_drop", "late_start", "pause", "slow", "message_delay")
     routes: ClassVar[tuple[str, ...]] = ()
     options: ClassVar[tuple[tuple[str, ...], ...]] = ()
+    lookup_s: ClassVar[float] = 90.0
     is_prefill_first = False
     has_loaded = True
 

@@ -25,6 +25,9 @@ RANK_GAP_S: Final = 0.0005
 TRANSPORTS: Final = ("nixl", "mooncake", "tcp")
 """Those of kvpoll's adapters. The first is the default."""
 
+BUSY_STEP_S: Final = 1.2
+"""The time between the steps of a busy engine. A long answer then holds its pages while others wait for them."""
+
 SKIP: Final = 0.1
 """In a case with an interleaving, the chance that a busy rank misses a turn."""
 
@@ -40,7 +43,7 @@ class EngineCluster(Cluster):
     """
 
     invariants: ClassVar[tuple[str, ...]] = ("S1", "S5", "S10", "L1", "L4", "L8", "L10", "R1")
-    faults: ClassVar[tuple[str, ...]] = (*Cluster.faults, "starve", *COMMANDS, *LIBRARY_FAULTS)
+    faults: ClassVar[tuple[str, ...]] = (*Cluster.faults, "starve", "busy", *COMMANDS, *LIBRARY_FAULTS)
     warm_up: ClassVar[tuple[Case, ...]] = (Case(steps=(Request(),)),)
     batch: ClassVar[int] = 12
     has_rooms: ClassVar[bool] = True
@@ -53,8 +56,9 @@ class EngineCluster(Cluster):
         self.fabric = Fabric(self.kernel, self.memory)
         self.folder = tempfile.mkdtemp()
         self.is_active = False
+        self.busy: dict[str, float] = {}  # by rank: when its next step is due
         self._waiting: dict[str, tuple[Callable[[], Any], Signal]] = {}
-        self._blocked: dict[Task, tuple[float, float, str]] = {}  # first and last seen, and where
+        self._blocked: dict[tuple[Task, int], tuple[float, float, str]] = {}  # first and last seen, and where
         _Log.install(self)
 
     @classmethod
@@ -99,10 +103,12 @@ class EngineCluster(Cluster):
         self._note_stalls()
         if kernel.order:
             kernel.order.shuffle(names)
+        held = {name for name, due_t in self.busy.items() if due_t > kernel.clock.now}
+        self.busy |= dict.fromkeys(self.busy.keys() - held, kernel.clock.now + BUSY_STEP_S)
         for name in names:
-            if name not in self._waiting or kernel[name].is_paused or not self._waiting[name][0]():
+            if name in held or name not in self._waiting or kernel[name].is_paused or not self._waiting[name][0]():
                 continue
-            if kernel.order and kernel.is_busy and kernel.order.random() < SKIP:
+            if kernel.order and kernel.is_busy and name not in self.busy and kernel.order.random() < SKIP:
                 continue
             self._waiting.pop(name)[1].notify()
             kernel.settle()
@@ -114,9 +120,10 @@ class EngineCluster(Cluster):
         for process in self.kernel.values():
             for task in process.tasks if process.is_ready and not (process.is_paused or process.is_starved) else ():
                 if task.is_main and not task.is_resting:
-                    first_t, _, where = before.pop(task) if task in before else (now, now, _waits_in(task))
-                    self._blocked[task] = first_t, now, where
-        for task, (first_t, last_t, where) in before.items():
+                    step = task, task.rests
+                    first_t, _, where = before.pop(step) if step in before else (now, now, _waits_in(task))
+                    self._blocked[step] = first_t, now, where
+        for (task, _), (first_t, last_t, where) in before.items():
             if last_t - first_t >= 1:
                 self.emit(trace.Stalled, task.process.name, round(last_t - first_t, 1), where)
 

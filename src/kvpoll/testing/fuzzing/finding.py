@@ -34,7 +34,7 @@ class Finding:
     found_s, found_cpu_s: what the search had used when it was shrunk.
     invariants, bounds: what the events were checked with. is_repeatable: False if it showed only once.
     tested: the code and its release. logged: the first warning from each of its source lines. causes: what a file of
-    known findings holds for it.
+    known findings holds for it. variants: other shrunk cases that probably have the same cause.
     """
 
     case: Case
@@ -50,6 +50,7 @@ class Finding:
     tested: str = ""
     logged: dict[str, str] = field(default_factory=dict)
     causes: tuple[Cause, ...] = ()
+    variants: list[Finding] = field(default_factory=list)
 
     @property
     def broken(self) -> list[str]:

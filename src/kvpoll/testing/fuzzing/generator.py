@@ -53,6 +53,9 @@ WEIGHTS: Final = {"abort": 4, "load": 4, "transfer_fail": 4, "crash": 2, "retrac
 DELAYS: Final = ("transfer_slow", "transfer_slow", "transfer_slow", "transfer_block", "message_delay", "starve")
 """Faults that keep one rank in a state which is otherwise brief, so that another disturbance meets it there."""
 
+QUEUED: Final = ("abort", "crash", "route")
+"""The kinds that may also hit a request while it waits for decode's memory."""
+
 Kind = tuple[str, Any]
 """A kind of disturbance, and whom it hits."""
 
@@ -85,7 +88,7 @@ class _Draw:
         self._driver, self._is_engine, self._random = driver, issubclass(driver, EngineCluster), order
         kinds: list[Kind] = [(kind, "bootstrap") for kind in SERVER_FAULTS if "bootstrap" in driver.targets]
         kinds += [("message_drop", "bootstrap" if "bootstrap" in driver.targets else None), ("message_drop", None)]
-        own: list[Kind] = [(kind, None) for kind in driver.faults if kind != "slow"]
+        own: list[Kind] = [(kind, None) for kind in driver.faults if kind not in ("slow", "busy")]
         own += [("abort", side) for side in SIDES] + [("late", None)] + [("route", each) for each in driver.routes]
         own += [("room", None)] * getattr(driver, "has_rooms", True)
         own += [("retry", None), ("load", None)] * self._is_engine
@@ -122,11 +125,14 @@ class _Draw:
         )
         self._topology, self._rooms, self._parts = topology, itertools.count(1), self._driver.parts(base.setup)
         self._shares = (any("cache" in each for each in base.setup.options) and self._chance(0.6)) or self._chance(0.2)
-        steps: list[Step] = [self._request(), self._wait()] if self._chance(0.6 if self._shares else 0.25) else []
+        has_history = self._chance(0.6 if self._shares or kinds[0][0] == "crash" else 0.25)
+        steps: list[Step] = [self._request(), self._wait()] if has_history else []
         if "transfer_slow" in self._driver.faults and self._chance(0.3 if kinds[0][0] in ("route", "late") else 0.04):
             stuck = Fault("transfer_slow", pick(*SIDES), DURATIONS_S[-1])  # an earlier request outlasts the timeouts
             steps += [stuck, self._request(), Wait(until="transfer")]
-        steps += self._episode(kinds)
+        is_queued = "busy" in self._driver.faults and kinds[0][0] in QUEUED and self._chance(0.2)
+        is_queued &= (base.setup.decode_pages <= 14 or base.setup.slots == 1) and base.topology.decode.pp == 1
+        steps += self._queued(*kinds[0]) if is_queued else self._episode(kinds)
         again = [each for each in kinds if each[0] not in ("late_start", "crash", "load")]
         if self._chance(0.25) and sum(isinstance(each, Request) for each in steps) <= REQUESTS_ENOUGH:
             steps += [self._wait(), *self._episode(again)]
@@ -162,6 +168,8 @@ class _Draw:
                 before.insert(0, self._fault(kind, whom))
             elif kind != "load":
                 after += [self._moment(request), self._fault(kind, whom)]
+        if names & {"connect_fail", "notify_fail"} and self._driver.routes and self._chance(0.4):
+            request = replace(request, route=pick(*self._driver.routes))  # its calls only clean up
         if self._is_engine and self._chance(0.45) and (kind := pick(*DELAYS)) in self._driver.faults:
             for_s = pick(0.03, 0.1, 0.1, 0.5, 0.5, 3.0, DURATIONS_S[-1])
             before.insert(pick(0, int(bool(before))), replace(self._fault(kind, None), for_s=for_s))
@@ -169,6 +177,20 @@ class _Draw:
             route = pick("both", *self._driver.routes) if self._chance(0.3) else "both"
             after += [Wait(pick(0, 0, *TURNS)), replace(self._request(), route=route)]
         return [*before, request, *behind, *after]
+
+    def _queued(self, kind: str, whom: Any) -> list[Step]:
+        """A request waits for the pages of a long answer on decode, and is disturbed meanwhile."""
+        running, waiting = (replace(self._request(), tokens=PROMPT_MAX, shared=0, second=False) for _ in range(2))
+        steps: list[Step] = [
+            replace(running, answer=ANSWER_MAX),
+            Wait(until="transfer"),
+            waiting,
+            Wait(4, until="decode"),
+        ]
+        steps.append(Fault("busy", "decode", DURATIONS_S[-1]))
+        if kind == "route":
+            return [*steps, replace(self._request(), route=whom)]
+        return [*steps, Abort(whom) if kind == "abort" else self._fault(kind, "prefill")]
 
     def _fault(self, kind: Any, whom: Any) -> Fault:
         pick, is_transfer = self._pick, "transfer" in kind

@@ -56,7 +56,7 @@ class Injector:
         if isinstance(cluster, EngineCluster) and fault.kind in LIBRARY_FAULTS:
             cluster.fabric.armed.append(Armed(fault, node.name, fault.spared, partial(self._record, fault, node, [])))
             return
-        nodes = engine if is_down else engine[:1] if fault.kind in COMMANDS else [node]
+        nodes = engine if is_down or fault.kind == "busy" else engine[:1] if fault.kind in COMMANDS else [node]
         effect = "down" if is_down else "pause" if fault.kind == "slow" else fault.kind
 
         def run_briefly() -> None:
@@ -67,7 +67,8 @@ class Injector:
         for count in range(1, math.ceil(fault.for_s / SLOW_S) if fault.kind == "slow" else 0):
             self._later(count * SLOW_S, run_briefly)
         self._later(fault.for_s, partial(self._change, effect, nodes, -1))
-        self._record(fault, node, engine if is_engine else nodes)  # real schedulers wait for each other
+        severed = engine if is_engine else nodes  # real schedulers wait for each other
+        self._record(fault, node, [] if fault.kind == "busy" else severed)
         if node.name in self._processes:
             self._processes[node.name].signal(messages.SPARE * fault.spared)
         self._change(effect, nodes, 1)
@@ -87,6 +88,9 @@ class Injector:
         for node in nodes:
             self._faults[effect, node.name] += by
         running = [node for node in nodes if node.name in self._processes]
+        if effect == "busy" and isinstance(self._cluster, EngineCluster):
+            self._cluster.busy = {node.name: 0.0 for node in self._nodes if self._faults[effect, node.name]}
+            return
         if effect == "down":
             self._kill(running) if by > 0 else self.start()
             return

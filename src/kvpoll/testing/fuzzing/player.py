@@ -13,6 +13,8 @@ import random
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
+from msgspec.structs import replace
+
 from kvpoll.spec import invariants, trace
 from kvpoll.spec.invariants import Bounds
 from kvpoll.spec.protocol import load
@@ -20,7 +22,7 @@ from kvpoll.spec.source import BadInput
 from kvpoll.testing.fuzzing import router
 from kvpoll.testing.fuzzing.case import PROMPT_MAX, Abort, Case, Fault, Request, Retry, Setup, Step, Wait, late_starts
 from kvpoll.testing.fuzzing.cluster import Cluster
-from kvpoll.testing.fuzzing.engine_cluster import EngineCluster
+from kvpoll.testing.fuzzing.engine_cluster import BUSY_STEP_S, EngineCluster
 from kvpoll.testing.fuzzing.injector import Injector
 from kvpoll.testing.fuzzing.message_events import with_messages
 
@@ -39,8 +41,9 @@ QUICK_TURNS: Final = 3
 
 GRACE_S: Final = 30.0
 PROMPT_S: Final = 10.0
-LOOKUP_S: Final = 90.0
-"""SGLang's decode asks for prefill's sizes 15 times, and each can take 6 s."""
+START_S: Final = 90.0
+LAST_TURNS: Final = 3
+"""A fault of the library stays armed for so many steps after the last answer, for the calls that clean up."""
 
 PROBE_ROOMS: Final = 1000
 
@@ -62,7 +65,7 @@ def bounds_of(case: Case, driver: type[Cluster] = Cluster) -> Bounds:
     """
     faults_s = sum(step.for_s for step in case.steps if isinstance(step, Fault))
     late_s = max((step.late_s for step in case.steps if isinstance(step, Request)), default=0.0)
-    end_s = 2 * case.timeout_s + LOOKUP_S + faults_s + late_s
+    end_s = 2 * case.timeout_s + driver.lookup_s + faults_s + late_s
     bounds = load().bounds._replace(end_s=end_s, propagate_s=PROMPT_S, recover_s=GRACE_S, step_s=2.5, isolates=False)
     if not issubclass(driver, EngineCluster):
         return bounds
@@ -71,6 +74,15 @@ def bounds_of(case: Case, driver: type[Cluster] = Cluster) -> Bounds:
     return bounds._replace(
         end_s=end_s, isolates=True, heartbeat_s=GRACE_S - PROMPT_S, stall_s=2 * PROMPT_S, limit_s=0.9 * case.timeout_s
     )
+
+
+def _with_stage(violated: trace.Violated, events: list[Any]) -> trace.Violated:
+    """A failure that does not reach the other side (L2) has another cause once the two sides know each other."""
+    steps = (each for each in events if isinstance(each, trace.Stepped) and each.incarnation.pair == violated.pair)
+    met = {each.role for each in steps if each.poll_after in ("WaitingForInput", "Transferring")}
+    if violated.invariant == "L2" and len(met) == 2:
+        return replace(violated, text=f"{violated.text} after the handshake")
+    return violated
 
 
 class Player:
@@ -95,7 +107,7 @@ class Player:
             self._injector.begin(fault)
         self._injector.start()
         if not late:
-            self._run(self._is_up, LOOKUP_S)
+            self._run(self._is_up, START_S)
             if self._cluster.is_broken:
                 stopped = self._cluster.events[-1]
                 raise BadInput(f"{stopped.node} does not start: {stopped.cause}")
@@ -132,8 +144,15 @@ class Player:
             return Run([], [], cluster.logged, cluster.has_loaded)
         events = with_messages(engines, [each.job for each in self._router.requests]) if engines else events
         violations = invariants.judge(events, bounds, cluster.invariants).violations
-        violations.sort(key=lambda violated: violated.t)
+        violations = [each for each in violations if each.invariant != "L2" or not self._is_unreachable(each)]
+        violations = sorted((_with_stage(each, events) for each in violations), key=lambda violated: violated.t)
         return Run(events, violations, cluster.logged, cluster.has_loaded, frozenset(cluster.fired))
+
+    def _is_unreachable(self, violated: trace.Violated) -> bool:
+        """Decode looks for a request's DP rank only until its timeout, so it cannot notify a leg that comes later."""
+        case, jobs = self._cluster.case, [each.job for each in self._router.requests]
+        late = [job.pair for job in jobs if job.request.late == "prefill" and job.request.late_s >= case.timeout_s]
+        return case.topology.prefill.dp > 1 and violated.node[0] == "P" and violated.pair in late
 
     def _is_up(self) -> bool:
         return all(process.is_ready for process in self._processes.values())
@@ -195,6 +214,8 @@ class Player:
             longest_s = HANG_TICK_S if self._processes.clock.is_virtual else longest_s
         cluster.is_broken |= self._now > self._end_t
         self._tick_s = min(3 * self._tick_s, longest_s)
+        if engines and engines.busy:
+            self._tick_s = BUSY_STEP_S
         if self._busy_turns > BUSY_TURNS and self._processes.clock.is_virtual:
             self._tick_s = max(self._tick_s, min(TURN_S * (self._busy_turns - BUSY_TURNS), TICK_MAX_S))
 
@@ -206,11 +227,13 @@ class Player:
     def _finish(self, end_s: float) -> None:
         """Wait until all faults have ended, and all requests have ended or are overdue."""
         self._run(lambda: not self._agenda, math.inf)
-        self._run(self._is_up, LOOKUP_S)
+        self._run(self._is_up, START_S)
         if waiting := [routed for routed in self._router.requests if routed.legs]:
             end_t = waiting[-1].admitted_t + end_s + TURN_S
             self._run(lambda: not any(routed.legs for routed in waiting), end_t - self._now)
         if self._engines:
+            for _ in range(LAST_TURNS * bool(self._engines.fabric.armed)):
+                self._tick(TURN_S)
             self._engines.fabric.armed.clear()
             self._run(lambda: not self._agenda, math.inf)
 

@@ -89,6 +89,7 @@ class Search:
             jobs,
         )
         self._suspects: dict[Symptom, list[Suspect]] = {}
+        self._main: list[Cause] = []  # what each finding was shrunk for
         self._exploring_s = self._shrinking_s = 0.0
         self._shrinks: Counter[Symptom] = Counter()
         self._shrinking: dict[Child, Symptom] = {}
@@ -182,17 +183,26 @@ class Search:
             self._known = [*self._known, cause] if is_shrunk else self._known
             return True
         for finding in self.report.findings:
-            if any(fits(each, cause) for each in finding.causes):
+            if any(each.explains(cause) for each in finding.causes):
                 finding.seen += 1
-                finding.causes += (cause,) * (not any(each.explains(cause) for each in finding.causes))
                 return True
         return False
 
     def _add(self, suspect: Suspect, is_shrunk: bool, is_repeatable: bool = True) -> None:
+        """Report a case as a variant of a finding, or else as a new one."""
         report, finding = self.report, finding_of(self._driver, suspect.case, suspect.run)
         finding.is_shrunk, finding.is_repeatable = is_shrunk, is_repeatable
         finding.found_s, finding.found_cpu_s = report.elapsed_s, report.cpu_s
+        own = next(each for each in finding.causes if each.key == suspect.cause.key)
+        for first, main in zip(report.findings, self._main, strict=True) if is_repeatable else ():
+            # A case is minimal only for its main symptom. Another one that also shows with less has its own cause.
+            causes = [each for each in first.causes if each.key == main.key or not {*own.needs} < {*each.needs}]
+            if any(each.is_akin(own) for each in causes):
+                first.variants.append(finding)
+                first.causes += (own,)
+                return
         report.findings.append(finding)
+        self._main.append(own)
         report.unrepeatable += not is_repeatable
 
     def _finish(self) -> None:

@@ -132,6 +132,7 @@ class Rank:
             if not after and not self._is_running(request):
                 del self._places[request], self.timeouts[request]
                 self.quiet, self._holds_memory, reason = 0, True, request.finished_reason
+                cluster.emit(trace.Released, name, "kv", job.incarnation, (), 0)
                 cause = front.cause_of(reason.to_json()) if reason else "aborted"
                 if cause and job.number in self._transfers.values():
                     self._polls.dropped(job.number, cause)

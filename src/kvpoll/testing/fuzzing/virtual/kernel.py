@@ -78,7 +78,7 @@ class Task:
     def __init__(self, process: Process, thread: threading.Thread, is_main: bool = False) -> None:
         self.process, self.thread, self.is_main, self.ident = process, thread, is_main, next(_idents)
         self.due, self.is_ready, self.is_done, self.ended = math.inf, False, False, Signal()
-        self.polls = self.runs = 0
+        self.polls = self.runs = self.rests = 0
         self.is_resting = False
         self.event_loop: Any = None
         self.greenlet = greenlet(self._run, process.kernel.player)
@@ -317,7 +317,7 @@ def wait(is_done: Callable[[], Any], signals: Iterable[Signal] = (), timeout_s: 
 def rest(is_done: Callable[[], Any], signal: Signal) -> Any:
     """``wait`` for a scheduler's turn, or for the other ranks of its engine. That does not count as a blocked step."""
     task = running.task or current().main
-    task.is_resting = True
+    task.is_resting, task.rests = True, task.rests + 1
     result = wait(is_done, (signal,))
     task.is_resting = False
     return result

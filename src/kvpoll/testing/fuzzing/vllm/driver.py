@@ -39,7 +39,7 @@ class VllmCluster(EngineCluster):
     targets = SIDES
     faults = tuple(kind for kind in EngineCluster.faults if kind != "late_start")  # no engine starts with a peer
     has_rooms = False
-    batch = 16
+    batch, lookup_s = 16, 20.0
 
     def __init__(self, case: Case, processes: Any) -> None:
         super().__init__(case, processes)
