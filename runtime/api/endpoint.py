@@ -2,15 +2,15 @@
 
     prefill = PrefillEndpoint(Settings(layout, bootstrap="127.0.0.1:8998"))
     transfer = prefill.admit(room=4711)                    # Bootstrapping
-    ... transfer.poll() is KVPoll.WaitingForInput ...
+    ... transfer.poll() is WAITING ...
     transfer.send(pages=[3, 4, 5], last=True)              # Transferring, then Success
     transfer.release()
 
     decode = DecodeEndpoint(Settings(layout))
     transfer = decode.admit(room=4711, bootstrap="127.0.0.1:8998")
-    ... transfer.poll() is KVPoll.WaitingForInput ...
+    ... transfer.poll() is WAITING ...
     transfer.publish(pages=[7, 8, 9])
-    ... transfer.poll() is KVPoll.Success: the pages are filled ...
+    ... transfer.poll() is SUCCESS: the pages are filled ...
     transfer.commit()
     ... the request has ended ...
     transfer.release()
@@ -48,7 +48,15 @@ from typing import TYPE_CHECKING, Any, Final
 
 from kvpoll.runtime.api.rank_client import RankClient
 from kvpoll.runtime.api.settings import Settings, check, resolved
-from kvpoll.runtime.api.transfer import DecodeTransfer, KVPoll, PrefillTransfer, Transfer, TransferError
+from kvpoll.runtime.api.transfer import (
+    SUCCESS,
+    WAITING,
+    DecodeTransfer,
+    KVPoll,
+    PrefillTransfer,
+    Transfer,
+    TransferError,
+)
 from kvpoll.runtime.bootstrap.client import BootstrapClient, ask, checked_address
 from kvpoll.runtime.bootstrap.rows import Coordinate, RankInfo, Topology
 from kvpoll.runtime.control.plane import ControlPlane
@@ -308,7 +316,8 @@ class Endpoint(RankClient, ABC):
             self._asked_s = time.monotonic()
             self.host.loop.post(self._measure)
         is_ending, defects = self.is_draining or self.is_closed, self.host.loop.defects
-        return health.completed(self._status._replace(**self._counts), self.host)._replace(
+        status = self._status._replace(waiting_writes=self._waiting_writes, **health.counts(self.host))
+        return health.completed(status, self.host)._replace(
             ending="closed" if not self._thread.is_alive() else "draining" if is_ending else None,
             transfers=len(self._admitted),
             defects=tuple(defects.counts),
@@ -425,12 +434,12 @@ class Endpoint(RankClient, ABC):
 
     def _measure(self) -> None:
         self._asked_s, self._is_measured = None, True
-        self._counts, self._status = health.counts(self.host), health.measure(self.host)
+        self._waiting_writes, self._status = health.waiting_writes(self.host), health.measure(self.host)
 
     def _publish(self) -> None:
         try:
             if self._is_measured:
-                self._counts = health.counts(self.host)
+                self._waiting_writes = health.waiting_writes(self.host)
             else:
                 self._measure()
         finally:
@@ -511,7 +520,7 @@ class PrefillEndpoint(Endpoint):
         return Sender(host, self, config)
 
     def _prepare(self, transfer: Transfer, poll: KVPoll, cause: str | None) -> tuple[KVPoll, str | None]:
-        if poll is KVPoll.WaitingForInput:
+        if poll is WAITING:
             transfer.pending.wanted = self.rank.wanted_by_group(transfer.pending.pair)
         return (poll, None) if cause is None else super()._prepare(transfer, poll, cause)
 
@@ -593,7 +602,7 @@ class DecodeEndpoint(Endpoint):
     def _prepare(self, transfer: Transfer, poll: KVPoll, cause: str | None) -> tuple[KVPoll, str | None]:
         pair = transfer.pending.pair
         entry = self.rank.entries.get(pair)
-        if poll is KVPoll.Success and isinstance(transfer, DecodeTransfer):
+        if poll is SUCCESS and isinstance(transfer, DecodeTransfer):
             transfer.pending.row = -1 if entry is None else entry.row
             if entry is not None and self.rank.config.groups:
                 transfer.absent_layers = self._absent_layers(entry.engine)

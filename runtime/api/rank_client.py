@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
 from kvpoll.runtime.api.settings import Settings
-from kvpoll.runtime.api.transfer import DecodeTransfer, KVPoll, Transfer, TransferError
+from kvpoll.runtime.api.transfer import BOOTSTRAPPING, FAILED, SUCCESS, DecodeTransfer, KVPoll, Transfer, TransferError
 from kvpoll.runtime.hosting.host import Host
 from kvpoll.runtime.observability.logs import Moments
 from kvpoll.runtime.observability.metrics import EndpointMetrics
@@ -157,7 +157,8 @@ class RankClient:
         is_free = self._transfers.setdefault(pair, transfer) is transfer
         del self._arriving[transfer]
         if is_free:
-            self.log("admitted", pair, rid=transfer.rid)
+            if self.log.shows("admitted"):
+                self.log("admitted", pair, rid=transfer.rid)
             had_room = pair[0] in self.rank.rooms
             self.contained(transfer, begin, arguments)
             if had_room:
@@ -172,7 +173,7 @@ class RankClient:
         """Under a defect, a request joins a room that is already open, and the rank has no change of poll to report."""
         pair = transfer.pending.pair
         entry = self.rank.entries.get(pair)
-        if entry is not None and not entry.is_parked and transfer.pending.poll is KVPoll.Bootstrapping:
+        if entry is not None and not entry.is_parked and transfer.pending.poll is BOOTSTRAPPING:
             self.polled(pair, self.rank.poll(entry), self.rank.report(entry).cause)
 
     def _choose_pair(self, transfer: Transfer) -> Pair:
@@ -260,17 +261,17 @@ class RankClient:
             cause = "endpoint_closed"
         found, cause = self._prepare(transfer, found, cause)
         self.metrics.moved(transfer, found, cause)
-        self._move(transfer, found, cause)
-        if found is KVPoll.Failed:
+        self._change(transfer).move(found, cause)
+        if found is FAILED:
             self.log("failed", pair, rid=transfer.rid, cause=cause)
             if transfer.pages_out:
                 self.log("quarantined", pair, rid=transfer.rid, cause=cause, pages=transfer.pages_out)
-        elif found is KVPoll.Success:
+        elif found is SUCCESS and self.log.shows("succeeded"):
             self.log("succeeded", pair, rid=transfer.rid)
 
     def _prepare(self, transfer: Transfer, poll: KVPoll, cause: str | None) -> tuple[KVPoll, str | None]:
         """Make ready what the engine reads once it sees a poll. Returns the poll to show, and the failure text."""
-        is_explained = poll is KVPoll.Failed and cause is not None
+        is_explained = poll is FAILED and cause is not None
         return poll, self.host.why(transfer.pending.pair, str(cause)) if is_explained else None
 
     def pages_taken(self, entry: Entry, pages: Pages) -> None:
@@ -288,7 +289,7 @@ class RankClient:
         transfer = self._transfers.get(pair)
         if transfer is not None and count:
             self._change(transfer).give_back(count)
-            if transfer.pending.poll is KVPoll.Failed:
+            if transfer.pending.poll is FAILED:
                 self.log("released", pair, rid=transfer.rid, pages=count)
 
     def clear_row(self, row: int) -> None:

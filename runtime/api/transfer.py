@@ -52,6 +52,11 @@ class KVPoll(IntEnum):
     Success = 4
 
 
+BOOTSTRAPPING, WAITING, TRANSFERRING = KVPoll.Bootstrapping, KVPoll.WaitingForInput, KVPoll.Transferring
+SUCCESS, FAILED = KVPoll.Success, KVPoll.Failed
+"""For comparisons that every request makes: Python 3.11 reads a member of an enum nine times slower than a global."""
+
+
 class TransferError(Exception):
     """The engine has misused the API, for example by sending after the last pages or by blocking in a callback.
 
@@ -310,13 +315,13 @@ class Transfer:
         """Check that pages may be handed over. Returns False if the transfer has failed; raises TransferError."""
         if self._is_released and not self._was_refused:
             raise TransferError(f"{what}: {self.rid} was released; admit another transfer")
-        if self._shown.poll == KVPoll.Bootstrapping:
+        if self._shown.poll == BOOTSTRAPPING:
             raise TransferError(f"{what}: {self.rid} is Bootstrapping; wait until poll() is WaitingForInput")
         count = self.endpoint.settings.layout.page_count
         if not are_below(pages, count):
             outside = next(page for page in pages if not 0 <= page < count)
             raise TransferError(f"{what}: page {outside} is outside the pool of {count} pages")
-        return self._shown.poll != KVPoll.Failed
+        return self._shown.poll != FAILED
 
     def _give(self, pages: Sequence[int]) -> None:
         self._given += len(pages)
@@ -349,7 +354,7 @@ class Transfer:
     def move(self, poll: KVPoll, cause: str | None) -> None:
         """Record a new poll state, which the engine sees after ``show``."""
         pending = self.pending
-        pending.poll, pending.cause = poll, cause if poll is KVPoll.Failed else None
+        pending.poll, pending.cause = poll, cause if poll is FAILED else None
         pending.news.append(poll)
 
     def show(self) -> None:
@@ -530,7 +535,7 @@ class DecodeTransfer(Transfer):
         with self._giving:
             if self._is_committed:
                 return
-            if self._shown.poll != KVPoll.Success:
+            if self._shown.poll != SUCCESS:
                 raise TransferError(f"commit: {self.rid} is {self.poll().name}; its pages are whole when it is Success")
             if self.given_up_as is not None or self._is_released:
                 raise TransferError(f"commit: {self.rid} was given up before; its pages may belong to another transfer")
@@ -548,7 +553,7 @@ class DecodeTransfer(Transfer):
         Returns None at other times, if the layout has no aux rows, or if the row belongs to another request (S5).
         """
         shown = self._shown
-        return self._read_row(shown.row) if shown.poll == KVPoll.Success and not shown.returned else None
+        return self._read_row(shown.row) if shown.poll == SUCCESS and not shown.returned else None
 
     def stamp(self) -> bytes | None:
         """Return the data of prefill's stamp, for as long as ``aux`` is valid. None if prefill's layout has no

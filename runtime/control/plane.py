@@ -426,6 +426,8 @@ class ControlPlane:
         while not self._closed and frames < limit and len(inbox) < limit and nbytes < RECEIVE_BYTES:
             try:
                 frame, file = self._read()
+                if frame is None:
+                    break
                 nbytes += len(frame)
                 envelope, messages = decode(frame)
             except zmq.Again:
@@ -454,8 +456,10 @@ class ControlPlane:
             self.send(envelope.endpoint, envelope.node, envelope.epoch, missed)
         return inbox
 
-    def _read(self) -> tuple[bytes, int | None]:
-        """The next frame, and the file of its connection if that may be a new one. Raises zmq.Again."""
+    def _read(self) -> tuple[bytes | None, int | None]:
+        """The next frame if there is one, and the file of its connection if that may be a new one."""
+        if not self._pull.get(zmq.EVENTS):  # several times cheaper than zmq.Again
+            return None, None
         if not self._silent:
             return self._pull.recv(zmq.DONTWAIT), None
         frame = self._pull.recv(zmq.DONTWAIT, copy=False)
@@ -534,7 +538,8 @@ class ControlPlane:
                 self._observe(self._named[monitor], self._channels[self._named[monitor]])
             if ready or time.monotonic() >= end_s:
                 break
-        self.clear_wake()
+        if self._wake in ready:
+            self.clear_wake()
         return bool(ready)
 
     def clear_wake(self) -> None:

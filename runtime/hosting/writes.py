@@ -9,7 +9,6 @@ peer that has become unreachable are failed here (``silences``).
 from __future__ import annotations
 
 import logging
-from collections import Counter
 from functools import lru_cache, partial
 from time import monotonic
 from typing import Any, Final, NamedTuple, Protocol, cast
@@ -100,7 +99,7 @@ class Writes:
         self._of_room: dict[Pair, dict[int, _Write]] = {}  # the pending writes
         self._of_peer: dict[Peer, dict[int, _Write]] = {}  # those of them whose peer reports signs of life
         self._failed_to: dict[silences.Instance, dict[int, _Write]] = {}
-        self._open: Counter[silences.Instance | str] = Counter()  # writes that have not settled, by instance and node
+        self._open: dict[silences.Instance | str, int] = {}  # writes that have not settled, by instance and node
         self._copier = lru_cache(PEERS_KEPT)(lambda encoded: Copier(pool.layout, Layout.from_bytes(encoded)))
         self.groups_in = lru_cache(PEERS_KEPT)(_groups_in)
         self._checked_memory = lru_cache(PEERS_KEPT)(self._check_memory)
@@ -226,9 +225,8 @@ class Writes:
 
     def _count(self, write: _Write, change: int) -> None:
         for key in (write.instance, write.destination.node):
-            self._open[key] += change
-            if not self._open[key]:
-                del self._open[key]
+            if count := self._open.pop(key, 0) + change:
+                self._open[key] = count
 
     def _look_later(self) -> None:
         self._is_looking = True

@@ -90,6 +90,10 @@ class Moments:
         self._who = {"node": node, "epoch": epoch}
         self._held: list[tuple[int, dict[str, Any]]] | None = None
 
+    def shows(self, event: str) -> bool:
+        """Whether an event would be logged, so that a frequent one need not be described in vain."""
+        return _log.isEnabledFor(LEVELS.get(event, logging.INFO))
+
     def __call__(self, event: str, pair: tuple[int, int] | None = None, level: int = 0, **more: Any) -> None:
         """Log an event. pair: the request's (room, attempt). level: overrides ``LEVELS``. more: further fields, of
         which those that are None are omitted.

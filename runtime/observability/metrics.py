@@ -18,7 +18,7 @@ from prometheus_client import CollectorRegistry, generate_latest, make_wsgi_app
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from kvpoll.runtime.api.transfer import KVPoll, Owner, Transfer
+from kvpoll.runtime.api.transfer import FAILED, SUCCESS, TRANSFERRING, WAITING, KVPoll, Owner, Transfer
 from kvpoll.runtime.hosting.host import Host
 from kvpoll.runtime.observability import health
 from kvpoll.runtime.observability.metrics_server import CONNECTIONS_MAX as CONNECTIONS_MAX
@@ -146,20 +146,20 @@ class EndpointMetrics(Collector):
 
     def moved(self, transfer: Transfer, poll: KVPoll, cause: str | None) -> None:
         """Record a transfer's new poll state. Only for the endpoint's thread."""
-        if poll is KVPoll.WaitingForInput:
+        if poll is WAITING:
             now = time.monotonic()
             self._bootstrap_ms.observe(1000 * (now - transfer.admitted_s))
             transfer.ready_s = now
-        elif poll is KVPoll.Transferring:
+        elif poll is TRANSFERRING:
             if transfer.ready_s is None:
                 transfer.ready_s = time.monotonic()
-        elif poll is KVPoll.Success:
+        elif poll is SUCCESS:
             began_s = transfer.admitted_s if transfer.ready_s is None else transfer.ready_s
             took_ms = 1000 * (time.monotonic() - began_s)
             self._latency_ms.observe(took_ms)
             self.latencies_ms.append(took_ms)
             self._outcomes["ok"] += 1
-        elif poll is KVPoll.Failed:
+        elif poll is FAILED:
             first = (cause or "failed").partition(":")[0]
             is_engines = first == (transfer.given_up_as or "").partition(":")[0] and first not in OWN_CAUSES
             self.count_failure("aborted" if is_engines else first, transfer.was_exposed)
