@@ -39,14 +39,12 @@ generator for all races and is not told what to look for.
   fix. For this, the case runs with the profile's timeouts, router and bounds. It is not the simulator's scenario, so it may
   also show another defect that both releases have.
 - **Real clock**: on the real clock and over real Mooncake, the smallest case shows the race in the first release and not in the second.
-- **Found**: the seeds that found and shrank the race within {BUDGET_S} s. On a busy machine, a search goes on until it
-  has also had {BUDGET_S} s of CPU time.
+- **Found**: the seeds that found and shrank the race within {BUDGET_S} s of CPU time.
 - **Replays**: how many of the seeds' cases show the race again in the first release, and in the second.
-- **Time**: median and maximum over the seeds that found it, including the import of SGLang. The searches ran
-  on a two-core machine beside other work, so CPU seconds are given too.
+- **CPU time**: median and maximum over the seeds that found it, including the import of SGLang.
 
-| Race | Releases | Predicted before | Observed before | Predicted after | Observed after | Real clock | Found | Replays | Time | CPU time |
-|---|---|---|---|---|---|---|---|---|---|---|
+| Race | Releases | Predicted before | Observed before | Predicted after | Observed after | Real clock | Found | Replays | CPU time |
+|---|---|---|---|---|---|---|---|---|---|
 """
 
 
@@ -95,8 +93,8 @@ def predicted(number, when):
 def row(number, results):
     race, before, after = RACES[number], results["before"], results["after"]
     found = [each for each in results["searches"].values() if each["case"]]
-    in_time = sum(each["wall_s"] <= BUDGET_S for each in found)
-    times = [[each[key] for each in found] for key in ("wall_s", "cpu_s")]
+    in_time = sum(each["cpu_s"] <= BUDGET_S for each in found)
+    times = [each["cpu_s"] for each in found]
     cells = [
         f"#{number}, {race.title}",
         f"{race.present}, {race.absent}",
@@ -108,7 +106,7 @@ def row(number, results):
         "yes" if before["shown_in_real_time"] and not after["shown_in_real_time"] else "**no**",
         f"{in_time} of {len(results['searches'])}" + f", {len(found) - in_time} more later" * (len(found) > in_time),
         f"{before['cases_showing_it']}, {after['cases_showing_it']}",
-        *(f"{statistics.median(each):.0f} s, {max(each)} s" if each else "-" for each in times),
+        f"{statistics.median(times):.0f} s, {max(times)} s" if times else "-",
     ]
     return f"| {' | '.join(cells)} |\n"
 
