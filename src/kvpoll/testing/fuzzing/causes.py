@@ -29,7 +29,6 @@ FAMILIES: Final = {
 """Disturbances that often reach the same mistake, as patterns of ingredients."""
 
 _INCIDENTAL: Final = ("no cancelling router", "fault past the timeout", "small pools")
-_ANY_POOL: Final = re.compile(r" landed on \w+$")
 
 Symptom = tuple[str, str]
 
@@ -69,12 +68,14 @@ class Cause(Data, frozen=True):
         ours, theirs = (_families(each.needs) - {*FAMILIES, *_INCIDENTAL} for each in (self, shrunk))
         return self.explains(shrunk) or (self.key == shrunk.key and self.logs == shrunk.logs != () and ours <= theirs)
 
-    def is_akin(self, shrunk: Cause) -> bool:
-        """Whether a shrunk case probably reaches this mistake in another way."""
-        if (self.invariant, _ANY_POOL.sub("", self.symptom)) != (shrunk.invariant, _ANY_POOL.sub("", shrunk.symptom)):
-            return False
-        ours, theirs = (_families(each.needs) - {*_INCIDENTAL} for each in (self, shrunk))
-        return self.names_its_place or ours == theirs or self.matches(shrunk)
+    def is_akin(self, other: Cause, is_shrunk: bool) -> bool:
+        """Whether the other probably reaches this mistake in another way. Which page is hit, and how, may vary."""
+        ours, theirs = (_families(each.needs) - {*_INCIDENTAL} for each in (self, other))
+        has_the_trigger = ours == theirs or (bool(ours) and ours <= theirs and not is_shrunk)
+        if self.key == other.key:
+            return self.names_its_place or has_the_trigger or self.matches(other)
+        is_of_memory = {self.invariant, other.invariant} <= {"S1", "S5"} and self.symptom[0] == other.symptom[0]
+        return is_of_memory and has_the_trigger
 
     @property
     def names_its_place(self) -> bool:

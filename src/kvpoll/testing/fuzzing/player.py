@@ -20,7 +20,19 @@ from kvpoll.spec.invariants import Bounds
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
 from kvpoll.testing.fuzzing import router
-from kvpoll.testing.fuzzing.case import PROMPT_MAX, Abort, Case, Fault, Request, Retry, Setup, Step, Wait, late_starts
+from kvpoll.testing.fuzzing.case import (
+    PAGE_TOKENS,
+    PROMPT_MAX,
+    Abort,
+    Case,
+    Fault,
+    Request,
+    Retry,
+    Setup,
+    Step,
+    Wait,
+    late_starts,
+)
 from kvpoll.testing.fuzzing.cluster import Cluster
 from kvpoll.testing.fuzzing.engine_cluster import BUSY_STEP_S, EngineCluster
 from kvpoll.testing.fuzzing.injector import Injector
@@ -244,8 +256,9 @@ class Player:
         """
         case, requests, first = self._cluster.case, self._router.requests, len(self._router.requests)
         shared = min(PROMPT_MAX - 4, max((each.job.request.shared for each in requests), default=0))
+        tokens = shared + (4 if (shared + 5) % PAGE_TOKENS > 2 else 1)  # not at a page's end, which has its own bugs
         for _ in range(0 if self._cluster.is_broken else max(case.topology.prefill.dp, case.topology.decode.dp)):
-            self._router.admit(Request(PROBE_ROOMS + len(requests), tokens=shared + 4, shared=shared))
+            self._router.admit(Request(PROBE_ROOMS + len(requests), tokens=tokens, shared=shared))
         probes = requests[first:]
         self._run(lambda: not any(routed.legs for routed in probes), case.timeout_s + PROMPT_S)
         return self._cluster.is_broken or not any(routed.legs or routed.cause for routed in probes)

@@ -197,7 +197,7 @@ class Search:
         for first, main in zip(report.findings, self._main, strict=True) if is_repeatable else ():
             # A case is minimal only for its main symptom. Another one that also shows with less has its own cause.
             causes = [each for each in first.causes if each.key == main.key or not {*own.needs} < {*each.needs}]
-            if any(each.is_akin(own) for each in causes):
+            if any(each.is_akin(own, is_shrunk) for each in causes):
                 first.variants.append(finding)
                 first.causes += (own,)
                 return
