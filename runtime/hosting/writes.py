@@ -268,9 +268,8 @@ class Writes:
     ) -> tuple[Any, Any]:
         reach: Reach = destination.memory
         known = self._copier(reach.layout)
-        plan: Any = known.plan if isinstance(self.transport, PostingTransport) else known.copies
-        if isinstance(self.transport, AgentTransport):  # only a compact plan can be staged
-            plan = partial(plan, may_list=False)
+        is_compact, stages = _plans_of(self.transport.__class__)
+        plan: Any = partial(known.plan, may_list=False) if stages else known.plan if is_compact else known.copies
         peer = self.transport.connect(reach.descriptor, destination.node, reach.epoch)
         if row is None or destination.row is None:
             return peer, plan(pages, targets)
@@ -329,7 +328,7 @@ class Writes:
         if self._pending.pop(handle, None) is None:
             return  # already reported
         _remove(self._of_room, write.own.pair, handle)
-        if isinstance(write.peer, Peer):
+        if self._of_peer and isinstance(write.peer, Peer):
             _remove(self._of_peer, write.peer, handle)
         if progress.state == "done":
             self._completed(handle, write)
@@ -379,6 +378,12 @@ class Writes:
     def _settle(self, serial: int, ok: bool) -> None:
         if self.host.wants(WriteSettled):
             self.host.emit(WriteSettled(self.host.now, self.host.node, serial, ok))
+
+
+@lru_cache
+def _plans_of(kind: type) -> tuple[bool, bool]:
+    """Whether a kind of transport takes compact plans, and whether it stages them. ``isinstance`` is slow for these."""
+    return issubclass(kind, PostingTransport), issubclass(kind, AgentTransport)
 
 
 def _remove(index: dict[Any, dict[int, _Write]], key: object, handle: int) -> None:

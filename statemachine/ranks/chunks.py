@@ -63,10 +63,10 @@ class Chunks:
 
     def _has_grants(self, entry: Entry) -> bool:
         """May this request write? The first call asks the decode ranks that require it."""
-        if entry.asked is None and self.rank.poll(entry) in SENDING:
-            known = self.decodes.of(entry.incarnation)
-            if asked := tuple([each.node for each in known if each.asks_first and each.pages]):
-                entry.asked = asked
+        if entry.asked is None:
+            asked = [each.node for each in self.decodes.of(entry.incarnation) if each.asks_first and each.pages]
+            if asked and self.rank.poll(entry) in SENDING:
+                entry.asked = tuple(asked)
                 self.ask(entry)
         return not entry.asked
 
@@ -110,11 +110,12 @@ class Chunks:
     def _write(self, entry: Entry, pages: Pages, last: bool, aux: Any) -> None:
         own, first = entry.incarnation, len(entry.pages)
         targets = [each for each in self.decodes.of(own) if each.pages]
-        targets.sort(key=BY_BIT)  # which write gets an aux row first must not depend on the order of their metadata
+        if len(targets) > 1:  # which write gets an aux row first must not depend on the order of their metadata
+            targets.sort(key=BY_BIT)
         if self.rank.poll(entry) not in SENDING or not self._fits(entry, targets, pages, last):
             self.rank.client.pages_freed(own, pages, False)
             return
-        entry.pages = self.rank.held[own[:2]] = groups.joined(entry.pages, pages) if first else pages
+        entry.pages = self.rank.held[own.pair] = groups.joined(entry.pages, pages) if first else pages
         self.rank.client.pages_taken(entry, pages)
         if not entry.chunks:
             self.rank.deliver("PagesReserved", own)

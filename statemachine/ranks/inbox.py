@@ -118,7 +118,7 @@ class Inbox:
 
         Then a message was lost and each side waits for the other, so neither may renew its timeout.
         """
-        entry, known = self.rank.entries.get(own[:2]), self.decodes.of(own)
+        entry, known = self.rank.entries.get(own.pair), self.decodes.of(own)
         return all(each.node != node for each in known) or (entry is not None and node in (entry.asked or ()))
 
     def _is_busy_since(self, number: int) -> bool:

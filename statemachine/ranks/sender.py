@@ -110,7 +110,7 @@ class Sender(Rank):
         """Open the room, then register or check the DP rank that runs the request."""
         own, config, profile = entry.incarnation, self.config, self.host.profile
         known = list(self.decodes.of(own))
-        required = 0 if config.cp else max([each.siblings for each in known], default=1)
+        required = 0 if config.cp else max([each.siblings for each in known]) if known else 1
         if self.inbox.backlog.announced:
             self.inbox.await_retry_confirmation(entry)
             self.inbox.backlog.refund(own.room)
@@ -139,11 +139,12 @@ class Sender(Rank):
 
     def wanted_by_group(self, pair: Pair) -> tuple[int, ...]:
         """How many pages decode has published for each group of this rank; 0 for a group that decode lacks."""
-        wanted = (0,) * (len(self.config.groups) or 1)
+        wanted: tuple[int, ...] = ()
         for each in self.decodes.of(Incarnation(*pair, self.epoch)):
-            counts = [span.pages if span else 0 for span in each.spans] if each.spans else (len(each.pages),)
-            wanted = tuple(map(max, wanted, counts)) if each.pages else wanted
-        return wanted
+            if each.pages:
+                counts = [span.pages if span else 0 for span in each.spans] if each.spans else (len(each.pages),)
+                wanted = tuple(map(max, wanted, counts) if wanted else counts)
+        return wanted or (0,) * (len(self.config.groups) or 1)
 
     def send(
         self, pair: Pair, pages: Pages, last: bool, aux: Any = None, is_computed: Callable[[], bool] | None = None
@@ -219,7 +220,7 @@ class Sender(Rank):
     def poll_changed(self, own: Incarnation, poll: Poll, cause: str | None) -> None:
         pair, inbox = own.pair, self.inbox
         self.client.polled(pair, poll, cause)
-        entry = self.entries.get(pair)
+        entry = self.entries.get(pair) if poll in ("Bootstrapping", "Failed") else None
         if self.timers.has_clock:
             self._note_work(own, poll, entry is not None and entry.is_computing)
         if self.registrar.accepted:
