@@ -183,7 +183,7 @@ class _Log:
     def _note(cls, record: logging.LogRecord) -> logging.LogRecord:
         cluster, task = cls.cluster, running.task
         if task and record.name == "concurrent.futures" and record.exc_info:  # the rest of the callback never ran
-            task.process.errors.append(("callback", sources.describe_error(record.exc_info[1])))
+            task.process.errors.append(("background", sources.describe_error(record.exc_info[1])))
         elif cluster and task and record.levelno >= logging.WARNING and sources.is_tested(record.pathname):
             if record.name.startswith("kvpoll") and record.exc_info:
                 task.process.errors.append(("adapter", sources.describe_error(record.exc_info[1])))

@@ -47,7 +47,7 @@ REQUESTS_ENOUGH: Final = 3
 
 SERVER_FAULTS: Final = ("crash", "message_drop", "late_start", "pause", "slow")
 
-WEIGHTS: Final = {"abort": 4, "load": 4, "transfer_fail": 4, "crash": 2, "retract": 2, "late": 2, "route": 2}
+WEIGHTS: Final = {"abort": 4, "load": 4, "transfer_fail": 4, "crash": 4, "retract": 2, "late": 2, "route": 2}
 """How often a kind leads a case in each round, if more than once. These can hit a request in many different states."""
 
 DELAYS: Final = ("transfer_slow", "transfer_slow", "transfer_slow", "transfer_block", "message_delay", "starve")

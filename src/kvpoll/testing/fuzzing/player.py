@@ -91,7 +91,8 @@ def bounds_of(case: Case, driver: type[Cluster] = Cluster) -> Bounds:
 def _with_stage(violated: trace.Violated, events: list[Any]) -> trace.Violated:
     """A failure that does not reach the other side (L2) has another cause once the two sides know each other."""
     steps = (each for each in events if isinstance(each, trace.Stepped) and each.incarnation.pair == violated.pair)
-    met = {each.role for each in steps if each.poll_after in ("WaitingForInput", "Transferring")}
+    before = itertools.takewhile(lambda each: each.poll_after != "Failed", steps)
+    met = {each.role for each in before if each.poll_after in ("WaitingForInput", "Transferring")}
     if violated.invariant == "L2" and len(met) == 2:
         return replace(violated, text=f"{violated.text} after the handshake")
     return violated

@@ -31,7 +31,7 @@ REFUSALS_MAX: Final = 100
 SUSPECTS_MAX: Final = 50
 """For each symptom, only the most promising so many wait to be shrunk."""
 
-SEVERITY: Final = {"S5": 4, "S1": 4, "S10": 4, "S7": 4, "L1": 3, "R1": 2, "L2": 2, "L4": 2, "L8": 2}
+SEVERITY: Final = {"S5": 4, "S1": 4, "S10": 4, "S7": 4, "L1": 3, "R1": 2, "L2": 2, "L4": 3, "L8": 2}
 """A symptom's share of the turns, if it is more than 1."""
 
 NEW, FAMILIAR = 1.25, 0.5
@@ -150,7 +150,8 @@ class Search:
         if not self._is_counted:
             self.report.unexamined += len(suspects[SUSPECTS_MAX:])
             del suspects[SUSPECTS_MAX:]
-        alike, turns = familiarity(suspects[0])[0], 1 + self._shrinks[key] + len(causes)
+        alike = familiarity(suspects[0])[0]
+        turns = 1 + self._shrinks[key] + (len(causes) if alike else bool(causes))
         return turns * (1 + alike) / SEVERITY.get(key[0], 1), alike > 1
 
     def _take(self, what: str, value: Any) -> None:
