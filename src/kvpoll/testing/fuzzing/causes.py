@@ -56,7 +56,8 @@ class Cause(Data, frozen=True):
 
     def resembles(self, other: Cause) -> bool:
         """The same, with any disturbance of each family and any warnings. The other is then probably nothing new."""
-        return self.key == other.key and (self.names_its_place or _families(self.needs) <= _families(other.needs))
+        is_alike = self.key == other.key or self.invariant == other.invariant == "S1"
+        return is_alike and (self.names_its_place or _families(self.needs) <= _families(other.needs))
 
     def matches(self, shrunk: Cause) -> bool:
         """``explains`` for a shrunk case, which may reach the same warnings by other disturbances, or the same

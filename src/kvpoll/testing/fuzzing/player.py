@@ -82,7 +82,7 @@ def bounds_of(case: Case, driver: type[Cluster] = Cluster) -> Bounds:
     if not issubclass(driver, EngineCluster):
         return bounds
     if case.setup != Setup(options=case.setup.options):
-        end_s += case.timeout_s * sum(isinstance(step, Request | Retry) for step in case.steps)
+        end_s += case.timeout_s * max(0, sum(isinstance(step, Request | Retry) for step in case.steps) - 1)
     return bounds._replace(
         end_s=end_s, isolates=True, heartbeat_s=GRACE_S - PROMPT_S, stall_s=2 * PROMPT_S, limit_s=0.9 * case.timeout_s
     )

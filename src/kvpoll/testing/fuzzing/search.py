@@ -139,7 +139,8 @@ class Search:
         """Put a symptom's most promising suspect first. Returns its rank, of which the lowest is next, and whether it
         resembles a finding. One with a warning that no finding of the symptom has does not.
         """
-        causes, suspects = [each for each in found if each.key == key], self._suspects[key]
+        causes = [each for each in found if each.key == key or each.invariant == key[0] == "S1"]
+        suspects = self._suspects[key]
         logs = {place for each in causes for place in each.logs}
 
         def familiarity(suspect: Suspect) -> tuple[int, int]:
