@@ -13,7 +13,7 @@ from kvpoll.spec import trace
 from kvpoll.spec.source import BadInput
 from kvpoll.testing import fuzz, replay
 from kvpoll.testing.fuzzing.api import replay_all
-from kvpoll.testing.fuzzing.case import Case, Engine, Fault, Request, Setup, Topology
+from kvpoll.testing.fuzzing.case import Case, Engine, Fault, Request, Setup, Topology, Wait
 
 RECIPE = {"kv_connector": "NixlConnector", "kv_role": "kv_both", "kv_buffer_device": "cuda"}
 OFFLOADING = {"kv_connector": "OffloadingConnector", "kv_connector_extra_config": {"cpu_bytes_to_use": 10**11}}
@@ -42,6 +42,11 @@ def test_a_read_of_freed_blocks_and_a_blocked_step_are_reported() -> None:
     cases = [Case(steps=(Request(late="decode", late_s=late_s),)) for late_s in (20, 45)]
     cases.append(Case(steps=(Fault("transfer_block", "decode", 8), Request())))
     assert [each.broken for each in replay_all(RECIPE, cases)] == [[], ["S5"], ["L6"]]
+
+
+def test_brief_waits_in_many_steps_are_no_blocked_step() -> None:
+    steps = Fault("message_drop", "decode", 3), Request(), Wait(until="transfer"), Fault("crash", "prefill", 0)
+    assert not replay("KvpollConnector", Case(steps=steps, setup=Setup(options=("async_scheduling",)))).broken
 
 
 def test_a_short_search_finds_nothing_in_kvpoll() -> None:

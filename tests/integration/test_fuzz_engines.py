@@ -13,7 +13,7 @@ from kvpoll.commands.verbs import perform
 from kvpoll.spec.source import BadInput
 from kvpoll.testing import fuzz, replay
 from kvpoll.testing.fuzzing.api import replay_all
-from kvpoll.testing.fuzzing.case import ingredients
+from kvpoll.testing.fuzzing.case import Case, Fault, Request, ingredients
 from kvpoll.testing.fuzzing.generator import generate
 
 
@@ -48,6 +48,21 @@ def test_one_mistake_is_one_finding_with_its_source_line(tmp_path, capsys, name,
     assert replay(toy_engines.Correct, path).broken == []
     assert perform(["validate", str(path), "--json"]) == 1
     assert [each["invariant"] for each in json.loads(capsys.readouterr().out)["violations"]] == finding.broken
+
+
+def test_other_ways_to_one_mistake_are_saved_as_variants_of_its_finding(tmp_path, capsys):
+    known = ["--cases", 60, "--known", tmp_path / "known.json"]
+    assert command("KeepsRecords", tmp_path, *known, "--update-known", "--json") == 0
+    (finding,) = json.loads(capsys.readouterr().out)["findings"]
+    runs = list(replay_all(toy_engines.KeepsRecords, [each["file"] for each in (finding, *finding["variants"])]))
+    assert all(each.broken == ["R1"] for each in runs)
+    assert {"decode abort", "transfer_fail"} <= {name for each in runs for name in ingredients(each.case)}
+    assert command("KeepsRecords", tmp_path, *known) == 0
+
+
+def test_an_exception_that_a_future_only_logs_is_reported():
+    found = replay(toy_engines.RaisesInCallback, Case(steps=(Fault("transfer_fail", "decode", 0), Request())))
+    assert found.broken == ["S10"] and "IndexError in <lambda> (integration/toy_engines.py" in repr(found)
 
 
 def test_a_case_repeats_event_for_event_whatever_ran_before():

@@ -76,6 +76,25 @@ def test_each_dp_rank_of_a_pipeline_gets_its_own_verdicts():
     assert (found.broken, [each.ok for each in found.events if isinstance(each, Resulted)]) == ([], [True] * 5)
 
 
+def test_an_abort_reaches_a_request_that_waits_behind_a_long_answer():
+    running, waiting = Request(1, tokens=100, answer=36), Request(2, tokens=100)
+    steps = running, waiting, Wait(6), Fault("busy", "decode", 45), Abort("prefill")
+    found = replay("kvpoll", Case(Topology(router_cancels=False), steps, setup=Setup(decode_pages=10)))
+    ended = {each.rid: each.t for each in found.events if isinstance(each, Resulted)}
+    assert not found.broken and ended["r1"] < 10 and ended["r0"] > 30
+
+
+class ServesOnce(Mooncake):
+    def opened(self, transfer, prompt):
+        if prompt != b"prompt 0":
+            transfer.send = lambda *given, **named: None
+
+
+def test_an_outage_after_a_served_request_is_reported():
+    """The probes must not count as waiting behind that request."""
+    assert "L4" in replay(ServesOnce, Case(steps=(Request(),))).broken
+
+
 class IgnoresResults(Mooncake):
     def make_manager(self, *arguments):
         manager = super().make_manager(*arguments)

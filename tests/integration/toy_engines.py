@@ -4,6 +4,7 @@ import contextlib
 import itertools
 import logging
 import secrets
+from concurrent.futures import Future
 from importlib import import_module
 from pathlib import Path
 
@@ -112,6 +113,27 @@ class Raises(Correct):
     def free(self, page, cause):
         assert cause is None
         super().free(page, cause)
+
+
+class KeepsRecords(Correct):
+    """An abort and a failed transfer both leave an entry."""
+
+    records = 0
+
+    def free(self, page, cause):
+        self.records += cause is not None
+        super().free(page, cause)
+
+    def held(self):
+        return {"D0": {"failure_records": self.records}}
+
+
+class RaisesInCallback(Correct):
+    def failed(self, error):
+        future = Future()
+        future.add_done_callback(lambda _: [][0])
+        future.set_result(None)
+        return str(error)
 
 
 class LeaksAndFreesEarly(Leaks, FreesEarly):
