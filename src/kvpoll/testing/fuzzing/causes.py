@@ -78,6 +78,12 @@ class Cause(Data, frozen=True):
         is_of_memory = {self.invariant, other.invariant} <= {"S1", "S5"} and self.symptom[0] == other.symptom[0]
         return is_of_memory and has_the_trigger
 
+    def shares_trigger(self, other: Cause) -> bool:
+        """Whether both have this symptom after the same disturbances, and differ only by delays or further options."""
+        ours, theirs = (_families(each.needs) - {*_INCIDENTAL, "delay"} for each in (self, other))
+        is_nested = bool(ours & theirs) and (ours <= theirs or theirs <= ours)
+        return self.key == other.key and is_nested and FAMILIES.keys().isdisjoint(ours ^ theirs)
+
     @property
     def names_its_place(self) -> bool:
         """Whether the symptom has the function, table or transition that is wrong, whatever has led there."""

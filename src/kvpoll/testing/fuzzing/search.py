@@ -203,6 +203,11 @@ class Search:
                 first.variants.append(finding)
                 first.causes += (own,)
                 return
+            is_worse = SEVERITY.get(own.invariant) == max(SEVERITY.values()) and own.invariant not in first.broken
+            if not is_worse and any(one.shares_trigger(other) for one in first.causes for other in finding.causes):
+                first.variants.append(finding)
+                first.causes += finding.causes
+                return
         report.findings.append(finding)
         self._main.append(own)
         report.unrepeatable += not is_repeatable
