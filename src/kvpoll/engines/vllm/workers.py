@@ -140,6 +140,7 @@ class Worker(ABC):
     def _open(self, rid: str, room: int, *where: str, **more: bool) -> None:
         callbacks = {"on_poll": self._polled, "on_pages_free": self.notify}
         self.live[rid] = self.endpoint.admit(room, *where, rid=rid, **callbacks, **more)
+        self.has_given_up |= self.live[rid].is_released  # it was refused
 
     def _polled(self, transfer: Any, poll: KVPoll) -> None:
         if transfer.rid in self.awaited:
