@@ -50,7 +50,9 @@ def waits_for_the_wrong_rank(finding):
 
 
 def decode_ranks_diverge(finding):
-    return any(each.invariant == "S7" and each.node.startswith("D") for each in finding.violations)
+    """Only with prefill DP does decode look a rank up. Ranks can also diverge over a fault, which is another race."""
+    diverge = any(each.invariant == "S7" and each.node.startswith("D") for each in finding.violations)
+    return diverge and finding.case.topology.prefill.dp > 1
 
 
 def later_stage_keeps_a_request(finding):

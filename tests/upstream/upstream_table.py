@@ -21,7 +21,7 @@ from kvpoll import sim
 from kvpoll.spec import invariants
 from kvpoll.spec.protocol import load
 from kvpoll.testing.fuzzing.api import replay, replay_all
-from kvpoll.testing.fuzzing.case import Case, describe, ingredients
+from kvpoll.testing.fuzzing.case import Case, Fault, describe, ingredients
 
 RELEASES = Path(sys.prefix) / "releases"
 SEEDS = 10
@@ -55,9 +55,10 @@ def in_release(release, script, *words):
 
 
 def found_cases(results):
-    """Of all seeds, the smallest first."""
+    """Of all seeds, the smallest first. Faults count most, since their length may not fit another timeout."""
     cases = [msgspec.json.decode(each["case"], type=Case) for each in results["searches"].values() if each["case"]]
-    return sorted(cases, key=lambda case: (len(ingredients(case)), len(case.steps)))
+    faults = {case: sum(isinstance(step, Fault) for step in case.steps) for case in cases}
+    return sorted(cases, key=lambda case: (faults[case], len(ingredients(case)), len(case.steps)))
 
 
 def observe(number, when):
