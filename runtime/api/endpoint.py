@@ -316,8 +316,7 @@ class Endpoint(RankClient, ABC):
             self._asked_s = time.monotonic()
             self.host.loop.post(self._measure)
         is_ending, defects = self.is_draining or self.is_closed, self.host.loop.defects
-        status = self._status._replace(waiting_writes=self._waiting_writes, **health.counts(self.host))
-        return health.completed(status, self.host)._replace(
+        return health.completed(self._status._replace(**self._counts), self.host)._replace(
             ending="closed" if not self._thread.is_alive() else "draining" if is_ending else None,
             transfers=len(self._admitted),
             defects=tuple(defects.counts),
@@ -434,12 +433,12 @@ class Endpoint(RankClient, ABC):
 
     def _measure(self) -> None:
         self._asked_s, self._is_measured = None, True
-        self._waiting_writes, self._status = health.waiting_writes(self.host), health.measure(self.host)
+        self._counts, self._status = health.counts(self.host), health.measure(self.host)
 
     def _publish(self) -> None:
         try:
             if self._is_measured:
-                self._waiting_writes = health.waiting_writes(self.host)
+                self._counts = health.counts(self.host)
             else:
                 self._measure()
         finally:

@@ -44,21 +44,17 @@ class Status(NamedTuple):
 
 
 def counts(host: Host) -> dict[str, Any]:
-    """The fields of ``Status`` that change with single requests. Any thread: each is one atomic read."""
+    """The fields of ``Status`` that change with single requests. In the loop's thread, and cheap."""
     rank = host.rank
     quarantine = rank.quarantine
     return {
         "quarantined_pages": quarantine.pages if quarantine else 0,
         "waiting_for": quarantine.by_peer.copy() if quarantine else {},
+        "waiting_writes": len(rank.rowless) if type(rank) is Receiver else host.writes.waiting,
         "rooms": len(rank.rooms),
         "writes": len(host.writes),
         "bytes_written": host.writes.bytes_done,
     }
-
-
-def waiting_writes(host: Host) -> int:
-    """The requests that wait for an aux row. In the loop's thread, because each may do so for a part of a step."""
-    return len(host.rank.rowless) if type(host.rank) is Receiver else host.writes.waiting
 
 
 def measure(host: Host) -> Status:
@@ -75,7 +71,6 @@ def measure(host: Host) -> Status:
         state=rank.registrar.state.lower() if isinstance(rank, Sender) else "serving",
         used_up=(),
         peer_versions={},
-        waiting_writes=waiting_writes(host),
         **counts(host),
     )
 
