@@ -87,7 +87,8 @@ RACES = {
         "PP abort orphans", "0.5.12", "0.5.13", "mooncake", "sglang-26912", later_stage_keeps_a_request,
         "A request is orphaned when stage 0 drops it before a later stage has seen it fail.\n"
         "An abort on prefill reaches the stages in step and orphans nothing, but each stage has its own bootstrap timeout.\n"
-        "L1 in both releases is the wait for that timeout after a lost message, which the simulator's scenario does not have.\n"
+        "This case reaches that timeout through a forced DP lookup that hangs in both releases (L1, L2, L4).\n"
+        "It shows the orphan (R1) with the fuzzer's timeouts, as Replays and Real clock count, but not with the profile's.\n"
         "S7 cannot be observed, because the fuzzer compares only the collectives of real schedulers, not what they drop.",
     ),
 }  # fmt: skip

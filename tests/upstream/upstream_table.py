@@ -126,7 +126,9 @@ def page():
         text += (
             f"\n## #{number}, {RACES[number].title}\n\n[The smallest case](upstream/{number}.jsonl): {topology}.\n\n"
         )
-        text += "".join(f"{place}. {step}\n" for place, step in enumerate(steps, 1))
+        text += "".join(
+            f"{place}. {step}\n" for place, step in enumerate(steps or ["a plain request to each DP rank"], 1)
+        )
         text += f"\n{RACES[number].remark}\n" * bool(RACES[number].remark)
     return text
 
