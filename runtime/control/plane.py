@@ -538,7 +538,7 @@ class ControlPlane:
                 self._observe(self._named[monitor], self._channels[self._named[monitor]])
             if ready or time.monotonic() >= end_s:
                 break
-        if self._wake in ready:
+        if self._is_woken or self._wake in ready:
             self.clear_wake()
         return bool(ready)
 
