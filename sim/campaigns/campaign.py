@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import multiprocessing
 import signal
 from collections import Counter
@@ -39,20 +40,34 @@ def played(prepared: Prepared, seeds: Sequence[int], jobs: int) -> Generator[Rec
     if not seeds:
         return
     ended: SimpleQueue[Future[Record] | None] = SimpleQueue()
+    others = set(multiprocessing.active_children())
     with _deferring_interrupts(ended) as interrupts:
         executor = ProcessPoolExecutor(jobs, multiprocessing.get_context("fork"), _begin, (prepared,))
         try:
-            for seed in takewhile(lambda _: not interrupts, seeds):
-                executor.submit(_one, seed).add_done_callback(ended.put)
+            with _collector_paused():  # the first submit forks
+                for seed in takewhile(lambda _: not interrupts, seeds):
+                    executor.submit(_one, seed).add_done_callback(ended.put)
             for future in islice(iter(ended.get, None), len(seeds)):
                 yield future.result()
         except BrokenProcessPool:
             cause = "a process was killed from outside (out of memory?)"
             raise BadInput(f"{cause}: use fewer --jobs; what is in the --store is kept") from None
         finally:
-            for worker in multiprocessing.active_children():
+            for worker in set(multiprocessing.active_children()) - others:
                 worker.terminate()
             executor.shutdown(cancel_futures=True)
+
+
+@contextlib.contextmanager
+def _collector_paused() -> Iterator[None]:
+    """Pause garbage collection, so that a forked worker collects nothing before ``_begin``."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
 
 
 @contextlib.contextmanager
@@ -88,6 +103,8 @@ def record_of(prepared: Prepared, seed: int) -> Record:
 def _begin(prepared: Prepared) -> None:
     global _prepared
     _prepared = prepared
+    gc.freeze()  # destructors of the parent's garbage, such as Ray's, may need threads that a fork does not have
+    gc.enable()
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent handles Ctrl-C and ends this process
 
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import gc
 import json
+import multiprocessing
 import os
 import shlex
 import shutil
@@ -10,6 +12,7 @@ import signal
 import subprocess
 import sys
 import threading
+import weakref
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -215,6 +218,37 @@ def test_a_process_that_is_killed_is_told_in_one_line(tell: Any, monkeypatch: py
     status, lines, err = tell("run", "small.toml", "--seeds", "4")
     cause = "a process was killed from outside (out of memory?)"
     assert (status, lines, err) == (2, [], f"kvpoll: {cause}: use fewer --jobs; what is in the --store is kept\n")
+
+
+def test_workers_do_not_finalize_the_callers_garbage(tell: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A closed Ray connection is such garbage, and its destructor crashes in a forked process."""
+
+    def garbage() -> None: ...
+
+    def collecting(self: Prepared, seed: int, **more: Any) -> Any:
+        assert gc.isenabled()
+        gc.collect()
+        return whole(self, seed, **more)
+
+    whole, caller = Prepared.run, os.getpid()
+    monkeypatch.setattr(Prepared, "run", collecting)
+    garbage.cycle = garbage
+    finalizer = weakref.finalize(garbage, lambda: os.getpid() == caller or os._exit(1))
+    thresholds = gc.get_threshold()
+    gc.set_threshold(0)  # only the workers collect
+    del garbage
+    try:
+        status, _, err = tell("run", "small.toml", "--seeds", "2")
+    finally:
+        gc.set_threshold(*thresholds)
+    assert (status, err) == (0, "") and finalizer.alive and gc.isenabled()
+
+
+def test_a_campaign_ends_only_its_own_processes(tell: Any) -> None:
+    with ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as other:
+        pid = other.submit(os.getpid).result()
+        assert tell("run", "small.toml", "--seeds", "2")[0] == 0
+        assert other.submit(os.getpid).result() == pid
 
 
 def test_seeds_of_another_run_are_refused_and_left_alone(tell: Any) -> None:
