@@ -54,6 +54,9 @@ PARTS: Final[dict[str, Callable[[Rounds], Iterator[Row]]]] = {
     "fuzz": fuzzing,
 }
 
+MEASURED_ONCE: Final = {"long-prompts"}
+"""Parts that take too long for several rounds."""
+
 HOUSE: Final = Path(__file__).resolve().parents[2]
 STORE: Final = HOUSE / "reports" / "bench.json"
 PAGE: Final = HOUSE / "docs" / "benchmarks.md"
@@ -82,9 +85,10 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
             raise BadInput(f"there is no part {name!r}{nearest(name, PARTS)}")
     found: dict[str, Part] = {}
     for name in dict.fromkeys(arguments.parts) or PARTS:
+        rounds = 1 if name in MEASURED_ONCE else arguments.rounds
         with screen.status(f"measuring {name}") as tell:
-            rows = list(PARTS[name](Rounds(arguments.rounds, arguments.trace, tell)))
-        found[name] = {"on": machine(), "rounds": arguments.rounds, "rows": rows}
+            rows = list(PARTS[name](Rounds(rounds, arguments.trace, tell)))
+        found[name] = {"on": machine(), "rounds": rounds, "rows": rows}
         if not arguments.json:
             screen.say(title(name, found[name]), "bold")
             screen.table(COLUMNS, [row.cells for row in rows], right=["measured"])

@@ -1,5 +1,5 @@
 """Two servers of vLLM and of SGLang, with kvpoll between them and with what the engine has built in: ``tests/engines/speed.py``
-in the environments that ``make incidents`` has made, and in a network namespace that has only loopback.
+in their environments, and in a network namespace that has only loopback.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 from statistics import median
-from typing import Final
+from typing import Any, Final
 
 from measured import Rounds, Row
 from transfers import LONELY
@@ -20,6 +20,8 @@ ENGINES: Final = {"vllm": ("vLLM", "NixlConnector"), "sglang": ("SGLang", "Moonc
 FIGURES: Final = {
     "330": ("from prefill's last chunk to decode's first token, 330 tokens", 1.0),
     "8000": ("from prefill's last chunk to decode's first token, 8,000 tokens", 1.0),
+    "busy": ("the same for 8 prompts of 2,000 tokens at once", None),
+    "busy slowest": ("the slowest of those 8", None),
     "whole 330": ("first token of 330 tokens", None),
     "whole 8000": ("first token of 8,000 tokens", None),
 }
@@ -27,18 +29,32 @@ FIGURES: Final = {
 SLOWER_MAX: Final = 1.03
 """Throughput may be so much lower."""
 
+STAMPS: Final = {"vllm": ".venv-vllm/nixl/.unpacked", "sglang": ".venv-sglang/.installed"}
+"""The make target that installs each engine with the library of its built-in connector."""
+
+
+def not_installed(engine: str) -> str:
+    """The note for an engine that cannot be measured, or an empty text."""
+    return "" if (HOUSE / STAMPS[engine]).exists() else f"not installed: make {STAMPS[engine]}"
+
+
+def run_script(engine: str, script: str, *arguments: str) -> list[Any]:
+    """The results of a script in ``tests/engines``: kvpoll's, then the built-in connector's."""
+    home = HOUSE / f".venv-{engine}"
+    command = [*LONELY, str(home / "bin" / "python"), str(HOUSE / "tests" / "engines" / script), *arguments]
+    environment = os.environ | ({"PYTHONPATH": str(home / "nixl")} if engine == "vllm" else {})
+    ran = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True, env=environment)
+    return list(json.loads(ran.stdout.splitlines()[-1]).values())
+
 
 def engines(rounds: Rounds) -> Iterator[Row]:
     """Every figure beside that of the built-in connector; the same servers, prompts and machine."""
     for engine, (name, other) in ENGINES.items():
-        python = HOUSE / f".venv-{engine}" / "bin" / "python"
-        if not python.exists():
-            yield Row(f"{name} with kvpoll beside {other}", None, "x", note=f"{name} is not installed: make incidents")
+        if note := not_installed(engine):
+            yield Row(f"{name} with kvpoll beside {other}", None, "x", note=note)
             continue
         rounds.tell(f"two {name} servers, and two others, some minutes")
-        command = [*LONELY, str(python), str(HOUSE / "tests" / "engines" / "speed.py"), engine, str(rounds.count)]
-        ran = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True)
-        ours, theirs = json.loads(ran.stdout.splitlines()[-1]).values()
+        ours, theirs = run_script(engine, "speed.py", engine, str(rounds.count))
         for figure, (what, most) in FIGURES.items():
             one, two = median(ours[figure]), median(theirs[figure])
             note = f"{one * 1000:,.1f} ms against {two * 1000:,.1f} ms"
@@ -52,16 +68,12 @@ def engines(rounds: Rounds) -> Iterator[Row]:
 
 def busy_prefill(rounds: Rounds) -> Iterator[Row]:
     """vLLM with asynchronous scheduling, its default on a GPU: ``tests/engines/busy_prefill.py``."""
-    what, environment = "vLLM: hand-over from a busy prefill, beside NixlConnector", HOUSE / ".venv-vllm"
-    if not (environment / "nixl" / ".unpacked").exists():
-        yield Row(what, None, "x", note="vLLM or NIXL is not installed: make .venv-vllm/nixl/.unpacked")
+    what = "vLLM: hand-over from a busy prefill, beside NixlConnector"
+    if note := not_installed("vllm"):
+        yield Row(what, None, "x", note=note)
         return
     rounds.tell("two vLLM servers, and then two others, two minutes")
-    script = HOUSE / "tests" / "engines" / "busy_prefill.py"
-    command = [*LONELY, str(environment / "bin" / "python"), str(script), str(rounds.count)]
-    with_nixl = os.environ | {"PYTHONPATH": str(environment / "nixl")}
-    ran = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True, env=with_nixl)
-    ours, theirs = json.loads(ran.stdout.splitlines()[-1]).values()
+    ours, theirs = run_script("vllm", "busy_prefill.py", str(rounds.count))
     one, two = median(ours), median(theirs)
     slowest = f"the slowest of {len(ours)}: {max(ours) * 1000:,.0f} and {max(theirs) * 1000:,.0f} ms"
     note = f"{one * 1000:,.1f} ms against {two * 1000:,.1f} ms; {slowest}"

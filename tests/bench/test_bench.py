@@ -129,6 +129,23 @@ def test_a_decode_endpoint_is_weighed_with_each_number_of_peers(monkeypatch: pyt
     assert all(row.value and row.value > 20 for row in rows[::2]) and all(row.value for row in rows[1::2])
 
 
+def test_a_part_that_runs_once_reports_one_round(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setitem(bench.PARTS, "long-prompts", lambda rounds: [])
+    assert main(["bench", "long-prompts", "--rounds", "3", "--json"]) == 0
+    assert json.loads(capsys.readouterr().out)["long-prompts"]["rounds"] == 1
+
+
+@pytest.mark.parametrize("part", ["engines", "busy-prefill"])
+def test_vllm_without_nixl_is_not_started(part: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / ".venv-vllm/bin").mkdir(parents=True)
+    (tmp_path / ".venv-vllm/bin/python").touch()
+    monkeypatch.setattr("engines.HOUSE", tmp_path)
+    row = next(bench.PARTS[part](Rounds()))
+    assert row.value is None and row.note.endswith("make .venv-vllm/nixl/.unpacked")
+
+
 def test_the_page_shows_the_committed_figures() -> None:
     page, kept = bench.PAGE.read_text(encoding="utf-8"), json.loads(bench.STORE.read_text(encoding="utf-8"))
     assert bench.with_figures(page, kept) == page, "write it with `kvpoll bench PART --save`"

@@ -196,11 +196,11 @@ recall: $(FULL_STAMP) $(SGLANG)/.installed $(VLLM)/.installed
 test-upstream: $(SGLANG)/releases/0.5.11/.unpacked $(SGLANG)/releases/0.5.12/.unpacked
 	@PYTHONWARNINGS=ignore $(SGLANG)/bin/python -P -m pytest -m engines tests/upstream $(ARGS)
 
-incidents: $(VLLM)/.installed $(SGLANG)/.installed $(FULL_STAMP)
-	@$(VLLM)/bin/python -m pip install -qq --disable-pip-version-check nixl-cu12==1.5.1
-	@$(VLLM)/bin/python -m pip install -qq --disable-pip-version-check --no-deps nixl==1.5.1
-	@$(ALONE) sh -ec 'for each in "$(VLLM) vllm kvpoll" "$(VLLM) vllm nixl" "$(SGLANG) sglang kvpoll" "$(SGLANG) sglang mooncake"; do \
-	        set -- $$each; $$1/bin/python tests/engines/incidents.py $$2 $$3 reports/engines.json $(ARGS); done'
+incidents: $(VLLM)/nixl/.unpacked $(SGLANG)/.installed $(FULL_STAMP)
+	@for connector in kvpoll nixl; do PYTHONPATH='$(abspath $(VLLM))/nixl' \
+	    $(ALONE) $(VLLM)/bin/python tests/engines/incidents.py vllm $$connector reports/engines.json $(ARGS) || exit 1; done
+	@for connector in kvpoll mooncake; do \
+	    $(ALONE) $(SGLANG)/bin/python tests/engines/incidents.py sglang $$connector reports/engines.json $(ARGS) || exit 1; done
 	@$(RUN) kvpoll.reports.pages.engines reports
 
 .PHONY: log-messages
