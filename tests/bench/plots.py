@@ -52,7 +52,7 @@ def _long_prompts(figure: Any, rows: Sequence[Row]) -> None:
             for tp in ("TP4", "TP8")
         }
         _bars(axes, title, series)
-    panels[1].legend(loc="upper right", frameon=False)
+    panels[1].legend(loc="upper center", bbox_to_anchor=(0.5, 0), ncols=2, frameon=False)
 
 
 def _peers(figure: Any, rows: Sequence[Row]) -> None:
