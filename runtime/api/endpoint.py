@@ -107,6 +107,9 @@ _log = logging.getLogger("kvpoll.runtime")
 CLOSE_LIMIT_S: Final = 5.0
 """``close`` returns within this time, plus the two seconds that a transport may take."""
 
+ORDERLY_LIMIT_S: Final = 3.0
+"""The part of ``CLOSE_LIMIT_S`` for queued calls, aborts and the Goodbye. The rest is for ending the threads."""
+
 SETTLE_LIMIT_S: Final = 1.0
 """How long ``close`` waits for aborted writes to stop, and for the bootstrap server's response."""
 
@@ -386,9 +389,10 @@ class Endpoint(RankClient, ABC):
         Blocks for at most ``CLOSE_LIMIT_S`` plus two seconds. Idempotent, and safe in a signal handler and while other
         threads admit and send. In a callback it returns at once, and another thread does the work.
 
-        Peers get a Goodbye, which frees their quarantined pages, only if no write of this rank is still in flight.
-        Otherwise they must detect the exit themselves. Pages of this rank that are not free by then never will be: the
-        process must keep that memory allocated, or exit.
+        Peers get a Goodbye, which frees their quarantined pages, only if all transfers were aborted within
+        ``ORDERLY_LIMIT_S`` and no write of this rank is still in flight. Otherwise they must detect the exit
+        themselves. Pages of this rank that are not free by then never will be: the process must keep that memory
+        allocated, or exit.
         """
         if os.getpid() != self._process or not self._closing.acquire(blocking=False):
             return
@@ -399,9 +403,11 @@ class Endpoint(RankClient, ABC):
             self._close()
 
     def _close(self) -> None:
-        with self.log.held():
+        with self.log.held(Thread):
             self.do(self._end)
-            self._thread.join(CLOSE_LIMIT_S)
+            self._thread.join(ORDERLY_LIMIT_S)
+            self.host.loop.stop()
+            self._thread.join(CLOSE_LIMIT_S - ORDERLY_LIMIT_S)
         for close in (self._close_transport, *self._metrics_closes, *([self._trace.close] if self._trace else [])):
             try:
                 close()
@@ -447,6 +453,8 @@ class Endpoint(RankClient, ABC):
     def _end(self) -> None:
         contain = self.host.loop.contain
         for pair in self._transfers.copy():
+            if self.host.loop.stopped:  # no Goodbye: a room that is not aborted could still start a write
+                return
             contain(self.rank.abort, pair, "endpoint_closed")
         contain(self.rank.drain)
         self._leave(self.host.now + SETTLE_LIMIT_S)

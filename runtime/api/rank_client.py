@@ -83,7 +83,8 @@ class RankClient:
         """
         if os.getpid() != self._process:
             raise TransferError(f"{self.node} belongs to process {self._process}; make endpoints after the fork")
-        self.host.loop.post(function, *arguments)
+        if not self._has_ended:
+            self.host.loop.post(function, *arguments)
 
     def refuse_own_thread(self, what: str) -> None:
         """Raises TransferError in the endpoint's thread, which is where callbacks run: it would wait for itself."""

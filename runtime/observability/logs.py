@@ -29,6 +29,7 @@ from __future__ import annotations
 import json
 import logging
 import sys
+import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -89,6 +90,7 @@ class Moments:
     def __init__(self, node: str, epoch: int) -> None:
         self._who = {"node": node, "epoch": epoch}
         self._held: list[tuple[int, dict[str, Any]]] | None = None
+        self._held_threads = threading.Thread
 
     def shows(self, event: str) -> bool:
         """Whether an event would be logged, so that a frequent one need not be described in vain."""
@@ -106,18 +108,18 @@ class Moments:
         if pair is not None:
             fields |= {"room": pair[0], "attempt": pair[1]}
         fields |= {name: value for name, value in more.items() if value is not None}
-        if self._held is None:
-            _say(level, fields)
+        if (held := self._held) is not None and isinstance(threading.current_thread(), self._held_threads):
+            held.append((level, fields))
         else:
-            self._held.append((level, fields))
+            _say(level, fields)
 
     @contextmanager
-    def held(self) -> Iterator[None]:
-        """Defer the events of other threads while this one waits for them. A signal handler may have interrupted a log
-        call, whose lock they would otherwise wait for.
+    def held(self, threads: type[threading.Thread] = threading.Thread) -> Iterator[None]:
+        """Defer the events of this class of threads while the caller waits for them. A signal handler may have
+        interrupted a log call, whose lock they would otherwise wait for.
         """
         held: list[tuple[int, dict[str, Any]]] = []
-        self._held = held
+        self._held_threads, self._held = threads, held
         yield
         self._held = None
         for level, fields in held:

@@ -9,6 +9,7 @@ import queue
 import socket
 import sys
 import threading
+import time
 from contextlib import ExitStack
 from typing import Any
 
@@ -17,6 +18,7 @@ from support.endpoint_stage import LAYOUT, LIMIT_S, Stage, until
 from support.own_process import listening
 
 from kvpoll.runtime import DecodeEndpoint, KVPoll, Settings, TransferError
+from kvpoll.runtime.api.endpoint import CLOSE_LIMIT_S
 
 
 def thread_of(endpoint: DecodeEndpoint) -> threading.Thread:
@@ -232,3 +234,45 @@ def test_a_request_that_reaches_the_rank_after_close_began_fails_as_closed() -> 
         may_go_on.set()
         transfer.wait(timeout_s=LIMIT_S)
         assert transfer.failure == "endpoint_closed"
+
+
+@pytest.mark.parametrize("step", ["admit", "abort"])
+def test_close_ends_the_thread_however_deep_the_queue_is(step, monkeypatch):
+    """Slow steps stand for a deep queue: opening or aborting all of it would take twice the limit."""
+    endpoint = DecodeEndpoint(Settings(LAYOUT))
+    thread, real, done, goodbyes, count = thread_of(endpoint), getattr(endpoint.rank, step), [], [], 4000
+
+    def slow(*given):
+        time.sleep(2 * CLOSE_LIMIT_S / count)
+        done.append(real(*given))
+
+    monkeypatch.setattr(endpoint.rank, step, slow)
+    monkeypatch.setattr(endpoint.rank, "say_goodbye", lambda: goodbyes.append(True))
+    transfers = [endpoint.admit(room + 1, "127.0.0.1:9") for room in range(count)]
+    if step == "abort":
+        thread_of(endpoint)
+    endpoint.close()
+    assert not thread.is_alive() and 0 < len(done) < count
+    assert {transfer.failure for transfer in transfers} == {"endpoint_closed"}
+    assert not goodbyes, "a rank with live rooms cannot promise that it writes no more"
+
+
+def test_a_request_that_is_refused_during_close_is_logged_by_its_own_thread(caplog):
+    """Otherwise a busy router decides how long ``close`` takes."""
+    endpoint, may_go_on = DecodeEndpoint(Settings(LAYOUT)), threading.Event()
+    endpoint.do(may_go_on.wait, LIMIT_S)
+    closer = threading.Thread(target=endpoint.close)
+    closer.start()
+    until(lambda: endpoint.log._held is not None, "close waiting for the thread")
+    endpoint.admit(1, "127.0.0.1:9")
+    may_go_on.set()
+    closer.join(LIMIT_S)
+    assert [each.thread for each in caplog.records if "endpoint_closed" in each.message] == [threading.get_ident()]
+
+
+def test_a_closed_endpoint_keeps_nothing_of_the_requests_that_it_refuses():
+    endpoint = DecodeEndpoint(Settings(LAYOUT))
+    endpoint.close()
+    before = len(endpoint.host.loop._posted)
+    assert endpoint.admit(1, "127.0.0.1:9", on_poll=print).failure == "endpoint_closed"
+    assert len(endpoint.host.loop._posted) == before
