@@ -157,6 +157,7 @@ def d13_close_races_with_admit():
         assert len(transfers) > before, "nothing was admitted beside close"
         assert_closed(decode)
         assert {transfer.poll() for transfer in transfers} == {KVPoll.Failed}
+        stage.AT_END.close()  # or it keeps every round's endpoint, and garbage collection stops all threads for seconds
 
 
 def serve_long_prompts(report, address, within):
