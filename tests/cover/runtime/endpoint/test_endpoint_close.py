@@ -14,11 +14,12 @@ from contextlib import ExitStack
 from typing import Any
 
 import pytest
-from support.endpoint_stage import LAYOUT, LIMIT_S, Stage, until
+from support.endpoint_stage import LAYOUT, LIMIT_S, SOON, Stage, until
 from support.own_process import listening
 
 from kvpoll.runtime import DecodeEndpoint, KVPoll, Settings, TransferError
 from kvpoll.runtime.api.endpoint import CLOSE_LIMIT_S
+from kvpoll.runtime.system.own_host import has_ended
 
 
 def thread_of(endpoint: DecodeEndpoint) -> threading.Thread:
@@ -276,3 +277,29 @@ def test_a_closed_endpoint_keeps_nothing_of_the_requests_that_it_refuses():
     before = len(endpoint.host.loop._posted)
     assert endpoint.admit(1, "127.0.0.1:9", on_poll=print).failure == "endpoint_closed"
     assert len(endpoint.host.loop._posted) == before
+
+
+def test_pages_stay_quarantined_if_prefill_runs_out_of_time_to_abort_its_write(monkeypatch):
+    with Stage(moving=False, numbers=SOON) as stage:
+        stage.prefill.admit(99)  # its abort takes all the time
+        source, target = stage.ready()
+        source.send([0, 1], last=True)
+        until(lambda: source.poll() == KVPoll.Transferring, "the write being posted")
+        stage.one_range()
+        real, aborted = stage.prefill.rank.abort, []
+
+        def slow(pair, cause):
+            until(lambda: stage.prefill.host.loop.stopped, "close running out of time")
+            aborted.append(pair[0])
+            real(pair, cause)
+
+        stop_writing = stage.prefill.transport.close
+        monkeypatch.setattr(stage.prefill.rank, "abort", slow)
+        monkeypatch.setattr(stage.prefill.transport, "close", lambda: None)  # a write that cannot be interrupted
+        stage.prefill.close()
+        assert aborted == [99] and source.failure == "endpoint_closed"
+        assert target.wait(timeout_s=LIMIT_S) == KVPoll.Failed
+        assert stage.fabric.under_way and not source.pages_free and not target.wait_pages_free(0.5)
+        assert not has_ended(stage.prefill.node, stage.prefill.epoch), "decode would take that as proof of an exit"
+        stop_writing()
+        assert target.wait_pages_free(LIMIT_S)
