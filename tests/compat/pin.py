@@ -4,7 +4,8 @@
     PYTHONPATH=/tmp/release/src .venv/bin/python tests/compat/pin.py tests/compat/COMMIT
 
 Programs that already are in COMMIT/programs are kept. Put one there first for each new feature that the examples
-of the README and of docs/library.md do not use. The directory of a pinned release is never edited afterwards.
+of the README and of docs/library.md do not use. Likewise, put files of known findings into COMMIT/files, as
+known-*.json; writing them needs an engine. The directory of a pinned release is never edited afterwards.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ COUNTEREXAMPLES = {
     "counterexample-late-write.toml": ("S1", "late-write --defect pages-reused-at-once --states 20000"),
 }
 
-FINDINGS = ("fuzz/mooncake-cleared-room-returns", "fuzz/nixl-late-server", "fuzz/nixl-same-room", "upstream/27028")
+FINDINGS = ("fuzz/vllm-pull-window", "fuzz/vllm-pull-retry", "fuzz/vllm-push-blocks", "fuzz/nixl-pipeline")
 
 BRIEF = """\
 title = "one request, and a prefill that crashes while decode looks for it"
@@ -57,6 +58,15 @@ kind = "rank_crash"
 target = "P0"
 trigger = { event = "Answered", node = "D0", route = "GET /route", status = 200 }
 for_s = 4
+"""
+
+ONE_LINK = """\
+[[fault]]
+kind = "partition"
+target = "P0"
+peer = "D0"
+at_s = 1.0
+for_s = 2
 """
 
 
@@ -77,6 +87,7 @@ def write_scenarios() -> list[dict[str, Any]]:
     smallest, every_key = blocks(SOURCE / "docs" / "scenarios.md", "toml")[:2]
     [own_defect] = blocks(SOURCE / "README.md", "toml")
     texts = {"smallest.toml": smallest, "every-key.toml": every_key, "brief.toml": BRIEF}
+    texts["one-link.toml"] = BRIEF.partition("[[fault]]")[0] + ONE_LINK
     [texts["mechanism.toml"]] = blocks(SOURCE / "docs" / "mechanisms.md", "toml")
     texts["own-defect.toml"] = own_defect.replace("sglang-0.5.23", "after-sglang-24772").replace(
         "\n\n", f"\n{BRIEF}\n", 1
@@ -111,10 +122,11 @@ def write_traces() -> list[dict[str, Any]]:
     run_json("run", "./brief.toml", "--record", "simulator-holds.jsonl")
     run_json("run", "./counterexample-setup.toml", "--record", "simulator-breaks.jsonl")
     run_json("run", "./brief.toml", "--adapter", "sglang", "--record", "simulator-adapter.jsonl")
+    run_json("run", "./one-link.toml", "--record", "simulator-link.jsonl")
     record_endpoints()
     sides = ["endpoint-prefill.jsonl", "endpoint-decode.jsonl"]
     found = []
-    simulated = [[f"simulator-{name}.jsonl"] for name in ("holds", "breaks", "adapter")]
+    simulated = [[f"simulator-{name}.jsonl"] for name in ("holds", "breaks", "adapter", "link")]
     for files in (*simulated, sides[:1], sides[1:], sides):
         printed = run_json("validate", *files)[1]
         assert printed["unexplained"] == 0, printed
@@ -174,12 +186,19 @@ def copy_findings() -> list[dict[str, Any]]:
     return found
 
 
+def list_known() -> list[dict[str, Any]]:
+    """Files of known findings. Returns how many causes the release reads from each."""
+    from kvpoll.testing.fuzzing.causes import read_known
+
+    return [{"file": path.name, "causes": len(read_known(path))} for path in sorted(Path().glob("known-*.json"))]
+
+
 def pin(release: Path) -> None:
     copy_programs(release / "programs")
-    (release / "files").mkdir()
+    (release / "files").mkdir(exist_ok=True)
     with contextlib.chdir(release / "files"):
         manifest = {"scenarios": write_scenarios(), "traces": write_traces(), "stores": write_stores()}
-        manifest["findings"] = copy_findings()
+        manifest |= {"findings": copy_findings(), "known": list_known()}
     with tempfile.TemporaryDirectory() as scratch, contextlib.chdir(scratch):
         interface = snapshot.take()
     assert {route["status"] for route in interface["http_routes"].values()} == {200}, interface["http_routes"]

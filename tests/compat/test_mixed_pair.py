@@ -23,13 +23,15 @@ RECEIVERS = {"Metadata": "prefill", "Status": "decode"}
 
 CASES = [
     *[(commit, old, kind, "none") for commit in ("64d13b9", "5966bdc") for old in ROLES for kind in ("tcp", "shm")],
+    *[("8503b66d", old, kind, "none") for old in ROLES for kind in ("tcp", "shm")],
     *[("64d13b9", old, "tcp", message) for old in ROLES for message in RECEIVERS],
     ("64d13b9", "decode", "tcp", "until Metadata"),
     ("64d13b9", "prefill", "tcp", "until Status"),
     *[
-        pytest.param("5966bdc", old, kind, "none", marks=pytest.mark.engines)
+        pytest.param(commit, old, kind, "none", marks=pytest.mark.engines)
+        for commit, kinds in {"5966bdc": ("nixl", "mooncake", "nixl mapped"), "8503b66d": ("nixl", "mooncake")}.items()
         for old in ROLES
-        for kind in ("nixl", "mooncake", "nixl mapped")
+        for kind in kinds
     ],
 ]
 """(release, its role, transport, loss). 64d13b9 does not notice that all first frames of a channel are lost."""

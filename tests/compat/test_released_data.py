@@ -11,11 +11,13 @@ import shutil
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 from snapshot import run_json
 
 from kvpoll.spec.protocol import load
 from kvpoll.spec.trace import encode, read_trace
+from kvpoll.testing.fuzzing.causes import add_known, read_known
 from kvpoll.testing.fuzzing.finding import read_case
 
 Json = dict[str, Any]
@@ -111,6 +113,17 @@ def test_a_finding_of_the_fuzzer_keeps_its_steps_and_its_violations(case: Json) 
     status, printed = run_json("validate", case["file"])
     assert (status, printed["lines"]) == (1, case["lines"]) and broken(printed) >= set(case["breaks"])
     assert run_json("view", case["file"], "--out", "page.html")[0] == 0
+
+
+@each("known")
+def test_a_file_of_known_findings_is_read_whole_and_survives_an_update(case: Json) -> None:
+    path = Path(case["file"])
+    stored, causes = json.loads(path.read_text(encoding="utf-8"))["known"], read_known(path)
+    assert len(causes) == case["causes"] > 0
+    for old, new in zip(stored, json.loads(msgspec.json.encode(causes)), strict=True):
+        assert new.items() >= old.items()
+    add_known(path, causes)
+    assert read_known(path) == causes
 
 
 @each("stores")

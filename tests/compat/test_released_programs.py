@@ -38,13 +38,17 @@ PRINTS = {
     ],
 }
 PRINTS |= {name.replace("fe572e7", "324105f"): lines for name, lines in PRINTS.items()}
-PRINTS["64d13b9/programs/toy_engine.py"] = PRINTS["5966bdc/programs/toy_engine.py"] = [
-    line for line in PRINTS["fe572e7/programs/toy_engine.py"] if "104" not in line
-]
+PRINTS |= {
+    f"{release}/programs/toy_engine.py": [
+        line for line in PRINTS["fe572e7/programs/toy_engine.py"] if "104" not in line
+    ]
+    for release in ("64d13b9", "5966bdc", "8503b66d")
+}
 
 
 SLOW = {"fe572e7/programs/embedding.py", "64d13b9/programs/library_4.py", *RACES}
 SLOW |= {f"5966bdc/programs/{name}.py" for name in ("library_4", "own_fuzzing", "toy_engine")}
+SLOW |= {f"8503b66d/programs/{name}.py" for name in ("library_4", "toy_engine")}
 """They import torch, search or draw many scenarios, or are further versions of the toy engine."""
 
 

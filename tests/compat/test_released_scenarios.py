@@ -1,4 +1,4 @@
-"""Every scenario that came with 64d13b9 or 5966bdc still does what it says, and the scenario formats are told apart."""
+"""Every scenario that came with a release from 64d13b9 on still does what it says, and the scenario formats are told apart."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def surprises(path: Path) -> list[str]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("commit", ["64d13b9", "5966bdc"])
+@pytest.mark.parametrize("commit", ["64d13b9", "5966bdc", "8503b66d"])
 def test_every_bundled_scenario_of_a_release_meets_its_expectations(commit: str, tmp_path: Path) -> None:
     paths = sorted((unpacked(commit, tmp_path) / "sim" / "scenarios").rglob("*.toml"))
     assert len(paths) > 120 and [each for path in paths for each in surprises(path)] == []
