@@ -49,6 +49,11 @@ ROOMLESS_CAUSES: Final[frozenset[str]] = frozenset(
 )
 """Failure causes that no room reports: the router detects them itself, or a rank refused to open the room."""
 
+BAD_REQUEST: Final = "bad_request"
+NOT_SERVED: Final = "not_served"
+REFUSALS: Final = (BAD_REQUEST, NOT_SERVED)
+"""Why an engine has ended a request without a transfer: because of what the client sent, or of its own state."""
+
 MESSAGES: Final = (
     "Request", "Cancel", "FirstToken", "Error", "Metadata", "Abort", "AbortAck", "Status Success", "Status Failed",
     "Drain", "KeepAlive", "KeepAliveAck", "Leaving", "Goodbye", "StageStatus", "Step", "Agreed",

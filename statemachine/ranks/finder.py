@@ -99,8 +99,12 @@ class Finder:
 
     def is_asking(self, engine: str) -> bool:
         """Does a lookup wait for this engine's topology, a DP rank, or the endpoint of one of its ranks?"""
-        is_querying = 0 < self._queried.get(engine, 0) <= PATIENT_ROOMS
-        return is_querying or engine in self._asking or any(is_of(node, engine) for node, _ in self._fetching)
+        is_fetching = any(is_of(node, engine) for node, _ in self._fetching)
+        return self.is_querying(engine) or engine in self._asking or is_fetching
+
+    def is_querying(self, engine: str) -> bool:
+        """Does a lookup wait for a DP rank that this engine has not registered?"""
+        return 0 < self._queried.get(engine, 0) <= PATIENT_ROOMS
 
     def mapping(self, engine: str) -> Mapping:
         """The ranks that this rank contacts in a prefill engine whose topology is known."""

@@ -84,7 +84,7 @@ class Receiver(Rank):
         self.finder = Finder(self, self._found)
         self.successors = Successors(self)
         self.introductions = Introductions(self)
-        self.untold = Untold(self, self.finder.is_asking)
+        self.untold = Untold(self, self.finder)
         self._taken: PageSet = set[int]() if taken is None else taken  # all pages in ``held``
         self._fences = fences(host.profile)
         self.is_starved = False

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine import decisions
+from kvpoll.statemachine.ranks.decode_ranks import DecodeRanks
 from kvpoll.statemachine.ranks.rank import Rank
 from kvpoll.statemachine.roles import Registration
 
@@ -21,14 +22,13 @@ REFRESH_CHECKS: Final = 64
 class Registrar:
     """Drives the registration machine of one sender. ``on_left`` is called when it has unregistered.
 
-    is_found: has a decode rank sent a message about this request?
     unsent, accepted: the requests' DP ranks that the server has not accepted yet, and those that it has, for as long as
     decode may query them.
     """
 
-    def __init__(self, rank: Rank, on_left: Callable[[], None], is_found: Callable[[Incarnation], bool]) -> None:
+    def __init__(self, rank: Rank, on_left: Callable[[], None], decodes: DecodeRanks) -> None:
         self.rank = rank
-        self._is_found = is_found
+        self._decodes = decodes
         self.registration = Registration()
         self.unsent: dict[Incarnation, int] = {}
         self.accepted: dict[Incarnation, int] = {}
@@ -84,7 +84,7 @@ class Registrar:
         """Retry failed calls one at a time, however many there are (R3)."""
         host = self.rank.host
         if status == 200:
-            if self._is_sought(own):
+            if self.is_sought(own):
                 self.accepted[own] = dp
                 if decisions.registers_until_heard(host.profile):
                     self.rank.timers.repeat(REFRESH_S, self._refresh)
@@ -109,17 +109,22 @@ class Registrar:
         rank, before_s = self.rank, self.rank.timers.clock_s() - REFRESH_S
         for own in list(islice(self.accepted, REFRESH_CHECKS)) if not self.unsent and not rank.stopped else ():
             entry, dp = rank.entries.get(own.pair), self.accepted.pop(own)
+            if not self.is_sought(own):
+                continue
             self.accepted[own] = dp
-            if entry is not None and entry.admitted_s <= before_s and not self._is_found(own):
+            if entry is not None and entry.admitted_s <= before_s and not self._decodes.have_found(own):
                 self.unsent[own] = self.accepted.pop(own)
         if not self._is_retry_armed:
             self._send_next()
         return bool(self.accepted)
 
-    def _is_sought(self, own: Incarnation) -> bool:
-        """May decode still ask where this request runs?"""
+    def is_sought(self, own: Incarnation) -> bool:
+        """May decode still ask where this request runs? It must also find one that has failed, to learn of that."""
         room = self.rank.rooms.get(own.room)
-        return room is not None and room.incarnation == own and room.local.poll == "Bootstrapping"
+        if room is None or room.incarnation != own:
+            return False
+        is_untold = self.rank.timers.has_clock and decisions.tells_failure(self.rank.host.profile, room.local)
+        return room.local.poll == "Bootstrapping" or (is_untold and not self._decodes.instances(own))
 
     def _retry(self) -> None:
         self._is_retry_armed = False
@@ -130,6 +135,6 @@ class Registrar:
         while self.unsent and not self.rank.stopped:
             own = next(iter(self.unsent))
             dp = self.unsent.pop(own)
-            if self._is_sought(own):
+            if self.is_sought(own):
                 self.register_dp_rank(own, dp, repeat)
                 return

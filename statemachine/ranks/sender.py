@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, ClassVar, get_args
 
 from kvpoll.spec.trace import Pair
-from kvpoll.spec.vocabulary import Incarnation, Outcome, Poll, WriteOutcome
+from kvpoll.spec.vocabulary import REFUSALS, Incarnation, Outcome, Poll, WriteOutcome
 from kvpoll.statemachine import decisions
 from kvpoll.statemachine.groups import Pages
 from kvpoll.statemachine.machine import Argument, Room
@@ -39,7 +39,7 @@ from kvpoll.statemachine.ranks.registration import Registrar
 
 
 class Sender(Rank):
-    """One prefill rank. The engine calls ``admit``, ``send``, ``abort``, ``release`` and ``drain``.
+    """One prefill rank. The engine calls ``admit``, ``send``, ``abort``, ``release``, ``decline`` and ``drain``.
 
     unique_index: the bit by which decode ranks count this rank. is_server_down: its bootstrap server does not answer.
     """
@@ -54,7 +54,7 @@ class Sender(Rank):
         self.inbox = Inbox(self, self.decodes)
         self.rows = AuxRows(self, config.rows)
         self.chunks = Chunks(self, self.decodes, self.rows)
-        self.registrar = Registrar(self, self._unregistered, self.decodes.have_found)
+        self.registrar = Registrar(self, self._unregistered, self.decodes)
         self.departure: Departure | None = None
         self.is_server_down = False
         self._stops_writes = decisions.stops_writes(host.profile)
@@ -97,6 +97,20 @@ class Sender(Rank):
             self._set_computing(entry, True)
         self.inbox.admits_first = is_computing and self.timers.has_clock
         return entry
+
+    def decline(self, number: int, cause: str, reason: str, prefill_dp: int | None = None) -> None:
+        """Report to decode that the engine has ended a request without admitting it. cause: one of ``REFUSALS``.
+
+        Both engines often refuse a request. If decode's refusal came first, this is that request and not a retry.
+        """
+        room = self.rooms.get(number)
+        is_mutual = room is not None and room.local.poll == "Announced" and room.local.cause in REFUSALS
+        pair = number, self.uses.begin(number, room, may_be_retry=not is_mutual)
+        if pair not in self.entries:
+            entry = self.admit(pair, prefill_dp=prefill_dp)
+            self.host.explain(entry.incarnation, reason)
+            self.abort(pair, cause)
+            self.release(pair)
 
     def computed(self, pair: Pair) -> None:
         """The prompt of a request that was admitted with ``is_computing`` is complete; the wait for decode starts."""
@@ -223,7 +237,7 @@ class Sender(Rank):
         entry = self.entries.get(pair) if poll in ("Bootstrapping", "Failed") else None
         if self.timers.has_clock:
             self._note_work(own, poll, entry is not None and entry.is_computing)
-        if self.registrar.accepted:
+        if self.registrar.accepted and not self.registrar.is_sought(own):
             self.registrar.accepted.pop(own, None)
         if poll == "Failed" and entry is not None and entry.asked:
             self.chunks.stop_waiting(entry, ())
@@ -251,6 +265,7 @@ class Sender(Rank):
 
     def forget(self, incarnation: Incarnation) -> None:
         self.decodes.forget(incarnation)
+        self.registrar.accepted.pop(incarnation, None)
         self.inbox.backlog.refund(incarnation.room)
 
     def _unregistered(self) -> None:

@@ -10,7 +10,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 
-from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.spec.vocabulary import REFUSALS, Incarnation
 from kvpoll.statemachine.machine import Room
 
 ENDED_MAX: Final = 131_072
@@ -44,6 +44,11 @@ def unless_taken(
     return addressed
 
 
+def _is_refused(room: Room) -> bool:
+    """A refused request is over before decode can speak of it, so it waits for decode as one in Bootstrapping does."""
+    return room.local.cause in REFUSALS
+
+
 class Uses:
     """The attempt numbers that one rank has given to rooms, where its engine gives none.
 
@@ -74,17 +79,17 @@ class Uses:
         """How many entries are kept."""
         return len(self._last) * self._has_clock + len(self._mapped)
 
-    def upcoming(self, number: int, room: Room | None) -> int:
+    def upcoming(self, number: int, room: Room | None, may_be_retry: bool = True) -> int:
         """The attempt number of the next request. If decode has announced the room, it is that attempt; unless decode
         has given it up, because then this may be the router's retry.
         """
         if room is not None and room.local.poll == "Announced":
-            return room.incarnation.attempt + (room.local.cause is not None)
+            return room.incarnation.attempt + (may_be_retry and room.local.cause is not None)
         return self._last.get(number, self._last_forgotten(number)) + 1
 
-    def begin(self, number: int, room: Room | None) -> int:
+    def begin(self, number: int, room: Room | None, may_be_retry: bool = True) -> int:
         """Give a new request the ``upcoming`` attempt number."""
-        attempt = self._last[number] = self.upcoming(number, room)
+        attempt = self._last[number] = self.upcoming(number, room, may_be_retry)
         self._engine_counts = False
         if number in self._ended:
             del self._ended[number]
@@ -176,7 +181,7 @@ class Uses:
         """Like ``resolve``, but store nothing. An unknown use maps to the attempt that is still waiting for decode."""
         attempt = self._mapped.get(addressed.room, {}).get(use)
         if attempt is None:
-            is_waiting = addressed.room in self and room.local.poll == "Bootstrapping"
+            is_waiting = addressed.room in self and (room.local.poll == "Bootstrapping" or _is_refused(room))
             attempt = room.incarnation.attempt if is_waiting else addressed.attempt
             if room.local.cause is not None and attempt in self._mapped.get(addressed.room, {}).values():
                 attempt = -1  # that failure is another use's
@@ -201,6 +206,6 @@ class Uses:
             return min(later) - 1
         if present in mapped.values():
             return present + 1
-        if room.local.poll == "Bootstrapping":
+        if room.local.poll == "Bootstrapping" or _is_refused(room):
             return present if has_pages or remote_attempt >= present else remote_attempt
         return max(present, remote_attempt) if has_pages else remote_attempt

@@ -244,9 +244,47 @@ def test_a_prefill_dp_rank_that_is_found_after_the_tombstone_is_told_of_the_abor
     }
 
 
-@pytest.mark.parametrize(("patient", "limit"), [(29, "decode_tombstone_timeout_s"), (30, "bootstrap_timeout_s")])
-def test_a_dp_rank_that_the_server_never_learns_is_asked_for_a_limited_time(monkeypatch, patient, limit) -> None:
-    """Five times a second for all such requests of a rank together, as while they are set up (R3)."""
+@pytest.mark.parametrize("dp", [1, 2])
+@pytest.mark.parametrize("late_s", [60.0, 125.0])
+def test_a_leg_that_reaches_prefill_after_decodes_timeout_is_told_of_the_abort(dp: int, late_s: float) -> None:
+    """With DP ranks, decode stopped asking after 120 s, and the leg waited for its own timeout."""
+    story = Stage(Topology(prefill=shape(dp=dp), load_balance="total_requests"), profile=ALONE)
+    plant = story.cluster()
+    send = plant.router._send
+    plant.router._send = lambda *call: story.world.after(late_s * (call[::2] == ("prefill", "Request")), send, *call)
+    request = plant.router.submit("r", 1000, 4)
+    story.until(2.0)
+    plant.router.cancel(request, "decode", "test")
+    story.until(late_s + 3.0)
+    assert [(each.node[0], each.cause) for each in story.of(Stepped, poll_before="Failed", fact="Cleared")] == [
+        ("D", "test"),
+        ("P", "test"),
+    ]
+
+
+def test_a_request_that_prefill_has_failed_is_registered_until_decode_finds_it() -> None:
+    """Prefill gave up after one lost call, and decode asked for the DP rank until its timeout."""
+    story = Stage(Topology(prefill=shape(dp=2), load_balance="total_requests"), profile=ALONE)
+    plant = story.cluster()
+    server, serve = plant.servers[0], plant.servers[0].serve
+    server.serve = lambda route, detail: (500, None) if route == "POST /register_dp_rank" else serve(route, detail)
+    request = plant.router.submit("r", 1000, 4)
+    story.until(1.5)
+    plant.router.cancel(request, "prefill", "test")
+    story.until(3.0)
+    server.serve = serve
+    story.until(5.0)
+    assert {each.cause for each in story.of(Stepped, node="D0", poll_after="Failed")} == {"test"}
+    story.until(15.0)
+    assert plant.rank(f"P0/dp{request.prefill_dp}").kept()["untold"] == 0
+
+
+@pytest.mark.parametrize(("patient", "limit_s"), [(29, 20.0), (30, 130.0 + 150.0)])
+def test_a_dp_rank_that_the_server_never_learns_is_asked_for_a_limited_time(monkeypatch, patient, limit_s) -> None:
+    """Five times a second for all such requests of a rank together, as while they are set up (R3).
+
+    The limit is how long a prefill rank would remember the abort, or decode's tombstone if there are many.
+    """
     monkeypatch.setattr("kvpoll.statemachine.ranks.finder.PATIENT_ROOMS", patient)
     story = Stage(Topology(prefill=shape(dp=2), load_balance="total_requests"), profile=ALONE)
     plant = story.cluster()
@@ -264,7 +302,7 @@ def test_a_dp_rank_that_the_server_never_learns_is_asked_for_a_limited_time(monk
         plant.router.cancel(request, "decode", "test")
     story.until(400.0)
     asked = [event.t for event in story.of(Requested, node="D0", route="POST /query_dp_ranks")]
-    assert max(asked) == pytest.approx(3.0 + story.world.profile.number(limit), abs=1.0)
+    assert max(asked) == pytest.approx(3.0 + limit_s, abs=1.0)
     assert "R3" not in story.world.watch.counts
     (rank,) = plant.decode[0].ranks.values()
     assert not rank.finder._unanswered
