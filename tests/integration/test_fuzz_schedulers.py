@@ -84,6 +84,36 @@ def test_an_abort_reaches_a_request_that_waits_behind_a_long_answer():
     assert not found.broken and ended["r1"] < 10 and ended["r0"] > 30
 
 
+class KeepsRejections(Kvpoll):
+    """Tells the other side nothing about a request without a sender or receiver."""
+
+    def make_manager(self, *arguments):
+        manager = super().make_manager(*arguments)
+        manager.endings._decline = lambda leg, cause: None
+        return manager
+
+
+def rejection(side, prefill=Engine(), decode=Engine(), balance="follow_bootstrap_room"):  # noqa: B008
+    """The second request needs the pages of the first."""
+    steps = Request(1, tokens=100, route=f"{side}_rejects"), Wait(for_s=1), Request(2, tokens=80)
+    return Case(Topology(prefill, decode, balance, router_cancels=False), steps, setup=Setup(decode_pages=10))
+
+
+def test_a_rejection_that_stays_on_one_side_is_reported():
+    cases = [rejection("prefill"), rejection("decode")]
+    assert ["L2" in each.broken for each in replay_all(KeepsRejections, cases)] == [True, True]
+
+
+def test_a_rejection_reaches_the_other_side_and_a_late_leg_learns_of_an_abort():
+    shapes = [(), (Engine(dp=2), Engine(tp=2), "round_robin"), (Engine(pp=2), Engine(pp=2))]
+    cases = [rejection(side, *shape) for side in ("prefill", "decode") for shape in shapes]
+    steps = Request(late="prefill", late_s=45), Wait(for_s=0.5), Abort("decode")
+    cases.append(Case(Topology(Engine(dp=2), balance="round_robin", router_cancels=False), steps))
+    for found, limit_s in zip(replay_all("kvpoll", cases), [2] * 6 + [47], strict=True):
+        first, second, *_ = (each for each in found.events if isinstance(each, Resulted))
+        assert not found.broken and (first.ok, second.ok) == (False, True) and first.t < limit_s, found
+
+
 class ServesOnce(Mooncake):
     def opened(self, transfer, prompt):
         if prompt != b"prompt 0":

@@ -51,6 +51,7 @@ from kvpoll.engines import identity, options, readiness, recipes
 from kvpoll.engines.containment import logged
 from kvpoll.engines.sglang import caches, dynamo, health, hooks, recompute, releases, retraction, timeouts
 from kvpoll.engines.sglang.causes import Causes
+from kvpoll.engines.sglang.endings import Endings
 from kvpoll.engines.sglang.groups import STATES
 from kvpoll.engines.sglang.quarantine import Quarantine
 from kvpoll.engines.sglang.transfers import Receiver, Sender, Transfer
@@ -63,6 +64,7 @@ from kvpoll.runtime.system.addresses import Address, advertised, parse_address
 from kvpoll.runtime.transports.cuda_device import selector
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.source import BadInput
+from kvpoll.spec.vocabulary import BAD_REQUEST
 from kvpoll.statemachine.mapping import Sizes
 
 if TYPE_CHECKING:
@@ -75,6 +77,8 @@ VARIABLE: Final = "KVPOLL_OPTIONS"
 
 EXPORT_S: Final = 1.0
 """The interval at which metrics are copied to SGLang's."""
+
+ROW_ROOM_MAX: Final = 2**63 - 1
 
 WORKAROUNDS: Final = {
     "block_scale": " (use a --kv-cache-dtype without block scales, such as fp8_e4m3)",
@@ -123,6 +127,7 @@ class Manager(BaseKVManager):
         self.recomputes = ThreadPoolExecutor(recompute.AT_ONCE, "kvpoll recompute")
         self.group = _scheduler_group()
         self.quarantine = Quarantine(self.group)
+        self.endings = Endings(self.quarantine.user_of)
         self.stages = _stages(self.group)
         hooks.install(self._hooks() | _retraction_hooks(args, server_args, disaggregation_mode.value))
         first = parallel.world_group.broadcast_object(_of_first_rank(given), src=0)
@@ -135,6 +140,7 @@ class Manager(BaseKVManager):
             self.endpoint = PrefillEndpoint(replace(settings, http_port=port))
         else:
             self.endpoint = DecodeEndpoint(options.settings(given, pool, name=name, place=place))
+        self.endings.endpoint = self.endpoint
         logging.getLogger(logs.NAME).setLevel(logging.WARNING)  # SGLang has a line for each request already
         self.admin = options.begin([self.endpoint], given, place)
         if board:
@@ -175,6 +181,8 @@ class Manager(BaseKVManager):
             hooks.INGEST_REQUESTS: self._begin_step,
             hooks.PREPARE_ABORT: self._prepare_abort,
         }
+        found |= self.endings.hooks if releases.has("endings") else {}
+        found |= {hooks.FILL_ROW: self._fill_row} if releases.has("row") else {}
         if self.stages is not None:
             found |= {hooks.RETIRE_TRANSFERS: releases.relay_failures, hooks.SPLIT_INPUT: self.stages.split_input}
         return found | (releases.match_prefix_hook(self._prefix_limit) if self._has_prefix_cache else {})
@@ -188,6 +196,7 @@ class Manager(BaseKVManager):
 
     def _create_receiver(self, create: Callable[..., Any], queue: Any, req: Any, *rest: Any, **more: Any) -> Any:
         """Decode gives a request its receiver."""
+        req.bootstrap_host = req.bootstrap_host or ""  # SGLang would exit on None; this fails as a bad address
         if more.get("is_rebootstrap", any(rest[:1])) and req.disagg_prefill_dp_rank is None:
             with logged("choosing the DP rank for a retracted request"):
                 req.disagg_prefill_dp_rank = self._recomputing_dp(req)
@@ -207,6 +216,7 @@ class Manager(BaseKVManager):
     def _attach(self, queue: Any, req: Any, transfer: Any) -> None:
         if not isinstance(transfer, Transfer):  # warm-up and health checks use SGLang's fake backend
             return
+        self.endings.opened(req)
         with transfer.failing_on_error():
             if self.stages is not None:  # first, because all ranks must number the same transfers
                 self.stages.watch(transfer)
@@ -219,6 +229,14 @@ class Manager(BaseKVManager):
                 req.skip_radix_cache_insert |= _keeps_unsent_window(req, queue.scheduler, self.kv_args)
             if req.lora_id is not None:
                 transfer.adapter = self.updates.adapter(_loras(queue.scheduler).lora_refs[req.lora_id])
+            if releases.has("row") and (problem := _overflow(req, queue.metadata_buffers)):
+                transfer.give_up(problem)
+
+    def _fill_row(self, fill: Callable[..., Any], buffers: Any, req: Any, *rest: Any, **more: Any) -> None:
+        """SGLang copies values that a client has chosen into the row, and would exit if one did not fit."""
+        transfer = self.quarantine.user_of(req)
+        with transfer.failing_on_error() if isinstance(transfer, Transfer) else logged("filling a metadata row"):
+            fill(buffers, req, *rest, **more)
 
     def _before_update(self) -> None:
         for req, transfer in self.quarantine.watched():
@@ -342,6 +360,16 @@ def _beside_tokens(req: Any, scheduler: Any) -> Iterator[str | bytes]:
         yield from (str(item.hash) for item in req.multimodal_inputs.mm_items)
     if req.input_embeds is not None:
         yield torch.as_tensor(req.input_embeds, dtype=torch.float32).cpu().numpy().tobytes()
+
+
+def _overflow(req: Any, buffers: Any) -> str | None:
+    """The cause of failure of a request that its metadata row cannot hold, or None."""
+    if req.bootstrap_room > ROW_ROOM_MAX:
+        return f"bad_room: SGLang cannot store {req.bootstrap_room}; use rooms from 1 to 2^63 - 1"
+    asked, most = req.logprob.top_logprobs_num if req.return_logprob else 0, buffers.output_top_logprobs_val.shape[1]
+    if (asked or 0) > most:
+        return f"{BAD_REQUEST}: top_logprobs_num is {asked}, and prefill can pass on only {most}; ask for fewer"
+    return None
 
 
 def _keeps_unsent_window(req: Any, scheduler: Any, args: Any) -> bool:

@@ -152,7 +152,23 @@ def _features() -> dict[str, Feature]:
     mamba = "state_layer_ids state_dim_per_tensor state_slice_outer_counts state_conv_shard_groups"
     limits = ("BOOTSTRAP_TIMEOUT", "WAITING_TIMEOUT", "HEARTBEAT_INTERVAL", "HEARTBEAT_MAX_FAILURE")
     variables = " ".join(f"SGLANG_DISAGGREGATION_{each}" for each in limits)
+    endings = {
+        hooks.PROCESS_INPUT: ("self", "recv_reqs"),
+        hooks.STREAM_OUTPUT: ("self", "reqs"),
+        hooks.SEND_OUTPUT: ("self", "output", "recv_obj"),
+    }
+    refusals = {
+        hooks.INIT_STATES: ("self", "obj"),
+        hooks.RELEASE_STATES: ("self",),
+        f"{hooks.TOKENIZER}._dispatch_to_scheduler": ("self", "obj"),
+        "managers.tokenizer_manager.ReqState.dispatched": (),
+    }
+    row = {hooks.FILL_ROW: ("self", "req"), "disaggregation.utils.MetadataBuffers.output_top_logprobs_val": ()}
+    row["managers.schedule_batch.Req.logprob"] = ()
     return {
+        "endings": _feature("relaying the scheduler's rejections", "", endings, abort="rid abort_message"),
+        "refusals": _feature("relaying the API's rejections", "", refusals),
+        "row": _feature("surviving a request that overflows its metadata row", "", row),
         "pipeline": _feature("pipeline stages", "use --pp-size 1", pipeline, abort="rid abort_message"),
         "dp": _feature("DP ranks", "use --dp-size 1", {}, envs="SGLANG_DISAGGREGATION_FORCE_QUERY_PREFILL_DP_RANK"),
         "prefix cache": _feature("decode's prefix cache", "drop --disaggregation-decode-enable-radix-cache", prefix),
@@ -275,6 +291,13 @@ def stops_receiving() -> bool:
     """Whether decode leaves its transfers alone while a retracted request waits. SGLang 1.0 moves them in each step."""
     queue = getattr(import_module("sglang.srt.disaggregation.decode"), "DecodeTransferQueue", None)
     return hasattr(queue, "pop_transferred") and not hasattr(queue, "move_transferred")
+
+
+@cache
+def needs_room_to_route() -> bool:
+    """Whether the DP controller asserts that a request has a room. SGLang 1.0 routes it by round robin."""
+    controller = import_module("sglang.srt.managers.data_parallel_controller")
+    return "assert req.bootstrap_room" in inspect.getsource(controller)
 
 
 def match_prefix_target() -> str:

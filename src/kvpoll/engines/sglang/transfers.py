@@ -16,6 +16,7 @@ from kvpoll.engines import identity
 from kvpoll.engines.containment import cause_of, logged
 from kvpoll.engines.sglang import hooks
 from kvpoll.runtime import KVPoll
+from kvpoll.spec.vocabulary import BAD_REQUEST
 from kvpoll.statemachine.agreement import needs_quarantine
 from kvpoll.statemachine.ranks.receiver import OTHER_PROMPT
 from kvpoll.statemachine.verdicts import Verdict, own_verdict
@@ -26,7 +27,7 @@ ABORTED: Final = "aborted"
 ELSEWHERE: Final = "failed on another pipeline stage, whose log has the cause"
 SAME_ROOM: Final = ": another request has it; give each request a bootstrap_room of its own"
 
-CLIENT_ERRORS: Final = ("room_in_use", "bad_room", "bad_address", "dp_conflict", OTHER_PROMPT)
+CLIENT_ERRORS: Final = ("room_in_use", "bad_room", "bad_address", "dp_conflict", OTHER_PROMPT, BAD_REQUEST)
 """Causes that lie in the request. They get HTTP 400, which a router neither retries nor holds against the server."""
 
 ADAPTER_CAUSES: Final = ("internal_error", "not_computed", "recompute_failed", "layout_mismatch")
@@ -74,6 +75,12 @@ class Transfer:
     def pages_free(self) -> bool:
         """True if nothing can read or write the request's pages on this rank, or on any stage, any more."""
         return self._is_quiet() if self.verdict is None else self.verdict.is_final
+
+    @property
+    def is_open(self) -> bool:
+        """True if the other server may still be waiting for it."""
+        transfer = self.transfer
+        return self.cause is None and not transfer.is_released and transfer.poll() != KVPoll.Success
 
     @property
     def is_client_error(self) -> bool:

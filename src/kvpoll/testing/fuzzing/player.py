@@ -157,15 +157,8 @@ class Player:
             return Run([], [], cluster.logged, cluster.has_loaded)
         events = with_messages(engines, [each.job for each in self._router.requests]) if engines else events
         violations = invariants.judge(events, bounds, cluster.invariants).violations
-        violations = [each for each in violations if each.invariant != "L2" or not self._is_unreachable(each)]
         violations = sorted((_with_stage(each, events) for each in violations), key=lambda violated: violated.t)
         return Run(events, violations, cluster.logged, cluster.has_loaded, frozenset(cluster.fired))
-
-    def _is_unreachable(self, violated: trace.Violated) -> bool:
-        """Decode looks for a request's DP rank only until its timeout, so it cannot notify a leg that comes later."""
-        case, jobs = self._cluster.case, [each.job for each in self._router.requests]
-        late = [job.pair for job in jobs if job.request.late == "prefill" and job.request.late_s >= case.timeout_s]
-        return case.topology.prefill.dp > 1 and violated.node[0] == "P" and violated.pair in late
 
     def _is_up(self) -> bool:
         return all(process.is_ready for process in self._processes.values())

@@ -53,6 +53,11 @@ class Polls:
         if self._states.get(number) not in (*TERMINAL_POLLS, "Absent", "Announced"):
             self._move(number, "GroupFailed", "Failed", cause)
 
+    def rejected(self, number: int, cause: str) -> None:
+        """The scheduler has ended a request before it made a sender or receiver. That is a failure of this side."""
+        self._move(number, "RequestOpened", "Failed", cause)
+        self.cleared(number, cause)
+
     def aborted(self, number: int) -> None:
         """The scheduler calls ``abort``. If it has polled Success here and waits for other ranks, it wants Failed."""
         if NAMES[self._polled.get(number, 0)] == "Success":

@@ -102,7 +102,10 @@ class Rank:
         self._jobs[request] = job
         self._places.setdefault(request, "")
         self.timeouts[request] = self._cluster.kernel.clock.now + self._cluster.case.timeout_s
-        result, self._arriving = add(scheduler, request, *rest, **more), None
+        result = add(scheduler, request, *rest, **more)
+        if self._arriving is not None and request.finished():
+            self._polls.rejected(job.number, "rejected")
+        self._arriving = None
         return result
 
     def _run_batch(self, run: Callable[..., Any], scheduler: Any, batch: Any, *rest: Any, **more: Any) -> Any:
