@@ -16,12 +16,14 @@ import pytest
 import requests
 import torch
 from asking import answered
-from deployments import COUNT, PROMPTS, Models, running, served
+from deployments import COUNT, MODELS, PROMPTS, Models, running, served
 from images import chat, make_seeing
 from page_probe import recorded
+from repackaging import repackaged
 from safetensors.torch import save_file
 
 from kvpoll.staging.cluster.launcher import free_port
+from kvpoll.staging.servers.model import make
 from kvpoll.staging.servers.server import Refused, prompt
 from kvpoll.staging.servers.vllm import VLLM, VLLMPair
 
@@ -99,6 +101,17 @@ def test_a_draft_model_and_kv_both_in_both_directions(models: Models, tmp_path: 
         assert served(pair, cache_salt="the other way round") == wanted
 
 
+def test_another_draft_model_is_refused(models: Models, tmp_path: Path) -> None:
+    make(tmp_path / "other", **MODELS["draft"] | {"seed": 6})
+    sides = [
+        ["--speculative-config", json.dumps({"method": "draft_model", "model": str(each), "num_speculative_tokens": 2})]
+        for each in (models.path("draft"), tmp_path / "other")
+    ]
+    with deployed(models, "llama", tmp_path, *sides) as pair:
+        assert isinstance(answered(pair, PROMPTS[1], COUNT), str)
+        assert "cache group 'draft': weights of the model differs" in pair.decode.log.read_text()
+
+
 def test_a_draft_model_on_decode_only(models: Models, tmp_path: Path) -> None:
     speculation = {"method": "draft_model", "model": str(models.path("draft")), "num_speculative_tokens": 2}
     with deployed(models, "llama", tmp_path, [], ["--speculative-config", json.dumps(speculation)]) as pair:
@@ -155,12 +168,13 @@ def write_adapter(folder: Path, seed: int) -> str:
 
 def test_a_lora_adapter_must_have_the_same_weights_on_both_sides(models: Models, tmp_path: Path) -> None:
     one, copy, other = (write_adapter(tmp_path / name, seed) for name, seed in (("one", 1), ("copy", 1), ("other", 2)))
-    flags = ["--dtype", "bfloat16", "--enable-lora", "--lora-modules"]
+    copy = str(repackaged(Path(copy), tmp_path / "bin", "bin"))
+    flags = ["--dtype", "bfloat16", "--enable-lora", "--max-cpu-loras", "2", "--lora-modules"]
     sides = [*flags, f"same={one}", f"differs={one}"], [*flags, f"same={copy}", f"differs={other}"]
     with deployed(models, "llama", tmp_path, *sides) as pair:
 
         def serve(on_prefill: str, on_decode: str) -> Any:
-            more = {"cache_salt": on_prefill + on_decode}
+            more = {"cache_salt": str(time.monotonic_ns())}
             first = asyncio.run(
                 pair.prefill.complete(PROMPTS[1], 1, {"do_remote_decode": True}, model=on_prefill, **more)
             )
@@ -172,7 +186,11 @@ def test_a_lora_adapter_must_have_the_same_weights_on_both_sides(models: Models,
         for names in (("differs", "differs"), ("tiny", "same")):
             with pytest.raises(Refused):
                 serve(*names)
-        assert pair.decode.log.read_text().count("its KV did not arrive: prefill has computed another prompt") == 2
+        for cause in ("prefill has computed another prompt", "layout_mismatch: the LoRA adapter differs"):
+            assert pair.decode.log.read_text().count(f"its KV did not arrive: {cause}") == 1
+        shutil.rmtree(one)
+        shutil.copytree(other, one)
+        assert len(pair.tokens(serve("same", "same"))) == COUNT, "prefill's files have changed, but not its adapter"
 
 
 def test_a_lora_adapter_is_compared_as_it_was_last_loaded(models: Models, tmp_path: Path, monkeypatch: Any) -> None:

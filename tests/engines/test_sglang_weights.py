@@ -10,7 +10,6 @@ import json
 import pickle
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
 from importlib.metadata import version
 from importlib.util import find_spec
 from itertools import count
@@ -28,15 +27,17 @@ import requests
 import torch
 from asking import answered, is_free
 from deployments import running
+from repackaging import repackaged
 from safetensors.torch import load_file
 from sglang_legs import ADMIN_KEY, administer, leg, traced, until
 from sglang_models import eagle, lora
 
-from kvpoll.engines.identity import Weights
+from kvpoll.engines.stamps import Weights
+from kvpoll.engines.tensors import Loaded
 from kvpoll.staging.cluster.launcher import free_port
 from kvpoll.staging.servers.model import ROUNDING, make, shortfall
 from kvpoll.staging.servers.server import Server, prompt
-from kvpoll.staging.servers.sglang import SGLang, SGLangPair
+from kvpoll.staging.servers.sglang import SGLangPair
 
 COUNT = 6
 SEEDS = count()
@@ -242,11 +243,11 @@ def test_a_prefill_pipeline_is_updated_like_one_stage(model: Path, new: Path, tm
         assert outcome(pair, new) == "right"
 
 
-def test_kv_that_has_arrived_fails_if_an_update_comes_before_the_scheduler_takes_it(model: Path) -> None:
+def test_kv_that_has_arrived_fails_if_an_update_comes_before_the_scheduler_takes_it() -> None:
     """A paused decode pipeline polls, and takes nothing. The endpoint is a double."""
     from kvpoll.engines.sglang.backend import Receiver
 
-    weights = Weights({}, str(model))
+    weights = Weights({"model": "a"}, Loaded())
     arrived = {"poll.return_value": 4, "stamp.return_value": weights.stamp().data, "aux.return_value.payload": b""}
     manager = mock.Mock(weights=weights, **{"rows.problem.return_value": None})
     manager.endpoint.admit.side_effect = [
@@ -260,13 +261,27 @@ def test_kv_that_has_arrived_fails_if_an_update_comes_before_the_scheduler_takes
     assert (waiting.poll(), taken.poll()) == (0, 4) and DIFFERS in str(waiting.cause)
 
 
-def test_a_server_whose_weights_are_not_found_says_what_to_do(model: Path, tmp_path: Path) -> None:
-    flags = ["--disaggregation-transfer-backend", "kvpoll"]
-    with closing(SGLang("decode", model, tmp_path, flags, {}, "hidden_weights")) as server, pytest.raises(RuntimeError):
-        server.wait_ready()
-    assert "no weights found" in server.log.read_text() and "skip_checks" in server.log.read_text()
-    with closing(SGLang("decode", model, tmp_path, flags, {"skip_checks": ["weights"]}, "hidden_weights")) as server:
-        server.wait_ready()
+def test_weights_that_come_from_no_files_are_compared_too(model: Path, new: Path, tmp_path: Path) -> None:
+    more = {"mistake": "hidden_weights", "arguments": {"decode": ADMIN_KEY}, "has_single": False}
+    with running(SGLangPair(model, tmp_path, **more)) as pair:
+        assert outcome(pair, model) == "right"
+        from_disk(pair.decode, new)
+        assert "they differ in" in outcome(pair, new)
+
+
+def test_a_replica_from_the_trainers_checkpoint_is_served_whatever_its_packaging(tmp_path: Path) -> None:
+    """The published checkpoint has a tensor that SGLang ignores and a tied head, and the trainer saves neither."""
+    for name, seed in (("first", 1), ("next", 2)):
+        make(tmp_path / name, seed, tie_word_embeddings=True)
+    published = repackaged(tmp_path / "first", tmp_path / "published", "shards", "model.layers.4.enorm.weight")
+    with running(SGLangPair(published, tmp_path, arguments={"decode": ADMIN_KEY}, has_single=False)) as pair:
+        from_disk(pair.decode, tmp_path / "next")
+        assert "they differ in: embeddings, attention, other layers;" in outcome(pair, tmp_path / "next")
+        pair.prefill.close()
+        saved = repackaged(tmp_path / "next", tmp_path / "saved", "bin")
+        pair.prefill = pair.start("prefill", "--model-path", str(saved))
+        pair.prefill.wait_ready()
+        assert outcome(pair, tmp_path / "next") == "right" and "without comparing" not in pair.decode.log.read_text()
 
 
 def test_images_without_hashes_are_refused_unless_that_check_is_skipped(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import shutil
 import time
 from collections.abc import Callable, Iterator
@@ -11,11 +12,12 @@ from typing import Any
 
 import pytest
 import requests
+import vllm_models
 from asking import alone, answered, is_free
 from deployments import running
-from vllm_without_model import Engine
+from repackaging import repackaged
+from safetensors.torch import load_file, save_file
 
-from kvpoll.spec.source import BadInput
 from kvpoll.staging.servers.model import make
 from kvpoll.staging.servers.server import Refused, Server, Tokens, prompt
 from kvpoll.staging.servers.vllm import VLLMPair
@@ -121,7 +123,7 @@ def test_no_kv_is_used_during_an_update(pair: VLLMPair) -> None:
 
 
 @pytest.mark.parametrize("way", ["an RPC", "a backend that hides the tensors"])
-def test_weights_that_were_written_unseen_need_a_version(pair: VLLMPair, newer: Path, way: str) -> None:
+def test_weights_that_were_written_unseen_are_left_to_the_version(pair: VLLMPair, newer: Path, way: str) -> None:
     for each in pair.servers:
         if way == "an RPC":
             rpc(each, "change_one_value")
@@ -129,9 +131,12 @@ def test_weights_that_were_written_unseen_need_a_version(pair: VLLMPair, newer: 
             rpc(each, "use_backend", name="sparse_nccl")
             transfer(each, newer)
             rpc(each, "use_backend", name="nccl")
-        assert "give both servers the same weight version" in refusal(pair)
-    for each in pair.servers:
-        post(each, "update_weight_version", new_version="v2")
+        if each is pair.prefill:
+            assert "prefill has replaced the weights that the other server still has" in refusal(pair)
+    assert is_served(pair) and "serves without comparing the weights" in pair.decode.log.read_text()
+    post(pair.prefill, "update_weight_version", new_version="v2")
+    assert "give both servers the same weight version" in refusal(pair)
+    post(pair.decode, "update_weight_version", new_version="v2")
     assert is_served(pair)
     rpc(pair.decode, "change_one_value")
     assert "prefill has unknown weights (version v2), decode has unknown weights;" in refusal(pair)
@@ -166,11 +171,51 @@ def test_a_restarted_prefill_matches_only_with_the_new_checkpoint(
     assert is_served(pair)
 
 
-def test_a_server_without_weight_files_is_refused_unless_they_have_a_label(model: Path, tmp_path: Path) -> None:
-    from test_vllm_scheduling import CACHES
+def test_a_replica_from_the_trainers_checkpoint_is_served_whatever_its_packaging(tmp_path: Path) -> None:
+    """The published checkpoint has an MTP tensor and a tied head, and the trainer saves neither. Prefill is a pipeline."""
+    for name, seed in (("first", 1), ("next", 2)):
+        make(tmp_path / name, seed, "qwen2", tie_word_embeddings=True)
+        config = tmp_path / name / "config.json"
+        config.write_text(json.dumps(json.loads(config.read_text()) | {"architectures": ["MiMoForCausalLM"]}))
+    published = repackaged(tmp_path / "first", tmp_path / "published", "shards", "model.mtp_layers.0.norm.weight")
+    flags = {"prefill": ["--pipeline-parallel-size", "2"], "decode": FLAGS}
+    made = VLLMPair(published, tmp_path, "updating_connector:KvpollConnector", None, "fail", flags)
+    with running(made) as pair:
+        assert is_served(pair)
+        reload(pair.decode, tmp_path / "next")
+        assert "they differ in: embeddings, attention, other layers;" in refusal(pair)
+        pair.prefill.close()
+        pair.model, pair.arguments = repackaged(tmp_path / "next", tmp_path / "saved", "bin"), {}
+        pair.bootstrap = "127.0.0.1:0"
+        pair.prefill = pair.start("prefill")
+        pair.prefill.wait_ready()
+        # On a CPU, vLLM's reload keeps the packed copy of a tied head, so only decode itself gives decode's tokens.
+        wanted = pair.tokens(asyncio.run(pair.decode.complete(asked := fresh(), COUNT, cache_salt="alone")))
+        assert answered(pair, asked, COUNT) == wanted and "without comparing" not in pair.decode.log.read_text()
 
-    shutil.copy(model / "config.json", tmp_path)
-    with pytest.raises(BadInput, match=r"no weights found .* set the option model .* skip_checks"):
-        Engine(tmp_path, CACHES["full"], "kvpoll", "kv_consumer", {})
-    for options in ({"model": "v1"}, {"skip_checks": ["weights"]}):
-        Engine(tmp_path, CACHES["full"], "kvpoll", "kv_consumer", options).close()
+
+def test_a_server_has_the_weights_that_it_loaded_whatever_its_link_names_afterwards(
+    model: Path, newer: Path, tmp_path: Path
+) -> None:
+    (tmp_path / "latest").symlink_to(model)
+    (tmp_path / "next").symlink_to(newer)
+    flags = {"prefill": ["--model", str(tmp_path / "latest")]}
+    with running(VLLMPair(newer, tmp_path, "updating_connector:Overtaken", None, "fail", flags)) as pair:
+        assert (tmp_path / "latest").resolve() == newer and "they differ in" in refusal(pair)
+        reload(pair.decode, model)
+        assert is_served(pair)
+
+
+def test_ranks_that_read_only_their_own_experts_match_a_server_that_has_all(tmp_path: Path) -> None:
+    model = vllm_models.build(tmp_path / "model", "moe")
+    tuned = shutil.copytree(model, tmp_path / "tuned")
+    tensors = load_file(model / "model.safetensors")
+    tensors["model.layers.1.mlp.experts.3.up_proj.weight"] *= 2
+    save_file(tensors, tuned / "model.safetensors")
+    flags = {"prefill": ["--data-parallel-size", "2", "--enable-expert-parallel", "--enable-ep-weight-filter"]}
+    with running(
+        VLLMPair(model, tmp_path, "updating_connector:KvpollConnector", None, "fail", flags, "kv_both")
+    ) as pair:
+        assert is_served(pair) and "without comparing" not in pair.decode.log.read_text()
+        reload(pair.decode, tuned)
+        assert "they differ in: experts;" in refusal(pair)

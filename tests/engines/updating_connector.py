@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 from safetensors.torch import load_file
@@ -19,6 +20,16 @@ __all__ = ["KvpollConnector"]
 os.environ["VLLM_SERVER_DEV_MODE"] = "1"
 if lifecycle := sys.modules.get("vllm.model_executor.model_loader.reload.lifecycle"):
     lifecycle.reloads_directly = lambda model: False  # vLLM 0.36's default refuses the packed weights of a CPU
+
+
+class Overtaken(KvpollConnector):
+    """A trainer moves the link "latest" to "next" just after the worker has loaded its weights."""
+
+    def __init__(self, vllm_config: Any, role: Any, kv_cache_config: Any) -> None:
+        link = Path(vllm_config.model_config.model)
+        if link.name == "latest" and link.with_name("next").exists():
+            link.with_name("next").replace(link)
+        super().__init__(vllm_config, role, kv_cache_config)
 
 
 def tensors(folder: str) -> list[Any]:

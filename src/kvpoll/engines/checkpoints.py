@@ -1,15 +1,17 @@
-"""Samples of weights, from a checkpoint's files or from tensors in memory. Equal tensors give equal samples in both."""
+"""Weights as releases 0.2.0 and 0.3.0 describe them: by samples of a checkpoint's files. Only their peers need this."""
 
 from __future__ import annotations
 
 import hashlib
 import json
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from itertools import groupby
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
+
+import msgspec
 
 RANGES, HEAD_BYTES = 256, 4096
 """Into how many ranges a file without named tensors is cut, and how much of a range ``head_digest`` reads."""
@@ -21,6 +23,9 @@ READERS: Final = 16
 """How many files are read at a time. On a network file system, the reads mostly wait."""
 
 OTHER_WEIGHTS: Final = ("pytorch_model*.bin", "adapter_model.bin", "*.pt", "*.pth", "*.gguf")
+
+DERIVED_TENSOR: Final = "inv_freq"
+"""The end of the names of tensors that some checkpoints have and no engine loads."""
 
 WHOLE: Final = ""
 """The name of the one sample that stands for weights whose tensors are not known by name."""
@@ -71,59 +76,65 @@ def ranges(path: str, revision: str | None = None, cache: str | None = None) -> 
 
 def head_digest(found: list[Range]) -> str:
     """Twelve digits from the beginnings of these ranges, as release 0.2.0 computes them; "" if there are none."""
-    digest = hashlib.sha256()
-    for name, file, begin, end in found:
-        with file.open("rb") as opened:
-            opened.seek(begin)
-            digest.update(name.encode() + opened.read(min(end - begin, HEAD_BYTES)))
-    return digest.hexdigest()[:12] if found else ""
+    heads = hashlib.sha256()
+    try:
+        for name, file, begin, end in found:
+            with file.open("rb") as opened:
+                opened.seek(begin)
+                heads.update(name.encode() + opened.read(min(end - begin, HEAD_BYTES)))
+    except OSError:
+        return ""
+    return heads.hexdigest()[:12] if found else ""
 
 
-def of_files(path: str, revision: str | None = None, cache: str | None = None) -> dict[str, Sample]:
-    """The sample of every tensor of a checkpoint, by name. Empty if there are no files, or they cannot be read."""
-    in_order = sorted(ranges(path, revision, cache), key=lambda each: (each.file, each.begin))
+def of_files(found: list[Range], loaded: Mapping[str, Sample]) -> dict[str, Sample]:
+    """The sample of every tensor in these ranges, by name. Empty if they cannot be read.
+
+    loaded: the samples that the engine has taken in. They prevail, because the files may have changed since.
+    """
+    in_order = sorted(found, key=lambda each: (each.file, each.begin))
     by_file = [list(group) for _, group in groupby(in_order, lambda each: each.file)]
-    found: dict[str, Sample] = {}
+    samples: dict[str, Sample] = {}
+    repeated = set()
     try:
         with ThreadPoolExecutor(READERS, "kvpoll weights") as pool:
-            for name, sample in (each for samples in pool.map(_read, by_file) for each in samples):
-                known = found.get(name)
-                found[name] = sample if known is None else _sample(sample.nbytes, (known.digest, sample.digest))
+            for name, each in (each for of_one_file in pool.map(_read, by_file) for each in of_one_file):
+                if (known := samples.get(name)) is not None:
+                    repeated.add(name)
+                samples[name] = each if known is None else sample(each.nbytes, (known.digest, each.digest))
     except OSError:
         return {}
-    return found
+    names = (samples.keys() & loaded.keys()) - repeated
+    return samples | {name: loaded[name] for name in names if loaded[name].nbytes == samples[name].nbytes}
 
 
-def of_tensor(tensor: Any) -> Sample:
-    """The sample of a torch tensor on any device. Its digest is b"" for anything that cannot be read like one."""
-    import torch
-
-    try:
-        flat = tensor.detach().reshape(-1).contiguous().view(torch.uint8)
-        pieces = torch.cat([flat[at : at + size] for at, size in _pieces(len(flat))])
-        return _sample(len(flat), [pieces.cpu().numpy().tobytes()])
-    except (AttributeError, RuntimeError, TypeError):
-        return Sample(0, b"")
+def digest(samples: Mapping[str, Sample], more: str = "") -> str:
+    """Sixteen digits for these samples, as release 0.3.0 computes them; "" if there are none, or one is unknown."""
+    counted = sorted(each for each in samples.items() if not each[0].endswith(DERIVED_TENSOR))
+    if not counted or not all(each.digest for _, each in counted):
+        return ""
+    return hashlib.sha256(msgspec.msgpack.encode([counted, more])).hexdigest()[:16]
 
 
 def _read(of_one_file: list[Range]) -> list[tuple[str, Sample]]:
     with of_one_file[0].file.open("rb", buffering=0) as opened:
         file = opened.fileno()
         return [
-            (name, _sample(end - begin, [os.pread(file, size, begin + at) for at, size in _pieces(end - begin)]))
+            (name, sample(end - begin, [os.pread(file, size, begin + at) for at, size in pieces(end - begin)]))
             for name, _, begin, end in of_one_file
         ]
 
 
-def _pieces(nbytes: int) -> list[tuple[int, int]]:
-    """The offset and the size of each piece."""
-    if nbytes <= PIECES * PIECE_BYTES:
-        return [(0, nbytes)]
-    return [((nbytes - PIECE_BYTES) * number // (PIECES - 1), PIECE_BYTES) for number in range(PIECES)]
+def pieces(length: int, size: int = PIECE_BYTES) -> list[tuple[int, int]]:
+    """The offset and the size of each piece of a tensor."""
+    if length <= PIECES * size:
+        return [(0, length)]
+    return [((length - size) * number // (PIECES - 1), size) for number in range(PIECES)]
 
 
-def _sample(nbytes: int, pieces: Iterable[bytes]) -> Sample:
-    return Sample(nbytes, hashlib.sha256(b"".join(pieces)).digest()[:16])
+def sample(nbytes: int, contents: Iterable[bytes]) -> Sample:
+    """The sample of a tensor whose pieces have these contents."""
+    return Sample(nbytes, hashlib.sha256(b"".join(contents)).digest()[:16])
 
 
 def _by_name(file: Path) -> list[Range]:

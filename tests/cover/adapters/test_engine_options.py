@@ -96,14 +96,12 @@ def test_a_fine_tune_is_told_apart_although_the_even_sample_misses_its_tensors(t
     assert "weights of the model differs" in differs(*sides)
 
 
-def test_weights_of_other_formats_count_and_missing_ones_are_reported(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_weights_of_other_formats_count(tmp_path: Path) -> None:
     for name, file in (("a", "pytorch_model.bin"), ("b", "pytorch_model.bin"), ("cut", "model.safetensors")):
         (tmp_path / name).mkdir()
         (tmp_path / name / file).write_bytes(name.encode() * 9000)
-    assert "" != weights(tmp_path / "a") != weights(tmp_path / "b") and not caplog.text
-    assert weights(tmp_path / "cut") == "" and "no weights found" in caplog.text
+    assert "" != weights(tmp_path / "a") != weights(tmp_path / "b")
+    assert weights(tmp_path / "cut") == ""
 
 
 ROPE = {

@@ -3,17 +3,27 @@
 from __future__ import annotations
 
 import json
+import re
+import shutil
+import subprocess
+import sys
 from collections.abc import Iterable
+from concurrent.futures import ThreadPoolExecutor
+from copy import deepcopy
 from dataclasses import replace
 from pathlib import Path
+from threading import Barrier
+from types import ModuleType, SimpleNamespace
 from typing import Any
 
 import pytest
 import torch
 from support.endpoint_stage import LAYOUT, LIMIT_S, Stage, over
 
-from kvpoll.engines import identity, options
-from kvpoll.engines.identity import STAMP_BYTES, STAMPED, Weights
+from kvpoll.engines import identity, options, stamps
+from kvpoll.engines.identity import STAMP_BYTES, STAMPED
+from kvpoll.engines.stamps import Adapter, Weights, has_prompt
+from kvpoll.engines.tensors import Loaded, sample
 from kvpoll.runtime import KVPoll, TransferError
 from kvpoll.spec import RELEASE
 from kvpoll.spec.source import BadInput
@@ -51,59 +61,142 @@ def new(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 
 class Model:
+    """It copies tensors in another thread, as some of SGLang's loaders do. skips: what it has no place for."""
+
+    def __init__(self, skips: str = "mtp|layers.300") -> None:
+        self.skips = re.compile(skips)
+
     def load_weights(self, weights: Iterable[tuple[str, torch.Tensor]]) -> None:
-        for _, tensor in weights:
-            if tensor.isnan().any():
-                raise ValueError("a bad tensor")
+        with ThreadPoolExecutor(1) as pool:
+            for name, tensor in weights:
+                if not self.skips.search(name) and pool.submit(torch.cat, [tensor]).result().isinf().any():
+                    raise ValueError("a bad tensor")
+
+
+MODELS: dict[Weights, Model] = {}
+
+
+def start(
+    found: Tensors, given: dict[str, Any] | None = None, path: str = "", load_format: str = "auto", **more: str
+) -> Weights:
+    """A server that has loaded these tensors."""
+    loaded = Loaded.of(model := Model(**more), torch.bfloat16, 300)
+    model.load_weights(found.items())
+    MODELS[weights := Weights(given or {}, loaded, (path, None, None), load_format)] = model
+    return weights
 
 
 def load(weights: Weights, found: Tensors, version: str | None = None) -> Weights:
     """An update from tensors. Without any, it stands for one that kvpoll cannot see."""
-    model = Model()
-    with weights.update(model):
-        model.load_weights(iter(found.items()))
+    with weights.update():
+        MODELS[weights].load_weights(list(found.items()))
         weights.named(version)
-    assert not vars(model)
+    assert all(type(each) is torch.Tensor and not vars(each) for each in found.values())
     return weights
 
 
-def reload(weights: Weights, path: str) -> Weights:
-    with weights.update(Model()) as update:
-        update.checkpoint = path, None, None
-    return weights
+@pytest.fixture(autouse=True)
+def forget() -> None:
+    MODELS.clear()
+    stamps._warn.cache_clear()
 
 
 def problem(prefill: Weights, decode: Weights, mark: int | None = None) -> str:
     return decode.problem(prefill.stamp(mark).data) or ""
 
 
-def test_equal_weights_match_whatever_way_they_came(old: str, new: str) -> None:
-    in_parts = Weights({}, old)
+def test_equal_weights_match_whatever_way_they_came(caplog: pytest.LogCaptureFixture) -> None:
+    in_parts = start(OLD)
     for names in (list(NEW)[100:], list(NEW)[99::-1]):
         load(in_parts, {name: NEW[name] for name in names})
-    sides = [Weights({}, new), reload(Weights({}, old), new), load(Weights({}, old), NEW), in_parts]
+    repackaged = {f"model.{name}": each.float() for name, each in NEW.items()}
+    sides = [start(NEW), start(repackaged), load(start(OLD), NEW), load(start(OLD), repackaged), in_parts]
+    sides.append(load(start({}, load_format="dummy"), NEW))
     assert {problem(one, other) for one in sides for other in sides} == {""}
     for each in sides:
-        assert "weights of the model differs: prefill has" in problem(Weights({}, old), each)
-    assert problem(load(in_parts, OLD), Weights({}, old)) == ""
+        assert "weights of the model differs: prefill has" in problem(start(OLD), each)
+    assert problem(load(in_parts, OLD), start(OLD)) == "" == caplog.text
+
+
+def test_tensors_that_the_model_does_not_use_make_no_difference(caplog: pytest.LogCaptureFixture) -> None:
+    def whole(layers: Tensors, *more: str) -> Tensors:
+        return layers | {name: layers["layers.0.mlp"].clone() for name in ("embed_tokens.weight", *more)}
+
+    unused = "mtp.layers.0.mlp", "layers.300.mlp", "lm_head.weight"
+    sides = [load(start(whole(OLD, *unused)), whole(NEW)), start(whole(NEW)), start(whole(NEW, *unused))]
+    sides.append(load(start(whole(OLD)), whole(NEW) | {name: OLD["layers.1.mlp"].clone() for name in unused[:2]}))
+    assert {problem(one, other) for one in sides for other in sides} == {""} and not caplog.text
+    untied = [start(whole(NEW) | {"lm_head.weight": OLD[name]}) for name in ("layers.1.mlp", "layers.2.mlp")]
+    assert "they differ in: output head;" in problem(*untied)
+
+
+def test_a_rank_counts_the_layers_and_experts_of_other_ranks() -> None:
+    found = OLD | {f"layers.7.mlp.experts.{number}.up": NEW[f"layers.{number}.mlp"] for number in range(2)}
+    stage = start(found, skips=r"layers\.\d\d|experts\.1")
+    assert problem(stage, start(found)) == ""
+    load(stage, {"layers.7.mlp.experts.1.up": OLD["layers.0.mlp"], "layers.77.mlp": OLD["layers.0.mlp"]})
+    assert "they differ in: experts, other layers;" in problem(stage, start(found))
+
+
+def test_ranks_join_what_they_have_loaded(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+    def joined(*shares: Tensors) -> Weights:
+        meeting, offered = Barrier(len(shares), timeout=LIMIT_S), dict[int, Any]()
+
+        def all_gather_object(found: list[Any], own: Any, rank: int) -> None:
+            offered[rank] = deepcopy(own)
+            meeting.wait()
+            found[:] = [offered[each] for each in sorted(offered)]
+            meeting.wait()
+
+        def run(rank: int) -> Weights:
+            loaded = Loaded.of(model := Model(), torch.bfloat16, 300)
+            model.load_weights((name, each.clone()) for name, each in shares[rank].items())
+            loaded.join(SimpleNamespace(world_size=len(shares), cpu_group=rank))
+            return Weights({}, loaded)
+
+        monkeypatch.setattr(torch.distributed, "all_gather_object", all_gather_object)
+        with ThreadPoolExecutor(len(shares)) as pool:
+            return next(pool.map(run, range(len(shares))))
+
+    first = {"embed_tokens.weight": NEW["layers.0.mlp"]}
+    assert problem(joined(OLD, first), start(OLD | first)) == "" == caplog.text
+    for one in (OLD, NEW):
+        assert "they differ in" in problem(joined(OLD, NEW), start(one)), "the files changed between two ranks"
+
+
+def test_tensors_in_another_form_are_not_compared_and_replace_the_earlier_ones(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    def separate(found: Tensors) -> Tensors:
+        return {f"layers.0.experts.{number}.up": found[f"layers.{number}.mlp"] for number in range(2)}
+
+    def fused(found: Tensors) -> Tensors:
+        return {"layers.0.experts.up": torch.stack([*separate(found).values()])}
+
+    prefill, decode = load(start(OLD | separate(OLD)), fused(NEW)), start(OLD | separate(OLD))
+    assert "prefill has replaced the weights that the other server still has" in problem(prefill, decode)
+    for equal in (start(OLD | fused(NEW)), load(start(OLD | separate(NEW)), fused(NEW))):
+        assert problem(prefill, equal) == "" == caplog.text
+    assert problem(prefill, start(OLD | separate(NEW))) == ""
+    assert "without comparing the weights of: experts" in caplog.text
+    assert "they differ in: other layers;" in problem(prefill, start(NEW | separate(NEW)))
 
 
 @pytest.mark.parametrize("place", [(0, 0), (-1, -1)])
-def test_one_changed_tensor_of_many_is_seen_even_under_the_same_version(
-    old: str, place: tuple[int, int], tmp_path: Path
-) -> None:
+def test_one_changed_tensor_of_many_is_seen_even_under_the_same_version(place: tuple[int, int]) -> None:
     changed = {"layers.7.mlp": OLD["layers.7.mlp"].clone()}
     changed["layers.7.mlp"][place] += 1
-    decode, restarted = load(Weights({}, old), OLD, "v2"), Weights({}, save(tmp_path / "whole", OLD | changed))
-    for prefill in (load(Weights({}, old), changed, "v2"), reload(Weights({}, old), save(tmp_path / "part", changed))):
-        assert "load the same weights" in problem(prefill, decode)
-        assert problem(prefill, restarted) == ""
+    prefill = load(start(OLD), changed, "v2")
+    assert "load the same weights" in problem(prefill, load(start(OLD), OLD, "v2"))
+    assert problem(prefill, start(OLD | changed)) == ""
+    swapped = {"layers.7.mlp": OLD["layers.8.mlp"], "layers.8.mlp": OLD["layers.7.mlp"]}
+    assert "load the same weights" in problem(start(OLD | swapped), start(OLD))
 
 
-def test_an_update_during_a_request_fails_it_unless_nothing_has_changed(old: str) -> None:
-    prefill, decode = Weights({}, old), Weights({}, old)
+def test_an_update_during_a_request_fails_it_unless_nothing_has_changed() -> None:
+    prefill, decode = start(OLD), start(OLD)
     mark, stamp = prefill.mark, prefill.stamp()
-    assert problem(reload(load(prefill, OLD), old), decode, mark) == ""
+    assert problem(load(prefill, OLD), decode, mark) == ""
     assert "prefill updated them during this request" in problem(load(prefill, NEW), load(decode, NEW), mark)
     assert "prefill has" in str(decode.problem(stamp.data))
     decode.begin()
@@ -112,72 +205,130 @@ def test_an_update_during_a_request_fails_it_unless_nothing_has_changed(old: str
     assert problem(prefill, decode) == ""
 
 
-def test_an_update_that_is_not_seen_needs_a_version(old: str, new: str) -> None:
-    prefill, decode = load(Weights({}, old), {}, "v2"), Weights({}, old)
+def test_an_update_that_is_not_seen_is_left_to_the_version(caplog: pytest.LogCaptureFixture) -> None:
+    prefill, decode = load(start(OLD), {}, "v2"), start(OLD)
+    assert "prefill has replaced the weights" in problem(prefill, decode)
     decode.named("v2")
     decode.begin()
     decode.end()
     assert "the same weight version" in problem(prefill, decode), "the version was that of the earlier weights"
-    assert "unknown weights" in problem(decode, decode)
+    assert problem(decode, decode) == "" and "give each set of weights its own weight version" in caplog.text
     decode.named("v3")
     assert "prefill has unknown weights (version v2), decode has unknown weights (version v3)" in problem(
         prefill, decode
     )
     decode.named("v2")
     assert problem(prefill, decode) == ""
-    assert problem(reload(prefill, new), load(decode, NEW)) == "", "both are known again"
+    assert "they differ in" in problem(load(prefill, OLD), load(decode, NEW)), "both are known again"
 
 
-def test_a_failed_update_leaves_unknown_only_what_it_has_touched(old: str) -> None:
-    weights = Weights({}, old)
-    with weights.update(Model()) as update:
+def test_a_failed_update_leaves_unknown_only_what_it_has_touched() -> None:
+    weights = start(OLD)
+    with weights.update() as update:
         update.is_refused = True
-    assert problem(weights, Weights({}, old)) == ""
+    assert problem(weights, start(OLD)) == ""
     with pytest.raises(ValueError, match="a bad tensor"):
-        load(weights, {"layers.0.mlp": OLD["layers.0.mlp"] * torch.nan})
-    assert "unknown weights" in problem(weights, weights)
-    assert problem(load(weights, {"layers.0.mlp": OLD["layers.0.mlp"]}), Weights({}, old)) == ""
+        load(weights, {"layers.0.mlp": OLD["layers.0.mlp"] * torch.inf})
+    assert "prefill has unknown weights" in problem(weights, start(OLD))
+    assert problem(load(weights, {"layers.0.mlp": OLD["layers.0.mlp"]}), start(OLD)) == ""
 
 
-def test_a_label_stands_for_the_weights_until_they_are_updated(old: str, new: str) -> None:
-    prefill, decode = Weights({"model": "a"}, old), Weights({"model": "a"}, "nowhere")
-    assert problem(prefill, decode) == "" != problem(prefill, Weights({"model": "b"}, old))
-    assert "the same weight version" in problem(reload(prefill, new), decode)
-    assert problem(prefill, reload(decode, new)) == ""
+def test_a_label_stands_for_the_weights_until_they_are_updated() -> None:
+    prefill, decode = start(OLD, {"model": "a"}), start({}, {"model": "a"})
+    assert problem(prefill, decode) == "" != problem(prefill, start(OLD, {"model": "b"}))
+    assert "the same weight version" in problem(load(prefill, NEW), decode)
+    assert problem(prefill, load(decode, NEW)) == ""
 
 
-def test_weights_that_are_not_found_are_refused_unless_the_check_is_skipped(old: str, tmp_path: Path) -> None:
-    for path, load_format in ((str(tmp_path), "auto"), (old, "remote_instance")):
-        with pytest.raises(BadInput, match=r"set the option model .* skip_checks"):
-            Weights({}, path, load_format=load_format)
-    unchecked, dummy = Weights({"skip_checks": ["weights"]}, str(tmp_path)), Weights({}, old, load_format="dummy")
-    assert problem(unchecked, Weights({}, old)) == problem(Weights({}, old), unchecked) == ""
-    assert problem(dummy, Weights({}, str(tmp_path), load_format="dummy")) == "" != problem(dummy, Weights({}, old))
+def test_weights_that_were_not_seen_at_the_start_are_left_to_the_version(caplog: pytest.LogCaptureFixture) -> None:
+    unseen, seen = start({}, load_format="remote_instance"), start(OLD)
+    assert problem(unseen, seen) == "" and "it has not seen them being loaded" in caplog.text
+    seen.named("v1")
+    assert "only one has a weight version" in problem(unseen, seen)
+
+
+def test_the_check_can_be_skipped_and_dummy_weights_match_only_each_other() -> None:
+    unchecked, dummy = start(NEW, {"skip_checks": ["weights"]}), start({}, load_format="dummy")
+    assert problem(unchecked, start(OLD)) == problem(start(OLD), unchecked) == ""
+    assert problem(dummy, start({}, load_format="dummy")) == "" != problem(dummy, start(OLD))
     for bad in ("weights", ["weight"], True):
         with pytest.raises(BadInput, match="give a list with any of"):
             options.check({"skip_checks": bad}, "here")
 
 
-def test_drafts_are_compared_where_both_servers_have_one(old: str, new: str) -> None:
-    prefill, decode = Weights({}, old), Weights({}, old)
-    prefill.draft = Weights({}, new, is_draft=True)
+def test_drafts_are_compared_where_both_servers_have_one() -> None:
+    prefill, decode = start(OLD), start(OLD)
+    prefill.draft = start(NEW | {"mtp.unused": OLD["layers.0.mlp"]})
     assert problem(prefill, decode) == ""
-    decode.draft = Weights({}, old, is_draft=True)
+    decode.draft = start(OLD)
     assert "cache group 'draft'" in problem(prefill, decode)
     load(decode.draft, NEW)
     assert problem(prefill, decode) == ""
 
 
-def test_an_adapter_is_its_tensors_and_its_scale(old: str, tmp_path: Path) -> None:
-    folder, weights = save(tmp_path / "adapter", NEW), Weights({}, old)
-    (tmp_path / "adapter" / "adapter_config.json").write_text('{"lora_alpha": 8, "use_rslora": false}')
-    stamp = weights.stamp(adapter=identity.adapter_weights(folder)).data
-    assert weights.problem(stamp, identity.adapter_weights("", NEW, {"lora_alpha": 8.0})) is None
-    for found, alpha in ((OLD, 8), (NEW, 16)):
-        assert "adapter differs" in str(
-            weights.problem(stamp, identity.adapter_weights("", found, {"lora_alpha": alpha}))
+def adapter(found: Tensors, alpha: float, path: str = "") -> Adapter:
+    return Adapter.of({name: sample(each, torch.bfloat16) for name, each in found.items()}, {"lora_alpha": alpha}, path)
+
+
+def test_an_adapter_is_its_tensors_and_its_scale(old: str, caplog: pytest.LogCaptureFixture) -> None:
+    weights, own = start(OLD), adapter(NEW, 8, old)._replace(prompt=b"one")
+    stamp = weights.stamp(adapter=own).data
+    assert weights.problem(stamp, adapter({name: each.float() for name, each in NEW.items()}, 8.0)) is None
+    for found, alpha in ((OLD, 8), (NEW, 16), (dict([*NEW.items()][1:]), 8)):
+        assert "adapter differs" in str(weights.problem(stamp, adapter(found, alpha)))
+    assert weights.problem(stamp, adapter({}, 8)) is None and "a LoRA adapter" in caplog.text
+    assert has_prompt(stamp, own) and not has_prompt(stamp, own._replace(prompt=b"other"))
+    assert not has_prompt(weights.stamp().data, own) and not has_prompt(None, own)
+
+
+def test_the_longest_stamp_fits() -> None:
+    weights = load(start(OLD), {"layers.0.fused": NEW["layers.0.mlp"]}, "v" * 500)
+    weights.draft = start(NEW)
+    assert len(weights.stamp(adapter=adapter(NEW, 8)._replace(prompt=bytes(32))).packed()) == STAMP_BYTES
+
+
+@pytest.fixture(scope="module")
+def released() -> Any:
+    """The module of release 0.3.0 that makes and compares stamps."""
+    found: dict[str, Any] = {}
+    with pytest.MonkeyPatch.context() as patch:
+        for name in ("checkpoints", "identity"):
+            command = ["git", "-C", Path(__file__).parent, "show", f"8503b66d:src/kvpoll/engines/{name}.py"]
+            if (source := subprocess.run(command, capture_output=True, check=False)).returncode:
+                pytest.skip("needs a clone")
+            found[name] = ModuleType(f"kvpoll.engines.{name}")
+            patch.setitem(sys.modules, found[name].__name__, found[name])
+            patch.setattr(f"kvpoll.engines.{name}", found[name])
+            exec(source.stdout, vars(found[name]))
+    return found["identity"]
+
+
+@pytest.mark.parametrize("packaging", ["plain", "unlisted", "bin"])
+def test_a_peer_of_0_3_0_is_served_in_either_role(released: Any, new: str, packaging: str, tmp_path: Path) -> None:
+    def problems(own: Weights, older: Any, ours: Any = None, theirs: Any = None) -> list[str]:
+        found = own.problem(older.stamp(None, theirs).data, ours), older.problem(own.stamp(None, ours).data, theirs)
+        return [each or "" for each in found]
+
+    offered = OLD | {"mtp.unused": NEW["layers.0.mlp"]}
+    path = save(tmp_path / "old", offered)
+    if packaging == "unlisted":
+        shutil.copy(
+            f"{save(tmp_path / 'other', {'original': OLD['layers.0.mlp']})}/model.safetensors", f"{path}/b.safetensors"
         )
-    assert "not found" in str(weights.problem(stamp, identity.adapter_weights(str(tmp_path))))
+    elif packaging == "bin":
+        Path(path, "model.safetensors").rename(f"{path}/pytorch_model.bin")
+    own, older = start(offered, path=path), released.Weights({}, path)
+    own.draft, older.draft = start(NEW, path=new), released.Weights({}, new)
+    assert problems(own, older) == problems(own, older, adapter(NEW, 0), released.adapter_weights(new)) == ["", ""]
+    assert all(
+        "adapter differs" in each for each in problems(own, older, adapter(OLD, 0), released.adapter_weights(new))
+    )
+    assert all("load the same weights" in each for each in problems(own, released.Weights({}, new)))
+    assert all("weights of the model differs" in each for each in problems(load(own, NEW), older))
+    with older.update(model := Model()):
+        model.load_weights(NEW.items())
+    assert problems(own, older) == ["", ""]
+    assert all(problems(start(OLD, path=new), released.Weights({}, new))), "the files have changed since the load"
 
 
 def layout(path: str, is_stamped: bool = True) -> dict[str, Any]:
@@ -198,7 +349,7 @@ def transferred(stage: Stage, prefill: Weights | None, decode: Weights | None) -
 
 
 def test_endpoints_compare_the_weights_of_now_and_not_those_of_the_start(old: str, new: str) -> None:
-    prefill, decode = Weights({}, new), Weights({}, old)
+    prefill, decode = start(NEW, path=new), start(OLD, path=old)
     with Stage(prefill=layout(new), decode=layout(old)) as stage:
         assert "weights of the model differs" in transferred(stage, prefill, decode)
         prefill.named("\N{SNOWMAN}" * 500)
@@ -209,7 +360,7 @@ def test_endpoints_compare_the_weights_of_now_and_not_those_of_the_start(old: st
 
 @pytest.mark.parametrize("older", ["prefill", "decode"])
 def test_a_peer_without_stamps_is_served_until_an_update(old: str, older: str) -> None:
-    own = Weights({}, old)
+    own = start(OLD, path=old)
     sides = (None, own) if older == "prefill" else (own, None)
     with Stage(prefill=layout(old, older != "prefill"), decode=layout(old, older != "decode")) as stage:
         assert transferred(stage, *sides) == ""

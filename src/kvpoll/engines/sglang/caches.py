@@ -13,7 +13,7 @@ from sglang import version
 from sglang.srt.configs.model_config import ModelConfig
 from sglang.srt.runtime_context import get_device, get_parallel, get_spec
 
-from kvpoll.engines import identity
+from kvpoll.engines import identity, stamps, tensors
 from kvpoll.engines.sglang.groups import (
     KV,
     STATES,
@@ -28,6 +28,7 @@ from kvpoll.engines.sglang.groups import (
     paged,
     segmented,
 )
+from kvpoll.engines.sglang.updates import LOADED
 from kvpoll.runtime import KVPool, Layout
 from kvpoll.runtime.pools.aux_row import ROW_BYTES
 from kvpoll.runtime.pools.layout import ELEMENT_BYTES
@@ -50,13 +51,19 @@ SPECULATION: Final = (
 Planes = dict[tuple[int, str], torch.Tensor]
 
 
-def weights_of(args: Any, server_args: Any, model: Any, given: dict[str, Any]) -> identity.Weights:
-    """The weights of the model and of its draft, as they are at the start. Raises BadInput."""
-    more = server_args.download_dir, str(getattr(server_args.load_format, "value", server_args.load_format))
-    found = identity.Weights(given, model.model_path, model.revision, *more)
+def weights_of(args: Any, server_args: Any, model: Any, given: dict[str, Any]) -> stamps.Weights:
+    """The weights of the model and of its draft, as SGLang has loaded them. A collective."""
+
+    def weights(config: Any, role: str) -> stamps.Weights:
+        files = config.model_path, config.revision, server_args.download_dir
+        load_format = str(getattr(server_args.load_format, "value", server_args.load_format))
+        return stamps.Weights(given, LOADED.get(role) or tensors.Loaded(), files, load_format)
+
+    if "target" in LOADED:
+        LOADED["target"].join(get_parallel().world_group)
+    found = weights(model, "target")
     if getattr(args, "kvpoll_draft_pool", None) is not None:
-        draft = _draft_model(server_args)
-        found.draft = identity.Weights(given, draft.model_path, draft.revision, *more, is_draft=True)
+        found.draft = weights(_draft_model(server_args), "draft")
     return found
 
 

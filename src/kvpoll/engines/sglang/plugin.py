@@ -14,6 +14,7 @@ from functools import cache
 from typing import Any, Final
 
 from kvpoll.engines.containment import logged
+from kvpoll.engines.internals import Feature
 from kvpoll.engines.sglang import hooks, releases
 from kvpoll.spec.source import BadInput
 
@@ -23,6 +24,9 @@ BACKEND: Final = "kvpoll"
 PLACE: Final = "sglang.srt.disaggregation.utils"
 FAKE_HOST: Final = "2.2.2.2"
 """The bootstrap host with which a request asks for SGLang's fake backend."""
+
+CREATE_MODEL: Final = "sglang.srt.model_loader.loader:_initialize_model"
+WATCHING: Final = Feature("comparing the weights", "", {CREATE_MODEL: ("model_config",)})
 
 
 def register() -> None:
@@ -42,6 +46,8 @@ def register() -> None:
     HookRegistry.register(f"{PLACE}.TransferBackend", backends, HookType.REPLACE)
     HookRegistry.register(f"{PLACE}.get_kv_class", kv_class, HookType.AROUND)
     HookRegistry.register(f"{PLACE}.setup_state_kv_args", note_pool, HookType.AROUND)
+    if releases.plugin_has(WATCHING):
+        HookRegistry.register(CREATE_MODEL.replace(":", "."), watch_model, HookType.AROUND)
     if releases.plugin_has(releases.SAMPLES):
         HookRegistry.register(f"{hooks.PACKAGE}.{hooks.NORMALIZE}", refuse_samples, HookType.AROUND)
     if releases.plugin_has(releases.HEALTH):
@@ -70,6 +76,17 @@ def note_pool(original: Callable[..., Any], *arguments: Any, **more: Any) -> Any
         kv_args.kvpoll_draft_pool = arguments[2] if len(arguments) > 2 else more.get("draft_token_to_kv_pool")
         kv_args.kvpoll_pool = releases.kv_pool(pool)
     return original(*arguments, **more)
+
+
+def watch_model(original: Callable[..., Any], model_config: Any, *rest: Any, **more: Any) -> Any:
+    """Let the backend see the weights while they are loaded. It is created only afterwards."""
+    model = original(model_config, *rest, **more)
+    if _is_selected():
+        with logged("watching the weights"):
+            from kvpoll.engines.sglang import updates
+
+            updates.watch(model, model_config)
+    return model
 
 
 def refuse_samples(original: Callable[..., Any], request: Any, *rest: Any, **more: Any) -> Any:

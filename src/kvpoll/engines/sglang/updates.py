@@ -1,8 +1,8 @@
-"""Follows every way in which SGLang changes the weights of a running server, for ``identity.Weights``.
+"""Follows every way in which SGLang loads or changes weights, for ``stamps.Weights``.
 
-All updates go through the methods of one class in the scheduler: from disk, from tensors, from a process group, over
-IPC and from a platform's plugin. They are found by their names, so one that a later release adds is followed too.
-LoRA adapters are described when they are loaded, since their files may change afterwards.
+``plugin`` has each model watched from its creation on. Updates go through the methods of one class in the scheduler:
+from disk, from tensors, from a process group, over IPC and from a platform's plugin. They are found by their names, so
+one that a later release adds is followed too. LoRA adapters are described by the tensors that SGLang takes in.
 """
 
 from __future__ import annotations
@@ -14,9 +14,11 @@ from functools import partial
 from pkgutil import resolve_name
 from typing import Any, Final
 
-from kvpoll.engines import identity
+from kvpoll.engines import identity, stamps, tensors
 from kvpoll.engines.containment import logged
 from kvpoll.engines.sglang import hooks, releases
+
+TAKE_ADAPTER_TENSOR: Final = "lora.lora.LoRAAdapter._process_weight"
 
 LOADS: Final = re.compile(r"update_weights_from_\w+|(?!begin_|end_|_)\w+_weight_update")
 """The updater's methods that load weights. ``record_weight_version_after_update`` and the like do not match."""
@@ -29,16 +31,33 @@ SEEN_FORMATS: Final = (None, "flattened_bucket")
 
 NO_VERSION: Final = "default"
 
+LOADED: Final[dict[str, tensors.Loaded]] = {}
+"""The records of this process's models, "target" and "draft". The first draft stands for all."""
+
+
+def watch(model: Any, model_config: Any) -> None:
+    """A model has been created, and is about to be loaded. Adapters of the command line follow before the backend."""
+    is_first = not LOADED
+    loaded = tensors.Loaded.of(model, model_config.dtype, model_config.num_hidden_layers)
+    LOADED.setdefault("draft" if model_config.is_draft_model else "target", loaded)
+    if is_first:
+        hooks.install({TAKE_ADAPTER_TENSOR: partial(_take_adapter_tensor, model_config.dtype)})
+
+
+def _take_adapter_tensor(dtype: Any, take: Any, adapter: Any, name: str, tensor: Any, *rest: Any, **more: Any) -> Any:
+    vars(adapter).setdefault("kvpoll_samples", {})[name] = tensors.sample(tensor, dtype)
+    return take(adapter, name, tensor, *rest, **more)
+
 
 class Updates:
     """The hooks of one scheduler. before, after: called around everything that may change ``weights``."""
 
-    def __init__(self, weights: identity.Weights, before: Callable[[], None], after: Callable[[], None]) -> None:
+    def __init__(self, weights: stamps.Weights, before: Callable[[], None], after: Callable[[], None]) -> None:
         self._weights, self._before, self._after = weights, before, after
         self._is_hooked = releases.has("updates")
-        self._session: list[identity.Weights] = []
+        self._session: list[stamps.Weights] = []
         self._has_loaded = False
-        self._adapters: dict[str, str] = {}
+        self._adapters: dict[str, stamps.Adapter] = {}
 
     def hooks(self, has_lora: bool) -> dict[str, Callable[..., Any]]:
         """The hooks, for ``hooks.install``."""
@@ -53,7 +72,7 @@ class Updates:
                 hooks.RECORD_VERSION: self._record_version,
             }
         if has_lora:
-            found |= {hooks.LOAD_LORA: self._load_adapter, hooks.LOAD_LORA_TENSORS: self._load_adapter_tensors}
+            found |= dict.fromkeys((hooks.LOAD_LORA, hooks.LOAD_LORA_TENSORS), self._load_adapter)
         return found
 
     def name(self, version: str | None) -> None:
@@ -72,34 +91,27 @@ class Updates:
     # -- the model
 
     def _load(self, method: str, load: Callable[..., Any], updater: Any, request: Any, *rest: Any, **more: Any) -> Any:
-        updates, runners = None, []
+        updates = None
         with ExitStack() as stack:
             with logged("preparing for a weight update"):
                 self._before()
-                runners = self._selected(updater, request)
-                updates = [stack.enter_context(weights.update(runner.model)) for weights, runner in runners]
+                updates = [stack.enter_context(weights.update()) for weights in self._selected(updater, request)]
             if updates is None:
                 self._weights.overwritten()
             self._has_loaded = False
             result = load(updater, request, *rest, **more)
             # An update also reports a failure if it has loaded everything, and then could not flush the cache.
             has_loaded = self._has_loaded or bool(getattr(result, "success", False))
-            for update, (_, runner) in zip(updates or (), runners, strict=False):
-                update.is_refused = not has_loaded
-                if has_loaded and (path := getattr(request, "model_path", None)):
-                    update.checkpoint = path, getattr(runner.model_config, "revision", None), None
-                elif has_loaded and method.endswith("_tensor"):
-                    update.is_hidden = getattr(request, "load_format", None) not in SEEN_FORMATS
+            is_hidden = method.endswith("_tensor") and getattr(request, "load_format", None) not in SEEN_FORMATS
+            for update in updates or ():
+                update.is_refused, update.is_hidden = not has_loaded, has_loaded and is_hidden
         self._changed()
         return result
 
-    def _selected(self, updater: Any, request: Any) -> list[tuple[identity.Weights, Any]]:
-        """The weights that a request applies to, each with its model runner. The first draft stands for all."""
-        found: dict[identity.Weights, Any] = {}
-        for role, runner in updater._select_runners(getattr(request, "selector", "all")):
-            if weights := self._weights if role == "target" else self._weights.draft:
-                found.setdefault(weights, runner)
-        return list(found.items())
+    def _selected(self, updater: Any, request: Any) -> list[stamps.Weights]:
+        """The weights that a request applies to."""
+        roles = {role == "target" for role, _ in updater._select_runners(getattr(request, "selector", "all"))}
+        return list(filter(None, [self._weights if is_target else self._weights.draft for is_target in roles]))
 
     def _begin(self, begin: Callable[..., Any], updater: Any, request: Any, *rest: Any, **more: Any) -> Any:
         result = begin(updater, request, *rest, **more)
@@ -107,7 +119,7 @@ class Updates:
             self._session = [self._weights]
             with logged("beginning a weight update"):
                 self._before()
-                self._session = [weights for weights, _ in self._selected(updater, request)]
+                self._session = self._selected(updater, request)
             for weights in self._session:
                 weights.begin()
         return result
@@ -124,7 +136,7 @@ class Updates:
         """SGLang's weight checker can fill the tensors with random numbers."""
         with logged("following the weight checker"):
             if request.action == "reset_tensors":
-                self._overwrite(weights for weights, _ in self._selected(updater, request))
+                self._overwrite(self._selected(updater, request))
         return check(updater, request, *rest, **more)
 
     def _record_version(self, record: Callable[..., Any], scheduler: Any, new_version: Any, **more: Any) -> Any:
@@ -133,7 +145,7 @@ class Updates:
         self.name(new_version)
         return record(scheduler, new_version, **more)
 
-    def _overwrite(self, affected: Iterable[identity.Weights]) -> None:
+    def _overwrite(self, affected: Iterable[stamps.Weights]) -> None:
         with logged("preparing for a weight update"):
             self._before()
         for weights in affected:
@@ -146,33 +158,22 @@ class Updates:
 
     # -- LoRA adapters
 
-    def adapter(self, lora: Any) -> str:
+    def adapter(self, lora: Any) -> stamps.Adapter:
         """The weights of the adapter with this ``LoRARef``, for a stamp."""
-        if lora.lora_id not in self._adapters:
-            identity.adapter(lora.lora_name, lora.lora_path, lora.lora_id)  # the prompt's digest needs it later
-            self._adapters[lora.lora_id] = identity.adapter_weights(lora.lora_path)
-        return self._adapters[lora.lora_id]
+        return self._adapters.get(lora.lora_id, stamps.Adapter())
 
     def describe_adapters(self, manager: Any) -> None:
         """Describe the adapters of SGLang's ``LoRAManager`` that are new, and forget those that it has unloaded."""
         with logged("describing the LoRA adapters"):
-            self._adapters = {name: self.adapter(lora) for name, lora in manager.lora_refs.items()}
+            known, refs = self._adapters, manager.lora_refs
+            self._adapters = {name: known.get(name) or _adapter(refs[name], manager.loras[name]) for name in refs}
 
     def _load_adapter(self, load: Callable[..., Any], manager: Any, *rest: Any, **more: Any) -> Any:
         result = load(manager, *rest, **more)
         self.describe_adapters(manager)
         return result
 
-    def _load_adapter_tensors(
-        self,
-        load: Callable[..., Any],
-        manager: Any,
-        lora_ref: Any,
-        tensors: Any,
-        config_dict: Any,
-        *rest: Any,
-        **more: Any,
-    ) -> Any:
-        with logged("describing a LoRA adapter"):
-            self._adapters[lora_ref.lora_id] = identity.adapter_weights("", tensors, config_dict)
-        return self._load_adapter(load, manager, lora_ref, tensors, config_dict, *rest, **more)
+
+def _adapter(lora: Any, loaded: Any) -> stamps.Adapter:
+    identity.adapter(lora.lora_name, lora.lora_path, lora.lora_id)  # the prompt's digest needs it later
+    return stamps.Adapter.of(getattr(loaded, "kvpoll_samples", {}), loaded.config.hf_config, loaded.config.path or "")

@@ -41,7 +41,7 @@ class Load:
     """A request that asks for a load.
 
     tokens: how many to load. first: the first sample of its family (``offers``), which it waits for, to find the
-    prompt in the prefix cache. complaint: the cause to count when it computes its prompt.
+    prompt in the prefix cache. complaint: the cause to count when it computes its prompt. adapter: prefill's.
     """
 
     room: int
@@ -49,6 +49,7 @@ class Load:
     stage: Stage = Stage.OVER
     first: Load | None = None
     complaint: str = ""
+    adapter: str = ""
 
 
 class Loads:
@@ -89,7 +90,7 @@ class Loads:
         """
         rid, prompt = request.request_id, request.prompt_token_ids or []
         tokens = min(len(prompt) - self._held_back, asked.tokens or len(prompt))
-        load = self.loads[rid] = Load(asked.room, tokens)
+        load = self.loads[rid] = Load(asked.room, tokens, adapter=asked.adapter)
         family = request.client_index, request.arrival_time, hash(tuple(prompt)) if asked.more_rooms else 0
         first, rooms = self.families.get(asked.room), [asked.room]
         if first is not None and first[:2] == family[:2]:
@@ -144,7 +145,7 @@ class Loads:
                 for group in blocks.blocks
             ]
             media = self.lacking[rid][1].items if rid in self.lacking else prompts.items(request)
-            digest = prompts.digest(request, load.tokens, media)
+            digest = prompts.digest(request, load.tokens, media, load.adapter)
             self._orders.receive[rid] = kinds.prompt_blocks(self._groups, new, load.tokens), digest
             self._orders.name_adapter(request)
             load.stage = Stage.LOADING

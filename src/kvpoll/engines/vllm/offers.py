@@ -29,9 +29,12 @@ DONE: Final = (RequestStatus.FINISHED_LENGTH_CAPPED, RequestStatus.FINISHED_STOP
 
 @dataclass
 class Family:
-    """The samples of a call's first prompt. digest: of its KV. rooms: of those that have ended, for decode to fetch."""
+    """The samples of a call's first prompt. digest: of its KV. adapter: as that digest has it. rooms: of those
+    that have ended, for decode to fetch.
+    """
 
     digest: bytes
+    adapter: str = ""
     rooms: list[int] = field(default_factory=list)
     early_token: int | None = None
 
@@ -71,14 +74,15 @@ class Offers:
         tokens, media = request.num_prompt_tokens - self._held_back, prompts.items(request)
         if self._held_back and (tokens < max((each.end for each in media), default=1) or releases.skips_loads(request)):
             return
-        digest, key = prompts.digest(request, tokens, media), (request.client_index, request.arrival_time)
+        adapter, key = prompts.adapter(request), (request.client_index, request.arrival_time)
+        digest = prompts.digest(request, tokens, media, adapter)
         first = self.families.get(key)
         if first is not None and first.digest != digest:
             return
         if self._held_back:
             releases.truncate(request, tokens, *self._configs)
             request.max_tokens = 1
-        offer = self.offers[request.request_id] = Offer(request, first or Family(digest), tokens)
+        offer = self.offers[request.request_id] = Offer(request, first or Family(digest, adapter), tokens)
         put_newest(self.families, key, offer.family, KNOWN_MAX)
         # Decode's prefix cache has neither the state after a prompt, nor media that end in its last block.
         if first is None or self._held_back or media or not self._configs[0].cache_config.enable_prefix_caching:
@@ -121,7 +125,8 @@ class Offers:
             family.early_token = next(iter(request.output_token_ids), None)
         told = without_room(request)
         if rooms:
-            told = params.for_decode(rooms[0], bootstrap) | params.of_prompt(offer.tokens, prompts.items(request))
+            told = params.for_decode(rooms[0], bootstrap)
+            told |= params.of_prompt(offer.tokens, prompts.items(request), family.adapter)
             told |= params.of_samples(rooms[1:], family.early_token)
         family.rooms = rooms
         return bool(self.abandon(rid)), told

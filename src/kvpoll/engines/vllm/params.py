@@ -9,7 +9,8 @@ From 0.3.0 on, prefill also describes what it has computed. An older decode igno
 * ``kv_tokens``: how many tokens of the prompt the KV covers;
 * ``kv_media``: the inputs other than tokens, each as "offset:length:hash", also if there is no room;
 * ``more_room_ids``: the rooms of further samples of the prompt;
-* ``early_token``: what prefill has generated, if it had shortened the prompt.
+* ``early_token``: what prefill has generated, if it had shortened the prompt;
+* ``kv_adapter``, from 0.4.0 on: what stands for the LoRA adapter in the prompt's digest.
 """
 
 from __future__ import annotations
@@ -39,6 +40,7 @@ class Params(NamedTuple):
     tokens: int = 0
     more_rooms: tuple[int, ...] = ()
     early_token: int | None = None
+    adapter: str = ""
 
 
 class Item(NamedTuple):
@@ -65,10 +67,11 @@ def for_decode(room: int, bootstrap: str) -> dict[str, Any]:
     return {"do_remote_prefill": True, "do_remote_decode": False, **where}
 
 
-def of_prompt(tokens: int, items: Sequence[Item]) -> dict[str, Any]:
+def of_prompt(tokens: int, items: Sequence[Item], adapter: str = "") -> dict[str, Any]:
     """The parameters that describe what prefill has computed."""
     described = [f"{each.offset}:{each.length}:{each.hash}" for each in items]
-    return {"kv_tokens": tokens, **({"kv_media": described} if described else {})}
+    more = {"kv_media": described, "kv_adapter": adapter}
+    return {"kv_tokens": tokens, **{key: value for key, value in more.items() if value}}
 
 
 def of_samples(more_rooms: Sequence[int], early_token: int | None) -> dict[str, Any]:
@@ -104,7 +107,9 @@ def read(given: Any, role: str) -> Params:
         raise BadInput("room or bootstrap is missing; pass on everything that kvpoll's prefill has returned")
     more_rooms = tuple(_room(each) for each in _list(given, "more_room_ids") if each is not None)
     tokens, early_token = _count(given, "kv_tokens"), _count(given, "early_token")
-    return Params(sends, loads, room, bootstrap or "", tokens or 0, more_rooms, early_token)
+    if type(adapter := given.get("kv_adapter") or "") is not str:
+        raise BadInput(f"kv_adapter is {str(adapter)[:40]!r}, not text; pass it on as prefill has returned it")
+    return Params(sends, loads, room, bootstrap or "", tokens or 0, more_rooms, early_token, adapter)
 
 
 def _room(given: Any) -> int:

@@ -48,11 +48,21 @@ def items(request: Any) -> list[Item]:
     return found if releases.embeddings(request) is None else [*found, Item(0, len(request.prompt_embeds), EMBEDDINGS)]
 
 
-def digest(request: Any, tokens: int, media: Sequence[Item]) -> bytes:
-    """A digest of everything that the KV of a request's first tokens depends on, beside the model."""
+def adapter(request: Any) -> str:
+    """A request's LoRA adapter as older peers have it in the digest; "" without one. Stamps compare its weights."""
+    if (lora := releases.lora(request)) is None:
+        return ""
+    return identity.adapter(lora.lora_name, lora.lora_path, (lora.lora_int_id, _changed(lora.lora_path)))
+
+
+def digest(request: Any, tokens: int, media: Sequence[Item], told: str = "") -> bytes:
+    """A digest of everything that the KV of a request's first tokens depends on, beside the model.
+
+    told: prefill's ``adapter``, if it is known. Decode's own files need not be like prefill's.
+    """
     more: list[str | bytes] = [each.hash for each in media if each.offset < tokens and each.hash != EMBEDDINGS]
-    if (lora := releases.lora(request)) is not None:
-        more.append(identity.adapter(lora.lora_name, lora.lora_path, (lora.lora_int_id, _changed(lora.lora_path))))
+    if releases.lora(request) is not None:
+        more.append(told or adapter(request))
     if releases.embeddings(request) is not None:
         more.append(request.prompt_embeds[:tokens].contiguous().view(torch.uint8).numpy().tobytes())
     return identity.digest((request.prompt_token_ids or ())[:tokens], more)
@@ -92,7 +102,10 @@ def separate_cache(request: Any, media: Sequence[Item]) -> None:
 
 def _changed(folder: str) -> int:
     """When an adapter's files were last written. A server that starts later would read them as they are now."""
-    return max((each.stat().st_mtime_ns for each in Path(folder).glob("adapter_*")), default=0)
+    try:
+        return max((each.stat().st_mtime_ns for each in Path(folder).glob("adapter_*")), default=0)
+    except OSError:
+        return 0
 
 
 def _item(feature: Any) -> Item:

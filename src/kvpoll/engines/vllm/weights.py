@@ -1,37 +1,40 @@
-"""Follows every way in which vLLM changes a worker's weights, for ``identity.Weights``. No hook reports any of them.
+"""Follows every way in which vLLM changes a worker's weights, for ``stamps.Weights``. No hook reports any of them.
 
 | vLLM | Is seen by |
 |---|---|
-| ``reload_weights`` | the files that it has read, or the tensors that it was given |
+| ``model.load_weights``: at the start (``plugin``), in ``reload_weights``, or from any other code | the tensors |
 | ``start_weight_update``, ``update_weights``, ``finish_weight_update`` | the tensors, if the backend shows them all |
-| ``model.load_weights`` from any other code, such as a worker extension | the tensors |
 | any other ``collective_rpc`` | checksums of the parameters before and after it; a change makes them unknown |
 | sleep at level 2 | its call; the weights are unknown until they are loaded again |
 | a weight version | its call in the engine core |
-| a LoRA adapter that is loaded, or loaded again | its files at that time |
+| a LoRA adapter that is loaded, or loaded again | its files, if they are the same before and after that |
 """
 
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+import json
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack, nullcontext
+from importlib import import_module
 from pathlib import Path
 from typing import Any, Final, NamedTuple
-from weakref import WeakSet
 
 import torch
+from vllm.distributed import parallel_state
 from vllm.logger import init_logger
 
-from kvpoll.engines import checkpoints, identity
+from kvpoll.engines import checkpoints, stamps, tensors
 from kvpoll.engines.containment import logged
-from kvpoll.engines.vllm import releases
+from kvpoll.engines.vllm import plugin, releases
 from kvpoll.runtime.pools.aux_row import Stamp
 
 logger = init_logger("vllm.kvpoll")
 
 SHOWING_BACKENDS: Final = ("nccl", "ipc")
 """The backends of ``--weight-transfer-config`` that pass every tensor, whole, to ``model.load_weights``."""
+
+ADAPTER_FILES: Final = ("adapter_model.safetensors", "adapter_model.bin", "adapter_model.pt")
 
 WITHOUT_DEVICE: Final = ("checkpoint_prepare", "checkpoint_restore", "elastic_ep_execute")
 """Methods of the worker that keep the weights, and around which the device must not be used."""
@@ -61,29 +64,26 @@ class Mark(NamedTuple):
     """The weights and the adapter with which a prompt's computation has begun."""
 
     weights: int
-    adapter: str | None
+    adapter: stamps.Adapter | None
 
 
 class Updates:
-    """The weights of the worker that is creating the connector. Raises BadInput if they cannot be identified.
+    """The weights of the worker that is creating the connector. Creating it is a collective of all ranks.
 
     session: the weights that a weight transfer is updating. adapters: the loaded ones, by number. checksums: of the
     parameters before the current RPC, with the marks of that time.
     """
 
     def __init__(self, given: Mapping[str, Any], config: Any) -> None:
-        self._config, load = config, config.load_config
-        self.weights = identity.Weights(given, *self._files(config.model_config), str(load.load_format))
+        self._config, self._worker = config, releases.caller_with("get_model", "initialize_from_config")
+        self.weights = self._weights_of(given, self._worker and self._worker.get_model(), config.model_config)
         if releases.has_draft_layers(config.speculative_config):
-            files = self._files(config.speculative_config.draft_model_config)
-            self.weights.draft = identity.Weights(given, *files, str(load.load_format), is_draft=True)
-        self.session: tuple[identity.Weights, Any] | None = None
-        self.adapters: dict[int, str] = {}
+            draft = getattr(self._worker, "get_draft_model", lambda: None)()
+            self.weights.draft = self._weights_of(given, draft, config.speculative_config.draft_model_config)
+        self.session: stamps.Weights | None = None
+        self.adapters: dict[int, stamps.Adapter] = {}
         self.checksums: list[tuple[int, Any]] | None = None
-        self._followed: list[identity.Weights | None] = []
-        self._wrapped: WeakSet[Any] = WeakSet()
         self._is_asleep = False
-        self._worker = releases.caller_with("get_model", "initialize_from_config")
         self._lora_manager: Any = getattr(getattr(self._worker, "model_runner", None), "lora_manager", None)
         if self._worker is None:
             logger.warning("kvpoll has not found vLLM's worker, so it cannot follow updates of the weights")
@@ -93,13 +93,26 @@ class Updates:
             around(self._worker, name, getattr(self, name))
         if self._lora_manager is not None:
             around(self._lora_manager, "add_adapter", self._add_adapter)
-        self._follow_models()
+
+    def _weights_of(self, given: Mapping[str, Any], model: Any, model_config: Any) -> stamps.Weights:
+        load, parallel = self._config.load_config, self._config.parallel_config
+        if model is not None and not hasattr(model, "kvpoll_loaded") and not given.get("model"):
+            logger.warning("kvpoll has not seen vLLM load the weights; if VLLM_PLUGINS is set, add kvpoll to it")
+        loaded = plugin.watch(model, model_config)
+        if model is not None and model_config is self._config.model_config:
+            loaded.join(parallel_state.get_tp_group())
+            loaded.join(parallel_state.get_pp_group())
+            is_filtered = getattr(parallel, "enable_ep_weight_filter", False) and not parallel.enable_eplb
+            if is_filtered and parallel.enable_expert_parallel and model_config.is_moe:
+                loaded.join(parallel_state.get_ep_group())
+        files = model_config.model, model_config.revision, load.download_dir
+        return stamps.Weights(given, loaded, files, str(load.load_format))
 
     # -- transfers
 
     def mark(self, adapter: Adapter | None) -> Mark:
         """Prefill: call this after a prompt's first forward pass, which loads its adapter."""
-        return Mark(self.weights.mark, self._describe(adapter))
+        return Mark(self.weights.mark, self._describe(adapter and adapter._replace(is_reloaded=False)))
 
     def stamp(self, begun: Mark, adapter: Adapter | None) -> Stamp:
         """Prefill: the stamp of a prompt whose last forward pass has just run."""
@@ -110,64 +123,76 @@ class Updates:
         """Decode: why KV with this stamp must not be used now, or None."""
         return self.weights.problem(stamp, self._describe(adapter))
 
-    def _describe(self, adapter: Adapter | None) -> str | None:
+    def _describe(self, adapter: Adapter | None) -> stamps.Adapter | None:
+        """An adapter that vLLM has yet to load is what its files hold now."""
         if adapter is None:
             return None
         is_loaded = adapter.number in self.adapters and adapter.number in self._lora_manager.list_adapters()
         is_current = is_loaded and not adapter.is_reloaded
-        return self.adapters[adapter.number] if is_current else identity.adapter_weights(adapter.path)
+        return self.adapters[adapter.number] if is_current else self._read_adapter(adapter.path)
+
+    def _read_adapter(self, path: str) -> stamps.Adapter:
+        """The file that vLLM would choose. The tensors that vLLM itself reads depend on the rank's experts."""
+        load_file = import_module("safetensors.torch").load_file
+        try:
+            folder = checkpoints.folder(path)
+            file = next(each for name in ADAPTER_FILES if (each := folder / name).is_file())
+            found = load_file(file) if file.suffix == ".safetensors" else torch.load(file, "cpu", weights_only=True)
+            samples = {name: tensors.sample(each, self._config.model_config.dtype) for name, each in found.items()}
+            return stamps.Adapter.of(samples, json.loads((folder / "adapter_config.json").read_bytes()), path)
+        except Exception:  # files that are missing or half written are vLLM's to report
+            return stamps.Adapter()
 
     # -- the worker's methods; call: vLLM's own
 
     def reload_weights(self, call: Any, *arguments: Any, **more: Any) -> Any:
-        with self._update(self.weights, self._worker.get_model()) as update:
+        with self.weights.update():
             result = call(*arguments, **more)
-            if (arguments[0] if arguments else more.get("weights_iterator")) is None:
-                update.checkpoint = self._files(self._config.model_config)
         self._end_session()
         return result
 
     def init_weight_transfer_engine(self, call: Any, *arguments: Any, **more: Any) -> Any:
         """Some backends plan by passing fake tensors to ``load_weights``."""
-        with self._following():
+        with ExitStack() as stack:
+            for weights, _ in self._models():
+                stack.enter_context(weights.loaded.ignoring())
             return call(*arguments, **more)
 
     def start_weight_update(self, call: Any, *arguments: Any, **more: Any) -> Any:
-        return self._start(self.weights, self._worker.get_model(), functools.partial(call, *arguments, **more))
+        return self._start(self.weights, functools.partial(call, *arguments, **more))
 
     def start_draft_weight_update(self, call: Any, *arguments: Any, **more: Any) -> Any:
-        if self.weights.draft is None:
-            return call(*arguments, **more)
-        return self._start(self.weights.draft, self._draft_model(), functools.partial(call, *arguments, **more))
+        return self._start(self.weights.draft, functools.partial(call, *arguments, **more))
 
-    def _start(self, weights: identity.Weights, model: Any, call: Callable[[], Any]) -> Any:
-        with self._following():
-            result = call()
+    def _start(self, weights: stamps.Weights | None, call: Callable[[], Any]) -> Any:
+        result = self.init_weight_transfer_engine(call)
         self._end_session()
-        self.session = weights, model
-        weights.begin()
+        if weights is not None:
+            self.session = weights
+            weights.begin()
         return result
 
     def update_weights(self, call: Any, *arguments: Any, **more: Any) -> Any:
         """If this raises, the model is half loaded, so the session stays open until the next one or a reload."""
         if self.session is None:
             return call(*arguments, **more)
-        weights, model = self.session
-        has_plan = getattr(self._worker.weight_transfer_engine, "_plan_metadata", None) is not None  # from 0.36 on
-        is_shown = self._config.weight_transfer_config.backend in SHOWING_BACKENDS and not has_plan
-        with self._update(weights, model if is_shown else None) as update:
-            update.is_hidden = not is_shown
+        with self.session.update() as update, self.session.loaded.ignoring() if self._hides() else nullcontext():
+            update.is_hidden = self._hides()
             return call(*arguments, **more)
 
     def finish_weight_update(self, call: Any, *arguments: Any, **more: Any) -> Any:
-        with self._following():
+        with self.session.loaded.ignoring() if self.session is not None and self._hides() else nullcontext():
             result = call(*arguments, **more)
         self._end_session()
         return result
 
+    def _hides(self) -> bool:
+        has_plan = getattr(self._worker.weight_transfer_engine, "_plan_metadata", None) is not None  # from 0.36 on
+        return has_plan or self._config.weight_transfer_config.backend not in SHOWING_BACKENDS
+
     def _end_session(self) -> None:
         if self.session is not None:
-            self.session[0].end()
+            self.session.end()
         self.session = None
 
     def sleep(self, call: Any, *arguments: Any, **more: Any) -> Any:
@@ -185,28 +210,15 @@ class Updates:
     def _add_adapter(self, call: Any, lora_request: Any) -> Any:
         adapter = Adapter.of(lora_request)
         is_read = adapter.is_reloaded or adapter.number not in self._lora_manager.list_adapters()
+        before = self._read_adapter(adapter.path) if is_read else None
         result = call(lora_request)
-        if is_read:
-            loaded = self._lora_manager.list_adapters() - {adapter.number}
+        if before is not None:
+            loaded, after = self._lora_manager.list_adapters(), self._read_adapter(adapter.path)
             self.adapters = {number: each for number, each in self.adapters.items() if number in loaded}
-            with logged("describing a LoRA adapter"):
-                self.adapters[adapter.number] = identity.adapter_weights(adapter.path)
+            self.adapters[adapter.number] = after if before == after or not before.digest else stamps.Adapter()
         return result
 
     # -- any other code
-
-    def _follow_models(self) -> None:
-        for weights, model in self._models():
-            if hasattr(model, "load_weights") and model not in self._wrapped:
-                self._wrapped.add(model)
-                around(model, "load_weights", functools.partial(self._load_weights, weights, model))
-
-    def _load_weights(self, weights: identity.Weights, model: Any, call: Any, *arguments: Any, **more: Any) -> Any:
-        if weights in self._followed or None in self._followed:
-            return call(*arguments, **more)
-        with self._update(weights, model) as update:
-            update.is_refused = True  # a call without tensors changes nothing
-            return model.load_weights(*arguments, **more)
 
     def before_rpc(self) -> None:
         """Unknown code is about to run in the worker."""
@@ -219,7 +231,6 @@ class Updates:
             for (weights, _), old, new in zip(self._models(), before, after, strict=False):
                 if old[0] == new[0] and old[1] != new[1]:
                     weights.overwritten()
-        self._follow_models()
 
     def named(self, version: str) -> None:
         """The operator has given a version to the weights."""
@@ -230,30 +241,10 @@ class Updates:
             return None
         return [(weights.mark, [_checksum(each) for each in model.parameters()]) for weights, model in self._models()]
 
-    def _models(self) -> list[tuple[identity.Weights, Any]]:
-        draft = None if self.weights.draft is None else self._draft_model()
+    def _models(self) -> list[tuple[stamps.Weights, Any]]:
+        draft = None if self.weights.draft is None else getattr(self._worker, "get_draft_model", lambda: None)()
         found = [(self.weights, self._worker.get_model())]
         return found if self.weights.draft is None or draft is None else [*found, (self.weights.draft, draft)]
-
-    def _draft_model(self) -> Any:
-        return getattr(self._worker, "get_draft_model", lambda: None)()
-
-    def _files(self, model_config: Any) -> tuple[str, str | None, str | None]:
-        return model_config.model, model_config.revision, self._config.load_config.download_dir
-
-    @contextmanager
-    def _update(self, weights: identity.Weights, model: Any) -> Iterator[identity.Update]:
-        with self._following(weights), weights.update(model) as update:
-            yield update
-
-    @contextmanager
-    def _following(self, weights: identity.Weights | None = None) -> Iterator[None]:
-        """The calls of ``load_weights`` in this block are accounted for: those for these weights, or for any."""
-        self._followed.append(weights)
-        try:
-            yield
-        finally:
-            self._followed.pop()
 
 
 def follow_engine_core(core: Any) -> None:
@@ -296,7 +287,8 @@ def _in_worker(worker: Any, name: str, *arguments: str) -> None:
 def _checksum(parameter: Any) -> tuple[Any, int | None]:
     """A sample, and the sum of all words, which also shows a change of a few values. Neither copies the tensor."""
     dense = parameter.data.permute(sorted(range(parameter.ndim), key=parameter.stride, reverse=True))
+    sample = tensors.sample(dense, dense.dtype).stored
     try:
-        return checkpoints.of_tensor(dense), int(dense.view(-1).view(torch.int64).sum())
+        return sample, int(dense.view(-1).view(torch.int64).sum())
     except RuntimeError:  # its size is no multiple of a word, or it has no data
-        return checkpoints.of_tensor(dense), None
+        return sample, None
