@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import subprocess
 import sys
@@ -11,9 +12,12 @@ import pytest
 import requests
 from asking import alone, answered, counting
 from deployments import BEGIN, COUNT, MODELS, PROMPTS, running, served
+from images import chat, make_placing
 
 from kvpoll.engines.vllm import releases
+from kvpoll.spec.source import BadInput
 from kvpoll.staging.servers.model import make
+from kvpoll.staging.servers.server import Refused
 from kvpoll.staging.servers.vllm import VLLMPair
 
 KINDS = {"attention": "llama", "all-windows": "window", "some-windows": "some-windows", "mamba": "granite"}
@@ -35,6 +39,30 @@ def test_a_kind_of_cache_is_transferred(kind: str, tmp_path: Path) -> None:
             assert answered(pair, BEGIN, COUNT) == alone(pair, BEGIN, COUNT)
         is_tested = ".".join(version.split(".")[:2]) in releases.INTERNALS.tested
         assert ("has not been tested" not in pair.decode.log.read_text()) == is_tested
+
+
+def test_an_image_that_only_prefill_has_is_served_where_vllm_passes_on_its_positions(tmp_path: Path) -> None:
+    """With M-RoPE, the positions behind an image depend on its size."""
+    make_placing(tmp_path / "model")
+    with running(VLLMPair(tmp_path / "model", tmp_path, "placing_connector:KvpollConnector", policy="fail")) as pair:
+        wanted = pair.tokens(chat(pair.prefill, "red", COUNT, cache_salt="alone", ignore_eos=True))
+        first = chat(pair.prefill, "red", 1, kv_transfer_params={"do_remote_decode": True})
+        asked, told = first["prompt_token_ids"], first["kv_transfer_params"]
+        if told.get("mrope_position_delta"):
+            assert pair.tokens(asyncio.run(pair.decode.complete(asked, COUNT, told))) == wanted
+        told = chat(pair.prefill, "red", 1, kv_transfer_params={"do_remote_decode": True})["kv_transfer_params"]
+        told.pop("mrope_position_delta", None)
+        with pytest.raises(Refused):
+            asyncio.run(pair.decode.complete(asked, COUNT, told))
+        assert "takes its positions (M-RoPE)" in pair.decode.log.read_text()
+
+
+def test_a_release_without_the_hook_that_sends_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    from kvpoll.engines.vllm import connector, internals
+
+    monkeypatch.delattr(connector.KVConnectorBase_V1, "wait_for_save")
+    with pytest.raises(BadInput, match="the hook wait_for_save is missing"):
+        internals.check_hooks(connector.KvpollConnector)
 
 
 def test_no_feature_is_off() -> None:

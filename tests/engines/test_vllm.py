@@ -46,7 +46,7 @@ NOT_NEEDED = {
     "handle_preemptions", "get_kv_connector_kv_cache_events", "bind_kv_cache_manager", "supports_sleep_mode",
     "get_external_cache_hit_sources", "register_finished_partial_tail", "take_events", "has_pending_block_frees",
     "requires_piecewise_for_cudagraph", "get_finished_count", "set_xfer_handshake_metadata", "reset_cache",
-    "supports_transfer_polling", "supports_lookahead_block_hashes", "only_restores_canonical_kv", "on_kv_cache_ready",
+    "supports_lookahead_block_hashes", "only_restores_canonical_kv", "on_kv_cache_ready",
     "requests_sliding_window_replay", "may_load_async", "has_unordered_loads", "supports_checkpoint", "checkpoint_prepare",
     "checkpoint_restore", "get_loaded_kv_cache_group_ids_for_prefix", "get_loadable_window_group_ids",
     "supports_load_range", "load_range_alignment", "update_state_after_alloc_for_range",

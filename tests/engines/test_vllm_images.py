@@ -135,6 +135,11 @@ def with_embeddings(*values: torch.Tensor) -> Any:
     return SimpleNamespace(mm_features=features, prompt_embeds=None, prompt_token_ids=[5] * 30)
 
 
+def decode_config(uses_mrope: bool) -> Any:
+    transfer = SimpleNamespace(is_kv_consumer=True)
+    return SimpleNamespace(model_config=SimpleNamespace(uses_mrope=uses_mrope), kv_transfer_config=transfer)
+
+
 ON_PREFILL = [Item(0, 4, "first"), Item(10, 4, "second")]
 REAL, CONSTANT = torch.arange(8.0).view(4, 2), torch.full((4, 2), 3.0)
 
@@ -153,5 +158,5 @@ def test_constant_embeddings_stand_for_prefills_images_and_give_their_positions(
     embeddings: Any, uses_mrope: bool, hashes: list[str], missing_end: float
 ) -> None:
     """Dynamo gives such embeddings to the decode of a Qwen-VL model."""
-    found = prompts.inputs(with_embeddings(*embeddings), ON_PREFILL, SimpleNamespace(uses_mrope=uses_mrope))
+    found = prompts.inputs(with_embeddings(*embeddings), ON_PREFILL, decode_config(uses_mrope))
     assert ([each.hash for each in found.items], found.missing_end) == (hashes, missing_end)

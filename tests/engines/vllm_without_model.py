@@ -164,9 +164,11 @@ class Ranks(Executor):
         for rank in self.ranks:
             with rank.is_current():
                 output = ModelRunnerOutput([*sampled], **places, sampled_token_ids=[*sampled.values()])
-                outputs.append(
-                    replace(output, kv_connector_output=rank.hooks.post_forward(scheduler_output.finished_req_ids))
-                )
+                take = getattr(rank.hooks, "transfer_results_taker", lambda: None)()  # from 0.36 on
+                output = replace(output, kv_connector_output=rank.hooks.post_forward(scheduler_output.finished_req_ids))
+                if take is not None:
+                    take(output)
+                outputs.append(output)
         future.set_result(self.kv_output_aggregator.aggregate(outputs))
         return future
 

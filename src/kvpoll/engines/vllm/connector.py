@@ -403,21 +403,23 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         if self.sender is not None:
             self.sender.forward_enqueued()
 
+    @property
+    def supports_transfer_polling(self) -> bool:
+        """vLLM may ask for results between steps too, so that a load is reported with the step that is running."""
+        return True
+
     @contained(lambda *arguments, **more: (None, None))
     def get_finished(self, finished_req_ids: set[str]) -> tuple[set[str] | None, set[str] | None]:
         self.news.clear()
         done = self._finished(finished_req_ids)
-        if (
-            not any(done)
-            and any(each.is_waiting for each in self.workers)
-            and not self._get_connector_metadata().has_forward
-        ):
+        is_idle_step = self.has_connector_metadata() and not self._get_connector_metadata().has_forward
+        if is_idle_step and not any(done) and any(each.is_waiting for each in self.workers):
             self.news.wait(IDLE_S)
             done = self._finished(set())
         if any(done) or finished_req_ids:
             self._stats_due_s = 0.0
         for worker in self.workers:  # metrics leave only in a step, and one without a pass may be the last
-            if worker.has_given_up and not self._get_connector_metadata().has_forward:
+            if worker.has_given_up and is_idle_step:
                 worker.catch_up()
                 self._stats_due_s = 0.0
         return done

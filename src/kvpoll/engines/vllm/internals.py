@@ -35,6 +35,8 @@ def check_hooks(connector: type) -> None:
         if theirs is None:
             problems += [f"the hook {name} is missing"] * (name not in may_lack)
             continue
+        if isinstance(theirs, property):
+            continue
         found, expected = (list(inspect.signature(each).parameters) for each in (theirs, getattr(connector, name)))
         if found != expected:
             problems.append(f"the hook {name} takes ({', '.join(found)}), not ({', '.join(expected)})")

@@ -64,7 +64,7 @@ class Loads:
     def __init__(
         self, configs: tuple[Any, Any], orders: Orders, scheduler: Scheduler, choice: RoomChoice, limit_s: float
     ) -> None:
-        self._model, self._orders, self._scheduler, self._choice = configs[0].model_config, orders, scheduler, choice
+        self._config, self._orders, self._scheduler, self._choice = configs[0], orders, scheduler, choice
         self._groups = releases.groups(configs[1], configs[0])
         self._held_back = kinds.held_back(configs[0], self._groups)
         self.pool: Any = None
@@ -78,7 +78,7 @@ class Loads:
 
     def check_inputs(self, request: Any) -> None:
         """Note which inputs a request lacks. Raises BadInput if its parameters describe them wrongly."""
-        inputs = prompts.inputs(request, params.media(request.kv_transfer_params), self._model)
+        inputs = prompts.inputs(request, params.media(request.kv_transfer_params), self._config)
         if inputs.missing_end:
             self.lacking[request.request_id] = request, inputs
             prompts.separate_cache(request, inputs.items)

@@ -68,9 +68,9 @@ def digest(request: Any, tokens: int, media: Sequence[Item], told: str = "") -> 
     return identity.digest((request.prompt_token_ids or ())[:tokens], more)
 
 
-def inputs(request: Any, computed: Sequence[Item] | None, model_config: Any) -> Inputs:
+def inputs(request: Any, computed: Sequence[Item] | None, vllm_config: Any) -> Inputs:
     """Compare a request on decode with the items that prefill has computed. computed: None if they are not known."""
-    own = items(request)
+    own, model_config = items(request), vllm_config.model_config
     fakes = {_item(each) for each in releases.media(request) if _is_stand_in(each)}
     real = [each for each in own if each not in fakes]
     if computed is None:
@@ -84,7 +84,8 @@ def inputs(request: Any, computed: Sequence[Item] | None, model_config: Any) -> 
         return Inputs(own)
     offsets = {each.offset for each in real}
     missing = [each for each in computed if each.offset not in offsets]
-    if {each.offset for each in missing} - {each.offset for each in fakes} and _places_by_shape(model_config):
+    lacks_sizes = {each.offset for each in missing} - {each.offset for each in fakes}
+    if lacks_sizes and _places_by_shape(model_config) and not releases.has_positions(request, vllm_config):
         why = "this model takes its positions (M-RoPE) from the sizes of the media, which only prefill has got"
         return Inputs(own, math.inf, f"{why}; give decode the same media")
     end = max((each.end for each in (*missing, *fakes)), default=0)

@@ -172,12 +172,15 @@ INTERNALS: Final = Internals(
 )  # fmt: skip
 
 NEWER_HOOKS: Final = frozenset(
-    {"get_loaded_kv_cache_group_ids", "kv_cache_access", "unregister_kv_caches", "restore_kv_caches"}
-)
+    {
+        "get_loaded_kv_cache_group_ids", "kv_cache_access", "unregister_kv_caches", "restore_kv_caches",
+        "supports_transfer_polling",
+    }
+)  # fmt: skip
 """Hooks of the connector that older releases do not have."""
 
 DISPENSABLE_HOOKS: Final = frozenset(
-    {"wait_for_layer_load", "save_kv_layer", "wait_for_save", "request_finished", "get_required_kvcache_layout"}
+    {"wait_for_layer_load", "save_kv_layer", "request_finished", "get_required_kvcache_layout"}
 )
 """Hooks that vLLM may drop: they do nothing, stand in for another one, or state a preference."""
 
@@ -280,6 +283,18 @@ def media(request: Any) -> Any:
 def embeddings(request: Any) -> Any:
     """A request's prompt embeddings, or None. Without ``EMBEDDINGS`` the server takes none."""
     return request.prompt_embeds if has(EMBEDDINGS) else None
+
+
+def has_positions(request: Any, vllm_config: Any) -> bool:
+    """Will decode's worker take a request's M-RoPE positions from the delta that vLLM adds to prefill's parameters?"""
+    shared = import_module("vllm.distributed.kv_transfer.kv_connector.utils")
+    read = getattr(shared, "get_transferred_mrope_position_delta", None)
+    platform = import_module("vllm.platforms").current_platform
+    # Two other model runners ignore the delta.
+    is_standalone = getattr(type(platform), "uses_standalone_cpu_model_runner", bool)()
+    if read is None or is_standalone or not getattr(vllm_config, "use_v2_model_runner", True):
+        return False
+    return not media(request) and read(vllm_config, request.sampling_params) is not None
 
 
 def lora(request: Any) -> Any:
