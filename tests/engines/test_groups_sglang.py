@@ -126,7 +126,7 @@ def test_a_lora_adapter_gives_the_right_tokens_and_another_one_fails(models, tmp
     assert wanted != models.answers("llama")
     with deployed(models, "llama", tmp_path, served_with("other-lora"), served_with("lora")) as pair:
         check(pair, wanted, {}, lora_path="a")
-        assert "prefill has computed another prompt" in answered(pair, PROMPTS[1], COUNT, lora_path="b")
+        assert "the LoRA adapter differs" in answered(pair, PROMPTS[1], COUNT, lora_path="b")
 
 
 SMALL = "--max-total-tokens 512 --num-reserved-decode-tokens 8"

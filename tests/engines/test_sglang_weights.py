@@ -8,6 +8,7 @@ from __future__ import annotations
 import base64
 import json
 import pickle
+import shutil
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from importlib.metadata import version
@@ -211,6 +212,22 @@ class TestUpdates:
                 administer(server, "load_lora_adapter_from_tensors", lora_name=name, **more)
             got = answered(pair, prompt(40), COUNT, lora_path=name)
             assert len(got) == COUNT if name == "equal" else "the LoRA adapter differs" in got
+
+    def test_a_lora_adapter_is_what_was_loaded_whatever_its_files(self, pair: SGLangPair, tmp_path: Path) -> None:
+        lora(tmp_path / "one")
+        folder = repackaged(tmp_path / "one", tmp_path / "bin", "bin")
+        administer(pair.prefill, "load_lora_adapter", lora_name="mixed", lora_path=str(folder))
+        config = json.loads((folder / "adapter_config.json").read_text())
+        tensors = serialized(load_file(tmp_path / "one" / "adapter_model.safetensors"), 2)
+        more = {"config_dict": config, "serialized_named_tensors": tensors}
+        administer(pair.decode, "load_lora_adapter_from_tensors", lora_name="mixed", **more)
+        shutil.rmtree(folder)
+        got = answered(pair, prompt(40), COUNT, lora_path="mixed")
+        assert len(got) == COUNT and got != answered(pair, prompt(40), COUNT)
+        meeting = pair.meeting() | {"lora_path": "mixed"}
+        with ThreadPoolExecutor(2) as pool:
+            _, answer = (pool.submit(leg, pair, each, prompt(40, each.name), COUNT, **meeting) for each in pair.servers)
+        assert "prefill has computed another prompt" in answer.result()
 
 
 def test_an_update_of_the_draft_alone_is_followed(model: Path, tmp_path: Path) -> None:

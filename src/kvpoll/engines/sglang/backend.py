@@ -228,7 +228,8 @@ class Manager(BaseKVManager):
             if self._has_prefix_cache and isinstance(transfer, Receiver):
                 req.skip_radix_cache_insert |= _keeps_unsent_window(req, queue.scheduler, self.kv_args)
             if req.lora_id is not None:
-                transfer.adapter = self.updates.adapter(_loras(queue.scheduler).lora_refs[req.lora_id])
+                adapter = self.updates.adapter(_loras(queue.scheduler).lora_refs[req.lora_id])
+                transfer.adapter = adapter._replace(prompt=prompt_digest(req, None))
             if releases.has("row") and (problem := _overflow(req, queue.metadata_buffers)):
                 transfer.give_up(problem)
 
@@ -347,13 +348,16 @@ def _read_recipe() -> recipes.Recipe:
 
 
 def prompt_digest(req: Any, scheduler: Any) -> bytes:
-    """A digest of everything in a request that its KV depends on. A retracted one has what prefill is sent again."""
+    """A digest of everything in a request that its KV depends on. A retracted one has what prefill is sent again.
+
+    scheduler: None leaves out the LoRA adapter.
+    """
     tokens = req.build_rebootstrap_payload()["input_ids"] if req.output_ids else req.origin_input_ids_unpadded
     return identity.digest(tokens, _beside_tokens(req, scheduler))
 
 
 def _beside_tokens(req: Any, scheduler: Any) -> Iterator[str | bytes]:
-    if req.lora_id is not None:  # the id is the server's own
+    if req.lora_id is not None and scheduler is not None:  # the id is the server's own
         lora = _loras(scheduler).lora_refs[req.lora_id]
         yield identity.adapter(lora.lora_name, lora.lora_path, req.lora_id)
     if req.multimodal_inputs is not None and not envs.SGLANG_MM_SKIP_COMPUTE_HASH.get():  # then hashes are random

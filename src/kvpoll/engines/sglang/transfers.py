@@ -12,7 +12,7 @@ from typing import Any, Final
 from sglang.srt.disaggregation.base.conn import BaseKVReceiver, BaseKVSender, KVTransferMetric
 from sglang.srt.disaggregation.common.conn import KVTransferError
 
-from kvpoll.engines import identity
+from kvpoll.engines import identity, stamps
 from kvpoll.engines.containment import cause_of, logged
 from kvpoll.engines.sglang import hooks
 from kvpoll.runtime import KVPoll
@@ -30,7 +30,7 @@ SAME_ROOM: Final = ": another request has it; give each request a bootstrap_room
 CLIENT_ERRORS: Final = ("room_in_use", "bad_room", "bad_address", "dp_conflict", OTHER_PROMPT, BAD_REQUEST)
 """Causes that lie in the request. They get HTTP 400, which a router neither retries nor holds against the server."""
 
-ADAPTER_CAUSES: Final = ("internal_error", "not_computed", "recompute_failed", "layout_mismatch")
+ADAPTER_CAUSES: Final = ("internal_error", "not_computed", "recompute_failed", "layout_mismatch", OTHER_PROMPT)
 """Causes that arise in the adapter. They are counted even if the endpoint has no live transfer to count them for."""
 
 
@@ -47,7 +47,7 @@ class Transfer:
         self.room = self.bootstrap_room = room
         self.row = -1
         self.prompt = b""
-        self.adapter: str | None = None
+        self.adapter: stamps.Adapter | None = None
         self.cause: str | None = None
         self.verdict: Verdict | None = None
         self.transfer: Any = None
@@ -330,7 +330,8 @@ class Receiver(Transfer, BaseKVReceiver):
         self.contained(partial(self._publish, kv_indices, state_indices))
 
     def _publish(self, kv_indices: Any, state_indices: Any) -> None:
-        self.transfer.publish(self.kv_mgr.pages.published(kv_indices, state_indices), expect=self.prompt)
+        expect = b"" if self.adapter else self.prompt  # equal adapters can have other files, so ``_tell`` compares
+        self.transfer.publish(self.kv_mgr.pages.published(kv_indices, state_indices), expect=expect)
 
     def recompute_failed(self, problem: str | Exception) -> None:
         """Fail the request, unless the scheduler has already polled Success. Any thread."""
@@ -357,7 +358,10 @@ class Receiver(Transfer, BaseKVReceiver):
     def _tell(self) -> None:
         rows, data = self.kv_mgr.rows, self.transfer.aux().payload[identity.DIGEST_BYTES :]
         self._stamp = self.transfer.stamp()
-        if problem := self.kv_mgr.weights.problem(self._stamp, self.adapter):
+        is_same = not self.adapter or self.transfer.aux().payload.startswith(self.prompt)
+        if not is_same and not stamps.has_prompt(self._stamp, self.adapter):
+            self.give_up(OTHER_PROMPT)
+        elif problem := self.kv_mgr.weights.problem(self._stamp, self.adapter):
             self.give_up(problem)
         elif problem := rows.problem(data):
             self.give_up(f"layout_mismatch: {problem}")
