@@ -65,7 +65,7 @@ def measure(host: Host) -> Status:
         can_serve=rank.can_serve(),
         is_drained=rank.is_drained,
         is_blocked=is_blocked,
-        is_stalled=rank.is_stalled,
+        is_stalled=rank.is_stalled and bool(rank.entries),  # an idle engine takes no steps
         is_bootstrap_down=host.lookups.is_bootstrap_down,
         last_answer=host.last_answer,
         state=rank.registrar.state.lower() if isinstance(rank, Sender) else "serving",
@@ -90,10 +90,13 @@ def _obstacles(host: Host) -> Iterator[str]:
         yield "no file descriptor is left for a connection; raise ulimit -n"
     if host.refusals or host.writes.outages:
         peers = host.peer_watch.watched.copy()
-        living = {engine_of(peer.name) for peer in peers if not peer.is_replaced and not peer.state.misses}
+        answering = [peer for peer in peers if not peer.is_replaced and not peer.state.misses]
+        living = {engine_of(peer.name) for peer in answering}
         if host.refusals.affect_all(living):
             yield "it refuses the requests of every peer at a limit; see used_up"
-        if host.writes.outages.affect_all(living):
+        # Engines on one host, such as the DP ranks of a vLLM server, fail together.
+        hosts = {peers[peer].rpartition(":")[0] for peer in answering}
+        if len(hosts) > 1 and host.writes.outages.affect_all(living):
             yield f"KV transfers fail with all {len(living)} peer engines, although they answer heartbeats"
 
 

@@ -1,8 +1,11 @@
-"""One answer for a whole server to the question whether it can serve: every one of its ranks must be healthy.
+"""Two answers for a whole server: whether it can serve now (readiness), and whether it needs a restart (liveness).
 
-Each rank runs a ``Reporter``, which posts ``Endpoint.health()["ok"]`` to the server's ``Board``. The board answers
-probes from what it has, so a probe never waits for a rank. A rank that stops reporting counts as not ready. Peers of
-the server play no part.
+Each rank runs a ``Reporter``, which posts its endpoints' health to the server's ``Board``. The board answers probes
+from what it has, so a probe never waits for a rank.
+
+A server is ready while the health of every rank is ok. A rank that stops reporting counts as not ready. A server is
+live unless a rank that has been ready keeps reporting a ``fault_of`` its own. Supervisors end a server that is not
+live, so silence, load, a pause and sick peers must never count there.
 """
 
 from __future__ import annotations
@@ -31,24 +34,31 @@ REPORT_S, SICK_REPORT_S = 1.0, 0.25
 SILENCE_S: Final = 10.0
 """A rank is not ready after this long without a report."""
 
+FATAL_S: Final = 60.0
+"""A server is not live once a rank has reported a fault for this long without a break."""
+
 POST_LIMIT_S: Final = 2.0
 BODY_BYTES_MAX: Final = 4096
 RANKS_MAX: Final = 65_536
-PROBES: Final = ("/ready", "/health")
+READY, LIVE = "/ready", "/live"
+PROBES: Final = (READY, "/health", LIVE)
 
 _log = logging.getLogger("kvpoll.runtime")
 
 
 class _Report(msgspec.Struct):
-    """The body of ``POST /report``. ranks: how many the server has. problem: "" if the rank is ready."""
+    """The body of ``POST /report``. ranks: how many the server has. problem: "" if the rank is ready.
+    fault: the part of the problem that only a restart cures.
+    """
 
     rank: int
     ranks: int
     problem: str
+    fault: str = ""
 
 
 class Board:
-    """Serves ``GET /ready`` (200 or 503, without a token) from a background thread, until ``close``.
+    """Serves ``GET /ready`` and ``GET /live`` (200 or 503, without a token) from a background thread, until ``close``.
 
     token: what the reporters must show. port: the real one, where 0 asked for any. Raises BadInput if it cannot listen.
     """
@@ -57,6 +67,8 @@ class Board:
         self._token, self._clock = token, clock
         self._ranks = 1
         self._reports: dict[int, tuple[float, str]] = {}
+        self._were_ready: set[int] = set()
+        self._faults: dict[int, tuple[float, float, str]] = {}  # with the times of the first report and the last
         try:
             server = MetricsServer(self._answer, *address, None)
         except OSError as error:
@@ -74,17 +86,25 @@ class Board:
                 found[f"rank {rank}"] = problem
         return found
 
+    def faults(self) -> dict[str, str]:
+        """Why the server needs a restart, by the number of the rank; empty if it is live. Any thread; never blocks."""
+        return {
+            f"rank {rank}": f"{fault} for {last_s - first_s:.0f} s"
+            for rank, (first_s, last_s, fault) in self._faults.copy().items()
+            if last_s - first_s >= FATAL_S
+        }
+
     def _answer(self, request: dict[str, Any], start: Callable[..., Any]) -> list[bytes]:
         method, path = request["REQUEST_METHOD"], request["PATH_INFO"]
         body: dict[str, Any]
         if method in ("GET", "HEAD") and path in PROBES:
-            problems = self.problems()
+            problems = self.faults() if path == LIVE else self.problems()
             status = HTTPStatus.SERVICE_UNAVAILABLE if problems else HTTPStatus.OK
             body = {"ok": not problems, "problems": problems}
         elif (method, path) == ("POST", "/report"):
             status, body = self._take(request), {}
         else:
-            status, body = HTTPStatus.NOT_FOUND, {"error": f"use GET {PROBES[0]}"}
+            status, body = HTTPStatus.NOT_FOUND, {"error": f"use GET {READY} or GET {LIVE}"}
         start(f"{status.value} {status.phrase}", [("Content-Type", "application/json")])
         return [] if method == "HEAD" else [json.dumps(body).encode() + b"\n"]
 
@@ -100,7 +120,19 @@ class Board:
             return HTTPStatus.BAD_REQUEST
         self._ranks = max(self._ranks, report.ranks)
         self._reports[report.rank] = self._clock(), report.problem
+        self._follow_fault(report)
         return HTTPStatus.OK
+
+    def _follow_fault(self, report: _Report) -> None:
+        if not report.problem:
+            self._were_ready.add(report.rank)
+        if not report.fault or report.rank not in self._were_ready:  # a restart would lead to the same state
+            self._faults.pop(report.rank, None)
+            return
+        now_s = self._clock()
+        first_s, last_s, _ = self._faults.get(report.rank, (now_s, now_s, ""))
+        was_stopped = now_s - last_s > SILENCE_S  # a process that resumes takes its own threads for stuck
+        self._faults[report.rank] = now_s if was_stopped else first_s, now_s, report.fault
 
 
 class Reporter:
@@ -127,8 +159,9 @@ class Reporter:
         self._post("closed")
 
     def _step(self) -> None:
-        problem = "; ".join(filter(None, (problem_of(each.health()) for each in self._endpoints)))
-        if (lost := self._post(problem)) is None:
+        healths = [each.health() for each in self._endpoints]
+        problem, fault = ("; ".join(filter(None, map(describe, healths))) for describe in (problem_of, fault_of))
+        if (lost := self._post(problem, fault)) is None:
             self._heard_s, self._has_warned = time.monotonic(), False
         elif time.monotonic() > self._heard_s + SILENCE_S and not self._has_warned:
             self._has_warned = True
@@ -136,10 +169,10 @@ class Reporter:
             _log.warning(text, self._rank, self._board, lost)
         self._closed.wait(SICK_REPORT_S if problem or lost else REPORT_S)
 
-    def _post(self, problem: str) -> str | None:
+    def _post(self, problem: str, fault: str = "") -> str | None:
         """Returns why the report was lost, or None."""
         connection = http.client.HTTPConnection(*self._board, timeout=POST_LIMIT_S)
-        body = msgspec.json.encode(_Report(self._rank, self._ranks, problem[:512]))
+        body = msgspec.json.encode(_Report(self._rank, self._ranks, problem[:512], fault[:512]))
         try:
             connection.request("POST", "/report", body, {"Authorization": _bearer(self._token)})
             answer = connection.getresponse()
@@ -159,6 +192,18 @@ def problem_of(health: Mapping[str, Any]) -> str:
     return ", ".join(
         [health["state"], *flags, *health.get("obstacles", ()), *(f"used up: {each}" for each in health["used_up"])]
     )
+
+
+def fault_of(health: Mapping[str, Any]) -> str:
+    """What is wrong inside an engine's own processes, so that restarting them cures it; "" if nothing is.
+
+    Both engines run prefill's bootstrap server in one of those processes.
+    """
+    faults = {
+        "a thread of kvpoll has died or is stuck": health["broken_threads"] or health["state"] == "closed",
+        "the bootstrap server does not answer": health["bootstrap_down"],
+    }
+    return ", ".join(text for text, is_there in faults.items() if is_there)
 
 
 def _bearer(token: str) -> str:

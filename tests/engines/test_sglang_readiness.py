@@ -25,6 +25,7 @@ from asking import answered, is_free
 from deployments import running
 from sglang_legs import ADMIN_KEY, administer, listening, traced, until
 
+from kvpoll.runtime.observability.readiness import FATAL_S
 from kvpoll.runtime.system.addresses import listen
 from kvpoll.staging.servers.bootstrap import Remote
 from kvpoll.staging.servers.server import Server, prompt
@@ -47,23 +48,32 @@ def free_ports(count: int) -> int:
 
 
 class FixedPair(SGLangPair):
-    """Each server has five ports from ``first``: two for control messages, two for KV, and ``ready_port``."""
+    """Each server has five ports from ``first``: two for control messages, two for KV, and ``ready_port``.
+
+    Decode has the option that puts readiness on /health.
+    """
 
     def start(self, name: str, *more: str) -> Any:
         if not hasattr(self, "first"):
             self.first = dict(zip(("prefill", "decode"), (lowest := free_ports(10), lowest + 5), strict=True))
         first = self.first[name]
         self.options = {"port": first, "options": {"port": first + 2}, "ready_port": first + 4}
+        self.options |= {"health": "readiness"} if name == "decode" else {}
         return super().start(name, *more)
 
     def probes(self, server: Server) -> list[requests.Response]:
-        urls = [f"{server.url}/{route}" for route in ("health", "health_generate", "ready")]
-        return [
-            requests.get(url, timeout=60) for url in (*urls, f"http://127.0.0.1:{self.first[server.name] + 4}/ready")
-        ]
+        """The answers of the routes that report readiness."""
+        routes = ("health", "health_generate", "ready") if server.name == "decode" else ("ready",)
+        urls = [*(f"{server.url}/{each}" for each in routes), f"http://127.0.0.1:{self.first[server.name] + 4}/ready"]
+        return [requests.get(url, timeout=60) for url in urls]
 
     def statuses(self, server: Server) -> set[int]:
         return {each.status_code for each in self.probes(server)}
+
+    def liveness_of_prefill(self) -> set[int]:
+        urls = [f"{self.prefill.url}/health", f"{self.prefill.url}/health_generate"]
+        urls.append(f"http://127.0.0.1:{self.first['prefill'] + 4}/live")
+        return {requests.get(url, timeout=60).status_code for url in urls}
 
 
 @pytest.fixture(scope="module")
@@ -80,7 +90,8 @@ def test_every_rank_listens_at_its_fixed_ports(pair: FixedPair) -> None:
     assert set(range(decode, decode + 5)) <= listening(pair.decode)
 
 
-def test_a_prefill_that_is_not_registered_is_unhealthy_and_its_decode_is_not(pair: FixedPair) -> None:
+@pytest.mark.parametrize("lasts", [False, True], ids=["briefly", "lasting"])
+def test_a_prefill_that_is_not_registered_is_not_ready_and_its_decode_is(pair: FixedPair, lasts: bool) -> None:
     """sglang#25125: the router kept sending requests to a prefill that no decode could find."""
     assert pair.statuses(pair.prefill) == {200}
     bootstrap = Remote(pair.folder)
@@ -88,15 +99,17 @@ def test_a_prefill_that_is_not_registered_is_unhealthy_and_its_decode_is_not(pai
     try:
         until(lambda: pair.statuses(pair.prefill) == {503}, 60)
         assert all("bootstrap_down" in each.text or "registering" in each.text for each in pair.probes(pair.prefill))
-        assert pair.statuses(pair.decode) == {200}
+        assert pair.statuses(pair.decode) == pair.liveness_of_prefill() == {200}
+        if lasts:
+            until(lambda: pair.liveness_of_prefill() == {503}, 2 * FATAL_S)
     finally:
         bootstrap.start(amnesia=True)
-    until(lambda: pair.statuses(pair.prefill) == {200}, 60)
+    until(lambda: pair.statuses(pair.prefill) == pair.liveness_of_prefill() == {200}, 60)
     assert len(answered(pair, prompt(41), 4)) == 4
 
 
 @pytest.mark.parametrize("name", ["prefill", "decode"])
-def test_one_stopped_rank_makes_its_server_unhealthy(pair: FixedPair, name: str) -> None:
+def test_one_stopped_rank_makes_its_server_not_ready(pair: FixedPair, name: str) -> None:
     """It is a second DP replica, or a rank on a second node."""
     server, other = (pair.prefill, pair.decode) if name == "prefill" else (pair.decode, pair.prefill)
     processes = (each for node in (server, *server.nodes) for each in psutil.Process(node.pid).children(True))

@@ -1,4 +1,4 @@
-"""A nearly full decode server with a sick and a healthy prefill: other requests keep moving, and /health is true.
+"""A nearly full decode server with a sick and a healthy prefill: other requests keep moving, and the probes are true.
 
 NIXL and Mooncake listen on all interfaces, so they run only in a network namespace that has nothing but loopback.
 """
@@ -18,6 +18,7 @@ from asking import alone, answered, is_free
 from deployments import MODELS, running
 from test_vllm_timeouts import ask_decode, fault, paused
 
+from kvpoll.runtime.observability.readiness import FATAL_S
 from kvpoll.staging.cluster.launcher import free_port
 from kvpoll.staging.servers.model import make
 from kvpoll.staging.servers.server import Server, Tokens, prompt
@@ -30,13 +31,17 @@ READY_PORT = free_port()
 
 
 class Fleet(VLLMPair):
-    """Decode has a partner in a MultiConnector, and a readiness port. healthy: a second prefill."""
+    """Decode has a partner in a MultiConnector, and a readiness port. healthy: a second prefill.
+
+    The first prefill has the option that puts readiness on /health.
+    """
 
     healthy: VLLM
 
     def transfer_config(self, name: str) -> dict[str, Any]:
         own = super().transfer_config(name)
         if name == "prefill":
+            own[EXTRA]["health"] = "readiness"
             return own
         own[EXTRA]["ready_port"] = READY_PORT
         policy = {"kv_load_failure_policy": own.pop("kv_load_failure_policy")}
@@ -139,8 +144,8 @@ def test_a_client_that_leaves_during_its_load_does_not_end_a_decode_with_a_partn
     assert asyncio.run(fleet.through_healthy(other)) == alone(fleet, other, COUNT)
 
 
-def status(server: Server) -> int:
-    return requests.get(f"{server.url}/health", timeout=30).status_code
+def status(server: Server, route: str = "ready") -> int:
+    return requests.get(f"{server.url}/{route}", timeout=30).status_code
 
 
 def test_a_server_whose_step_hangs_with_a_transfer_open_is_not_ready(fleet: Fleet) -> None:
@@ -149,16 +154,21 @@ def test_a_server_whose_step_hangs_with_a_transfer_open_is_not_ready(fleet: Flee
         first = asyncio.create_task(fleet.first(asked := prompt(50, "hang")))
         await asyncio.to_thread(until, lambda: status(fleet.prefill) == 503)
         fleet.prefill.slow_down(0)
+        assert status(fleet.prefill, "health") == 503
         assert not first.done() and status(fleet.decode) == status(fleet.healthy) == 200
         await ask_decode(fleet, asked, await first)
 
     asyncio.run(hang())
-    assert "/health fails, because kvpoll is not ready: rank 0: registered, stalled" in fleet.prefill.log.read_text()
+    assert "kvpoll is not ready: rank 0: registered, stalled" in fleet.prefill.log.read_text()
     until(lambda: status(fleet.prefill) == 200)
 
 
-def test_a_prefill_that_no_decode_can_find_is_not_ready(fleet: Fleet) -> None:
+def test_a_prefill_that_no_decode_can_find_is_not_ready_and_later_not_live(fleet: Fleet) -> None:
     """sglang#25125. This test comes last."""
     requests.post(f"{fleet.healthy.url}/collective_rpc", json={"method": "close_bootstrap_server"}, timeout=60)
     until(lambda: status(fleet.healthy) == 503)
     assert "bootstrap_down" in fleet.healthy.log.read_text() and status(fleet.decode) == 200
+    assert [status(fleet.healthy, "health") for _ in range(5)] == [200] * 5
+    time.sleep(FATAL_S)
+    until(lambda: status(fleet.healthy, "health") == 503)
+    assert "kvpoll needs a restart of this server: rank 0: the bootstrap server" in fleet.healthy.log.read_text()

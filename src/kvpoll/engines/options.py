@@ -33,6 +33,7 @@ OPTIONS: Final = (
     "trace",
     "port",
     "ready_port",
+    "health",
     "metrics_port",
     "metrics_host",
     "stage",
@@ -40,6 +41,9 @@ OPTIONS: Final = (
 
 CHECKS: Final = ("weights", "images", "layers")
 """What the option ``skip_checks`` may list."""
+
+HEALTHS: Final = ("liveness", "readiness")
+"""What the option ``health`` may make the engine's ``/health`` report. The first is the default."""
 
 PORTS: Final = ("port", "ready_port", "metrics_port")
 PORT_MAX: Final = 65_535
@@ -99,6 +103,8 @@ def check(given: Mapping[str, Any], where: str, *more: str) -> None:
     skipped = given.get("skip_checks", [])
     if not isinstance(skipped, list | tuple) or any(each not in CHECKS for each in skipped):
         raise BadInput(f"{where}: skip_checks is {skipped!r}; give a list with any of {json.dumps(CHECKS)}")
+    if given.get("health", HEALTHS[0]) not in HEALTHS:
+        raise BadInput(f"{where}: health is {given['health']!r}; give {' or '.join(map(json.dumps, HEALTHS))}")
     known = (*OPTIONS, *more)
     for name in given:
         if name not in known:

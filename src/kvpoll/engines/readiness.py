@@ -1,4 +1,4 @@
-"""The readiness URL of a server (option ``ready_port``), for any engine.
+"""The readiness and liveness URLs of a server (option ``ready_port``), for any engine.
 
 One process on the server's first node opens the board, and every rank reports to it:
 
@@ -41,6 +41,11 @@ def board_host(given: Mapping[str, Any], has_one_node: bool = False) -> str:
 def report(endpoints: Sequence[Endpoint], given: Mapping[str, Any], place: options.Place, board: Address) -> Reporter:
     """Start to report the health of one rank's endpoints."""
     return Reporter(endpoints, board, _token(given), place.rank(endpoints[0].settings.tp), place.ranks)
+
+
+def is_on_health(given: Mapping[str, Any]) -> bool:
+    """Is the engine's ``/health`` to report readiness, instead of liveness?"""
+    return given.get("health") == "readiness"
 
 
 def _token(given: Mapping[str, Any]) -> str:

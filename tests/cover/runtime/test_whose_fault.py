@@ -74,6 +74,20 @@ def test_a_rank_that_refuses_every_peer_is_not_ok_and_one_that_refuses_some_is(m
         assert stage.prefill.health()["ok"]
 
 
+@pytest.mark.parametrize(("host", "is_ok"), [("127.0.0.1", True), ("127.0.0.2", False)])
+def test_engines_on_one_host_are_no_evidence_that_the_fault_is_this_ranks(host, is_ok):
+    """In vLLM, each DP rank of one decode server is an engine."""
+    second = Settings(LAYOUT, transport="tcp", name="E", host=host)
+    with Stage(transport="tcp") as stage, DecodeEndpoint(second) as other:
+        stage.served(room=60)
+        waiting = published(other, stage, 1)
+        until(lambda: len(stage.prefill.health()["peer_versions"]) == 2, "both decodes being known")
+        for each in (stage.decode, other):
+            stage.prefill.host.writes.outages.failed(each.name, has_lasted=True)
+        assert stage.prefill.health()["ok"] == is_ok
+        waiting.release()
+
+
 def test_a_call_into_nixl_that_does_not_return_is_an_obstacle(monkeypatch):
     library, may_return = Library(monkeypatch), threading.Event()
     monkeypatch.setattr(nixl, "STUCK_S", 0.2)

@@ -1,4 +1,4 @@
-"""Makes SGLang's ``/health``, ``/health_generate`` and ``/ready`` answer 503 while a rank of the server cannot serve.
+"""Adds kvpoll's readiness to SGLang's ``/ready``, and its liveness to ``/health`` and ``/health_generate``.
 
 The main process of the first node opens the readiness board before it starts the schedulers, which inherit its address.
 SGLang's own status is left alone: it exits without draining if that is unhealthy.
@@ -15,14 +15,15 @@ from typing import Any, Final
 
 from kvpoll.engines import readiness
 from kvpoll.engines.containment import logged
-from kvpoll.runtime.observability.readiness import Board
+from kvpoll.runtime.observability.readiness import READY
 from kvpoll.runtime.system.addresses import Address
 
 BOARD: Final = "KVPOLL_BOARD"
 """The environment variable in which the main process passes the board's address to its schedulers."""
 
 HTTP_SERVER: Final = "sglang.srt.entrypoints.http_server"
-ROUTES: Final = ("/health", "/health_generate", "/ready")
+HEALTH_ROUTES: Final = ("/health", "/health_generate")
+"""They have one handler in SGLang, and Kubernetes manifests use both as liveness probes."""
 
 
 def start(given: Mapping[str, Any], server_args: Any) -> None:
@@ -34,19 +35,20 @@ def start(given: Mapping[str, Any], server_args: Any) -> None:
     os.environ[BOARD] = str(Address(readiness.board_host(given, has_one_node), board.port))
     outlives_ranks = getattr(server_args, "elastic_ep_backend", None)
     if HTTP_SERVER in sys.modules and not outlives_ranks:
-        with logged("adding kvpoll's health to /health; use the option ready_port"):
-            sys.modules[HTTP_SERVER].app.add_middleware(Gate, board=board)
+        checks = dict.fromkeys(HEALTH_ROUTES, board.problems if readiness.is_on_health(given) else board.faults)
+        with logged("adding kvpoll's health to /health and /ready; use the option ready_port"):
+            sys.modules[HTTP_SERVER].app.add_middleware(Gate, checks=checks | {READY: board.problems})
 
 
 class Gate:
-    """ASGI middleware that answers a probe itself if the board has a problem, and passes everything else on."""
+    """ASGI middleware that answers a probe itself if the check of its route finds problems, and passes on the rest."""
 
-    def __init__(self, app: Callable[..., Any], board: Board) -> None:
-        self._app, self._board = app, board
+    def __init__(self, app: Callable[..., Any], checks: Mapping[str, Callable[[], dict[str, str]]]) -> None:
+        self._app, self._checks = app, checks
 
     async def __call__(self, scope: dict[str, Any], receive: Callable[..., Any], send: Callable[..., Any]) -> None:
-        is_probe = scope["type"] == "http" and scope["path"].removeprefix(scope.get("root_path", "")) in ROUTES
-        if not is_probe or not (problems := self._board.problems()):
+        route = scope["path"].removeprefix(scope.get("root_path", "")) if scope["type"] == "http" else ""
+        if route not in self._checks or not (problems := self._checks[route]()):
             await self._app(scope, receive, send)
             return
         status, headers = HTTPStatus.SERVICE_UNAVAILABLE.value, [(b"content-type", b"application/json")]

@@ -1,9 +1,11 @@
-"""Makes vLLM's ``/health`` fail while a rank of kvpoll is not ready, and serves the option ``ready_port``.
+"""Adds kvpoll's liveness to vLLM's ``/health``, and its readiness as ``/ready``; serves the option ``ready_port``.
+
+vLLM's DP supervisor ends all ranks at the first 503 from ``/health``, and its Helm chart uses that route for liveness.
 
 Each engine's first worker has a board (``runtime.readiness``), to which its ranks report. The API server asks the
 engines once for these addresses, and then the boards, so a probe does not wait for a step of the engine.
 
-Only the HTTP route is changed. Dynamo and others call ``check_health`` themselves, and end the server if it raises.
+Only the HTTP routes are changed. Dynamo and others call ``check_health`` themselves, and end the server if it raises.
 """
 
 from __future__ import annotations
@@ -13,6 +15,7 @@ import http.client
 import json
 import time
 from collections.abc import Mapping, Sequence
+from http import HTTPStatus
 from importlib import import_module
 from typing import Any, Final
 
@@ -22,7 +25,7 @@ from kvpoll.engines import options, readiness
 from kvpoll.engines.containment import logged
 from kvpoll.engines.vllm import releases
 from kvpoll.runtime.api.endpoint import Endpoint
-from kvpoll.runtime.observability.readiness import SILENCE_S, Board, Reporter
+from kvpoll.runtime.observability.readiness import LIVE, READY, SILENCE_S, Board, Reporter
 from kvpoll.runtime.system.addresses import Address, is_loopback, parse_address
 
 logger = init_logger("vllm.kvpoll")
@@ -88,43 +91,76 @@ def _board_of(worker: Any) -> str:
 
 
 class Probe:
-    """The API server's part. boards: the question for each engine's address. answers: the last one of each board."""
+    """The API server's part. boards: the question for each engine's address. answers: the last one of each board.
+    liveness: the latest inquiry about that.
+    """
 
     def __init__(self) -> None:
         self.boards: dict[Any, asyncio.Future[str]] = {}
         self.answers: dict[str, tuple[float, str]] = {}
-        self._logged = ""
+        self.liveness: asyncio.Future[str] | None = None
+        self._logged: dict[str, str] = {}
 
     async def problem(self, core: Any) -> str:
         """Why the engines of this ``EngineCoreClient`` are not ready; "" if they are."""
+        boards, is_complete = await self._find_boards(core)
+        found = await asyncio.gather(*(asyncio.to_thread(self._problem_at, each) for each in boards))
+        return self._log("is not ready", [*found, *["an engine does not answer"] * (not is_complete)])
+
+    async def fault(self, core: Any) -> str:
+        """Why these engines need a restart; "" if they do not.
+
+        A probe that is late fails too, so this waits for no worker, except to confirm what the last inquiry has found.
+        """
+        last = self.liveness
+        if last is not None and not last.done():
+            return ""
+        self.liveness = asyncio.ensure_future(self._inquire(core))
+        return await self.liveness if last is not None and not last.cancelled() and last.result() else ""
+
+    async def _inquire(self, core: Any) -> str:
+        boards, _ = await self._find_boards(core)
+        found = await asyncio.gather(*(asyncio.to_thread(_ask, each, LIVE) for each in boards))
+        return self._log("needs a restart of this server", found)
+
+    async def _find_boards(self, core: Any) -> tuple[list[str], bool]:
+        """The addresses of the boards, and whether every engine has answered."""
         for engine in set(core.core_engines) - self.boards.keys():
             self.boards[engine] = asyncio.ensure_future(core._call_utility_async("kvpoll_board", engine=engine))
-        asked = {engine: self.boards[engine] for engine in core.core_engines}
-        done, waiting = await asyncio.wait(asked.values(), timeout=SILENCE_S)
-        boards = {each.result() for each in done if each.exception() is None} - {""}
-        found = await asyncio.gather(*(asyncio.to_thread(self._ask, each) for each in sorted(boards)))
-        problem = "; ".join(filter(None, [*found, *["an engine does not answer"] * bool(waiting)]))
-        if problem and problem != self._logged:
-            logger.warning("/health fails, because kvpoll is not ready: %s", problem)
-        self._logged = problem
-        return problem
+        done, waiting = await asyncio.wait([self.boards[each] for each in core.core_engines], timeout=SILENCE_S)
+        return sorted({each.result() for each in done if each.exception() is None} - {""}), not waiting
 
-    def _ask(self, board: str) -> str:
-        connection, now_s = http.client.HTTPConnection(*parse_address(board), timeout=ASK_LIMIT_S), time.monotonic()
-        try:
-            connection.request("GET", "/ready")
-            problems = json.load(connection.getresponse())["problems"]
-            self.answers[board] = now_s, "; ".join(f"{rank}: {each}" for rank, each in problems.items())
-        except (OSError, http.client.HTTPException, ValueError, KeyError):
-            if board not in self.answers or now_s - self.answers[board][0] > SILENCE_S:
-                return f"the worker at {board} does not answer"
-        finally:
-            connection.close()
+    def _problem_at(self, board: str) -> str:
+        now_s = time.monotonic()
+        if (problem := _ask(board, READY)) is not None:
+            self.answers[board] = now_s, problem
+        elif board not in self.answers or now_s - self.answers[board][0] > SILENCE_S:
+            return f"the worker at {board} does not answer"
         return self.answers[board][1]
+
+    def _log(self, state: str, reasons: Sequence[str | None]) -> str:
+        """Join the reasons, and log them if they are new."""
+        text = "; ".join(filter(None, reasons))
+        if text and text != self._logged.get(state):
+            logger.warning("kvpoll %s: %s", state, text)
+        self._logged[state] = text
+        return text
+
+
+def _ask(board: str, route: str) -> str | None:
+    """The problems that a board reports at this route, or None if it does not answer in time."""
+    connection = http.client.HTTPConnection(*parse_address(board), timeout=ASK_LIMIT_S)
+    try:
+        connection.request("GET", route)
+        return "; ".join(f"{rank}: {each}" for rank, each in json.load(connection.getresponse())["problems"].items())
+    except (OSError, http.client.HTTPException, ValueError, KeyError):
+        return None
+    finally:
+        connection.close()
 
 
 class _Checked:
-    """vLLM's engine client as the route sees it."""
+    """vLLM's engine client as the route ``/health`` sees it."""
 
     def __init__(self, client: Any, probe: Probe) -> None:
         self._client, self._probe = client, probe
@@ -136,15 +172,33 @@ class _Checked:
         await self._client.check_health()
         problem = ""
         with logged("checking the health"):
-            problem = await self._probe.problem(self._client.engine_core)
+            is_strict = _wants_readiness(self._client.vllm_config.kv_transfer_config.kv_connector_extra_config)
+            problem = await (self._probe.problem if is_strict else self._probe.fault)(self._client.engine_core)
         if problem:  # the route turns only this exception into a 503
             raise import_module("vllm.v1.engine.exceptions").EngineDeadError()
 
 
+def _wants_readiness(extra: Mapping[str, Any]) -> bool:
+    """The option ``health``, also inside a MultiConnector."""
+    members = (each.get("kv_connector_extra_config", {}) for each in extra.get("connectors", ()))
+    return readiness.is_on_health(extra) or any(map(_wants_readiness, members))
+
+
 def join_route() -> None:
-    """Make vLLM's ``/health`` ask kvpoll too, should this process serve it."""
+    """Make vLLM's ``/health`` ask kvpoll too, and add ``/ready``, should this process serve them."""
     if not releases.has(releases.HEALTH):
         return
     route: Any = import_module("vllm.entrypoints.serve.instrumentator.health")
     find, probe = route.engine_client, Probe()
     route.engine_client = lambda request: None if (client := find(request)) is None else _Checked(client, probe)
+
+    async def ready(request: Any) -> Any:
+        problem, client = "", find(request)
+        if client is not None:
+            problem = "the engine has died" if client.errored else await probe.problem(client.engine_core)
+        status = HTTPStatus.SERVICE_UNAVAILABLE if problem else HTTPStatus.OK
+        body = {"ok": not problem, "problems": {"server": problem} if problem else {}}
+        return import_module("starlette.responses").JSONResponse(body, status)
+
+    with logged("adding the route /ready; use the option ready_port"):
+        route.router.add_route(READY, ready, ["GET"], include_in_schema=False)

@@ -156,9 +156,12 @@ class Server(ABC):
             time.sleep(0.5)
 
     def is_ready(self) -> bool:
-        """Whether ``/health`` succeeds."""
+        """Whether ``/health`` succeeds, and ``/ready`` too if the server has that route."""
         try:
-            return requests.get(f"{self.url}/health", timeout=5).ok
+            is_live = requests.get(f"{self.url}/health", timeout=5).ok
+            return (
+                is_live and requests.get(f"{self.url}/ready", timeout=5).status_code != HTTPStatus.SERVICE_UNAVAILABLE
+            )
         except requests.RequestException:
             return False
 
