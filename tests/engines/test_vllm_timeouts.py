@@ -148,25 +148,31 @@ class TestShortTimeouts:
                     assert await asyncio.to_thread(is_free, pair.prefill, HANG_S - 1)
             return await waiting
 
-        with counting(pair.decode, {"admission_timeout": 1}):
-            assert isinstance(asyncio.run(wait_in_queue()), str)
-        assert "is paused or hung" in pair.decode.log.read_text()
+        with counting(pair.decode, {"declined" if decode_is == "paused" else "admission_timeout": 1}):
+            got = asyncio.run(wait_in_queue())
+        if decode_is == "paused":
+            assert got == alone(pair, asked, COUNT), "decode computes the prompt, under the policy fail too"
+        else:
+            assert isinstance(got, str) and "is paused or hung" in pair.decode.log.read_text()
         assert answered(pair, asked, COUNT) == alone(pair, asked, COUNT)
 
-    def test_a_paused_prefill_that_keeps_stepping_stops_renewing_too(self, pair: Pair) -> None:
+    def test_a_pause_of_prefill_waits_for_a_busy_decode(self, pair: Pair) -> None:
         """vLLM completes a pause only when no blocks are held, and takes empty steps until then."""
         asked = prompt(600, "prefill")
 
         async def wait_in_queue() -> Tokens | str:
             async with busy_decode(pair, 1900):
                 waiting = asyncio.create_task(ask_decode(pair, asked, await pair.first(asked)))
-                await asyncio.sleep(1)
-                with not_stepping(pair.prefill, "paused"):
-                    assert await asyncio.to_thread(is_free, pair.prefill, HANG_S)
+                pausing = asyncio.create_task(pair.prefill.post("/pause?mode=keep&clear_cache=false", {}))
+                await asyncio.sleep(SHORT["engine_stall_s"] + 2 * TIMEOUT_S)
+                assert not pausing.done()
+            await pausing
+            await pair.prefill.post("/resume", {})
             return await waiting
 
-        assert isinstance(asyncio.run(wait_in_queue()), str)
-        assert answered(pair, asked, COUNT) == alone(pair, asked, COUNT)
+        with counting(pair.decode, {"ok": 1}):
+            got = asyncio.run(wait_in_queue())
+        assert got == alone(pair, asked, COUNT)
 
     def test_prefill_frees_the_blocks_of_a_request_that_decode_never_gets(self, pair: Pair) -> None:
         asyncio.run(pair.first(prompt(100, 2)))

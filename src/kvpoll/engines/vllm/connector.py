@@ -53,6 +53,7 @@ from kvpoll.engines.vllm import params as vllm_params
 from kvpoll.engines.vllm.loads import Loads
 from kvpoll.engines.vllm.metrics import PromMetrics, Stats
 from kvpoll.engines.vllm.offers import Offers, without_room
+from kvpoll.engines.vllm.pauses import Pause
 from kvpoll.engines.vllm.scheduler import Scheduler
 from kvpoll.engines.vllm.workers import DecodeWorker, Orders, PrefillWorker, Quarantine, logger
 from kvpoll.runtime import BootstrapServer
@@ -110,6 +111,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         if (core := releases.caller_with("collective_rpc", "step")) is not None and self.scheduler.own is not None:
             weights.follow_engine_core(core)
             health.answer_in_engine_core(core)
+        self.pause = Pause(self.scheduler.own, core, self.extra["numbers"], self.offers.resumed)
         self.readiness: health.Readiness | None = None
         self._device = torch.device("cpu")
         self.sender: PrefillWorker | None = None
@@ -236,6 +238,8 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         with logged("describing a step"):
             self.orders.has_forward = scheduler_output.total_num_scheduled_tokens > 0
             self.orders.is_paused = self.scheduler.is_paused
+            if self.pause.is_long:
+                self.loads.decline_queued()
         return self.orders.take()
 
     def request_finished(self, request: Any, block_ids: list[int]) -> tuple[bool, dict[str, Any] | None]:
@@ -256,8 +260,8 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         self.loads.reported(connector_output)
 
     def has_pending_push_work(self) -> bool:
-        """Keep an idle engine stepping while blocks are pinned: workers can report only in a step."""
-        return self.loads.pins.has_work
+        """Have an idle engine step while blocks are pinned or loads are to be declined: both need the workers."""
+        return self.loads.pins.has_work or (self.pause.is_long and bool(self.loads.queued()))
 
     # -- in the worker
 
@@ -377,9 +381,10 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
     def bind_connector_metadata(self, connector_metadata: Any) -> None:
         """Prefill sends here, before the forward pass. vLLM calls ``start_load_kv`` only after it."""
         super().bind_connector_metadata(connector_metadata)
-        for worker in self.workers if connector_metadata.has_forward or not connector_metadata.is_paused else ():
-            worker.progressed()
+        if self.receiver is not None and (connector_metadata.has_forward or not connector_metadata.is_paused):
+            self.receiver.progressed()
         if self.sender is not None:
+            self.sender.progressed()  # also in a pause, which ends only when decode has fetched all blocks
             self.sender.carry_out(connector_metadata)
 
     @contained()

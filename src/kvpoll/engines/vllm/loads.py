@@ -199,6 +199,15 @@ class Loads:
             load.stage = Stage.OVER
         return self._choice.abandon(rid)
 
+    def queued(self) -> list[str]:
+        """The requests that keep blocks of prefill waiting, and could compute their prompts instead."""
+        return [rid for rid, load in self.loads.items() if self.awaits_blocks(load) and rid not in self.lacking]
+
+    def decline_queued(self) -> None:
+        """Let prefill free the blocks of the ``queued`` requests."""
+        for rid in self.queued():
+            self._decline(rid, self.loads[rid])
+
     def _decline(self, rid: str, load: Load) -> None:
         if load.stage is Stage.CLAIMED:
             self._orders.give_up.setdefault(rid, (load.room, DECLINED))

@@ -44,7 +44,7 @@ class Offer:
     """A sample on prefill.
 
     tokens: how many the KV covers. room: 0 if decode gets this sample's KV from its prefix cache. is_secret: no client
-    knows the room yet. blocks: those that the workers have been offered.
+    knows the room yet. blocks: those that the workers have been offered. may_have_expired: its room, during a pause.
     """
 
     request: Any
@@ -53,6 +53,7 @@ class Offer:
     room: int = 0
     is_secret: bool = False
     blocks: list[kinds.Block] | None = None
+    may_have_expired: bool = False
 
 
 class Offers:
@@ -116,7 +117,7 @@ class Offers:
         rooms = family.rooms
         if offer.room:
             blocks = self._blocks(offer, lists)
-            if offer.blocks is not None and not self._ends_with(offer.blocks, blocks):
+            if offer.may_have_expired or (offer.blocks is not None and not self._ends_with(offer.blocks, blocks)):
                 offer.room = self._orders.admit[rid] = self._choice.offer(0, params.draw_room)
                 self._orders.name_adapter(request)
             self._orders.send[rid] = blocks, family.digest
@@ -130,6 +131,11 @@ class Offers:
             told |= params.of_samples(rooms[1:], family.early_token)
         family.rooms = rooms
         return bool(self.abandon(rid)), told
+
+    def resumed(self) -> None:
+        """A long pause has ended. The requests that it has interrupted get new rooms when they end."""
+        for offer in self.offers.values():
+            offer.may_have_expired = offer.is_secret
 
     def abandon(self, rid: str) -> int:
         """Forget a request. Returns its room, or 0."""

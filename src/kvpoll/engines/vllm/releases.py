@@ -105,7 +105,8 @@ PAUSES: Final = Feature(
     "telling a paused scheduler from an idle one",
     "",
     {
-        **_members("v1.core.sched.interface:SchedulerInterface", "pause_state"),
+        **_members("v1.core.sched.interface:SchedulerInterface", "pause_state set_pause_state"),
+        **_members("v1.engine:EngineCoreRequestType", "WAKEUP"),
         **_members("v1.core.sched.interface:PauseState", "UNPAUSED"),
     },
 )

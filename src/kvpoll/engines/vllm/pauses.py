@@ -1,0 +1,65 @@
+"""Notices that vLLM's scheduler has been paused for long, although a paused engine takes no steps.
+
+vLLM completes a pause of prefill only when decode has fetched every block. A paused decode fetches nothing, so pausing
+both servers would last until a timeout, which also fails the requests. Instead, after ``LONG_S`` decode declines the
+transfers of its queued requests, and computes their prompts when it resumes. A shorter pause keeps its transfers.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections.abc import Callable, Mapping
+from importlib import import_module
+from typing import Any, Final
+
+from kvpoll.engines.containment import logged
+from kvpoll.engines.vllm import releases
+
+LONG_S: Final = 10.0
+"""NixlConnector keeps the blocks of a paused decode for at least 15 s."""
+
+
+class Pause:
+    """The pause of a scheduler. core: its ``EngineCore``, or None. resumed: is called when a long pause ends.
+
+    numbers: the option. An operator who sets ``engine_stall_s`` has chosen how long a pause keeps its transfers.
+    """
+
+    def __init__(self, scheduler: Any, core: Any, numbers: Mapping[str, float], resumed: Callable[[], None]) -> None:
+        self._scheduler, self._core, self._resumed = scheduler, core, resumed
+        self._limit_s = numbers.get("engine_stall_s", LONG_S)
+        self._long_from_s = math.inf
+        self._timer: threading.Timer | None = None
+        if scheduler is not None and self._limit_s and releases.has(releases.PAUSES):
+            self._set_state, scheduler.set_pause_state = scheduler.set_pause_state, self._set_and_follow
+
+    @property
+    def is_long(self) -> bool:
+        """Is the scheduler paused, and has been for long?"""
+        return time.monotonic() >= self._long_from_s
+
+    def _set_and_follow(self, *arguments: Any, **more: Any) -> None:
+        self._set_state(*arguments, **more)
+        with logged("following a pause"):
+            self._begin() if releases.is_paused(self._scheduler) else self._end()
+
+    def _begin(self) -> None:
+        if self._timer is None:
+            self._long_from_s = time.monotonic() + self._limit_s
+            self._timer = threading.Timer(min(self._limit_s, threading.TIMEOUT_MAX), self._wake)
+            self._timer.daemon = True
+            self._timer.start()
+
+    def _end(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        was_long, self._long_from_s, self._timer = self.is_long, math.inf, None
+        if was_long:
+            self._resumed()
+
+    def _wake(self) -> None:
+        """Have the engine ask the connector for work again. An engine in the API server's process has no such queue."""
+        if (inputs := getattr(self._core, "input_queue", None)) is not None:
+            inputs.put_nowait((import_module("vllm.v1.engine").EngineCoreRequestType.WAKEUP, None))
