@@ -203,6 +203,19 @@ incidents: $(VLLM)/nixl/.unpacked $(SGLANG)/.installed $(FULL_STAMP)
 	    $(ALONE) $(SGLANG)/bin/python tests/engines/incidents.py sglang $$connector reports/engines.json $(ARGS) || exit 1; done
 	@$(RUN) kvpoll.reports.pages.engines reports
 
+# $(call IN_DAY,vllm) runs Python in an engine's environment, with its router and its built-in connector.
+.PHONY: day test-day
+DAY_OF ?= vllm sglang
+DAY_NEEDS := $(SGLANG)/.deployments $(VLLM)/nixl/.unpacked
+IN_DAY = PYTHONWARNINGS=ignore PYTHONPATH='$(abspath tests/engines):$(abspath tests/compat)':"$$PWD/.venv-$(1)/nixl" \
+    $(ALONE) .venv-$(1)/bin/python -P
+day: $(DAY_NEEDS) $(FULL_STAMP)
+	@worse=0; for engine in $(DAY_OF); do $(call IN_DAY,$$engine) -m day $$engine reports/day.json || worse=1; done; \
+	    $(RUN) kvpoll.reports.pages.day reports; exit $$worse
+
+test-day: $(DAY_NEEDS)
+	@for engine in $(DAY_OF); do $(call IN_DAY,$$engine) -m pytest tests/engines/day/test_day.py $(ARGS) || exit 1; done
+
 .PHONY: log-messages
 LOGGING := $(addprefix $(SGLANG)/releases/,0.5.10 0.5.13 0.5.23 1.0.1) $(addprefix $(VLLM)/releases/,0.29.0 0.36.0)
 log-messages: $(FULL_STAMP) $(LOGGING:%=%/.unpacked)

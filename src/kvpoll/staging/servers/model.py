@@ -42,9 +42,18 @@ ROUNDING: Final = 1e-3
 """Logits that are closer than this are a tie. float32 puts them up to 2e-4 off, depending on the batch."""
 
 
+def exact(folder: Path) -> Any:
+    """The model in a folder, in float64 and without an engine."""
+    return AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float64, experts_implementation="eager").eval()
+
+
 def shortfall(folder: Path, prompt: Tokens, answer: Tokens) -> float:
     """How far the logit of any token of an answer is below the best one, computed in float64 without an engine."""
-    model = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float64, experts_implementation="eager").eval()
+    return shortfall_in(exact(folder), prompt, answer)
+
+
+def shortfall_in(model: Any, prompt: Tokens, answer: Tokens) -> float:
+    """``shortfall`` for a result of ``exact``."""
     with torch.no_grad():
         logits = model(torch.tensor([prompt + answer[:-1]])).logits[0, len(prompt) - 1 :]  # [answer, words]
     return float((logits.amax(1) - logits[range(len(answer)), answer]).max())

@@ -1,0 +1,34 @@
+"""``python -m day ENGINE FILE.json [EPISODE ...]`` plays the day, and replaces that engine's records in the file.
+
+The exit status is 1 if kvpoll has done worse than the built-in connector. The servers' logs are kept in ``out/day``.
+"""
+
+import shutil
+import signal
+import sys
+from pathlib import Path
+
+from kvpoll.reports.pages import day
+
+from .play import fleet_class, play
+
+
+def main(engine, path, *names):
+    folder = Path("out", "day", engine).resolve()
+    shutil.rmtree(folder, ignore_errors=True)
+    folder.mkdir(parents=True)
+    played, is_worse = [], False
+    for ours, theirs in play(engine, folder, names):
+        played.append((ours, theirs))
+        day.store(Path(path), engine, played)
+        print(f"{ours.name}\n  kvpoll: {day.cell(ours)}\n  {theirs.connector}: {day.cell(theirs)}", flush=True)
+        for each in day.regressions(ours, theirs):
+            print(f"  WORSE: {each}", flush=True)
+            is_worse = True
+    return is_worse
+
+
+if __name__ == "__main__":
+    fleet_class(sys.argv[1])  # an engine's environment must be set before its libraries are imported
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the servers are stopped
+    sys.exit(main(*sys.argv[1:]))

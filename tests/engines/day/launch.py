@@ -1,0 +1,59 @@
+"""The main process of a server. It also runs with the kvpoll of an earlier release, and logs which one it has."""
+
+import os
+import sys
+
+SUPERVISED = "--data-parallel-multi-port-external-lb"
+
+
+def main(arguments, engine, source=""):
+    """source: the folder from which to import kvpoll, if not today's."""
+    if source:
+        code = f"import sys; from day.launch import main; main(sys.argv[1:], {engine!r})"
+        path = os.pathsep.join([source, os.environ["PYTHONPATH"]])
+        os.execve(sys.executable, [sys.executable, "-P", "-c", code, *arguments], os.environ | {"PYTHONPATH": path})
+    import kvpoll
+
+    print(f"kvpoll {kvpoll.__version__}", flush=True)
+    {"vllm": vllm, "sglang": sglang}[engine](arguments)
+
+
+def sglang(arguments):
+    from kvpoll.staging.servers.sglang import serve
+
+    serve(arguments, "")
+
+
+def vllm(arguments):
+    from kvpoll.staging.servers.server import delayed
+    from kvpoll.staging.servers.vllm import serve
+
+    # isort: split
+    from vllm import ModelRegistry
+    from vllm.entrypoints.launchers.api_server import entry
+    from vllm.model_executor.layers.fused_moe import unquantized_fused_moe_method as experts
+    from vllm.model_executor.models.qwen3_moe import Qwen3MoeForCausalLM
+
+    Qwen3MoeForCausalLM.forward = delayed(Qwen3MoeForCausalLM.forward)
+    ModelRegistry.register_model("Qwen3MoeForCausalLM", Qwen3MoeForCausalLM)  # else a new process inspects it
+    select = experts.select_unquantized_moe_backend
+
+    def select_for_cpu(moe_config):
+        """With LoRA, vLLM takes kernels that need a GPU, although no adapter here changes an expert."""
+        moe_config.is_lora_enabled = False
+        return select(moe_config)
+
+    experts.select_unquantized_moe_backend = select_for_cpu
+    if SUPERVISED in arguments:
+        entry.main = lambda: vllm_serve(arguments)
+    serve(arguments)
+
+
+def vllm_serve(arguments):
+    """``vllm serve``. The command itself fails in the CPU package."""
+    from vllm.entrypoints.cli.serve import ServeSubcommand
+    from vllm.utils.argparse_utils import FlexibleArgumentParser
+
+    parser, command = FlexibleArgumentParser(), ServeSubcommand()
+    command.subparser_init(parser.add_subparsers())
+    command.cmd(parser.parse_args(["serve", *arguments[1:]]))

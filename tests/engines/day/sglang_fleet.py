@@ -1,0 +1,78 @@
+"""SGLang behind sglang-router. Prefill has the smaller pool, so that it alone rejects some prompts."""
+
+from typing import ClassVar
+
+from sglang_legs import ADMIN_KEY
+
+from kvpoll.staging.cluster.launcher import free_port
+from kvpoll.staging.servers.sglang import SGLang
+
+from . import launch
+from .fleet import SIDES, SLOTS, Fleet
+from .models import ADAPTER
+
+FLAGS = [
+    *ADMIN_KEY, "--enable-lora", "--lora-backend", "torch_native", "--max-lora-rank", "8",
+    "--lora-target-modules", "q_proj", "k_proj", "v_proj",
+]  # fmt: skip
+
+
+class Replica(SGLang):
+    def __init__(self, source, label, *arguments):
+        self.source, self.label = source, label
+        super().__init__(*arguments)
+
+    def start(self, main, arguments, environment, mistake):
+        self.urls, self.name, self.log = [self.url], self.label, self.log.with_stem(self.label)
+        super().start(launch.main, arguments, environment, "sglang", self.source)
+
+
+class SGLangFleet(Fleet):
+    BUILT_IN = "mooncake"
+    MODEL: ClassVar = {}
+    ROUTER, ROUTER_MODE = "sglang_router.launch_router", "--pd-disaggregation"
+    PAUSES: ClassVar = {"keep": "in_place", "retract": "retract", "abort": "abort"}
+    REJECTED: ClassVar = {"by both": (5000, 4), "by one side": (2500, 4)}
+
+    def launch(self, side, name, source):
+        port = free_port()
+        flags = [*FLAGS, "--disaggregation-transfer-backend", self.connector]
+        flags += ["--disaggregation-bootstrap-port", str(port)]
+        flags += ["--max-total-tokens", "2048"] if side == "prefill" else ["--max-running-requests", str(SLOTS)]
+        server = Replica(source, name, side, self.checkpoints[-1], self.folder, flags, {})
+        server.bootstrap_port = port
+        return server
+
+    def worker(self, server):
+        return {"bootstrap_port": server.bootstrap_port} if server.side == "prefill" else {}
+
+    def request(self, prompt, tokens, adapter, sampling):
+        sampling = {"temperature": 0, "max_new_tokens": tokens, "ignore_eos": True} | sampling
+        return "/generate", {
+            "input_ids": prompt,
+            "sampling_params": sampling,
+            "lora_path": ADAPTER if adapter else None,
+        }
+
+    def answer(self, body):
+        return None if body["meta_info"]["finish_reason"]["type"] == "abort" else body["output_ids"]
+
+    def pause(self, mode, sides=SIDES):
+        self.post("pause_generation", sides, mode=mode)
+
+    def resume(self, sides=SIDES):
+        self.post("continue_generation", sides)
+
+    def train(self, checkpoint):
+        with self.timed("stop the rollouts"), self.aborting():
+            self.pause("abort")
+        with self.timed("load the weights"):
+            self.post("update_weights_from_disk", model_path=str(checkpoint))
+        self.checkpoints.append(checkpoint)
+        self.resume()
+
+    def load_adapter(self):
+        self.post("load_lora_adapter", lora_name=ADAPTER, lora_path=str(self.models.adapter))
+
+    def unload_adapter(self):
+        self.post("unload_lora_adapter", lora_name=ADAPTER)

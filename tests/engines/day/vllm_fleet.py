@@ -1,0 +1,101 @@
+"""vLLM behind vllm-router. Prefill has two DP ranks under vLLM's supervisor, which needs a model with experts."""
+
+from typing import ClassVar
+
+from kvpoll.staging.cluster.launcher import free_port
+from kvpoll.staging.servers.server import IMPORTER
+from kvpoll.staging.servers.vllm import IMPORTED, ROLES, VLLM
+
+from . import launch
+from .fleet import SIDES, SLOTS, Fleet
+from .models import ADAPTER
+
+FLAGS = [
+    "--num-gpu-blocks-override", "200", "--max-model-len", "1024", "--max-num-batched-tokens", "256",
+    "--shutdown-timeout", "600", "--enable-sleep-mode", "--enable-lora", "--max-lora-rank", "8",
+    "--lora-target-modules", "qkv_proj",
+]  # fmt: skip
+SUPERVISED = [
+    launch.SUPERVISED, "--data-parallel-size", "2", "--data-parallel-size-local", "2", "--enable-expert-parallel",
+    "--dp-sync-interval", "2",
+]  # fmt: skip
+VARIABLES = {
+    "VLLM_SERVER_DEV_MODE": "1", "VLLM_ALLOW_RUNTIME_LORA_UPDATING": "1", "UCX_TLS": "tcp,self", "UCX_NET_DEVICES": "lo",
+}  # fmt: skip
+CONNECTORS = {
+    "nixl": {"kv_connector": "NixlConnector", "kv_buffer_device": "cpu"},
+    "kvpoll": {"kv_connector": "KvpollConnector", "kv_connector_module_path": "kvpoll.engines.vllm"},
+}
+
+# Importing kvpoll's connector changes vLLM's routes, so only the servers that use it may do that.
+PRELOADED = [each for each in IMPORTED if not each.startswith("kvpoll.engines")]
+IMPORTER.set_forkserver_preload([*PRELOADED, "vllm.model_executor.models.qwen3_moe"])
+
+
+class Replica(VLLM):
+    supervisor = None
+
+    def __init__(self, source, *arguments):
+        self.source = source
+        super().__init__(*arguments)
+
+    def start(self, main, arguments, environment):
+        self.urls = [self.url]
+        if launch.SUPERVISED in arguments:
+            self.urls.append(f"http://127.0.0.1:{self.port + 1}")
+            self.url = self.supervisor = f"http://127.0.0.1:{(port := free_port())}"
+            ports = ["--data-parallel-supervisor-port", str(port), "--data-parallel-rpc-port", str(free_port())]
+            arguments = [*arguments, *ports]
+        super().start(launch.main, arguments, environment | VARIABLES, "vllm", self.source)
+
+
+class VLLMFleet(Fleet):
+    BUILT_IN = "nixl"
+    MODEL: ClassVar = {"kind": "qwen3_moe", "num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 128}
+    ROUTER, ROUTER_MODE = "vllm_router.launch_router", "--vllm-pd-disaggregation"
+    PAUSES: ClassVar = {"keep": "keep", "drain": "wait", "abort": "abort"}
+    REJECTED: ClassVar = {"by both": (1100, 4), "by one side": (900, 200)}
+    """The lengths of prompt and answer. Prefill is asked for one token, so only decode rejects the second."""
+
+    def launch(self, side, name, source):
+        transfer = {**CONNECTORS[self.connector], "kv_role": ROLES[side], "kv_load_failure_policy": "fail"}
+        if (self.connector, side) == ("kvpoll", "prefill"):
+            transfer["kv_connector_extra_config"] = {"bootstrap": "127.0.0.1:0"}
+        more = SUPERVISED if side == "prefill" else ["--max-num-seqs", str(SLOTS)]
+        return Replica(source, name, self.checkpoints[-1], self.folder, transfer, [*FLAGS, *more])
+
+    def probed(self, server):
+        return super().probed(server) + ([f"{server.supervisor}/health"] if server.supervisor else [])
+
+    def request(self, prompt, tokens, adapter, sampling):
+        body = {"model": ADAPTER if adapter else "tiny", "prompt": prompt, "max_tokens": tokens, "temperature": 0}
+        return "/v1/completions", body | {"ignore_eos": True, "return_token_ids": True} | sampling
+
+    def answer(self, body):
+        (choice,) = body["choices"]
+        return None if choice["finish_reason"] == "abort" else choice["token_ids"]
+
+    def pause(self, mode, sides=SIDES):
+        """With any connector, vLLM cannot clear its cache while it keeps a request that is loading."""
+        self.post(f"pause?mode={mode}&clear_cache={mode != 'keep'}", sides)
+
+    def resume(self, sides=SIDES):
+        self.post("resume", sides)
+
+    def train(self, checkpoint):
+        with self.timed("stop the rollouts"):
+            self.pause("wait")
+        with self.timed("sleep and wake up"):
+            self.post("sleep?level=1&mode=keep")
+            self.post("wake_up?tags=weights")
+        with self.timed("load the weights"):
+            self.post("collective_rpc", method="reload_weights", kwargs={"weights_path": str(checkpoint)})
+        self.checkpoints.append(checkpoint)
+        self.post("wake_up?tags=kv_cache")
+        self.resume()
+
+    def load_adapter(self):
+        self.post("v1/load_lora_adapter", lora_name=ADAPTER, lora_path=str(self.models.adapter))
+
+    def unload_adapter(self):
+        self.post("v1/unload_lora_adapter", lora_name=ADAPTER)
