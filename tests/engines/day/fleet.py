@@ -7,7 +7,6 @@ from abc import ABC, abstractmethod
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from itertools import count
-from urllib.parse import quote
 
 import psutil
 import requests
@@ -61,16 +60,25 @@ class Fleet(ABC):
     def train(self, checkpoint):
         """One step of reinforcement learning: stop the rollouts, load these weights, and go on."""
 
+    @abstractmethod
+    def route(self, removed=None):
+        """Have the router use ``servers`` from now on."""
+
     def open(self, source=""):
         self.servers = at_once(lambda side: self.start(side, source), SIDES)
+        self.start_router()
+
+    def start_router(self):
+        """Clients use the new one as soon as it knows all servers."""
         arguments = ["--port", str(free_port()), "--worker-startup-check-interval", "1", self.ROUTER_MODE]
         for server in self.servers:
             for url in server.urls:
                 arguments += [f"--{server.side}", url, *map(str, self.worker(server).values())]
-        self.router = Command("router", self.folder, run_router, arguments, self.ROUTER)
-        self._started.append(self.router)
-        self.router.wait_ready()
-        self._wait_routed()
+        router = Command("router", self.folder, run_router, arguments, self.ROUTER)
+        self._started.append(router)
+        router.wait_ready()
+        self.wait_routed(router)
+        self.router = router
 
     def worker(self, server):
         """What the router must know of a server, beside its URL and its side."""
@@ -87,31 +95,25 @@ class Fleet(ABC):
         """Start a server, and have the router use it."""
         with self.timed(f"start a {side}"):
             server = self.start(side)
-        for url in server.urls:
-            body = {"url": url, "worker_type": side, **self.worker(server)}
-            requests.post(f"{self.router.url}/workers", json=body, timeout=60).raise_for_status()
         self.servers = [*self.servers, server]
-        self._wait_routed()
+        self.route()
         return server
 
     def remove(self, server):
         """As in the guides: take it out of the router, and send SIGTERM to its main process."""
         self.servers = [each for each in self.servers if each is not server]
-        for url in server.urls:
-            address = f"{self.router.url}/workers/{quote(self._routed()[url]['id'], safe='')}"
-            requests.delete(address, timeout=60).raise_for_status()
-        self._wait_routed()
+        self.route(server)
         time.sleep(2)  # for the requests that the router has already assigned to it
         with self.timed(f"drain a {server.side}"):
             os.kill(server.pid, signal.SIGTERM)
             until(server.has_ended, LIMIT_S)
 
-    def _routed(self):
-        return {each["url"]: each for each in requests.get(f"{self.router.url}/workers", timeout=60).json()["workers"]}
+    def routed(self, router):
+        return {each["url"]: each for each in requests.get(f"{router.url}/workers", timeout=60).json()["workers"]}
 
-    def _wait_routed(self):
+    def wait_routed(self, router):
         wanted = {url: True for server in self.servers for url in server.urls}
-        until(lambda: {url: each["is_healthy"] for url, each in self._routed().items()} == wanted, 60)
+        until(lambda: {url: each["is_healthy"] for url, each in self.routed(router).items()} == wanted, 60)
 
     def post(self, route, sides=SIDES, **body):
         """To every API server of these sides at once. Raises HTTPError."""

@@ -44,9 +44,24 @@ def vllm(arguments):
         return select(moe_config)
 
     experts.select_unquantized_moe_backend = select_for_cpu
+    if any("NixlConnector" in each for each in arguments):
+        let_nixl_sleep()
     if SUPERVISED in arguments:
         entry.main = lambda: vllm_serve(arguments)
     serve(arguments)
+
+
+def let_nixl_sleep():
+    """Its progress thread then waits for events. By default it spins, and three of them would take both cores."""
+    from nixl_cu12._api import nixlBind
+
+    make = nixlBind.nixlAgent
+
+    def make_sleeping(name, config):
+        config.pthrDelay = 100_000  # microseconds
+        return make(name, config)
+
+    nixlBind.nixlAgent = make_sleeping
 
 
 def vllm_serve(arguments):

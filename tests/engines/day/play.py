@@ -18,7 +18,7 @@ from .fleet import LIMIT_S, at_once
 from .models import Models
 
 RELEASE = "8503b66d"
-GAP_S, PROBE_S = 1.0, 0.5
+GAP_S, PROBE_S = 1.0, 1.0
 """Between two requests of the steady traffic, and between two probes of a URL."""
 
 

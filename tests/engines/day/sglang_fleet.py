@@ -2,6 +2,7 @@
 
 from typing import ClassVar
 
+import requests
 from sglang_legs import ADMIN_KEY
 
 from kvpoll.staging.cluster.launcher import free_port
@@ -45,6 +46,15 @@ class SGLangFleet(Fleet):
 
     def worker(self, server):
         return {"bootstrap_port": server.bootstrap_port} if server.side == "prefill" else {}
+
+    def route(self, removed=None):
+        url = f"{self.router.url}/workers"
+        if removed is None:
+            body = {"url": self.servers[-1].url, "worker_type": self.servers[-1].side, **self.worker(self.servers[-1])}
+            requests.post(url, json=body, timeout=60).raise_for_status()
+        else:
+            requests.delete(f"{url}/{self.routed(self.router)[removed.url]['id']}", timeout=60).raise_for_status()
+        self.wait_routed(self.router)
 
     def request(self, prompt, tokens, adapter, sampling):
         sampling = {"temperature": 0, "max_new_tokens": tokens, "ignore_eos": True} | sampling

@@ -2,12 +2,14 @@
 
 from typing import ClassVar
 
+from sglang_legs import until
+
 from kvpoll.staging.cluster.launcher import free_port
 from kvpoll.staging.servers.server import IMPORTER
 from kvpoll.staging.servers.vllm import IMPORTED, ROLES, VLLM
 
 from . import launch
-from .fleet import SIDES, SLOTS, Fleet
+from .fleet import LIMIT_S, SIDES, SLOTS, Fleet
 from .models import ADAPTER
 
 FLAGS = [
@@ -23,7 +25,11 @@ VARIABLES = {
     "VLLM_SERVER_DEV_MODE": "1", "VLLM_ALLOW_RUNTIME_LORA_UPDATING": "1", "UCX_TLS": "tcp,self", "UCX_NET_DEVICES": "lo",
 }  # fmt: skip
 CONNECTORS = {
-    "nixl": {"kv_connector": "NixlConnector", "kv_buffer_device": "cpu"},
+    "nixl": {
+        "kv_connector": "NixlConnector",
+        "kv_buffer_device": "cpu",
+        "kv_connector_extra_config": {"num_threads": 0},
+    },
     "kvpoll": {"kv_connector": "KvpollConnector", "kv_connector_module_path": "kvpoll.engines.vllm"},
 }
 
@@ -63,6 +69,13 @@ class VLLMFleet(Fleet):
             transfer["kv_connector_extra_config"] = {"bootstrap": "127.0.0.1:0"}
         more = SUPERVISED if side == "prefill" else ["--max-num-seqs", str(SLOTS)]
         return Replica(source, name, self.checkpoints[-1], self.folder, transfer, [*FLAGS, *more])
+
+    def route(self, removed=None):
+        """With prefill and decode, this router's API adds and removes no servers. So a new router takes over."""
+        former = self.router
+        self.start_router()
+        if removed is not None and removed.side == "decode":  # it gets a request only when prefill has answered
+            until(lambda: not self.routed(former)[removed.url]["load"], LIMIT_S)
 
     def probed(self, server):
         return super().probed(server) + ([f"{server.supervisor}/health"] if server.supervisor else [])
