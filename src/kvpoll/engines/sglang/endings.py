@@ -110,9 +110,8 @@ class Endings:
     def _send(self, send: Callable[..., Any], sender: Any, output: Any, *rest: Any, **more: Any) -> Any:
         if isinstance(output, AbortReq):
             with logged("reporting a request that has ended"):
-                self._ended(
-                    next(iter((*rest, *more.values())), None) or output, output.finished_reason or {"type": "abort"}
-                )
+                req = next(iter((*rest, *more.values())), None) or output
+                self._ended(req, output.finished_reason or {"type": "abort"})
         return send(sender, output, *rest, **more)
 
     def _ended(self, req: Any, reason: dict[str, Any]) -> None:

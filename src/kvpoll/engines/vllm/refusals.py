@@ -1,0 +1,51 @@
+"""Frees prefill's blocks when decode's API ends a request that its scheduler has not served.
+
+vLLM tells the connector of some of these, by a request with the same ``kv_transfer_params`` that it aborts at once. It
+misses a body that fails validation, and an error in a stream. So every call without a result sends such a request;
+the connector ignores all but the first for a room.
+"""
+
+from __future__ import annotations
+
+import functools
+import sys
+import uuid
+from http import HTTPStatus
+from typing import Any, Final
+
+from kvpoll.engines import http_calls
+
+APP: Final = "vllm.entrypoints.launchers.app"
+ADD_MIDDLEWARE: Final = "init_entrypoints_middleware"
+
+RESULTS: Final = (b'"choices"', b'"delta"')
+"""An event of a stream that has one of these keys shows that the engine runs the request."""
+
+
+def join_api() -> None:
+    """Watch the calls of vLLM's API, should this process serve it."""
+    if (original := getattr(sys.modules.get(APP), ADD_MIDDLEWARE, None)) is None:
+        return
+
+    @functools.wraps(original)
+    def add_middleware(args: Any, app: Any, *rest: Any, **more: Any) -> Any:
+        http_calls.watch(app, Call)
+        return original(args, app, *rest, **more)
+
+    setattr(sys.modules[APP], ADD_MIDDLEWARE, add_middleware)
+
+
+class Call(http_calls.Call):
+    """A call of vLLM's API."""
+
+    _has_result = False
+
+    def answered(self, chunk: bytes) -> None:
+        if not self._has_result and chunk and self.status == HTTPStatus.OK:
+            self._has_result = not chunk.startswith((b"data:", b"event:")) or any(key in chunk for key in RESULTS)
+
+    async def ended(self) -> None:
+        params = None if self._has_result else self.fields("kv_transfer_params").get("kv_transfer_params")
+        if isinstance(params, dict) and params.get("do_remote_prefill"):
+            client = self.scope["app"].state.engine_client
+            await client.notify_kv_transfer_request_rejected(f"kvpoll-refused-{uuid.uuid4().hex}", params)

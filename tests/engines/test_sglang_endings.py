@@ -1,0 +1,209 @@
+"""Wherever one SGLang server ends a request, the other ends it too. No router cancels anything, and the timeouts are
+SGLang's 300 s. The list of places is in docs/sglang.md.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from importlib.util import find_spec
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest import mock
+
+import pytest
+
+if find_spec("sglang") is None:
+    pytest.skip("needs SGLang: make test-sglang", allow_module_level=True)
+
+import requests
+from deployments import running
+from sglang_legs import has_traced, until
+
+from kvpoll.staging.servers.server import prompt
+from kvpoll.staging.servers.sglang import SGLangPair
+
+SOON_S = 2.0
+KEY = {"Authorization": "Bearer sesame"}
+ASKED = prompt(40)
+SAMPLING = {"temperature": 0, "max_new_tokens": 2}
+TOO_LONG = [1] * 20_000
+
+IN_THE_API = {
+    "schema": {"sampling_params": "none"},
+    "normalizing": {"sampling_params": SAMPLING | {"n": 2}},
+    "dp rank": {"routed_dp_rank": 5},
+    "openai": {"route": "v1/completions", "model": "tiny", "prompt": ""},
+    "lora": {"lora_path": "unknown"},
+    "context length": {"input_ids": TOO_LONG},
+    "sampling": {"sampling_params": {"temperature": -1}},
+    "stream, early": {"routed_dp_rank": 5, "stream": True},
+    "stream, late": {"input_ids": TOO_LONG, "stream": True},
+}
+IN_THE_SCHEDULER = {
+    "pool": {"input_ids": [1] * 3000},
+    "session": {"session_params": {"id": "unknown"}},
+    "logprob start": {"return_logprob": True, "logprob_start_len": 99},
+    "sampling mask": {"return_sampling_mask": True},
+    "grammar": {"sampling_params": SAMPLING | {"regex": "a+"}},
+    "priority": {"priority": 1},
+    "top logprobs": {"return_logprob": True, "top_logprobs_num": 129},
+}
+"""What makes a server reject a request in each place."""
+
+
+@contextmanager
+def serving(model: Path, folder: Path, prefill: Sequence[str] = (), decode: Sequence[str] = ()) -> Iterator[Any]:
+    flags = ["--max-total-tokens", "2048", "--abort-on-priority-when-disabled", "--api-key", "sesame"]
+    arguments = {"prefill": [*flags, *prefill], "decode": [*flags, *decode]}
+    with running(SGLangPair(model, folder, arguments=arguments, has_single=False)) as found:
+        assert statuses(found, found.meeting()) == [200, 200]
+        yield found
+
+
+@pytest.fixture(scope="module")
+def pair(model: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
+    with serving(model, tmp_path_factory.mktemp("pair")) as found:
+        yield found
+
+
+def post(server: Any, fields: dict[str, Any], headers: dict[str, str] = KEY) -> requests.Response:
+    body = {"input_ids": ASKED, "sampling_params": SAMPLING, **fields}
+    return requests.post(f"{server.url}/{body.pop('route', 'generate')}", json=body, headers=headers, timeout=20)
+
+
+def statuses(pair: Any, fields: dict[str, Any]) -> list[int]:
+    with ThreadPoolExecutor(2) as pool:
+        return [each.status_code for each in pool.map(lambda each: post(each, fields), (pair.prefill, pair.decode))]
+
+
+def held(server: Any) -> int:
+    return int(server.read_held(requests.get(server.url + server.LOADS, headers=KEY, timeout=20).text))
+
+
+def ends_both(pair: Any, side: str, wrong: dict[str, Any], status: int, room: int | None = None) -> None:
+    """One side gets a request that it rejects, while the other waits. Without DP, decode has pages by then, and
+    the room is used again.
+    """
+    other, meeting = "decode" if side == "prefill" else "prefill", pair.meeting(room)
+    with ThreadPoolExecutor(1) as pool:
+        waiting = pool.submit(post, getattr(pair, other), meeting)
+        until(lambda: has_traced(pair.folder, other, meeting["bootstrap_room"]))
+        if other == "decode" and room is None:
+            until(lambda: held(pair.decode))
+        post(getattr(pair, side), meeting | wrong)
+        end_s = time.monotonic() + SOON_S
+        answer = waiting.result(SOON_S)
+    assert answer.status_code == status and ("bad_request" if status == 400 else "not_served") in answer.text
+    until(lambda: not held(pair.decode), end_s - time.monotonic())
+    if room is None:
+        assert statuses(pair, meeting) == [200, 200]
+
+
+@pytest.mark.parametrize("side", ["prefill", "decode"])
+@pytest.mark.parametrize("place", IN_THE_SCHEDULER)
+def test_a_rejection_in_the_scheduler_ends_the_other_leg(pair: Any, place: str, side: str) -> None:
+    ends_both(pair, side, IN_THE_SCHEDULER[place], 500 if place == "priority" else 400)
+
+
+@pytest.mark.parametrize("side", ["prefill", "decode"])
+@pytest.mark.parametrize("place", IN_THE_API)
+def test_a_rejection_in_the_api_ends_the_other_leg(pair: Any, place: str, side: str) -> None:
+    ends_both(pair, side, IN_THE_API[place], 400)
+
+
+def test_a_batch_that_the_api_rejects_in_the_middle_ends_all_other_legs(pair: Any) -> None:
+    meetings = pair.meeting(), pair.meeting()
+    batch = {name: [each[name] for each in meetings] for name in meetings[0]}
+    with ThreadPoolExecutor(2) as pool:
+        waiting = [pool.submit(post, pair.prefill, each) for each in meetings]
+        until(lambda: all(has_traced(pair.folder, "prefill", room) for room in batch["bootstrap_room"]))
+        assert post(pair.decode, batch | {"input_ids": [ASKED, TOO_LONG]}).status_code == 400
+        assert "bad_request" in waiting[1].result(SOON_S).text
+        assert any(cause in waiting[0].result(SOON_S).text for cause in ("aborted", "bad_request"))
+
+
+def test_a_call_without_the_api_key_ends_nothing(pair: Any) -> None:
+    meeting = pair.meeting()
+    with ThreadPoolExecutor(1) as pool:
+        waiting = pool.submit(post, pair.decode, meeting)
+        until(lambda: held(pair.decode))
+        assert post(pair.prefill, meeting, {}).status_code == 401
+        assert post(pair.prefill, meeting | {"route": "health/generate"}, {}).status_code in (401, 404)
+        assert post(pair.prefill, meeting).ok and waiting.result().ok
+
+
+ROWS = {
+    "128 top logprobs": ({"return_logprob": True, "top_logprobs_num": 128}, 200),
+    "129 top logprobs": ({"return_logprob": True, "top_logprobs_num": 129}, 400),
+    "prompt logprobs": ({"return_logprob": True, "logprob_start_len": 0, "top_logprobs_num": 2}, 200),
+    "logprobs of tokens": ({"return_logprob": True, "token_ids_logprob": list(range(200))}, 200),
+    "no tokens": ({"sampling_params": {"max_new_tokens": 0}}, 200),
+    "beams": ({"sampling_params": SAMPLING | {"beam_width": 2}}, 400),
+    "largest room": ({"bootstrap_room": 2**63 - 1}, 200),
+    "room above the row's": ({"bootstrap_room": 2**63}, 400),
+    "room above kvpoll's": ({"bootstrap_room": 2**64}, 400),
+    "negative room": ({"bootstrap_room": -1}, 400),
+    "no room": ({"bootstrap_room": None}, 400),
+}
+"""Fields that reach the transfer or its metadata row, and the status of both legs."""
+
+
+def still_serves(pair: Any) -> None:
+    assert statuses(pair, pair.meeting()) == [200, 200]
+    until(lambda: not held(pair.prefill) and not held(pair.decode), SOON_S)
+
+
+@pytest.mark.parametrize("name", ROWS)
+def test_no_field_ends_a_server(pair: Any, name: str) -> None:
+    fields, status = ROWS[name]
+    assert statuses(pair, pair.meeting() | fields) == [status] * 2
+    still_serves(pair)
+
+
+@pytest.mark.parametrize("fields", [{"bootstrap_host": None}, {"bootstrap_host": ""}, {"bootstrap_port": -1}], ids=str)
+def test_no_address_ends_decode(pair: Any, fields: dict[str, Any]) -> None:
+    answer = post(pair.decode, pair.meeting() | fields)
+    assert answer.status_code == 400 and "bad_address" in answer.text
+    still_serves(pair)
+
+
+def test_an_overflow_that_was_not_foreseen_ends_no_server(pair: Any) -> None:
+    """SGLang's fake backend fills the row too, and has no sender that could refuse the request."""
+    post(pair.prefill, pair.meeting() | {"bootstrap_host": "2.2.2.2"} | ROWS["129 top logprobs"][0])
+    still_serves(pair)
+
+
+@pytest.mark.parametrize(("kind", "is_open", "ends"), [("abort", True, 1), ("abort", False, 0), ("length", True, 0)])
+def test_a_transfer_that_sglang_leaves_open_ends_with_the_answer(kind: str, is_open: bool, ends: int) -> None:
+    from kvpoll.engines.sglang import endings, hooks, transfers
+
+    transfer = mock.Mock(transfers.Sender, is_open=is_open)
+    req = SimpleNamespace(rid="r", finished_reason=SimpleNamespace(to_json=lambda: {"type": kind}))
+    endings.Endings(lambda req: transfer).hooks[hooks.STREAM_OUTPUT](mock.Mock(), None, [req])
+    assert transfer.give_up.call_args_list == [mock.call("aborted")] * ends
+
+
+class TestParallel:
+    """One DP rank speaks for a request that the API has rejected, with all its TP ranks and stages."""
+
+    @pytest.fixture(scope="class", params=["follow_bootstrap_room", "round_robin", "pipeline"])
+    def pair(self, request: Any, model: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
+        sizes = ["--dp-size", "2", "--load-balance-method", request.param], ["--tp-size", "2"]
+        if request.param == "pipeline":
+            sizes = ["--pp-size", "2"], ["--pp-size", "2"]
+        with serving(model, tmp_path_factory.mktemp("pair"), *sizes) as found:
+            yield found
+
+    @pytest.mark.parametrize("side", ["prefill", "decode"])
+    @pytest.mark.parametrize("wrong", [IN_THE_API["context length"], IN_THE_SCHEDULER["pool"]], ids=["api", "pool"])
+    @pytest.mark.parametrize("dp", [0, 1])
+    def test_a_rejection_ends_the_other_leg(self, pair: Any, wrong: dict[str, Any], side: str, dp: int) -> None:
+        ends_both(pair, side, wrong, 400, pair.meeting()["bootstrap_room"] // 2 * 2 + dp)
+
+    def test_a_request_without_a_room_ends_no_dp_controller(self, pair: Any) -> None:
+        assert post(pair.prefill, pair.meeting() | {"bootstrap_room": None}).status_code == 400
+        still_serves(pair)
