@@ -185,8 +185,11 @@ class AgentPeer(EnginePeer):
         try:
             inner = agent.start(self.body, part, self._reader is not None, write is None)
             while not agent.landed(inner):
-                if time.monotonic() > max(ticket.begun_s, self._heard_s) + LOST_AFTER_S:
+                silent_s, renewal = time.monotonic() - max(ticket.begun_s, self._heard_s), self.transport.renewal
+                if silent_s > LOST_AFTER_S:
                     raise Broken(f"{self._owner} has not answered for {LOST_AFTER_S:g} s")
+                if write is not None and not write.is_pending and renewal and renewal.is_held_up(agent, silent_s):
+                    raise Broken(f"{self._owner} has not answered, and other writes wait for the end of this agent")
                 yield
         except Exception as error:
             if self.transport.renewal is not None and write is not None and not isinstance(error, Refused):

@@ -3,6 +3,7 @@
 After an error the library may go on reading the source pages, and a dead owner never reports a fence. So the writer
 starts a new agent for further writes, waits until the old one has no part in flight, and destroys it. The broken writes
 are then *dropped*: nothing reads their pages. That is less than drained, because what was sent may still arrive.
+A stuck part of a write that has failed anyway is not waited for; it counts as broken too (``is_held_up``).
 
 The same frees the sockets and the memory that an agent keeps for owners that are gone, its *leftovers*.
 """
@@ -72,6 +73,13 @@ class Renewal(Generic[A]):
         """An agent has broken off a part of this write. Call it before ``give_back``."""
         with self._lock:
             self._broken.append((agent, peer, write))
+
+    def is_held_up(self, agent: A, silent_s: float) -> bool:
+        """Does a part that has been silent for so long keep a replaced agent, and the pages of its broken writes?"""
+        if agent is self.current or silent_s < self._delay_s:
+            return False
+        with self._lock:
+            return any(its is agent and not write.progress.drained for its, _, write in self._broken)
 
     def has_leftovers(self, agent: A) -> None:
         """An agent keeps something for an owner that is gone."""

@@ -49,6 +49,10 @@ def test_brief_waits_in_many_steps_are_no_blocked_step() -> None:
     assert not replay("KvpollConnector", Case(steps=steps, setup=Setup(options=("async_scheduling",)))).broken
 
 
+def test_a_stuck_write_to_a_decode_that_has_restarted_keeps_no_other_blocks() -> None:
+    assert not replay("KvpollConnector", Path(__file__).parents[2] / "reports/fuzz/kvpoll-slow-write.jsonl").broken
+
+
 def test_a_short_search_finds_nothing_in_kvpoll() -> None:
     report = fuzz("KvpollConnector", seed=1, cases=48)
     assert not report.findings and not report.refused

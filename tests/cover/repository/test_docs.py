@@ -19,6 +19,7 @@ from kvpoll.engines import options
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, Layout, Settings
 from kvpoll.sim.simulator.collector import collecting_rarely
 from kvpoll.spec.protocol import load
+from kvpoll.spec.vocabulary import REFUSALS
 from kvpoll.statemachine.decisions import MISMATCH
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -213,4 +214,4 @@ def test_troubleshooting_has_one_row_for_every_failure_cause() -> None:
     tables = "\n".join(read(path) for path in (ROOT / "spec").rglob("*.toml"))
     in_spec = set(re.findall(r"(?:-> \w+|\"\w+(?:, \w+)*) because (\w+)", tables)) - {"detail"}
     section = read("docs/troubleshooting.md").partition("## Failure causes")[2].partition("\n## ")[0]
-    assert first_column(section) == (in_code - LOOKALIKES) | in_spec | {f"topology_{MISMATCH}"}
+    assert first_column(section) == (in_code - LOOKALIKES) | in_spec | {f"topology_{MISMATCH}", *REFUSALS}

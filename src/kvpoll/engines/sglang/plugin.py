@@ -107,8 +107,9 @@ def open_board(original: Callable[..., Any], engine: Any, server_args: Any, *res
     """Before a server starts its schedulers, open the board to which they report their health. Raises BadInput."""
     if _is_selected():
         _classes()
-        from kvpoll.engines.sglang import backend, health
+        from kvpoll.engines.sglang import backend, health, refusals
 
+        refusals.join_api()
         health.start(backend.read_options(), server_args)
     return original(engine, server_args, *rest, **more)
 

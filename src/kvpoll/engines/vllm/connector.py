@@ -48,7 +48,7 @@ from vllm.distributed.parallel_state import get_pp_group, get_tp_group
 from kvpoll.engines import identity, options, recipes
 from kvpoll.engines.containment import contained, logged
 from kvpoll.engines.vllm import caches as vllm_caches
-from kvpoll.engines.vllm import dynamo, health, internals, plugin, timeouts, weights
+from kvpoll.engines.vllm import dynamo, health, internals, plugin, refusals, timeouts, weights
 from kvpoll.engines.vllm import params as vllm_params
 from kvpoll.engines.vllm.loads import Loads
 from kvpoll.engines.vllm.metrics import PromMetrics, Stats
@@ -71,6 +71,7 @@ from kvpoll.statemachine.room_choice import RoomChoice
 dynamo.register("KvpollConnector")
 health.join_route()
 plugin.register()  # for workers that are forked from this process, also if VLLM_PLUGINS leaves kvpoll out
+refusals.join_api()
 
 STATS_S: Final = 1.0
 """Metrics go out in every step in which a transfer ends, and otherwise at this interval."""

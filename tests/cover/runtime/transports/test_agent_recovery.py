@@ -61,6 +61,18 @@ def test_the_old_agent_lasts_until_its_other_writes_have_ended(library):
         assert slow.wait(timeout_s=LIMIT_S) == KVPoll.Success and broken.wait_pages_free(LIMIT_S)
 
 
+def test_a_stuck_write_that_has_failed_keeps_no_other_pages(library):
+    """The old agent waited for it for a minute, and with it the pages of the broken write."""
+    with stage_of(fence=False) as stage:
+        stuck, _ = written(stage, library, "PROC", (4, 5))
+        until(lambda: any(peer._flying for peer in stage.prefill.transport.peers), "the stuck write being in flight")
+        broken, _ = written(stage, library, "ERR")
+        assert broken.wait(timeout_s=LIMIT_S) == KVPoll.Failed
+        library.outcome = "PROC"
+        broken.release(), stuck.release()
+        assert broken.wait_pages_free(5) and stuck.wait_pages_free(5)
+
+
 def test_a_write_that_nixl_never_ends_gives_its_pages_back(library, monkeypatch):
     """As to a host that has vanished. Without a fence, nothing else would end it."""
     monkeypatch.setattr(agent_peer, "LOST_AFTER_S", 0.2)
