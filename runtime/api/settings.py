@@ -44,7 +44,7 @@ class Settings:
       Optional for an engine with one rank.
     * http_port: the port of prefill's own API, which the bootstrap server lists as ``prefill_http_port``.
 
-    Network (hosts and addresses may have any form that ``runtime.addresses`` accepts):
+    Network (hosts and addresses may have any form that ``runtime.system.addresses`` accepts):
     * host, port: where the rank listens. The transport uses the same host. Port 0 picks a free one.
     * advertise: the address or name that peers connect to. The default is ``host``; for 0.0.0.0 and :: it is this
       machine's address on the route to the bootstrap server, or on the default route.
@@ -120,6 +120,7 @@ def resolved(settings: Settings) -> Settings:
     bootstrap = str(server or "")
     return replace(
         settings,
+        layout=settings.layout if settings.pool else settings.layout.with_payload_room(),
         host=host,
         advertise=None if own == host else own,
         bootstrap=bootstrap,

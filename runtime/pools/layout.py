@@ -23,6 +23,8 @@ from typing import Any, Final, Literal, NamedTuple
 
 import msgspec
 
+from kvpoll.runtime.pools.aux_row import ROW_BYTES
+from kvpoll.runtime.pools.axes import AXES_MAX, misreading
 from kvpoll.runtime.pools.page_list import are_below, page_list, shifted
 from kvpoll.spec.source import BadInput, nearest
 from kvpoll.statemachine.groups import Group, Pages, partners, unmatched
@@ -45,6 +47,7 @@ MODEL_CHARS_MAX: Final = 256
 TRAITS_MAX: Final = 32
 GROUPS_MAX: Final = 1024
 SEGMENTS_MAX: Final = 1024
+PAYLOAD_BYTES: Final = 256
 MAGIC: Final = b"KVL"
 VERSION: Final = 2
 
@@ -79,10 +82,17 @@ class Layout:
     * kind: "mha" (a key and a value plane for each layer), "kv" (both in one plane) or "mla" (one latent plane).
     * order: "NHD" for pages of [tokens, heads, head_dim], "HND" for [heads, tokens, head_dim].
     * tp_rank, tp_size: this rank's slice of the heads. If tp_size exceeds heads, neighboring ranks replicate a head.
-    * rows, row_bytes: the number and size of the aux rows. Each request in flight needs one; use 0 rows if only KV is
-      sent. Bytes beyond the first 64 hold the engine's payload.
+    * rows: the number of aux rows; 0 on both sides if only KV is sent. On decode, a request holds one from ``publish``
+      until its pages are free, and waits if there is none. On prefill, the last write to each decode rank holds one
+      until it has ended, and the last quarter is kept for decode ranks that hold none.
+    * row_bytes: the size of an aux row, which may differ between the sides. Bytes beyond the first 64 hold the payload
+      and the stamp. With the default, ``KVPool.adopt`` and an endpoint's own pool add 256 bytes for them.
+
+    Filled in by kvpoll:
     * offsets, stride, rows_at: in bytes, the start of each plane, the distance between pages, and the start of the aux
-      rows. ``KVPool.adopt`` fills them in.
+      rows.
+    * tensor_shape: the shape of a plane's tensor.
+    * widened_to: the size to which rows of the default size have grown.
 
     Settings that must match between prefill and decode, each compared only if both sides give it:
     * model, weights: human-readable descriptions.
@@ -126,6 +136,8 @@ class Layout:
     optional_layers: tuple[int, ...] = ()
     per_rank_traits: tuple[str, ...] = ()
     stamped: tuple[str, ...] = ()
+    tensor_shape: tuple[int, ...] = ()
+    widened_to: int = 0
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "layers", tuple(map(int, self.layers)))  # also of a list, a range, an array
@@ -260,7 +272,21 @@ class Layout:
     @functools.cached_property
     def aux_bytes(self) -> int:
         """The size of all aux rows."""
-        return self.rows * self.row_bytes
+        return self.short_rows_bytes + self.rows * self.row_bytes
+
+    @functools.cached_property
+    def short_rows_bytes(self) -> int:
+        """The size of the rows of 64 bytes that lie before widened ones."""
+        return self.rows * ROW_BYTES if self.widened_to else 0
+
+    def with_payload_room(self) -> Layout:
+        """This layout with room for a payload, if its rows have the default size.
+
+        A prefill of 0.1.0 refuses rows that are longer than its own. So the rows of 64 bytes stay where they were, and
+        peers are still given that size. One that knows ``widened_to`` writes to the longer rows behind them.
+        """
+        size = ROW_BYTES + PAYLOAD_BYTES
+        return replace(self, row_bytes=size, widened_to=size) if self.rows and self.row_bytes == ROW_BYTES else self
 
     @functools.cached_property
     def total_bytes(self) -> int:
@@ -278,11 +304,12 @@ class Layout:
         """The byte offset of an aux row. Raises BadInput if there is no such row."""
         if not 0 <= row < self.rows:
             raise BadInput(f"KV layout: aux row {row} is outside the pool of {self.rows} rows")
-        return (self.rows_at if self.offsets else self.kv_bytes) + row * self.row_bytes
+        return (self.rows_at if self.offsets else self.kv_bytes) + self.short_rows_bytes + row * self.row_bytes
 
     def to_bytes(self) -> bytes:
         """The layout as bytes for a peer, with a version."""
-        return MAGIC + bytes([VERSION]) + msgspec.msgpack.encode(self)
+        sent = replace(self, row_bytes=ROW_BYTES, widened_to=self.row_bytes) if self.widened_to else self
+        return MAGIC + bytes([VERSION]) + msgspec.msgpack.encode(sent)
 
     @classmethod
     def from_bytes(cls, data: bytes) -> Layout:
@@ -292,9 +319,10 @@ class Layout:
         if data[3] != VERSION:
             raise BadInput(f"KV layout of a peer: version {data[3]}, not {VERSION}; run the same kvpoll on both sides")
         try:
-            return _decode(data[4:])
+            found = _decode(data[4:])
         except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError, OverflowError) as error:
             raise BadInput(f"KV layout of a peer: {error}") from None
+        return replace(found, row_bytes=found.widened_to) if found.widened_to else found
 
 
 _decode: Final[Callable[[bytes], Layout]] = msgspec.msgpack.Decoder(Layout, strict=True).decode
@@ -357,6 +385,8 @@ def _group_contradiction(layout: Layout) -> str | None:
         return f'a group with segments has kind "kv" and heads = tp_size, not {layout.kind!r} and {layout.heads}'
     if len(layout.segments) > SEGMENTS_MAX or min(layout.segments, default=1) < 1:
         return f"a page has at most {SEGMENTS_MAX} segments, of 1 byte or more"
+    if len(layout.tensor_shape) > AXES_MAX or min(layout.tensor_shape, default=1) < 1:
+        return f"tensor_shape has at most {AXES_MAX} axes, of size 1 or more"
     if sum(layout.segments) > layout.page_bytes:
         return f"segments of {sum(layout.segments)} bytes do not fit into a page of {layout.page_bytes}"
     return None
@@ -464,4 +494,4 @@ def _group_mismatch(prefill: Layout, decode: Layout) -> str | None:
     lacking = ", ".join(map(str, sorted({*prefill.layers} - {*decode.layers, *prefill.optional_layers})))
     if lacking:
         return f"layers differ: decode lacks {lacking} of this prefill rank; give decode one stage, or prefill's split"
-    return None
+    return None if is_resharded(prefill, decode) else misreading(prefill, decode)

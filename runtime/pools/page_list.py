@@ -19,6 +19,13 @@ BATCH_PAGES: Final = 1 << 15
 """How many pages are processed at once, which limits the temporary arrays."""
 
 
+NO_PAGE: Final = -(1 << 31)
+NO_PAGES: Final = (NO_PAGE,)
+"""What a decode rank publishes for a request that needs no KV. To the ranks, an empty list means a prefill rank that
+has no part in the request. With this one they run an ordinary transfer of one page, of which nothing is copied.
+"""
+
+
 class PageList(CompactPages):
     """An immutable list of pages. ``np.asarray`` and slices do not copy it."""
 
@@ -145,13 +152,13 @@ class PageMask:
         """Is none of these pages in the set?"""
         if type(pages) is PageList:
             return not self._array[pages.array].any()
-        return not any(map(self._bytes.__getitem__, pages))
+        return pages == NO_PAGES or not any(map(self._bytes.__getitem__, pages))
 
     def update(self, pages: Pages, value: int = 1) -> None:
         """Add pages."""
         if type(pages) is PageList:
             self._array[pages.array] = value
-        else:
+        elif pages != NO_PAGES:
             marks = self._bytes
             for page in pages:
                 marks[page] = value

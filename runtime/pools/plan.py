@@ -8,14 +8,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from io import BytesIO
-from operator import index
+from operator import index, itemgetter
 from typing import Final
 
 import numpy as np
 from numpy.typing import NDArray
 
+from kvpoll.runtime.pools.axes import partial_pages, run_of
 from kvpoll.runtime.pools.layout import Layout, Plane, is_resharded, mismatch, paired
-from kvpoll.runtime.pools.page_list import BATCH_PAGES
+from kvpoll.runtime.pools.page_list import BATCH_PAGES, NO_PAGE
 from kvpoll.runtime.pools.share import Share, segment_shares, share
 from kvpoll.runtime.transports.compact import CompactCopies, Grid, Lattice
 from kvpoll.runtime.transports.interface import Copies, Offsets
@@ -68,6 +69,8 @@ class Copier:
         self, source_pages: Pages, target_pages: Pages, rows: tuple[int, int] | None = None, may_list: bool = True
     ) -> Copies | CompactCopies:
         """The same as ``copies``, but compact where there are many ranges, or more than a few without ``may_list``."""
+        if len(target_pages) == 1 and target_pages[0] == NO_PAGE:
+            source_pages = target_pages = ()
         source, target, nbytes = [], [], []
         if rows is not None:
             source, target = [self.source.row_offset(rows[0])], [self.target.row_offset(rows[1])]
@@ -98,6 +101,7 @@ class _GroupCopier:
 
     def __init__(self, source: Layout, target: Layout, ours: Offsets, theirs: Offsets, nbytes: int) -> None:
         self.source, self.target, self.nbytes = source, target, nbytes
+        self._run, self._scattered = max(((run_of(each), each) for each in (source, target)), key=itemgetter(0))
         nothing = np.empty(0, dtype=np.int64)
         layers = sorted({*source.layers} & {*target.layers})
         planes = [_planes(layout, layers) if nbytes else nothing for layout in (source, target)]
@@ -112,6 +116,8 @@ class _GroupCopier:
         ordered = target_pages.astype(np.int32)
         ordered.sort()
         _check_pairs(len(source_pages), len(ordered), ordered[1:][ordered[1:] == ordered[:-1]].tolist())
+        if self._run > 1:
+            self._check_runs(source_pages, target_pages)
         return Grid(self._ours._replace(pages=source_pages), self._theirs._replace(pages=target_pages), self.nbytes)
 
     def few(self, source_pages: Pages, target_pages: Pages) -> tuple[list[int], list[int]]:
@@ -120,11 +126,20 @@ class _GroupCopier:
         there = _listed("decode", target_pages, self.target.pages)
         twice = [page for page in there if there.count(page) > 1] if len(set(there)) < len(there) else []
         _check_pairs(len(here), len(there), twice)
+        if self._run > 1:
+            self._check_runs(here, there)
         ours, theirs = self._ours.stride, self._theirs.stride
         return (
             [page * ours + at for at in self._of_page_0[0] for page in here],
             [page * theirs + at for at in self._of_page_0[1] for page in there],
         )
+
+    def _check_runs(self, source_pages: Pages, target_pages: Pages) -> None:
+        """Raise BadInput unless each page keeps its place in its run, and all runs are whole."""
+        ours, theirs = np.asarray(source_pages), np.asarray(target_pages)
+        _, counts = np.unique(np.stack([ours // self._run, theirs // self._run]), axis=1, return_counts=True)
+        if (ours % self._run != theirs % self._run).any() or (counts != self._run).any():
+            raise BadInput(f"pages: {partial_pages(self._scattered)}")
 
 
 def is_finely_sliced(target: Layout, source_tp: int) -> bool:

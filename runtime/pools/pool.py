@@ -6,14 +6,18 @@ does not track which pages are free, reserved or quarantined.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
 
+from kvpoll.runtime.pools.adoption import Axes, planes_in
+from kvpoll.runtime.pools.aux_row import ROW_BYTES
+from kvpoll.runtime.pools.axes import partial_pages, run_of
 from kvpoll.runtime.pools.layout import Layout, Plane
 from kvpoll.runtime.pools.side_stream import SideStream
 from kvpoll.runtime.transports.interface import Region
@@ -24,6 +28,13 @@ if TYPE_CHECKING:
     import torch
 
 Bytes = NDArray[np.uint8]
+LayerTensors: TypeAlias = "torch.Tensor | Sequence[torch.Tensor]"
+Tensors: TypeAlias = """(
+    Mapping[tuple[int, str], torch.Tensor] | Mapping[Plane, torch.Tensor]
+    | Mapping[int, LayerTensors] | Sequence[LayerTensors] | torch.Tensor
+)"""
+_log = logging.getLogger("kvpoll.runtime")
+
 ALIGNMENT: Final = 64
 """Bytes. Enough for every dtype, a cache line, and the vector loads of a copy kernel."""
 
@@ -50,6 +61,8 @@ class KVPool:
         }
         at = layout.row_offset(0) if layout.rows else 0
         rows = self._table(at, layout.rows, layout.row_bytes, layout.row_bytes).reshape(-1)
+        short_bytes = layout.short_rows_bytes
+        self._short_rows = self._table(at - short_bytes, layout.rows, ROW_BYTES, ROW_BYTES) if short_bytes else None
         self._rows = rows.data if isinstance(rows, np.ndarray) else rows  # numpy is slow for 64 bytes
 
     def _table(self, start: int, count: int, stride: int, nbytes: int) -> Any:
@@ -97,42 +110,54 @@ class KVPool:
 
     @classmethod
     def adopt(
-        cls, layout: Layout, tensors: Mapping[tuple[int, str], torch.Tensor], within: Sequence[Region] = ()
+        cls, layout: Layout, tensors: Tensors, within: Sequence[Region] = (), *, axes: Axes | None = None
     ) -> KVPool:
         """Wrap an engine's own tensors without copying. Pass the pool's ``layout`` to ``Settings``: it has their
-        offsets.
+        offsets and their ``order``.
 
-        * tensors: one of the layout's dtype for each (layer, part) of all groups. Either contiguous and of exactly the
-          plane's size (SGLang's [tokens, heads, head_dim]), or [pages, ...] with contiguous pages at any distance
-          (vLLM's, in physical order).
-        * within: the shareable memory that holds the tensors (``transports.shm.allocate``). By default their own
-          storages are registered.
+        * tensors: for all groups, in one of these forms. A list with an entry for each of the layout's layers, or a
+          dictionary by layer id; an entry is a tensor or a pair (keys, values). A dictionary by (layer, part), where
+          the part is "k" or "v", "kv" or "latent", according to the layout's ``kind``. Or one tensor for all layers.
+        * axes: the names of the tensors' axes, such as "pages tokens heads dim". For groups that differ, a dictionary
+          by group name. Sizes, strides and dtype are checked against the layout.
+        * within: the memory that holds the tensors; by default their own storages. With ``shm``, prefill can map only
+          memory from ``transports.shm.allocate``, and writes to other memory over ``tcp``. Create the tensors as views
+          of ``transports.shm.as_tensor(region)``, and pass ``[region]``.
 
-        The aux rows get separate host memory. Raises BadInput, which names the first tensor that does not fit.
+        | Axis | Counts |
+        |---|---|
+        | ``pages`` | Pages, at any distance. There may be more than the layout has. |
+        | ``tokens`` | The tokens of a page. Without ``pages``, the tokens of consecutive pages. |
+        | ``heads`` | This rank's KV heads. Optional if there is one. |
+        | ``dim`` | The elements of one head of one token |
+        | ``kv`` | Keys, then values |
+        | ``layers`` | The layout's layers |
+        | ``batch`` | The sequences of a cache without pages. Pages are numbered through all of them. |
+
+        A page's tokens, heads and dim must be contiguous in memory, with dim innermost. The axes themselves may be in
+        any order, as in a transposed view.
+
+        Without ``axes``, a tensor is either contiguous and of exactly the plane's size, or [pages, ...] with contiguous
+        pages. If its shape contradicts the layout, the transfers that would misread it fail: one to another TP size or
+        axis order, or one of a page that holds only a part of its tokens. Axes of equal size cannot be told apart.
+
+        The aux rows get separate host memory. Raises BadInput, which names the first tensor that does not fit and the
+        arguments that would.
         """
-        groups = [group for _, group in layout.groups]
-        planes = {plane: group for group in groups for plane in group.planes}
-        unknown = sorted(set(tensors) - set(planes))
-        if unknown:
-            raise BadInput(f"KV pool: the layout has no plane {unknown[0]}")
-        strides = {}
-        for plane, group in planes.items():
-            what = f"layer {plane.layer}, part {plane.part!r}"
-            if plane not in tensors:
-                raise BadInput(f"KV pool: the tensor of {what} is missing")
-            strides[plane] = _stride(what, tensors[plane], group)
-        devices = {str(tensors[plane].device) for plane in planes}
+        _torch()
+        layout = layout.with_payload_room()
+        found = planes_in(layout, tensors, axes)
+        planes = [tensor for _, own in found for tensor in own]
+        devices = {str(tensor.device) for tensor in planes}
         if len(devices) > 1:
             raise BadInput(f"KV pool: tensors on {' and '.join(sorted(devices))}; all must be on one device")
-        regions = [*(within or _storages([tensors[plane] for plane in planes]))]
-        placed = []
-        for group in groups:
-            if len({strides[plane] for plane in group.planes}) > 1:
-                raise BadInput(
-                    "KV pool: pages are not equally far apart in all tensors; give those groups of their own"
-                )
-            offsets = tuple(_offset(tensors[plane].data_ptr(), regions) for plane in group.planes)
-            placed.append(replace(group, offsets=offsets, stride=strides[group.planes[0]]))
+        regions = [*(within or _storages(planes))]
+        placed = [
+            replace(group, offsets=tuple(_offset(tensor.data_ptr(), regions) for tensor in own)) for group, own in found
+        ]
+        for group in placed:
+            if run_of(group) > 1:  # no error: an engine that always transfers whole runs gets the right bytes
+                _log.warning("KV pool: %s", partial_pages(group))
         rows_at = sum(region.nbytes for region in regions)
         if layout.rows:
             regions.append(allocate(layout.aux_bytes))
@@ -193,10 +218,17 @@ class KVPool:
 
     def get_row(self, row: int) -> bytes:
         """The bytes of an aux row, copied."""
+        found = self._read(self._row(row))
+        if self._short_rows is not None and not found[0]:  # see ``Layout.with_payload_room``
+            short = self._read(self._short_rows[row])
+            return short.ljust(len(found), b"\0") if short[0] else found
+        return found
+
+    def _read(self, data: Any) -> bytes:
         if isinstance(self._rows, memoryview):
-            return bytes(self._row(row))
+            return bytes(data)
         with self._side.until_done():
-            return bytes(to_host(self._row(row)))
+            return bytes(to_host(data))
 
     def put_row(self, row: int, data: bytes) -> None:
         """Overwrite an aux row; what ``data`` leaves of it becomes zero. Raises BadInput when data is longer."""
@@ -205,9 +237,15 @@ class KVPool:
         padded = data.ljust(self.layout.row_bytes, b"\0")
         if isinstance(self._rows, memoryview):
             self._row(row)[:] = padded
+            self._clear_short_row(row)
         else:
             with self._side.until_done():
                 self._row(row)[:] = self._like(np.frombuffer(padded, dtype=np.uint8))
+                self._clear_short_row(row)
+
+    def _clear_short_row(self, row: int) -> None:
+        if self._short_rows is not None:
+            self._short_rows[row] = 0
 
     def row_view(self, row: int) -> Bytes:
         """A writable view of one aux row, uint8 [row_bytes]. Raises BadInput on CUDA."""
@@ -270,23 +308,6 @@ def bytes_of(region: Region) -> Any:
     with torch.inference_mode(False):  # or no other thread could write to it
         whole = torch.empty(0, dtype=torch.uint8, device=region.keep.device)
         return whole.set_(storage, region.address - storage.data_ptr(), (region.nbytes,))
-
-
-def _stride(what: str, tensor: Any, layout: Layout) -> int:
-    """How many bytes lie between the beginnings of two pages of this tensor. Raises BadInput when it does not fit."""
-    wanted, pages = getattr(_torch(), layout.dtype), layout.pages
-    if tensor.dtype != wanted:
-        raise BadInput(f"KV pool: {what}: the tensor is {tensor.dtype}, the layout says {wanted}")
-    if tensor.is_contiguous() and tensor.nbytes == pages * layout.page_bytes:
-        return layout.page_bytes
-    if tensor.shape[0] < pages or tensor[0].nbytes != layout.page_bytes:
-        raise BadInput(
-            f"KV pool: {what}: the tensor has {tensor.nbytes} bytes in {tuple(tensor.shape)}, "
-            f"the layout says {pages} pages of {layout.page_bytes}; give a view of just these, without padding"
-        )
-    if not tensor[0].is_contiguous():
-        raise BadInput(f"KV pool: {what}: a page is not contiguous; give the tensor in the order in which it lies")
-    return int(tensor.stride(0)) * layout.element_bytes
 
 
 def _storages(tensors: list[Any]) -> list[Region]:

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from kvpoll.runtime.pools.aux_row import ROW_BYTES
 from kvpoll.runtime.pools.layout import Layout
 from kvpoll.runtime.pools.page_list import breaks_of
 from kvpoll.runtime.transports.compact import Lattice
@@ -97,4 +98,7 @@ class Published:
         if layout.rows:
             row = layout.row_offset(self._row)
             reach = np.where(at >= row, np.maximum(reach, row + layout.row_bytes), reach)
+        if layout.short_rows_bytes:
+            row = layout.row_offset(0) - layout.short_rows_bytes + self._row * ROW_BYTES
+            reach = np.where(at >= row, np.maximum(reach, row + ROW_BYTES), reach)
         return reach

@@ -186,9 +186,9 @@ def test_an_engines_own_tensors_are_adopted_where_they_are() -> None:
     pool = KVPool.adopt(LAYOUT, tensors)  # type: ignore[arg-type]
     write_everywhere(pool)
     assert len(pool.regions()) == 5
-    assert [region.nbytes for region in pool.regions()] == [LAYOUT.plane_bytes] * 4 + [LAYOUT.aux_bytes]
+    assert [region.nbytes for region in pool.regions()] == [LAYOUT.plane_bytes] * 4 + [pool.layout.aux_bytes]
     assert [region.address for region in pool.regions()[:4]] == [each.data_ptr() for each in tensors.values()]  # type: ignore[attr-defined]
-    assert offset_space(pool) == expected_bytes(LAYOUT)
+    assert offset_space(pool) == expected_bytes(LAYOUT.with_payload_room())
     import torch
 
     assert tensors[3, "k"].view(torch.uint8)[4 * 4 : 5 * 4].unique().tolist() == [15]  # type: ignore[attr-defined]
