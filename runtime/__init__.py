@@ -15,43 +15,60 @@ from typing import TYPE_CHECKING, Any
 from kvpoll.lazy import import_lazily
 
 if TYPE_CHECKING:
-    from kvpoll.runtime.api.endpoint import DecodeEndpoint, PrefillEndpoint
+    from kvpoll.runtime.api.endpoint import DecodeEndpoint, Endpoint, PrefillEndpoint
+    from kvpoll.runtime.api.rank_group import GroupEvent, RankGroup
     from kvpoll.runtime.api.settings import Settings
-    from kvpoll.runtime.api.transfer import DecodeTransfer, KVPoll, PrefillTransfer, TransferError
+    from kvpoll.runtime.api.transfer import DecodeTransfer, KVPoll, PrefillTransfer, Transfer, TransferError
     from kvpoll.runtime.bootstrap.server import BootstrapServer
-    from kvpoll.runtime.pools.aux_row import AuxRow
+    from kvpoll.runtime.observability.health import Health
+    from kvpoll.runtime.pools.aux_row import AuxRow, Stamp
     from kvpoll.runtime.pools.layout import Layout
     from kvpoll.runtime.pools.pool import KVPool
+    from kvpoll.spec.source import BadInput
     from kvpoll.statemachine.mapping import Sizes
 
 __all__ = [
     "AuxRow",
+    "BadInput",
     "BootstrapServer",
     "DecodeEndpoint",
     "DecodeTransfer",
+    "Endpoint",
+    "GroupEvent",
+    "Health",
     "KVPoll",
     "KVPool",
     "Layout",
     "PrefillEndpoint",
     "PrefillTransfer",
+    "RankGroup",
     "Settings",
     "Sizes",
+    "Stamp",
+    "Transfer",
     "TransferError",
 ]
 
 _HOMES = {
-    "AuxRow": "runtime.pools.aux_row",
+    **dict.fromkeys(("AuxRow", "Stamp"), "runtime.pools.aux_row"),
+    "BadInput": "spec.source",
     "BootstrapServer": "runtime.bootstrap.server",
-    **dict.fromkeys(("DecodeEndpoint", "PrefillEndpoint"), "runtime.api.endpoint"),
+    **dict.fromkeys(("DecodeEndpoint", "Endpoint", "PrefillEndpoint"), "runtime.api.endpoint"),
+    **dict.fromkeys(("GroupEvent", "RankGroup"), "runtime.api.rank_group"),
+    "Health": "runtime.observability.health",
     "KVPool": "runtime.pools.pool",
     "Layout": "runtime.pools.layout",
     "Settings": "runtime.api.settings",
     "Sizes": "statemachine.mapping",
-    **dict.fromkeys(("DecodeTransfer", "KVPoll", "PrefillTransfer", "TransferError"), "runtime.api.transfer"),
+    **dict.fromkeys(
+        ("DecodeTransfer", "KVPoll", "PrefillTransfer", "Transfer", "TransferError"), "runtime.api.transfer"
+    ),
 }
 
 
-def __getattr__(name: str) -> Any:
-    if name not in _HOMES:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_lazily(f"kvpoll.{_HOMES[name]}"), name)
+if not TYPE_CHECKING:  # a type checker would accept every misspelled name
+
+    def __getattr__(name: str) -> Any:
+        if name not in _HOMES:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return getattr(import_lazily(f"kvpoll.{_HOMES[name]}"), name)

@@ -1,31 +1,9 @@
-"""The API that a serving engine embeds: the two ends of a KV transfer.
-
-    prefill = PrefillEndpoint(Settings(layout, bootstrap="127.0.0.1:8998"))
-    transfer = prefill.admit(room=4711)                    # Bootstrapping
-    ... transfer.poll() is KVPoll.WaitingForInput ...
-    transfer.send(pages=[3, 4, 5], last=True)              # Transferring, then Success
-    transfer.release()
-
-    decode = DecodeEndpoint(Settings(layout))
-    transfer = decode.admit(room=4711, bootstrap="127.0.0.1:8998")
-    ... transfer.poll() is KVPoll.WaitingForInput ...
-    transfer.publish(pages=[7, 8, 9])
-    ... transfer.poll() is KVPoll.Success: the pages are filled ...
-    transfer.commit()
-    ... the request has ended ...
-    transfer.release()
+"""The API that a serving engine embeds: the two ends of a KV transfer. docs/embedding.md is its tutorial.
 
 One endpoint is one rank: it adds a thread and I/O to a ``Sender`` or ``Receiver``, which makes all decisions. Every
 call of the engine may come from any thread, and is a message to the endpoint's thread (``rank_client``). Only
 ``wait*``, ``drain``, ``close`` and ``check`` wait for more than that thread's answer. Polls, ``health`` and the metrics
 do not wait at all.
-
-Follow a transfer by ``poll``, by a callback, or by awaiting. Its state covers this rank only: the ranks of a group take
-the minimum (``statemachine.agreement``), and reuse pages only when they are free on every rank (``free_in_group``).
-
-The engine allocates the pages and lends them to a transfer until ``pages_free``. A failed transfer keeps its pages
-until every writer has provably stopped (S1), however long that takes. Such pages are *quarantined*. A transfer fails if
-it is given pages that another one still holds.
 """
 
 from __future__ import annotations
@@ -44,7 +22,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Self
 
 from kvpoll.runtime.api.rank_client import RankClient
 from kvpoll.runtime.api.settings import Settings, check, resolved
@@ -65,11 +43,12 @@ from kvpoll.runtime.hosting.lookups import UNLISTED_LAYERS, rank_info
 from kvpoll.runtime.hosting.loop import Loop
 from kvpoll.runtime.hosting.memory import Memory
 from kvpoll.runtime.observability import health
+from kvpoll.runtime.observability.health import Health
 from kvpoll.runtime.observability.metrics import EndpointMetrics, serve
 from kvpoll.runtime.observability.page_trace import PageTrace
 from kvpoll.runtime.observability.trace_file import TraceFile, began, unwritten
 from kvpoll.runtime.pools.layout import Layout, mismatch
-from kvpoll.runtime.pools.page_list import PageMask
+from kvpoll.runtime.pools.page_list import NO_PAGES, PageMask
 from kvpoll.runtime.system.addresses import is_loopback, parse_address
 from kvpoll.runtime.system.own_host import begin_life, next_epoch, own_secret, own_token
 from kvpoll.runtime.system.threads import Thread
@@ -78,6 +57,7 @@ from kvpoll.runtime.transports.cuda_device import selected
 from kvpoll.spec.protocol import Profile, Protocol, load
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import Computed, NodeStarted, Pair, Stream, Violated
+from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.groups import Pages, required_layers
 from kvpoll.statemachine.mapping import Sizes, map_ranks
 from kvpoll.statemachine.ranks.client import Entry, RankConfig
@@ -130,7 +110,8 @@ class Endpoint(RankClient, ABC):
 
     The constructor opens the sockets and starts the thread; ``close`` or a ``with`` block ends them. If it cannot
     start, it raises BadInput with the cause and the fix, and leaves no thread or socket behind. Any thread may call the
-    public methods, but a callback must not call one that blocks. Create endpoints after a fork, not before.
+    public methods, but a callback must not call one that blocks. Create endpoints after a fork, not before: a
+    child closes its parent's listening sockets, except those of NIXL and Mooncake.
 
     * settings: the settings, with addresses and defaults resolved.
     * name, node: the name of the engine, and of this rank.
@@ -243,7 +224,7 @@ class Endpoint(RankClient, ABC):
             seed=self.epoch,
             token=self._token(),
             info=self._info(),
-            fits=self._problem,
+            fits=partial(self._problem, tensor_shape=()),  # prefill refuses that, so both sides learn of it
             moment=self.log,
             stream=stream,
             watch=watch,
@@ -331,10 +312,10 @@ class Endpoint(RankClient, ABC):
         self._is_measured = False
         self.host.loop.soon(self._publish)
 
-    def health(self) -> dict[str, Any]:
+    def health(self) -> Health:
         """Return whether a request can finish here (``ok``), and why. Never blocks (``last_status``).
 
-        ``runtime.health.report`` describes the keys.
+        ``Health`` describes the keys.
         """
         return health.report(self.last_status())
 
@@ -370,7 +351,8 @@ class Endpoint(RankClient, ABC):
 
         For a planned scale-down. No admitted request fails because of it: prefill stays registered until decode has
         published for each. Returns False if some remain after ``timeout_s`` seconds; ``close`` would then abort them.
-        Raises TransferError in a callback.
+        Raises TransferError in a callback. A request that only decode has admitted fails with "never_opened", and
+        decode then looks prefill up again.
         """
         self.refuse_own_thread("drain")
         if not self.is_draining:
@@ -391,8 +373,9 @@ class Endpoint(RankClient, ABC):
 
         Peers get a Goodbye, which frees their quarantined pages, only if all transfers were aborted within
         ``ORDERLY_LIMIT_S`` and no write of this rank is still in flight. Otherwise they must detect the exit
-        themselves. Pages of this rank that are not free by then never will be: the process must keep that memory
-        allocated, or exit.
+        themselves, and the remaining transfers fail without being logged or counted. Pages of this rank that are not
+        free by then never will be: the process must keep that memory allocated, or exit. The pool stays readable as
+        long as something refers to it. A pending DNS lookup can outlast the call.
         """
         if os.getpid() != self._process or not self._closing.acquire(blocking=False):
             return
@@ -421,7 +404,7 @@ class Endpoint(RankClient, ABC):
         if self._has_ended and not self._status.writes:
             self._end_life()
 
-    def __enter__(self) -> Any:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *exception: object) -> None:
@@ -439,12 +422,12 @@ class Endpoint(RankClient, ABC):
 
     def _measure(self) -> None:
         self._asked_s, self._is_measured = None, True
-        self._counts, self._status = health.counts(self.host), health.measure(self.host)
+        self._counts, self._status = health.counts(self.host, self._dropped), health.measure(self.host)
 
     def _publish(self) -> None:
         try:
             if self._is_measured:
-                self._counts = health.counts(self.host)
+                self._counts = health.counts(self.host, self._dropped)
             else:
                 self._measure()
         finally:
@@ -472,11 +455,11 @@ class Endpoint(RankClient, ABC):
         self.violations.append(event)
         self.log("violated", event.pair, invariant=event.invariant, text=event.text)
 
-    def _problem(self, topology: Topology) -> str | None:
-        """Return why a prefill engine cannot serve this rank, and the fix; or None."""
+    def _problem(self, topology: Topology, **ignored: Any) -> str | None:
+        """Return why a prefill engine cannot serve this rank, and the fix; or None. ignored: blank layout fields."""
         if topology.pp_size > 1 and topology.server_epoch is None and "layers" not in self.settings.skip_checks:
             return UNLISTED_LAYERS
-        own = replace(self.settings.layout, more=(), offsets=(), stride=0, segments=())
+        own = replace(self.settings.layout, more=(), offsets=(), stride=0, segments=(), **ignored)
         theirs: dict[str, Any] = {"page_tokens": topology.page_size or 0, "dtype": topology.kv_cache_dtype or own.dtype}
         if own.name:  # the server reports prefill's first group, which may be another one
             theirs = {}
@@ -528,7 +511,12 @@ class PrefillEndpoint(Endpoint):
 
     def _prepare(self, transfer: Transfer, poll: KVPoll, cause: str | None) -> tuple[KVPoll, str | None]:
         if poll is WAITING:
-            transfer.pending.wanted = self.rank.wanted_by_group(transfer.pending.pair)
+            pending = transfer.pending
+            pending.wanted = wanted = self.rank.wanted_by_group(pending.pair)
+            published = self.rank.decodes.of(Incarnation(*pending.pair, self.epoch)) if sum(wanted) == 1 else ()
+            if any(each.pages == NO_PAGES for each in published):
+                pending.wanted = (0,) * len(wanted)
+                pending.filler = (self.settings.layout.outline[wanted.index(1)].first,)
         return (poll, None) if cause is None else super()._prepare(transfer, poll, cause)
 
     def pages_taken(self, entry: Entry, pages: Pages) -> None:
@@ -543,8 +531,8 @@ class PrefillEndpoint(Endpoint):
         room: int,
         attempt: int | None = None,
         rid: str | None = None,
-        on_poll: Callable[[PrefillTransfer, KVPoll], None] | None = None,
-        on_pages_free: Callable[[PrefillTransfer], None] | None = None,
+        on_poll: Callable[[PrefillTransfer, KVPoll], object] | None = None,
+        on_pages_free: Callable[[PrefillTransfer], object] | None = None,
         *,
         computing: bool = False,
         prefill_dp: int | None = None,
@@ -634,8 +622,8 @@ class DecodeEndpoint(Endpoint):
         bootstrap: str,
         attempt: int | None = None,
         rid: str | None = None,
-        on_poll: Callable[[DecodeTransfer, KVPoll], None] | None = None,
-        on_pages_free: Callable[[DecodeTransfer], None] | None = None,
+        on_poll: Callable[[DecodeTransfer, KVPoll], object] | None = None,
+        on_pages_free: Callable[[DecodeTransfer], object] | None = None,
         *,
         prefill_dp: int | None = None,
     ) -> DecodeTransfer:
@@ -655,8 +643,9 @@ class DecodeEndpoint(Endpoint):
         try:
             bootstrap = checked_address(bootstrap)
         except BadInput as error:
+            handle = transfer._for_engine()
             transfer.refuse(f"bad_address: {error}")
-            return transfer
+            return handle
         return self._open(transfer, begin, bootstrap)
 
     def decline(self, room: int, bootstrap: str, attempt: int | None = None) -> None:

@@ -13,12 +13,23 @@ from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
 from kvpoll.runtime.api.settings import Settings
-from kvpoll.runtime.api.transfer import BOOTSTRAPPING, FAILED, SUCCESS, DecodeTransfer, KVPoll, Transfer, TransferError
+from kvpoll.runtime.api.transfer import (
+    BOOTSTRAPPING,
+    ENDED,
+    FAILED,
+    SUCCESS,
+    DecodeTransfer,
+    KVPoll,
+    Pending,
+    Transfer,
+    TransferError,
+)
 from kvpoll.runtime.hosting.host import Host
 from kvpoll.runtime.observability.logs import Moments
 from kvpoll.runtime.observability.metrics import EndpointMetrics
 from kvpoll.runtime.observability.page_trace import PageTrace
 from kvpoll.runtime.pools.aux_row import read_row
+from kvpoll.runtime.pools.page_list import NO_PAGES
 from kvpoll.runtime.pools.pool import KVPool
 from kvpoll.spec.trace import Committed, Pair, Reserved
 from kvpoll.spec.vocabulary import ROOM_MAX, Incarnation, Poll
@@ -33,7 +44,6 @@ STUCK_S: Final = 10.0
 """``health`` reports the endpoint's thread as broken after this long without an answer."""
 
 POLLS: Final = {poll.name: poll for poll in KVPoll}
-ENDED: Final = (KVPoll.Failed, KVPoll.Success)
 
 T = TypeVar("T", bound=Transfer)
 
@@ -45,6 +55,7 @@ class RankClient:
     thread has not opened yet. _transfers: those that it has, by the rank's pair. _unpublished: transfers with a change
     that the engine cannot see yet. _upcoming: by room, the attempt number that the rank would give next, unless that is
     0; the endpoint's thread writes it for ``admit`` to read. _waiting: one event for each thread in ``_catch_up``.
+    _dropped: the rank's pairs of the transfers that the engine has dropped without release.
     """
 
     settings: Settings
@@ -67,6 +78,7 @@ class RankClient:
         self._arriving: dict[Transfer, bool] = {}
         self._unpublished: dict[Transfer, None] = {}
         self._waiting: set[threading.Event] = set()
+        self._dropped: set[Pair] = set()
         self._overdue: threading.Event | None = None
         self._asked_s: float | None = None
 
@@ -75,7 +87,15 @@ class RankClient:
     @property
     def transfers(self) -> dict[Pair, Transfer]:
         """The transfers that are not over, by (room, attempt)."""
-        return self._admitted.copy()
+        return {pair: transfer._for_engine() for pair, transfer in self._admitted.copy().items()}
+
+    def is_running(self) -> bool:
+        """Whether the endpoint's thread still carries out calls from this process."""
+        return not self._has_ended and os.getpid() == self._process
+
+    def note_dropped(self, transfer: Transfer) -> None:
+        """Record that nobody will release a transfer, so that ``health`` can name the aux rows that are lost."""
+        self.do(self._note_dropped, transfer.pending)
 
     def do(self, function: Callable[..., Any], *arguments: Any) -> None:
         """Run a function in the endpoint's thread; a no-op once the endpoint is closed. Raises TransferError in a
@@ -116,7 +136,8 @@ class RankClient:
         return asked_s is not None and time.monotonic() - asked_s > STUCK_S and self._thread.is_alive()
 
     def _open(self, transfer: T, begin: Callable[..., object], *arguments: Any) -> T:
-        """Have the endpoint's thread begin a transfer. One that cannot begin has failed."""
+        """Have the endpoint's thread begin a transfer. One that cannot begin has failed. Returns its handle."""
+        handle = transfer._for_engine()
         room, attempt = pair = transfer.pair
         if not 0 < room <= ROOM_MAX or not 0 <= attempt <= ATTEMPT_MAX:
             transfer.refuse(
@@ -135,7 +156,7 @@ class RankClient:
             self.do(self._begin, transfer, begin, arguments)
             if self._has_ended:  # meanwhile; the thread may not have seen this transfer
                 self._turn_away(transfer)
-        return transfer
+        return handle
 
     def _turn_away(self, transfer: Transfer) -> None:
         """Fail a transfer that the endpoint's thread will never open. Of two threads that try, one does it."""
@@ -177,6 +198,11 @@ class RankClient:
         if entry is not None and not entry.is_parked and transfer.pending.poll is BOOTSTRAPPING:
             self.polled(pair, self.rank.poll(entry), self.rank.report(entry).cause)
 
+    def _note_dropped(self, pending: Pending) -> None:
+        if not pending.is_refused:  # its pair may be another transfer's
+            self._dropped.add(pending.pair)
+            self.health_changed()
+
     def _choose_pair(self, transfer: Transfer) -> Pair:
         room, attempt = transfer.pending.pair
         return self.rank.pair_of(room, attempt if transfer.is_counted else None)
@@ -204,6 +230,7 @@ class RankClient:
 
     def finish(self, pair: Pair) -> None:
         """Carry out the engine's ``release``. The transfer is forgotten when its pages are free too."""
+        self._dropped.discard(pair)
         self.rank.release(pair)
         transfer = self._transfers.get(pair)
         if transfer is not None:
@@ -214,8 +241,8 @@ class RankClient:
         self._has_ended = True
         unopened = [transfer for transfer in self._arriving.copy() if self._arriving.pop(transfer, False)]
         for transfer in (*unopened, *self._transfers.copy().values()):
-            if transfer.pending.poll not in ENDED:
-                self._move(transfer, KVPoll.Failed, "endpoint_closed")
+            if self._change(transfer).pending.poll not in ENDED:  # one that has ended may have a release in the queue
+                transfer.move(KVPoll.Failed, "endpoint_closed")
         self._publish()
         for done in self._waiting.copy():
             done.set()
@@ -277,7 +304,7 @@ class RankClient:
 
     def pages_taken(self, entry: Entry, pages: Pages) -> None:
         """Trace the pages."""
-        if self._page_trace is not None and self.host.wants(Reserved):
+        if self._page_trace is not None and self.host.wants(Reserved) and pages != NO_PAGES:
             self._page_trace.taken(entry.incarnation, pages)
 
     def pages_freed(self, own: Incarnation, pages: Pages, were_taken: bool) -> None:

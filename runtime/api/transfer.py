@@ -14,18 +14,21 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import sys
 import threading
 import time
+import warnings
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
 from operator import index
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol, Self
 
+from kvpoll.runtime.api.handle import Handled
 from kvpoll.runtime.api.settings import Settings
 from kvpoll.runtime.pools import aux_row
-from kvpoll.runtime.pools.page_list import are_below, are_distinct, page_list
+from kvpoll.runtime.pools.page_list import NO_PAGES, are_below, are_distinct, page_list
 from kvpoll.runtime.pools.pool import KVPool
 from kvpoll.spec.source import BadInput
 from kvpoll.statemachine.ranks.rank import Rank
@@ -56,6 +59,8 @@ BOOTSTRAPPING, WAITING, TRANSFERRING = KVPoll.Bootstrapping, KVPoll.WaitingForIn
 SUCCESS, FAILED = KVPoll.Success, KVPoll.Failed
 """For comparisons that every request makes: Python 3.11 reads a member of an enum nine times slower than a global."""
 
+ENDED: Final = (FAILED, SUCCESS)
+
 
 class TransferError(Exception):
     """The engine has misused the API, for example by sending after the last pages or by blocking in a callback.
@@ -73,6 +78,12 @@ class Owner(Protocol):
     pool: KVPool
     is_closed: bool
     callback_errors: int
+
+    def is_running(self) -> bool:
+        """Whether the endpoint's thread still carries out calls from this process."""
+
+    def note_dropped(self, transfer: Transfer) -> None:
+        """Record that nobody will release a transfer."""
 
     def do(self, function: Callable[..., Any], *arguments: Any) -> None:
         """Run a function in the endpoint's thread."""
@@ -113,7 +124,8 @@ class Pending:
     * returned: how many pages the rank has given back.
     * is_finished: the rank has carried out the release.
     * is_refused: the request never reached the rank.
-    * news: the callbacks that are due: a poll state for ``on_poll``, None for ``on_pages_free``.
+    * news: the poll states for which ``on_poll`` is due.
+    * filler: on prefill, what the rank sends in place of ``NO_PAGES``, if decode has published that.
     """
 
     pair: tuple[int, int]
@@ -124,25 +136,39 @@ class Pending:
     returned: int = 0
     is_finished: bool = False
     is_refused: bool = False
-    news: list[KVPoll | None] = field(default_factory=list)
+    news: list[KVPoll] = field(default_factory=list)
+    filler: tuple[int, ...] = ()
 
 
-class Transfer:
+class Transfer(Handled):
     """One request's transfer on this rank. ``admit`` creates it, and the engine must ``release`` it in every case.
 
-    Any thread may call any method. Only ``wait`` and ``wait_pages_free`` block. In a process forked from the
-    endpoint's, calls that need the endpoint's thread raise TransferError.
+    A ``with`` or ``async with`` block releases it at its end, and first aborts it after an exception or a cancellation.
+    Neither waits for the pages. A transfer that is dropped without release logs a warning and gives a ResourceWarning.
+    It keeps its aux row and its pages, and ``endpoint.transfers`` still has it.
+
+    Any thread may call any method. Only ``wait`` and ``wait_pages_free`` block. ``poll()``, ``failure``, ``wanted`` and
+    ``pages_free`` change together. In a process forked from the endpoint's, calls that need the endpoint's thread raise
+    TransferError.
 
     * room: the bootstrap room.
     * is_counted: the engine gave an attempt number.
-    * pair: (room, attempt), fixed by ``admit``. It equals the rank's own (``pending.pair``) unless ``admit`` got no
-      attempt number and raced with a message about the room, or with the room's expiry.
+    * pair: (room, attempt), fixed by ``admit``. If ``admit`` got no attempt number and raced with a message about the
+      room, or with the room's expiry, the rank may count another attempt. Traces and logs show the rank's.
     * on_poll(transfer, poll): called for every poll state, in order. ``poll()`` may already return a later one.
-    * on_pages_free(transfer): called when all pages have been returned.
+    * on_pages_free(transfer): called exactly once, when the transfer has ended and all its pages are back. For one that
+      never took a page, that is after ``release``. It is not called for pages that are held when the endpoint closes.
 
-    Callbacks run in the endpoint's thread and must not block. Pass them to ``admit``, so that no event is missed. Their
-    exceptions are logged and counted in ``endpoint.callback_errors``, and fail no request.
+    Callbacks run in the endpoint's thread and must not block; after ``close``, ``release`` itself calls
+    ``on_pages_free``. Pass them to ``admit``, so that no event is missed. Their exceptions are logged and counted in
+    ``endpoint.callback_errors``, and fail no request.
     """
+
+    _has_filler = False  # ``_given`` counts a page that is not the engine's
+    _is_giving = False  # the engine has checked the poll, or is about to, and has not counted its pages yet
+    _is_let_go = False  # the engine itself has called ``release``
+    _is_end_told = False  # ``on_poll`` has got Success or Failed
+    _was_dropped = False
 
     def __init__(
         self,
@@ -151,9 +177,10 @@ class Transfer:
         rid: str | None,
         room: int,
         attempt: int | None,
-        on_poll: Callable[[Any, KVPoll], None] | None = None,
-        on_pages_free: Callable[[Any], None] | None = None,
+        on_poll: Callable[[Self, KVPoll], object] | None = None,
+        on_pages_free: Callable[[Self], object] | None = None,
     ) -> None:
+        self._kept = None
         self.endpoint = endpoint
         self._rank = rank  # only to name the methods that the endpoint's thread will call
         self._rid = rid
@@ -161,8 +188,8 @@ class Transfer:
         self.is_counted = attempt is not None
         self.pair = self.room, 0 if attempt is None else _whole(attempt)
         self.pending = Pending(self.pair)
-        self.on_poll = on_poll
-        self.on_pages_free = on_pages_free
+        self.on_poll: Callable[[Self, KVPoll], object] | None = on_poll
+        self.on_pages_free: Callable[[Self], object] | None = on_pages_free
         self.admitted_s = time.monotonic()
         self.ready_s: float | None = None
         self.was_exposed = False
@@ -172,9 +199,24 @@ class Transfer:
         self._is_released = self._was_refused = False
         self._giving = threading.RLock()  # a signal handler may abort what its thread is about to send
         self._waiters: list[Callable[[], None]] = []
+        self._free_told = threading.Lock()  # taken once, and never waited for
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.rid} {self.poll().name} on {self.endpoint.node}>"
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *details: object) -> None:
+        if kind is not None:
+            self.abort(f"aborted: {kind.__name__}")
+        self.release()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, kind: type[BaseException] | None, *details: object) -> None:
+        self.__exit__(kind)
 
     @property
     def rid(self) -> str:
@@ -199,7 +241,7 @@ class Transfer:
     def pages_held(self) -> int:
         """Return how many pages the transfer was given and has not returned."""
         returned = self._shown.returned  # first: both only grow
-        return self._given - returned
+        return max(0, self._given - returned - self._has_filler)
 
     @property
     def pages_free(self) -> bool:
@@ -299,20 +341,40 @@ class Transfer:
         An unfinished transfer is aborted. Its pages return only once no write can touch them: see ``pages_free``.
         """
         with self._ending():
-            if self._is_released:
-                return
-            self._is_released = True
-        self._order(self.endpoint.finish)
+            was_released, self._is_released, self._is_let_go = self._is_released, True, True
+        if not was_released:
+            self._order(self.endpoint.finish)
+        elif self._was_refused:
+            self.endpoint.do(self._tell_if_free)
+        if self.endpoint.is_closed and (self._was_refused or not self.endpoint.is_running()):
+            self._tell_if_free()
 
     def _ending(self) -> contextlib.AbstractContextManager[Any]:
         """The lock, unless the endpoint is closing: a signal handler that closes it may have interrupted the holder."""
         return contextlib.nullcontext() if self.endpoint.is_closed else self._giving
 
     def _order(self, function: Callable[..., Any], *arguments: Any) -> None:
-        self.endpoint.do(self.endpoint.contained, self, function, arguments)
+        self.endpoint.do(self.endpoint.contained, self._kept or self, function, arguments)
+
+    def _give(self, what: str, pages: Sequence[int], filler: tuple[int, ...] = ()) -> bool:
+        """Count pages as the transfer's, under the lock. Returns False if it has failed; raises TransferError.
+
+        The endpoint's thread never waits for that lock. It sees ``_is_giving``, and leaves ``on_pages_free`` for later.
+        """
+        self._is_giving = True
+        try:
+            if not self._may_give(what, pages):
+                return False
+            self._has_filler = bool(filler)
+            self._given += len(pages) + len(filler)
+            self.was_exposed = True
+            return True
+        finally:
+            self._is_giving = False
+            if self._shown.poll in ENDED:
+                self.endpoint.do(self._tell_if_free)
 
     def _may_give(self, what: str, pages: Sequence[int]) -> bool:
-        """Check that pages may be handed over. Returns False if the transfer has failed; raises TransferError."""
         if self._is_released and not self._was_refused:
             raise TransferError(f"{what}: {self.rid} was released; admit another transfer")
         if self._shown.poll == BOOTSTRAPPING:
@@ -323,9 +385,23 @@ class Transfer:
             raise TransferError(f"{what}: page {outside} is outside the pool of {count} pages")
         return self._shown.poll != FAILED
 
-    def _give(self, pages: Sequence[int]) -> None:
-        self._given += len(pages)
-        self.was_exposed = True
+    def _dropped(self) -> None:
+        """Warn, unless a callback is still due: the engine may release the transfer there."""
+        if self._is_released or self._was_dropped or sys.is_finalizing():
+            return
+        is_poll_due = self.on_poll is not None and not self._is_end_told
+        is_free_due = self.on_pages_free is not None and self._frees_unreleased() and not self._free_told.locked()
+        if is_poll_due or is_free_due or self.endpoint.is_closed or not self.endpoint.is_running():
+            return
+        self._was_dropped = True
+        self.endpoint.note_dropped(self)
+        text = f"{self!r} was dropped without release(), and keeps its aux row and pages; use it in a `with` block"
+        _log.warning("%s", text)
+        warnings.warn(text, ResourceWarning, stacklevel=3)
+
+    def _frees_unreleased(self) -> bool:
+        """Can ``on_pages_free`` come before ``release``?"""
+        return self._given > 0
 
     # -- from the endpoint
 
@@ -338,7 +414,7 @@ class Transfer:
             if self.given_up_as is None:  # else it was declined, which is no failure
                 self.endpoint.note_failure(cause, self.pair, self.rid)
             if self.on_poll is not None:
-                self.endpoint.do(self._tell, self.on_poll, self, KVPoll.Failed)
+                self.endpoint.do(self._tell, self.on_poll, KVPoll.Failed)
 
     @property
     def pages_out(self) -> int:
@@ -348,8 +424,6 @@ class Transfer:
     def give_back(self, count: int) -> None:
         """Record that ``count`` pages are free again."""
         self.pending.returned += count
-        if self.pending.returned == self._given:
-            self.pending.news.append(None)
 
     def move(self, poll: KVPoll, cause: str | None) -> None:
         """Record a new poll state, which the engine sees after ``show``."""
@@ -368,17 +442,29 @@ class Transfer:
             for wake in list(self._waiters):
                 wake()
         news, self.pending.news = self.pending.news, []
+        has_callbacks = self.on_poll is not None or self.on_pages_free is not None
+        handle = self._for_engine() if has_callbacks and not self._is_released else None  # see ``_dropped``
         for poll in news:
-            if poll is None:
-                self._tell(self.on_pages_free, self)
-            else:
-                self._tell(self.on_poll, self, poll)
+            self._tell(self.on_poll, poll)
+        if self._shown.poll in ENDED:
+            self._is_end_told = True
+        self._tell_if_free()
+        del handle
 
-    def _tell(self, callback: Callable[..., None] | None, *arguments: Any) -> None:
+    def _tell_if_free(self) -> None:
+        """Call ``on_pages_free`` once no page is out and none can follow. A ``_give`` that starts now is refused."""
+        shown = self._shown
+        if self.on_pages_free is None or not (shown.poll in ENDED or shown.is_finished) or self._is_giving:
+            return
+        # Before the engine gives pages, it may be allocating or computing them. Only ``release`` shows that it is done.
+        if shown.returned == self._given and (shown.returned or self._is_let_go) and self._free_told.acquire(False):
+            self._tell(self.on_pages_free)
+
+    def _tell(self, callback: Callable[..., object] | None, *arguments: Any) -> None:
         if callback is None:
             return
         try:
-            callback(*arguments)
+            callback(self._for_engine(), *arguments)
         except BaseException:  # the engine's bug must affect neither this request nor another
             self.endpoint.callback_errors += 1
             _log.exception("%s: a callback of %s failed", self.endpoint.node, self.rid)
@@ -396,7 +482,7 @@ class PrefillTransfer(Transfer):
 
     @property
     def wanted(self) -> int | None:
-        """How many pages decode has asked for; 0 if it needs nothing from this rank (MLA).
+        """How many pages decode has asked for; 0 if it has the whole prompt cached, or needs none from this rank (MLA).
 
         None before WaitingForInput, so an engine that sees a number may ``send``.
         """
@@ -439,11 +525,11 @@ class PrefillTransfer(Transfer):
         last pipeline stage, since each decode rank gets them from only one.
         * first_token: the id of the token that prefill sampled.
         * prompt_tokens, cached_tokens: the prompt's length and its cached prefix, in tokens.
-        * payload: the engine's own data, at most ``layout.row_bytes - 64`` bytes. If decode's row is too small for it,
-          the transfer fails.
+        * payload: the engine's own data, at most ``layout.row_bytes - 64`` bytes, and by default 256. If decode's row
+          is too small for it, the transfer fails.
         * optional_payload: appended to ``payload`` only if decode's row has room for both.
         * stamp: the weights that have computed the KV, which decode reads with ``stamp()``. Give it if and only if the
-          layout has ``stamped``.
+          layout has ``stamped``. It takes up to 192 bytes of the row.
 
         Raises TransferError before WaitingForInput, after the last pages and after ``release``; for no pages or a page
         outside the pool; and for aux data that does not fit its field or row, or a layout without rows.
@@ -470,12 +556,12 @@ class PrefillTransfer(Transfer):
         with self._giving:
             if self._sent_last:
                 raise TransferError(f"send: {self.rid} has sent its last pages already; it can only be released")
-            if not self._may_give("send", given):
+            filler = self.pending.filler if last else ()
+            if not self._give("send", given, filler):
                 return False
             self._sent_last = last
-            self._give(given)
         aux = aux_row.Offer(row, bytes(optional_payload), stamp) if row and (optional_payload or stamp) else row
-        self._order(self._rank.send, given, last, aux, getattr(after, "query", after))
+        self._order(self._rank.send, (*given, *filler) if filler else given, last, aux, getattr(after, "query", after))
         return True
 
     def computed(self) -> None:
@@ -502,28 +588,27 @@ class DecodeTransfer(Transfer):
         """Send prefill the destination pages. Call it once, at WaitingForInput.
 
         * pages: page numbers in this rank's pool, in prompt order, for everything that prefill is to send. The transfer
-          owns them until ``pages_free``. It fails with "page_in_use" if another transfer still holds one.
+          owns them until ``pages_free``. It fails with "page_in_use" if another transfer still holds one. If the whole
+          prompt is cached, give none: only the aux data is then transferred, which needs a prefill of 0.4.0 or later.
         * row: ignored; the endpoint allocates the aux row.
         * expect: a prefix that prefill's payload must have, such as a digest of the prompt. Otherwise the transfer
           fails with "prefill has computed another prompt".
 
         Returns False, and takes no pages, if the transfer has failed. Raises TransferError before WaitingForInput, on a
-        second call and after ``release``; and for no pages, a duplicate page, or a page outside the pool.
+        second call and after ``release``; and for a duplicate page, or a page outside the pool.
         """
         given = page_list(pages)
-        if not given:
-            raise TransferError(f"publish: no pages of {self.rid}; what decode has in its cache needs no transfer")
         if not are_distinct(given):
             [(twice, _)] = Counter(given).most_common(1)
             raise TransferError(f"publish: page {twice} is given twice; every page of a prompt is another one")
         with self._giving:
             if self._is_published:
                 raise TransferError(f"publish: {self.rid} was published already; prefill may be writing to its pages")
-            if not self._may_give("publish", given):
+            expected = bytes(expect)
+            if not self._give("publish", given, () if given else NO_PAGES):
                 return False
-            self._is_published, self._expected = True, bytes(expect)
-            self._give(given)
-        self._order(self._rank.publish, given)
+            self._is_published, self._expected = True, expected
+        self._order(self._rank.publish, given or NO_PAGES)
         return True
 
     def commit(self) -> None:
@@ -561,6 +646,9 @@ class DecodeTransfer(Transfer):
         """
         row = self.aux()
         return b"" if row is None else aux_row.unpack_stamp(self.endpoint.pool.get_row(self._shown.row), row)
+
+    def _frees_unreleased(self) -> bool:
+        return self._given > 0 and (self._shown.poll is not SUCCESS or self.given_up_as is not None)
 
     def has_expected_payload(self, index: int) -> bool:
         """Whether the payload in aux row ``index``, which was just filled, starts as ``publish`` expected."""

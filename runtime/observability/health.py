@@ -2,23 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Any, NamedTuple
+from collections.abc import Collection, Iterator
+from typing import Any, NamedTuple, TypedDict
 
 from kvpoll.runtime.hosting.host import Host
 from kvpoll.runtime.transports.open_files import can_open_file
 from kvpoll.runtime.transports.writer_thread import PostingTransport
 from kvpoll.spec import RELEASE
+from kvpoll.spec.trace import Pair
 from kvpoll.statemachine.ranks.host import engine_of
 from kvpoll.statemachine.ranks.receiver import Receiver
 from kvpoll.statemachine.ranks.sender import Sender
 
 
 class Status(NamedTuple):
-    """A rank and its host at one moment. ``report`` describes most fields.
+    """A rank and its host at one moment. ``Health`` describes most fields.
 
     last_answer: of a bootstrap server. rooms, writes: how many are kept. The fields from ``ending`` to
     ``obstacles`` do not depend on the endpoint's thread, so they are current even if it is stuck or gone.
+    has_no_row: decode's aux rows are all in use. lost_rows: their number, if dropped transfers hold them all.
     """
 
     can_serve: bool
@@ -41,13 +43,22 @@ class Status(NamedTuple):
     defects: tuple[str, ...] = ()
     broken_threads: tuple[str, ...] = ()
     obstacles: tuple[str, ...] = ()
+    has_no_row: bool = False
+    lost_rows: int = 0
 
 
-def counts(host: Host) -> dict[str, Any]:
-    """The fields of ``Status`` that change with single requests. In the loop's thread, and cheap."""
+def counts(host: Host, dropped: Collection[Pair] = ()) -> dict[str, Any]:
+    """The fields of ``Status`` that change with single requests. In the loop's thread, and cheap.
+
+    dropped: the transfers that nobody will release.
+    """
     rank = host.rank
     quarantine = rank.quarantine
+    holders = rank.aux.held if type(rank) is Receiver and not rank.aux.free else {}
+    is_lost = len(dropped) >= len(holders) > 0 and all(pair in dropped for pair in holders)
     return {
+        "has_no_row": bool(holders),
+        "lost_rows": len(holders) * is_lost,
         "quarantined_pages": quarantine.pages if quarantine else 0,
         "waiting_for": quarantine.by_peer.copy() if quarantine else {},
         "waiting_writes": len(rank.rowless) if type(rank) is Receiver else host.writes.waiting,
@@ -77,8 +88,11 @@ def measure(host: Host) -> Status:
 
 def completed(status: Status, host: Host) -> Status:
     """A measured status with the fields that need no look at the rank. Any thread."""
-    used_up = (*host.plane.used_up, *["aux_rows"] * bool(status.waiting_writes), *["quarantine"] * status.is_blocked)
+    lacks_rows = status.has_no_row or bool(status.waiting_writes)
+    used_up = (*host.plane.used_up, *["aux_rows"] * lacks_rows, *["quarantine"] * status.is_blocked)
     versions, obstacles = host.peer_watch.releases.copy(), tuple(_obstacles(host))
+    if status.lost_rows:
+        obstacles += (f"all {status.lost_rows} aux rows are held by transfers that were dropped without release()",)
     return status._replace(used_up=used_up, peer_versions=versions, obstacles=obstacles)
 
 
@@ -100,22 +114,52 @@ def _obstacles(host: Host) -> Iterator[str]:
             yield f"KV transfers fail with all {len(living)} peer engines, although they answer heartbeats"
 
 
-def report(status: Status) -> dict[str, Any]:
-    """The result of ``Endpoint.health``.
+class WaitingFor(TypedDict):
+    """An engine and epoch for which pages are quarantined, as ``declare_dead`` takes them, and how many."""
 
-    ok: a request can finish here.
-    state: prefill's registration ("registered", "registering", "exhausted"), "serving", "draining" or "closed".
-    transfers, quarantined_pages, waiting_writes (for an aux row): counts.
-    defects: the first unexpected exceptions in the endpoint's threads; each failed only the requests that it affected.
-    broken_threads: threads that have died of one, or fail at every step.
-    obstacles: why this rank refuses or cannot advance work for any peer, in words.
-    bootstrap_down: this prefill rank's bootstrap server does not answer, so no new decode rank can find it.
-    used_up: "aux_rows"; "quarantine" if all aux rows or all pages wait for proof that a write has ended; and limits at
-    which messages were just dropped. With "too_many_peers" there are no files left for another peer (``ulimit -n``).
-    waiting_for: the engines and epochs for which pages are quarantined, as ``declare_dead`` takes them, and how many.
-    stalled: the engine holds requests and has reported no progress for ``engine_stall_s``.
-    version, peer_versions: the kvpoll release of this rank and of its peers; None for 0.1.0, which reports none.
+    engine: str
+    epoch: int
+    pages: int
+
+
+class Health(TypedDict):
+    """The result of ``Endpoint.health``: a dictionary that can be sent as JSON."""
+
+    ok: bool
+    """A request can finish here."""
+    state: str
+    """Prefill's registration ("registered", "registering", "exhausted"), "serving", "draining" or "closed"."""
+    used_up: list[str]
+    """What is exhausted: "aux_rows"; "quarantine" if all aux rows or all pages wait for proof that a write has ended;
+    and limits at which messages were just dropped. With "too_many_peers" no file is left for another peer
+    (``ulimit -n``).
     """
+    transfers: int
+    """How many transfers are not over."""
+    quarantined_pages: int
+    """How many pages of failed transfers a write may still reach."""
+    defects: list[str]
+    """The first unexpected exceptions in the endpoint's threads. Each failed only the requests that it affected."""
+    broken_threads: list[str]
+    """Threads that have died of one, or fail at every step."""
+    obstacles: list[str]
+    """Why this rank refuses or cannot advance work for any peer, in words."""
+    bootstrap_down: bool
+    """This prefill rank's bootstrap server does not answer, so no new decode rank can find it."""
+    waiting_writes: int
+    """How many transfers wait for an aux row."""
+    waiting_for: list[WaitingFor]
+    """The engines for which pages are quarantined."""
+    stalled: bool
+    """The engine holds requests and has reported no progress for ``engine_stall_s``."""
+    version: str
+    """The kvpoll release of this rank."""
+    peer_versions: dict[str, str | None]
+    """The release of each peer; None for 0.1.0, which reports none."""
+
+
+def report(status: Status) -> Health:
+    """The result of ``Endpoint.health``."""
     is_stalled = status.is_stalled and status.transfers > 0
     is_able = status.can_serve and not status.is_blocked and not is_stalled and "too_many_peers" not in status.used_up
     is_broken = bool(status.broken_threads or status.obstacles)

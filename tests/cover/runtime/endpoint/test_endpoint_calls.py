@@ -69,7 +69,6 @@ def test_calls_that_cannot_mean_anything_are_refused_and_change_nothing(stage: S
     with pytest.raises(TransferError, match="is WaitingForInput; its pages are whole"):
         target.commit()
     for pages, says in (
-        ([], "no pages"),
         ([1, 1], "page 1 is given twice"),
         ([64], "page 64 is outside the pool of 64"),
         ([-1], "page -1 is outside"),
@@ -87,8 +86,8 @@ def test_calls_that_cannot_mean_anything_are_refused_and_change_nothing(stage: S
         source.send([1], first_token=3)
     with pytest.raises(TransferError, match="above 64 bits"):
         source.send([1], last=True, prompt_tokens=-1)
-    with pytest.raises(TransferError, match="give the layout row_bytes = 65 or more"):
-        source.send([1], last=True, payload=b"x")
+    with pytest.raises(TransferError, match="give the layout row_bytes = 321 or more"):
+        source.send([1], last=True, payload=b"x" * 257)
     source.send([1])
     source.send([2], last=True)
     with pytest.raises(TransferError, match="has sent its last pages"):

@@ -1,0 +1,35 @@
+"""Lets an endpoint notice that the engine has dropped a transfer, although the endpoint still refers to it."""
+
+from __future__ import annotations
+
+import weakref
+from typing import Self
+
+
+class Handled:
+    """An object that the endpoint keeps, and of which the engine gets only a handle.
+
+    A handle is a second instance of the same class with the same ``__dict__``. So both have one state, and a call on
+    the handle costs no indirection. The endpoint has no strong reference to it, and learns when the engine has none.
+    """
+
+    __slots__ = ("__dict__", "__weakref__", "_kept")
+
+    _kept: Self | None  # the endpoint's instance in a handle, and None in that instance, whose constructor sets it
+    _handle: weakref.ref[Self] | None = None
+
+    def _for_engine(self) -> Self:
+        """The handle that the engine has, or a new one if it has none."""
+        handle = None if self._handle is None else self._handle()
+        if handle is None:
+            handle = object.__new__(type(self))
+            handle._kept, handle.__dict__ = self._kept or self, self.__dict__
+            self._handle = weakref.ref(handle)
+        return handle
+
+    def _dropped(self) -> None:
+        """The engine has no handle any more. Runs in any thread, possibly within the garbage collector."""
+
+    def __del__(self) -> None:
+        if self._kept is not None and self._handle is not None and self._handle() in (None, self):
+            self._dropped()

@@ -1,0 +1,150 @@
+"""Agreement between the TP and CP ranks of an engine. The decisions are those of ``statemachine.agreement``."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, Generic, Literal, Protocol, TypeVar
+
+from kvpoll.runtime.api.transfer import SUCCESS, DecodeTransfer, Transfer, TransferError
+from kvpoll.runtime.pools.aux_row import AuxRow
+from kvpoll.spec.protocol import Profile
+from kvpoll.statemachine.agreement import (
+    Report,
+    decide_bootstrap,
+    decide_transfer,
+    free_in_group,
+    given_up,
+    merge_by_request,
+)
+
+T = TypeVar("T", bound=Transfer)
+T_co = TypeVar("T_co", bound=Transfer, covariant=True)
+
+Kind = Literal["ready", "succeeded", "failed", "free"]
+
+Reports = Mapping[str, tuple[int, str | None, bool]]
+"""One rank's message: by request id, the poll, the failure cause, and whether the rank is done with the pages."""
+
+
+class _Admits(Protocol[T_co]):
+    """Either endpoint."""
+
+    profile: Profile
+
+    def admit(self, *arguments: Any, **more: Any) -> T_co: ...
+
+
+@dataclass(frozen=True)
+class GroupEvent(Generic[T]):
+    """What all ranks have agreed on for one request. Every rank gets the same events in the same step and order.
+
+    * rid, transfer: as given to ``RankGroup.add``.
+    * kind: see the table.
+    * cause: for "failed", the cause on the first rank that has one.
+    * aux: for "succeeded" on decode, the result of ``aux()``.
+
+    | Kind | What the group has done | What the engine does |
+    |---|---|---|
+    | "ready" | | ``send`` or ``publish``, now or in a later step |
+    | "succeeded" | Prefill: ``release``. Decode: ``commit``. | Decode: generate, then ``release`` on every rank |
+    | "failed" | ``abort`` and ``release`` | Answer the client, and keep the pages |
+    | "free" | Forgotten the request | Reuse its pages |
+
+    A request gets "ready" at most once, then either "succeeded" or "failed", and then "free".
+    """
+
+    rid: str
+    kind: Kind
+    transfer: T
+    cause: str | None = None
+    aux: AuxRow | None = None
+
+
+@dataclass
+class _Request(Generic[T]):
+    transfer: T
+    agreed: Kind | None = None
+    aux: AuxRow | None = None
+
+
+class RankGroup(Generic[T]):
+    """Makes the ranks of one engine act alike on their transfers, on prefill or on decode. Each rank creates one.
+
+    * endpoint: this rank's.
+    * all_gather: the engine's collective. It takes this rank's message, and returns those of all ranks in the order of
+      the ranks. A message can be pickled, or sent as JSON.
+
+    To give up a request, ``abort`` its transfer on any rank and from any thread. An abort that comes too late for the
+    step in which the request succeeds has no effect, as after ``commit``. Free pages only on the event "free": a
+    transfer's own ``pages_free`` covers one rank.
+    """
+
+    def __init__(self, endpoint: _Admits[T], all_gather: Callable[[Reports], Sequence[Reports]]) -> None:
+        self._profile = endpoint.profile
+        self._all_gather = all_gather
+        self._requests: dict[str, _Request[T]] = {}
+
+    def __len__(self) -> int:
+        """How many requests are not free yet."""
+        return len(self._requests)
+
+    def add(self, rid: str, transfer: T) -> T:
+        """Follow a transfer that was just admitted, and return it. Raises TransferError if ``rid`` is in use.
+
+        Every rank must add the request under the same id, in any order and step. It gets no event until all have.
+        """
+        request = _Request(transfer)
+        if self._requests.setdefault(rid, request) is not request:
+            raise TransferError(f"add: request {rid} is not free yet; give each attempt an id of its own")
+        return transfer
+
+    def step(self) -> list[GroupEvent[T]]:
+        """Exchange one message with the other ranks, and return what they have agreed on.
+
+        Call it on every rank in every iteration of the scheduler, also without requests. It blocks as ``all_gather``
+        does. If that raises, nothing has changed.
+        """
+        everyone = self._all_gather({rid: _report(request) for rid, request in self._requests.copy().items()})
+        known = [rid for rid in everyone[0] if all(rid in rank for rank in everyone)]
+        merged = merge_by_request([{rid: Report(*rank[rid][:2]) for rid in known} for rank in everyone])
+        events = (self._advance(rid, merged[rid], [rank[rid][2] for rank in everyone]) for rid in known)
+        return [event for event in events if event is not None]
+
+    def _advance(self, rid: str, merged: Report, are_free: list[bool]) -> GroupEvent[T] | None:
+        request = self._requests[rid]
+        transfer = request.transfer
+        if request.agreed in ("succeeded", "failed"):
+            if not free_in_group(self._profile, are_free):
+                return None
+            del self._requests[rid]
+            return GroupEvent(rid, "free", transfer)
+        decision = (decide_transfer if request.agreed else decide_bootstrap)(rid, merged)
+        if decision is None:
+            return None
+        if decision.outcome == "admit":
+            request.agreed = "ready"
+        elif decision.outcome == "drop":
+            request.agreed, request.aux = "failed", None
+            transfer.abort(decision.cause or "aborted")
+            transfer.release()
+        else:
+            request.agreed = "succeeded"
+            # An abort during the collective makes commit raise. All writes have ended by then, so the pages are whole.
+            with suppress(TransferError):
+                transfer.commit() if isinstance(transfer, DecodeTransfer) else transfer.release()
+        return GroupEvent(rid, request.agreed, transfer, decision.cause, request.aux)
+
+
+def _report(request: _Request[T]) -> tuple[int, str | None, bool]:
+    transfer = request.transfer
+    poll = transfer.poll()
+    report = Report(int(poll), transfer.failure)
+    if request.agreed in ("succeeded", "failed"):
+        return *report, transfer.is_released and transfer.pages_free
+    if poll is SUCCESS and request.aux is None and isinstance(transfer, DecodeTransfer):
+        request.aux = transfer.aux()  # before the check below, since an abort gives the row back
+    if transfer.given_up_as is not None or transfer.is_released:  # its poll may stay Success
+        report = given_up(transfer.given_up_as or "released", report)
+    return *report, False

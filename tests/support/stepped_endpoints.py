@@ -1,0 +1,94 @@
+"""Two real endpoints whose threads are parked. The test takes their turns, so that it alone decides every interleaving.
+
+Messages go through lists, the clocks are stopped, and bytes move when the test steps the fabric.
+"""
+
+from __future__ import annotations
+
+import itertools
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from kvpoll.runtime import Endpoint
+from kvpoll.runtime.api import rank_client, transfer
+from kvpoll.runtime.control.messages import Envelope
+from support.endpoint_stage import LIMIT_S, Stage
+
+SWITCHED = {transfer.__file__, rank_client.__file__}
+
+
+class SteppedStage(Stage):
+    """Decode has already found prefill. No timer of the endpoints is ever due."""
+
+    def __init__(self, **given: Any) -> None:
+        super().__init__(**given)
+        self.served()
+        self.moving = False
+        self._resume = threading.Event()
+        self._inboxes: dict[str, list[Any]] = {}
+        self.ends = {"prefill": self.prefill, "decode": self.decode}
+        for own in self.ends.values():
+            self._park(own)
+        self.settle()
+
+    def _park(self, own: Endpoint) -> None:
+        plane, loop, parked, serials = own.host.plane, own.host.loop, threading.Event(), itertools.count(1 << 40)
+        inbox = self._inboxes[plane.endpoint] = []
+
+        def send(address: str, node: str, epoch: int | None, message: Any, may_wait: bool = False) -> bool:
+            envelope = Envelope(plane.node, plane.epoch, plane.endpoint, next(serials), node, epoch)
+            self._inboxes[address].append((envelope, message))
+            return True
+
+        def between_turns(timeout_s: float) -> None:
+            loop.change_speed(time.monotonic(), 1e-9)
+            loop._due.clear()
+            plane.send, plane.receive = send, lambda: [inbox.pop(0) for _ in range(len(inbox))]
+            parked.set()
+            self._resume.wait()
+            del plane.wait
+            loop.change_speed(time.monotonic(), 1000.0)  # ``close`` needs a clock
+
+        own.do(setattr, plane, "wait", between_turns)
+        assert parked.wait(LIMIT_S)
+
+    def __exit__(self, *error: Any) -> None:
+        self._resume.set()
+        super().__exit__(*error)
+
+    def turn(self, side: str) -> None:
+        """One turn of an endpoint's loop."""
+        host = self.ends[side].host
+        host.loop.turn(host.receive, 0)
+
+    def settle(self, moves_bytes: bool = False) -> None:
+        """Take turns until nothing is left to do."""
+        while True:
+            for side in self.ends:
+                self.turn(side)
+            loops = [own.host.loop for own in self.ends.values()]
+            is_busy = any(each._posted or each._soon or not each.has_reached(each.now) for each in loops)
+            if not (is_busy or any(self._inboxes.values()) or (moves_bytes and self.fabric.run())):
+                return
+
+
+@contextmanager
+def switching(line: int, other_thread: Callable[[], object]) -> Iterator[list[bool]]:
+    """Run ``other_thread`` before the block's n-th line in the API's files. The list says whether it came to that."""
+    lines, switched, earlier = itertools.count(), [], sys.gettrace()
+
+    def at_line(frame: Any, event: str, argument: Any) -> Any:
+        if event == "line" and next(lines) == line:
+            switched.append(True)
+            other_thread()
+        return at_line
+
+    sys.settrace(lambda frame, *_: at_line if frame.f_code.co_filename in SWITCHED else None)
+    try:
+        yield switched
+    finally:
+        sys.settrace(earlier)
