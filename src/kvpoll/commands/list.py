@@ -1,4 +1,7 @@
-"""``kvpoll list``: prints the names that options and scenario files accept."""
+"""``kvpoll list``: prints the names that options and scenario files accept.
+
+The simulator is imported only where it is needed, so that the other sections work on the base install.
+"""
 
 from __future__ import annotations
 
@@ -6,32 +9,14 @@ import argparse
 import shlex
 from typing import Any, Final
 
-from kvpoll.commands import list_logs
 from kvpoll.commands.options import add_changes, add_profile
 from kvpoll.commands.screen import HOLDS, Screen, plural
-from kvpoll.sim.campaigns.plan import chosen_profile
-from kvpoll.sim.campaigns.races import FIELD
-from kvpoll.sim.inputs.faults import engine_kinds, kinds
-from kvpoll.sim.inputs.scenario import find, load_scenario, names_available
-from kvpoll.sim.outcomes.catalogue import known_races, link, races_of
 from kvpoll.sim.outcomes.symptoms import with_names
 from kvpoll.spec.invariants import INVARIANTS
-from kvpoll.spec.protocol import REFERENCE, Profile, Protocol, load
+from kvpoll.spec.protocol import REFERENCE, Profile, Protocol, labelled, load
 from kvpoll.spec.source import BadInput, nearest
 
 SECTIONS: Final = ("scenarios", "profiles", "defects", "decisions", "numbers", "invariants", "faults")
-
-MADE_FOR: Final = {
-    "": "run",
-    "small": "explore",
-    "pull": "explore",
-    "engines": "run --engine",
-    "up": "up",
-    FIELD: "reproduce",
-    "production": "run --swarm",
-}
-"""Kind of scenario -> the subcommand that it is mainly for."""
-
 
 HEADINGS: Final = {
     "for": "subcommand", "says": "description", "asks": "question", "answers": "choices",
@@ -60,9 +45,7 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
         if name not in SECTIONS:
             raise BadInput(f"unknown section {name!r}{nearest(name, (*SECTIONS, 'races'))}")
     protocol = load()
-    profile = chosen_profile(
-        protocol, arguments.profile, arguments.defects, arguments.changes, adapter=arguments.adapter or ""
-    )
+    profile = _profile(protocol, arguments)
     if is_races:
         return _races(arguments.sections[1:], profile, arguments.json, screen)
     protocol = protocol.with_defects(profile.defects)
@@ -81,11 +64,24 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
     return HOLDS
 
 
+def _profile(protocol: Protocol, arguments: argparse.Namespace) -> Profile:
+    """The profile that the options select. Defects may come from files and hooks, which the simulator loads."""
+    label, changes, adapter = arguments.profile, arguments.changes, arguments.adapter or ""
+    if label in protocol.profiles and not arguments.defects and all("=" in change for change in changes):
+        return protocol.sound(protocol.profile(labelled(label, changes), adapter))
+    from kvpoll.sim.campaigns.plan import chosen_profile
+
+    return chosen_profile(protocol, label, arguments.defects, changes, adapter=adapter)
+
+
 def _races(words: list[str], profile: Profile, as_json: bool, screen: Screen) -> int:
     """Print the races that match all words, or else the logs that they name.
 
     Any profile but the reference limits the races to those that it has.
     """
+    from kvpoll.commands import list_logs
+    from kvpoll.sim.outcomes.catalogue import known_races, link, races_of
+
     is_all = profile.name == REFERENCE
     races = known_races(load()) if is_all else races_of(profile, load())
     found = [race for race in races if race.matches(words)]
@@ -123,22 +119,38 @@ def _cell(value: Any) -> str:
     return ", ".join(value) if isinstance(value, list) else "-" if value is None else str(value)
 
 
+def _scenarios(protocol: Protocol) -> list[dict[str, Any]]:
+    from kvpoll.sim.campaigns.races import FIELD
+    from kvpoll.sim.inputs.scenario import find, load_scenario, names_available
+
+    subcommands = {
+        "": "run",
+        "small": "explore",
+        "pull": "explore",
+        "engines": "run --engine",
+        "up": "up",
+        FIELD: "reproduce",
+        "production": "run --swarm",
+    }
+    return [
+        {
+            "name": each.name,
+            "for": verb,
+            "race": each.race,
+            "title": each.title,
+            "profiles": [said.profile.name for said in each.expectations],
+        }
+        for kind, verb in subcommands.items()
+        for each in (load_scenario(find(name), protocol) for name in names_available(kind))
+    ]
+
+
 def entries(section: str, protocol: Protocol, profile: Profile) -> list[dict[str, Any]]:
     """The rows of one section, each as column -> value. The profile's values are in a column named after it."""
     own = profile.name
     match section:
         case "scenarios":
-            return [
-                {
-                    "name": each.name,
-                    "for": verb,
-                    "race": each.race,
-                    "title": each.title,
-                    "profiles": [said.profile.name for said in each.expectations],
-                }
-                for kind, verb in MADE_FOR.items()
-                for each in (load_scenario(find(name), protocol) for name in names_available(kind))
-            ]
+            return _scenarios(protocol)
         case "profiles":
             return [
                 {
@@ -182,6 +194,8 @@ def entries(section: str, protocol: Protocol, profile: Profile) -> list[dict[str
                 }
                 for each in INVARIANTS.values()
             ]
+    from kvpoll.sim.inputs.faults import engine_kinds, kinds
+
     return [
         {
             "kind": kind.name,

@@ -132,6 +132,7 @@ sys.exit(main(sys.argv[1:]))
     ("words", "status", "said"),
     [
         ("doctor shm", 0, "the default transports work"),
+        ("list numbers profiles defects decisions invariants --set request_timeout_s=3601", 0, "3601"),
         (
             "run happy",
             2,
