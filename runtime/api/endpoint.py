@@ -118,6 +118,7 @@ class Endpoint(RankClient, ABC):
     * epoch: identifies this process instance.
     * pool: the ``KVPool`` that the transport reads or writes.
     * metrics: the Prometheus collector.
+    * transfers: those that are not over, by (room, attempt).
     * violations: the invariant violations that monitored mode has found.
     * callback_errors: how many of the engine's callbacks have raised.
     """

@@ -356,7 +356,7 @@ class Transfer(Handled):
     def _order(self, function: Callable[..., Any], *arguments: Any) -> None:
         self.endpoint.do(self.endpoint.contained, self._kept or self, function, arguments)
 
-    def _give(self, what: str, pages: Sequence[int], filler: tuple[int, ...] = ()) -> bool:
+    def _take(self, what: str, pages: Sequence[int], filler: tuple[int, ...] = ()) -> bool:
         """Count pages as the transfer's, under the lock. Returns False if it has failed; raises TransferError.
 
         The endpoint's thread never waits for that lock. It sees ``_is_giving``, and leaves ``on_pages_free`` for later.
@@ -366,8 +366,7 @@ class Transfer(Handled):
             if not self._may_give(what, pages):
                 return False
             self._has_filler = bool(filler)
-            self._given += len(pages) + len(filler)
-            self.was_exposed = True
+            self._give((*pages, *filler) if filler else pages)
             return True
         finally:
             self._is_giving = False
@@ -384,6 +383,10 @@ class Transfer(Handled):
             outside = next(page for page in pages if not 0 <= page < count)
             raise TransferError(f"{what}: page {outside} is outside the pool of {count} pages")
         return self._shown.poll != FAILED
+
+    def _give(self, pages: Sequence[int]) -> None:
+        self._given += len(pages)
+        self.was_exposed = True
 
     def _dropped(self) -> None:
         """Warn, unless a callback is still due: the engine may release the transfer there."""
@@ -452,7 +455,7 @@ class Transfer(Handled):
         del handle
 
     def _tell_if_free(self) -> None:
-        """Call ``on_pages_free`` once no page is out and none can follow. A ``_give`` that starts now is refused."""
+        """Call ``on_pages_free`` once no page is out and none can follow. A ``_take`` that starts now is refused."""
         shown = self._shown
         if self.on_pages_free is None or not (shown.poll in ENDED or shown.is_finished) or self._is_giving:
             return
@@ -557,7 +560,7 @@ class PrefillTransfer(Transfer):
             if self._sent_last:
                 raise TransferError(f"send: {self.rid} has sent its last pages already; it can only be released")
             filler = self.pending.filler if last else ()
-            if not self._give("send", given, filler):
+            if not self._take("send", given, filler):
                 return False
             self._sent_last = last
         aux = aux_row.Offer(row, bytes(optional_payload), stamp) if row and (optional_payload or stamp) else row
@@ -605,7 +608,7 @@ class DecodeTransfer(Transfer):
             if self._is_published:
                 raise TransferError(f"publish: {self.rid} was published already; prefill may be writing to its pages")
             expected = bytes(expect)
-            if not self._give("publish", given, () if given else NO_PAGES):
+            if not self._take("publish", given, () if given else NO_PAGES):
                 return False
             self._is_published, self._expected = True, expected
         self._order(self._rank.publish, given or NO_PAGES)

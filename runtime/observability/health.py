@@ -20,7 +20,7 @@ class Status(NamedTuple):
 
     last_answer: of a bootstrap server. rooms, writes: how many are kept. The fields from ``ending`` to
     ``obstacles`` do not depend on the endpoint's thread, so they are current even if it is stuck or gone.
-    has_no_row: decode's aux rows are all in use. lost_rows: their number, if dropped transfers hold them all.
+    lost_rows: the number of decode's aux rows, if dropped transfers hold them all.
     """
 
     can_serve: bool
@@ -43,7 +43,6 @@ class Status(NamedTuple):
     defects: tuple[str, ...] = ()
     broken_threads: tuple[str, ...] = ()
     obstacles: tuple[str, ...] = ()
-    has_no_row: bool = False
     lost_rows: int = 0
 
 
@@ -54,10 +53,9 @@ def counts(host: Host, dropped: Collection[Pair] = ()) -> dict[str, Any]:
     """
     rank = host.rank
     quarantine = rank.quarantine
-    holders = rank.aux.held if type(rank) is Receiver and not rank.aux.free else {}
+    holders = rank.aux.held if dropped and type(rank) is Receiver and not rank.aux.free else {}
     is_lost = len(dropped) >= len(holders) > 0 and all(pair in dropped for pair in holders)
     return {
-        "has_no_row": bool(holders),
         "lost_rows": len(holders) * is_lost,
         "quarantined_pages": quarantine.pages if quarantine else 0,
         "waiting_for": quarantine.by_peer.copy() if quarantine else {},
@@ -88,7 +86,7 @@ def measure(host: Host) -> Status:
 
 def completed(status: Status, host: Host) -> Status:
     """A measured status with the fields that need no look at the rank. Any thread."""
-    lacks_rows = status.has_no_row or bool(status.waiting_writes)
+    lacks_rows = bool(status.waiting_writes or status.lost_rows)
     used_up = (*host.plane.used_up, *["aux_rows"] * lacks_rows, *["quarantine"] * status.is_blocked)
     versions, obstacles = host.peer_watch.releases.copy(), tuple(_obstacles(host))
     if status.lost_rows:
@@ -130,9 +128,9 @@ class Health(TypedDict):
     state: str
     """Prefill's registration ("registered", "registering", "exhausted"), "serving", "draining" or "closed"."""
     used_up: list[str]
-    """What is exhausted: "aux_rows"; "quarantine" if all aux rows or all pages wait for proof that a write has ended;
-    and limits at which messages were just dropped. With "too_many_peers" no file is left for another peer
-    (``ulimit -n``).
+    """What is exhausted: "aux_rows" if a transfer waits for one, or dropped transfers hold them all; "quarantine" if
+    all aux rows or all pages wait for proof that a write has ended; and limits at which messages were just dropped.
+    With "too_many_peers" no file is left for another peer (``ulimit -n``).
     """
     transfers: int
     """How many transfers are not over."""

@@ -104,13 +104,13 @@ def _named(what: str, tensor: Any, group: Layout, names: tuple[str, ...]) -> Fou
     seen = f"KV pool: {what}: the tensor is [{', '.join(f'{name}={axis.size}' for name, axis in axes.items())}]"
     if not tensor.numel() or axes.get("kv", Axis(2)).size != 2:
         raise BadInput(f"{seen}; 'kv' has the size 2, and no axis is empty: check the order of the names")
-    found = fit(axes, group)
+    found = fit(axes, group.geometry)
     if found is None:
         raise BadInput(
             f"{seen} with the strides {list(tensor.stride())}, so its pages overlap or are not contiguous; "
             "allocate it with tokens and heads, in either order, and then dim as its innermost axes"
         )
-    if changes := found.changes(group):
+    if changes := found.changes(group.geometry):
         raise BadInput(f"{seen}, which the layout would misread; give the Layout {', '.join(changes)}")
     page = (found.page_tokens, group.local_heads)[:: 1 if found.order == "NHD" else -1]
     return Found(tensor, found.stride * group.element_bytes, found.order, (group.pages, *page, group.head_dim))
@@ -126,7 +126,8 @@ def _unnamed(what: str, tensor: Any, group: Layout) -> Found:
             f"{group.page_bytes}; give a view of just these, without padding, or name its axes with axes="
         )
     if not tensor[0].is_contiguous():
-        raise BadInput(f"KV pool: {what}: a page is not contiguous; {right_call(replace(group, tensor_shape=shape))}")
+        remedy = right_call(group.geometry._replace(tensor_shape=shape))
+        raise BadInput(f"KV pool: {what}: a page is not contiguous; {remedy}")
     if pages > 1 and not tensor.stride(0):
         raise BadInput(f"KV pool: {what}: all pages are the same memory; give a tensor that was not expanded")
     return Found(tensor, int(tensor.stride(0)) * group.element_bytes, group.order, shape)
@@ -143,8 +144,8 @@ def _joined(group: Layout, found: Mapping[Plane, Found], names: Names) -> tuple[
         raise BadInput("KV pool: tokens and heads are not in one order in all tensors; give those groups of their own")
     if names is not None and len({(each.tensor.device, each.tensor.data_ptr()) for each in own}) < len(own):
         raise BadInput("KV pool: two planes are the same memory; leave out a layer that uses another one's cache")
-    shapes = dict.fromkeys(each.shape for each in own)
-    placed = [replace(group, stride=own[0].stride, order=own[0].order, tensor_shape=shape) for shape in shapes]
+    shapes = [group.geometry._replace(tensor_shape=shape) for shape in dict.fromkeys(each.shape for each in own)]
     # Where the planes differ in shape, the one that allows the fewest transfers stands for the group.
-    strictest = max(placed, key=lambda each: (run_of(each), not has_heads_in_place(each)))
-    return strictest, [each.tensor for each in own]
+    strictest = max(shapes, key=lambda each: (run_of(each), not has_heads_in_place(each)))
+    placed = replace(group, stride=own[0].stride, order=own[0].order, tensor_shape=strictest.tensor_shape)
+    return placed, [each.tensor for each in own]

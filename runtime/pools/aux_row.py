@@ -27,6 +27,7 @@ import zlib
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from kvpoll.runtime.pools.layout import ROW_BYTES as ROW_BYTES
 from kvpoll.spec import RELEASE
 from kvpoll.spec.source import BadInput
 
@@ -35,7 +36,6 @@ if TYPE_CHECKING:
     from kvpoll.spec.trace import Pair
     from kvpoll.statemachine.ranks.finder import PeerRank
 
-ROW_BYTES: Final = 64
 STAMP_BYTES: Final = 192
 """What a layout with ``stamped`` adds to its ``row_bytes``."""
 

@@ -10,18 +10,30 @@ from __future__ import annotations
 import itertools
 import math
 from collections.abc import Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Final, Literal, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 from kvpoll.spec.source import BadInput, nearest
-
-if TYPE_CHECKING:
-    from kvpoll.runtime.pools.layout import Layout
 
 Order = Literal["NHD", "HND"]
 
 NAMES: Final = ("pages", "tokens", "heads", "dim", "kv", "batch", "layers")
 AXES_MAX: Final = 64
 """torch's limit."""
+
+
+class Geometry(NamedTuple):
+    """The attributes of one group's ``Layout`` that describe its tensors."""
+
+    kind: str
+    order: Order
+    pages: int
+    page_tokens: int
+    heads: int
+    head_dim: int
+    local_heads: int
+    tp_size: int
+    page_shape: tuple[int, int, int]
+    tensor_shape: tuple[int, ...]
 
 
 class Axis(NamedTuple):
@@ -42,7 +54,7 @@ class Fit(NamedTuple):
     order: Order
     stride: int
 
-    def changes(self, layout: Layout) -> list[str]:
+    def changes(self, layout: Geometry) -> list[str]:
         """The arguments of ``Layout`` that must change. The order is not among them: ``adopt`` sets it."""
         fields = ("kind", "heads", "head_dim", "page_tokens", "pages")
         return [f"{name}={getattr(self, name)!r}" for name in fields if getattr(self, name) != getattr(layout, name)]
@@ -63,7 +75,7 @@ def parsed(axes: str | Sequence[str]) -> tuple[str, ...]:
     return names
 
 
-def fit(axes: Mapping[str, Axis], layout: Layout) -> Fit | None:
+def fit(axes: Mapping[str, Axis], layout: Geometry) -> Fit | None:
     """The description of a tensor that is closest to ``layout``. None if no layout has contiguous pages in it."""
     tokens, heads = axes.get("tokens", Axis()), axes.get("heads", Axis())
     outer = axes.get("pages") or axes.get("batch", Axis())
@@ -100,7 +112,7 @@ def _dense_strides(shape: Sequence[int]) -> list[int]:
 # -- tensors without names
 
 
-def run_of(layout: Layout) -> int:
+def run_of(layout: Geometry) -> int:
     """How many consecutive pages hold whole tokens only together: 1, unless heads or values lie outside the pages."""
     shape, page = _known_shape(layout), math.prod(layout.page_shape)
     if not shape or shape[0] == layout.pages or math.prod(shape) != layout.pages * page:
@@ -112,7 +124,7 @@ def run_of(layout: Layout) -> int:
     return min(runs, default=1)
 
 
-def partial_pages(layout: Layout) -> str:
+def partial_pages(layout: Geometry) -> str:
     """What is wrong with a tensor whose ``run_of`` is more than 1, and the fix."""
     return (
         f"in a tensor of {list(layout.tensor_shape)}, a page's bytes are not those of its tokens, so pages can be "
@@ -120,7 +132,7 @@ def partial_pages(layout: Layout) -> str:
     )
 
 
-def misreading(prefill: Layout, decode: Layout) -> str | None:
+def misreading(prefill: Geometry, decode: Geometry) -> str | None:
     """Why the tensors of two groups that agree in all their fields would still get wrong values, and the fix."""
     for side, own, other in (("prefill", prefill, decode), ("decode", decode, prefill)):
         if run_of(own) == 1 and has_heads_in_place(own):
@@ -136,7 +148,7 @@ def misreading(prefill: Layout, decode: Layout) -> str | None:
     return None
 
 
-def right_call(layout: Layout) -> str:
+def right_call(layout: Geometry) -> str:
     """The remedy for a tensor that was adopted without names."""
     shape = layout.tensor_shape
     for names in _readings(layout):
@@ -146,19 +158,19 @@ def right_call(layout: Layout) -> str:
     return 'name its axes in KVPool.adopt, such as axes="pages heads tokens dim"'
 
 
-def _known_shape(layout: Layout) -> tuple[int, ...]:
+def _known_shape(layout: Geometry) -> tuple[int, ...]:
     """``tensor_shape``, or () if it is of another layout, from which this one was made with ``replace``."""
     shape, page = layout.tensor_shape, math.prod(layout.page_shape)
     return shape if math.prod(shape) == layout.pages * page or math.prod(shape[1:]) == page else ()
 
 
-def _edges(layout: Layout) -> set[int]:
+def _edges(layout: Geometry) -> set[int]:
     """The strides of the tensor's axes that lie within a run of pages."""
     limit = math.prod(layout.page_shape) * run_of(layout)
     return {stride for stride in _dense_strides(_known_shape(layout)) if 1 < stride < limit}
 
 
-def has_heads_in_place(layout: Layout) -> bool:
+def has_heads_in_place(layout: Geometry) -> bool:
     """Does the tensor have its heads where the layout has them, or at least no axis that crosses the layout's?"""
     edges, (_, middle, dim) = _edges(layout), layout.page_shape
     head = dim if layout.order == "NHD" else middle * dim
@@ -166,7 +178,7 @@ def has_heads_in_place(layout: Layout) -> bool:
     return has_their_axis or all(edge == middle * dim or dim % edge == 0 for edge in edges)
 
 
-def _readings(layout: Layout) -> Iterator[tuple[str, ...]]:
+def _readings(layout: Geometry) -> Iterator[tuple[str, ...]]:
     """Each naming of the tensor's axes that gives them the layout's sizes. Heads may be a part of the last axis."""
     shape = layout.tensor_shape
     free = ("pages", "tokens", "heads", "batch", *["kv"] * (layout.kind == "kv"))

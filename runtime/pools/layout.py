@@ -23,8 +23,7 @@ from typing import Any, Final, Literal, NamedTuple
 
 import msgspec
 
-from kvpoll.runtime.pools.aux_row import ROW_BYTES
-from kvpoll.runtime.pools.axes import AXES_MAX, misreading
+from kvpoll.runtime.pools.axes import AXES_MAX, Geometry, misreading
 from kvpoll.runtime.pools.page_list import are_below, page_list, shifted
 from kvpoll.spec.source import BadInput, nearest
 from kvpoll.statemachine.groups import Group, Pages, partners, unmatched
@@ -47,6 +46,7 @@ MODEL_CHARS_MAX: Final = 256
 TRAITS_MAX: Final = 32
 GROUPS_MAX: Final = 1024
 SEGMENTS_MAX: Final = 1024
+ROW_BYTES: Final = 64  # of an aux row without a payload
 PAYLOAD_BYTES: Final = 256
 MAGIC: Final = b"KVL"
 VERSION: Final = 2
@@ -195,6 +195,11 @@ class Layout:
         """Elements of one page of one plane: tokens, heads, head_dim, the first two in the layout's order."""
         tokens, heads = self.page_tokens, self.local_heads
         return (heads, tokens, self.head_dim) if self.order == "HND" else (tokens, heads, self.head_dim)
+
+    @property
+    def geometry(self) -> Geometry:
+        """What decides how a tensor is read."""
+        return Geometry._make(getattr(self, name) for name in Geometry._fields)
 
     @functools.cached_property
     def page_stride(self) -> int:
@@ -494,4 +499,4 @@ def _group_mismatch(prefill: Layout, decode: Layout) -> str | None:
     lacking = ", ".join(map(str, sorted({*prefill.layers} - {*decode.layers, *prefill.optional_layers})))
     if lacking:
         return f"layers differ: decode lacks {lacking} of this prefill rank; give decode one stage, or prefill's split"
-    return None if is_resharded(prefill, decode) else misreading(prefill, decode)
+    return None if is_resharded(prefill, decode) else misreading(prefill.geometry, decode.geometry)

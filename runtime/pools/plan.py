@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from io import BytesIO
-from operator import index, itemgetter
+from operator import index
 from typing import Final
 
 import numpy as np
@@ -101,7 +101,8 @@ class _GroupCopier:
 
     def __init__(self, source: Layout, target: Layout, ours: Offsets, theirs: Offsets, nbytes: int) -> None:
         self.source, self.target, self.nbytes = source, target, nbytes
-        self._run, self._scattered = max(((run_of(each), each) for each in (source, target)), key=itemgetter(0))
+        self._scattered = max(source.geometry, target.geometry, key=run_of)
+        self._run = run_of(self._scattered)
         nothing = np.empty(0, dtype=np.int64)
         layers = sorted({*source.layers} & {*target.layers})
         planes = [_planes(layout, layers) if nbytes else nothing for layout in (source, target)]

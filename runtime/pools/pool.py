@@ -16,9 +16,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from kvpoll.runtime.pools.adoption import Axes, planes_in
-from kvpoll.runtime.pools.aux_row import ROW_BYTES
 from kvpoll.runtime.pools.axes import partial_pages, run_of
-from kvpoll.runtime.pools.layout import Layout, Plane
+from kvpoll.runtime.pools.layout import ROW_BYTES, Layout, Plane
 from kvpoll.runtime.pools.side_stream import SideStream
 from kvpoll.runtime.transports.interface import Region
 from kvpoll.runtime.transports.shm_memory import allocate, as_array
@@ -156,8 +155,8 @@ class KVPool:
             replace(group, offsets=tuple(_offset(tensor.data_ptr(), regions) for tensor in own)) for group, own in found
         ]
         for group in placed:
-            if run_of(group) > 1:  # no error: an engine that always transfers whole runs gets the right bytes
-                _log.warning("KV pool: %s", partial_pages(group))
+            if run_of(group.geometry) > 1:  # no error: an engine that always transfers whole runs gets the right bytes
+                _log.warning("KV pool: %s", partial_pages(group.geometry))
         rows_at = sum(region.nbytes for region in regions)
         if layout.rows:
             regions.append(allocate(layout.aux_bytes))

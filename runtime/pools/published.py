@@ -8,8 +8,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from kvpoll.runtime.pools.aux_row import ROW_BYTES
-from kvpoll.runtime.pools.layout import Layout
+from kvpoll.runtime.pools.layout import ROW_BYTES, Layout
 from kvpoll.runtime.pools.page_list import breaks_of
 from kvpoll.runtime.transports.compact import Lattice
 from kvpoll.runtime.transports.interface import Offsets

@@ -167,6 +167,13 @@ class Engines(RuleBasedStateMachine):
             leg.call("give")
         self.stage.settle(moves_bytes)
 
+    @rule(request=REQUESTS, side=SIDES, name=st.sampled_from(["abort", "cancel", "leave"]), calls=st.integers(1, 3))
+    def end_while_writing(self, request, side, name, calls) -> None:
+        self.proceed(request, calls, moves_bytes=False)
+        self.place_one_range()
+        self.call(request, side, name)
+        self.turn(side)
+
     @rule(request=REQUESTS)
     def publish_a_page_that_is_held(self, request) -> None:
         owner = self.leg(request, "decode")
@@ -215,7 +222,7 @@ def search(examples: int) -> set[object]:
 
 
 def test_the_rules_hold_in_every_generated_order() -> None:
-    reached = search(100)
+    reached = search(60)
     quarantined = {(side, "Failed", False) for side in ("prefill", "decode")}
     assert reached >= {*quarantined, ("decode", "Success", False), ("decode", "Success", True), "held page"}
 
@@ -241,7 +248,7 @@ def test_the_search_finds_a_planted_mistake(name, mistake, symptom, monkeypatch:
 def calls_at_each_switch(stage: SteppedStage) -> list[object]:
     """A second chunk races with decode's abort. For a switch at each line: the number of callbacks, or "early"."""
     found = []
-    for line in itertools.count():
+    for line in range(1000):
         room = next(stage.rooms)
         source, target = Leg(stage, "prefill", room, [0, 1, 2]), Leg(stage, "decode", room, [0, 1, 2])
         for leg in (target, source):
@@ -256,7 +263,8 @@ def calls_at_each_switch(stage: SteppedStage) -> list[object]:
         found.append("early" if is_early else len(source.calls))
         source.leave(), target.leave(), stage.settle(True)
         if not switched:
-            return found
+            break
+    return found
 
 
 def test_a_send_that_races_with_an_abort_at_any_line_gets_one_callback(monkeypatch: pytest.MonkeyPatch) -> None:

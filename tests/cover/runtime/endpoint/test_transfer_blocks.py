@@ -80,14 +80,14 @@ def test_dropped_transfers_warn_and_health_names_their_rows(stage: SteppedStage,
 
     kept = [stage.decode.admit(room, stage.address, on_pages_free=id) for room in (7, 8)]
     arrive(stage, kept[0], 0)
-    assert health()["used_up"] == []
     arrive(stage, kept[1], 1)
     del kept[0]
-    assert health()["ok"] and health()["used_up"] == ["aux_rows"], "the engine can still release the other one"
+    assert health()["ok"], "the engine can still release the other one"
     del kept[0]
     assert [each.category for each in warned] == [ResourceWarning] * 2
     assert "<DecodeTransfer 7/0 Success on D> was dropped without release()" in caplog.text
     assert not health()["ok"] and "all 2 aux rows are held by transfers that were dropped" in health()["obstacles"][0]
+    assert health()["used_up"] == ["aux_rows"]
     for transfer in stage.decode.transfers.values():
         transfer.release()
     assert health()["ok"] and health()["used_up"] == [] and len(warned) == 2

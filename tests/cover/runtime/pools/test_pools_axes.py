@@ -101,7 +101,7 @@ def test_named_axes_in_any_order_give_numpys_values(case, inner, data) -> None:
         order = "NHD" if inner[0] == "tokens" else "HND"
         return KVPool.adopt(layout_of(case[0], rank, tp, order=order), tensor, axes=shown), view
 
-    np.testing.assert_array_equal(*transferred(adopt, *case))
+    assert np.array_equal(*transferred(adopt, *case))
 
 
 @SEEDED
