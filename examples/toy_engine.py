@@ -56,10 +56,11 @@ def decode(address: str, told: Any) -> None:
             transfer.wait(KVPoll.WaitingForInput, timeout_s=30)
             pages = [8 * row + number for number in range(len(parts))]
             transfer.abort("the client left") if room == GIVEN_UP else transfer.publish(pages)
-            if transfer.wait(timeout_s=30) == KVPoll.Success and (said := transfer.aux()):
+            said = transfer.aux() if transfer.wait(timeout_s=30) == KVPoll.Success else None
+            if said is not None and said.first_token is not None:
                 transfer.commit()
                 right = all(is_right(endpoint.pool, page, part) for page, part in zip(pages, parts, strict=True))
-                tokens = [said.first_token + step for step in range(4)]  # None, had prefill told none
+                tokens = [said.first_token + step for step in range(4)]
                 told.put(f"decode {room}: {len(pages)} pages {'right' if right else 'WRONG'}, tokens {tokens}")
             else:
                 told.put(f"decode {room}: {transfer.poll().name} ({transfer.failure})")

@@ -5,7 +5,7 @@
 move the bytes, ``pools`` hold them. Protocol decisions are made in ``statemachine``, which the simulator and the
 explorer run too.
 
-A serving engine uses the names below, which are imported on first use::
+A serving engine uses the names below, which are imported on first use:
 
     from kvpoll.runtime import DecodeEndpoint, KVPoll, Layout, PrefillEndpoint, Settings
 """

@@ -52,14 +52,16 @@ class _Package(ModuleType):
             super().__setattr__(name, value)
 
 
-def __getattr__(name: str) -> Any:
-    if name not in _HOMES:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    found = globals()[name] = getattr(import_lazily(f"{__name__}.{_HOMES[name]}"), name)
-    if name in _ALSO_MODULES:  # released programs may write kvpoll.sim.run.Run
-        module = vars(import_lazily(f"{__name__}.{name}"))
-        vars(found).update({key: value for key, value in module.items() if not key.startswith("_")})
-    return found
+if not TYPE_CHECKING:  # a type checker would accept every misspelled name
+
+    def __getattr__(name: str) -> Any:
+        if name not in _HOMES:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        found = globals()[name] = getattr(import_lazily(f"{__name__}.{_HOMES[name]}"), name)
+        if name in _ALSO_MODULES:  # released programs may write kvpoll.sim.run.Run
+            module = vars(import_lazily(f"{__name__}.{name}"))
+            vars(found).update({key: value for key, value in module.items() if not key.startswith("_")})
+        return found
 
 
 def __dir__() -> list[str]:

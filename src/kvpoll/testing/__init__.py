@@ -43,7 +43,9 @@ NotConforming = AssertionError
 """What a failed conformance check raises. The first release had a class of its own for it."""
 
 
-def __getattr__(name: str) -> Any:
-    if name not in _HOMES:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_lazily(f"kvpoll.{_HOMES[name]}"), name)
+if not TYPE_CHECKING:  # a type checker would accept every misspelled name
+
+    def __getattr__(name: str) -> Any:
+        if name not in _HOMES:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return getattr(import_lazily(f"kvpoll.{_HOMES[name]}"), name)
