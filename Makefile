@@ -30,11 +30,12 @@ PYTEST = $(RUN) pytest -n $(WORKERS) --dist worksteal
 # Some container images set this. Each of the hundreds of processes that the tests start would recompile kvpoll.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo test test-slow test-pythons lint format bench attack soak delays threads differential figures docs matrix mutants generated reductions tlc clean site
+.PHONY: help demo example test test-slow test-pythons lint format bench attack soak delays threads differential figures docs matrix mutants generated reductions tlc clean site
 
 help:
 	@echo 'Try it:'
 	@echo '  make demo             install what the demo needs and run it'
+	@echo '  make example          prefill and decode on transformers, on the CPU (MODEL= names another model or a folder)'
 	@echo '  make serve-vllm       serve with two vLLM servers on the CPU through kvpoll, and kill one'
 	@echo '  make serve-sglang     the same with two SGLang servers'
 	@echo
@@ -89,6 +90,17 @@ help:
 
 demo: $(DEMO_STAMP)
 	@$(VENV)/bin/kvpoll demo
+
+# transformers has a folder of its own: inside the environment, it would change what mypy and the tests see.
+TRANSFORMERS := $(VENV)/transformers-5.23.0
+$(TRANSFORMERS)/.unpacked: | $(DEMO_STAMP)
+	$(INSTALL_TORCH)
+	@echo 'Installing transformers into $(@D) ...'
+	@$(VENV_PYTHON) -m pip install -qq --disable-pip-version-check --no-compile --upgrade --target $(@D) $(subst -,==,$(notdir $(@D))) psutil
+	@touch $@
+
+example: $(DEMO_STAMP) $(TRANSFORMERS)/.unpacked
+	@PYTHONPATH='$(abspath $(TRANSFORMERS))' HF_HUB_DISABLE_PROGRESS_BARS=1 $(VENV_PYTHON) -u examples/transformers_serving/demo.py $(if $(MODEL),'$(MODEL)')
 
 bench: $(FULL_STAMP)
 	@$(VENV)/bin/kvpoll bench $(ARGS)
@@ -147,7 +159,8 @@ SITE := .venv-site
 $(SITE)/.installed: Makefile
 	@echo 'Installing MkDocs into $(SITE) ...'
 	@test -x $(SITE)/bin/python || '$(PYTHON)' -m venv $(SITE)
-	@$(SITE)/bin/python -m pip install -qq --disable-pip-version-check mkdocs==1.6.1 mkdocs-material==9.8.3
+	@$(SITE)/bin/python -m pip install -qq --disable-pip-version-check mkdocs==1.6.1 mkdocs-material==9.8.3 \
+		mkdocstrings==1.0.8 mkdocstrings-python==2.0.11 ruff==0.17.8
 	@touch $@
 
 site: $(SITE)/.installed

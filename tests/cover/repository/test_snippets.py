@@ -1,0 +1,137 @@
+"""Every Python snippet of the manual is run by a test, and the API reference has every export."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import subprocess
+import sys
+from importlib import import_module
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from support.endpoint_stage import LIMIT_S, Stage, until
+from support.snippets import ROOT, snippets
+
+from kvpoll.runtime import RankGroup
+
+HERE = "tests/cover/repository/test_snippets.py"
+RUN_BY = {
+    ("README.md", "python"): "tests/cover/repository/test_docs.py",
+    ("docs/api/runtime.md", "python"): HERE,
+    ("docs/architecture.md", "python"): "tests/cover/repository/test_docs.py",
+    ("docs/deployment.md", "python"): "tests/support/host_engine.py",
+    ("docs/embedding.md", "python"): HERE,
+    ("docs/fuzz.md", "py"): "tests/engines/test_vllm_fuzz_snippet.py",
+    ("docs/hooks.md", "python"): "tests/quality/test_hooks.py",
+    ("docs/library.md", "python"): "tests/cover/sim/test_library.py",
+    ("docs/library.md", "py"): "tests/conformance/test_sglang_snippets.py",
+    ("docs/transports.md", "python"): HERE,
+    ("docs/view.md", "python"): "tests/conformance/test_sglang_snippets.py",
+}
+EXAMPLE = (ROOT / "examples/transformers_serving/handover.py").read_text(encoding="utf-8")
+
+
+def test_every_page_with_python_has_a_test_that_runs_it() -> None:
+    pages = [str(page.relative_to(ROOT)) for page in (*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"))]
+    assert {(page, kind) for page in pages for kind in ("python", "py") if snippets(page, kind)} == RUN_BY.keys()
+    for (page, _), test in RUN_BY.items():
+        assert Path(page).name in (ROOT / test).read_text(encoding="utf-8")
+
+
+@pytest.mark.parametrize("package", ["runtime", "sim", "testing"])
+def test_the_reference_lists_every_export(package: str) -> None:
+    [members] = re.findall(r"members: \[(.*?)\]", (ROOT / f"docs/api/{package}.md").read_text(encoding="utf-8"), re.S)
+    assert sorted(re.findall(r"\w+", members)) == sorted(import_module(f"kvpoll.{package}").__all__)
+
+
+def test_the_snippet_of_the_reference_runs() -> None:
+    [code] = snippets("docs/api/runtime.md")
+    exec(code, names := {})
+    assert names["pages"]
+
+
+@pytest.mark.slow
+def test_the_snippet_for_a_transport_passes(tmp_path: Path) -> None:
+    [code] = snippets("docs/transports.md")
+    (tmp_path / "test_mine.py").write_text(code, encoding="utf-8")
+    done = subprocess.run([sys.executable, "-P", "-m", "pytest", "-q"], cwd=tmp_path, capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout
+
+
+class Engine:
+    """Stands in for the example's, which ``make example`` runs. A request is its prompt, and has one page."""
+
+    def __init__(self) -> None:
+        self.allocated: list[int] = []
+        self.freed: list[int] = []
+
+    def request(self, prompt: list[int]) -> int:
+        return prompt[0]
+
+    async def allocate(self, request: int, new_tokens: int) -> list[int]:
+        self.allocated.append(request)
+        return [request]
+
+    async def generate(self, request: int, new_tokens: int, first_token: int = 40) -> list[int]:
+        return [*range(first_token, first_token + new_tokens)]
+
+    def free(self, request: int) -> None:
+        self.freed.append(request)
+
+
+@pytest.fixture(scope="module")
+def tutorial() -> SimpleNamespace:
+    """What the snippets define. Those that are parts of the example get its imports."""
+    pytest.importorskip("torch")
+    names: dict[str, Any] = {"Engine": Engine}
+    exec(EXAMPLE.partition("async def")[0].replace("from engine import Engine", ""), names)
+    for code in snippets("docs/embedding.md"):
+        assert code in EXAMPLE or not code.startswith("async def"), "the tutorial differs from the example"
+        exec(code, names)
+    return SimpleNamespace(**names)
+
+
+def test_the_tutorial_serves_fails_and_is_cancelled_and_frees_each_page_once(tutorial: SimpleNamespace) -> None:
+    def decode(room: int):
+        return asyncio.create_task(tutorial.decode(engines[1], stage.decode, room, stage.address, [room], 3))
+
+    async def serve() -> None:
+        assert await asyncio.gather(tutorial.prefill(engines[0], stage.prefill, 1, [1]), decode(1)) == [
+            None,
+            [40, 41, 42],
+        ]
+        with pytest.raises(tutorial.TransferFailed, match="another prompt"):
+            await asyncio.gather(tutorial.prefill(engines[0], stage.prefill, 2, [7]), decode(2))
+        waiting = decode(3)
+        while 3 not in engines[1].allocated:
+            await asyncio.sleep(0.002)
+        waiting.cancel()
+        while len(engines[0].freed) < 2 or len(engines[1].freed) < 3:
+            await asyncio.sleep(0.002)
+
+    engines = Engine(), Engine()
+    with Stage() as stage:
+        asyncio.run(asyncio.wait_for(serve(), LIMIT_S))
+        assert [sorted(each.freed) for each in engines] == [[1, 7], [1, 2, 3]] and not stage.decode.transfers
+
+
+def test_the_tutorials_step_serves_both_sides(tutorial: SimpleNamespace) -> None:
+    seen: list[tuple[Any, ...]] = []
+    scheduler = SimpleNamespace(
+        allocate=lambda rid: [int(rid)],
+        compute=lambda rid: ([int(rid)], 40),
+        generate=lambda rid, token, on_end: (seen.append((rid, token)), on_end()),
+        fail=lambda rid, cause: seen.append((rid, cause)),
+        free=lambda rid: seen.append((rid, "free")),
+    )
+    with Stage() as stage:
+        groups = [RankGroup(each, lambda mine: [mine]) for each in (stage.prefill, stage.decode)]
+        for room in (1, 2):
+            ends = [group.add(str(room), end) for group, end in zip(groups, stage.admit(room, 0), strict=True)]
+        for end in ends:
+            end.abort("left")
+        until(lambda: not any([tutorial.step(group, scheduler) or len(group) for group in groups]), "the last event")  # noqa: C419
+    assert sorted(seen, key=str) == [("1", "free")] * 2 + [("1", 40)] + [("2", "free")] * 2 + [("2", "left")] * 2
