@@ -515,7 +515,7 @@ class PrefillEndpoint(Endpoint):
             pending = transfer.pending
             pending.wanted = wanted = self.rank.wanted_by_group(pending.pair)
             published = self.rank.decodes.of(Incarnation(*pending.pair, self.epoch)) if sum(wanted) == 1 else ()
-            if any(each.pages == NO_PAGES for each in published):
+            if published and any(each.pages == NO_PAGES for each in published):
                 pending.wanted = (0,) * len(wanted)
                 pending.filler = (self.settings.layout.outline[wanted.index(1)].first,)
         return (poll, None) if cause is None else super()._prepare(transfer, poll, cause)

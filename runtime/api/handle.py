@@ -17,6 +17,7 @@ class Handled:
 
     _kept: Self | None  # the endpoint's instance in a handle, and None in that instance, whose constructor sets it
     _handle: weakref.ref[Self] | None = None
+    _is_released = False
 
     def _for_engine(self) -> Self:
         """The handle that the engine has, or a new one if it has none."""
@@ -28,8 +29,8 @@ class Handled:
         return handle
 
     def _dropped(self) -> None:
-        """The engine has no handle any more. Runs in any thread, possibly within the garbage collector."""
+        """The engine has no handle any more, and has not released it. Runs in any thread, possibly within the garbage collector."""
 
     def __del__(self) -> None:
-        if self._kept is not None and self._handle is not None and self._handle() in (None, self):
+        if not self._is_released and self._kept is not None and self._handle and self._handle() in (None, self):
             self._dropped()

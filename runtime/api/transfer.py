@@ -390,7 +390,7 @@ class Transfer(Handled):
 
     def _dropped(self) -> None:
         """Warn, unless a callback is still due: the engine may release the transfer there."""
-        if self._is_released or self._was_dropped or sys.is_finalizing():
+        if self._was_dropped or sys.is_finalizing():
             return
         is_poll_due = self.on_poll is not None and not self._is_end_told
         is_free_due = self.on_pages_free is not None and self._frees_unreleased() and not self._free_told.locked()
@@ -417,7 +417,7 @@ class Transfer(Handled):
             if self.given_up_as is None:  # else it was declined, which is no failure
                 self.endpoint.note_failure(cause, self.pair, self.rid)
             if self.on_poll is not None:
-                self.endpoint.do(self._tell, self.on_poll, KVPoll.Failed)
+                self.endpoint.do(self._tell, self.on_poll, self._for_engine(), KVPoll.Failed)
 
     @property
     def pages_out(self) -> int:
@@ -445,14 +445,14 @@ class Transfer(Handled):
             for wake in list(self._waiters):
                 wake()
         news, self.pending.news = self.pending.news, []
-        has_callbacks = self.on_poll is not None or self.on_pages_free is not None
-        handle = self._for_engine() if has_callbacks and not self._is_released else None  # see ``_dropped``
-        for poll in news:
-            self._tell(self.on_poll, poll)
-        if self._shown.poll in ENDED:
-            self._is_end_told = True
-        self._tell_if_free()
-        del handle
+        has_ended = self._shown.poll in ENDED
+        if self.on_poll is not None and news:
+            handle = self._for_engine()  # kept until ``_is_end_told`` is set, which ``_dropped`` reads
+            for poll in news:
+                self._tell(self.on_poll, handle, poll)
+        self._is_end_told = has_ended
+        if self.on_pages_free is not None and (has_ended or self._shown.is_finished):
+            self._tell_if_free()
 
     def _tell_if_free(self) -> None:
         """Call ``on_pages_free`` once no page is out and none can follow. A ``_take`` that starts now is refused."""
@@ -461,13 +461,13 @@ class Transfer(Handled):
             return
         # Before the engine gives pages, it may be allocating or computing them. Only ``release`` shows that it is done.
         if shown.returned == self._given and (shown.returned or self._is_let_go) and self._free_told.acquire(False):
-            self._tell(self.on_pages_free)
+            self._tell(self.on_pages_free, self._for_engine())
 
     def _tell(self, callback: Callable[..., object] | None, *arguments: Any) -> None:
         if callback is None:
             return
         try:
-            callback(self._for_engine(), *arguments)
+            callback(*arguments)
         except BaseException:  # the engine's bug must affect neither this request nor another
             self.endpoint.callback_errors += 1
             _log.exception("%s: a callback of %s failed", self.endpoint.node, self.rid)

@@ -53,10 +53,8 @@ def counts(host: Host, dropped: Collection[Pair] = ()) -> dict[str, Any]:
     """
     rank = host.rank
     quarantine = rank.quarantine
-    holders = rank.aux.held if dropped and type(rank) is Receiver and not rank.aux.free else {}
-    is_lost = len(dropped) >= len(holders) > 0 and all(pair in dropped for pair in holders)
     return {
-        "lost_rows": len(holders) * is_lost,
+        "lost_rows": _lost_rows(rank, dropped) if dropped else 0,
         "quarantined_pages": quarantine.pages if quarantine else 0,
         "waiting_for": quarantine.by_peer.copy() if quarantine else {},
         "waiting_writes": len(rank.rowless) if type(rank) is Receiver else host.writes.waiting,
@@ -64,6 +62,12 @@ def counts(host: Host, dropped: Collection[Pair] = ()) -> dict[str, Any]:
         "writes": len(host.writes),
         "bytes_written": host.writes.bytes_done,
     }
+
+
+def _lost_rows(rank: object, dropped: Collection[Pair]) -> int:
+    if not isinstance(rank, Receiver) or rank.aux.free or len(dropped) < rank.aux.size:
+        return 0
+    return rank.aux.size if all(pair in dropped for pair in rank.aux.held) else 0
 
 
 def measure(host: Host) -> Status:
