@@ -56,8 +56,8 @@ def decode(address: str, told: Any) -> None:
             transfer.wait(KVPoll.WaitingForInput, timeout_s=30)
             pages = [8 * row + number for number in range(len(parts))]
             transfer.abort("the client left") if room == GIVEN_UP else transfer.publish(pages)
-            said = transfer.aux() if transfer.wait(timeout_s=30) == KVPoll.Success else None
-            if said is not None and said.first_token is not None:
+            transfer.wait(timeout_s=30)
+            if (said := transfer.aux()) and said.first_token is not None:
                 transfer.commit()
                 right = all(is_right(endpoint.pool, page, part) for page, part in zip(pages, parts, strict=True))
                 tokens = [said.first_token + step for step in range(4)]
@@ -70,8 +70,7 @@ def decode(address: str, told: Any) -> None:
 
 if __name__ == "__main__":
     with BootstrapServer(load(), load().profile("reference"), port=0) as server:
-        context = multiprocessing.get_context("spawn")
-        told = context.Queue()
+        told = (context := multiprocessing.get_context("spawn")).Queue()
         sides = [context.Process(target=side, args=(server.address, told)) for side in (prefill, decode)]
         for process in sides:
             process.start()
