@@ -29,7 +29,7 @@ class Handled:
         return handle
 
     def _dropped(self) -> None:
-        """The engine has no handle any more, and has not released it. Runs in any thread, possibly within the garbage collector."""
+        """The engine has dropped its handle without release. Runs in any thread, also within the garbage collector."""
 
     def __del__(self) -> None:
         if not self._is_released and self._kept is not None and self._handle and self._handle() in (None, self):
