@@ -11,14 +11,16 @@ from pathlib import Path
 from typing import Any, Final
 
 from kvpoll.spec.source import BadInput
-from kvpoll.testing.fuzzing.case import Case
+from kvpoll.testing.fuzzing.case import Case as Case
 from kvpoll.testing.fuzzing.causes import read_known
 from kvpoll.testing.fuzzing.cluster import Cluster
-from kvpoll.testing.fuzzing.finding import Finding, finding_of, read_case
+from kvpoll.testing.fuzzing.finding import Finding as Finding
 from kvpoll.testing.fuzzing.finding import checked_in as checked_in
+from kvpoll.testing.fuzzing.finding import finding_of, read_case
 from kvpoll.testing.fuzzing.namespace import isolated
 from kvpoll.testing.fuzzing.runner import Runner, prepare
-from kvpoll.testing.fuzzing.search import Report, Search
+from kvpoll.testing.fuzzing.search import Report as Report
+from kvpoll.testing.fuzzing.search import Search
 from kvpoll.testing.fuzzing.targets import driver_of as driver_of
 from kvpoll.testing.fuzzing.targets import is_connector
 from kvpoll.testing.fuzzing.targets import schedulers_over as schedulers_over
