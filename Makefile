@@ -52,6 +52,7 @@ help:
 	@echo '  make test-vllm        test the vLLM adapter with real servers'
 	@echo '  make test-sglang      test the SGLang adapter with real servers'
 	@echo '  make test-deployments every supported deployment of both engines, on real servers'
+	@echo '  make test-day         the short episodes of an ordinary day, beside the built-in connectors (DAY_OF=vllm selects)'
 	@echo '  make test-isolation   both engines with a nearly full pool, a sick and a healthy peer, over each transport'
 	@echo '  make test-newest      real servers on the other supported releases (VLLM_RELEASES=0.35.0 SGLANG_RELEASES= selects)'
 	@echo '  make check-newest     the newest wheel of each engine, whatever its version: the startup check and a pair of servers'
@@ -84,6 +85,7 @@ help:
 	@echo '  make matrix           check every invariant under every profile, into reports/matrix.md (30 minutes)'
 	@echo '  make bench            benchmark kvpoll against other tools (ARGS="steps" selects parts)'
 	@echo '  make incidents        every incident on both engines, with kvpoll and built-in connectors (over an hour)'
+	@echo '  make day              an ordinary day on both engines, beside the built-in connectors, into reports/day.md (40 minutes)'
 	@echo '  make backends         the backend conformance suite on kvpoll, Mooncake and NIXL, into reports/backends.md'
 	@echo
 	@echo 'PYTHON=python3.12 creates .venv with that interpreter instead of python3'

@@ -196,7 +196,7 @@ recall: $(FULL_STAMP) $(SGLANG)/.installed $(VLLM)/.installed
 test-upstream: $(SGLANG)/releases/0.5.11/.unpacked $(SGLANG)/releases/0.5.12/.unpacked
 	@PYTHONWARNINGS=ignore $(SGLANG)/bin/python -P -m pytest -m engines tests/upstream $(ARGS)
 
-incidents: $(VLLM)/nixl/.unpacked $(SGLANG)/.installed $(FULL_STAMP)
+incidents: $(VLLM)/nixl/.unpacked $(SGLANG)/.installed $(FULL_STAMP) day
 	@for connector in kvpoll nixl; do PYTHONPATH='$(abspath $(VLLM))/nixl' \
 	    $(ALONE) $(VLLM)/bin/python tests/engines/incidents.py vllm $$connector reports/engines.json $(ARGS) || exit 1; done
 	@for connector in kvpoll mooncake; do \

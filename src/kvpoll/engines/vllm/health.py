@@ -2,8 +2,8 @@
 
 vLLM's DP supervisor ends all ranks at the first 503 from ``/health``, and its Helm chart uses that route for liveness.
 
-Each engine's first worker has a board (``runtime.readiness``), to which its ranks report. The API server asks the
-engines once for these addresses, and then the boards, so a probe does not wait for a step of the engine.
+Each engine's first worker has a board (``observability.readiness``), to which its ranks report. The API server asks
+the engines once for these addresses, and then the boards, so a probe does not wait for a step of the engine.
 
 Only the HTTP routes are changed. Dynamo and others call ``check_health`` themselves, and end the server if it raises.
 """
