@@ -113,6 +113,7 @@ Two fleets of each engine ran [the same episodes](../tests/engines/day/episodes.
 with a tiny model and default timers: one with kvpoll over `tcp`, and one with the built-in connector. Each was behind
 the engine's own router, got a request every second beside those of the episode, and had `/health` and `/ready` probed
 throughout. vLLM's prefill had two DP ranks under vLLM's supervisor, and its decode the failure policy `fail`.
+NixlConnector ran without its compatibility check, and with a progress thread that sleeps instead of spinning.
 
 Answers are checked against the model in float64. `aborted` requests were open while the operator aborted all requests.
 kvpoll is worse if it gives a wrong answer, fails a request that the built-in connector answers correctly, loses a

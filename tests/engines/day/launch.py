@@ -31,24 +31,36 @@ def vllm(arguments):
     # isort: split
     from vllm import ModelRegistry
     from vllm.entrypoints.launchers.api_server import entry
-    from vllm.model_executor.layers.fused_moe import unquantized_fused_moe_method as experts
     from vllm.model_executor.models.qwen3_moe import Qwen3MoeForCausalLM
 
     Qwen3MoeForCausalLM.forward = delayed(Qwen3MoeForCausalLM.forward)
     ModelRegistry.register_model("Qwen3MoeForCausalLM", Qwen3MoeForCausalLM)  # else a new process inspects it
-    select = experts.select_unquantized_moe_backend
-
-    def select_for_cpu(moe_config):
-        """With LoRA, vLLM takes kernels that need a GPU, although no adapter here changes an expert."""
-        moe_config.is_lora_enabled = False
-        return select(moe_config)
-
-    experts.select_unquantized_moe_backend = select_for_cpu
+    fit_experts_to_cpu()
     if any("NixlConnector" in each for each in arguments):
         let_nixl_sleep()
     if SUPERVISED in arguments:
         entry.main = lambda: vllm_serve(arguments)
     serve(arguments)
+
+
+def fit_experts_to_cpu():
+    """With LoRA, vLLM takes kernels that need a GPU, although no adapter here changes an expert. And it packs the
+    experts for the CPU's kernel only at the first load, which gives wrong tokens after an update.
+    """
+    from vllm.model_executor.layers.fused_moe import unquantized_fused_moe_method as experts
+
+    select, set_up = experts.select_unquantized_moe_backend, experts.UnquantizedFusedMoEMethod._setup_kernel
+
+    def select_without_lora(moe_config):
+        moe_config.is_lora_enabled = False
+        return select(moe_config)
+
+    def set_up_again(method, *arguments, **more):
+        method.moe_kernel = None
+        set_up(method, *arguments, **more)
+
+    experts.select_unquantized_moe_backend = select_without_lora
+    experts.UnquantizedFusedMoEMethod._setup_kernel = set_up_again
 
 
 def let_nixl_sleep():

@@ -24,11 +24,14 @@ SUPERVISED = [
 VARIABLES = {
     "VLLM_SERVER_DEV_MODE": "1", "VLLM_ALLOW_RUNTIME_LORA_UPDATING": "1", "UCX_TLS": "tcp,self", "UCX_NET_DEVICES": "lo",
 }  # fmt: skip
+NIXL = {"num_threads": 0, "enforce_handshake_compat": False}
+"""With its check, NixlConnector refuses a replica that is started from another folder than the updated servers."""
+
 CONNECTORS = {
     "nixl": {
         "kv_connector": "NixlConnector",
         "kv_buffer_device": "cpu",
-        "kv_connector_extra_config": {"num_threads": 0},
+        "kv_connector_extra_config": NIXL,
     },
     "kvpoll": {"kv_connector": "KvpollConnector", "kv_connector_module_path": "kvpoll.engines.vllm"},
 }
