@@ -30,7 +30,7 @@ races = functools.cache(lambda: known_races(load()))
 @pytest.fixture(autouse=True)
 def in_tmp_path(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("kvpoll.commands.list.known_races", lambda protocol: races())
+    monkeypatch.setattr("kvpoll.sim.outcomes.catalogue.known_races", lambda protocol: races())
 
 
 @pytest.fixture
