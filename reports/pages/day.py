@@ -83,9 +83,10 @@ def read(path: Path) -> Days:
     return msgspec.json.decode(path.read_bytes(), type=Days) if path.exists() else {}
 
 
-def store(path: Path, engine: str, played: Sequence[tuple[Episode, Episode]]) -> None:
-    """Replace one engine's records in a file, with one episode on each line."""
-    days = {**read(path), engine: played}
+def store(path: Path, engine: str, played: tuple[Episode, Episode]) -> None:
+    """Add an episode to a file, in place of an earlier run of it. Each has a line of its own."""
+    days = read(path)
+    days[engine] = [*{each[0].name: each for each in (*days.get(engine, ()), played)}.values()]
     lines = {name: ",\n".join(msgspec.json.encode(each).decode() for each in day) for name, day in days.items()}
     text = ",\n".join(f'"{name}": [\n{episodes}\n]' for name, episodes in sorted(lines.items(), reverse=True))
     path.write_text(f"{{{text}}}\n", encoding="utf-8")
@@ -119,8 +120,8 @@ Answers are checked against the model in float64. `aborted` requests were open w
 kvpoll is worse if it gives a wrong answer, fails a request that the built-in connector answers correctly, loses a
 server, fails a probe that the built-in connector passes, or takes more than {SLOWER_FACTOR:g} times as long plus \
 {SLOWER_S:g} s for an operation.
-Only `/ready` may fail during a pause. Each cell is one run, in which the fleets share the cores, so do not read a
-speed-up from it.
+Only `/ready` may fail during a pause. Each row is one run, and a row can be played again by itself. The fleets share
+the cores with each other and with any other work, so compare the times only within a row.
 """
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""``python -m day ENGINE FILE.json [EPISODE ...]`` plays the day, and replaces that engine's records in the file.
+"""``python -m day ENGINE FILE.json [EPISODE ...]`` plays the day, or some episodes, and stores the records in the file.
 
 The exit status is 1 if kvpoll has done worse than the built-in connector. The servers' logs are kept in ``out/day``.
 """
@@ -17,10 +17,9 @@ def main(engine, path, *names):
     folder = Path("out", "day", engine).resolve()
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir(parents=True)
-    played, is_worse = [], False
+    is_worse = False
     for ours, theirs in play(engine, folder, names):
-        played.append((ours, theirs))
-        day.store(Path(path), engine, played)
+        day.store(Path(path), engine, (ours, theirs))
         print(f"{ours.name}\n  kvpoll: {day.cell(ours)}\n  {theirs.connector}: {day.cell(theirs)}", flush=True)
         for each in day.regressions(ours, theirs):
             print(f"  WORSE: {each}", flush=True)

@@ -52,8 +52,8 @@ def pause(fleet, clients, kind, sides=SIDES, hold_s=1):
     with fleet.timed("pause"), fleet.aborting() if kind == "abort" else nullcontext():
         fleet.pause(fleet.PAUSES[kind], sides)
     clients.ask("during the pause")
-    with clients.away(until_answered=False) if hold_s > 30 else nullcontext():
-        time.sleep(hold_s)
+    clients.is_away = hold_s == LONG_PAUSE_S
+    time.sleep(hold_s)
     for side in SIDES:
         fleet.slow_down(side, 0)
     with fleet.timed("resume"):
@@ -102,16 +102,19 @@ def rejections(fleet, clients):
 
 
 def of(fleet_class):
-    """The episodes for an engine, in order. Rejections come last, because they can leave a built-in connector harmed."""
+    """The episodes for an engine, in order.
+
+    The long pause comes last: SGLang's own /health fails during it, and its router then avoids the servers for minutes.
+    """
     return {
         "upgrade": upgrade,
         "burst": burst,
         "idle": idle,
         **{f"pause, {kind}": partial(pause, kind=kind) for kind in fleet_class.PAUSES},
         **{f"pause of {side}": partial(pause, kind="keep", sides=[side], hold_s=12) for side in SIDES},
-        "long pause": partial(pause, kind="keep", hold_s=LONG_PAUSE_S),
         "RL cycle": reinforcement_learning,
         "replica": replica,
         "LoRA": lora,
         "rejections": rejections,
+        "long pause": partial(pause, kind="keep", hold_s=LONG_PAUSE_S),
     }

@@ -67,11 +67,11 @@ class Clients:
         return outcome
 
     @contextmanager
-    def away(self, until_answered=True):
-        """Stop the steady traffic."""
+    def away(self):
+        """Stop the steady traffic, and wait for its answers."""
         with self.turn:
             self.is_away = True
-        wait([*self._asked.values()] if until_answered else [])
+        wait([*self._asked.values()])
         yield
         self.is_away = False
 
@@ -155,12 +155,12 @@ def play(engine, folder, names=()):
     chosen = {name: episodes.of(made)[name] for name in names} or episodes.of(made)
     models = Models(folder, **made.MODEL)
     source = ""
-    if "upgrade" in chosen:
+    if "upgrade" in chosen:  # for both fleets: such a server is not forked, and so takes longer to exit
         (folder / RELEASE).mkdir()
         source = str(unpacked(RELEASE, folder / RELEASE) / "src")
     with ExitStack() as stack:
         fleets = [stack.enter_context(closing(made(each, models, folder / each))) for each in ("kvpoll", made.BUILT_IN)]
-        at_once(lambda fleet: fleet.open(source if fleet.connector == "kvpoll" else ""), fleets)
+        at_once(lambda fleet: fleet.open(source), fleets)
         assert not source or all(each.log.read_text().startswith("kvpoll 0.3.0") for each in fleets[0].servers)
         for name, episode in chosen.items():
             yield play_episode(name, episode, fleets)
