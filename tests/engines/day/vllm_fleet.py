@@ -28,11 +28,7 @@ NIXL = {"num_threads": 0, "enforce_handshake_compat": False}
 """With its check, NixlConnector refuses a replica that is started from another folder than the updated servers."""
 
 CONNECTORS = {
-    "nixl": {
-        "kv_connector": "NixlConnector",
-        "kv_buffer_device": "cpu",
-        "kv_connector_extra_config": NIXL,
-    },
+    "nixl": {"kv_connector": "NixlConnector", "kv_buffer_device": "cpu", "kv_connector_extra_config": NIXL},
     "kvpoll": {"kv_connector": "KvpollConnector", "kv_connector_module_path": "kvpoll.engines.vllm"},
 }
 
@@ -63,7 +59,7 @@ class VLLMFleet(Fleet):
     MODEL: ClassVar = {"kind": "qwen3_moe", "num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 128}
     ROUTER, ROUTER_MODE = "vllm_router.launch_router", "--vllm-pd-disaggregation"
     PAUSES: ClassVar = {"keep": "keep", "drain": "wait", "abort": "abort"}
-    REJECTED: ClassVar = {"by both": (1100, 4), "by one side": (900, 200)}
+    REJECTED: ClassVar = {"by both": (1100, 4), "by one side": (70, 1000)}
     """The lengths of prompt and answer. Prefill is asked for one token, so only decode rejects the second."""
 
     def launch(self, side, name, source):

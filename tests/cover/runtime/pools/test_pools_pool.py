@@ -317,6 +317,6 @@ def test_a_cuda_pool_holds_the_same_bytes() -> None:
     pool = KVPool.adopt(LAYOUT, engine_tensors(LAYOUT, device="cuda"))  # type: ignore[arg-type]
     write_everywhere(pool)
     assert [region.kind for region in pool.regions()] == ["cuda"] * 4 + ["host"]
-    assert b"".join(bytes(to_host(bytes_of(region))) for region in pool.regions()) == expected_bytes(LAYOUT)
+    assert b"".join(bytes(to_host(bytes_of(region))) for region in pool.regions()) == expected_bytes(pool.layout)
     assert pool.get(3, "k", 4).tolist() == [15] * LAYOUT.page_bytes
     assert pool.tensors()[Plane(3, "k")].device.type == "cuda"
