@@ -45,7 +45,7 @@ Days = dict[str, list[tuple[Episode, Episode]]]
 """By engine, each episode with kvpoll and with the built-in connector."""
 
 
-def regressions(ours: Episode, theirs: Episode) -> Iterator[str]:
+def regressions(ours: Episode, theirs: Episode, slower_s: float = SLOWER_S) -> Iterator[str]:
     """In what kvpoll has done worse than the built-in connector, and what keeps the two from being compared."""
     if RIGHT not in theirs.outcomes.values() or not ours.probes:
         yield "nothing to compare: the built-in connector has answered no request, or no server was probed"
@@ -55,7 +55,7 @@ def regressions(ours: Episode, theirs: Episode) -> Iterator[str]:
         if outcome == WRONG or (is_due and outcome not in (RIGHT, ABORTED)):
             yield f"request {request!r}: {outcome}"
     for operation, seconds in ours.took.items():
-        if seconds > theirs.took.get(operation, seconds) * SLOWER_FACTOR + SLOWER_S:
+        if seconds > theirs.took.get(operation, seconds) * SLOWER_FACTOR + slower_s:
             yield f"{operation}: {seconds:g} s instead of {theirs.took[operation]:g}"
     for route in ours.failed_probes.keys() - theirs.failed_probes.keys():
         if route != "/ready" or "pause" not in ours.name:  # a paused server may well be not ready
