@@ -91,7 +91,7 @@ def rejections(fleet, clients):
     """Invalid requests, one that only one side rejects, and clients that hang up."""
     for why, (length, tokens) in fleet.REJECTED.items():
         with fleet.timed(f"rejection {why}"):
-            clients.ask(f"too long, rejected {why}", length=length, tokens=tokens, limit_s=10).result()
+            clients.ask(f"too long, rejected {why}", length=length, tokens=tokens, limit_s=fleet.PATIENCE_S).result()
     clients.ask("invalid sampling", top_p=7, limit_s=10).result()
     clients.ask("unknown adapter", adapter=True, limit_s=10).result()
     wait([clients.ask(f"hangs up {number}", length=600, tokens=40, limit_s=0.05 * 2**number) for number in range(4)])

@@ -34,6 +34,8 @@ class SGLangFleet(Fleet):
     ROUTER, ROUTER_MODE = "sglang_router.launch_router", "--pd-disaggregation"
     PAUSES: ClassVar = {"keep": "in_place", "retract": "retract", "abort": "abort"}
     REJECTED: ClassVar = {"by both": (5000, 4), "by one side": (2500, 4)}
+    PATIENCE_S = 10
+    """How long the client of a rejected request waits. With Mooncake, the second gets no answer for minutes."""
 
     def launch(self, side, name, source):
         port = free_port()

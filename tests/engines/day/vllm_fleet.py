@@ -13,7 +13,7 @@ from .fleet import LIMIT_S, SIDES, SLOTS, Fleet
 from .models import ADAPTER
 
 FLAGS = [
-    "--num-gpu-blocks-override", "200", "--max-model-len", "1024", "--max-num-batched-tokens", "256",
+    "--num-gpu-blocks-override", "200", "--max-num-batched-tokens", "256",
     "--shutdown-timeout", "600", "--enable-sleep-mode", "--enable-lora", "--max-lora-rank", "8",
     "--lora-target-modules", "qkv_proj",
 ]  # fmt: skip
@@ -59,14 +59,16 @@ class VLLMFleet(Fleet):
     MODEL: ClassVar = {"kind": "qwen3_moe", "num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 128}
     ROUTER, ROUTER_MODE = "vllm_router.launch_router", "--vllm-pd-disaggregation"
     PAUSES: ClassVar = {"keep": "keep", "drain": "wait", "abort": "abort"}
-    REJECTED: ClassVar = {"by both": (1100, 4), "by one side": (70, 1000)}
-    """The lengths of prompt and answer. Prefill is asked for one token, so only decode rejects the second."""
+    REJECTED: ClassVar = {"by both": (2100, 4), "by one side": (1030, 4)}
+    """The lengths of prompt and answer. Decode has the shorter context, so it alone rejects the second."""
+
+    PATIENCE_S = 120
 
     def launch(self, side, name, source):
         transfer = {**CONNECTORS[self.connector], "kv_role": ROLES[side], "kv_load_failure_policy": "fail"}
         if (self.connector, side) == ("kvpoll", "prefill"):
             transfer["kv_connector_extra_config"] = {"bootstrap": "127.0.0.1:0"}
-        more = SUPERVISED if side == "prefill" else ["--max-num-seqs", str(SLOTS)]
+        more = SUPERVISED if side == "prefill" else ["--max-num-seqs", str(SLOTS), "--max-model-len", "1024"]
         return Replica(source, name, self.checkpoints[-1], self.folder, transfer, [*FLAGS, *more])
 
     def route(self, removed=None):
