@@ -85,7 +85,7 @@ help:
 	@echo '  make matrix           check every invariant under every profile, into reports/matrix.md (30 minutes)'
 	@echo '  make bench            benchmark kvpoll against other tools (ARGS="steps" selects parts)'
 	@echo '  make incidents        every incident on both engines, with kvpoll and built-in connectors (over an hour)'
-	@echo '  make day              an ordinary day on both engines, beside the built-in connectors, into reports/day.md (40 minutes)'
+	@echo '  make day              an ordinary day on both engines, beside the built-in connectors, into reports/day.md'
 	@echo '  make backends         the backend conformance suite on kvpoll, Mooncake and NIXL, into reports/backends.md'
 	@echo
 	@echo 'PYTHON=python3.12 creates .venv with that interpreter instead of python3'
