@@ -41,6 +41,13 @@ GROUPED: Final = {
     "reports.drawing": "gauges palette perfetto races reading spacetime style timeline workload_fit",
     "reports.pages": "defect_pages diagrams engines matrix presets race_list",
     "reports.model_checking": "tla tlc",
+    "testing.fuzzing.generation": "deployments generator shrinker",
+    "testing.fuzzing.playing": "cluster engine_cluster injector player router runner",
+    "testing.fuzzing.checks": "memory message_events polls sources tables tags",
+    "testing.fuzzing.findings": "causes finding",
+    "testing.fuzzing.searching": "search worker",
+    "testing.fuzzing.system": "clock forks messages namespace processes rebinding",
+    "testing.fuzzing.backend": "backend_driver backend_rank",
 }
 """Package -> its modules that were released directly in its parent."""
 
@@ -52,7 +59,7 @@ ENGINES: Final = {
 
 MODULES: Final = {
     **{
-        f"kvpoll.{new.partition('.')[0]}.{name}": f"kvpoll.{new}.{name}"
+        f"kvpoll.{new.rpartition('.')[0]}.{name}": f"kvpoll.{new}.{name}"
         for new, names in GROUPED.items()
         for name in names.split()
     },

@@ -19,7 +19,7 @@ import numpy as np
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, Layout, PrefillEndpoint, Settings, Sizes
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.protocol import load
-from kvpoll.testing.fuzzing.forks import Child
+from kvpoll.testing.fuzzing.system.forks import Child
 
 TOKEN, LIMIT_S = "t" * 32, 90.0
 

@@ -28,6 +28,7 @@ NEED_AN_ENGINE |= {
     f"kvpoll.engines.sglang_{name}" for name in ("caches", "recompute", "stages", "timeouts", "transfers")
 }
 NEED_AN_ENGINE |= {f"kvpoll.engines.vllm_{name}" for name in ("caches", "internals", "metrics", "workers")}
+NEED_AN_ENGINE |= {"kvpoll.testing.fuzzing.backend_rank"}
 
 
 @pytest.mark.parametrize("old", sorted((RELEASED_PATHS | PUBLIC_NAMES.keys()) - NEED_AN_ENGINE))

@@ -17,11 +17,11 @@ import numpy as np
 import pytest
 
 from kvpoll.testing.fuzzing.case import Case, Fault
-from kvpoll.testing.fuzzing.engine_cluster import EngineCluster
-from kvpoll.testing.fuzzing.forks import Child
 from kvpoll.testing.fuzzing.libraries import modules
 from kvpoll.testing.fuzzing.libraries.fabric import Armed
-from kvpoll.testing.fuzzing.namespace import isolated
+from kvpoll.testing.fuzzing.playing.engine_cluster import EngineCluster
+from kvpoll.testing.fuzzing.system.forks import Child
+from kvpoll.testing.fuzzing.system.namespace import isolated
 from kvpoll.testing.fuzzing.virtual import patches
 from kvpoll.testing.fuzzing.virtual.kernel import Kernel
 

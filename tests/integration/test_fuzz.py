@@ -17,13 +17,13 @@ from kvpoll.commands.verbs import perform
 from kvpoll.spec import trace
 from kvpoll.spec.source import BadInput
 from kvpoll.testing import fuzz, replay
-from kvpoll.testing.fuzzing import clock, messages
 from kvpoll.testing.fuzzing.case import Abort, Case, Engine, Fault, Request, Topology, Wait
-from kvpoll.testing.fuzzing.cluster import Cluster
-from kvpoll.testing.fuzzing.finding import read_case
-from kvpoll.testing.fuzzing.namespace import isolated
-from kvpoll.testing.fuzzing.processes import Processes
-from kvpoll.testing.fuzzing.shrinker import shrink
+from kvpoll.testing.fuzzing.findings.finding import read_case
+from kvpoll.testing.fuzzing.generation.shrinker import shrink
+from kvpoll.testing.fuzzing.playing.cluster import Cluster
+from kvpoll.testing.fuzzing.system import clock, messages
+from kvpoll.testing.fuzzing.system.namespace import isolated
+from kvpoll.testing.fuzzing.system.processes import Processes
 
 SERVER = ("127.0.0.1", 8998)
 LATE = Case(steps=(Fault("late_start", "bootstrap", 0.5),))

@@ -14,7 +14,7 @@ from kvpoll.spec.source import BadInput
 from kvpoll.testing import fuzz, replay
 from kvpoll.testing.fuzzing.api import replay_all
 from kvpoll.testing.fuzzing.case import Case, Fault, Request, ingredients
-from kvpoll.testing.fuzzing.generator import generate
+from kvpoll.testing.fuzzing.generation.generator import generate
 
 
 def command(name, tmp_path, *words):

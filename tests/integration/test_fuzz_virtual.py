@@ -17,8 +17,8 @@ import zmq
 import zmq.asyncio
 from aiohttp import web
 
-from kvpoll.testing.fuzzing import messages
-from kvpoll.testing.fuzzing.namespace import isolated
+from kvpoll.testing.fuzzing.system import messages
+from kvpoll.testing.fuzzing.system.namespace import isolated
 from kvpoll.testing.fuzzing.virtual import patches, private
 from kvpoll.testing.fuzzing.virtual.kernel import Kernel
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import numpy as np
 
 from kvpoll.testing.fuzzing.case import LIBRARY_FAULTS, PROMPT_MAX
-from kvpoll.testing.fuzzing.engine_cluster import EngineCluster
+from kvpoll.testing.fuzzing.playing.engine_cluster import EngineCluster
 
 
 class Correct(EngineCluster):

@@ -15,7 +15,8 @@ import msgspec
 from upstream_races import RACES
 
 from kvpoll.testing import fuzz
-from kvpoll.testing.fuzzing import namespace, runner
+from kvpoll.testing.fuzzing.playing import runner
+from kvpoll.testing.fuzzing.system import namespace
 from kvpoll.testing.fuzzing.targets import driver_of
 
 FOLDER = Path(__file__).parents[2] / "reports" / "upstream"

@@ -16,8 +16,8 @@ from kvpoll.sim.inputs.user_files import importing_from, run_file
 from kvpoll.spec.source import BadInput, nearest
 
 if TYPE_CHECKING:
-    from kvpoll.testing.fuzzing.finding import Finding
-    from kvpoll.testing.fuzzing.search import Report
+    from kvpoll.testing.fuzzing.findings.finding import Finding
+    from kvpoll.testing.fuzzing.searching.search import Report
 
 BUDGET_S: Final = 60.0
 PROGRESS_S: Final = 30.0
@@ -109,7 +109,7 @@ def _module(name: str) -> dict[str, Any]:
 def _search(api: Any, backend: Any, arguments: argparse.Namespace, screen: Screen) -> int:
     api.driver_of(backend)
     folder, budget_s = folder_to_write(Path(arguments.out or "findings")), arguments.budget or BUDGET_S
-    add_known = import_module("kvpoll.testing.fuzzing.causes").add_known
+    add_known = import_module("kvpoll.testing.fuzzing.findings.causes").add_known
     if arguments.update_known:
         add_known(arguments.known, [])
     paths: list[Path] = []

@@ -2,14 +2,10 @@
 
 Read in this order:
 
-* ``case``: a topology, a set-up and a list of steps. ``generator`` draws cases for ``deployments``.
-* ``cluster``: what a driver implements. ``engine_cluster`` is the base of the drivers in ``vllm`` and ``sglang``, which
-  run on ``virtual`` processes over stand-in ``libraries``. ``tags`` is their model, and ``memory`` checks it.
-  ``tables`` finds leaked entries.
-* ``player``: performs a case with a ``router`` and an ``injector``, and checks the events. ``runner`` starts clusters.
-* ``search``: hands cases to each ``worker``, groups violations by their ``causes``, and has them shrunk (``shrinker``).
-  ``finding``: a result, and its file.
-* ``backend_driver`` and ``backend_rank``: an SGLang backend without schedulers, in real ``processes`` with their
-  ``clock`` and ``messages``.
+* ``case``: a topology, a set-up and a list of steps. ``generation`` draws and shrinks cases.
+* ``playing``: performs a case on a cluster. ``checks`` observes the tested code meanwhile.
+* ``vllm`` and ``sglang``: the drivers of the engines. They run on ``virtual`` processes over stand-in ``libraries``.
+* ``backend``: the driver of an SGLang backend without schedulers, in the real processes of ``system``.
+* ``searching``: runs many cases. ``findings``: its results, their causes and their files.
 * ``api``: ``fuzz`` and ``replay``. ``targets`` chooses their driver.
 """

@@ -12,15 +12,15 @@ from typing import Any, Final
 
 from kvpoll.spec.source import BadInput
 from kvpoll.testing.fuzzing.case import Case as Case
-from kvpoll.testing.fuzzing.causes import read_known
-from kvpoll.testing.fuzzing.cluster import Cluster
-from kvpoll.testing.fuzzing.finding import Finding as Finding
-from kvpoll.testing.fuzzing.finding import checked_in as checked_in
-from kvpoll.testing.fuzzing.finding import finding_of, read_case
-from kvpoll.testing.fuzzing.namespace import isolated
-from kvpoll.testing.fuzzing.runner import Runner, prepare
-from kvpoll.testing.fuzzing.search import Report as Report
-from kvpoll.testing.fuzzing.search import Search
+from kvpoll.testing.fuzzing.findings.causes import read_known
+from kvpoll.testing.fuzzing.findings.finding import Finding as Finding
+from kvpoll.testing.fuzzing.findings.finding import checked_in as checked_in
+from kvpoll.testing.fuzzing.findings.finding import finding_of, read_case
+from kvpoll.testing.fuzzing.playing.cluster import Cluster
+from kvpoll.testing.fuzzing.playing.runner import Runner, prepare
+from kvpoll.testing.fuzzing.searching.search import Report as Report
+from kvpoll.testing.fuzzing.searching.search import Search
+from kvpoll.testing.fuzzing.system.namespace import isolated
 from kvpoll.testing.fuzzing.targets import driver_of as driver_of
 from kvpoll.testing.fuzzing.targets import is_connector
 from kvpoll.testing.fuzzing.targets import schedulers_over as schedulers_over

@@ -8,8 +8,8 @@ from typing import Any, Final
 
 from kvpoll.spec.source import BadInput, nearest
 from kvpoll.testing.backend import BackendClasses, BackendConformance
-from kvpoll.testing.fuzzing.backend_driver import BackendCluster
-from kvpoll.testing.fuzzing.cluster import Cluster
+from kvpoll.testing.fuzzing.backend.backend_driver import BackendCluster
+from kvpoll.testing.fuzzing.playing.cluster import Cluster
 from kvpoll.testing.fuzzing.sglang.driver import sglang_over
 from kvpoll.testing.fuzzing.vllm.driver import vllm_over
 from kvpoll.testing.sglang_backends import BUILT_IN

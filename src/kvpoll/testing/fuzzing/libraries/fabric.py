@@ -16,9 +16,9 @@ from typing import Any, ClassVar, Final
 
 import numpy as np
 
-from kvpoll.testing.fuzzing import sources
 from kvpoll.testing.fuzzing.case import Fault
-from kvpoll.testing.fuzzing.memory import Memory
+from kvpoll.testing.fuzzing.checks import sources
+from kvpoll.testing.fuzzing.checks.memory import Memory
 from kvpoll.testing.fuzzing.virtual.kernel import Kernel, Signal, current, sleep, switch_point
 
 LATENCY_S: Final = 0.005

@@ -12,7 +12,7 @@ from typing import Final
 from kvpoll.runtime.transports import generations, memcpy, writer_thread
 from kvpoll.runtime.transports import mooncake as transport
 from kvpoll.testing.fuzzing.libraries import mooncake, nixl, real
-from kvpoll.testing.fuzzing.rebinding import rebind
+from kvpoll.testing.fuzzing.system.rebinding import rebind
 
 STAND_INS: Final = {
     "nixl": nixl,

@@ -16,7 +16,7 @@ import torch
 import torch.distributed as distributed
 
 from kvpoll.spec import trace
-from kvpoll.testing.fuzzing.cluster import Cluster
+from kvpoll.testing.fuzzing.playing.cluster import Cluster
 from kvpoll.testing.fuzzing.virtual import private
 from kvpoll.testing.fuzzing.virtual.kernel import Signal, current, rest
 

@@ -11,8 +11,8 @@ from typing import Any, ClassVar, Final
 from kvpoll.spec.source import BadInput
 from kvpoll.testing.backend import BackendConformance
 from kvpoll.testing.fuzzing.case import Case, Engine, Node, Request, Setup, Topology
-from kvpoll.testing.fuzzing.cluster import Job
-from kvpoll.testing.fuzzing.engine_cluster import TRANSPORTS, EngineCluster
+from kvpoll.testing.fuzzing.playing.cluster import Job
+from kvpoll.testing.fuzzing.playing.engine_cluster import TRANSPORTS, EngineCluster
 from kvpoll.testing.fuzzing.sglang import options
 from kvpoll.testing.sglang_backends import BUILT_IN, LAUNCHED, title_of
 

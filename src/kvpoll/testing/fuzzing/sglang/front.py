@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Any, Final
 import zmq
 
 from kvpoll.spec import trace
-from kvpoll.testing.fuzzing import tags
 from kvpoll.testing.fuzzing.case import Node
-from kvpoll.testing.fuzzing.cluster import Job
+from kvpoll.testing.fuzzing.checks import tags
+from kvpoll.testing.fuzzing.playing.cluster import Job
 from kvpoll.testing.fuzzing.sglang import host, launch, options
 
 # isort: split

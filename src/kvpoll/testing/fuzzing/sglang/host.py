@@ -25,8 +25,8 @@ import torch
 
 from kvpoll.engines.sglang import hooks
 from kvpoll.staging.servers import cpu_kernels
-from kvpoll.testing.fuzzing.rebinding import rebind
 from kvpoll.testing.fuzzing.sglang import collectives, options
+from kvpoll.testing.fuzzing.system.rebinding import rebind
 from kvpoll.testing.fuzzing.virtual import private
 from kvpoll.testing.fuzzing.virtual.kernel import running
 

@@ -7,10 +7,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from kvpoll.testing.fuzzing import tags
 from kvpoll.testing.fuzzing.case import WINDOW_TOKENS
-from kvpoll.testing.fuzzing.cluster import Job
-from kvpoll.testing.fuzzing.memory import Memory
+from kvpoll.testing.fuzzing.checks import tags
+from kvpoll.testing.fuzzing.checks.memory import Memory
+from kvpoll.testing.fuzzing.playing.cluster import Job
 from kvpoll.testing.fuzzing.sglang import host  # noqa: F401  # before SGLang
 
 # isort: split

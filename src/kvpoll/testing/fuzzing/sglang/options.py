@@ -5,9 +5,9 @@ from __future__ import annotations
 import json
 from typing import Any, Final, NamedTuple
 
-from kvpoll.testing.fuzzing import tags
 from kvpoll.testing.fuzzing.case import CHUNK_TOKENS, PAGE_TOKENS, WINDOW_TOKENS, Case, Engine, Node, Setup, Topology
-from kvpoll.testing.fuzzing.engine_cluster import kvpoll_options
+from kvpoll.testing.fuzzing.checks import tags
+from kvpoll.testing.fuzzing.playing.engine_cluster import kvpoll_options
 
 BOOTSTRAP_PORT, API_PORT = 18998, 30000
 CONTEXT_TOKENS: Final = 256

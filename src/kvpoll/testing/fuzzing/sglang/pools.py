@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any
 
-from kvpoll.testing.fuzzing.cluster import Job
-from kvpoll.testing.fuzzing.memory import Memory
+from kvpoll.testing.fuzzing.checks.memory import Memory
+from kvpoll.testing.fuzzing.playing.cluster import Job
 from kvpoll.testing.fuzzing.sglang.model import Model
 from kvpoll.testing.fuzzing.virtual.kernel import current
 

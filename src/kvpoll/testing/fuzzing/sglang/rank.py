@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from kvpoll.spec import trace
 from kvpoll.testing.backend import BackendConformance
-from kvpoll.testing.fuzzing import polls, tables
 from kvpoll.testing.fuzzing.case import Node
-from kvpoll.testing.fuzzing.cluster import Job
+from kvpoll.testing.fuzzing.checks import polls, tables
+from kvpoll.testing.fuzzing.playing.cluster import Job
 from kvpoll.testing.fuzzing.sglang import collectives, front, host, launch, model
 from kvpoll.testing.fuzzing.sglang.pools import Pools
 from kvpoll.testing.fuzzing.virtual import private

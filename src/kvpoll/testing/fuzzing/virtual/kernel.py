@@ -18,8 +18,8 @@ from typing import Any, ClassVar, Final, NamedTuple
 
 from greenlet import getcurrent, greenlet
 
-from kvpoll.testing.fuzzing import messages
-from kvpoll.testing.fuzzing.sources import describe_error
+from kvpoll.testing.fuzzing.checks.sources import describe_error
+from kvpoll.testing.fuzzing.system import messages
 from kvpoll.testing.fuzzing.virtual import private
 
 SOON_S: Final = 1e-7

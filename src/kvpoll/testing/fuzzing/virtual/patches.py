@@ -20,8 +20,8 @@ from collections.abc import Callable
 from importlib import import_module
 from typing import Any, Final, NoReturn
 
-from kvpoll.testing.fuzzing.rebinding import rebind
-from kvpoll.testing.fuzzing.sources import is_tested
+from kvpoll.testing.fuzzing.checks.sources import is_tested
+from kvpoll.testing.fuzzing.system.rebinding import rebind
 from kvpoll.testing.fuzzing.virtual import files, kernel, private, sockets, threads, zeromq
 from kvpoll.testing.fuzzing.virtual.kernel import running
 

@@ -18,8 +18,8 @@ from vllm.engine.arg_utils import EngineArgs
 from vllm.model_executor.models.llama import LlamaForCausalLM
 
 from kvpoll.spec.source import BadInput, nearest
-from kvpoll.testing.fuzzing import tags
 from kvpoll.testing.fuzzing.case import CHUNK_TOKENS, PAGE_TOKENS, Case
+from kvpoll.testing.fuzzing.checks import tags
 from kvpoll.testing.fuzzing.vllm.connectors import MODULE, NAME, Config, kv_heads
 from kvpoll.testing.fuzzing.vllm.layers import HEAD_SIZE, HEADS
 

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from kvpoll.spec.source import BadInput
 from kvpoll.testing.fuzzing.case import Case, Node, Topology
-from kvpoll.testing.fuzzing.engine_cluster import TRANSPORTS, kvpoll_options
+from kvpoll.testing.fuzzing.playing.engine_cluster import TRANSPORTS, kvpoll_options
 
 Config = dict[str, Any]
 

@@ -10,8 +10,8 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from kvpoll.testing.fuzzing.case import SIDES, Case, Node, Request, Setup, Topology
-from kvpoll.testing.fuzzing.cluster import Job
-from kvpoll.testing.fuzzing.engine_cluster import EngineCluster
+from kvpoll.testing.fuzzing.playing.cluster import Job
+from kvpoll.testing.fuzzing.playing.engine_cluster import EngineCluster
 from kvpoll.testing.fuzzing.vllm import leaks
 from kvpoll.testing.fuzzing.vllm.connectors import HOST, NAME, Config, Connectors, environment
 from kvpoll.testing.fuzzing.vllm.proxy import CONCURRENT, Proxy

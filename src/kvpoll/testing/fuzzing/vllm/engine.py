@@ -16,10 +16,10 @@ from vllm.v1.engine.core import EngineCoreProc
 from vllm.v1.engine.utils import EngineZmqAddresses
 
 from kvpoll.spec import trace
-from kvpoll.testing.fuzzing import tags
 from kvpoll.testing.fuzzing.case import Node
-from kvpoll.testing.fuzzing.cluster import Job
-from kvpoll.testing.fuzzing.engine_cluster import EngineCluster
+from kvpoll.testing.fuzzing.checks import tags
+from kvpoll.testing.fuzzing.playing.cluster import Job
+from kvpoll.testing.fuzzing.playing.engine_cluster import EngineCluster
 from kvpoll.testing.fuzzing.virtual.kernel import Signal, wait
 from kvpoll.testing.fuzzing.vllm import configs
 from kvpoll.testing.fuzzing.vllm.connectors import Config

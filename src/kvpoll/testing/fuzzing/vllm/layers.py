@@ -14,10 +14,10 @@ from vllm.model_executor.layers.mamba import mamba_utils
 from vllm.model_executor.layers.mamba.abstract import MambaBase
 from vllm.v1.attention.backends.registry import MambaAttentionBackendEnum
 
-from kvpoll.testing.fuzzing import tags
 from kvpoll.testing.fuzzing.case import WINDOW_TOKENS, Node
-from kvpoll.testing.fuzzing.cluster import Job
-from kvpoll.testing.fuzzing.memory import Memory
+from kvpoll.testing.fuzzing.checks import tags
+from kvpoll.testing.fuzzing.checks.memory import Memory
+from kvpoll.testing.fuzzing.playing.cluster import Job
 from kvpoll.testing.fuzzing.vllm.platform import Backend
 
 HEADS, HEAD_SIZE = 4, 32

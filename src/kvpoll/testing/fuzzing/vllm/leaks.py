@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import Any
 
-from kvpoll.testing.fuzzing.tables import is_request_id, requests_in
+from kvpoll.testing.fuzzing.checks.tables import is_request_id, requests_in
 
 
 @functools.cache

@@ -5,10 +5,10 @@ from __future__ import annotations
 import json
 from typing import Any, Final
 
-from kvpoll.testing.fuzzing import tags
 from kvpoll.testing.fuzzing.case import Engine
-from kvpoll.testing.fuzzing.cluster import Job
-from kvpoll.testing.fuzzing.tables import MARK
+from kvpoll.testing.fuzzing.checks import tags
+from kvpoll.testing.fuzzing.checks.tables import MARK
+from kvpoll.testing.fuzzing.playing.cluster import Job
 from kvpoll.testing.fuzzing.virtual.kernel import running
 from kvpoll.testing.fuzzing.vllm.connectors import HOST, port
 

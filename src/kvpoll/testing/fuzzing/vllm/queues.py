@@ -7,8 +7,8 @@ from collections.abc import Collection
 from typing import TYPE_CHECKING, Final
 
 from kvpoll.spec import trace
-from kvpoll.testing.fuzzing.cluster import Job
-from kvpoll.testing.fuzzing.engine_cluster import EngineCluster
+from kvpoll.testing.fuzzing.playing.cluster import Job
+from kvpoll.testing.fuzzing.playing.engine_cluster import EngineCluster
 
 if TYPE_CHECKING:
     from kvpoll.testing.fuzzing.vllm.engine import Engine

@@ -19,10 +19,10 @@ from vllm.v1.outputs import DraftTokenIds, ModelRunnerOutput
 from vllm.v1.worker.gpu.kv_connector import ActiveKVConnector
 from vllm.v1.worker.utils import allocate_kv_cache, copy_kv_cache_blocks_inplace
 
-from kvpoll.testing.fuzzing import tags
 from kvpoll.testing.fuzzing.case import PAGE_TOKENS, Node
-from kvpoll.testing.fuzzing.cluster import Job
-from kvpoll.testing.fuzzing.memory import Holders, Memory
+from kvpoll.testing.fuzzing.checks import tags
+from kvpoll.testing.fuzzing.checks.memory import Holders, Memory
+from kvpoll.testing.fuzzing.playing.cluster import Job
 from kvpoll.testing.fuzzing.vllm import layers, leaks
 from kvpoll.testing.fuzzing.vllm.layers import Span
 from kvpoll.testing.fuzzing.vllm.platform import SPLITTING

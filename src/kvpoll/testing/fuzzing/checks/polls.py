@@ -8,7 +8,7 @@ from typing import Any
 from kvpoll.spec import trace
 from kvpoll.spec.vocabulary import POLL_NUMBERS, TERMINAL_POLLS
 from kvpoll.testing.backend_cluster import NAMES
-from kvpoll.testing.fuzzing.cluster import Cluster, Job
+from kvpoll.testing.fuzzing.playing.cluster import Cluster, Job
 
 
 class Polls:

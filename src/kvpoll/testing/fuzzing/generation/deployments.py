@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any, Final, TypeVar
 
 from kvpoll.testing.fuzzing.case import Case, Engine, Setup, Topology
-from kvpoll.testing.fuzzing.cluster import Cluster
+from kvpoll.testing.fuzzing.playing.cluster import Cluster
 
 Card = TypeVar("Card")
 

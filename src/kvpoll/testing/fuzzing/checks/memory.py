@@ -13,9 +13,9 @@ import numpy as np
 
 from kvpoll.spec import trace
 from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.testing.fuzzing import tags
 from kvpoll.testing.fuzzing.case import CHUNK_TOKENS
-from kvpoll.testing.fuzzing.cluster import Cluster, Job
+from kvpoll.testing.fuzzing.checks import tags
+from kvpoll.testing.fuzzing.playing.cluster import Cluster, Job
 from kvpoll.testing.fuzzing.virtual.kernel import Process, current
 
 Holders = Callable[[int], Collection[Job] | None]

@@ -24,9 +24,9 @@ from typing import Any, Final, NoReturn
 
 from kvpoll.spec.trace import engine_of
 from kvpoll.testing.backend_cluster import PR_SET_PDEATHSIG
-from kvpoll.testing.fuzzing.clock import Clock
-from kvpoll.testing.fuzzing.messages import Outbox
-from kvpoll.testing.fuzzing.sources import describe_error
+from kvpoll.testing.fuzzing.checks.sources import describe_error
+from kvpoll.testing.fuzzing.system.clock import Clock
+from kvpoll.testing.fuzzing.system.messages import Outbox
 
 RING: Final = b"t"
 SPIN_S: Final = 0.02

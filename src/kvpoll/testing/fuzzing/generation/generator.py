@@ -26,9 +26,9 @@ from kvpoll.testing.fuzzing.case import (
     Topology,
     Wait,
 )
-from kvpoll.testing.fuzzing.cluster import Cluster
-from kvpoll.testing.fuzzing.deployments import Deployments, deck
-from kvpoll.testing.fuzzing.engine_cluster import EngineCluster
+from kvpoll.testing.fuzzing.generation.deployments import Deployments, deck
+from kvpoll.testing.fuzzing.playing.cluster import Cluster
+from kvpoll.testing.fuzzing.playing.engine_cluster import EngineCluster
 
 DURATIONS_S: Final = (0.5, 3.0, 8.0, 20.0, 45.0)
 """From below a heartbeat interval to above the timeouts."""

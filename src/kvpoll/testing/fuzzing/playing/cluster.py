@@ -9,7 +9,7 @@ from typing import Any, ClassVar, NamedTuple
 from kvpoll.spec.trace import Event, LoopStopped, Pair
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.testing.fuzzing.case import Case, Node, Request, Setup, Topology
-from kvpoll.testing.fuzzing.processes import Processes
+from kvpoll.testing.fuzzing.system.processes import Processes
 
 
 class Job(NamedTuple):

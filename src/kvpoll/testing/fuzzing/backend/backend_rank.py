@@ -12,8 +12,8 @@ from typing import Any, Final
 
 from kvpoll.runtime import KVPoll
 from kvpoll.testing import sglang_rank
-from kvpoll.testing.fuzzing.polls import watch_statuses
-from kvpoll.testing.fuzzing.tables import is_room, requests_in
+from kvpoll.testing.fuzzing.checks.polls import watch_statuses
+from kvpoll.testing.fuzzing.checks.tables import is_room, requests_in
 from kvpoll.testing.sglang_rank import PAGES, Place
 
 Order = tuple[Any, ...]

@@ -13,7 +13,7 @@ import numpy as np
 from kvpoll.spec.invariants.monitor import said
 from kvpoll.spec.trace import Pair
 from kvpoll.testing.fuzzing.case import ANSWER_MAX, PROMPT_MAX
-from kvpoll.testing.fuzzing.cluster import Job
+from kvpoll.testing.fuzzing.playing.cluster import Job
 
 VOCABULARY: Final = 1024
 TOKENS_MAX: Final = PROMPT_MAX + ANSWER_MAX + 8

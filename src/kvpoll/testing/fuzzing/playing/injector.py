@@ -10,12 +10,12 @@ from functools import partial
 from typing import Any, Final
 
 from kvpoll.spec import trace
-from kvpoll.testing.fuzzing import messages
 from kvpoll.testing.fuzzing.case import COMMANDS, LIBRARY_FAULTS, SERVER, SIDES, Fault, Node, node_of
-from kvpoll.testing.fuzzing.cluster import Cluster
-from kvpoll.testing.fuzzing.engine_cluster import EngineCluster
 from kvpoll.testing.fuzzing.libraries.fabric import Armed
-from kvpoll.testing.fuzzing.router import Router
+from kvpoll.testing.fuzzing.playing.cluster import Cluster
+from kvpoll.testing.fuzzing.playing.engine_cluster import EngineCluster
+from kvpoll.testing.fuzzing.playing.router import Router
+from kvpoll.testing.fuzzing.system import messages
 
 SLOW_S: Final = 2.0
 KINDS: Final = {

@@ -10,7 +10,7 @@ from typing import Final
 
 from kvpoll.spec import trace
 from kvpoll.testing.fuzzing.case import LATE_S, PAGE_TOKENS, ROOM_BASE, SIDES, Abort, Request, Retry
-from kvpoll.testing.fuzzing.cluster import Cluster, Job
+from kvpoll.testing.fuzzing.playing.cluster import Cluster, Job
 
 NAME: Final = "R"
 SKIPPED: Final = {"prefill_lost": "prefill", "decode_lost": "decode", "local": "prefill"}

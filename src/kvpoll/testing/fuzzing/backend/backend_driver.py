@@ -20,13 +20,13 @@ from kvpoll.spec.vocabulary import TERMINAL_POLLS
 from kvpoll.testing.backend import BackendConformance
 from kvpoll.testing.backend_cluster import NAMES
 from kvpoll.testing.fuzzing.case import SIDES, Case, Node, Topology
-from kvpoll.testing.fuzzing.cluster import Cluster, Job
-from kvpoll.testing.fuzzing.polls import Polls
-from kvpoll.testing.fuzzing.processes import Processes
+from kvpoll.testing.fuzzing.checks.polls import Polls
+from kvpoll.testing.fuzzing.playing.cluster import Cluster, Job
+from kvpoll.testing.fuzzing.system.processes import Processes
 from kvpoll.testing.sglang_backends import LAUNCHED, title_of
 
 if TYPE_CHECKING:
-    from kvpoll.testing.fuzzing.backend_rank import Order
+    from kvpoll.testing.fuzzing.backend.backend_rank import Order
 
 PORT: Final = 8998
 TRANSFER_S: Final = 0.25
@@ -58,7 +58,7 @@ class BackendCluster(Cluster):
 
     @classmethod
     def prepare(cls) -> None:
-        import_module("kvpoll.testing.fuzzing.backend_rank")
+        import_module("kvpoll.testing.fuzzing.backend.backend_rank")
         if not hasattr(cls.suite.classes().receiver, "send_metadata"):
             raise BadInput("the receiver has no send_metadata, as before SGLang 0.5.10; run it with --schedulers")
         cls.title = f"{title_of(cls.suite)}, without schedulers"
@@ -90,7 +90,7 @@ class BackendCluster(Cluster):
         kind = (
             self._ranks.Server
             if node.side == "bootstrap"
-            else import_module("kvpoll.testing.fuzzing.backend_rank").Rank
+            else import_module("kvpoll.testing.fuzzing.backend.backend_rank").Rank
         )
         return kind(self.suite, node.side, PORT, self._folder, self._place(node))
 

@@ -11,9 +11,9 @@ from typing import Any, Final
 
 from kvpoll.runtime.control.messages import MalformedMessage, decode
 from kvpoll.spec import trace
-from kvpoll.testing.fuzzing.cluster import Job
-from kvpoll.testing.fuzzing.engine_cluster import EngineCluster
-from kvpoll.testing.fuzzing.memory import NOBODY
+from kvpoll.testing.fuzzing.checks.memory import NOBODY
+from kvpoll.testing.fuzzing.playing.cluster import Job
+from kvpoll.testing.fuzzing.playing.engine_cluster import EngineCluster
 
 REPEATS_MAX: Final = 12
 """Only so many messages with the same ends, name and request are kept, so that heartbeats do not fill the trace."""

@@ -19,7 +19,6 @@ from kvpoll.spec import invariants, trace
 from kvpoll.spec.invariants import Bounds
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
-from kvpoll.testing.fuzzing import router
 from kvpoll.testing.fuzzing.case import (
     PAGE_TOKENS,
     PROMPT_MAX,
@@ -33,10 +32,11 @@ from kvpoll.testing.fuzzing.case import (
     Wait,
     late_starts,
 )
-from kvpoll.testing.fuzzing.cluster import Cluster
-from kvpoll.testing.fuzzing.engine_cluster import BUSY_STEP_S, EngineCluster
-from kvpoll.testing.fuzzing.injector import Injector
-from kvpoll.testing.fuzzing.message_events import with_messages
+from kvpoll.testing.fuzzing.checks.message_events import with_messages
+from kvpoll.testing.fuzzing.playing import router
+from kvpoll.testing.fuzzing.playing.cluster import Cluster
+from kvpoll.testing.fuzzing.playing.engine_cluster import BUSY_STEP_S, EngineCluster
+from kvpoll.testing.fuzzing.playing.injector import Injector
 
 TURN_S: Final = 0.01
 TICK_MAX_S, IDLE_TICK_MAX_S = 1.0, 4.0

@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 
 from kvpoll.runtime.system.linux import leave_network
 from kvpoll.spec.source import BadInput
-from kvpoll.testing.fuzzing.forks import Child
+from kvpoll.testing.fuzzing.system.forks import Child
 
 Item = TypeVar("Item")
 

@@ -25,7 +25,7 @@ from kvpoll.testing.fuzzing.case import (
     Topology,
     Wait,
 )
-from kvpoll.testing.fuzzing.generator import DURATIONS_S, TURNS
+from kvpoll.testing.fuzzing.generation.generator import DURATIONS_S, TURNS
 
 SIMPLER: Final = {
     "pause": ("slow", "starve"),

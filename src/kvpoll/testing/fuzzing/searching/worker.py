@@ -9,14 +9,14 @@ from typing import Any, Final, NamedTuple
 
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import WritePosted
-from kvpoll.testing.fuzzing import namespace
 from kvpoll.testing.fuzzing.case import Case, Request, late_starts
-from kvpoll.testing.fuzzing.causes import Cause, causes_of, symptoms
-from kvpoll.testing.fuzzing.cluster import Cluster
-from kvpoll.testing.fuzzing.engine_cluster import EngineCluster
-from kvpoll.testing.fuzzing.player import Run
-from kvpoll.testing.fuzzing.runner import Runner
-from kvpoll.testing.fuzzing.shrinker import shrink
+from kvpoll.testing.fuzzing.findings.causes import Cause, causes_of, symptoms
+from kvpoll.testing.fuzzing.generation.shrinker import shrink
+from kvpoll.testing.fuzzing.playing.cluster import Cluster
+from kvpoll.testing.fuzzing.playing.engine_cluster import EngineCluster
+from kvpoll.testing.fuzzing.playing.player import Run
+from kvpoll.testing.fuzzing.playing.runner import Runner
+from kvpoll.testing.fuzzing.system import namespace
 
 SHRINK_CPU_S: Final = 15.0
 """In a search of an engine that has a budget, one violation is shrunk for at most this long."""

@@ -11,7 +11,7 @@ from multiprocessing.connection import Connection, Pipe
 from typing import Any, NoReturn
 
 from kvpoll.spec.source import BadInput
-from kvpoll.testing.fuzzing.processes import die_with_parent
+from kvpoll.testing.fuzzing.system.processes import die_with_parent
 
 
 class Child:

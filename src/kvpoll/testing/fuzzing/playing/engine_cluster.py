@@ -12,11 +12,11 @@ from collections.abc import Callable
 from typing import Any, ClassVar, Final
 
 from kvpoll.spec import trace
-from kvpoll.testing.fuzzing import sources
 from kvpoll.testing.fuzzing.case import COMMANDS, LIBRARY_FAULTS, Case, Node, Request, Setup, Topology
-from kvpoll.testing.fuzzing.cluster import Cluster, Job
+from kvpoll.testing.fuzzing.checks import sources
+from kvpoll.testing.fuzzing.checks.memory import Memory
 from kvpoll.testing.fuzzing.libraries.fabric import Fabric
-from kvpoll.testing.fuzzing.memory import Memory
+from kvpoll.testing.fuzzing.playing.cluster import Cluster, Job
 from kvpoll.testing.fuzzing.virtual.kernel import Kernel, Signal, Task, current, rest, running
 
 RANK_GAP_S: Final = 0.0005

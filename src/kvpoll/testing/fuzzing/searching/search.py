@@ -16,14 +16,14 @@ from typing import Any, Final
 
 from kvpoll.spec.source import BadInput
 from kvpoll.testing.fuzzing.case import Case
-from kvpoll.testing.fuzzing.causes import Cause, Symptom, causes_of
-from kvpoll.testing.fuzzing.cluster import Cluster
-from kvpoll.testing.fuzzing.finding import Finding, finding_of
-from kvpoll.testing.fuzzing.forks import Child
-from kvpoll.testing.fuzzing.generator import batches
-from kvpoll.testing.fuzzing.player import Run
-from kvpoll.testing.fuzzing.runner import cpu_s
-from kvpoll.testing.fuzzing.worker import Answer, Suspect, Worker
+from kvpoll.testing.fuzzing.findings.causes import Cause, Symptom, causes_of
+from kvpoll.testing.fuzzing.findings.finding import Finding, finding_of
+from kvpoll.testing.fuzzing.generation.generator import batches
+from kvpoll.testing.fuzzing.playing.cluster import Cluster
+from kvpoll.testing.fuzzing.playing.player import Run
+from kvpoll.testing.fuzzing.playing.runner import cpu_s
+from kvpoll.testing.fuzzing.searching.worker import Answer, Suspect, Worker
+from kvpoll.testing.fuzzing.system.forks import Child
 
 REFUSALS_MAX: Final = 100
 """Cases whose deployment does not start are replaced by others, unless nearly all are like that."""

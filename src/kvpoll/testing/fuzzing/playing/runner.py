@@ -19,14 +19,15 @@ from typing import Any, Final
 from kvpoll.spec import invariants, trace
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput, nearest
-from kvpoll.testing.fuzzing import clock, router
 from kvpoll.testing.fuzzing.case import COMMANDS, LIBRARY_FAULTS, Case, Fault, Request, Retry, deployment, describe
-from kvpoll.testing.fuzzing.cluster import Cluster
-from kvpoll.testing.fuzzing.engine_cluster import EngineCluster
-from kvpoll.testing.fuzzing.forks import Child
 from kvpoll.testing.fuzzing.libraries import modules
-from kvpoll.testing.fuzzing.player import Player, Run, bounds_of
-from kvpoll.testing.fuzzing.processes import Processes, prepare_to_fork
+from kvpoll.testing.fuzzing.playing import router
+from kvpoll.testing.fuzzing.playing.cluster import Cluster
+from kvpoll.testing.fuzzing.playing.engine_cluster import EngineCluster
+from kvpoll.testing.fuzzing.playing.player import Player, Run, bounds_of
+from kvpoll.testing.fuzzing.system import clock
+from kvpoll.testing.fuzzing.system.forks import Child
+from kvpoll.testing.fuzzing.system.processes import Processes, prepare_to_fork
 from kvpoll.testing.fuzzing.virtual import patches, watchdog
 from kvpoll.testing.fuzzing.virtual.kernel import Kernel
 

@@ -14,9 +14,9 @@ from kvpoll.spec.invariants import INVARIANTS, Bounds
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import WITH_PEERS, Violated, encode
 from kvpoll.testing.fuzzing.case import Case, describe, ingredients
-from kvpoll.testing.fuzzing.causes import Cause, Symptom, causes_of, symptoms
-from kvpoll.testing.fuzzing.cluster import Cluster
-from kvpoll.testing.fuzzing.player import Run, bounds_of
+from kvpoll.testing.fuzzing.findings.causes import Cause, Symptom, causes_of, symptoms
+from kvpoll.testing.fuzzing.playing.cluster import Cluster
+from kvpoll.testing.fuzzing.playing.player import Run, bounds_of
 
 FORMATS: Final = (1, 2)
 """The second adds the set-up, the second engine, lengths, routes, retries and the faults of the transfer library."""

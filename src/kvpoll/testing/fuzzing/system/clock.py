@@ -21,7 +21,7 @@ from typing import Any, Final
 
 import zmq
 
-from kvpoll.testing.fuzzing.rebinding import rebind
+from kvpoll.testing.fuzzing.system.rebinding import rebind
 
 SLOTS: Final = 512
 

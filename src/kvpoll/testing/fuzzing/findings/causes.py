@@ -15,9 +15,9 @@ from kvpoll.spec.invariants import INVARIANTS
 from kvpoll.spec.source import BadInput, nearest
 from kvpoll.spec.trace import Violated
 from kvpoll.testing.fuzzing.case import LIBRARY_FAULTS, Case, Data, circumstances, ingredients
-from kvpoll.testing.fuzzing.player import Run
-from kvpoll.testing.fuzzing.sources import without_line
-from kvpoll.testing.fuzzing.tags import FROM_FREED
+from kvpoll.testing.fuzzing.checks.sources import without_line
+from kvpoll.testing.fuzzing.checks.tags import FROM_FREED
+from kvpoll.testing.fuzzing.playing.player import Run
 
 FORMAT: Final = 1
 FILE_BYTES_MAX: Final = 8 << 20

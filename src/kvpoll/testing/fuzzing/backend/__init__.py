@@ -1,0 +1,1 @@
+"""The driver for an SGLang backend without schedulers, whose ranks are real processes."""

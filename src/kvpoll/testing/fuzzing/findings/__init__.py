@@ -1,0 +1,1 @@
+"""The results of a search: findings, their causes, and their files."""

@@ -1,0 +1,1 @@
+"""Makes cases: draws them from a seed, and shrinks those that fail."""

@@ -1,0 +1,1 @@
+"""Plays one case on a cluster: its requests, its faults and its clock."""

@@ -1,0 +1,1 @@
+"""Runs many cases in parallel, and groups their violations."""

@@ -1,0 +1,1 @@
+"""Real child processes, with their clock, messages and network namespace."""
