@@ -25,9 +25,9 @@ class Propagate(RequestMonitor, TimedMonitor):
     A rank that opens the room after the failure has ``propagate_s`` from its opening. While a fault severs any rank of
     the pair, nothing is due; when it ends the clock starts again, as it does when such a rank stops or starts. (Ranks
     of a pair: those it was admitted to, that hold it or that failed it; and the bootstrap server, while a decode rank
-    has not found its prefill ranks there.) Nothing is expected of a stopped node, nor after a failure that only stopped
-    nodes knew of (L1 still applies). When a message about the room is Lost, the clock starts again ``heartbeat_s``
-    later, when the next heartbeat reveals the loss; and again if that is Lost.
+    has not found its prefill ranks there, or has failed before it did.) Nothing is expected of a stopped node, nor
+    after a failure that only stopped nodes knew of (L1 still applies). When a message about the room is Lost, the clock
+    starts again ``heartbeat_s`` later, when the next heartbeat reveals the loss; and again if that is Lost.
 
     With prefill first no router relays a failure, so the clock starts only when decode has found prefill. Without a
     clock there are no keep-alives, and decode's starts only when it has published.
@@ -43,6 +43,7 @@ class Propagate(RequestMonitor, TimedMonitor):
         self._owed: dict[tuple[Pair, str], float] = {}
         self._severing: dict[tuple[str, str], Cut] = {}
         self._searching: dict[Pair, set[str]] = {}
+        self._failed_early: Recent[Pair, None] = Recent()  # on a decode rank that had not found prefill
         self._unrelayed: Recent[Pair, set[str]] = Recent()  # with the decode ranks that prefill can reach
 
     def on_admitted(self, event: trace.Admitted) -> None:
@@ -108,6 +109,9 @@ class Propagate(RequestMonitor, TimedMonitor):
                 self._admitted.pop(pair, None)
 
     def _fail(self, event: trace.Stepped, pair: Pair) -> None:
+        is_searching = event.poll_before == "Absent" or event.node in self._searching.get(pair, ())
+        if event.role == "receiver" and is_searching and self.bounds.has_clock:
+            self._failed_early.remember(pair, None)
         failed = self._failed.get(pair)
         if failed is None:
             failed = {}
@@ -144,7 +148,7 @@ class Propagate(RequestMonitor, TimedMonitor):
 
     def _ranks(self, pair: Pair) -> set[str]:
         ranks = {*self._admitted.get(pair, ()), *self._holders.get(pair, ())}
-        if self._searching.get(pair):
+        if self._searching.get(pair) or pair in self._failed_early:
             ranks = with_servers(ranks)
         return ranks.union(*self._failed.get(pair, {}).values())
 

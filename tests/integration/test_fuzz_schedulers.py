@@ -109,7 +109,10 @@ def test_a_rejection_reaches_the_other_side_and_a_late_leg_learns_of_an_abort():
     cases = [rejection(side, *shape) for side in ("prefill", "decode") for shape in shapes]
     steps = Request(late="prefill", late_s=45), Wait(for_s=0.5), Abort("decode")
     cases.append(Case(Topology(Engine(dp=2), balance="round_robin", router_cancels=False), steps))
-    for found, limit_s in zip(replay_all("kvpoll", cases), [2] * 6 + [47], strict=True):
+    for kind in ("crash", "message_drop"):  # decode cannot find prefill meanwhile
+        steps = Request(route="decode_rejects"), Fault(kind, "bootstrap", for_s=12)
+        cases.append(Case(Topology(router_cancels=False), steps))
+    for found, limit_s in zip(replay_all("kvpoll", cases), [2] * 6 + [47, 17, 17], strict=True):
         first, second, *_ = (each for each in found.events if isinstance(each, Resulted))
         assert not found.broken and (first.ok, second.ok) == (False, True) and first.t < limit_s, found
 

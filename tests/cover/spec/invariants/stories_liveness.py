@@ -47,6 +47,9 @@ ONE_FAILED = [admitted(0, prefill=("P0", "P1")), opened(0, "P0"), opened(0, "P1"
 AT_SERVER = [admitted(0), opened(0, "P0"), opened(0, "D0"), severed(0, "B0")]
 """Both sides have the request, and the bootstrap server of prefill does not answer."""
 
+REJECTED = [admitted(0), opened(0, "P0"), step(1, "D0", A, "RequestOpened", "Absent", "Failed", cause="rejected")]
+"""Decode has ended the request without ever holding it."""
+
 
 def gave_back(t: float, pair: Pair) -> list[Any]:
     return [released(t, node, pair, 1, free=9) for node in ("P0", "D0")]
@@ -104,6 +107,15 @@ STORIES: dict[str, list[Story]] = {
             [*AT_SERVER, resolved(0, "D0", A), failed(1, "D0"), end(4)], [("L2", 3.0, "P0", A)]),
         Story("decode has to ask the bootstrap server whom to tell",
             [*AT_SERVER, failed(1, "D0"), end(4), restored(10), failed(12, "P0"), end(20)], []),
+        Story("decode rejects a request, and notifies prefill when the bootstrap server is back",
+            [*REJECTED, severed(1, "B0"), restored(10), failed(12, "P0"), end(20)], []),
+        Story("decode rejects a request, and is late although the bootstrap server is back",
+            [*REJECTED, severed(1, "B0"), restored(10), failed(12.5, "P0")], [("L2", 12.0, "P0", A)]),
+        Story("decode rejects a request, and another engine's bootstrap server is no excuse",
+            [*REJECTED, severed(1, "B1"), end(4)], [("L2", 3.0, "P0", A)]),
+        Story("decode fails before prefill has the request, and needs the bootstrap server to notify it",
+            [admitted(0), severed(0, "B0"), opened(0, "D0"), failed(1, "D0"), opened(2, "P0"), restored(10), end(13)],
+            [("L2", 12.0, "P0", A)]),
         Story("the other side ends at the last moment, either way",
             [*both(0), opened(0, "D1"), failed(1, "P0"), failed(3, "D0"), succeeded(3, "D1"), end(9)], []),
         Story("the other side is told once the link is back",
