@@ -18,6 +18,7 @@ import msgspec
 from kvpoll.runtime.system import threads
 from kvpoll.runtime.transports.interface import DONE, PENDING, Progress, Tag, TransportError, Wake
 from kvpoll.runtime.transports.ranges import Planned
+from kvpoll.statemachine.ranks.reads import frees_source
 
 VERSION: Final = 3
 """The version of descriptors and of the handshake between transports."""
@@ -303,7 +304,8 @@ class PostedWrites:
             for write in writes:
                 if drained:
                     write.holds = 0
-                changed |= self._changed(write, Progress("failed", write.holds == 0 or write.is_offer, reason))
+                is_free = frees_source(write.is_offer, write.holds != 0)
+                changed |= self._changed(write, Progress("failed", is_free, reason))
         if changed:  # outside the lock: the user may call back from here
             self.tell()
 

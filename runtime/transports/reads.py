@@ -1,8 +1,7 @@
 """Decode's side of the read path: it checks prefill's offers (``offers.py``), and reads with NIXL or Mooncake.
 
-A read is a ``Write`` into this process, performed by an ``AgentPeer`` for each agent of prefill, so it has the same two
-facts: it may have failed long before it has drained. Prefill is answered at the first. The room's pages wait for the
-second, which for a read that the library has broken off comes only when its generation is closed.
+A read is a ``Write`` into this process, performed by an ``AgentPeer`` for each agent of prefill. Which offers are
+taken, how they are answered and when a room has drained is decided in ``statemachine/ranks/reads.py``.
 """
 
 from __future__ import annotations
@@ -11,7 +10,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
@@ -24,28 +23,23 @@ from kvpoll.runtime.transports.offers import Offer
 from kvpoll.runtime.transports.posting import PostedWrites, Write, decode
 from kvpoll.runtime.transports.ranges import Space
 from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.statemachine.ranks.reads import FENCED, Reads
 
 SIGN_S: Final = 0.5
 """While a read makes progress, prefill gets a sign of life at this interval."""
 
-FENCED: Final = "decode has replaced the agent that was reading"
 
-
-@dataclass
-class _Room:
-    """The generation that reads a room, the reads that have not drained, and what waits for their end."""
-
-    generation: int
-    reads: set[int] = field(default_factory=set)
-    on_quiet: Callable[[], None] | None = None
-
-
-@dataclass
+@dataclass(eq=False)
 class _Read:
-    """A read that has not drained. answer: reports its outcome to prefill; None once that is done."""
+    """An offer, and the connection on which it is answered. handle: of its ``Write``, once it is taken."""
 
-    room: _Room
-    answer: Callable[[str | None], None] | None
+    lane: _OfferLane
+    room: Incarnation
+    number: int
+    handle: int = 0
+
+    def answer(self, refusal: str | None) -> None:
+        self.lane.reply(self.number, refusal)
 
 
 class Reader:
@@ -59,10 +53,9 @@ class Reader:
         self.on_leftovers: Callable[[int], None] = lambda generation: None
         self._lock = threading.RLock()
         self._posted = PostedWrites(self._report)
-        self._rooms: dict[Incarnation, _Room] = {}
+        self._table = Reads[_Read](_Read.answer, lambda read, reason: self.fail(read.handle, reason))
         self._reads: dict[int, _Read] = {}
         self._peers: dict[int, dict[tuple[str, int], dict[bytes, AgentPeer]]] = {}  # by generation, instance and agent
-        self._closed_below = 0
         for port in ports:
             try:
                 self.receiver = wire.Receiver(space, partial(_OfferLane, self), host, port, transport.discards)
@@ -75,7 +68,8 @@ class Reader:
 
     def invite(self, node: str, incarnation: Incarnation, generation: int) -> None:
         """Take this rank's offers for a room, and read them through this generation."""
-        self._rooms.setdefault(incarnation, _Room(generation))
+        with self._lock:
+            self._table.invite(incarnation, generation)
         self.receiver.writers.setdefault(incarnation, set()).add(node)
 
     def accept(self, incarnation: Incarnation, allows: Allows) -> None:
@@ -87,32 +81,20 @@ class Reader:
         """Start no more reads for a room. ``then`` is called, in any thread, if and when all of them have drained."""
         self.receiver.revoke(incarnation)
         with self._lock:
-            room = self._rooms.get(incarnation)
-            if room is None or not room.reads:
-                self._rooms.pop(incarnation, None)
-                if then is not None:
-                    then()
-                return
-            if then is not None or room.on_quiet is None:
-                room.on_quiet = partial(self._forget, incarnation, then)
-            for handle in list(room.reads):
-                self.fail(handle, wire.REVOKED)
-
-    def _forget(self, incarnation: Incarnation, then: Callable[[], None] | None) -> None:
-        del self._rooms[incarnation]
-        if then is not None:
-            then()
+            self._table.stop(incarnation, then)
 
     # -- reads
 
     def read(self, lane: _OfferLane, offer: Offer, allows: Allows) -> None:
         """Check an offer for an accepted room, and queue its read. Raises ``wire.Invalid``."""
-        room = self._rooms[offer.room]
+        read = _Read(lane, offer.room, offer.number)
         try:
-            peer, copies = self._peer(room.generation, lane), offer.copies()
-            if peer is None:
-                lane.reply(offer.number, FENCED)
-                return
+            with self._lock:
+                if (refusal := self._table.refusal(offer.room)) is not None:
+                    read.answer(refusal)
+                    return
+                peer = self._peer(self._table.rooms[offer.room].generation, lane)
+            copies = offer.copies()
             if not 0 < copies.total <= self._space.total:
                 raise ValueError(f"an offer of {copies.total} bytes")
             plan = CompactPlan(copies, peer.space, self._space)
@@ -121,12 +103,13 @@ class Reader:
         if not copies.is_allowed(allows):
             raise wire.Invalid("unpublished_pages", "an offer for pages that were not published")
         with self._lock:
-            read = self._posted.add(Write(Tag(offer.room, offer.number), plan))
-            self._reads[read.handle] = _Read(room, partial(lane.reply, offer.number))
-            room.reads.add(read.handle)
-            lane.unanswered[offer.number] = read.handle
+            if not self._table.take(offer.room, read):  # a fence has begun during the planning
+                return
+            write = self._posted.add(Write(Tag(offer.room, offer.number), plan))
+            read.handle = lane.unanswered[offer.number] = write.handle
+            self._reads[write.handle] = read
         peer.on_progress = lane.sign
-        peer.submit(read)
+        peer.submit(write)
 
     def fail(self, handle: int, reason: str) -> None:
         """Start no further part of a read."""
@@ -134,34 +117,26 @@ class Reader:
             if handle in self._reads:
                 self._posted.fail_handle(handle, reason)
 
-    def _peer(self, generation: int, lane: _OfferLane) -> AgentPeer | None:
-        """What reads from the lane's agent; None if the generation is closing. Raises TransportError."""
+    def _peer(self, generation: int, lane: _OfferLane) -> AgentPeer:
+        """What reads from the lane's agent. The caller holds the lock. Raises TransportError."""
         transport = self._transport
-        with self._lock:
-            if generation < self._closed_below:
-                return None
-            known = self._peers.setdefault(generation, {}).setdefault((lane.node, lane.epoch), {})
-            if lane.agent not in known:
-                body = decode(transport.name, lane.agent, transport.form, lane.node, lane.epoch)
-                known[lane.agent] = AgentPeer(transport, body, self._posted, transport.agents[generation])
-                if len(known) > 1:
-                    self.on_leftovers(generation)
-            return known[lane.agent]
+        known = self._peers.setdefault(generation, {}).setdefault((lane.node, lane.epoch), {})
+        if lane.agent not in known:
+            body = decode(transport.name, lane.agent, transport.form, lane.node, lane.epoch)
+            known[lane.agent] = AgentPeer(transport, body, self._posted, transport.agents[generation])
+            if len(known) > 1:
+                self.on_leftovers(generation)
+        return known[lane.agent]
 
     def _report(self) -> None:
-        """Answer the reads that have ended, and forget those that have drained."""
+        """Report the reads that have ended or drained."""
         with self._lock:
             for handle in self._posted.take_changed():
                 read, progress = self._reads[handle], self._posted.poll(handle)
-                answer, read.answer = read.answer, None
                 if progress.drained:
                     self._posted.forget(handle)
                     del self._reads[handle]
-                    read.room.reads.remove(handle)
-                    if not read.room.reads and read.room.on_quiet is not None:
-                        read.room.on_quiet()
-                if answer is not None:
-                    answer(progress.reason)
+                self._table.ended(read.room, read, progress.reason, progress.drained)
 
     # -- agents
 
@@ -175,7 +150,7 @@ class Reader:
     def end_peers(self, generation: int) -> list[AgentPeer]:
         """Fail the reads of a generation and refuse further ones. Returns its peers, whose threads will end."""
         with self._lock:
-            self._closed_below = max(self._closed_below, generation + 1)
+            self._table.close(generation)
             peers = [peer for known in self._peers.get(generation, {}).values() for peer in known.values()]
         for peer in peers:
             peer.end(FENCED, 0)

@@ -52,12 +52,11 @@ from kvpoll.runtime.transports.ranges import Integers, Plan, Space
 from kvpoll.runtime.transports.whole import PackedGrid, unpack_grid
 from kvpoll.runtime.transports.writer_thread import accept
 from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.statemachine.ranks.reads import REVOKED as REVOKED
 
 MESSAGE_BYTES_MAX: Final = 1 << 20
 STALL_S: Final = 30.0
 """A connection that makes no progress for this long is closed."""
-
-REVOKED: Final = "revoked by its owner"
 
 
 class Descriptor(Body):

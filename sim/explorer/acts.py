@@ -13,6 +13,7 @@ from kvpoll.spec.vocabulary import WriteOutcome
 from kvpoll.statemachine.ranks.host import Request, engine_of
 from kvpoll.statemachine.ranks.messages import Status
 from kvpoll.statemachine.ranks.rank import Rank
+from kvpoll.statemachine.ranks.reads import frees_source
 from kvpoll.statemachine.serials import Serials
 
 # -- pending calls
@@ -153,8 +154,8 @@ def end_write(process: Process, number: int, outcome: WriteOutcome) -> None:
 def mark_write(process: Process, number: int, state: str, is_told: bool) -> None:
     """Change the state of a write. is_told: also report it to the writer as failed."""
     write = process.writes[number]
-    if is_told and write.destination.is_read:
-        process.withdraw_offer(number, may_land=state in ("failed", "unconfirmed"))
+    if is_told and frees_source(write.destination.is_read, may_move=True):
+        process.end_offer(number, may_land=state in ("failed", "unconfirmed"))
         return
     process.writes[number] = write._replace(state=state)
     if is_told:

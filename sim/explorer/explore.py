@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, NamedTuple
 
-from kvpoll.sim.explorer import native, proof
+from kvpoll.sim.explorer import native, offers, proof
 from kvpoll.sim.explorer.faults import ALWAYS_TRIED, AT_START, add_faults
 from kvpoll.sim.explorer.judges import NOT_JUDGED, judges
 from kvpoll.sim.explorer.moves import Cluster
@@ -115,6 +115,7 @@ def explore(
 
     def search_with(chosen: frozenset[str]) -> Search:
         cluster = kind(protocol, profile, scenario.topology, asks, dict(scenario.budget), chosen)
+        offers.add_moves(cluster)
         return Search(cluster.system(scenario.name, add_faults), judged, limits.liveness, limits.memory_bytes)
 
     search = search_with(reductions - OF_PROOFS)

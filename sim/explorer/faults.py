@@ -146,6 +146,8 @@ def _write(kind: str, state_after: str, cluster: Cluster) -> None:
 
     def act(state: State, lives: Lives) -> Iterator[Outcome]:
         for number, name in cluster.posted(state, lives):
+            if is_told and dict(state.writes)[number].has_arrived:  # a read fails on decode, see ``offers.py``
+                continue
             step = cluster.host.step(state, lives, acts.mark_write, number, state_after, is_told)
             yield cluster.outcome(step, name)
 
@@ -202,6 +204,8 @@ def stale_resume(cluster: Cluster) -> None:
 
     def resume(state: State, lives: Lives, refused: frozenset[Room]) -> Iterator[Outcome]:
         for number, write in [each for each in state.writes if each[1].state == "orphan"]:
+            if write.destination.is_read:  # see ``offers.py``
+                continue
             lands = cluster.is_there(write, lives) and not is_refused(write.destination, refused)
             step = cluster.host.step(state, lives, acts.resume_write, number, lands)
             outcome = cluster.outcome(step, write_name(write), refused)

@@ -75,6 +75,8 @@ class Write(NamedTuple):
     * "orphan": posted by a process that has since been replaced.
     * "dropped": the writer has destroyed the agent and no longer tracks the write, and bytes may still land. Also a
       read of decode whose offer prefill has given up.
+
+    has_arrived: it is an offer, and has reached decode.
     """
 
     source: str
@@ -86,6 +88,7 @@ class Write(NamedTuple):
     last: bool
     state: str = "posted"
     request: Pair | None = None
+    has_arrived: bool = False
 
 
 class Even:
@@ -197,13 +200,15 @@ class Process:
         self.body.host.emit(WriteSettled(0.0, write.source, number, outcome == "completed"))
         self.writer_of(write).write_ended(write.own, outcome)
 
-    def withdraw_offer(self, number: int, may_land: bool = True) -> None:
-        """Report an offer as failed and as settled, without waiting for its read."""
-        write = self.writes[number]
-        self.writer_of(write).write_ended(write.own, "failed")
-        self.end_write(number, "settled")
-        if may_land:
+    def end_offer(self, number: int, is_completed: bool = False, may_land: bool = True) -> None:
+        """Report an offer as completed, or as failed and settled. may_land: its read is not over."""
+        write = self.writes.pop(number)
+        if may_land:  # before the report, since a write that the rank posts in response must get another number
             self.writes[number] = write._replace(state="dropped")
+        if not is_completed:
+            self.writer_of(write).write_ended(write.own, "failed")
+        self.body.host.emit(WriteSettled(0.0, write.source, number, is_completed))
+        self.writer_of(write).write_ended(write.own, "completed" if is_completed else "settled")
 
     def settle(self) -> None:
         """Sort the pending calls, so that states which differ only in their order are equal."""
@@ -470,6 +475,8 @@ class Host(Simulated):
 
     def send(self, node: str, to: str, message: AnyMessage) -> None:
         """Send a control message to another rank. A channel holds (name, message)."""
+        if self.topology.mapped:
+            self.invite_offers(message)
         if self.alive[engine_of(to)]:
             self.sent.append((f"{node} > {to}", (trace_name(message), message)))
 
@@ -517,7 +524,7 @@ class Host(Simulated):
     def _withdraw_offers(self, node: str, own: Incarnation) -> None:
         for number, write in list(self.process.writes.items()):
             if (write.source, write.own) == (node, own) and write.destination.is_read and write.state != "dropped":
-                self.process.withdraw_offer(number)
+                self.process.end_offer(number)
 
     def start_transfer(self, poster: str, write: Write, source_pages: tuple[int, ...]) -> int:
         """Record a write or a read of a rank. Returns its number: the lowest that is free, so numbers do not grow."""
@@ -529,15 +536,12 @@ class Host(Simulated):
         self.emit(WritePosted(self.now, source, number, *posted))
         return number
 
-    def refuse(self, node: str, own: Incarnation) -> bool:
-        """Refuse all further writes to a room of a rank. Returns whether the transport can do that."""
-        if self.topology.refuses_writes:
-            self.sent.append((REFUSED, (node, own)))
-        return self.topology.refuses_writes
-
-    def refuse_generation(self, key: tuple[str, Incarnation]) -> None:
-        """Refuse all further writes through a generation."""
+    def refuse_writes(self, key: tuple[str, Incarnation]) -> None:
         self.sent.append((REFUSED, key))
+
+    def worker_of(self, node: str) -> Worker | None:
+        worker: Worker = self.process.body.workers[node]
+        return worker
 
     def watch_peer(self, node: str, peer: PeerInstance) -> None:
         """Start heartbeats to a peer if it would fail to answer them."""

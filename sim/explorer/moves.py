@@ -419,7 +419,7 @@ class Cluster:
     def _end_writes(self, which: str, state: State, lives: Lives, refused: frozenset[Room]) -> Iterator[Outcome]:
         """A write lands and completes; where its target has died, or refuses it, it is cut."""
         for number, write in state.writes:
-            if write.state != which:
+            if write.state != which or write.destination.is_read:
                 continue
             if self.is_there(write, lives) and not is_refused(write.destination, refused):
                 step = self.host.step(state, lives, acts.end_write, number, "completed")
@@ -433,6 +433,8 @@ class Cluster:
     def _land_failed(self, state: State, lives: Lives, refused: frozenset[Room]) -> Iterator[Outcome]:
         for number, write in state.writes:
             after = {"failed": "over", "unconfirmed": "cut", "dropped": ""}.get(write.state)
+            if write.destination.is_read:  # see ``offers.py``
+                continue
             if after is not None and self.is_there(write, lives) and not is_refused(write.destination, refused):
                 act = (acts.mark_write, number, after, False) if after else (acts.forget_write, number)
                 step = self.host.step(state, lives, *act)

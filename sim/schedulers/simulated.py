@@ -4,29 +4,23 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Container
+from functools import partial
 from random import Random
 from typing import Any, Final
 
 from kvpoll.sim.inputs.topology import Topology
-from kvpoll.sim.schedulers.worker import EngineHost
+from kvpoll.sim.schedulers.reader import Reader
+from kvpoll.sim.schedulers.worker import EngineHost, Worker
 from kvpoll.spec.protocol import Profile
 from kvpoll.spec.trace import Pair, covers, engine_of
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.ranks.fence import write_guard
 from kvpoll.statemachine.ranks.host import Destination, Path, PeerInstance, Plan
+from kvpoll.statemachine.ranks.messages import AnyMessage, Metadata
 from kvpoll.statemachine.roles import Machines
 
 GENERATION_S: Final = 0.2
 """How long it takes to open or to close a generation."""
-
-
-READ_S: Final = 0.05
-"""How long it takes to end the reads of a room."""
-
-
-def reads_key(node: str, own: Incarnation) -> tuple[str, Incarnation]:
-    """The key of a room whose reads have ended, among the refused rooms."""
-    return f"reads of {node}", own
 
 
 def generation_key(node: str, epoch: int, generation: int) -> tuple[str, Incarnation]:
@@ -41,8 +35,7 @@ def is_fenced(destination: Destination, refused: Container[tuple[str, Incarnatio
 
 def is_refused(destination: Destination, refused: Container[tuple[str, Incarnation]]) -> bool:
     """Can nothing be written to this destination any more?"""
-    room = destination.node, destination.incarnation
-    return (reads_key(*room) if destination.is_read else room) in refused or is_fenced(destination, refused)
+    return (destination.node, destination.incarnation) in refused or is_fenced(destination, refused)
 
 
 class Simulated(EngineHost, ABC):
@@ -98,8 +91,33 @@ class Simulated(EngineHost, ABC):
         """Call a function later."""
 
     @abstractmethod
-    def refuse_generation(self, key: tuple[str, Incarnation]) -> None:
-        """Let no write land any more that has this ``generation_key`` or ``reads_key``."""
+    def refuse_writes(self, key: tuple[str, Incarnation]) -> None:
+        """Let no write land any more that is for this room of a rank, or has this ``generation_key``."""
+
+    @abstractmethod
+    def worker_of(self, node: str) -> Worker | None:
+        """The worker of a rank, or None while its engine is down."""
+
+    def reader_of(self, node: str) -> Reader | None:
+        """What reads for a decode rank; None if the transport does not read, or while the engine is down."""
+        worker = self.worker_of(node) if self.topology.mapped else None
+        if worker is None:
+            return None
+        worker.reader = worker.reader or Reader(self, node, self.topology.ends_reads)
+        return worker.reader
+
+    def invite_offers(self, message: AnyMessage) -> None:
+        """Take offers for the pages that this outgoing message publishes for reading, if any."""
+        target = message.destination if isinstance(message, Metadata) else None
+        if target is not None and target.is_read and target.pages and (reader := self.reader_of(target.node)):
+            reader.table.invite(target.incarnation, target.generation)
+
+    def refuse(self, node: str, own: Incarnation) -> bool:
+        if self.topology.mapped and (reader := self.reader_of(node)):
+            reader.table.stop(own)
+        if self.topology.refuses_writes:
+            self.refuse_writes((node, own))
+        return self.topology.refuses_writes
 
     @property
     def write_guard(self) -> str:
@@ -110,16 +128,16 @@ class Simulated(EngineHost, ABC):
         return Path(bool(self.topology.mapped) and covers(self.topology.mapped, peer))
 
     def stop_reads(self, node: str, own: Incarnation, then: Callable[[], None]) -> None:
-        """Reads go on landing until the moment at which they are reported to have ended."""
-        if self.topology.ends_reads:
-            self.after(READ_S, _Closing(self, node).end_reads, own, then)
+        if reader := self.reader_of(node):
+            reader.table.stop(own, partial(reader.report_drained, then))
 
     def open_generation(self, node: str, generation: int, then: Callable[[bool], None]) -> None:
         self.after(GENERATION_S, then, True)
 
     def close_generation(self, node: str, epoch: int, generation: int, then: Callable[[bool], None]) -> None:
         """Writes go on landing until the moment at which it is reported closed."""
-        self.after(GENERATION_S, _Closing(self, node).close_generation, generation_key(node, epoch, generation), then)
+        key = generation_key(node, epoch, generation)
+        self.after(GENERATION_S, _Closing(self, node, generation).close_generation, key, then)
 
     def plan(self, engine: str) -> Plan:
         return self.topology.plan
@@ -151,16 +169,14 @@ class Simulated(EngineHost, ABC):
 
 
 class _Closing:
-    """A generation or reads that are being ended. The step is named after ``node`` in a counterexample."""
+    """A generation that is being closed. The step is named after ``node`` in a counterexample."""
 
-    def __init__(self, host: Simulated, node: str) -> None:
-        self.host, self.node = host, node
+    def __init__(self, host: Simulated, node: str, generation: int) -> None:
+        self.host, self.node, self.reader = host, node, host.reader_of(node)
+        self.reads = () if self.reader is None else self.reader.close(generation)
 
     def close_generation(self, key: tuple[str, Incarnation], then: Callable[[bool], None]) -> None:
-        self.host.refuse_generation(key)
+        self.host.refuse_writes(key)
+        if self.reader is not None:
+            self.reader.drain_reads(*self.reads)
         then(True)
-
-    def end_reads(self, own: Incarnation, then: Callable[[], None]) -> None:
-        self.host.mark(self.node, "reads_ended")
-        self.host.refuse_generation(reads_key(self.node, own))
-        then()

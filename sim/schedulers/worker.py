@@ -10,6 +10,7 @@ from zlib import crc32
 from kvpoll.sim.schedulers.blocks import BlockPool
 from kvpoll.sim.schedulers.cache_groups import CacheGroup, RankCache, rank_cache
 from kvpoll.sim.schedulers.memory import KVMemory
+from kvpoll.sim.schedulers.reader import Reader
 from kvpoll.spec.trace import Assigned, Committed, Computed, Contents, GivenUp, Pair, Surveyed
 from kvpoll.spec.vocabulary import NOBODY, Incarnation
 from kvpoll.statemachine import roles
@@ -141,11 +142,13 @@ class Worker(ABC):
     """One rank's share of an engine, and its ``Client``. jobs: by request id. by_pair: by the rank's attempt.
 
     choice: of rooms, if the engine runs as vLLM does. blocks: the pins of a decode engine behind prefill first.
+    reader: of a decode rank that reads.
     """
 
     rank: Rank
     choice: RoomChoice | None = None
     blocks: BlockPool | None = None
+    reader: Reader | None = None
 
     def __init__(self, engine: Home, node: str) -> None:
         self.engine = engine

@@ -8,8 +8,8 @@ failed write may still move bytes, so it settles only later. Over a transport th
 destroy its own agent (``Topology.drops_writes``), such a write is dropped if it has not settled by then: it reads no
 more, and may still land.
 
-Where decode reads (``Destination.is_read``), a write stands for an offer and its read. Prefill settles it as soon as it
-fails or is withdrawn. The read may still land, also after prefill's death, and then brings bytes of no request.
+Where decode reads (``Destination.is_read``), a write stands for an offer and its read. Decode's ``Reader`` takes and
+answers it. A read that lands after prefill has settled its offer, or has died, brings bytes of no request.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+from kvpoll.sim.schedulers.reader import Answer, Read, Reader, offer_name
 from kvpoll.sim.schedulers.simulated import GENERATION_S, is_fenced, is_refused
 from kvpoll.sim.schedulers.worker import Worker
 from kvpoll.sim.simulator.world import World
@@ -24,6 +25,7 @@ from kvpoll.spec.trace import Pair, WriteLanded, WritePosted, WriteSettled, cove
 from kvpoll.spec.vocabulary import Incarnation, WriteOutcome
 from kvpoll.statemachine.ranks.host import Destination, PeerInstance, Writer
 from kvpoll.statemachine.ranks.messages import Status
+from kvpoll.statemachine.ranks.reads import frees_source
 
 
 class Write(NamedTuple):
@@ -40,6 +42,22 @@ class Write(NamedTuple):
     epochs: tuple[int, int]
     request: Pair | None = None
 
+    @property
+    def read(self) -> Read:
+        """What decode knows it as, if it is an offer."""
+        return Read(self.destination.incarnation, self.destination.generation, self.serial)
+
+
+class _Offer:
+    """An offer in flight. The step of its arrival is named after ``node`` in an order."""
+
+    def __init__(self, write: Write, deliver: Callable[[Write], None]) -> None:
+        self.node = offer_name(write.source.node, write.chunk, write.destination)
+        self._write, self._deliver = write, deliver
+
+    def arrives(self) -> None:
+        self._deliver(self._write)
+
 
 class Transport:
     """Moves bytes in virtual time and applies the write faults.
@@ -53,6 +71,7 @@ class Transport:
         self._worker = worker
         self._unsettled: dict[int, Write] = {}
         self._failed: dict[int, Write] = {}
+        self._offers: set[int] = set()  # that have not arrived
         self.slow: list[tuple[str, float]] = []
         self.faults: list[Any] = []
         self.refused: set[tuple[str, Incarnation]] = set()
@@ -92,6 +111,9 @@ class Transport:
             first = owner.kv.part_of(own, source_pages, first)
         write = tuple.__new__(Write, (number, source, own, destination, chunk, first, pages, last, epochs, request))
         self._unsettled[number] = write
+        if destination.is_read:
+            self._offers.add(number)
+            world.after(world.topology.latency_s, _Offer(write, self._deliver_offer).arrives)
         fault = self._fault_for(source.node)
         if fault is None:
             self._begin(write)
@@ -162,8 +184,8 @@ class Transport:
         if network.paused and network.keeps((write.source.node,), self.finish, write, end_s):
             return
         self._flying.pop(write.serial, None)
-        if self._is_late_read(write):
-            self.land(write, len(write.pages))
+        if write.destination.is_read:
+            self._answer(write, self._land_read(write, write.pages) or "failed")
             return
         if self.is_writer_gone(write):
             return
@@ -175,22 +197,55 @@ class Transport:
         write.source.write_ended(write.own, "completed")
 
     def _is_late_read(self, write: Write) -> bool:
-        return write.destination.is_read and write.serial not in self._unsettled and write.serial not in self.orphans
+        return write.serial not in self._unsettled
+
+    def _reader(self, write: Write) -> Reader | None:
+        """What reads an offer, or None if it is out of reach."""
+        return None if self._is_cut(write) else self.world.reader_of(write.destination.node)
+
+    def _deliver_offer(self, write: Write) -> None:
+        if write.serial in self._offers and (reader := self._reader(write)):
+            self._offers.remove(write.serial)
+            self._answer(write, reader.offered(write.read))
+
+    def _land_read(self, write: Write, pages: tuple[int, ...]) -> Answer:
+        """Place pages of a read, if decode runs it."""
+        self._deliver_offer(write)
+        world, reader, target = self.world, self._reader(write), self._worker(write.destination.node)
+        if reader is None or target is None or write.read not in reader.running or write.serial in self.orphans:
+            return ""
+        if self._is_late_read(write):
+            world.mark(target.node, "late_read")
+            world.emit(WriteLanded(world.now, target.node, write.serial, write.destination.incarnation, pages))
+            target.read_late(write.destination, write.source.node, pages, write.last)
+        else:
+            self._place(write, pages)
+        return reader.landed(write.read) if pages == write.pages else ""
+
+    def _answer(self, write: Write, answer: Answer) -> None:
+        """Deliver decode's answer, if prefill still waits for it."""
+        if not answer or self._is_late_read(write) or self.is_writer_gone(write):
+            return
+        if answer == "failed":
+            self._report_failure(write, 0.0, is_confirmed=False)
+        else:
+            self._settle(write, True)
+            write.source.write_ended(write.own, "completed")
 
     def withdraw_offers(self, node: str, own: Incarnation) -> None:
-        """Fail and settle the offers of a room."""
+        """Fail the offers of a room on prefill. Their reads go on."""
         for write in [each for each in self._unsettled.values() if each.own == own and each.destination.is_read]:
             if write.source.node == node:
-                self.fail(write, 0.0)
+                self._answer(write, "failed")
 
     def _is_cut(self, write: Write) -> bool:
-        world, target = self.world, write.destination.node
-        engine = engine_of(target)
+        world, target = self.world, write.destination
+        engine = engine_of(target.node)
         if not world.alive[engine] or world.epochs[engine] != write.epochs[1]:
             return True
-        if self.refused and is_refused(write.destination, self.refused) and not self._is_reopened(write.destination):
+        if self.refused and not target.is_read and is_refused(target, self.refused) and not self._is_reopened(target):
             return True
-        return world.network.is_severed(write.source.node, target)
+        return world.network.is_severed(write.source.node, target.node)
 
     def _is_reopened(self, destination: Destination) -> bool:
         """Has a later request got the same attempt number? To publish pages lifts a refusal, as in ``tcp``."""
@@ -208,15 +263,9 @@ class Transport:
         """Place the first ``count`` pages of a write, regardless of their current owner. A full last write fills the
         aux row.
         """
-        if self._is_cut(write):
-            return
-        if self._is_late_read(write):
-            world, target = self.world, self._worker(write.destination.node)
-            assert target is not None
-            world.mark(target.node, "late_read")
-            world.emit(WriteLanded(world.now, target.node, write.serial, write.destination[1], write.pages[:count]))
-            target.read_late(write.destination, write.source.node, write.pages[:count], write.last)
-        elif not self.is_writer_gone(write):
+        if write.destination.is_read:
+            self._answer(write, self._land_read(write, write.pages[:count]))
+        elif not self._is_cut(write) and not self.is_writer_gone(write):
             self._place(write, write.pages[:count])
 
     def _place(self, write: Write, pages: tuple[int, ...]) -> None:
@@ -232,11 +281,16 @@ class Transport:
 
     def fail(self, write: Write, settle_s: float, is_confirmed: bool = True) -> None:
         """Report a write as failed. It settles later; if its end is not confirmed, only where the transport can."""
-        if self.is_writer_gone(write) or self._is_late_read(write):
-            return
+        if write.destination.is_read:
+            reader = self._reader(write)
+            self._answer(write, (reader.failed(write.read) if reader else "") or "failed")
+        elif not self.is_writer_gone(write):
+            self._report_failure(write, settle_s, is_confirmed)
+
+    def _report_failure(self, write: Write, settle_s: float, is_confirmed: bool) -> None:
         self._failed[write.serial] = write
         write.source.write_ended(write.own, "failed")
-        if write.destination.is_read:
+        if frees_source(write.destination.is_read, may_move=True):
             self._settle_failed(write)
         if write.serial not in self._failed:
             return
@@ -292,8 +346,10 @@ class Transport:
     def resume(self, write: Write) -> None:
         """Finish a write of a replaced process: the bytes land unless they are refused, and it reports Success."""
         del self.orphans[write.serial]
-        lands = not self._is_cut(write)
-        if lands:
+        if write.destination.is_read:
+            self._unsettled[write.serial] = write  # the replaced process still holds the pages
+            lands = self._land_read(write, write.pages) == "completed"
+        elif lands := not self._is_cut(write):
             self._place(write, write.pages)
         self._settle(write, lands)
         if lands and write.last and not write.first:  # of a longer prompt, another chunk may have been lost

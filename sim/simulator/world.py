@@ -18,6 +18,7 @@ from simpy.events import NORMAL
 
 from kvpoll.sim.inputs.topology import Topology
 from kvpoll.sim.schedulers.simulated import Simulated
+from kvpoll.sim.schedulers.worker import Worker
 from kvpoll.sim.simulator.network import Network
 from kvpoll.spec.invariants import Watch
 from kvpoll.spec.protocol import Profile, Protocol
@@ -59,6 +60,9 @@ class Nodes(Interface):
 
     def withdraw_offers(self, node: str, own: Incarnation) -> None:
         """Stop waiting for decode to read the pages of this room."""
+
+    def worker(self, node: str) -> Worker | None:
+        """The worker of a rank, or None while its engine is down."""
 
     def refuse(self, node: str, own: Incarnation) -> None:
         """Place no more bytes for this room."""
@@ -174,6 +178,8 @@ class World(Simulated):
     # -- what ranks ask of the rest of the cluster, as ``statemachine.ranks.host.Host`` explains it
 
     def send(self, node: str, to: str, message: AnyMessage) -> None:
+        if self.topology.mapped:
+            self.invite_offers(message)
         self.network.send(node, to, trace_name(message), message.addressed, self.cluster.hand, to, message)
 
     def request(self, node: str, engine: str, route: str, detail: Any, repeat: int, reply: Reply) -> None:
@@ -200,13 +206,11 @@ class World(Simulated):
         if self.topology.mapped:
             self.after(0.0, self.cluster.withdraw_offers, node, own)
 
-    def refuse(self, node: str, own: Incarnation) -> bool:
-        if self.topology.refuses_writes:
-            self.cluster.refuse(node, own)
-        return self.topology.refuses_writes
-
-    def refuse_generation(self, key: tuple[str, Incarnation]) -> None:
+    def refuse_writes(self, key: tuple[str, Incarnation]) -> None:
         self.cluster.refuse(*key)
+
+    def worker_of(self, node: str) -> Worker | None:
+        return self.cluster.worker(node)
 
     def watch_peer(self, node: str, peer: PeerInstance) -> None:
         self.cluster.watch_peer(node, peer)

@@ -1,0 +1,106 @@
+"""The transfer library of a simulated decode rank, for the simulator and the explorer.
+
+It runs the reads that ``statemachine.ranks.reads`` takes, and decides nothing. Which reads can still place bytes is
+kept here, apart from that table, so that a mistake in the table lets bytes land in another request's pages.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable
+from typing import Final, Literal, NamedTuple
+
+from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.statemachine.ranks.host import Destination, Host
+from kvpoll.statemachine.ranks.reads import FENCED, Reads
+
+READ_S: Final = 0.025
+"""How long a cancelled read takes to drain, and how long the rank takes to learn that a room has drained."""
+
+Answer = Literal["completed", "failed", ""]
+"""What prefill receives for an offer; "" for nothing."""
+
+
+class Read(NamedTuple):
+    """An offer and its read. name: tells it from the others of its room."""
+
+    room: Incarnation
+    generation: int
+    name: Hashable
+
+
+def offer_name(source: str, chunk: int, destination: Destination) -> str:
+    """The name of an offer in an order."""
+    room, attempt, _ = destination.incarnation
+    return f"the offer of chunk {chunk} of room {room}/{attempt} from {source} to {destination.node}"
+
+
+class Reader:
+    """running: the reads that can place bytes, and why each has failed, if it has.
+
+    ends_reads: a cancelled read drains. If not, a read that has failed runs until its generation is closed.
+    """
+
+    def __init__(self, host: Host, node: str, ends_reads: bool) -> None:
+        self.host, self.node, self._ends_reads = host, node, ends_reads
+        self.table: Reads[Read] = Reads(self._answer, self._cancel)
+        self.running: dict[Read, str | None] = {}
+        self._answered: Answer = ""
+
+    def offered(self, read: Read) -> Answer:
+        """An offer arrives."""
+        if self.table.take(read.room, read):
+            self.running[read] = None
+        else:
+            self.host.mark(self.node, "offer_refused")
+        return self._take_answer()
+
+    def landed(self, read: Read) -> Answer:
+        """All bytes of a read are placed. The library does not notice that if the read has failed."""
+        return self._drain(read) if self.running.get(read) is None else ""
+
+    def failed(self, read: Read, reason: str = "the read has failed") -> Answer:
+        """The library gives a read up. It may still place bytes."""
+        if read in self.running and self.running[read] is None:
+            self.running[read] = reason
+            self.table.ended(read.room, read, reason, False)
+        return self._take_answer()
+
+    def close(self, generation: int) -> tuple[Read, ...]:
+        """Begin a fence. Returns the reads that it will end."""
+        self.table.close(generation)
+        reads = tuple(each for each in self.running if each.generation == generation)
+        for read in reads:
+            self.failed(read, FENCED)
+        return reads
+
+    def drain_reads(self, *reads: Read) -> None:
+        """These failed reads place no more bytes."""
+        for read in reads:
+            self._drain(read)
+
+    def report_drained(self, then: Callable[[], None]) -> None:
+        """Pass the end of a room's reads on to the rank, which has its own thread."""
+        self.host.after(READ_S, self.end_reads, then)
+
+    def end_reads(self, then: Callable[[], None]) -> None:
+        """The rank learns that the reads of a room have drained."""
+        self.host.mark(self.node, "reads_ended")
+        then()
+
+    def _drain(self, read: Read) -> Answer:
+        if read in self.running:
+            self.table.ended(read.room, read, self.running.pop(read), True)
+        return self._take_answer()
+
+    def _cancel(self, read: Read, reason: str) -> None:
+        """Prefill receives this failure at the time at which the read would have ended."""
+        self.failed(read, reason)
+        if self._ends_reads:
+            self.host.after(READ_S, self.drain_reads, read)
+
+    def _answer(self, read: Read, refusal: str | None) -> None:
+        self._answered = "completed" if refusal is None else "failed"
+
+    def _take_answer(self) -> Answer:
+        answer, self._answered = self._answered, ""
+        return answer

@@ -1,0 +1,104 @@
+"""The read path: which offers decode takes, how it answers them, and when the pages on each side are free.
+
+Prefill *offers* the pages of a chunk, decode *reads* them and *answers*. ``fence.py`` says when this path is used.
+A read has two facts, as a write has: it has *ended* (completed or failed), and it has *drained* (it places no more
+bytes). A failed read may drain much later, or only when its generation is closed. Prefill is answered at the first
+fact. Decode's pages wait for the second.
+
+Offers do not pass through the rank's thread. So the host owns the ``Reads`` of a rank, and serializes the calls.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable
+from typing import Final, Generic, TypeVar
+
+from kvpoll.spec.vocabulary import Incarnation
+
+REVOKED: Final = "revoked by its owner"
+FENCED: Final = "decode has replaced the agent that was reading"
+"""The reasons for which decode refuses an offer."""
+
+Read = TypeVar("Read", bound=Hashable)
+"""The host's handle of an offer and its read."""
+
+
+def frees_source(is_offer: bool, may_move: bool) -> bool:
+    """Whether prefill may reuse the pages of a failed write or offer. may_move: bytes may still be in flight.
+
+    An offer need not wait: what a late read fetches is never committed, because prefill does not report Success.
+    """
+    return is_offer or not may_move
+
+
+class _Room(Generic[Read]):
+    """reads: those that have not drained, and whether each is answered. on_drained: what waits for all of them."""
+
+    def __init__(self, generation: int) -> None:
+        self.generation = generation
+        self.reads: dict[Read, bool] = {}
+        self.is_stopped = False
+        self.on_drained: Callable[[], None] | None = None
+
+
+class Reads(Generic[Read]):
+    """The reads of one decode rank, by room.
+
+    answer: sends prefill the reason why an offer has failed, or None if its bytes are in place. cancel: asks the
+    transfer library to give a read up. The host reports the result to ``ended``, during that call or later.
+    """
+
+    def __init__(self, answer: Callable[[Read, str | None], None], cancel: Callable[[Read, str], None]) -> None:
+        self._answer, self._cancel = answer, cancel
+        self.rooms: dict[Incarnation, _Room[Read]] = {}
+        self._closed_below = 0
+
+    def invite(self, own: Incarnation, generation: int) -> None:
+        """Take offers for a room that has been published with this generation."""
+        if own not in self.rooms:  # repeated metadata must not make the room forget its reads
+            self.rooms[own] = _Room(generation)
+
+    def refusal(self, own: Incarnation) -> str | None:
+        """Why an offer for this room would be refused now, or None."""
+        room = self.rooms.get(own)
+        if room is None or room.is_stopped:
+            return REVOKED
+        return FENCED if room.generation < self._closed_below else None
+
+    def take(self, own: Incarnation, read: Read) -> bool:
+        """An offer has arrived. Returns True if the host must start its read; otherwise it has been answered."""
+        refusal = self.refusal(own)
+        if refusal is not None:
+            self._answer(read, refusal)
+            return False
+        self.rooms[own].reads[read] = False
+        return True
+
+    def ended(self, own: Incarnation, read: Read, failure: str | None, has_drained: bool) -> None:
+        """A read has completed or failed. One that has not drained is reported again when it has."""
+        room = self.rooms[own]
+        is_answered, room.reads[read] = room.reads[read], True
+        if has_drained:
+            del room.reads[read]
+            self._forget_if_drained(own, room)
+        if not is_answered:
+            self._answer(read, failure)
+
+    def stop(self, own: Incarnation, then: Callable[[], None] | None = None) -> None:
+        """Take no more offers for a room, and cancel its reads. ``then`` is called if and when all have drained."""
+        room = self.rooms.setdefault(own, _Room(0))
+        running = [] if room.is_stopped else list(room.reads)
+        room.is_stopped, room.on_drained = True, then or room.on_drained
+        self._forget_if_drained(own, room)
+        for read in running:
+            self._cancel(read, REVOKED)
+
+    def close(self, generation: int) -> None:
+        """Take no more offers for a generation. Its fence waits only for the reads that have started by now."""
+        self._closed_below = max(self._closed_below, generation + 1)
+
+    def _forget_if_drained(self, own: Incarnation, room: _Room[Read]) -> None:
+        if room.is_stopped and not room.reads:
+            del self.rooms[own]
+            if room.on_drained is not None:
+                room.on_drained()
