@@ -21,7 +21,7 @@ VENV_PYTHON := $(VENV)/bin/python
 HERE := $(shell pwd | cksum | cut -d' ' -f1)
 DEMO_STAMP := $(VENV)/.kvpoll-demo-$(HERE)
 FULL_STAMP := $(VENV)/.kvpoll-full-$(HERE)
-BUILT_FROM := pyproject.toml setup.py Makefile $(wildcard runtime/transports/*.[ch] sim/explorer/*.c)
+BUILT_FROM := pyproject.toml setup.py Makefile $(wildcard runtime/transports/plans/*.[ch] sim/explorer/*.c)
 
 # -P keeps this directory off sys.path; otherwise spec, sim and the others could be imported under a second name.
 RUN := $(VENV_PYTHON) -P -m
@@ -32,7 +32,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help demo example test test-slow test-pythons lint format bench attack soak delays threads differential figures docs matrix mutants generated reductions tlc clean site
 
-help:
+help::
 	@echo 'Try it:'
 	@echo '  make demo             install what the demo needs and run it'
 	@echo '  make example          prefill and decode on transformers, on the CPU (MODEL= names another model or a folder)'
@@ -173,7 +173,7 @@ site: $(SITE)/.installed
 # libibverbs1 (Debian: with libnl-3-200 and libnl-route-3-200).
 ALONE := unshare -rn sh -ec 'ip link set lo up; exec "$$@"' -
 
-include tests/engines/engines.mk
+include tests/engines/engines.mk $(filter-out tests/engines/engines.mk,$(wildcard tests/*/*.mk))
 
 # Leaves the names of the checks that failed in the shell variable 'failed'.
 define CHECKS

@@ -26,7 +26,7 @@ extensions = [
         optional=True,
         py_limited_api=True,
     )
-    for source in ("runtime/transports/_memcpy.c", "sim/explorer/_freezer.c", "sim/explorer/_search.c")
+    for source in ("runtime/transports/plans/_memcpy.c", "sim/explorer/_freezer.c", "sim/explorer/_search.c")
 ]
 setup(
     packages=packages, package_dir=folders, ext_modules=extensions, options={"bdist_wheel": {"py_limited_api": "cp311"}}

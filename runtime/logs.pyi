@@ -1,2 +1,2 @@
 # A released import path. Type checkers cannot follow the import hook of kvpoll/moved.py.
-from kvpoll.runtime.observability.logs import *  # noqa: F403
+from kvpoll.runtime.system.logs import *  # noqa: F403

@@ -24,6 +24,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self
 
+from kvpoll.runtime.api.metrics import EndpointMetrics, serve
 from kvpoll.runtime.api.rank_client import RankClient
 from kvpoll.runtime.api.settings import Settings, check, resolved
 from kvpoll.runtime.api.transfer import (
@@ -44,7 +45,6 @@ from kvpoll.runtime.hosting.loop import Loop
 from kvpoll.runtime.hosting.memory import Memory
 from kvpoll.runtime.observability import health
 from kvpoll.runtime.observability.health import Health
-from kvpoll.runtime.observability.metrics import EndpointMetrics, serve
 from kvpoll.runtime.observability.page_trace import PageTrace
 from kvpoll.runtime.observability.trace_file import TraceFile, began, unwritten
 from kvpoll.runtime.pools.layout import Layout, mismatch
@@ -53,7 +53,7 @@ from kvpoll.runtime.system.addresses import is_loopback, parse_address
 from kvpoll.runtime.system.own_host import begin_life, next_epoch, own_secret, own_token
 from kvpoll.runtime.system.threads import Thread
 from kvpoll.runtime.transports import listens
-from kvpoll.runtime.transports.cuda_device import selected
+from kvpoll.runtime.transports.gpu.cuda_device import selected
 from kvpoll.spec.protocol import Profile, Protocol, load
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import Computed, NodeStarted, Pair, Stream, Violated
@@ -66,7 +66,7 @@ from kvpoll.statemachine.ranks.receiver import DECLINED, Receiver
 from kvpoll.statemachine.ranks.sender import Sender
 
 if TYPE_CHECKING:
-    from kvpoll.runtime.observability.live_watch import LiveWatch
+    from kvpoll.runtime.hosting.live_watch import LiveWatch
 
 __all__ = [
     "CLOSE_LIMIT_S",
@@ -179,7 +179,7 @@ class Endpoint(RankClient, ABC):
     def _build(self, undo: ExitStack) -> None:
         settings, stream, watch = self.settings, Stream(), None
         if settings.monitored:
-            from kvpoll.runtime.observability.live_watch import LiveWatch
+            from kvpoll.runtime.hosting.live_watch import LiveWatch
 
             watch = LiveWatch(stream, self.protocol.bounds_of(self.profile), self._violated)
         loop = self._make_loop()

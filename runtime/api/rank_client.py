@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
+from kvpoll.runtime.api.metrics import EndpointMetrics
 from kvpoll.runtime.api.settings import Settings
 from kvpoll.runtime.api.transfer import (
     BOOTSTRAPPING,
@@ -25,12 +26,11 @@ from kvpoll.runtime.api.transfer import (
     TransferError,
 )
 from kvpoll.runtime.hosting.host import Host
-from kvpoll.runtime.observability.logs import Moments
-from kvpoll.runtime.observability.metrics import EndpointMetrics
 from kvpoll.runtime.observability.page_trace import PageTrace
 from kvpoll.runtime.pools.aux_row import read_row
 from kvpoll.runtime.pools.page_list import NO_PAGES
 from kvpoll.runtime.pools.pool import KVPool
+from kvpoll.runtime.system.logs import Moments
 from kvpoll.spec.trace import Committed, Pair, Reserved
 from kvpoll.spec.vocabulary import ROOM_MAX, Incarnation, Poll
 from kvpoll.statemachine.groups import Pages

@@ -40,10 +40,10 @@ from kvpoll.runtime.bootstrap.rows import (
     read,
 )
 from kvpoll.runtime.bootstrap.table import DpEntries, RankTable
-from kvpoll.runtime.observability.logs import is_due
 from kvpoll.runtime.system import threads
 from kvpoll.runtime.system.addresses import Address, is_loopback, listen, parse_host
 from kvpoll.runtime.system.forks import keep_port_from_children
+from kvpoll.runtime.system.logs import is_due
 from kvpoll.runtime.system.own_host import next_epoch, own_token
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.source import BadInput

@@ -26,7 +26,7 @@ import numpy as np
 from msgspec import Meta
 
 from kvpoll.runtime.pools.page_list import TUPLE_PAGES_MAX, PageList
-from kvpoll.runtime.transports.ranges import as_bytes
+from kvpoll.runtime.transports.plans.ranges import as_bytes
 from kvpoll.spec import RELEASE
 from kvpoll.spec.vocabulary import Incarnation
 

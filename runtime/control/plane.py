@@ -61,8 +61,8 @@ from kvpoll.runtime.control.messages import (
     decode,
     encode,
 )
-from kvpoll.runtime.observability.logs import Moments, is_due
 from kvpoll.runtime.system.forks import keep_port_from_children
+from kvpoll.runtime.system.logs import Moments, is_due
 from kvpoll.spec.bounded import put_newest
 from kvpoll.spec.source import BadInput
 from kvpoll.statemachine.serials import Serials

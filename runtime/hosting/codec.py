@@ -9,7 +9,7 @@ from kvpoll.runtime.control import messages as wire
 from kvpoll.runtime.control.messages import Envelope, pack_pages, shortened, unpack_pages
 from kvpoll.runtime.hosting.writes import Reach, Writes
 from kvpoll.runtime.pools.published import Published
-from kvpoll.runtime.transports.paths import TwoPathTransport
+from kvpoll.runtime.transports.reading.paths import TwoPathTransport
 from kvpoll.spec.bounded import put_newest
 from kvpoll.spec.trace import Pair
 from kvpoll.spec.vocabulary import Incarnation
@@ -30,7 +30,7 @@ from kvpoll.statemachine.ranks.messages import (
 from kvpoll.statemachine.ranks.rank import Rank
 
 if TYPE_CHECKING:
-    from kvpoll.runtime.observability.live_watch import PresumedWrites
+    from kvpoll.runtime.hosting.live_watch import PresumedWrites
 
 REASONS_MAX: Final = 4096
 

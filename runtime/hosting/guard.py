@@ -13,10 +13,10 @@ from kvpoll.runtime.bootstrap.rows import RankInfo
 from kvpoll.runtime.control.messages import ASKS
 from kvpoll.runtime.hosting.loop import Loop
 from kvpoll.runtime.system.threads import Thread
-from kvpoll.runtime.transports.generations import AgentTransport
+from kvpoll.runtime.transports.agents.generations import AgentTransport
 from kvpoll.runtime.transports.interface import Transport, TransportError
-from kvpoll.runtime.transports.paths import OFFERS, TwoPathTransport
-from kvpoll.runtime.transports.posting import one_line
+from kvpoll.runtime.transports.reading.paths import OFFERS, TwoPathTransport
+from kvpoll.runtime.transports.writing.posting import one_line
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.ranks.fence import Generations, Protection, protection, write_guard
 from kvpoll.statemachine.ranks.host import Path

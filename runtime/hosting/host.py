@@ -35,7 +35,7 @@ from kvpoll.runtime.hosting.silences import SILENT
 from kvpoll.runtime.hosting.writes import Writes
 from kvpoll.runtime.pools.plan import is_finely_sliced
 from kvpoll.runtime.system.own_host import has_ended
-from kvpoll.runtime.transports.tcp_owner import REVOKED
+from kvpoll.runtime.transports.tcp.owner import REVOKED
 from kvpoll.spec.bounded import put_newest
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.trace import Answered, Delivered, Lost, Marked, Requested, Sent, Stream
@@ -59,7 +59,7 @@ from kvpoll.statemachine.ranks.timers import Timers
 from kvpoll.statemachine.roles import Machines
 
 if TYPE_CHECKING:
-    from kvpoll.runtime.observability.live_watch import PresumedWrites
+    from kvpoll.runtime.hosting.live_watch import PresumedWrites
     from kvpoll.spec.invariants import Watch
 
 TICK_S: Final = 0.05

@@ -11,11 +11,12 @@ import numpy as np
 
 from kvpoll.runtime.pools.layout import Layout
 from kvpoll.runtime.pools.pool import KVPool, bytes_of, zeros
-from kvpoll.runtime.transports import allocate, checked, make, nics
-from kvpoll.runtime.transports.generations import AgentTransport
+from kvpoll.runtime.transports import allocate, checked, make
+from kvpoll.runtime.transports.agents import nics
+from kvpoll.runtime.transports.agents.generations import AgentTransport
 from kvpoll.runtime.transports.interface import Death, Transport, TransportError, Wake
-from kvpoll.runtime.transports.shm_or_tcp import FOLLOWED, ShmOrTcpWriter
-from kvpoll.runtime.transports.writer_thread import PostingTransport
+from kvpoll.runtime.transports.shm.or_tcp import FOLLOWED, ShmOrTcpWriter
+from kvpoll.runtime.transports.writing.writer_thread import PostingTransport
 from kvpoll.spec.source import BadInput
 
 PROBE: Final = bytes(range(251)) * 256

@@ -20,10 +20,10 @@ from kvpoll.runtime.pools.aux_row import AuxRow, Offer, pack
 from kvpoll.runtime.pools.layout import Layout, mismatch
 from kvpoll.runtime.pools.plan import Copier
 from kvpoll.runtime.pools.pool import KVPool
-from kvpoll.runtime.transports.generations import AgentTransport
+from kvpoll.runtime.transports.agents.generations import AgentTransport
 from kvpoll.runtime.transports.interface import Progress, Tag, Transport, TransportError
-from kvpoll.runtime.transports.tcp_owner import REVOKED
-from kvpoll.runtime.transports.writer_thread import Peer, PostingTransport
+from kvpoll.runtime.transports.tcp.owner import REVOKED
+from kvpoll.runtime.transports.writing.writer_thread import Peer, PostingTransport
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import WriteLanded, WritePosted, WriteSettled
 from kvpoll.spec.vocabulary import Incarnation, WriteOutcome

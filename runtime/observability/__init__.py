@@ -1,1 +1,1 @@
-"""What an operator sees of an endpoint: health, metrics, logs, traces and monitored invariants."""
+"""What an operator sees of an endpoint: its health, its traces, and the HTTP server for its metrics."""

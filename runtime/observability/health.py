@@ -6,8 +6,8 @@ from collections.abc import Collection, Iterator
 from typing import Any, NamedTuple, TypedDict
 
 from kvpoll.runtime.hosting.host import Host
-from kvpoll.runtime.transports.open_files import can_open_file
-from kvpoll.runtime.transports.writer_thread import PostingTransport
+from kvpoll.runtime.system.open_files import can_open_file
+from kvpoll.runtime.transports.writing.writer_thread import PostingTransport
 from kvpoll.spec import RELEASE
 from kvpoll.spec.trace import Pair
 from kvpoll.statemachine.ranks.host import engine_of

@@ -14,7 +14,7 @@ from wsgiref.simple_server import WSGIRequestHandler
 from kvpoll.runtime.system import threads
 from kvpoll.runtime.system.addresses import listen
 from kvpoll.runtime.system.forks import keep_port_from_children
-from kvpoll.runtime.transports.writer_thread import accept
+from kvpoll.runtime.transports.writing.writer_thread import accept
 
 CONNECTIONS_MAX: Final = 16
 """Each connection has a thread. When there are more, the oldest is closed."""

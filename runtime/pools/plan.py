@@ -1,7 +1,7 @@
 """Plans the copies for a set of pages: which bytes of a prefill rank go where on a decode rank.
 
 A plan for a few pages lists its ranges, computed by a plain loop to avoid numpy's overhead. A longer one is compact
-(``transports/compact.py``): it costs a few milliseconds per 100,000 pages, whatever the number of layers.
+(``transports/plans/compact.py``): it costs a few milliseconds per 100,000 pages, whatever the number of layers.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from kvpoll.runtime.pools.axes import partial_pages, run_of
 from kvpoll.runtime.pools.layout import Layout, Plane, is_resharded, mismatch, paired
 from kvpoll.runtime.pools.page_list import BATCH_PAGES, NO_PAGE
 from kvpoll.runtime.pools.share import Share, segment_shares, share
-from kvpoll.runtime.transports.compact import CompactCopies, Grid, Lattice
 from kvpoll.runtime.transports.interface import Copies, Offsets
-from kvpoll.runtime.transports.ranges import Integers
+from kvpoll.runtime.transports.plans.compact import CompactCopies, Grid, Lattice
+from kvpoll.runtime.transports.plans.ranges import Integers
 from kvpoll.spec.source import BadInput
 
 Pages = Sequence[int] | NDArray[np.integer]

@@ -20,7 +20,7 @@ from kvpoll.runtime.pools.axes import partial_pages, run_of
 from kvpoll.runtime.pools.layout import ROW_BYTES, Layout, Plane
 from kvpoll.runtime.pools.side_stream import SideStream
 from kvpoll.runtime.transports.interface import Region
-from kvpoll.runtime.transports.shm_memory import allocate, as_array
+from kvpoll.runtime.transports.shm.memory import allocate, as_array
 from kvpoll.spec.source import BadInput
 
 if TYPE_CHECKING:

@@ -10,9 +10,9 @@ import numpy as np
 
 from kvpoll.runtime.pools.layout import ROW_BYTES, Layout
 from kvpoll.runtime.pools.page_list import breaks_of
-from kvpoll.runtime.transports.compact import Lattice
 from kvpoll.runtime.transports.interface import Offsets
-from kvpoll.runtime.transports.ranges import Integers
+from kvpoll.runtime.transports.plans.compact import Lattice
+from kvpoll.runtime.transports.plans.ranges import Integers
 
 
 class _Band(NamedTuple):

@@ -1,1 +1,1 @@
-"""What all parts of the runtime need from the operating system: addresses, threads, forks and shared files."""
+"""What all parts of the runtime need from the operating system: addresses, threads, forks, files and logs."""

@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Final
 
-from kvpoll.runtime.observability.logs import is_due
+from kvpoll.runtime.system.logs import is_due
 
 KINDS_MAX: Final = 100
 """Different defects that are counted by name; further ones are counted together."""

@@ -18,18 +18,18 @@ from typing import Any, Final
 
 import msgspec
 
-from kvpoll.runtime.transports.bounce import gpu_parts
-from kvpoll.runtime.transports.compact import Grid, Placed, place
-from kvpoll.runtime.transports.cuda_device import GATHERED_BYTES, CudaDevice, Mapped, index_of
+from kvpoll.runtime.transports.gpu.bounce import gpu_parts
+from kvpoll.runtime.transports.gpu.cuda_device import GATHERED_BYTES, CudaDevice, Mapped, index_of
+from kvpoll.runtime.transports.gpu.strided import StridedCopies
 from kvpoll.runtime.transports.interface import Caps, Copies, Death, Region, Wake
-from kvpoll.runtime.transports.payload import Payload
-from kvpoll.runtime.transports.posting import Hello, one_line
-from kvpoll.runtime.transports.ranges import Integers, Plan, Planned, Space, plan_of
+from kvpoll.runtime.transports.plans.compact import Grid, Placed, place
+from kvpoll.runtime.transports.plans.ranges import Integers, Plan, Planned, Space, plan_of
+from kvpoll.runtime.transports.plans.whole import pack_grid
 from kvpoll.runtime.transports.retired import accepts_retired_options
-from kvpoll.runtime.transports.strided import StridedCopies
-from kvpoll.runtime.transports.tcp import TcpPeer, TcpTransport
-from kvpoll.runtime.transports.tcp_owner import REVOKED, Descriptor, Frame, Lane, Receiver, pack
-from kvpoll.runtime.transports.whole import pack_grid
+from kvpoll.runtime.transports.tcp.owner import REVOKED, Descriptor, Frame, Lane, Receiver, pack
+from kvpoll.runtime.transports.tcp.payload import Payload
+from kvpoll.runtime.transports.tcp.transport import TcpPeer, TcpTransport
+from kvpoll.runtime.transports.writing.posting import Hello, one_line
 from kvpoll.spec.vocabulary import Incarnation
 
 RANGES_MAX: Final = 1 << 15

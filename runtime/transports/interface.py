@@ -29,6 +29,13 @@ class TransportError(Exception):
     """A transport cannot start, register memory or reach its peer. The message is one line with cause and fix."""
 
 
+def one_line(error: BaseException) -> str:
+    """An error's message on one line, with its type unless it is one of kvpoll's."""
+    text = " ".join(str(error).split())
+    is_ours = type(error).__module__.startswith("kvpoll.")
+    return text if is_ours and text else f"{type(error).__name__}: {text}".rstrip(": ")
+
+
 class Region(NamedTuple):
     """One contiguous piece of memory.
 

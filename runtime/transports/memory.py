@@ -12,11 +12,11 @@ import ctypes
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Literal, NamedTuple
 
-from kvpoll.runtime.transports.compact import CompactCopies
 from kvpoll.runtime.transports.interface import Caps, Copies, Death, Region, Tag, Wake
-from kvpoll.runtime.transports.posting import Body, Sizes, Write
-from kvpoll.runtime.transports.ranges import Plan, Space, plan_of
-from kvpoll.runtime.transports.writer_thread import PostingTransport
+from kvpoll.runtime.transports.plans.compact import CompactCopies
+from kvpoll.runtime.transports.plans.ranges import Plan, Space, plan_of
+from kvpoll.runtime.transports.writing.posting import Body, Sizes, Write
+from kvpoll.runtime.transports.writing.writer_thread import PostingTransport
 from kvpoll.spec.vocabulary import Incarnation
 
 Kind = Literal["delay", "partial", "late", "drop_completion", "duplicate_completion", "owner_death", "writer_death"]

@@ -32,12 +32,17 @@ GROUPED: Final = {
     "sim.schedulers": "simulated",
     "sim.campaigns": "campaign mutants plan races ray_campaign replay seed_file seed_store shrink swarm",
     "sim.outcomes": "catalogue findings results shrunk_text steps symptoms",
-    "runtime.api": "endpoint rank_client settings transfer",
-    "runtime.hosting": "codec guard host lookups loop memory outages peer_watch probes silences writes",
-    "runtime.observability": (
-        "admin health live_watch logs metrics metrics_export metrics_server page_trace readiness trace_file"
-    ),
-    "runtime.system": "addresses forks linux own_host threads",
+    "runtime.api": "endpoint metrics rank_client settings transfer",
+    "runtime.hosting": "codec guard host live_watch lookups loop memory outages peer_watch probes silences writes",
+    "runtime.observability": "health metrics_server page_trace trace_file",
+    "runtime.operations": "admin metrics_export readiness",
+    "runtime.system": "addresses forks linux logs own_host threads",
+    "runtime.transports.agents": "agent_peer engine generations nics renewal",
+    "runtime.transports.gpu": "bounce cuda_device strided",
+    "runtime.transports.plans": "compact memcpy parts ranges whole",
+    "runtime.transports.reading": "offers paths reads",
+    "runtime.transports.tcp": "payload",
+    "runtime.transports.writing": "discards posting writer_thread",
     "reports.drawing": "gauges palette perfetto races reading spacetime style timeline workload_fit",
     "reports.pages": "defect_pages diagrams engines matrix presets race_list",
     "reports.model_checking": "tla tlc",
@@ -72,6 +77,22 @@ MODULES: Final = {
         for new, names in ENGINES.items()
         for name in names.split()
     },
+    **{
+        f"kvpoll.runtime.observability.{new.partition('.')[2]}": f"kvpoll.runtime.{new}"
+        for new in (
+            "api.metrics",
+            "hosting.live_watch",
+            "system.logs",
+            "operations.admin",
+            "operations.metrics_export",
+            "operations.readiness",
+        )
+    },
+    **{
+        f"kvpoll.runtime.transports.{new.replace('.', '_')}": f"kvpoll.runtime.transports.{new}"
+        for new in ("nixl.lists", "shm.memory", "shm.or_tcp", "tcp.owner")
+    },
+    "kvpoll.runtime.transports.open_files": "kvpoll.runtime.system.open_files",
     "kvpoll.engines.dynamo_sglang": "kvpoll.engines.sglang.dynamo",
     "kvpoll.sim.mechanisms.model": "kvpoll.sim.inputs.model",
     "kvpoll.compat.rules": "kvpoll.spec.rule_migration",

@@ -13,9 +13,10 @@ import numpy as np
 from attack_stage import AT_END, LARGE, WAIT_S, fill, holding, new_decode, new_prefill, reaches, ready, until
 
 from kvpoll.runtime import KVPoll
-from kvpoll.runtime.transports import make, tcp_owner
+from kvpoll.runtime.transports import make
 from kvpoll.runtime.transports.interface import PENDING, Copies, Region, Tag
 from kvpoll.runtime.transports.shm import ShmTransport
+from kvpoll.runtime.transports.tcp import owner as tcp_owner
 from kvpoll.spec.vocabulary import Incarnation
 
 PAGES = range(32)

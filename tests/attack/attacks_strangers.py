@@ -20,7 +20,8 @@ from attack_stage import AT_END, REFERENCE, SMALL, WAIT_S, connect, new_decode, 
 from kvpoll.runtime.bootstrap.client import BootstrapClient, ask
 from kvpoll.runtime.control import messages
 from kvpoll.runtime.system.own_host import own_token
-from kvpoll.runtime.transports import posting, tcp_owner
+from kvpoll.runtime.transports.tcp import owner as tcp_owner
+from kvpoll.runtime.transports.writing import posting
 from kvpoll.spec.vocabulary import Incarnation
 
 

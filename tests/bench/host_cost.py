@@ -28,10 +28,11 @@ from measured import Rounds, Row, number
 from kvpoll.runtime import KVPool, Layout
 from kvpoll.runtime.pools.plan import Copier, is_finely_sliced
 from kvpoll.runtime.pools.published import Published
-from kvpoll.runtime.transports import make, nixl
-from kvpoll.runtime.transports.cuda_device import Mapped, Staged
+from kvpoll.runtime.transports import make
+from kvpoll.runtime.transports.gpu.cuda_device import Mapped, Staged
+from kvpoll.runtime.transports.gpu.strided import StridedCopies
 from kvpoll.runtime.transports.interface import DONE, Tag
-from kvpoll.runtime.transports.strided import StridedCopies
+from kvpoll.runtime.transports.nixl import transport as nixl
 from kvpoll.spec.vocabulary import Incarnation
 
 ROOT = Path(__file__).resolve().parents[2]

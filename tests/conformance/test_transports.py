@@ -17,7 +17,7 @@ from support.slow_transports import SlowShm, SlowTcp
 
 from kvpoll.runtime.transports.interface import DONE, Copies, Death, Progress, Region, Tag, Transport, Wake
 from kvpoll.runtime.transports.shm import ShmTransport
-from kvpoll.runtime.transports.shm_memory import address_of
+from kvpoll.runtime.transports.shm.memory import address_of
 from kvpoll.runtime.transports.tcp import TcpTransport
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.testing import TransportConformance

@@ -34,7 +34,7 @@ from kvpoll.engines import identity
 from kvpoll.engines.vllm import caches as vllm_caches
 from kvpoll.engines.vllm import internals, releases
 from kvpoll.runtime import Layout
-from kvpoll.runtime.observability.metrics_export import Exporter
+from kvpoll.runtime.operations.metrics_export import Exporter
 from kvpoll.runtime.pools.layout import mismatch
 from kvpoll.runtime.pools.plan import Copier
 from kvpoll.spec.source import BadInput

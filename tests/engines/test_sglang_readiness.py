@@ -25,7 +25,7 @@ from asking import answered, is_free
 from deployments import running
 from sglang_legs import ADMIN_KEY, administer, listening, traced, until
 
-from kvpoll.runtime.observability.readiness import FATAL_S
+from kvpoll.runtime.operations.readiness import FATAL_S
 from kvpoll.runtime.system.addresses import listen
 from kvpoll.staging.servers.bootstrap import Remote
 from kvpoll.staging.servers.server import Server, prompt

@@ -18,7 +18,7 @@ from asking import alone, answered, is_free
 from deployments import MODELS, running
 from test_vllm_timeouts import ask_decode, fault, paused
 
-from kvpoll.runtime.observability.readiness import FATAL_S
+from kvpoll.runtime.operations.readiness import FATAL_S
 from kvpoll.staging.cluster.launcher import free_port
 from kvpoll.staging.servers.model import make
 from kvpoll.staging.servers.server import Server, Tokens, prompt

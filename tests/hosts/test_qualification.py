@@ -20,7 +20,7 @@ ON_GPU = {"module": "support.emulated_cuda.real_nixl"}
 
 EMULATOR = (launch.HERE / "startup" / "sitecustomize.py").read_text()
 IDLE_FENCE = """
-from kvpoll.runtime.transports.generations import AgentTransport
+from kvpoll.runtime.transports.agents.generations import AgentTransport
 AgentTransport.close_generation = lambda self, generation: None
 """
 SHORT_COPY = """

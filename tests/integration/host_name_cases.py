@@ -15,7 +15,7 @@ from kvpoll.runtime import BootstrapServer, DecodeEndpoint, PrefillEndpoint, Set
 from kvpoll.runtime.control.messages import Ping
 from kvpoll.runtime.control.plane import ControlPlane
 from kvpoll.runtime.system.addresses import Address, advertised
-from kvpoll.runtime.transports.shm_memory import allocate
+from kvpoll.runtime.transports.shm.memory import allocate
 from kvpoll.runtime.transports.tcp import TcpTransport
 from kvpoll.staging.peer_check import PeerCheck
 

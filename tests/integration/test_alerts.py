@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from support.endpoint_stage import Stage
 
-from kvpoll.runtime.observability.metrics_export import snapshot
+from kvpoll.runtime.operations.metrics_export import snapshot
 
 ROOT = Path(__file__).parents[2]
 RULES = ROOT / "examples" / "prometheus-alerts.yml"

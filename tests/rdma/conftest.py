@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 IMPORTED_ONCE = (
-    "rdma_hosts", "kvpoll.runtime.transports.nixl", "kvpoll.runtime.transports.mooncake", "kvpoll.runtime.observability.live_watch",
+    "rdma_hosts", "kvpoll.runtime.transports.nixl", "kvpoll.runtime.transports.mooncake", "kvpoll.runtime.hosting.live_watch",
     "kvpoll.runtime.bootstrap.server", "kvpoll.testing.conformance", "aiohttp.web", "numpy.random", "nixl_cu12._api",
     "mooncake.engine",
 )  # fmt: skip

@@ -17,8 +17,8 @@ import numpy as np
 
 from kvpoll.runtime.bootstrap.rows import RankInfo
 from kvpoll.runtime.control import messages
-from kvpoll.runtime.transports import tcp_owner as tcp
-from kvpoll.runtime.transports.posting import SECRET_BYTES, Hello
+from kvpoll.runtime.transports.tcp import owner as tcp
+from kvpoll.runtime.transports.writing.posting import SECRET_BYTES, Hello
 from kvpoll.spec.vocabulary import Incarnation
 
 CONNECTIONS: Final = 4

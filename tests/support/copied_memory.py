@@ -9,7 +9,7 @@ import numpy as np
 from hypothesis import strategies as st
 
 from kvpoll.runtime.transports.interface import Copies
-from kvpoll.runtime.transports.ranges import Plan, Space
+from kvpoll.runtime.transports.plans.ranges import Plan, Space
 
 SIZES = (4096, 1024, 3000)
 WHOLE = sum(SIZES)

@@ -15,10 +15,11 @@ from pathlib import Path
 from kvpoll.runtime import KVPool
 from kvpoll.runtime.hosting import outages, silences
 from kvpoll.runtime.pools.pool import bytes_of
-from kvpoll.runtime.transports import agent_peer, tcp_owner
-from kvpoll.runtime.transports.open_files import listeners, open_files
-from kvpoll.runtime.transports.posting import Write
-from kvpoll.runtime.transports.writer_thread import Peer
+from kvpoll.runtime.system.open_files import listeners, open_files
+from kvpoll.runtime.transports.agents import agent_peer
+from kvpoll.runtime.transports.tcp import owner as tcp_owner
+from kvpoll.runtime.transports.writing.posting import Write
+from kvpoll.runtime.transports.writing.writer_thread import Peer
 from kvpoll.staging.harness import engine
 from kvpoll.staging.harness.worker import Worker
 from support.host_engine import LAYOUT, HostEngine

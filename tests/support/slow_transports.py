@@ -6,10 +6,11 @@ import time
 from collections.abc import Iterator
 from typing import Any
 
-from kvpoll.runtime.transports import shm, tcp
 from kvpoll.runtime.transports.interface import Copies, Death, Tag, Wake
-from kvpoll.runtime.transports.posting import Hello
-from kvpoll.runtime.transports.ranges import Plan, cut
+from kvpoll.runtime.transports.plans.ranges import Plan, cut
+from kvpoll.runtime.transports.shm import transport as shm
+from kvpoll.runtime.transports.tcp import transport as tcp
+from kvpoll.runtime.transports.writing.posting import Hello
 from kvpoll.spec.vocabulary import Incarnation
 
 

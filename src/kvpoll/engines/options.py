@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 from kvpoll.runtime import BootstrapServer, KVPool, Settings
 from kvpoll.runtime.api.endpoint import Endpoint
 from kvpoll.runtime.hosting.host import Host
-from kvpoll.runtime.observability.admin import Admin
+from kvpoll.runtime.operations.admin import Admin
 from kvpoll.runtime.system.addresses import Address, is_loopback, parse_host
 from kvpoll.spec.protocol import REFERENCE, load
 from kvpoll.spec.source import BadInput, nearest

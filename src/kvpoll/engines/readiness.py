@@ -16,7 +16,7 @@ from typing import Any
 
 from kvpoll.engines import options
 from kvpoll.runtime.api.endpoint import Endpoint
-from kvpoll.runtime.observability.readiness import Board, Reporter
+from kvpoll.runtime.operations.readiness import Board, Reporter
 from kvpoll.runtime.system.addresses import Address, advertised, listening_host
 from kvpoll.runtime.system.own_host import own_token
 

@@ -27,8 +27,8 @@ from kvpoll.runtime.hosting.probes import PROBE_ROOM
 from kvpoll.runtime.system.addresses import Address, advertised, is_loopback, listening_host, parse_host, resolve
 from kvpoll.runtime.system.own_host import next_epoch, own_secret
 from kvpoll.runtime.transports.interface import TransportError
-from kvpoll.runtime.transports.paths import GPU_ONLY
-from kvpoll.runtime.transports.shm_memory import allocate, as_array
+from kvpoll.runtime.transports.reading.paths import GPU_ONLY
+from kvpoll.runtime.transports.shm.memory import allocate, as_array
 from kvpoll.spec import RELEASE
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput

@@ -11,9 +11,10 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 
 from kvpoll.runtime.system.linux import leave_network
-from kvpoll.runtime.transports import make, memcpy
+from kvpoll.runtime.transports import make
 from kvpoll.runtime.transports.interface import Copies, Tag
-from kvpoll.runtime.transports.shm_memory import allocate, as_array
+from kvpoll.runtime.transports.plans import memcpy
+from kvpoll.runtime.transports.shm.memory import allocate, as_array
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.staging.cluster.child import Child
 

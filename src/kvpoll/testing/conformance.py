@@ -17,9 +17,9 @@ from typing import Any, ClassVar
 import numpy as np
 import pytest
 
-from kvpoll.runtime.transports import posting as descriptors
 from kvpoll.runtime.transports.interface import Death, Progress, Region, Transport, Wake
-from kvpoll.runtime.transports.shm_memory import allocate
+from kvpoll.runtime.transports.shm.memory import allocate
+from kvpoll.runtime.transports.writing import posting as descriptors
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.staging.cluster.child import PRELOAD
 from kvpoll.testing.party import Numbers, Party, SpawnedParty

@@ -13,7 +13,7 @@ from support.endpoint_stage import LAYOUT, LIMIT_S, PROTOCOL, REFERENCE, SOON, S
 
 from kvpoll.engines import options, readiness
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, KVPool, PrefillEndpoint
-from kvpoll.runtime.observability.readiness import FATAL_S, SILENCE_S, Board, Reporter, fault_of, problem_of
+from kvpoll.runtime.operations.readiness import FATAL_S, SILENCE_S, Board, Reporter, fault_of, problem_of
 from kvpoll.runtime.system import threads
 from kvpoll.runtime.system.addresses import Address
 from kvpoll.spec.source import BadInput

@@ -15,7 +15,8 @@ from support import nixl_double
 
 from kvpoll.engines import options, recipes
 from kvpoll.runtime.pools.pool import zeros
-from kvpoll.runtime.transports import checked, make, nics
+from kvpoll.runtime.transports import checked, make
+from kvpoll.runtime.transports.agents import nics
 from kvpoll.runtime.transports.interface import TransportError
 from kvpoll.spec.source import BadInput
 

@@ -14,8 +14,8 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 from support.endpoint_stage import LIMIT_S, Stage, fill, until
 
 from kvpoll.runtime import KVPoll
-from kvpoll.runtime.observability.admin import Admin
-from kvpoll.runtime.observability.metrics_export import Exporter, snapshot
+from kvpoll.runtime.operations.admin import Admin
+from kvpoll.runtime.operations.metrics_export import Exporter, snapshot
 
 TOKEN = {"Authorization": "Bearer sesame"}
 

@@ -20,11 +20,13 @@ from kvpoll.runtime.bootstrap import client
 from kvpoll.runtime.bootstrap.client import BootstrapClient, ask
 from kvpoll.runtime.hosting.guard import Guard
 from kvpoll.runtime.system import threads
-from kvpoll.runtime.transports import shm, tcp, tcp_owner
-from kvpoll.runtime.transports.payload import Payload
-from kvpoll.runtime.transports.posting import PostedWrites, Write
-from kvpoll.runtime.transports.whole import WholePlan
-from kvpoll.runtime.transports.writer_thread import Peer
+from kvpoll.runtime.transports.plans.whole import WholePlan
+from kvpoll.runtime.transports.shm import transport as shm
+from kvpoll.runtime.transports.tcp import owner as tcp_owner
+from kvpoll.runtime.transports.tcp import transport as tcp
+from kvpoll.runtime.transports.tcp.payload import Payload
+from kvpoll.runtime.transports.writing.posting import PostedWrites, Write
+from kvpoll.runtime.transports.writing.writer_thread import Peer
 
 ERRORS = [MemoryError, SystemExit]
 

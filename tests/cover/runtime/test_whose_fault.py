@@ -13,7 +13,7 @@ from kvpoll.runtime import DecodeEndpoint, KVPoll, Settings
 from kvpoll.runtime.hosting import outages, silences
 from kvpoll.runtime.hosting.outages import LASTING_S, REMEMBERED_S, Outages
 from kvpoll.runtime.hosting.silences import LOOK_S, Silences
-from kvpoll.runtime.transports import nixl
+from kvpoll.runtime.transports.nixl import transport as nixl
 from kvpoll.statemachine.ranks import backlog
 
 PEER, OTHER = ("D0", 1), ("D1", 1)

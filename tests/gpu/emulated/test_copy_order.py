@@ -14,10 +14,13 @@ from support.nixl_double import OPTIONS, Library
 
 from kvpoll.runtime import DecodeEndpoint, KVPoll, Settings
 from kvpoll.runtime.pools.plan import Copier
-from kvpoll.runtime.transports import bounce, make, nics, payload
+from kvpoll.runtime.transports import make
+from kvpoll.runtime.transports.agents import nics
+from kvpoll.runtime.transports.gpu import bounce
 from kvpoll.runtime.transports.interface import DONE, Region, Tag
 from kvpoll.runtime.transports.mooncake import nics_of
 from kvpoll.runtime.transports.nixl import bypasses
+from kvpoll.runtime.transports.tcp import payload
 from kvpoll.spec.vocabulary import Incarnation
 
 

@@ -10,8 +10,8 @@ from support.emulated_cuda.mutants import mutated
 from support.emulated_cuda.streams import GPUS, gpu_0_unused
 
 from kvpoll.runtime import PrefillTransfer
-from kvpoll.runtime.transports.bounce import Bounces
-from kvpoll.runtime.transports.cuda_device import CudaDevice, selector
+from kvpoll.runtime.transports.gpu.bounce import Bounces
+from kvpoll.runtime.transports.gpu.cuda_device import CudaDevice, selector
 from kvpoll.staging.cluster.child import Child
 
 STALL = "synchronized the model's stream"

@@ -13,7 +13,9 @@ from support.nixl_double import OPTIONS
 from support.nvlink_doubles import Link
 
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, PrefillEndpoint, Settings, Sizes
-from kvpoll.runtime.transports import nixl, parts, paths
+from kvpoll.runtime.transports.nixl import transport as nixl
+from kvpoll.runtime.transports.plans import parts
+from kvpoll.runtime.transports.reading import paths
 from kvpoll.spec.source import BadInput
 
 NIXL = {"transport": "nixl", "options": OPTIONS}

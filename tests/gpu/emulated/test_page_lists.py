@@ -13,11 +13,15 @@ from support.endpoint_stage import until
 from kvpoll.runtime import Layout
 from kvpoll.runtime.pools.plan import Copier
 from kvpoll.runtime.pools.published import Published
-from kvpoll.runtime.transports import make, payload, shm, tcp, tcp_owner
-from kvpoll.runtime.transports.compact import Lattice
+from kvpoll.runtime.transports import make
 from kvpoll.runtime.transports.interface import DONE, Tag
-from kvpoll.runtime.transports.posting import decode, encode
-from kvpoll.runtime.transports.shm_or_tcp import ShmOrTcpWriter
+from kvpoll.runtime.transports.plans.compact import Lattice
+from kvpoll.runtime.transports.shm import transport as shm
+from kvpoll.runtime.transports.shm.or_tcp import ShmOrTcpWriter
+from kvpoll.runtime.transports.tcp import owner as tcp_owner
+from kvpoll.runtime.transports.tcp import payload
+from kvpoll.runtime.transports.tcp import transport as tcp
+from kvpoll.runtime.transports.writing.posting import decode, encode
 from kvpoll.spec.vocabulary import Incarnation
 
 LAYOUT = Layout((0, 1, 2), pages=600, page_tokens=16, heads=2, head_dim=64, rows=1)

@@ -58,10 +58,10 @@ from kvpoll.engines.sglang.transfers import Receiver, Sender, Transfer
 from kvpoll.engines.sglang.updates import Updates
 from kvpoll.runtime import DecodeEndpoint, PrefillEndpoint
 from kvpoll.runtime.bootstrap.client import checked_address
-from kvpoll.runtime.observability import logs
-from kvpoll.runtime.observability.metrics_export import Exporter, snapshot
+from kvpoll.runtime.operations.metrics_export import Exporter, snapshot
+from kvpoll.runtime.system import logs
 from kvpoll.runtime.system.addresses import Address, advertised, parse_address
-from kvpoll.runtime.transports.cuda_device import selector
+from kvpoll.runtime.transports.gpu.cuda_device import selector
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.vocabulary import BAD_REQUEST

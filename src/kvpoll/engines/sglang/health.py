@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from kvpoll.engines import readiness
 from kvpoll.engines.containment import logged
-from kvpoll.runtime.observability.readiness import READY
+from kvpoll.runtime.operations.readiness import READY
 from kvpoll.runtime.system.addresses import Address
 
 BOARD: Final = "KVPOLL_BOARD"

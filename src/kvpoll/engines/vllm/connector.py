@@ -58,9 +58,9 @@ from kvpoll.engines.vllm.scheduler import Scheduler
 from kvpoll.engines.vllm.workers import DecodeWorker, Orders, PrefillWorker, Quarantine, logger
 from kvpoll.runtime import BootstrapServer
 from kvpoll.runtime.bootstrap.server import PORT
-from kvpoll.runtime.observability import logs
-from kvpoll.runtime.observability.admin import Admin
-from kvpoll.runtime.observability.metrics_export import Snapshot, snapshot
+from kvpoll.runtime.operations.admin import Admin
+from kvpoll.runtime.operations.metrics_export import Snapshot, snapshot
+from kvpoll.runtime.system import logs
 from kvpoll.runtime.system.addresses import WILDCARDS, Address, advertised, parse_address
 from kvpoll.runtime.system.own_host import next_epoch
 from kvpoll.spec.adapters import ADAPTERS

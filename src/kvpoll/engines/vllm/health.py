@@ -2,7 +2,7 @@
 
 vLLM's DP supervisor ends all ranks at the first 503 from ``/health``, and its Helm chart uses that route for liveness.
 
-Each engine's first worker has a board (``observability.readiness``), to which its ranks report. The API server asks
+Each engine's first worker has a board (``operations.readiness``), to which its ranks report. The API server asks
 the engines once for these addresses, and then the boards, so a probe does not wait for a step of the engine.
 
 Only the HTTP routes are changed. Dynamo and others call ``check_health`` themselves, and end the server if it raises.
@@ -25,7 +25,7 @@ from kvpoll.engines import options, readiness
 from kvpoll.engines.containment import logged
 from kvpoll.engines.vllm import releases
 from kvpoll.runtime.api.endpoint import Endpoint
-from kvpoll.runtime.observability.readiness import LIVE, READY, SILENCE_S, Board, Reporter
+from kvpoll.runtime.operations.readiness import LIVE, READY, SILENCE_S, Board, Reporter
 from kvpoll.runtime.system.addresses import Address, is_loopback, parse_address
 
 logger = init_logger("vllm.kvpoll")

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from kvpoll.engines.containment import contained
 from kvpoll.engines.vllm import releases
-from kvpoll.runtime.observability.metrics_export import LATENCY, Exporter
+from kvpoll.runtime.operations.metrics_export import LATENCY, Exporter
 
 if TYPE_CHECKING or releases.has(releases.METRICS):
     from vllm.distributed.kv_transfer.kv_connector.v1.metrics import KVConnectorPromMetrics, KVConnectorStats

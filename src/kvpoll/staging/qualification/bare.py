@@ -10,9 +10,9 @@ from typing import Any
 import numpy as np
 
 from kvpoll.runtime.system.addresses import listen
-from kvpoll.runtime.transports.generations import AgentTransport
-from kvpoll.runtime.transports.parts import Part, Side
-from kvpoll.runtime.transports.posting import decode
+from kvpoll.runtime.transports.agents.generations import AgentTransport
+from kvpoll.runtime.transports.plans.parts import Part, Side
+from kvpoll.runtime.transports.writing.posting import decode
 from kvpoll.staging.qualification.pages import PLANES
 
 

@@ -11,8 +11,8 @@ import numpy as np
 
 from kvpoll.runtime import KVPool, Layout
 from kvpoll.runtime.pools.pool import bytes_of
-from kvpoll.runtime.transports.cuda_device import torch_with_cuda
-from kvpoll.runtime.transports.engine import load_engine
+from kvpoll.runtime.transports.agents.engine import load_engine
+from kvpoll.runtime.transports.gpu.cuda_device import torch_with_cuda
 from kvpoll.spec.source import BadInput
 
 PLANES: Final = 16

@@ -12,7 +12,7 @@ from typing import Any, Final
 from kvpoll.engines.options import SWITCH_S
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, PrefillEndpoint, Settings
 from kvpoll.runtime.system.addresses import Address
-from kvpoll.runtime.transports.generations import AgentTransport
+from kvpoll.runtime.transports.agents.generations import AgentTransport
 from kvpoll.spec.protocol import REFERENCE, load
 from kvpoll.staging.qualification.bare import BareLibrary, BareSocket
 from kvpoll.staging.qualification.pages import Pages

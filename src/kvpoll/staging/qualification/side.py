@@ -11,7 +11,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final
 
-from kvpoll.runtime.transports import nics
+from kvpoll.runtime.transports.agents import nics
 from kvpoll.spec import RELEASE
 from kvpoll.staging.harness.worker import Place, Worker, WorkerEnded
 from kvpoll.staging.peer_check import Failed

@@ -17,7 +17,7 @@ from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, Layout, Pref
 from kvpoll.runtime.pools.pool import KVPool
 from kvpoll.runtime.transports.interface import Region
 from kvpoll.runtime.transports.shm import ShmTransport
-from kvpoll.runtime.transports.shm_memory import allocate, as_tensor
+from kvpoll.runtime.transports.shm.memory import allocate, as_tensor
 from kvpoll.spec.source import BadInput
 from kvpoll.statemachine.agreement import Report, decide_transfer, merge_by_request
 

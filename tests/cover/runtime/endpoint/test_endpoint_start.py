@@ -25,7 +25,7 @@ from support.endpoint_stage import LAYOUT, LIMIT_S, PROTOCOL, REFERENCE, SOON, S
 from support.memory_transport import Fabric, MemoryTransport
 
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, KVPool, Layout, PrefillEndpoint, Settings, Sizes
-from kvpoll.runtime.observability.metrics import CONNECTIONS_MAX, serve
+from kvpoll.runtime.api.metrics import CONNECTIONS_MAX, serve
 from kvpoll.runtime.system.own_host import own_token
 from kvpoll.spec.source import BadInput
 
@@ -520,7 +520,7 @@ print(*sys.modules)
     assert not loaded & {
         "kvpoll.staging.cluster",
         "kvpoll.runtime.bootstrap.server",
-        "kvpoll.runtime.observability.live_watch",
+        "kvpoll.runtime.hosting.live_watch",
     }
     assert not loaded & {"aiohttp.web", "joblib", "matplotlib", "rich", "scipy", "simpy", "torch", "transitions"}
 

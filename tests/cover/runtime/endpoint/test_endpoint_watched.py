@@ -17,7 +17,7 @@ from support.endpoint_stage import LAYOUT, LIMIT_S, SOON, Stage, over, until
 from support.memory_transport import Fabric, MemoryTransport
 
 from kvpoll.runtime import KVPoll
-from kvpoll.runtime.observability import logs
+from kvpoll.runtime.system import logs
 from kvpoll.spec.trace import read_trace
 
 # -- logs

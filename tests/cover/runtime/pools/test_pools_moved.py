@@ -15,7 +15,7 @@ from kvpoll.runtime.pools.pool import KVPool
 from kvpoll.runtime.pools.published import Published
 from kvpoll.runtime.transports import make
 from kvpoll.runtime.transports.interface import Copies, Tag, Transport
-from kvpoll.runtime.transports.shm_memory import allocate
+from kvpoll.runtime.transports.shm.memory import allocate
 from kvpoll.spec.trace import PageTag
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.staging.cluster.pattern import fill, read

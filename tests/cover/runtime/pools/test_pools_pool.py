@@ -21,8 +21,8 @@ from kvpoll.runtime.pools.pool import ALIGNMENT, KVPool, bytes_of, to_host
 from kvpoll.runtime.pools.published import Published
 from kvpoll.runtime.system.linux import memfd_create
 from kvpoll.runtime.transports.interface import Region
-from kvpoll.runtime.transports.ranges import Space, plan_of
-from kvpoll.runtime.transports.shm_memory import allocate, as_tensor
+from kvpoll.runtime.transports.plans.ranges import Space, plan_of
+from kvpoll.runtime.transports.shm.memory import allocate, as_tensor
 from kvpoll.spec.source import BadInput
 
 LAYOUT = Layout((2, 3), pages=5, page_tokens=4, heads=4, head_dim=8, tp_size=2, tp_rank=1, rows=3)

@@ -9,9 +9,10 @@ from support.endpoint_stage import LIMIT_S, SOON, Stage, until
 from support.nixl_double import OPTIONS, Library
 
 from kvpoll.runtime import KVPoll
-from kvpoll.runtime.transports import agent_peer, mooncake, nics
-from kvpoll.runtime.transports.parts import Part
-from kvpoll.runtime.transports.writer_thread import Broken
+from kvpoll.runtime.transports.agents import agent_peer, nics
+from kvpoll.runtime.transports.mooncake import transport as mooncake
+from kvpoll.runtime.transports.plans.parts import Part
+from kvpoll.runtime.transports.writing.writer_thread import Broken
 
 QUICK = SOON | {"heartbeat_interval_s": 0.05, "heartbeat_max_failure": 40, "drain_timeout_s": 0.1}
 

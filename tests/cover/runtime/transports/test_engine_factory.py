@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 
 from kvpoll.runtime.transports import NAMES, make
-from kvpoll.runtime.transports.engine import cause_and_mend, load_engine
+from kvpoll.runtime.transports.agents.engine import cause_and_mend, load_engine
 from kvpoll.runtime.transports.interface import TransportError
 from kvpoll.runtime.transports.mooncake import Descriptor, open_interfaces, refuse_open_interfaces
 from kvpoll.runtime.transports.nixl import Descriptor as NixlDescriptor
-from kvpoll.runtime.transports.posting import decode, encode
+from kvpoll.runtime.transports.writing.posting import decode, encode
 from kvpoll.spec.source import BadInput
 
 LIMIT_S = 60.0

@@ -8,11 +8,11 @@ from hypothesis import example, given
 from support.copied_memory import Memory, copies_of, disjoint_copies, expected
 
 from kvpoll.runtime.transports.interface import Copies
-from kvpoll.runtime.transports.ranges import plan_of
+from kvpoll.runtime.transports.plans.ranges import plan_of
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
-from kvpoll.runtime.transports import cuda_device  # noqa: E402
+from kvpoll.runtime.transports.gpu import cuda_device  # noqa: E402
 
 
 def copied(source: Memory, copies: Copies) -> np.ndarray:

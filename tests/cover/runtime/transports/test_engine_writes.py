@@ -15,9 +15,9 @@ from typing import Any
 import pytest
 from support.transport_stage import LIMIT_S, eventually
 
-from kvpoll.runtime.transports.engine import EnginePeer, EngineTransport
+from kvpoll.runtime.transports.agents.engine import EnginePeer, EngineTransport
 from kvpoll.runtime.transports.interface import DONE, PENDING, Progress, Tag
-from kvpoll.runtime.transports.writer_thread import Broken, Refused
+from kvpoll.runtime.transports.writing.writer_thread import Broken, Refused
 from kvpoll.spec.vocabulary import Incarnation
 
 ROOM = Incarnation(7, 0, 0)

@@ -14,9 +14,9 @@ from kvpoll.runtime.pools import plan
 from kvpoll.runtime.pools.plan import Copier
 from kvpoll.runtime.pools.pool import bytes_of
 from kvpoll.runtime.pools.published import Published
-from kvpoll.runtime.transports import compact, memcpy, parts
-from kvpoll.runtime.transports.compact import CompactPlan
-from kvpoll.runtime.transports.ranges import BadRange, Space, cut
+from kvpoll.runtime.transports.plans import compact, memcpy, parts
+from kvpoll.runtime.transports.plans.compact import CompactPlan
+from kvpoll.runtime.transports.plans.ranges import BadRange, Space, cut
 
 
 @st.composite

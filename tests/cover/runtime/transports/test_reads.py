@@ -12,8 +12,11 @@ from kvpoll.runtime import KVPool
 from kvpoll.runtime.pools.plan import Copier
 from kvpoll.runtime.pools.pool import bytes_of
 from kvpoll.runtime.pools.published import Published
-from kvpoll.runtime.transports import agent_peer, bounce, make, nixl
+from kvpoll.runtime.transports import make
+from kvpoll.runtime.transports.agents import agent_peer
+from kvpoll.runtime.transports.gpu import bounce
 from kvpoll.runtime.transports.interface import DONE, Tag
+from kvpoll.runtime.transports.nixl import transport as nixl
 from kvpoll.spec.vocabulary import Incarnation
 
 HALF, PROMPT = replace(LAYOUT, tp_size=2), range(0, 20, 2)

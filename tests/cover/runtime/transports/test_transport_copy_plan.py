@@ -16,9 +16,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from support.copied_memory import WHOLE, Memory, copies_of, copy_by_memmove, disjoint_copies, expected
 
-from kvpoll.runtime.transports import memcpy
 from kvpoll.runtime.transports.interface import Copies
-from kvpoll.runtime.transports.ranges import BadRange, Space, cut, merge, plan_of, split
+from kvpoll.runtime.transports.plans import memcpy
+from kvpoll.runtime.transports.plans.ranges import BadRange, Space, cut, merge, plan_of, split
 
 
 @given(disjoint_copies(), st.booleans(), st.integers(1, 5), st.integers(7, 700))

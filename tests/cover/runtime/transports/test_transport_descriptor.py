@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from kvpoll.runtime.transports import posting as descriptor
 from kvpoll.runtime.transports.interface import TransportError
-from kvpoll.runtime.transports.posting import Body, Sizes
 from kvpoll.runtime.transports.shm import Descriptor as ShmDescriptor
-from kvpoll.runtime.transports.tcp_owner import Descriptor as TcpDescriptor
+from kvpoll.runtime.transports.tcp.owner import Descriptor as TcpDescriptor
+from kvpoll.runtime.transports.writing import posting as descriptor
+from kvpoll.runtime.transports.writing.posting import Body, Sizes
 
 
 class Memory(Body):

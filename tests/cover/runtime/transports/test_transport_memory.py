@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 from support.memory_transport import Fabric, Fault, MemoryTransport
 
 from kvpoll.runtime.transports.interface import DONE, PENDING, Copies, Progress, Region, Tag, TransportError
-from kvpoll.runtime.transports.shm_memory import allocate, as_array
+from kvpoll.runtime.transports.shm.memory import allocate, as_array
 from kvpoll.spec.vocabulary import Incarnation
 
 PAGE = 64

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvpoll.runtime.transports.interface import DONE, PENDING, Progress, Tag
-from kvpoll.runtime.transports.posting import PostedWrites, Write
+from kvpoll.runtime.transports.writing.posting import PostedWrites, Write
 from kvpoll.spec.vocabulary import Incarnation
 
 TAG = Tag(Incarnation(5, 0, 1), 1)

@@ -20,11 +20,11 @@ from support.slow_transports import SlowShm
 from support.transport_stage import LIMIT_S, eventually
 
 from kvpoll.runtime.system.linux import MFD_ALLOW_SEALING, memfd_create
-from kvpoll.runtime.transports import posting as descriptors
-from kvpoll.runtime.transports import shm as wire
 from kvpoll.runtime.transports.interface import Copies, Progress, Region, Tag, TransportError
 from kvpoll.runtime.transports.shm import ShmTransport, allocate, as_array, as_tensor
-from kvpoll.runtime.transports.shm_memory import Mapping, is_sealed
+from kvpoll.runtime.transports.shm import transport as wire
+from kvpoll.runtime.transports.shm.memory import Mapping, is_sealed
+from kvpoll.runtime.transports.writing import posting as descriptors
 from kvpoll.spec.vocabulary import Incarnation
 
 NBYTES = 1 << 16
@@ -168,7 +168,7 @@ def test_a_writer_that_cannot_take_the_files_is_not_taken_for_dead(
 
     made, before = writer(), sockets()
     with monkeypatch.context() as context:
-        context.setattr("kvpoll.runtime.transports.shm.Mapping", refuse)
+        context.setattr("kvpoll.runtime.transports.shm.transport.Mapping", refuse)
         assert write(made, owner, one(0, 8)).state == "failed"
     assert eventually(lambda: sockets() <= before), "both ends have closed the connection"
     assert owner.deaths == [] and write(made, owner, one(0, 8)).state == "done"

@@ -21,12 +21,13 @@ from support.transport_stage import LIMIT_S, eventually
 
 from kvpoll.runtime.pools.layout import Layout
 from kvpoll.runtime.pools.published import Published
-from kvpoll.runtime.transports import memcpy, tcp
-from kvpoll.runtime.transports import posting as descriptors
-from kvpoll.runtime.transports import tcp_owner as wire
 from kvpoll.runtime.transports.interface import DONE, Copies, Progress, Region, Tag, TransportError
-from kvpoll.runtime.transports.shm_memory import allocate, as_array
+from kvpoll.runtime.transports.plans import memcpy
+from kvpoll.runtime.transports.shm.memory import allocate, as_array
 from kvpoll.runtime.transports.tcp import TcpTransport
+from kvpoll.runtime.transports.tcp import owner as wire
+from kvpoll.runtime.transports.tcp import transport as tcp
+from kvpoll.runtime.transports.writing import posting as descriptors
 from kvpoll.spec.vocabulary import Incarnation
 
 NBYTES = 1 << 16
@@ -144,7 +145,7 @@ def test_a_stranger_is_turned_away(owner: Owner, hello: bytes) -> None:
 
 def test_connections_that_say_nothing_keep_no_writer_out(owner: Owner, monkeypatch: pytest.MonkeyPatch) -> None:
     """256 of them, without any credential, took all places that an owner had for its prefill ranks."""
-    monkeypatch.setattr("kvpoll.runtime.transports.tcp_owner._STRANGERS_MAX", 4)
+    monkeypatch.setattr("kvpoll.runtime.transports.tcp.owner._STRANGERS_MAX", 4)
     silent = [owner.knock() for _ in range(12)]
     assert serves(owner)
     assert is_closed(silent[0])
@@ -574,7 +575,7 @@ def test_one_descriptor_is_one_peer_until_its_instance_is_disconnected(owner: Ow
 
 
 def test_a_full_queue_fails_the_write_and_blocks_nobody(silent: SilentOwner, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvpoll.runtime.transports.writer_thread.QUEUE_MAX", 3)
+    monkeypatch.setattr("kvpoll.runtime.transports.writing.writer_thread.QUEUE_MAX", 3)
     writer = transport("prefill0")
     writer.register([allocate(NBYTES)])
     peer = writer.connect(silent.descriptor, "decode0", 1)  # it is not welcomed, so nothing leaves the queue

@@ -12,10 +12,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 from support.copied_memory import WHOLE, Memory, copies_of, disjoint_copies, expected
 
-from kvpoll.runtime.transports import memcpy, tcp_owner
-from kvpoll.runtime.transports.compact import CompactCopies, CompactPlan, Grid, Lattice
-from kvpoll.runtime.transports.ranges import BadRange, Space
-from kvpoll.runtime.transports.whole import WholePlan, planned
+from kvpoll.runtime.transports.plans import memcpy
+from kvpoll.runtime.transports.plans.compact import CompactCopies, CompactPlan, Grid, Lattice
+from kvpoll.runtime.transports.plans.ranges import BadRange, Space
+from kvpoll.runtime.transports.plans.whole import WholePlan, planned
+from kvpoll.runtime.transports.tcp import owner as tcp_owner
 from kvpoll.spec.vocabulary import Incarnation
 
 pytestmark = pytest.mark.skipif(memcpy.compiled is None, reason="install gcc and python3-dev, then kvpoll again")

@@ -12,8 +12,8 @@ import pytest
 from support.endpoint_stage import LAYOUT, LIMIT_S, Stage, over, until
 
 from kvpoll.runtime import DecodeEndpoint, KVPoll, Settings
-from kvpoll.runtime.transports import tcp_owner as wire
-from kvpoll.runtime.transports.posting import Hello
+from kvpoll.runtime.transports.tcp import owner as wire
+from kvpoll.runtime.transports.writing.posting import Hello
 from kvpoll.spec.vocabulary import Incarnation
 
 ROOM = Incarnation(4711, 0, 1)

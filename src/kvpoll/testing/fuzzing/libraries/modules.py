@@ -9,8 +9,10 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType, SimpleNamespace
 from typing import Final
 
-from kvpoll.runtime.transports import generations, memcpy, writer_thread
-from kvpoll.runtime.transports import mooncake as transport
+from kvpoll.runtime.transports.agents import generations
+from kvpoll.runtime.transports.mooncake import transport
+from kvpoll.runtime.transports.plans import memcpy
+from kvpoll.runtime.transports.writing import writer_thread
 from kvpoll.testing.fuzzing.libraries import mooncake, nixl, real
 from kvpoll.testing.fuzzing.system.rebinding import rebind
 

@@ -1,0 +1,197 @@
+"""The Prometheus metrics of an endpoint, under SGLang's names where SGLang has one.
+
+Like SGLang, it measures a transfer by phase. Metrics that SGLang lacks (leases, quarantine, dropped control messages)
+have the prefix ``kvpoll_``. Every series has the label ``node``.
+"""
+
+from __future__ import annotations
+
+import time
+from bisect import bisect_left
+from collections import Counter, deque
+from collections.abc import Callable, Iterator
+from functools import cached_property
+from itertools import accumulate
+from typing import Any, Final, Protocol
+
+from prometheus_client import CollectorRegistry, generate_latest, make_wsgi_app
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
+from prometheus_client.registry import Collector
+
+from kvpoll.runtime.api.transfer import FAILED, SUCCESS, TRANSFERRING, WAITING, KVPoll, Owner, Transfer
+from kvpoll.runtime.hosting.host import Host
+from kvpoll.runtime.observability import health
+from kvpoll.runtime.observability.metrics_server import CONNECTIONS_MAX as CONNECTIONS_MAX
+from kvpoll.runtime.observability.metrics_server import MetricsServer
+from kvpoll.runtime.system.addresses import Address, parse_host
+from kvpoll.runtime.system.threads import Defects
+from kvpoll.runtime.transports.writing.writer_thread import PostingTransport
+from kvpoll.spec.source import BadInput
+from kvpoll.spec.trace import Violated
+from kvpoll.statemachine.ranks.receiver import DECLINED, OTHER_PROMPT
+
+MILLISECONDS: Final = (1, 2, 5, 10, 25, 50, 100, 250, 500, 1000, 2500, 5000, 30_000, 120_000)
+"""SGLang's buckets, and two more up to the longest deadline."""
+
+CAUSES_MAX: Final = 64
+"""Different causes that are counted by name; the rest is "other", since an engine may give any text as its cause."""
+
+OWN_CAUSES: Final = frozenset(
+    {DECLINED, OTHER_PROMPT.partition(":")[0], "client_left", "internal_error", "not_computed", "recompute_failed"}
+    | {"bad_params", "blocks_quarantined", "first_token_appended", "inputs_missing"}
+)
+"""Causes that kvpoll and its adapters give to ``abort``. Any other text of an engine is counted as "aborted"."""
+
+LATENCIES_MAX: Final = 4096
+PORT_MAX: Final = 65_535
+
+
+class Measured(Owner, Protocol):
+    """What the metrics need from their endpoint (``runtime.api.endpoint.Endpoint``)."""
+
+    host: Host
+    violations: list[Violated]
+
+    def last_status(self) -> health.Status:
+        """The status of the rank, without waiting for its thread."""
+
+
+class _Histogram:
+    """Counts of milliseconds by bucket, and their sum."""
+
+    def __init__(self) -> None:
+        self.counts = [0] * (len(MILLISECONDS) + 1)
+        self.total_ms = 0.0
+
+    def observe(self, took_ms: float) -> None:
+        self.counts[bisect_left(MILLISECONDS, took_ms)] += 1
+        self.total_ms += took_ms
+
+    def family(self, name: str, help_text: str, node: str) -> Metric:
+        family = HistogramMetricFamily(name, help_text, labels=["node"])
+        bounds = [*(str(float(each)) for each in MILLISECONDS), "+Inf"]
+        family.add_metric([node], list(zip(bounds, accumulate(self.counts[:]), strict=True)), self.total_ms)
+        return family
+
+
+class EndpointMetrics(Collector):
+    """Counters and histograms of one endpoint; gauges look when they are read.
+
+    The values are plain numbers. In an engine that runs prometheus_client in multiprocess mode, its ``Counter`` and
+    ``Histogram`` would write to the engine's files whatever their registry, and add to its series of the same name.
+    latencies_ms: of the latest successful transfers, until ``metrics_export`` takes them.
+    """
+
+    def __init__(self, endpoint: Measured) -> None:
+        self._endpoint = endpoint
+        self._bootstrap_failed = self._transfer_failed = 0
+        self._bootstrap_ms, self._latency_ms = _Histogram(), _Histogram()
+        self._outcomes = Counter(ok=0)
+        self._causes: set[str] = set()
+        self.latencies_ms = deque[float](maxlen=LATENCIES_MAX)
+
+    @cached_property
+    def registry(self) -> CollectorRegistry:
+        """A registry with just these metrics. Made on first use, since that reads them."""
+        registry = CollectorRegistry(auto_describe=True)
+        registry.register(self)
+        return registry
+
+    def collect(self) -> Iterator[Metric]:
+        """Every metric, as it is now. Any thread."""
+        node, status = self._endpoint.node, self._endpoint.last_status()
+        for name, when, count in (
+            ("bootstrap", "before", self._bootstrap_failed),
+            ("transfer", "after", self._transfer_failed),
+        ):
+            help_text = f"Requests that failed {when} pages were assigned."
+            failed = CounterMetricFamily(f"sglang:num_{name}_failed_reqs", help_text, labels=["node"])
+            failed.add_metric([node], count)
+            yield failed
+        yield self._bootstrap_ms.family("sglang:kv_transfer_bootstrap_ms", "From admission to WaitingForInput.", node)
+        yield self._latency_ms.family("sglang:kv_transfer_latency_ms", "From WaitingForInput to Success.", node)
+        help_text = "Transfers that ended, by first cause ('ok' for Success)."
+        outcomes = CounterMetricFamily("kvpoll_transfers", help_text, labels=["node", "cause"])
+        for cause, count in list(self._outcomes.items()):
+            outcomes.add_metric([node, cause], count)
+        yield outcomes
+        for name, help_text, value in self._gauges(status):
+            gauge = GaugeMetricFamily(name, help_text, labels=["node"])
+            gauge.add_metric([node], value)
+            yield gauge
+        dropped = GaugeMetricFamily("kvpoll_messages_dropped", "Control messages dropped.", labels=["node", "reason"])
+        for reason, count in list(self._endpoint.host.plane.dropped.items()):
+            dropped.add_metric([node, reason], count)
+        yield dropped
+        help_text, transport = "Writes that this rank received and did not place.", self._endpoint.host.transport
+        discarded = GaugeMetricFamily("kvpoll_writes_discarded", help_text, labels=["node", "reason"])
+        for reason, count in transport.discards.counts.items() if isinstance(transport, PostingTransport) else ():
+            discarded.add_metric([node, reason], count)
+        yield discarded
+
+    def _gauges(self, status: health.Status) -> Iterator[tuple[str, str, float]]:
+        endpoint, host = self._endpoint, self._endpoint.host
+        yield "kvpoll_transfers_live", "Transfers in progress.", status.transfers
+        quarantined = status.quarantined_pages
+        yield "kvpoll_pages_quarantined", "Pages held because a writer may still be writing.", quarantined
+        yield "kvpoll_writes_unsettled", "Writes posted and not yet known to have drained.", status.writes
+        yield "kvpoll_writes_waiting", "Transfers that wait for an aux row here.", status.waiting_writes
+        yield "kvpoll_bytes_written", "Bytes that this rank has written to peers.", status.bytes_written
+        yield "kvpoll_rooms", "Rooms in the table, tombstones included.", status.rooms
+        yield "kvpoll_callback_errors", "Callbacks of the engine that raised.", endpoint.callback_errors
+        yield "kvpoll_defects", "Calls inside the endpoint that raised.", host.loop.failed.total()
+        yield "kvpoll_messages_missed", "Control messages that never arrived.", host.plane.missed
+        yield "kvpoll_violations", "Invariants seen broken, in monitored mode.", len(endpoint.violations)
+        yield "kvpoll_healthy", "1 while a request can finish here.", float(health.report(status)["ok"])
+
+    def moved(self, transfer: Transfer, poll: KVPoll, cause: str | None) -> None:
+        """Record a transfer's new poll state. Only for the endpoint's thread."""
+        if poll is WAITING:
+            now = time.monotonic()
+            self._bootstrap_ms.observe(1000 * (now - transfer.admitted_s))
+            transfer.ready_s = now
+        elif poll is TRANSFERRING:
+            if transfer.ready_s is None:
+                transfer.ready_s = time.monotonic()
+        elif poll is SUCCESS:
+            began_s = transfer.admitted_s if transfer.ready_s is None else transfer.ready_s
+            took_ms = 1000 * (time.monotonic() - began_s)
+            self._latency_ms.observe(took_ms)
+            self.latencies_ms.append(took_ms)
+            self._outcomes["ok"] += 1
+        elif poll is FAILED:
+            first = (cause or "failed").partition(":")[0]
+            is_engines = first == (transfer.given_up_as or "").partition(":")[0] and first not in OWN_CAUSES
+            self.count_failure("aborted" if is_engines else first, transfer.was_exposed)
+
+    def count_failure(self, cause: str, was_exposed: bool) -> None:
+        """Count a failed request under its cause. was_exposed: it had pages. From the endpoint's thread."""
+        label = cause.partition(":")[0]
+        if label != DECLINED:
+            self._transfer_failed += was_exposed
+            self._bootstrap_failed += not was_exposed
+        if len(self._causes) < CAUSES_MAX:
+            self._causes.add(label)
+        self._outcomes[label if label in self._causes else "other"] += 1
+
+    def text(self) -> bytes:
+        """Everything, in Prometheus' text format."""
+        return generate_latest(self.registry)
+
+
+def serve(
+    registry: CollectorRegistry, port: int, host: str, app: Any = None, *, defects: Defects | None = None
+) -> tuple[int, Callable[[], None]]:
+    """Serve ``/metrics`` from a thread. Returns the port (0 picks a free one) and a function that stops the server.
+
+    app: a WSGI application to serve instead. defects: where the server's exceptions are recorded. Raises BadInput if it
+    cannot listen on the address.
+    """
+    if not 0 <= port <= PORT_MAX:
+        raise BadInput(f"metrics: port {port} does not exist; choose one up to {PORT_MAX}, or 0 for any")
+    address = Address(parse_host(host, "metrics: host"), port)
+    try:
+        server = MetricsServer(app or make_wsgi_app(registry), *address, defects)
+    except OSError as error:
+        raise BadInput(f"metrics: cannot listen on {address}: {error.strerror}; choose another port") from None
+    return server.port, server.close

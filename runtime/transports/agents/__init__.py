@@ -1,0 +1,1 @@
+"""What NIXL and Mooncake share: agents, their replacement as a fence, and moving bytes through one."""

@@ -1,0 +1,1 @@
+"""GPU memory in transports: devices and streams, bounce buffers, and gather and scatter kernels."""

@@ -1,0 +1,1 @@
+"""The read path of NIXL and Mooncake: prefill offers pages, and decode reads them."""

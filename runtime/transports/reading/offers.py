@@ -1,0 +1,138 @@
+"""Prefill's side of the read path: it offers its pages over a tcp connection, and decode reads them (``reads.py``).
+
+An offer is a frame of ``tcp/owner.py`` that holds a compact plan instead of bytes. The write is done when decode has
+answered that its read has completed. A failed offer has drained at once, because what a late read fetches is never
+committed (docs/decisions/0017-fences.md). Beside GPU memory, ranges of host memory such as aux rows travel in ordinary
+frames, so the library needs to reach only the pages. So does everything if the two share no link on which the
+library reads safely.
+"""
+
+from __future__ import annotations
+
+import socket
+import sys
+import time
+from collections.abc import Iterator
+from typing import Any, Final
+
+import numpy as np
+
+from kvpoll.runtime.transports.agents.agent_peer import Agent
+from kvpoll.runtime.transports.agents.generations import AgentTransport
+from kvpoll.runtime.transports.interface import Copies
+from kvpoll.runtime.transports.plans.compact import NO_RANGES, CompactCopies, CompactPlan, Grid, Placed, spans
+from kvpoll.runtime.transports.plans.ranges import Plan, Planned, cut
+from kvpoll.runtime.transports.plans.whole import PackedGrid, WholePlan, pack_grid, unpack_grid
+from kvpoll.runtime.transports.tcp import owner as wire
+from kvpoll.runtime.transports.tcp.payload import Payload
+from kvpoll.runtime.transports.tcp.transport import TcpPeer
+from kvpoll.runtime.transports.writing.posting import Hello, Write
+from kvpoll.spec.vocabulary import Incarnation
+
+ITEMS_MAX: Final = 1 << 14
+"""The most pages or listed ranges in one offer."""
+
+PROGRESS_S: Final = 0.001
+LATE_READS_S: Final = 10.0
+"""An agent without a progress thread is driven at this interval, until this long after an offer has failed."""
+
+
+class Invitation(wire.Descriptor):
+    """Where a decode rank takes offers. links: it can read on these."""
+
+    links: tuple[str, ...] = ()
+
+
+class Offer(wire.Frame, frozen=True):
+    """Listed ranges and grids for decode to read. Without a source it is an ordinary frame, which its bytes follow.
+
+    agent: the descriptor of the agent to read from, unless it is that of the connection's last offer.
+    """
+
+    grids: tuple[PackedGrid, ...] = ()
+    agent: bytes = b""
+
+    def copies(self) -> CompactCopies:
+        """The offered ranges. Raises ValueError for a malformed plan."""
+        grids = [unpack_grid(each) for each in self.grids]
+        if not all(grid.is_well_formed for grid in grids):
+            raise ValueError("a grid of the offer is malformed")
+        listed = (np.frombuffer(column, np.int64) for column in (self.source, self.target, self.nbytes))
+        return CompactCopies(grids, Copies(*listed))
+
+
+class SendingPeer(TcpPeer):
+    """A decode rank that has asked for offers, and gets the bytes."""
+
+    generation = sys.maxsize  # decode's fences do not concern it
+
+    def __init__(self, transport: AgentTransport, body: Invitation, hello: Hello) -> None:
+        super().__init__(body, hello, transport.pinned, transport.writes)
+        self._transport, self.body = transport, body
+
+    def submit(self, write: Write) -> None:
+        write.is_offer = True
+        super().submit(write)
+
+
+class OfferPeer(SendingPeer):
+    """A decode rank that reads. An offer keeps its agent from being replaced until it is answered."""
+
+    def __init__(self, transport: AgentTransport, body: Invitation, hello: Hello) -> None:
+        super().__init__(transport, body, hello)
+        self._on_host = ~self._on_device
+        self._has_gpu = bool(transport.on_device.any() or not self._on_host.all())
+        self._named: Agent | None = None
+        self._offered: dict[int, Agent] = {}
+        self._late_until_s = 0.0
+
+    def frames(self, plan: Planned) -> Iterator[Any]:
+        """``CompactCopies`` to offer, and ``Plan``s whose bytes are sent."""
+        plan, space = plan.in_python if isinstance(plan, WholePlan) else plan, self._transport.space
+        for placed in plan.grids if isinstance(plan, CompactPlan) else ():
+            source, target, nbytes = placed.as_offsets(space)
+            for pages in spans(len(source.pages), ITEMS_MAX):
+                part = Grid(source.pick(pages=pages), target.pick(pages=pages), nbytes)
+                yield CompactCopies([part], NO_RANGES)
+        for listed in cut(plan.rest if isinstance(plan, CompactPlan) else plan, ITEMS_MAX, plan.total):
+            is_sent = ~self._transport.on_device[listed.source_region] & self._on_host[listed.target_region]
+            is_sent &= self._has_gpu
+            for read in listed.pick(np.flatnonzero(~is_sent)).pieces():
+                offsets = space.offsets_of(read.source, read.source_region)
+                yield CompactCopies([], Copies(offsets, read.target, read.nbytes))
+            yield from listed.pick(np.flatnonzero(is_sent)).pieces()
+
+    def frame(self, part: Plan | Placed | CompactCopies, room: Incarnation, number: int) -> list[Payload]:
+        if not isinstance(part, CompactCopies):
+            return super().frame(part, room, number)
+        agent = self._offered[number] = self._transport.take_agent()
+        descriptor = b"" if agent is self._named else self._transport.descriptor_of[agent]
+        self._named = agent
+        source, target, nbytes = (column.tobytes() for column in part.rest)
+        grids = tuple(map(pack_grid, part.grids))
+        return Payload.framed(wire.pack(Offer(number, room, target, nbytes, source, None, grids, descriptor)))
+
+    def _note(self, answers: list[wire.Answer]) -> None:
+        super()._note(answers)
+        for answer in answers:
+            if answer.number in self._offered:
+                self._withdraw(answer.number, has_failed=answer.refusal is not None)
+
+    def _lose(self, reason: str) -> None:
+        super()._lose(reason)
+        self._named = None
+        for number in list(self._offered):
+            self._withdraw(number, has_failed=True)
+
+    def _withdraw(self, number: int, has_failed: bool) -> None:
+        self._transport.give_back(self._offered.pop(number))
+        if has_failed:
+            self._late_until_s = time.monotonic() + LATE_READS_S
+
+    def _wait(self, connection: socket.socket | None, events: int, limit_s: float | None) -> int:
+        """UCX accepts connections only while somebody drives it."""
+        if self._transport.needs_progress and (self._offered or time.monotonic() < self._late_until_s):
+            for agent in {self._transport.agent, *self._offered.values()}:
+                agent.progress()
+            limit_s = PROGRESS_S
+        return super()._wait(connection, events, limit_s)

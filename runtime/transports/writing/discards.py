@@ -1,0 +1,43 @@
+"""Counts and logs the writes that an owner receives and does not place, or not completely."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from typing import Final
+
+from kvpoll.runtime.system.logs import Moments, is_due
+from kvpoll.spec.vocabulary import Incarnation
+
+REASONS: Final = (
+    "revoked",
+    "unpublished_pages",
+    "wrong_writer",
+    "bad_range",
+    "malformed",
+    "interrupted",
+    "copy_failed",
+    "not_admitted",
+)
+"""docs/transports.md explains each. Only "revoked" is normal: a write that arrives after its request has ended."""
+
+
+class Discards:
+    """The discarded writes of one owner. counts: by reason. Safe to use from any thread."""
+
+    def __init__(self, node: str, epoch: int) -> None:
+        self.counts = dict.fromkeys(REASONS, 0)
+        self._log = Moments(node, epoch)
+        self._logged: dict[str, float] = {}
+        self._lock = threading.Lock()
+
+    def add(self, reason: str, peer: str, room: Incarnation | None, detail: str) -> None:
+        """Count one, and log it at a limited rate for each reason. room: None if the write named none."""
+        with self._lock:
+            count = self.counts[reason] = self.counts[reason] + 1
+            is_logged = is_due(self._logged, reason)
+        if is_logged:
+            level = logging.INFO if reason == "revoked" else logging.WARNING
+            shown = peer if peer.isprintable() else ascii(peer)  # a writer that was not admitted can claim any name
+            pair = None if room is None else room.pair
+            self._log("write_discarded", pair, level, peer=shown, reason=reason, count=count, detail=detail[:300])
