@@ -29,9 +29,10 @@ TraceError = BadInput
 
 WITH_ASSIGNED: Final = 3
 WITH_PEERS: Final = 4
-VERSIONS: Final = (1, WITH_ASSIGNED, WITH_PEERS)
-"""The values of ``kvpoll_trace``. The third format adds ``Assigned``, and the fourth ``FaultBegan.peer``,
-``Overwritten`` and ``Misread``. A trace has the lowest number that can hold it.
+WITH_CALLS: Final = 5
+VERSIONS: Final = (1, WITH_ASSIGNED, WITH_PEERS, WITH_CALLS)
+"""The values of ``kvpoll_trace``. The third format adds ``Assigned``, the fourth ``FaultBegan.peer``,
+``Overwritten`` and ``Misread``, and the fifth ``Called``. A trace has the lowest number that can hold it.
 """
 
 Pair = tuple[int, int]
@@ -327,6 +328,18 @@ class Misread(Event, frozen=True):
     pair: Pair
     what: str
     found: str
+
+
+class Called(Event, frozen=True):
+    """An engine called its connector. No invariant reads this.
+
+    call: the method with its arguments. result: what it returned, if anything. code: the connector's source line.
+    """
+
+    pair: Pair | None
+    call: str
+    result: str
+    code: str
 
 
 class CollectiveEntered(Event, frozen=True):

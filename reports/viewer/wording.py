@@ -63,6 +63,8 @@ def label(event: Any) -> str:
             moves = ((event.poll_before, event.poll_after, ""), (event.lease_before, event.lease_after, "lease "))
             moved = [f"{machine}{before} → {after}" for before, after, machine in moves if before != after]
             return f"{event.fact}: {', '.join(moved)}" if moved else event.fact
+        case trace.Called():
+            return f"{event.call} → {event.result}" if event.result else event.call
         case trace.Reserved():
             return f"reserves {pages_of(event.pool, event.pages)}"
         case trace.Released():
@@ -98,6 +100,8 @@ def facts(event: Any) -> dict[str, str]:
             }
             if event.fact_incarnation != event.incarnation:
                 found["Meant for"] = "room {}, attempt {}, epoch {}".format(*event.fact_incarnation)
+        case trace.Called():
+            found = {"Source": event.code}
         case trace.Admitted():
             found = {"Prefill": ", ".join(event.prefill), "Decode": ", ".join(event.decode)}
         case trace.WritePosted():

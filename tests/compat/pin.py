@@ -188,7 +188,7 @@ def copy_findings() -> list[dict[str, Any]]:
 
 def list_known() -> list[dict[str, Any]]:
     """Files of known findings. Returns how many causes the release reads from each."""
-    from kvpoll.testing.fuzzing.findings.causes import read_known
+    from kvpoll.testing.fuzzing.findings.known import read_known
 
     return [{"file": path.name, "causes": len(read_known(path))} for path in sorted(Path().glob("known-*.json"))]
 

@@ -17,8 +17,8 @@ from snapshot import run_json
 
 from kvpoll.spec.protocol import load
 from kvpoll.spec.trace import encode, read_trace
-from kvpoll.testing.fuzzing.findings.causes import add_known, read_known
 from kvpoll.testing.fuzzing.findings.finding import read_case
+from kvpoll.testing.fuzzing.findings.known import add_known, read_known
 
 Json = dict[str, Any]
 MANIFESTS = sorted(Path(__file__).parent.glob("*/manifest.json"))

@@ -51,13 +51,11 @@ def test_one_mistake_is_one_finding_with_its_source_line(tmp_path, capsys, name,
 
 
 def test_other_ways_to_one_mistake_are_saved_as_variants_of_its_finding(tmp_path, capsys):
-    known = ["--cases", 60, "--known", tmp_path / "known.json"]
-    assert command("KeepsRecords", tmp_path, *known, "--update-known", "--json") == 0
+    assert command("KeepsRecords", tmp_path, "--cases", 60, "--json") == 1
     (finding,) = json.loads(capsys.readouterr().out)["findings"]
     runs = list(replay_all(toy_engines.KeepsRecords, [each["file"] for each in (finding, *finding["variants"])]))
     assert all(each.broken == ["R1"] for each in runs)
     assert {"decode abort", "transfer_fail"} <= {name for each in runs for name in ingredients(each.case)}
-    assert command("KeepsRecords", tmp_path, *known) == 0
 
 
 def test_an_exception_that_a_future_only_logs_is_reported():
@@ -88,7 +86,7 @@ def test_only_a_finding_that_is_not_known_fails_the_run_and_its_page_shows_what_
 
 def test_a_violation_that_does_not_repeat_is_saved_and_fails_the_run(tmp_path, capsys):
     assert command("FailsOnce", tmp_path, "--cases", 12) == 1
-    (saved,) = (tmp_path / "out").iterdir()
+    (saved,) = (tmp_path / "out").glob("*.jsonl")
     assert "(did not repeat)" in capsys.readouterr().out and '"Misread"' in saved.read_text()
 
 
@@ -103,7 +101,7 @@ def test_a_search_that_has_tested_nothing_is_an_error():
     ("text", "problem"),
     [
         ("known", "not a file of known findings"),
-        ('{"kvpoll_known": 2, "other": 1}', "has format 2"),
+        ('{"kvpoll_known": 3, "other": 1}', "has format 3"),
         ('{"kvpoll_known": 1, "known": [{"invariant": "R1"}]}', "missing required field `symptom`"),
         ('{"kvpoll_known": 1, "known": [{"invariant": "r1", "symptom": ""}]}', "did you mean"),
     ],

@@ -24,7 +24,7 @@ def test_both_pipeline_stages_drop_an_aborted_request_and_serve_the_next(tmp_pat
     words = ["fuzz", "kvpoll", "--schedulers", "--replay", path, "--out", tmp_path / "out"]
     done = subprocess.run([sys.executable, "-P", "-m", "kvpoll", *words], capture_output=True, text=True, timeout=900)
     assert done.returncode == 0, done.stdout + done.stderr
-    _, *events = map(json.loads, next((tmp_path / "out").iterdir()).read_text().splitlines())
+    _, *events = map(json.loads, next((tmp_path / "out").glob("*.jsonl")).read_text().splitlines())
 
     def having(kind, *keys):
         return [tuple(each[key] for key in keys) for each in events if each["event"] == kind]

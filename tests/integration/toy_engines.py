@@ -1,12 +1,11 @@
 """A small engine for the fuzzer, whose decode reads KV over NIXL. Each subclass has one mistake."""
 
-import contextlib
 import itertools
 import logging
+import mmap
 import secrets
 from concurrent.futures import Future
 from importlib import import_module
-from pathlib import Path
 
 import numpy as np
 
@@ -146,11 +145,15 @@ class Recomputes(Correct):
 
 
 class FailsOnce(Correct):
-    """The file stands for something outside the case, such as a race in native code."""
+    """The shared memory stands for something outside the case, such as a race in native code."""
+
+    tokens_min = 51
+
+    @classmethod
+    def prepare(cls):
+        cls.has_failed = mmap.mmap(-1, 1)
 
     def forward(self, job, kv):
-        with contextlib.suppress(FileExistsError):
-            if len(kv) > 50:
-                Path(self.folder).with_name("failed").touch(exist_ok=False)
-                kv[0] = 0
+        if len(kv) >= self.tokens_min and not self.has_failed[0]:
+            self.has_failed[0], kv[0] = 1, 0
         super().forward(job, kv)

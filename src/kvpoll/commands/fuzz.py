@@ -109,7 +109,7 @@ def _module(name: str) -> dict[str, Any]:
 def _search(api: Any, backend: Any, arguments: argparse.Namespace, screen: Screen) -> int:
     api.driver_of(backend)
     folder, budget_s = folder_to_write(Path(arguments.out or "findings")), arguments.budget or BUDGET_S
-    add_known = import_module("kvpoll.testing.fuzzing.findings.causes").add_known
+    add_known = import_module("kvpoll.testing.fuzzing.findings.known").add_known
     if arguments.update_known:
         add_known(arguments.known, [])
     paths: list[Path] = []
@@ -122,7 +122,7 @@ def _search(api: Any, backend: Any, arguments: argparse.Namespace, screen: Scree
             for finding in report.findings[len(paths) :]:
                 paths.append(_save(finding, folder, arguments))
                 if not arguments.json:
-                    screen.say(f"{finding!r}\n  saved as {paths[-1]}\n")
+                    screen.say(f"{finding!r}\n  saved as {paths[-1]}\n  bug report: {paths[-1].with_suffix('.md')}\n")
             for finding, path in zip(report.findings, paths, strict=True):
                 for variant in finding.variants[len(variants[path]) :]:
                     variants[path].append(_save(variant, folder_to_write(path.with_suffix("")), arguments))
@@ -138,7 +138,7 @@ def _search(api: Any, backend: Any, arguments: argparse.Namespace, screen: Scree
         options = {name: value for name, value in given.items() if value is not None}
         report = api.fuzz(backend, budget_s=budget_s, progress=progress, **options)
     if arguments.update_known:
-        add_known(arguments.known, [cause for finding in report.findings for cause in finding.causes])
+        add_known(arguments.known, [cause for finding in report.findings for cause in finding.causes], report.outcomes)
     if arguments.json:
         findings = [
             _as_json(finding, path) | {"variants": list(map(_as_json, finding.variants, variants[path]))}
@@ -163,6 +163,8 @@ def _summarize(report: Report, arguments: argparse.Namespace, screen: Screen) ->
     if arguments.known:
         added = f"; {plural(len(report.findings), 'finding')} added" * arguments.update_known
         screen.say(f"{arguments.known} explains {plural(report.known, 'violation')}{added}")
+        for entry, count in sorted(report.matched.items(), key=lambda each: -each[1]):
+            screen.say(f"{count:6,}  {entry}")
 
 
 def _replay(api: Any, backend: Any, arguments: argparse.Namespace, screen: Screen) -> int:
@@ -191,11 +193,14 @@ def _counts(report: Report) -> str:
 
 
 def _save(finding: Finding, folder: Path, arguments: argparse.Namespace) -> Path:
-    """Save a finding in ``folder`` under an unused file name, and return its path."""
+    """Save a finding and its bug report in ``folder`` under an unused file name, and return its path."""
     name, count = finding.name or "holds", 1
     while (path := folder / f"{name}{f'-{count}' * (count > 1)}.jsonl").exists():
         count += 1
     finding.save(path, shlex.join(_target(arguments)))
+    if finding.violations:
+        text = import_module("kvpoll.testing.fuzzing.findings.markdown").report(finding, shlex.join(_target(arguments)))
+        path.with_suffix(".md").write_text(text, encoding="utf-8")
     return path
 
 

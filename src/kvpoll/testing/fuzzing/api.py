@@ -12,10 +12,10 @@ from typing import Any, Final
 
 from kvpoll.spec.source import BadInput
 from kvpoll.testing.fuzzing.case import Case as Case
-from kvpoll.testing.fuzzing.findings.causes import read_known
 from kvpoll.testing.fuzzing.findings.finding import Finding as Finding
 from kvpoll.testing.fuzzing.findings.finding import checked_in as checked_in
 from kvpoll.testing.fuzzing.findings.finding import finding_of, read_case
+from kvpoll.testing.fuzzing.findings.known import load_known
 from kvpoll.testing.fuzzing.playing.cluster import Cluster
 from kvpoll.testing.fuzzing.playing.runner import Runner, prepare
 from kvpoll.testing.fuzzing.searching.search import Report as Report
@@ -64,7 +64,7 @@ def fuzz(
         raise BadInput(f"cases must be at least 1, not {cases}")
     began, driver, report = time.monotonic(), driver_of(backend), Report()
     limits: tuple[float, float] = (budget_s, math.inf) if cases is None else (math.inf, cases)
-    causes = [] if known is None else read_known(Path(known))
+    causes = None if known is None else load_known(Path(known))
 
     def search() -> Iterator[tuple[Report, list[Finding], list[Any]]]:
         prepare(driver)

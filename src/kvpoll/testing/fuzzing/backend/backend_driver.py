@@ -133,7 +133,7 @@ class BackendCluster(Cluster):
         self.processes.settle()
         for name in self._polls:
             if tables := self.processes[name].answer:
-                self.emit(trace.Surveyed, name, tuple(each for each in sorted(tables.items()) if each[1]), (), 0)
+                self.surveyed(name, tables)
 
     # -- the scheduler
 

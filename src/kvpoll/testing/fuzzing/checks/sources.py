@@ -2,17 +2,27 @@
 
 from __future__ import annotations
 
+import inspect
 import linecache
 import re
+import sys
 import sysconfig
 import traceback
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from types import FrameType
 from typing import Final
 
 _STANDARD: Final = sysconfig.get_path("stdlib")
 _LIBRARIES: Final = re.compile(r"^<|/kvpoll/testing/|-packages/(torch|numpy|zmq|msgspec|requests|urllib3)/")
+_ENGINES: Final = re.compile(r"(vllm|sglang)\.(?!.*(kv_connector\.v1|kv_offload|disaggregation\.\w+)\.)")
+"""The modules of an engine that belong to none of its connectors."""
+
+
+class Raised(str):
+    """An exception in one line. code: its innermost place in a connector, if any. traceback: as Python prints it."""
+
+    code = traceback = ""
 
 
 def is_tested(file: str) -> bool:
@@ -41,9 +51,33 @@ def innermost(frames: Iterable[tuple[FrameType, int]]) -> str:
     return first
 
 
-def describe_error(error: BaseException | None) -> str:
+def in_connector(frames: Iterable[tuple[FrameType, int]]) -> str:
+    """The place of the first frame in the connector's own code. Empty if there is none."""
+    tested = (each for each in frames if is_tested(each[0].f_code.co_filename))
+    return innermost(each for each in tested if not _ENGINES.match(each[0].f_globals.get("__name__", "")))
+
+
+def definition(function: Callable[..., object]) -> str:
+    """The place at which a function or method is defined. Empty if it is not written in Python."""
+    code = getattr(inspect.unwrap(function), "__code__", None)
+    return place(code.co_filename, code.co_firstlineno, code.co_name) if code else ""
+
+
+def describe_error(error: BaseException | None) -> Raised:
     """An exception in one line, with the place that raised it. Without a message, it has the source text."""
     frames = list(traceback.walk_tb(error.__traceback__))[::-1] if error else []
     text = str(error).strip() or "".join(linecache.getline(each.f_code.co_filename, line) for each, line in frames[:1])
     where = f" in {innermost(frames)}" if frames else ""
-    return f"{type(error).__name__}{where}: {text.strip().partition(chr(10))[0][:200]}"
+    raised = Raised(f"{type(error).__name__}{where}: {text.strip().partition(chr(10))[0][:200]}")
+    if error is not None:
+        shown = traceback.TracebackException.from_exception(error)
+        shown.stack[:-1] = [each for each in shown.stack[:-1] if "/kvpoll/testing/" not in each.filename]
+        raised.code, raised.traceback = in_connector(frames), without_folders("".join(shown.format()))
+    return raised
+
+
+def without_folders(text: str) -> str:
+    """Make the file names of a traceback relative to the import path, so that it can be published."""
+    for folder in sorted(filter(None, sys.path), key=len, reverse=True):
+        text = text.replace(f'File "{folder}/', 'File "')
+    return text

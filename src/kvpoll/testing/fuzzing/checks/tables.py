@@ -15,8 +15,23 @@ MARK: Final = "room"
 _ID: Final = re.compile(rf"{MARK}{ROOM_BASE // 1000}\d\d\d")
 """Leaves out the probes: an idle vLLM takes no step, so a connector may still list its last request."""
 
+_ROOM: Final = re.compile(rf"(?:{MARK}|\b)(\d{{4}})(?!\d)")
+
 _TOMBSTONES: Final = re.compile("tombstone|retired|expired|recent|history|seen")
 """The names of tables whose purpose is to remember ended requests."""
+
+
+class Entries(int):
+    """A number of leaked entries. rooms: those of the requests that they name."""
+
+    rooms: frozenset[int] = frozenset()
+
+    def __add__(self, other: int) -> Entries:
+        total = Entries(int(self) + int(other))
+        total.rooms = self.rooms | getattr(other, "rooms", frozenset())
+        return total
+
+    __radd__ = __add__
 
 
 def is_room(key: Any) -> bool:
@@ -34,11 +49,12 @@ def requests_in(owner: Any, is_request: Callable[[Any], bool], is_deep: bool = T
 
     is_deep: also count in the sets and dictionaries that a dictionary holds. SGLang cleans those at its next heartbeat.
     """
-    found = {}
+    found: dict[str, int] = {}
     for name, table in list(vars(owner).items()):
         if isinstance(table, dict | set | list | deque) and table and not getattr(table, "maxlen", None):
             values = table.values() if is_deep and isinstance(table, dict) else ()
             keys = [*table, *(key for each in values if isinstance(each, set | dict) for key in each)]
-            if (count := sum(map(is_request, keys))) and not _TOMBSTONES.search(name):
-                found[name] = count
+            if (named := list(filter(is_request, keys))) and not _TOMBSTONES.search(name):
+                found[name] = entries = Entries(len(named))
+                entries.rooms = frozenset(map(int, _ROOM.findall(str(named))))
     return found

@@ -1,34 +1,40 @@
-"""Tells the causes of violations apart, and reads and writes the file of known ones."""
+"""Tells the causes of violations apart.
+
+A cause is identified by the first rule that a request breaks, its side, and the connector's own code. Where that does
+not name the mistake, as with wrong KV, what the case needs to show it counts too.
+"""
 
 from __future__ import annotations
 
 import functools
-import json
 import re
-from collections.abc import Iterable
-from pathlib import Path
+from collections.abc import Set
 from typing import Final
 
-import msgspec
-
-from kvpoll.spec.invariants import INVARIANTS
-from kvpoll.spec.source import BadInput, nearest
+from kvpoll.spec import trace
 from kvpoll.spec.trace import Violated
-from kvpoll.testing.fuzzing.case import LIBRARY_FAULTS, Case, Data, circumstances, ingredients
+from kvpoll.testing.fuzzing.case import LIBRARY_FAULTS, Case, Data, Request, circumstances, ingredients
+from kvpoll.testing.fuzzing.checks.calls import STORE
 from kvpoll.testing.fuzzing.checks.sources import without_line
 from kvpoll.testing.fuzzing.checks.tags import FROM_FREED
 from kvpoll.testing.fuzzing.playing.player import Run
 
-FORMAT: Final = 1
-FILE_BYTES_MAX: Final = 8 << 20
 FAMILIES: Final = {
     "bootstrap": "^bootstrap ", "error": "_(fail|partial|late)$", "abort": "(abort|rejects)$", "room": "retry$|^room ",
     "delay": "(slow|block|pause|starve|delay|busy)$", "loss": "(lost|drop|very late|late_start|override)$",
-    "crash": "crash$",
+    "crash": "crash$", "command": "(retract|flush|reset)$",
 }  # fmt: skip
 """Disturbances that often reach the same mistake, as patterns of ingredients."""
 
-_INCIDENTAL: Final = ("no cancelling router", "fault past the timeout", "small pools")
+DISTURBED, FAILED, SEVERAL = "a disturbance", "a failed request", "several requests"
+_INCIDENTAL: Final = ("no cancelling router", "fault past the timeout", "small pools", SEVERAL)
+_TIMING: Final = re.compile(
+    r"(async_scheduling|chunks|priorities|polling_interval|no_streaming|logprobs|second .*|tp 4)$"
+)
+"""What changes the timing of a case, and so helps a race to show without being its cause."""
+
+_LENGTHS: Final = re.compile(r"prompt just .*|whole pages")
+SEVERE: Final = ("S1", "S5", "S7", "S10", "S12")
 
 Symptom = tuple[str, str]
 
@@ -38,6 +44,8 @@ class Cause(Data, frozen=True):
 
     symptom: the violation's text without what varies. needs: the ``ingredients`` and ``circumstances`` of the case.
     logs: the functions of the tested code that logged a warning. note: for the reader of a file.
+    code: the connector's function that is responsible, if one is known. It is None in an entry of the first format.
+    follows: an earlier violation of the run has probably led to it.
     """
 
     invariant: str
@@ -45,21 +53,49 @@ class Cause(Data, frozen=True):
     needs: tuple[str, ...] = ()
     logs: tuple[str, ...] = ()
     note: str = ""
+    code: str | None = None
+    follows: bool = False
 
     @property
     def key(self) -> Symptom:
         return self.invariant, self.symptom
 
+    def is_same(self, other: Cause) -> bool:
+        """Whether the other has this rule, side and code."""
+        return self.key == other.key and self.code in (None, other.code)
+
     def explains(self, other: Cause) -> bool:
-        """Whether the other has this symptom, in a run with at least these ingredients and warnings."""
-        return self.key == other.key and {*self.needs} <= {*other.needs} and {*self.logs} <= {*other.logs}
+        """Whether the other is the same, in a run with at least these ingredients and warnings."""
+        if self.invariant == "S10":  # one case of an exception is enough
+            return self.matches(other)
+        return self.is_same(other) and {*self.needs} <= {*other.needs} and {*self.logs} <= {*other.logs}
+
+    def matches(self, other: Cause) -> bool:
+        """Whether the other is the same, in a run that has what this one's entry in a file of known findings needs."""
+        return self.is_same(other) and self.entry().covers(other)
+
+    def covers(self, other: Cause) -> bool:
+        """``matches`` for a cause that is an entry already."""
+        has = {*other.needs, *_families(other.needs)}
+        return self.is_same(other) and {*self.needs} <= has | ({DISTURBED} if has & FAMILIES.keys() else set())
+
+    def entry(self) -> Cause:
+        """This cause of a shrunk case, without the details in which another seed's case would differ."""
+        needs = _families(self.needs) - {*_INCIDENTAL}
+        faults = needs & FAMILIES.keys()
+        if faults and self.names_its_place and self.invariant != "S5":
+            needs = needs & {FAILED} | {DISTURBED}
+        elif faults or SEVERAL in self.needs:
+            essential = frozenset(each for each in needs if not _TIMING.match(each) and not _LENGTHS.match(each))
+            needs = essential - ({"delay"} if len(faults) > 1 else set()) or needs
+        return Cause(self.invariant, self.symptom, tuple(sorted(needs)), note=self.note, code=self.code)
 
     def resembles(self, other: Cause) -> bool:
         """The same, with any disturbance of each family and any warnings. The other is then probably nothing new."""
         is_alike = self.key == other.key or self.invariant == other.invariant == "S1"
         return is_alike and (self.names_its_place or _families(self.needs) <= _families(other.needs))
 
-    def matches(self, shrunk: Cause) -> bool:
+    def _is_reached_by(self, shrunk: Cause) -> bool:
         """``explains`` for a shrunk case, which may reach the same warnings by other disturbances, or the same
         race without the delay that has widened it.
         """
@@ -74,7 +110,7 @@ class Cause(Data, frozen=True):
         ours, theirs = (_families(each.needs) - {*_INCIDENTAL} for each in (self, other))
         has_the_trigger = ours == theirs or (bool(ours) and ours <= theirs and not is_shrunk)
         if self.key == other.key:
-            return self.names_its_place or has_the_trigger or self.matches(other)
+            return self.is_same(other) and (self.names_its_place or has_the_trigger or self._is_reached_by(other))
         is_of_memory = {self.invariant, other.invariant} <= {"S1", "S5"} and self.symptom[0] == other.symptom[0]
         return is_of_memory and has_the_trigger
 
@@ -82,13 +118,14 @@ class Cause(Data, frozen=True):
         """Whether both have this symptom after the same disturbances, and differ only by delays or further options."""
         ours, theirs = (_families(each.needs) - {*_INCIDENTAL, "delay"} for each in (self, other))
         is_nested = bool(ours & theirs) and (ours <= theirs or theirs <= ours)
-        return self.key == other.key and is_nested and FAMILIES.keys().isdisjoint(ours ^ theirs)
+        return self.is_same(other) and is_nested and FAMILIES.keys().isdisjoint(ours ^ theirs)
 
     @property
     def names_its_place(self) -> bool:
         """Whether the symptom has the function, table or transition that is wrong, whatever has led there."""
         is_table = self.invariant == "R1" and "_" in self.symptom and not self.symptom.endswith("_queue")
-        return is_table or self.invariant in ("S3", "S4", "S12", "L6") or self.symptom.endswith(FROM_FREED)
+        is_raised = self.invariant == "S10" and self.code != ""
+        return is_table or is_raised or self.invariant in ("S3", "S4", "S6", "S12", "L6") or FROM_FREED in self.symptom
 
 
 @functools.cache
@@ -101,6 +138,8 @@ def symptoms(violated: Violated) -> list[Symptom]:
     invariant, side, text = violated.invariant, violated.node[0], without_line(violated.text)
     if invariant == "R1" and (tables := re.findall(r"\d+ in ([^,]+)", text)):
         return [(invariant, f"{side}: {table}") for table in tables]
+    if rule := broken_rule(violated):
+        return [(invariant, f"{side}: {rule}")]
     if invariant == "S10":
         return [(invariant, re.sub(r"(\): [^\d\[{]{0,60}).*", r"\1", text.partition(": ")[2]).strip())]
     if invariant in ("L1", "L4", "L8", "L10", "S7"):  # the text depends on which rank is first
@@ -112,62 +151,68 @@ def symptoms(violated: Violated) -> list[Symptom]:
     return [(invariant, f"{side}: " + re.sub(r"\d+(\.\d+)?", "N", text)[:120])]
 
 
+def broken_rule(violated: Violated) -> str:
+    """The rule of the engine's contract that a violation is about. Empty if it is about something else."""
+    return violated.text.partition(" is illegal for ")[0] if violated.invariant == "S10" and violated.pair else ""
+
+
 def causes_of(case: Case, run: Run, is_shrunk: bool = False) -> dict[Symptom, Cause]:
-    """The causes in one run. An exception is identified by its place alone.
+    """The causes in one run.
 
     Of the liveness violations only the ranks that hang count, or else the first, because the others follow. So
-    does wrong KV from a late write.
+    does wrong KV from a late write, and an engine's exception after its connector has broken the contract.
 
     A fault that never fired is not needed. A leg that the router cancels counts as an abort, unless ``is_shrunk``.
     """
     has, violations = ingredients(case) | circumstances(case), run.violations
-    needs = tuple(sorted(has - ({*LIBRARY_FAULTS} - run.fired) | (set() if is_shrunk else run.fired)))
+    needs = has - ({*LIBRARY_FAULTS} - run.fired) | (set() if is_shrunk else run.fired)
+    needs |= {SEVERAL} if sum(isinstance(step, Request) for step in case.steps) > 1 else set()
     logs = tuple(sorted(set(map(without_line, run.logged))))
     stuck = [each for name in ("L1", "L4", "L8", "L10") for each in violations if each.invariant == name]
     hanging = [each for each in stuck if "has not ended" in each.text] or stuck[:1]
     overwritten = {each.node for each in violations if each.invariant == "S1"}
+    misled = {trace.engine_of(each.node) for each in violations if broken_rule(each)}
     effects = [each for each in stuck if each not in hanging]
     effects += [each for each in violations if each.invariant == "S5" and each.node in overwritten]
-    keys = [key for each in violations if each not in effects for key in symptoms(each)]
-    return {key: Cause(*key) if key[0] == "S10" else Cause(*key, needs, logs) for key in keys}
+    crashes = [each for each in violations if each.invariant == "S10" and not each.pair and not code_of(each, run)]
+    effects += [each for each in crashes if trace.engine_of(each.node) in misled]
+    counted, found = [each for each in violations if each not in effects], dict[Symptom, Cause]()
+    for index, violated in enumerate(counted):
+        for key in symptoms(violated):
+            left = run.evidence.left.get((violated.node, key[1].partition(": ")[2]), frozenset())
+            follows = _follows(violated, {violated.pair[0]} if violated.pair else left, counted[:index])
+            if key not in found or (found[key].follows and not follows):
+                own = needs | ({FAILED} if left and left.isdisjoint(_served(run)) else set())
+                code = without_line(code_of(violated, run))
+                found[key] = Cause(*key, tuple(sorted(own)), logs, code=code, follows=follows)
+    return found
 
 
-class _File(Data, frozen=True):
-    kvpoll_known: int
-    known: list[Cause]
+def code_of(violated: Violated, run: Run) -> str:
+    """The place in the connector that has broken a rule, raised an exception, or stored the status in question."""
+    if rule := broken_rule(violated):
+        return run.evidence.blamed.get((violated.node, rule), "")
+    if violated.invariant == "S10":
+        return next((each.code for each in run.evidence.raised if violated.text.endswith(each)), "")
+    if violated.invariant not in ("S3", "S4", "L2") or not violated.pair:
+        return ""
+    stores = [each for each in run.events if isinstance(each, trace.Called) and each.call == STORE]
+    stores = [each for each in stores if each.pair == violated.pair and each.t <= violated.t]
+    if violated.invariant == "L2":  # the failure of which the other side has not been told
+        return next((each.code for each in stores if each.result == "Failed"), "")
+    return next((each.code for each in reversed(stores) if each.node == violated.node), "")
 
 
-def read_known(path: Path) -> list[Cause]:
-    """The causes in a file of known findings. Raises BadInput."""
-    remedy = "write it with `kvpoll fuzz BACKEND --known FILE --update-known`"
-    try:
-        with path.open("rb") as file:
-            data = file.read(FILE_BYTES_MAX + 1)
-        if len(data) > FILE_BYTES_MAX:
-            raise ValueError(f"it has more than {FILE_BYTES_MAX >> 20} MiB")
-        found = json.loads(data) if data.strip() else {"kvpoll_known": FORMAT, "known": []}
-        is_readable = not isinstance(found, dict) or found.get("kvpoll_known", FORMAT) == FORMAT
-        known = msgspec.convert(found, _File).known if is_readable else None
-    except OSError as error:
-        raise BadInput(f"{path}: cannot be read: {error.strerror}; {remedy}") from None
-    except (ValueError, RecursionError, msgspec.ValidationError) as error:
-        raise BadInput(f"{path}: not a file of known findings ({error}); fix that, or {remedy}") from None
-    if known is None:
-        raise BadInput(f"{path}: has format {found['kvpoll_known']!r}, and this kvpoll reads only the number {FORMAT}")
-    for name in sorted({each.invariant for each in known} - INVARIANTS.keys()):
-        raise BadInput(f"{path}: {name!r} is not an invariant{nearest(name, INVARIANTS)}")
-    return known
+def _follows(violated: Violated, rooms: Set[int], earlier: list[Violated]) -> bool:
+    """Whether each of these rooms has broken a rule before. A mild violation never accounts for a severe one."""
+    if violated.invariant in SEVERE:
+        earlier = [each for each in earlier if each.invariant in SEVERE]
+    elif any(each.invariant == "S10" for each in earlier):
+        return True
+    return bool(rooms) and rooms <= {each.pair[0] for each in earlier if each.pair}
 
 
-def add_known(path: Path, causes: Iterable[Cause]) -> None:
-    """Add causes to a file of known findings, one on each line, or create it. Raises BadInput."""
-    known = read_known(path) if path.exists() else []
-    for cause in causes:
-        known += [cause] * (not any(each.explains(cause) for each in known))
-    lines = ",".join("\n  " + json.dumps(msgspec.to_builtins(each), ensure_ascii=False) for each in known)
-    try:
-        new = path.resolve().with_name(f"{path.name}.new")
-        new.write_text(f'{{"kvpoll_known": {FORMAT}, "known": [{lines}\n]}}\n', encoding="utf-8")
-        new.replace(path.resolve())
-    except OSError as error:
-        raise BadInput(f"{path}: cannot be written: {error.strerror}; choose another path") from None
+def _served(run: Run) -> set[int]:
+    """The rooms whose requests have all succeeded undisturbed."""
+    results = [each for each in run.events if isinstance(each, trace.Resulted | trace.GivenUp)]
+    return {each.pair[0] for each in results} - {each.pair[0] for each in results if not getattr(each, "ok", False)}

@@ -12,14 +12,17 @@ import msgspec
 
 from kvpoll.spec.invariants import INVARIANTS, Bounds
 from kvpoll.spec.source import BadInput
-from kvpoll.spec.trace import WITH_PEERS, Violated, encode
+from kvpoll.spec.trace import WITH_CALLS, Violated, encode
 from kvpoll.testing.fuzzing.case import Case, describe, ingredients
+from kvpoll.testing.fuzzing.checks.evidence import Evidence
 from kvpoll.testing.fuzzing.findings.causes import Cause, Symptom, causes_of, symptoms
 from kvpoll.testing.fuzzing.playing.cluster import Cluster
 from kvpoll.testing.fuzzing.playing.player import Run, bounds_of
 
-FORMATS: Final = (1, 2)
-"""The second adds the set-up, the second engine, lengths, routes, retries and the faults of the transfer library."""
+FORMATS: Final = (1, 2, 3)
+"""The second adds the set-up, the second engine, lengths, routes, retries and the faults of the transfer library. The
+third adds the connector's calls, tracebacks, the engines' flags, request fields, and the cases of cache connectors.
+"""
 
 HEADER_BYTES_MAX: Final = 1 << 20
 LOGS_SHOWN: Final = 4
@@ -34,7 +37,8 @@ class Finding:
     found_s, found_cpu_s: what the search had used when it was shrunk.
     invariants, bounds: what the events were checked with. is_repeatable: False if it showed only once.
     tested: the code and its release. logged: the first warning from each of its source lines. causes: what a file of
-    known findings holds for it. variants: other shrunk cases that probably have the same cause.
+    known findings holds for it. variants: other shrunk cases that probably have the same cause. held_before: a known
+    entry fits it, but its case held when their file was written.
     """
 
     case: Case
@@ -51,6 +55,8 @@ class Finding:
     logged: dict[str, str] = field(default_factory=dict)
     causes: tuple[Cause, ...] = ()
     variants: list[Finding] = field(default_factory=list)
+    held_before: bool = False
+    evidence: Evidence = field(default_factory=Evidence, repr=False)
 
     @property
     def broken(self) -> list[str]:
@@ -68,6 +74,8 @@ class Finding:
             f"{each.invariant} {INVARIANTS[each.invariant].name}, {each.node}: {each.text}" for each in self.violations
         ]
         remark = "" if self.is_shrunk else " (not fully shrunk)" if self.is_repeatable else " (did not repeat)"
+        remark = " (this case held when the known findings were written)" if self.held_before else remark
+        lines += [f"  the rule is broken by {code}" for code in dict.fromkeys(self.evidence.blamed.values())]
         lines.append(f"  {topology}{remark}")
         logged = [f"  logged in {where} by {text}" for where, text in list(self.logged.items())[:LOGS_SHOWN]]
         numbered = [f"  {number}. {step}" for number, step in enumerate(steps, 1)]
@@ -85,18 +93,21 @@ class Finding:
             "is_repeatable",
             "tested",
             "logged",
+            "held_before",
         )
         return {name: msgspec.to_builtins(getattr(self, name)) for name in shown}
 
     def save(self, path: Path, backend: str = "") -> None:
         """Write the file. backend: a note for the reader; replaying never loads it."""
         header = {
-            "kvpoll_trace": WITH_PEERS,
+            "kvpoll_trace": WITH_CALLS,
             "kvpoll_fuzz": FORMATS[-1],
             "case": msgspec.to_builtins(self.case),
             "backend": backend,
             "tested": self.tested,
             "logged": dict(list(self.logged.items())[:LOGS_SHOWN]),
+            "commands": self.evidence.commands,
+            "tracebacks": [each.traceback for each in self.evidence.raised[:LOGS_SHOWN]],
             "title": "; ".join(describe(self.case)),
             "steps": "news",
             "invariants": self.invariants,
@@ -114,7 +125,7 @@ def finding_of(driver: type[Cluster], case: Case, run: Run) -> Finding:
         for key in found.keys() & symptoms(violated):
             first.setdefault(key, violated)
     violations, causes = [each for each in run.violations if id(each) in map(id, first.values())], tuple(found.values())
-    about: dict[str, Any] = {"tested": driver.title, "logged": run.logged, "causes": causes}
+    about: dict[str, Any] = {"tested": driver.title, "logged": run.logged, "causes": causes, "evidence": run.evidence}
     return Finding(case, violations, run.events, driver.invariants, bounds_of(case, driver), **about)
 
 
@@ -145,5 +156,5 @@ def _header(path: Path) -> dict[str, Any]:
     if not isinstance(header, dict) or not header.keys() >= {"kvpoll_fuzz", "case"}:
         raise BadInput(f'{path}: the header needs "kvpoll_fuzz" and "case"; give a file of `kvpoll fuzz`')
     if header["kvpoll_fuzz"] not in FORMATS:
-        raise BadInput(f"{path}: has format {header['kvpoll_fuzz']!r}, and this kvpoll reads only the numbers 1 and 2")
+        raise BadInput(f"{path}: has format {header['kvpoll_fuzz']!r}, and this kvpoll reads only 1 to {FORMATS[-1]}")
     return header

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, ClassVar, NamedTuple
 
-from kvpoll.spec.trace import Event, LoopStopped, Pair
+from kvpoll.spec.trace import Event, LoopStopped, Pair, Surveyed
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.testing.fuzzing.case import Case, Node, Request, Setup, Topology
+from kvpoll.testing.fuzzing.checks.evidence import Evidence
+from kvpoll.testing.fuzzing.checks.sources import Raised
+from kvpoll.testing.fuzzing.checks.tables import Entries
 from kvpoll.testing.fuzzing.system.processes import Processes
 
 
@@ -72,6 +75,7 @@ class Cluster(ABC):
     routes: ClassVar[tuple[str, ...]] = ()
     options: ClassVar[tuple[tuple[str, ...], ...]] = ()
     lookup_s: ClassVar[float] = 90.0
+    paths: ClassVar[tuple[str, ...]] = ()  # that its configuration names; each case finds them as before the search
     is_prefill_first = False
     has_loaded = True
 
@@ -80,6 +84,7 @@ class Cluster(ABC):
         self.events: list[Any] = []
         self.ended: list[tuple[str, Job, str | None]] = []
         self.is_broken = False
+        self.evidence = Evidence()
         self.stops: list[float] = []  # times that the clock must not skip
         self.is_only_polling = False
         self.fired: set[str] = set()  # the aborts and library faults that have reached it, as ``ingredients``
@@ -131,7 +136,14 @@ class Cluster(ABC):
         """Record an event of this class at the present time."""
         self.events.append(event(self.processes.clock.now, node, *fields))
 
+    def surveyed(self, node: str, tables: Mapping[str, int]) -> None:
+        """Record how many entries each table of an idle rank has."""
+        self.emit(Surveyed, node, tuple((name, int(count)) for name, count in sorted(tables.items()) if count), (), 0)
+        self.evidence.left |= {(node, name): each.rooms for name, each in tables.items() if isinstance(each, Entries)}
+
     def crashed(self, node: str, loop: str, cause: str) -> None:
         """A thread or a process has ended by an exception. The case stops here."""
-        self.emit(LoopStopped, node, loop, cause)
+        self.emit(LoopStopped, node, loop, str(cause))
+        if isinstance(cause, Raised):
+            self.evidence.raised.append(cause)
         self.is_broken = True

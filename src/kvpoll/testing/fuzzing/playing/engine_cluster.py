@@ -14,7 +14,9 @@ from typing import Any, ClassVar, Final
 from kvpoll.spec import trace
 from kvpoll.testing.fuzzing.case import COMMANDS, LIBRARY_FAULTS, Case, Node, Request, Setup, Topology
 from kvpoll.testing.fuzzing.checks import sources
+from kvpoll.testing.fuzzing.checks.calls import Calls
 from kvpoll.testing.fuzzing.checks.memory import Memory
+from kvpoll.testing.fuzzing.checks.unread import Unread
 from kvpoll.testing.fuzzing.libraries.fabric import Fabric
 from kvpoll.testing.fuzzing.playing.cluster import Cluster, Job
 from kvpoll.testing.fuzzing.virtual.kernel import Kernel, Signal, Task, current, rest, running
@@ -55,6 +57,8 @@ class EngineCluster(Cluster):
         self.memory = Memory(self)
         self.fabric = Fabric(self.kernel, self.memory)
         self.folder = tempfile.mkdtemp()
+        self.calls = Calls(self)
+        self.unread = Unread(self, self.calls)
         self.is_active = False
         self.busy: dict[str, float] = {}  # by rank: when its next step is due
         self._waiting: dict[str, tuple[Callable[[], Any], Signal]] = {}
@@ -140,7 +144,7 @@ class EngineCluster(Cluster):
 
     def survey(self) -> None:
         for name, tables in self.held().items():
-            self.emit(trace.Surveyed, name, tuple(each for each in sorted(tables.items()) if each[1]), (), 0)
+            self.surveyed(name, tables)
 
     def step(self, node: str, job: Job, fact: str, before: str, after: str, cause: str | None = None) -> None:
         """Record that a request's poll has changed on a rank."""
@@ -182,7 +186,8 @@ class _Log:
     @classmethod
     def _note(cls, record: logging.LogRecord) -> logging.LogRecord:
         cluster, task = cls.cluster, running.task
-        if task and record.name == "concurrent.futures" and record.exc_info:  # the rest of the callback never ran
+        is_callback = record.name == "asyncio" and str(record.msg).startswith("Exception in callback")
+        if task and (is_callback or record.name == "concurrent.futures") and record.exc_info:  # its rest never ran
             task.process.errors.append(("background", sources.describe_error(record.exc_info[1])))
         elif cluster and task and record.levelno >= logging.WARNING and sources.is_tested(record.pathname):
             if record.name.startswith("kvpoll") and record.exc_info:

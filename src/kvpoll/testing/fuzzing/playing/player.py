@@ -32,6 +32,7 @@ from kvpoll.testing.fuzzing.case import (
     Wait,
     late_starts,
 )
+from kvpoll.testing.fuzzing.checks.evidence import Evidence
 from kvpoll.testing.fuzzing.checks.message_events import with_messages
 from kvpoll.testing.fuzzing.playing import router
 from kvpoll.testing.fuzzing.playing.cluster import Cluster
@@ -68,6 +69,7 @@ class Run(NamedTuple):
     logged: dict[str, str]
     has_loaded: bool
     fired: frozenset[str] = frozenset()
+    evidence: Evidence = Evidence()
 
 
 def bounds_of(case: Case, driver: type[Cluster] = Cluster) -> Bounds:
@@ -152,13 +154,16 @@ class Player:
             if not cluster.is_broken:
                 cluster.survey()
         self._emit(trace.Marked, router.NAME, "end")
+        if engines:
+            engines.unread.report()
+            engines.calls.merge()
         events = cluster.events
         if not is_traced and not invariants.judge(events, bounds, cluster.invariants).violations:
             return Run([], [], cluster.logged, cluster.has_loaded)
         events = with_messages(engines, [each.job for each in self._router.requests]) if engines else events
         violations = invariants.judge(events, bounds, cluster.invariants).violations
         violations = sorted((_with_stage(each, events) for each in violations), key=lambda violated: violated.t)
-        return Run(events, violations, cluster.logged, cluster.has_loaded, frozenset(cluster.fired))
+        return Run(events, violations, cluster.logged, cluster.has_loaded, frozenset(cluster.fired), cluster.evidence)
 
     def _is_up(self) -> bool:
         return all(process.is_ready for process in self._processes.values())

@@ -26,6 +26,7 @@ from kvpoll.testing.fuzzing.playing.cluster import Cluster
 from kvpoll.testing.fuzzing.playing.engine_cluster import EngineCluster
 from kvpoll.testing.fuzzing.playing.player import Player, Run, bounds_of
 from kvpoll.testing.fuzzing.system import clock
+from kvpoll.testing.fuzzing.system.disk import Disk
 from kvpoll.testing.fuzzing.system.forks import Child
 from kvpoll.testing.fuzzing.system.processes import Processes, prepare_to_fork
 from kvpoll.testing.fuzzing.virtual import patches, watchdog
@@ -88,16 +89,22 @@ def cpu_s() -> float:
 
 
 class Runner:
-    """Takes over the clocks of this process, after ``prepare``. Raises BadInput if the tested code does not start."""
+    """Takes over the clocks of this process, after ``prepare``. Raises BadInput if the tested code does not start.
+
+    warmed: the driver's warm-up cases, with their runs.
+    """
 
     def __init__(self, driver: type[Cluster], real_time: bool = False) -> None:
         self._driver, self._real_time = driver, real_time
         self._templates: dict[Case, tuple[Child, float]] = {}  # with their CPU time; the latest used is last
+        self._disk = Disk(driver.paths)
+        self.warmed: list[tuple[Case, Run]] = []
         if issubclass(driver, EngineCluster):
             patches.install()
             for number, case in enumerate(() if real_time else driver.warm_up):
-                with watchdog.watching(), contextlib.suppress(*[BadInput] * bool(number)):  # it may lack a feature
-                    self._started(case).play(case)
+                may_lack_a_feature = contextlib.suppress(*[BadInput] * bool(number))
+                with self._disk.scratch(), watchdog.watching(), may_lack_a_feature:
+                    self.warmed.append((case, self._started(case).play(case, is_traced=False)))
         elif not real_time:
             clock.install()
         prepare_to_fork()
@@ -114,7 +121,8 @@ class Runner:
             remedy = "change the case" if is_engine else "add --schedulers, or change the case"
             raise BadInput(f"this backend cannot be run with {problem}; {remedy}")
         if not is_engine:
-            return self._in_processes(case)
+            with self._disk.scratch():
+                return self._in_processes(case)
         if self._real_time:  # a fork would lose the threads of the real libraries
             return self._in_copy(None, case, is_traced, end_t)
         key = deployment(case)
@@ -151,6 +159,7 @@ class Runner:
 
     def _serve(self, key: Case, requests: Iterable[tuple[Case, bool, float]]) -> Iterator[tuple[Run, float]]:
         gc.disable()  # a case is short, and a collection would make it depend on the cases before it
+        self._disk.branch()
         with watchdog.watching():
             player = self._started(key)
         for request in requests:
@@ -158,6 +167,7 @@ class Runner:
 
     def _in_copy(self, player: Player | None, case: Case, is_traced: bool, end_t: float) -> Run:
         def play(_: Any) -> Iterator[Run]:
+            self._disk.branch()
             with watchdog.watching():
                 yield (player or self._started(case)).play(case, is_traced, end_t)
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import time
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from multiprocessing.connection import wait
 from typing import Any, Final
@@ -18,8 +18,10 @@ from kvpoll.spec.source import BadInput
 from kvpoll.testing.fuzzing.case import Case
 from kvpoll.testing.fuzzing.findings.causes import Cause, Symptom, causes_of
 from kvpoll.testing.fuzzing.findings.finding import Finding, finding_of
+from kvpoll.testing.fuzzing.findings.known import Known, describe_entry, digest
 from kvpoll.testing.fuzzing.generation.generator import batches
 from kvpoll.testing.fuzzing.playing.cluster import Cluster
+from kvpoll.testing.fuzzing.playing.engine_cluster import EngineCluster
 from kvpoll.testing.fuzzing.playing.player import Run
 from kvpoll.testing.fuzzing.playing.runner import cpu_s
 from kvpoll.testing.fuzzing.searching.worker import Answer, Suspect, Worker
@@ -46,7 +48,8 @@ class Report:
     show again. elapsed_s, cpu_s: since the start, including imports; CPU time is that of all its processes.
     tested: the code and its release. known: violations that the file of known findings explains. unexamined: those that
     there was no time to shrink, and that have the symptom of a finding. loaded: cases in which decode used transferred
-    KV. refused: why generated deployments did not start, and how many.
+    KV. refused: why generated deployments did not start, and how many. matched: in how many cases each known entry
+    has matched. outcomes: at the end of a search with known findings, what their file records about its cases.
     """
 
     findings: list[Finding] = field(default_factory=list)
@@ -61,6 +64,8 @@ class Report:
     unexamined: int = 0
     loaded: int = 0
     refused: dict[str, int] = field(default_factory=dict)
+    matched: dict[str, int] = field(default_factory=dict)
+    outcomes: dict[str, list[str]] = field(default_factory=dict, repr=False)
 
 
 def _size(suspect: Suspect) -> int:
@@ -68,7 +73,10 @@ def _size(suspect: Suspect) -> int:
 
 
 class Search:
-    """One search. began: its start on the monotonic clock. cases: how many to generate."""
+    """One search. began: its start on the monotonic clock. cases: how many to generate.
+
+    known: with this, only the first broken rule of each request counts, and one case of each new entry is enough.
+    """
 
     def __init__(
         self,
@@ -78,7 +86,7 @@ class Search:
         budget_s: float,
         cases: float = math.inf,
         jobs: int = 1,
-        known: Sequence[Cause] = (),
+        known: Known | None = None,
     ) -> None:
         self.report = Report(tested=driver.title)
         self._driver, self._began, self._end_t, self._known = driver, began, began + budget_s, known
@@ -89,6 +97,9 @@ class Search:
             jobs,
         )
         self._suspects: dict[Symptom, list[Suspect]] = {}
+        self.report.matched = dict.fromkeys(map(describe_entry, known.known if known else ()), 0)
+        self._outcomes: dict[str, list[str]] = {}
+        self._worsened: list[Suspect] = []  # an entry fits, but the case used to hold
         self._main: list[Cause] = []  # what each finding was shrunk for
         self._exploring_s = self._shrinking_s = 0.0
         self._shrinks: Counter[Symptom] = Counter()
@@ -129,7 +140,11 @@ class Search:
             if is_urgent or (not self._cases_left if self._is_counted else has_time):
                 self._shrinks[key] += 1
                 self._shrinking[worker] = key
-                return self._suspects[key].pop(0), [*self._known, *found]
+                return self._suspects[key].pop(0), found, self._known
+        self._worsened = [each for each in self._worsened if not any(map(each.cause.is_same, found))]
+        if self._worsened and not (self._is_counted and self._cases_left):
+            self._worsened.sort(key=_size)
+            return self._worsened.pop(0)
         batch = next(self._batches)
         del batch[int(min(len(batch), self._cases_left)) :]
         self._cases_left -= len(batch)
@@ -157,40 +172,51 @@ class Search:
 
     def _take(self, what: str, value: Any) -> None:
         if what == "ran":
+            self.report.cases += 1
+            self.report.loaded += value[1].has_loaded
             self._examine(*value)
+        elif what == "warmed":
+            self._examine(*value)
+        elif what == "worsened":
+            self._add(value, is_shrunk=False).held_before = True
         elif what == "refused":
             refused, reason = self.report.refused, value[0].partition("does not start: ")[2] or value[0]
             refused[reason] = refused.get(reason, 0) + 1
             self._cases_left += value[1] * (sum(refused.values()) < REFUSALS_MAX + self.report.cases)
-        elif not self._is_explained(value.cause, is_shrunk=what == "shrunk"):
+        elif not self._is_explained(value):
             self._add(value, is_shrunk=what == "shrunk", is_repeatable=what != "unrepeatable")
         for suspects in self._suspects.values() if what != "ran" else ():
-            suspects[:] = [each for each in suspects if not self._is_explained(each.cause)]
+            suspects[:] = [each for each in suspects if not self._is_explained(each)]
 
     def _examine(self, case: Case, run: Run) -> None:
-        self.report.cases += 1
-        self.report.loaded += run.has_loaded
-        seen = [finding.seen for finding in self.report.findings]
+        seen, recorded = [finding.seen for finding in self.report.findings], None
+        if self._known and issubclass(self._driver, EngineCluster):  # real processes do not repeat exactly
+            name = digest(self._driver.title, case)
+            self._outcomes[name] = sorted({each.invariant for each in run.violations})
+            recorded = self._known.cases.get(name)
         for key, cause in causes_of(case, run).items():
-            if not self._is_explained(cause):
-                self._suspects.setdefault(key, []).append(Suspect(cause, case, run))
+            if self._known and cause.follows:
+                continue
+            if not self._is_explained(suspect := Suspect(cause, case, run)):
+                self._suspects.setdefault(key, []).append(suspect)
+            if recorded is not None and cause.invariant not in recorded:
+                self._worsened.append(suspect)
         for finding, before in zip(self.report.findings, seen, strict=True):
             finding.seen = min(finding.seen, before + 1)
 
-    def _is_explained(self, cause: Cause, is_shrunk: bool = False) -> bool:
+    def _is_explained(self, suspect: Suspect) -> bool:
         """Count a violation for the known cause or the finding that explains it. Returns whether there is one."""
-        fits = Cause.matches if is_shrunk else Cause.explains
-        if any(fits(each, cause) for each in self._known):
+        if self._known and (entry := self._known.entry_for(suspect.cause, suspect.run)):
             self.report.known += 1
-            self._known = [*self._known, cause] if is_shrunk else self._known
+            self.report.matched[describe_entry(entry)] += 1
             return True
         for finding in self.report.findings:
-            if any(each.explains(cause) for each in finding.causes):
+            if suspect.repeats(finding.causes, self._known):
                 finding.seen += 1
                 return True
         return False
 
-    def _add(self, suspect: Suspect, is_shrunk: bool, is_repeatable: bool = True) -> None:
+    def _add(self, suspect: Suspect, is_shrunk: bool, is_repeatable: bool = True) -> Finding:
         """Report a case as a variant of a finding, or else as a new one."""
         report, finding = self.report, finding_of(self._driver, suspect.case, suspect.run)
         finding.is_shrunk, finding.is_repeatable = is_shrunk, is_repeatable
@@ -202,19 +228,21 @@ class Search:
             if any(each.is_akin(own, is_shrunk) for each in causes):
                 first.variants.append(finding)
                 first.causes += (own,)
-                return
+                return finding
             is_worse = SEVERITY.get(own.invariant) == max(SEVERITY.values()) and own.invariant not in first.broken
             if not is_worse and any(one.shares_trigger(other) for one in first.causes for other in finding.causes):
                 first.variants.append(finding)
                 first.causes += finding.causes
-                return
+                return finding
         report.findings.append(finding)
         self._main.append(own)
         report.unrepeatable += not is_repeatable
+        return finding
 
     def _finish(self) -> None:
         """Report one case of each symptom that no finding has. Raises BadInput if nothing has been tested."""
         report = self.report
+        report.outcomes = self._outcomes
         for key in sorted(self._suspects, key=lambda key: -SEVERITY.get(key[0], 1)):
             suspects = sorted(self._suspects[key], key=_size)
             if suspects and not any(cause.key == key for finding in report.findings for cause in finding.causes):

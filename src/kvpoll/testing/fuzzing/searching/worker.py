@@ -7,10 +7,13 @@ import time
 from collections.abc import Iterable, Iterator
 from typing import Any, Final, NamedTuple
 
+from msgspec.structs import replace
+
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import WritePosted
 from kvpoll.testing.fuzzing.case import Case, Request, late_starts
 from kvpoll.testing.fuzzing.findings.causes import Cause, causes_of, symptoms
+from kvpoll.testing.fuzzing.findings.known import Known
 from kvpoll.testing.fuzzing.generation.shrinker import shrink
 from kvpoll.testing.fuzzing.playing.cluster import Cluster
 from kvpoll.testing.fuzzing.playing.engine_cluster import EngineCluster
@@ -32,10 +35,17 @@ class Suspect(NamedTuple):
     case: Case
     run: Run
 
+    def repeats(self, found: Iterable[Cause], known: Known | None) -> bool:
+        """Whether it adds nothing to these causes. Without known findings, another way to a mistake is of interest."""
+        return any(
+            each.matches(self.cause) and not each.follows if known else each.explains(self.cause) for each in found
+        )
+
 
 class Answer(NamedTuple):
-    """what: "ran" with a case and its run; "refused" with the reason and the number of cases; "shrunk", "unshrunk" or
-    "unrepeatable" with a suspect; or "idle". runs, cpu_s: what this worker has used so far.
+    """what: "ran" or "warmed" with a case and its run; "refused" with the reason and the number of cases; "shrunk",
+    "unshrunk", "unrepeatable" or "worsened" with a suspect; or "idle".
+    runs, cpu_s: what this worker has used so far.
     """
 
     what: str
@@ -51,13 +61,17 @@ class Worker:
         self._driver, self._end_t, self._runs = driver, end_t, 0
 
     def serve(self, tasks: Iterable[Any]) -> Iterator[Answer]:
-        """A task is a list of cases, or a suspect with the causes that need no more shrinking."""
+        """A task is a list of cases; a suspect with the causes that need no more shrinking; or one to confirm."""
         namespace.enter()  # cases use fixed ports
         self._runner = Runner(self._driver)
-        self._check_plain_request()
+        for checked in (*self._runner.warmed, self._check_plain_request()):
+            yield self._answer("warmed", checked)
         yield self._answer("idle")
         for task in tasks:
-            yield from self._explore(task) if isinstance(task, list) else [self._shrink(*task)]
+            if isinstance(task, Suspect):
+                yield from self._confirm(task)
+            else:
+                yield from self._explore(task) if isinstance(task, list) else [self._shrink(*task)]
             yield self._answer("idle")
 
     def _answer(self, what: str, value: Any = None) -> Answer:
@@ -67,11 +81,11 @@ class Worker:
         self._runs += 1
         return self._runner.play(case, is_traced=False, end_t=end_t)
 
-    def _check_plain_request(self) -> None:
+    def _check_plain_request(self) -> tuple[Case, Run]:
         """A backend that cannot transfer one request is not set up correctly, and its search would mean nothing."""
-        run = self._play(Case(steps=(Request(tokens=40),) * issubclass(self._driver, EngineCluster)))
+        run = self._play(case := Case(steps=(Request(tokens=40),) * issubclass(self._driver, EngineCluster)))
         if any(isinstance(event, WritePosted) for event in run.events):  # it transfers, so its violation is a finding
-            return
+            return case, run
         for violated in run.violations:
             if violated.invariant in ("L8", "L4", "S10"):
                 raise BadInput(f"a request fails without any fault: {violated.node}: {violated.text}")
@@ -80,6 +94,7 @@ class Worker:
                 "no KV was transferred: decode computed a plain request's prompt itself; check the connector's "
                 "configuration, and read its output with --log FILE"
             )
+        return case, run
 
     def _explore(self, cases: list[Case]) -> Iterator[Answer]:
         """A deployment that the tested code refuses is left out. In a late start, that would look like a crash."""
@@ -91,7 +106,13 @@ class Worker:
                 yield self._answer("refused", (str(error), len(cases) - done))
                 return
 
-    def _shrink(self, suspect: Suspect, known: list[Cause]) -> Answer:
+    def _confirm(self, suspect: Suspect) -> Iterator[Answer]:
+        """A harmless edit can move a known race into another case. A regression shows in other interleavings too."""
+        others = (replace(suspect.case, interleaving=suspect.case.interleaving + by) for by in (1, 2))
+        if all(suspect.cause.key in causes_of(each, self._play(each)) for each in others):
+            yield self._answer("worsened", suspect)
+
+    def _shrink(self, suspect: Suspect, found: list[Cause], known: Known | None) -> Answer:
         first, key = suspect, suspect.cause.key
         violated = next(each for each in suspect.run.violations if key in symptoms(each))
         has_limit = issubclass(self._driver, EngineCluster) and self._end_t < math.inf
@@ -106,12 +127,16 @@ class Worker:
                 run = self._play(candidate, end_t)
             except BadInput:
                 return False
-            if cause := causes_of(candidate, run).get(key):
-                suspect = Suspect(cause, candidate, run)
-            return cause is not None
+            cause = causes_of(candidate, run).get(key)
+            if not cause or not cause.is_same(first.cause) or cause.follows > first.cause.follows:
+                return False
+            suspect = Suspect(cause, candidate, run)
+            return True
 
         def fails(candidate: Case) -> bool:
-            is_over = is_late() or any(each.explains(suspect.cause) for each in known)
+            is_over = (
+                is_late() or suspect.repeats(found, known) or (known and known.entry_for(suspect.cause, suspect.run))
+            )
             return not is_over and shows(candidate, violated.t + LATER_S if violated.t else math.inf)
 
         smallest = shrink(first.case, fails, violated.pair[0] if violated.pair else None)

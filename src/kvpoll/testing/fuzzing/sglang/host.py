@@ -26,6 +26,7 @@ import torch
 from kvpoll.engines.sglang import hooks
 from kvpoll.staging.servers import cpu_kernels
 from kvpoll.testing.fuzzing.sglang import collectives, options
+from kvpoll.testing.fuzzing.system.rebinding import around as around
 from kvpoll.testing.fuzzing.system.rebinding import rebind
 from kvpoll.testing.fuzzing.virtual import private
 from kvpoll.testing.fuzzing.virtual.kernel import running
@@ -83,12 +84,6 @@ def call_with(function: Callable[..., Any], **arguments: Any) -> Any:
 def parameters_of(function: Callable[..., Any]) -> Mapping[str, inspect.Parameter]:
     """The parameters of a function or class."""
     return inspect.signature(function).parameters
-
-
-def around(owner: Any, name: str, hook: Callable[..., Any]) -> None:
-    """Wrap a function or method. The hook gets the original, and then its arguments."""
-    function = getattr(owner, name)
-    setattr(owner, name, functools.wraps(function)(lambda *arguments, **more: hook(function, *arguments, **more)))
 
 
 def install(model: type) -> None:

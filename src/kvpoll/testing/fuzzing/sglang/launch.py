@@ -95,6 +95,14 @@ def start_scheduler(case: Case, node: Node, backend: str) -> tuple[Any, Callable
     raise RuntimeError("SGLang's launcher has not started an event loop")
 
 
+def command(case: Case, node: Node, backend: str) -> list[str]:
+    """The command line of a real server like a node's engine."""
+    variables = [f"{name}={value}" for name, value in options.environment(case).items() if name.startswith("SGLANG")]
+    flags = filter(_has_flag, options.flags(case, node, _has_flag("--attn-dp-size")))
+    start = "python", "-m", "sglang.launch_server", "--model-path=MODEL"
+    return [*variables, *start, f"--disaggregation-transfer-backend={backend}", *flags]
+
+
 def _arguments(case: Case, node: Node, backend: str) -> Any:
     flags = options.flags(case, node, _has_flag("--attn-dp-size"))
     flags += [f"--model-path={_model_folder(options.model(case))}", f"--disaggregation-transfer-backend={backend}"]

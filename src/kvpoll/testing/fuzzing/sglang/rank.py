@@ -8,10 +8,11 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from kvpoll.spec import trace
 from kvpoll.testing.backend import BackendConformance
+from kvpoll.testing.backend_cluster import NAMES
 from kvpoll.testing.fuzzing.case import Node
 from kvpoll.testing.fuzzing.checks import polls, tables
 from kvpoll.testing.fuzzing.playing.cluster import Job
-from kvpoll.testing.fuzzing.sglang import collectives, front, host, launch, model
+from kvpoll.testing.fuzzing.sglang import collectives, contract, front, host, launch, model
 from kvpoll.testing.fuzzing.sglang.pools import Pools
 from kvpoll.testing.fuzzing.virtual import private
 
@@ -49,9 +50,11 @@ class Rank:
         self.world = collectives.Own.world = cluster.worlds.setdefault(first, collectives.World(cluster))
         self.front = front.Front(cluster, node) if node == first else None
         self._scheduler, self.loop = launch.start_scheduler(cluster.case, node, cluster.backend)
+        cluster.evidence.commands.setdefault(node.side, launch.command(cluster.case, node, cluster.backend))
         queue = "disagg_prefill_bootstrap_queue" if node.side == "prefill" else "disagg_decode_prealloc_queue"
         self._manager = getattr(self._scheduler, queue).kv_manager
         self._polls = polls.Polls(cluster, node.name, cluster.jobs)
+        self._contract = contract.Contract(cluster.calls)
         polls.watch_statuses(self._manager, self._stored)
         self._jobs: dict[Any, Job] = {}  # by SGLang's request
         self._places: dict[Any, str] = {}  # the queue of each that the scheduler still has
@@ -173,7 +176,7 @@ class Rank:
 
     def _poll(self, poll: Callable[..., Any], transfer: Any) -> Any:
         result = poll(transfer)
-        if transfer in self._transfers:
+        if transfer in self._transfers and result in NAMES:
             self._polls.polled(self._transfers[transfer], int(result))
         return result
 
@@ -192,7 +195,14 @@ class Rank:
         if transfer in self._transfers:
             self._polls.cleared(self._transfers.pop(transfer))
 
+    def _record(self, method: Callable[..., Any], transfer: Any, *rest: Any, called: str, **more: Any) -> Any:
+        job = self._cluster.jobs.get(self._transfers.get(transfer, -1))
+        return self._contract.call(job, called, method, transfer, *rest, **more)
+
     def _stored(self, room: int, poll: int) -> None:
+        self._contract.stored(
+            next((job for job in reversed(self._cluster.jobs.values()) if job.room == room), None), poll
+        )
         if room not in self._cluster.reopened:
             self._polls.stored(room, poll)
 
@@ -210,6 +220,8 @@ def install(suite: BackendConformance) -> None:
         (ModelRunner, "forward", Rank._forward),
     ]
     for kind in suite.classes()[1:3]:
+        recorded = [name for name in contract.METHODS if hasattr(kind, name)]
+        hooks += [(kind, name, functools.partial(Rank._record, called=name)) for name in recorded]
         methods = {"__init__": Rank._open, "failure_exception": Rank._fail, "abort": Rank._abort, "clear": Rank._clear}
         hooks += [(kind, name, hook) for name, hook in methods.items() if hasattr(kind, name)]
         hooks += [(kind, name, Rank._poll) for name in dir(kind) if getattr(kind, name, None) is kind.poll]

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import functools
 import gc
 import sys
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from types import CellType, FunctionType
 from typing import Any
 
@@ -25,3 +26,9 @@ def rebind(pairs: Iterable[tuple[Any, Any]], spared: Iterable[dict[str, Any]] = 
         if type(function) is FunctionType and id(function.__defaults__) in tuples:
             function.__defaults__ = tuple(new.get(id(each), each) for each in function.__defaults__ or ())
     sys._clear_type_cache()
+
+
+def around(owner: Any, name: str, hook: Callable[..., Any]) -> None:
+    """Wrap a function or method. The hook gets the original, and then its arguments."""
+    function = getattr(owner, name)
+    setattr(owner, name, functools.wraps(function)(lambda *arguments, **more: hook(function, *arguments, **more)))

@@ -23,6 +23,7 @@ from kvpoll.testing.fuzzing.playing.engine_cluster import EngineCluster
 from kvpoll.testing.fuzzing.virtual.kernel import Signal, wait
 from kvpoll.testing.fuzzing.vllm import configs
 from kvpoll.testing.fuzzing.vllm.connectors import Config
+from kvpoll.testing.fuzzing.vllm.contract import Contract
 from kvpoll.testing.fuzzing.vllm.executor import VirtualExecutor, Workers
 from kvpoll.testing.fuzzing.vllm.platform import Platform
 from kvpoll.testing.fuzzing.vllm.proxy import Proxy, request_id
@@ -74,6 +75,7 @@ class Engine:
         config = configs.engine_config(self._cluster.case, self._side, self._transfer, VirtualExecutor)
         self.core = _Core(config, True, "", type("Executor", (VirtualExecutor,), {"engine": self}), False)
         self.core.process_input_queue_block = False
+        Contract(self._cluster.calls, self.core.scheduler, [each.connector for each in self.workers.all], self.jobs)
         self._started.notify()
         return self._loop
 

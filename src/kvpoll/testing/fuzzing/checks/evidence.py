@@ -1,0 +1,22 @@
+"""What a run records besides its events, to identify a violation's cause and to report it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from kvpoll.testing.fuzzing.checks.sources import Raised
+
+
+@dataclass
+class Evidence:
+    """The record of one run.
+
+    commands: by side, the command line that starts such an engine. raised: the exceptions that nothing has handled.
+    left: by rank and table, the rooms of the entries that have leaked. blamed: by rank and broken rule of the engine's
+    contract, the connector's code that broke it.
+    """
+
+    commands: dict[str, list[str]] = field(default_factory=dict)
+    raised: list[Raised] = field(default_factory=list)
+    left: dict[tuple[str, str], frozenset[int]] = field(default_factory=dict)
+    blamed: dict[tuple[str, str], str] = field(default_factory=dict)

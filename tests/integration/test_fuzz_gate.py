@@ -1,0 +1,122 @@
+"""A search with known findings fails for a new mistake, and only for that. Nothing that a case does goes unseen."""
+
+import asyncio
+import json
+import re
+import shlex
+import tempfile
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+import toy_engines
+
+from kvpoll.commands.verbs import perform
+from kvpoll.testing import fuzz, replay
+from kvpoll.testing.fuzzing.api import replay_all
+from kvpoll.testing.fuzzing.case import Abort, Case, Fault, Request, Wait
+from kvpoll.testing.fuzzing.findings.known import add_known
+from kvpoll.testing.fuzzing.findings.markdown import report
+
+FAILED = Case(steps=(Fault("transfer_fail", "decode", 0), Request()))
+ABORTED = Case(steps=(Request(), Wait(until="decode"), Abort("decode")))
+
+
+class AlwaysKeepsRecords(toy_engines.KeepsRecords):
+    def free(self, page, cause):
+        super().free(page, "any")
+
+
+class KeepsRecordsOfAborts(toy_engines.KeepsRecords):
+    def free(self, page, cause):
+        super().free(page, cause if cause == "aborted" else None)
+
+
+def test_an_entry_fits_other_faults_but_not_the_same_leak_without_any():
+    (failed,), (aborted,) = (each.causes for each in replay_all(toy_engines.KeepsRecords, [FAILED, ABORTED]))
+    (plain,) = replay(AlwaysKeepsRecords, Case(steps=(Request(),))).causes
+    assert (failed.matches(aborted), aborted.matches(failed), failed.matches(plain)) == (True, True, False)
+
+
+def test_no_entry_excuses_a_case_that_used_to_hold(tmp_path):
+    add_known(path := tmp_path / "known.json", [])
+    first = fuzz(KeepsRecordsOfAborts, cases=40, known=path)
+    add_known(path, first.findings[0].causes, first.outcomes)
+    again = fuzz(KeepsRecordsOfAborts, cases=40, known=path)
+    assert not again.findings and list(again.matched.values()) == [again.known] != [0]
+    (finding,) = fuzz(toy_engines.KeepsRecords, cases=40, known=path).findings
+    assert finding.held_before and not replay(KeepsRecordsOfAborts, finding.case).broken
+
+
+def test_an_entry_of_the_first_format_still_applies_and_its_matches_are_printed(tmp_path, capsys):
+    entry = {"invariant": "R1", "symptom": "D: failure_records", "needs": ["decode abort"], "logs": ["gone (a/b.py)"]}
+    (path := tmp_path / "known.json").write_text(json.dumps({"kvpoll_known": 1, "known": [entry]}))
+    words = f"{toy_engines.__file__}:KeepsRecords", "--cases", "24", "--known", str(path), "--out", str(tmp_path)
+    assert perform(["fuzz", *words]) == 0
+    assert re.search(r"[1-9]\d*  R1 .*D: failure_records", capsys.readouterr().out)
+
+
+def test_wrong_kv_in_a_warm_up_case_is_reported():
+    (finding,) = fuzz(type("FailsFirst", (toy_engines.FailsOnce,), {"tokens_min": 0}), cases=1).findings
+    assert (finding.broken, finding.is_repeatable) == (["S5"], False)
+
+
+def test_each_case_finds_only_the_files_of_its_own_start(tmp_path):
+    class Stores(toy_engines.Correct):
+        def start(self, node):
+            if node.side == "decode":
+                self.journal = (tmp_path / "journal").open("xb", 0)
+                self.journal.write(b"started")
+            return super().start(node)
+
+        def forward(self, job, kv):
+            assert (tmp_path / "journal").read_bytes() == b"started" + b"." * job.number
+            self.journal.write(b".")
+            for folder in (tmp_path, tempfile.gettempdir(), "/dev/shm", "."):
+                Path(folder, f"{tmp_path.name}-{job.number}").touch(exist_ok=False)
+            super().forward(job, kv)
+
+    assert [each.violations for each in replay_all(Stores, [Case(steps=(Request(),))] * 2)] == [[], []]
+    assert not list(tmp_path.iterdir())
+
+
+def fail():
+    raise KeyError("lost")
+
+
+def in_pool():
+    with ThreadPoolExecutor(1) as pool:
+        return pool.submit(fail)
+
+
+def in_loop(schedule):
+    async def failing():
+        fail()
+
+    future = schedule(failing(), loop := asyncio.new_event_loop())
+    loop.run_until_complete(asyncio.sleep(0.01))
+    return future
+
+
+@pytest.mark.parametrize(
+    "start",
+    [in_pool, lambda: in_loop(asyncio.run_coroutine_threadsafe), lambda: in_loop(lambda it, on: on.create_task(it))],
+)
+def test_an_exception_is_reported_only_if_nobody_reads_it(start):
+    class Forgets(toy_engines.Correct):
+        def free(self, page, cause):
+            if cause and (future := start()) and cause == "aborted":
+                future.exception()
+            super().free(page, cause)
+
+    unread, read = replay_all(Forgets, [FAILED, ABORTED])
+    assert (unread.broken, read.broken) == (["S10"], []) and "KeyError in fail (integration/" in repr(unread)
+
+
+def test_a_bug_report_has_the_traceback_and_a_command_that_needs_no_other_file(tmp_path, monkeypatch):
+    text = report(replay(toy_engines.Raises, FAILED), f"{toy_engines.__file__}:Raises")
+    assert re.search(r'File "toy_engines.py", line \d+, in free\n +assert cause is None', text)
+    (_, case, _, name), (_, *words) = map(shlex.split, text.splitlines()[-3:-1])
+    monkeypatch.chdir(tmp_path)
+    Path(name).write_text(case)
+    assert perform(words) == 1
