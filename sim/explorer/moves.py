@@ -340,7 +340,9 @@ class Cluster:
         for number, (asked, epoch, *call) in enumerate(state.calls):
             if asked == name and (error is None or (name, True, epoch) in lives):
                 after, step = self._ask(state, lives, number, server, error)
-                yield self.outcome(step, call_name(*call), after)
+                label = call_name(*call)
+                earlier = sum(each[0] == name and call_name(*each[2:]) == label for each in state.calls[:number])
+                yield self.outcome(step, f"{label} #{earlier + 1}" if earlier else label, after)
 
     def _ask(
         self, state: State, lives: Lives, number: int, server: State, error: int | str | None = None

@@ -220,11 +220,15 @@ class Order:
         self._take(found)
 
     def _take_named(self, name: str) -> None:
-        """Run the pending call of that name. A suffix " #2" selects the second of several."""
+        """Run the pending call of that name."""
+        self._take(self._find_numbered(name, lambda pending, plain: name_of(pending.function) == plain))
+
+    def _find_numbered(self, name: str, has_name: Callable[[Waiting, str], bool]) -> Waiting:
+        """The pending call of that name. A suffix " #2" selects the second of several."""
         plain, _, number = name.partition(" #")
-        named = [pending for pending in self.world.waiting if name_of(pending.function) == plain]
+        named = [pending for pending in self.world.waiting if has_name(pending, plain)]
         wanted = named[int(number) - 1 :][:1] if number.isdecimal() else named[:1]
-        self._take(self._find(name, lambda pending: pending in wanted))
+        return self._find(name, lambda pending: pending in wanted)
 
     def _workers(self, process: str) -> list[Worker]:
         """The workers of an engine, or of a part of it."""
@@ -325,7 +329,7 @@ class Order:
 
     def answer(self, server: str, engine: str, how: str | None, call: str) -> None:
         """Serve an HTTP request and deliver its response, error or timeout."""
-        asked = self._find(call, lambda pending: self._is_call(pending, server, engine, call))
+        asked = self._find_numbered(call, lambda pending, plain: self._is_call(pending, server, engine, plain))
         reply = asked.arguments[-1]
         if how is None:
             self._take(asked)
