@@ -10,8 +10,8 @@ from __future__ import annotations
 import functools
 import math
 import random
-from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -41,6 +41,9 @@ EFFECT_NAMES: Final = (
 CONSULTED: Final = "consulted"
 """The effect of a fault that does nothing by itself: one of the optional mechanisms checks whether it is active."""
 
+TOOLS: Final = {"run": "run", "explore": "explore", "real": "run --real", "engine": "run --engine", "fuzz": "fuzz"}
+"""The commands that inject faults, by their name in the table."""
+
 FAULTS_PATH = Path(__file__).parents[2] / "spec" / "faults.toml"
 
 
@@ -53,6 +56,8 @@ class Kind:
     parameters: name -> default, or "required".
     severs: it makes its target unreachable.
     draw: the targets and ranges from which a seed draws it.
+    tools: those of ``TOOLS`` that can inject it.
+    fuzz: its ``step`` in the description of a fuzzer's case, and its released ``alias`` there.
     """
 
     name: str
@@ -61,6 +66,8 @@ class Kind:
     parameters: Mapping[str, Any]
     severs: bool = False
     draw: Mapping[str, Any] = field(default_factory=dict)
+    tools: Sequence[str] = ("run",)
+    fuzz: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def forms(self) -> dict[str, type]:
@@ -95,23 +102,28 @@ class Fault:
 
 
 @functools.lru_cache(maxsize=1)
-def kinds() -> dict[str, Kind]:
-    """The fault kinds of ``spec/faults.toml``, by name."""
-    source = Source(FAULTS_PATH)
-    found = {}
+def table() -> dict[str, Kind]:
+    """The fault kinds of all tools, by name."""
+    source, found = Source(FAULTS_PATH), {}
     for name, entry in source.data["fault"].items():
-        source.require_known(("fault", name), entry, ("says", "effect", "severs", "parameters", "draw"), "key")
-        if entry["effect"] not in EFFECT_NAMES:
+        source.require_known(("fault", name), entry, [each.name for each in fields(Kind)][1:], "key")
+        source.require_known(("fault", name, "tools"), entry["tools"], TOOLS, "tool")
+        found[name] = Kind(name, **{"effect": CONSULTED, "parameters": {}, **entry})
+        if found[name].effect not in (*EFFECT_NAMES, CONSULTED):
             raise source.error(("fault", name, "effect"), f"unknown effect {entry['effect']!r}")
-        found[name] = Kind(name, **entry)
     return found
+
+
+@functools.lru_cache(maxsize=1)
+def kinds() -> dict[str, Kind]:
+    """The fault kinds that every simulated cluster supports, and that a seed can draw."""
+    return {name: kind for name, kind in table().items() if kind.draw}
 
 
 @functools.lru_cache(maxsize=1)
 def engine_kinds() -> dict[str, Kind]:
     """The faults that only the optional mechanisms of the simulator can inject. None is ever drawn."""
-    entries = Source(FAULTS_PATH.with_name("engine_faults.toml")).data["fault"]
-    return {name: Kind(name, **{"effect": CONSULTED, **entry}) for name, entry in entries.items()}
+    return {name: kind for name, kind in table().items() if "run" in kind.tools and not kind.draw}
 
 
 # ---------------------------------------------------------------------------------------------- drawn by a seed

@@ -194,13 +194,17 @@ def entries(section: str, protocol: Protocol, profile: Profile) -> list[dict[str
                 }
                 for each in INVARIANTS.values()
             ]
-    from kvpoll.sim.inputs.faults import engine_kinds, kinds
+    from kvpoll.sim.inputs.faults import TOOLS, table
 
     return [
         {
             "kind": kind.name,
             "what it does": kind.says,
             "parameters": [f"{name}={value}" for name, value in kind.parameters.items()],
+            "tools": [
+                f"fuzz (also as {kind.fuzz['alias']})" if each == "fuzz" and "alias" in kind.fuzz else TOOLS[each]
+                for each in kind.tools
+            ],
         }
-        for kind in (kinds() | engine_kinds()).values()
+        for kind in table().values()
     ]

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from kvpoll.judge import Trace, Traces, judge
 from kvpoll.sim.campaigns.plan import Prepared
-from kvpoll.sim.inputs.faults import Fault
+from kvpoll.sim.inputs.faults import Fault, table
 from kvpoll.sim.inputs.scenario import Scenario
 from kvpoll.sim.inputs.topology import Topology
 from kvpoll.spec.protocol import REFERENCE, Protocol
@@ -38,9 +38,7 @@ STAGEABLE: Final = frozenset({"process_down", "pause", "abort_requests", "reuse_
 """The fault effects that can be injected from outside the servers."""
 
 
-INSIDE: Final = frozenset(
-    {"delay_messages", "duplicate_messages", "sever", "strike_writes", "slow_link", "server_slow"}
-)
+INSIDE: Final = frozenset(kind.effect for kind in table().values() if "engine" in kind.tools) - STAGEABLE
 """The fault effects that need kvpoll's endpoints inside the servers."""
 
 

@@ -19,7 +19,7 @@ from typing import Any, Final
 from kvpoll.judge.merged import merged
 from kvpoll.runtime.pools.layout import Layout
 from kvpoll.sim.campaigns.plan import Prepared
-from kvpoll.sim.inputs.faults import Fault
+from kvpoll.sim.inputs.faults import Fault, table
 from kvpoll.sim.inputs.scenario import Timing
 from kvpoll.sim.inputs.workload import Arrival
 from kvpoll.sim.simulator.injector import Injector
@@ -32,10 +32,7 @@ from kvpoll.staging.cluster.config import Lengths, Plan
 from kvpoll.staging.cluster.launcher import START_LIMIT_S, Launcher
 from kvpoll.staging.signals import hearing
 
-STAGEABLE: Final = frozenset({
-    "process_down", "pause", "server_slow", "server_errors", "abort_requests", "stage_abort", "override_dp",
-    "reuse_rooms", "delay_messages", "duplicate_messages", "sever", "strike_writes", "slow_link", "reject_legs",
-})  # fmt: skip
+STAGEABLE: Final = frozenset(kind.effect for kind in table().values() if "real" in kind.tools)
 """Effects of faults that can be staged on real processes."""
 
 PAGE: Final = Layout((0, 1, 2, 3), 1, 16, 8, 16, "float16")

@@ -21,7 +21,7 @@ import kvpoll
 from kvpoll.cli import main
 from kvpoll.commands import demo
 from kvpoll.commands.verdict import percentile
-from kvpoll.sim.inputs.faults import engine_kinds, kinds
+from kvpoll.sim.inputs.faults import kinds, table
 from kvpoll.sim.inputs.scenario import find
 from kvpoll.spec.invariants import INVARIANTS
 from kvpoll.spec.trace import read_trace
@@ -157,7 +157,7 @@ def test_list_names_everything(tell: Any) -> None:
     assert told.last == "kvpoll list --profile reference"
     found = tell("list", "--json").object
     assert [entry["id"] for entry in found["invariants"]] == list(INVARIANTS)
-    assert [entry["kind"] for entry in found["faults"]] == [*kinds(), *engine_kinds()]
+    assert [entry["kind"] for entry in found["faults"]] == list(table())
     made_for = {entry["name"]: entry["for"] for entry in found["scenarios"]}
     assert (made_for["main"], made_for["storm"]) == ("run", "run --engine")
     assert made_for["one-room-small"] == "explore", "the help of `explore` sends people here"

@@ -11,12 +11,11 @@ from typing import Annotated, Final, Literal, NamedTuple
 import msgspec
 from msgspec import Meta
 
+from kvpoll.sim.inputs.faults import table
+from kvpoll.spec.source import nearest
+
 Side = Literal["prefill", "decode"]
-FaultKind = Literal[
-    "late_start", "crash", "pause", "slow", "message_delay", "message_drop", "starve", "retract", "flush",
-    "transfer_fail", "transfer_partial", "transfer_late", "transfer_slow", "transfer_block", "notify_fail",
-    "connect_fail", "busy",
-]  # fmt: skip
+FaultKind = str
 Route = Literal["both", "prefill_lost", "decode_lost", "prefill_rejects", "decode_rejects", "local"]
 Pages = Annotated[int, Meta(ge=10, le=256)]
 Size = Literal[1, 2, 4]
@@ -35,25 +34,10 @@ PROMPT_MAX, ANSWER_MAX = 100, 36
 LATE_S: Final = 8.0
 """A request with a leg that is later than this need not succeed."""
 
-FAULTS: Final = {
-    "late_start": "{what} starts {s} s late",
-    "crash": "{what} is killed, and restarts after {s} s",
-    "pause": "{what} is paused for {s} s",
-    "slow": "{what} is slow for {s} s",
-    "message_delay": "messages of {what} are delayed for {s} s",
-    "message_drop": "messages of {what} are lost for {s} s",
-    "starve": "the background threads of {what} do not run for {s} s",
-    "busy": "the engine of {what} takes long for each step, for {s} s",
-    "retract": "{what} preempts its running requests, and continues after {s} s",
-    "flush": "{what} flushes its prefix cache",
-    "transfer_fail": "the next transfer of {what} fails after {s} s",
-    "transfer_partial": "the next transfer of {what} moves half its bytes, and fails after {s} s",
-    "transfer_late": "the next transfer of {what} reports a failure, and lands {s} s later",
-    "transfer_slow": "the next transfer of {what} takes {s} s",
-    "transfer_block": "the call that posts the next transfer of {what} blocks for {s} s",
-    "notify_fail": "the next notification of {what} fails",
-    "connect_fail": "the next connection of {what} in the transfer library fails after {s} s",
-}
+ALIASES: Final = {name: kind.fuzz.get("alias", name) for name, kind in table().items() if "fuzz" in kind.tools}
+"""The fuzzer's kinds in ``spec/faults.toml``, with the released names that a ``Fault`` holds."""
+
+FAULTS: Final = {alias: table()[name].fuzz["step"] for name, alias in ALIASES.items()}
 COMMANDS: Final = ("retract", "flush")
 """The faults that are an operator's commands to a whole engine."""
 
@@ -194,7 +178,7 @@ class Fault(Data, frozen=True, tag="fault", tag_field="step"):
     crash: SIGKILL. A rank takes its engine down, and prefill its bootstrap server. They restart empty.
     pause: SIGSTOP. slow: the process runs only for a moment every two seconds.
     message_delay, message_drop: after ``spared`` more, its ZeroMQ messages are held until the fault ends, or lost.
-    The bootstrap server's HTTP responses can be lost too. ``FAULTS`` describes the other kinds.
+    The bootstrap server's HTTP responses can be lost too. ``kvpoll list faults`` has all kinds, with both names.
     part: a fault of a transfer waits for one that writes to this pool.
     """
 
@@ -204,6 +188,17 @@ class Fault(Data, frozen=True, tag="fault", tag_field="step"):
     rank: Annotated[int, Meta(ge=0)] = 0
     spared: Annotated[int, Meta(ge=0, le=1000)] = 0
     part: Literal["aux", "window", "mamba"] | None = None
+
+    def __post_init__(self) -> None:
+        msgspec.structs.force_setattr(self, "kind", ALIASES.get(self.kind, self.kind))
+        if self.kind not in FAULTS:
+            raise ValueError(f"the fuzzer has no fault {self.kind!r}{nearest(self.kind, {*ALIASES, *FAULTS})}")
+
+    @property
+    def name(self) -> str:
+        """Its kind as traces and the other tools name it."""
+        names = [name for name, alias in ALIASES.items() if alias == self.kind]
+        return max(names, key=lambda name: name.startswith("bootstrap") == (self.target == "bootstrap"))
 
 
 Step = Request | Abort | Wait | Fault | Retry

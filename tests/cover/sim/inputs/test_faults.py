@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 from support.sim_stage import PROTOCOL, Played, Stage, scenario, shape
 
+from kvpoll.sim.explorer import faults as moves
 from kvpoll.sim.inputs import faults
 from kvpoll.sim.inputs.faults import FAULTS_PATH, Fault, draw_faults, drawable, kinds
 from kvpoll.sim.inputs.topology import Topology, rank_names
@@ -19,6 +20,8 @@ from kvpoll.sim.simulator.injector import EFFECTS, Injector
 from kvpoll.sim.simulator.run import Run
 from kvpoll.spec import trace
 from kvpoll.spec.source import BadInput
+from kvpoll.testing.fuzzing import case
+from kvpoll.testing.fuzzing.playing.engine_cluster import EngineCluster
 
 TRAFFIC = """
 [topology.prefill]
@@ -70,6 +73,16 @@ def test_every_kind_of_the_file_has_an_effect_and_every_effect_a_kind() -> None:
         assert required - drawn <= {"peer"}  # the other end of a drawn link
 
 
+def test_the_table_says_what_each_tool_implements() -> None:
+    listed = {tool: {name for name, kind in faults.table().items() if tool in kind.tools} for tool in faults.TOOLS}
+    assert listed["explore"] == {*moves.FAULTS, *moves.ALWAYS_TRIED}
+    steps = [case.Fault(kind, target, 0) for kind in EngineCluster.faults for target in EngineCluster.targets]
+    assert listed["fuzz"] == {step.name for step in steps}
+    assert case.Fault("message_loss", "decode", 1) == case.Fault("message_drop", "decode", 1)
+    with pytest.raises(ValueError, match="the fuzzer has no fault 'partition'"):
+        case.Fault("partition", "decode", 1)
+
+
 def test_a_vocabulary_that_names_no_effect_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     text = FAULTS_PATH.read_text().replace('effect = "sever"', 'effect = "server"')
     path = tmp_path / "faults.toml"
@@ -77,7 +90,7 @@ def test_a_vocabulary_that_names_no_effect_is_refused(tmp_path: Path, monkeypatc
     monkeypatch.setattr(faults, "FAULTS_PATH", path)
     line = text.split("\n").index('effect = "server"') + 1
     with pytest.raises(BadInput) as error:
-        kinds.__wrapped__()
+        faults.table.__wrapped__()
     assert str(error.value) == f"{path}:{line}: unknown effect 'server'"
 
 

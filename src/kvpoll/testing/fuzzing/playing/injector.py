@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any, Final
 
 from kvpoll.spec import trace
-from kvpoll.testing.fuzzing.case import COMMANDS, LIBRARY_FAULTS, SERVER, SIDES, Fault, Node, node_of
+from kvpoll.testing.fuzzing.case import COMMANDS, LIBRARY_FAULTS, SIDES, Fault, Node, node_of
 from kvpoll.testing.fuzzing.libraries.fabric import Armed
 from kvpoll.testing.fuzzing.playing.cluster import Cluster
 from kvpoll.testing.fuzzing.playing.engine_cluster import EngineCluster
@@ -18,12 +18,6 @@ from kvpoll.testing.fuzzing.playing.router import Router
 from kvpoll.testing.fuzzing.system import messages
 
 SLOW_S: Final = 2.0
-KINDS: Final = {
-    "late_start": "bootstrap_late", "crash": "rank_crash", "pause": "rank_pause", "slow": "bootstrap_slow",
-    "starve": "activity_pause", "transfer_fail": "write_fail", "transfer_partial": "write_partial",
-    "transfer_late": "write_late", "transfer_slow": "slow_link",
-}  # fmt: skip
-"""The names that the simulator's traces have, where they differ."""
 
 
 class Injector:
@@ -74,11 +68,7 @@ class Injector:
         self._change(effect, nodes, 1)
 
     def _record(self, fault: Fault, node: Node, severed: list[Node]) -> None:
-        name, kind = f"f{next(self._numbers)}", KINDS.get(fault.kind, fault.kind)
-        if fault.kind == "crash" and node.name == SERVER:
-            kind = "bootstrap_amnesia"
-        elif fault.kind == "late_start" and node.name != SERVER:
-            kind = "rank_crash"
+        name, kind = f"f{next(self._numbers)}", fault.name
         self._cluster.fired |= {fault.kind}.intersection(LIBRARY_FAULTS)
         self._emit(trace.FaultBegan, node.name, name, kind, tuple(each.name for each in severed))
         self._later(fault.for_s, partial(self._emit, trace.FaultEnded, node.name, name, kind))
