@@ -2,27 +2,22 @@
 
 from __future__ import annotations
 
-import ctypes
 import itertools
-import multiprocessing
 import os
-import signal
 import socket
 import time
-import traceback
 from collections.abc import Callable
 from importlib import import_module
-from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, Final
 
 from kvpoll.spec.vocabulary import POLL_NUMBERS
+from kvpoll.staging.harness.worker import Worker
 
 NAMES: Final = {number: name for name, number in POLL_NUMBERS.items()}
 ORDER: Final = ("Bootstrapping", "WaitingForInput", "Transferring", "Success", "Failed")
 ENDED: Final = ("Success", "Failed")
 STEP_S: Final = 0.02
-PR_SET_PDEATHSIG: Final = 1
 
 
 class Process:
@@ -31,45 +26,18 @@ class Process:
     def __init__(self, suite: Any, side: str, port: int, folder: Path) -> None:
         module = import_module("kvpoll.testing.sglang_rank")
         kind = module.Server if side == "bootstrap" else module.Rank
-        self.side, self._limit_s = side, suite.limit_s
-        self._pipe, theirs = multiprocessing.Pipe()
-        context = multiprocessing.get_context("fork")
-        self._process = context.Process(target=_serve, args=(lambda: kind(suite, side, port, folder), theirs))
-        self._process.start()
-        theirs.close()
+        self._worker = Worker(side, None, suite.limit_s, STEP_S, os.fork)
+        self._worker.start(lambda _: kind(suite, side, port, folder), explains=True)
 
     def call(self, method: str, *arguments: Any) -> Any:
         """Call a method of the rank. It is an AssertionError if that raises, hangs or ends the process."""
-        try:
-            self._pipe.send((method, arguments))
-            assert self._pipe.poll(self._limit_s), f"{self.side} blocks in {method} for over {self._limit_s:g} s"
-            error, result = self._pipe.recv()
-        except (EOFError, OSError):
-            raise AssertionError(f"the {self.side} process has ended") from None
-        assert error is None, f"{self.side} raised {error.splitlines()[-1]}\n{error}"
+        result = self._worker.expect(method, *arguments)
+        self._worker.post("step")  # as a scheduler's loop does between any two calls
         return result
 
     def kill(self) -> None:
         """SIGKILL the process."""
-        self._process.kill()
-        self._process.join()
-        self._pipe.close()
-
-
-def _serve(make: Callable[[], Any], pipe: Connection) -> None:
-    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
-    try:
-        rank = make()
-        while True:
-            if pipe.poll(STEP_S):
-                method, arguments = pipe.recv()
-                pipe.send((None, getattr(rank, method)(*arguments)))
-            rank.step()
-    except Exception:
-        pipe.send((traceback.format_exc(), None))
-        pipe.poll(None)  # the error answers the next call
-    finally:
-        os._exit(1)  # backends leave threads that never end
+        self._worker.kill()
 
 
 class Cluster:

@@ -8,7 +8,7 @@ Memory is filled with a pattern in which every 8-byte word differs, so a misplac
 
 from __future__ import annotations
 
-import contextlib
+import functools
 import importlib
 import importlib.util
 import os
@@ -16,7 +16,6 @@ import signal
 import sys
 import threading
 import time
-from multiprocessing.connection import Connection, Pipe
 from operator import attrgetter
 from pathlib import Path
 from types import ModuleType
@@ -28,7 +27,7 @@ from numpy.typing import NDArray
 from kvpoll.runtime.pools.pool import bytes_of, to_host
 from kvpoll.runtime.transports.interface import Caps, Copies, Progress, Region, Tag, Transport, TransportError
 from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.staging.cluster.child import Child
+from kvpoll.staging.harness.worker import Place, Report, Worker
 
 Bytes = NDArray[np.uint8]
 Numbers = NDArray[np.int64]
@@ -256,33 +255,14 @@ class SpawnedParty:
     """
 
     def __init__(self, suite: type, limit_s: float) -> None:
-        self._limit_s = limit_s
-        self._pipe, theirs = Pipe()
         path = getattr(sys.modules[suite.__module__], "__file__", None) or ""
-        self._child = Child()
-        self._child.begin(Path(os.devnull), serve, theirs, suite.__module__, path, suite.__qualname__)
-        theirs.close()
+        self._child = Worker("transport", Place(log=Path(os.devnull)), limit_s)
+        self._child.start(_party, suite.__module__, path, suite.__qualname__, explains=True)
 
     def __getattr__(self, order: str) -> Any:
         if order.startswith("_"):
             raise AttributeError(order)
-
-        def send(*values: Any, **named: Any) -> Any:
-            self._pipe.send((order, values, named))
-            return self._answer(order)
-
-        return send
-
-    def _answer(self, order: str) -> Any:
-        if not self._pipe.poll(self._limit_s):
-            raise AssertionError(f"{order} did not return within {self._limit_s:g} s: the transport blocks its caller")
-        try:
-            good, value = self._pipe.recv()
-        except EOFError:
-            raise AssertionError(f"the process ended during {order}") from None
-        if not good:
-            raise AssertionError(f"{order} raised {value}")
-        return value
+        return functools.partial(self._child.expect, order)
 
     def stop(self) -> None:
         """Pause the process with SIGSTOP."""
@@ -295,25 +275,11 @@ class SpawnedParty:
     def kill(self) -> None:
         """SIGKILL the process, and wait until it is gone."""
         self._child.kill()
-        self._pipe.close()
 
 
-def serve(pipe: Connection, name: str, path: str, qualname: str) -> None:
-    """Serve calls on a new ``Party`` until the pipe closes. Its suite is the class ``qualname`` of the module ``name``
-    at ``path``.
-    """
-    party: Party | None = None
-    with contextlib.suppress(EOFError, OSError):
-        while True:
-            order, values, named = pipe.recv()
-            try:
-                party = party or Party(attrgetter(qualname)(_module(name, path))())
-                answer = (True, getattr(party, order)(*values, **named))
-            except Exception as error:
-                answer = (False, f"{type(error).__name__}: {error}")
-            pipe.send(answer)
-    if party is not None:
-        party.close()
+def _party(_: Report, name: str, path: str, qualname: str) -> Party:
+    """A party whose suite is the class ``qualname`` of the module ``name`` at ``path``."""
+    return Party(attrgetter(qualname)(_module(name, path))())
 
 
 def _module(name: str, path: str) -> ModuleType:

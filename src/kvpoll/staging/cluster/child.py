@@ -3,6 +3,8 @@
 A crashed rank therefore restarts in milliseconds, as soon as a scenario asks, and not after the second that imports
 take. No child outlives its parent: the fork server ends with the parent, however that ends, and the kernel then kills
 its children, even paused ones.
+
+A child that needs what its parent has imported or built, such as an engine, is forked from the parent instead.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ import traceback
 from collections.abc import Callable
 from multiprocessing import forkserver
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 PRELOAD: Final = [
     "kvpoll.staging.cluster.process",
@@ -32,10 +34,13 @@ PAUSE_LIMIT_S: Final = 60.0
 
 
 class Child:
-    """A process that can be paused, killed and restarted. epoch: the number of its latest start, from 0; -1 before."""
+    """A process that can be paused, killed and restarted. epoch: the number of its latest start, from 0; -1 before.
 
-    def __init__(self) -> None:
-        self.epoch = -1
+    fork: ``os.fork`` or a function like it, to copy this process and not the fork server. Nothing is pickled then.
+    """
+
+    def __init__(self, fork: Callable[[], int] | None = None) -> None:
+        self.epoch, self.fork = -1, fork
         self._process: Any = None
 
     @property
@@ -54,6 +59,9 @@ class Child:
         log: the file to which its output is appended; None keeps the fork server's streams.
         """
         self.epoch += 1
+        if self.fork is not None:
+            self._process = _Copy(self.fork() or _live(log, run, arguments, is_copy=True))
+            return
         context = multiprocessing.get_context("forkserver")
         context.set_forkserver_preload(PRELOAD)
         self._process = context.Process(target=_live, args=(log, run, arguments), daemon=True)
@@ -93,6 +101,34 @@ class Child:
             self._process.join(limit_s)
 
 
+class _Copy:
+    """A direct child, with the part of the interface of ``multiprocessing.Process`` that ``Child`` uses."""
+
+    def __init__(self, pid: int) -> None:
+        self.pid = pid
+        self._status: int | None = None
+
+    @property
+    def exitcode(self) -> int | None:
+        return self._reap(os.WNOHANG)
+
+    def kill(self) -> None:
+        if self.exitcode is None:
+            os.kill(self.pid, signal.SIGKILL)
+            self._reap(0)
+
+    def join(self, limit_s: float) -> None:
+        for _ in range(round(limit_s * 1000)):  # counted, because the fuzzer may have stopped the clock
+            if self.exitcode is not None:
+                return
+            time.sleep(0.001)
+
+    def _reap(self, options: int) -> int | None:
+        if self._status is None and (ended := os.waitpid(self.pid, options))[0]:
+            self._status = os.waitstatus_to_exitcode(ended[1])
+        return self._status
+
+
 def _is_running(pid: int) -> bool:
     """Whether a process has a thread that has neither stopped nor ended."""
     with contextlib.suppress(FileNotFoundError, ProcessLookupError):
@@ -103,7 +139,7 @@ def _is_running(pid: int) -> bool:
     return False
 
 
-def _live(log: Path | None, run: Callable[..., None], arguments: tuple[Any, ...]) -> None:
+def _live(log: Path | None, run: Callable[..., None], arguments: tuple[Any, ...], is_copy: bool = False) -> NoReturn:
     """The main function of a child. It leaves with ``_exit``, since engines have threads that never end."""
     status = 1
     try:
@@ -111,7 +147,8 @@ def _live(log: Path | None, run: Callable[..., None], arguments: tuple[Any, ...]
             for stream in (1, 2):  # native libraries print to both
                 os.dup2(os.open(log, os.O_WRONLY | os.O_APPEND | os.O_CREAT), stream)
         # Every child is given an end of the pipe that keeps the fork server alive, so that it may fork too.
-        os.close(forkserver._forkserver._forkserver_alive_fd)  # type: ignore[attr-defined]
+        if not is_copy:
+            os.close(forkserver._forkserver._forkserver_alive_fd)  # type: ignore[attr-defined]
         ctypes.CDLL(None, use_errno=True).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
         run(*arguments)
         status = 0

@@ -5,6 +5,6 @@
 ``engine`` a minimal engine around one endpoint, which checks every byte of its pages
 ========== ==============================================================================================
 
-Processes are started, paused and killed by ``cluster.child``, like those of ``kvpoll run --real``. Nothing here may
-import torch, simpy or scipy: the RDMA guest does not have them.
+Processes are started, paused and killed by ``cluster.child``, like those of ``kvpoll run --real``. The fuzzer and
+the conformance suites use ``worker`` too. Nothing here may import torch, simpy or scipy: the RDMA guest lacks them.
 """

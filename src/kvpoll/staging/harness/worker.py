@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import _socket
 import contextlib
 import ctypes
 import os
 import traceback
 from collections.abc import Callable, Mapping
-from multiprocessing.connection import Connection, Pipe
+from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -19,6 +20,12 @@ Report = Callable[[Any], None]
 
 class WorkerEnded(RuntimeError):
     """A worker's process ended while its parent was waiting for it."""
+
+
+class CallFailed(RuntimeError):
+    """A method has raised an exception in a worker. traceback: the worker's, as text."""
+
+    traceback = ""
 
 
 class Place(NamedTuple):
@@ -39,45 +46,77 @@ class Place(NamedTuple):
 class Worker(Child):
     """A ``Child`` with a pipe. Results and reports share that pipe, so receive all reports before a ``call``.
 
-    name: used in errors. limit_s: the longest wait for a result or a report.
+    name: used in errors. limit_s: the longest wait for a result or a report, or None. fork: see ``Child``.
     step_s: the longest pause between two calls of the served object's ``step``.
     """
 
-    def __init__(self, name: str, place: Place | None = None, limit_s: float = 60.0, step_s: float = 0.002) -> None:
-        super().__init__()
+    def __init__(
+        self,
+        name: str,
+        place: Place | None = None,
+        limit_s: float | None = 60.0,
+        step_s: float = 0.002,
+        fork: Callable[[], int] | None = None,
+    ) -> None:
+        super().__init__(fork)
         self.name, self.place, self.limit_s, self.step_s = name, place or Place(), limit_s, step_s
         self.pipe: Connection | None = None
 
-    def start(self, build: Callable[..., Any], *arguments: Any) -> None:
+    def start(self, build: Callable[..., Any], *arguments: Any, explains: bool = False) -> None:
         """Start a process that calls ``build(report, *arguments)``, without waiting for it. Everything is pickled.
 
         If ``build`` returns None, the process ends. Otherwise it serves calls on the returned object until the pipe is
         closed. If the object has them, its ``step`` runs between calls and its ``close`` at the end.
+
+        explains: an exception in ``build`` or ``step`` becomes the failure of the next call.
         """
-        self.pipe, theirs = Pipe()
-        place = self.place._replace(environment=dict(self.place.environment or os.environ))
+        self.connect(_serve_or_explain if explains else _serve, self.step_s, build, arguments)
+
+    def connect(self, main: Callable[..., None], *arguments: Any) -> None:
+        """Start a process that calls ``main(pipe, *arguments)``, for an exchange that is not made of calls."""
+        ends = _socket.socketpair()  # the fuzzer replaces the ``socket`` module's, which ``Pipe`` would use
+        for end in ends:
+            end.setblocking(True)
+        self.pipe, theirs = (Connection(end.detach()) for end in ends)
+        place = self.place if self.fork else self.place._replace(environment=dict(self.place.environment or os.environ))
         with theirs:
-            self.begin(place.log, _run, theirs, place, self.step_s, build, arguments)
+            self.begin(place.log, _run, theirs, place, main, arguments)
+
+    def send(self, message: Any) -> None:
+        """Send a message. If the process has ended, ``receive`` reports that."""
+        assert self.pipe is not None, f"the {self.name} is down"
+        with contextlib.suppress(ConnectionError):
+            self.pipe.send(message)
 
     def post(self, method: str, *arguments: Any) -> None:
         """Call a method without waiting, unless the process is down. An exception in the method ends the process."""
         if self.pipe is not None:
-            self.pipe.send((method, arguments, False))
+            self.pipe.send((method, arguments, {}, False))
 
-    def call(self, method: str, *arguments: Any) -> Any:
-        """Call a method and return its result. Raises RuntimeError if the method raises, and what ``receive`` does."""
-        assert self.pipe is not None, f"the {self.name} is down"
-        with contextlib.suppress(ConnectionError):  # receive reports how it has ended
-            self.pipe.send((method, arguments, True))
+    def call(self, method: str, /, *arguments: Any, **named: Any) -> Any:
+        """Call a method and return its result. Raises CallFailed if the method raises, and what ``receive`` does."""
+        self.send((method, arguments, named, True))
         result = self.receive(method)
         if isinstance(result, Exception):
             raise result
         return result
 
+    def expect(self, method: str, /, *arguments: Any, **named: Any) -> Any:
+        """``call`` in a conformance suite: it is an AssertionError if the method raises, blocks or ends the process."""
+        try:
+            return self.call(method, *arguments, **named)
+        except TimeoutError:
+            problem = f"{method} did not return within {self.limit_s:g} s: the {self.name} blocks its caller"
+        except CallFailed as error:
+            problem = f"{self.name} raised {error.traceback.splitlines()[-1]}\n{error.traceback}"
+        except WorkerEnded as error:
+            problem = str(error)
+        raise AssertionError(problem)
+
     def receive(self, during: str = "its start") -> Any:
         """The next report. Raises TimeoutError after ``limit_s``, or WorkerEnded; both name ``during``."""
         assert self.pipe is not None, f"the {self.name} is down"
-        if not self.pipe.poll(self.limit_s):
+        if self.limit_s is not None and not self.pipe.poll(self.limit_s):
             raise TimeoutError(f"the {self.name} sent nothing for {self.limit_s:g} s during {during}")
         try:
             return self.pipe.recv()
@@ -110,43 +149,56 @@ def enter_namespace(holder: int) -> None:
                     raise OSError(ctypes.get_errno(), f"cannot enter the {kind} namespace of process {holder}")
 
 
-def _run(pipe: Connection, place: Place, step_s: float, build: Callable[..., Any], arguments: tuple[Any, ...]) -> None:
+def failure(during: str, error: BaseException) -> CallFailed:
+    """What the parent gets in the place of an exception, which may not be picklable."""
+    failed = CallFailed(f"{during}: {error!r}")
+    failed.traceback = "".join(traceback.format_exception(error))
+    return failed
+
+
+def _run(pipe: Connection, place: Place, main: Callable[..., None], arguments: tuple[Any, ...]) -> None:
     """The main function of a worker's process."""
     try:
         if place.namespace is not None:
             enter_namespace(place.namespace)
-        os.environ.clear()  # it is the fork server's, which may have been started long ago
-        os.environ.update(place.environment or {})
+        if place.environment is not None:
+            os.environ.clear()  # it is the fork server's, which may have been started long ago
+            os.environ.update(place.environment)
         os.chdir(place.folder or ".")
-        served = build(pipe.send, *arguments)
-        if served is not None:
-            _serve(pipe, served, step_s)
+        main(pipe, *arguments)
     except Exception:
         traceback.print_exc()
         raise
 
 
-def _serve(pipe: Connection, served: Any, step_s: float) -> None:
-    while True:
+def _serve(pipe: Connection, step_s: float, build: Callable[..., Any], arguments: tuple[Any, ...]) -> None:
+    served = build(pipe.send, *arguments)
+    while served is not None:
         wait_s = step_s
-        while pipe.poll(wait_s):
+        while not hasattr(served, "step") or pipe.poll(wait_s):
             try:
-                method, arguments, wants_result = pipe.recv()
+                method, given, named, wants_result = pipe.recv()
             except (EOFError, ConnectionError):
                 if hasattr(served, "close"):
                     served.close()
                 return
+            try:
+                result = getattr(served, method)(*given, **named)
+            except Exception as error:
+                if not wants_result:
+                    raise
+                result = failure(method, error)
             if wants_result:
-                pipe.send(_result_of(served, method, arguments))
-            else:
-                getattr(served, method)(*arguments)
+                pipe.send(result)
             wait_s = 0.0
-        if hasattr(served, "step"):
-            served.step()
+        served.step()
 
 
-def _result_of(served: Any, method: str, arguments: tuple[Any, ...]) -> Any:
+def _serve_or_explain(pipe: Connection, *arguments: Any) -> None:
     try:
-        return getattr(served, method)(*arguments)
-    except Exception as error:  # which may not be picklable
-        return RuntimeError(f"{method}: {error!r}")
+        _serve(pipe, *arguments)
+    except Exception as error:
+        pipe.send(failure("outside a call", error))
+        with contextlib.suppress(EOFError, OSError):
+            while True:  # an exit with unread calls would reset the connection
+                pipe.recv_bytes()

@@ -19,6 +19,7 @@ from typing import Any, Final
 from kvpoll.spec import invariants, trace
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput, nearest
+from kvpoll.staging.harness.worker import WorkerEnded
 from kvpoll.testing.fuzzing.case import COMMANDS, LIBRARY_FAULTS, Case, Fault, Request, Retry, deployment, describe
 from kvpoll.testing.fuzzing.libraries import modules
 from kvpoll.testing.fuzzing.playing import router
@@ -134,7 +135,7 @@ class Runner:
         try:
             template.send((case, is_traced, end_t))
             run, used_s = template.receive()
-        except EOFError:
+        except WorkerEnded:
             raise BadInput(f"the engines do not start: {_death(template.close())}") from None
         except BadInput:
             template.close()
@@ -174,7 +175,7 @@ class Runner:
         child = Child(play, _copy_process)
         try:
             return Run(*child.receive())
-        except EOFError:
+        except WorkerEnded:
             pass
         finally:
             status = child.close()

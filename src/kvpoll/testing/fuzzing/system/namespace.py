@@ -50,8 +50,6 @@ def isolated(
             yield child.receive()
     except StopIteration:
         return
-    except EOFError:
-        raise RuntimeError("the fuzzer's process has ended unexpectedly") from None
     finally:
         child.close()
         shutil.rmtree(folder, ignore_errors=True)

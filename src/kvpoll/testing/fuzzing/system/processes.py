@@ -18,12 +18,12 @@ import time
 import traceback
 from collections import Counter
 from collections.abc import Callable
-from multiprocessing.connection import Connection, Pipe
+from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import Any, Final, NoReturn
+from typing import Any, Final, cast
 
 from kvpoll.spec.trace import engine_of
-from kvpoll.testing.backend_cluster import PR_SET_PDEATHSIG
+from kvpoll.staging.harness.worker import Report, Worker
 from kvpoll.testing.fuzzing.checks.sources import describe_error
 from kvpoll.testing.fuzzing.system.clock import Clock
 from kvpoll.testing.fuzzing.system.messages import Outbox
@@ -54,20 +54,18 @@ class Process:
         self.started_t = time.monotonic()
         self.answer: Any = None
         self.errors: list[tuple[str, str]] = []
-        self.pipe, theirs = Pipe()
         signals, self._signals = os.pipe()
         self._threads: dict[str, int] = {}
-        self.pid = os.fork()
-        if not self.pid:
-            _serve(make, theirs, signals, clock.adopt(slot))
-        theirs.close()
+        self._worker = Worker("rank", fork=os.fork)
+        self._worker.start(lambda report: _Served(report, make, signals, clock.adopt(slot)))
+        self.pid, self.pipe = self._worker.pid, cast(Connection, self._worker.pipe)
         os.close(signals)
 
     def call(self, method: str, *arguments: Any) -> None:
         """Call a method of its object. It must not be busy."""
         self.is_busy, self.answer = True, None
         with contextlib.suppress(OSError):  # ``collect`` reports that it has ended
-            self.pipe.send((method, arguments))
+            self._worker.post("call", method, arguments)
 
     def signal(self, what: bytes) -> None:
         """Ring its alarms, or switch its ``Outbox``. This works while it is busy."""
@@ -77,7 +75,7 @@ class Process:
     def pause(self, is_paused: bool) -> None:
         """SIGSTOP or SIGCONT."""
         self.is_paused = is_paused
-        os.kill(self.pid, signal.SIGSTOP if is_paused else signal.SIGCONT)
+        self._worker.signal(signal.SIGSTOP if is_paused else signal.SIGCONT)
 
     def collect(self) -> None:
         """Read what it has answered."""
@@ -114,12 +112,11 @@ class Process:
 
     def kill(self) -> None:
         """SIGKILL. ``close`` must follow."""
-        os.kill(self.pid, signal.SIGKILL)
+        self._worker.signal(signal.SIGKILL)
 
     def close(self) -> None:
         """Wait until it has ended."""
-        os.waitpid(self.pid, 0)
-        self.pipe.close()
+        self._worker.kill()
         for file in (self._signals, *self._threads.values()):
             os.close(file)
 
@@ -136,39 +133,38 @@ def prepare_to_fork() -> None:
                 libc.madvise(ctypes.c_void_p(page), ctypes.c_size_t(HUGE_PAGE), MADV_COLLAPSE)  # older kernels refuse
 
 
-def die_with_parent() -> None:
-    """Have the kernel kill this process when its parent ends."""
-    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+class _Served:
+    """The other end of a ``Process``. It reports (None, result) for a call, and (thread, error) for an exception."""
 
+    def __init__(self, report: Report, make: Callable[[], Any], signals: int, ring: Callable[[], None]) -> None:
+        self._report, self._lock = report, threading.Lock()
 
-def _serve(make: Callable[[], Any], pipe: Connection, signals: int, ring: Callable[[], None]) -> NoReturn:
-    lock = threading.Lock()
+        def listen(outbox: Outbox) -> None:
+            while what := os.read(signals, 1):
+                ring() if what == RING else outbox.switch(what)
 
-    def send(thread: str | None, value: Any) -> None:
-        with lock:
-            pipe.send((thread, value))
-
-    def report(thread: str, error: BaseException | None) -> None:
-        traceback.print_exception(error)
-        send(thread, describe_error(error))
-
-    def listen(outbox: Outbox) -> None:
-        while what := os.read(signals, 1):
-            ring() if what == RING else outbox.switch(what)
-
-    try:
-        die_with_parent()
-        threading.excepthook = lambda failure: report("background", failure.exc_value)
+        threading.excepthook = lambda failure: self._fail("background", failure.exc_value)
         threading.Thread(target=listen, args=(Outbox(),), daemon=True).start()
-        served = make()
-        send(None, None)
-        while True:
-            method, arguments = pipe.recv()
-            send(None, getattr(served, method)(*arguments))
-    except BaseException as error:
-        report("scheduler", error)
-    finally:
-        os._exit(1)  # backends leave threads that never end
+        self._object = self._guarded(make)
+        self._send(None, None)
+
+    def call(self, method: str, arguments: tuple[Any, ...]) -> None:
+        self._send(None, self._guarded(lambda: getattr(self._object, method)(*arguments)))
+
+    def _guarded(self, function: Callable[[], Any]) -> Any:
+        try:
+            return function()
+        except BaseException as error:
+            self._fail("scheduler", error)
+            raise SystemExit from None
+
+    def _fail(self, thread: str, error: BaseException | None) -> None:
+        traceback.print_exception(error)
+        self._send(thread, describe_error(error))
+
+    def _send(self, thread: str | None, value: Any) -> None:
+        with self._lock:
+            self._report((thread, value))
 
 
 class Processes(dict[str, Process]):
