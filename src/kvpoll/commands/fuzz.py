@@ -28,9 +28,13 @@ def add(parser: argparse.ArgumentParser) -> None:
     """Declare the options of ``kvpoll fuzz``."""
     parser.epilog = "Needs Linux, the engine and kvpoll[testing]. Everything runs in a new network namespace."
     says = "vLLM: a connector's name, or its --kv-transfer-config; "
-    says += "SGLang: mooncake, nixl, kvpoll, MODULE:NAME or FILE.py:NAME"
+    says += "SGLang: mooncake, nixl, kvpoll; your own: MODULE:NAME or FILE.py:NAME"
     parser.add_argument("backend", metavar="BACKEND", help=says)
     parser.add_argument("--decode", metavar="JSON", help="the --kv-transfer-config of vLLM's decode, if it differs")
+    parser.add_argument("--flags", metavar="FLAGS", help="flags for both engines, as in --flags='--max-num-seqs 2'")
+    for side in ("prefill", "decode"):
+        parser.add_argument(f"--{side}-flags", metavar="FLAGS", help=f"flags for {side} only")
+    parser.add_argument("--fields", metavar="JSON", help="fields for every request, as in the engine's HTTP API")
     mode = parser.add_mutually_exclusive_group()
     says = "run your own SGLang backend under the real schedulers, as the built-in ones do"
     mode.add_argument("--schedulers", action="store_true", help=says)
@@ -69,17 +73,26 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
         api = import_module("kvpoll.testing.fuzzing.api")
     except ModuleNotFoundError as error:
         raise BadInput(f"`kvpoll fuzz` needs {error.name}: pip install '/path/to/kvpoll[testing]'") from None
-    backend = (
-        api.vllm_connector(arguments.backend, arguments.decode) if arguments.decode else _backend(arguments.backend)
-    )
+    backend = _backend(arguments.backend)
+    if arguments.decode:
+        backend = api.vllm_connector(backend, arguments.decode)
     if arguments.schedulers or arguments.no_schedulers:
         backend = api.driver_of(backend, arguments.schedulers)
+    if given := _given(arguments):
+        backend = api.configured(backend, **given)
     return (_search if arguments.replay is None else _replay)(api, backend, arguments, screen)
+
+
+def _given(arguments: argparse.Namespace) -> dict[str, str]:
+    """The user's engine flags and request fields."""
+    names = "flags", "prefill_flags", "decode_flags", "fields"
+    return {name: value for name in names if (value := getattr(arguments, name))}
 
 
 def _target(arguments: argparse.Namespace) -> list[str]:
     """The arguments that name the tested code."""
     mode = ["--schedulers"] * arguments.schedulers + ["--no-schedulers"] * arguments.no_schedulers
+    mode += [f"--{name.replace('_', '-')}={value}" for name, value in _given(arguments).items()]
     return [arguments.backend, *["--decode", arguments.decode] * bool(arguments.decode), *mode]
 
 

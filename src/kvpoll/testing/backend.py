@@ -11,11 +11,14 @@ import time
 from collections.abc import Iterator, Mapping
 from importlib import import_module
 from pathlib import Path
-from typing import Any, ClassVar, NamedTuple
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
 import pytest
 
 from kvpoll.testing.backend_cluster import Cluster, Request, until
+
+if TYPE_CHECKING:
+    from kvpoll.testing.fuzzing.case import Topology
 
 OTHER = {"prefill": "decode", "decode": "prefill"}
 ROOM = 4711
@@ -38,6 +41,7 @@ class BackendConformance:
     side. recover_s: seconds within which a killed peer must be noticed, and service must resume after a restart.
     known_failures: test name -> reason, for checks that the backend is known to fail; they must then fail. mixed_tp:
     the backend can copy between different TP sizes in host memory; only the fuzzer tries that.
+    libraries: for the fuzzer, stand-ins by module name: a module, or a dictionary of its members.
     """
 
     limit_s: ClassVar[float] = 30.0
@@ -45,6 +49,7 @@ class BackendConformance:
     recover_s: ClassVar[float] = 30.0
     known_failures: ClassVar[Mapping[str, str]] = {}
     mixed_tp: ClassVar[bool] = True
+    libraries: ClassVar[Mapping[str, object]] = {}
 
     def classes(self) -> BackendClasses:
         """Import the backend here, and return its classes."""
@@ -59,6 +64,10 @@ class BackendConformance:
 
     def begin_step(self, manager: Any) -> None:
         """A scheduler step of the fuzzer begins. Override it if the backend has a hook in the scheduler's loop."""
+
+    def accepts(self, topology: Topology, options: frozenset[str]) -> bool:
+        """Whether the backend supports a deployment under SGLang's schedulers. The fuzzer leaves the others out."""
+        return True
 
     @pytest.fixture
     def stopped(self, tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Cluster]:

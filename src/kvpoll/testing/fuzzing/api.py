@@ -1,14 +1,17 @@
-"""``fuzz`` and ``replay``, for tests and for the command line."""
+"""``fuzz`` and ``replay``, and what a user needs to declare their own code (docs/fuzz-own.md)."""
 
 from __future__ import annotations
 
 import contextlib
 import math
+import shlex
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
+
+import msgspec
 
 from kvpoll.spec.source import BadInput
 from kvpoll.testing.fuzzing.case import Case as Case
@@ -16,16 +19,27 @@ from kvpoll.testing.fuzzing.findings.finding import Finding as Finding
 from kvpoll.testing.fuzzing.findings.finding import checked_in as checked_in
 from kvpoll.testing.fuzzing.findings.finding import finding_of, read_case
 from kvpoll.testing.fuzzing.findings.known import load_known
+from kvpoll.testing.fuzzing.given import Given
+from kvpoll.testing.fuzzing.libraries.fabric import Port as Port
+from kvpoll.testing.fuzzing.libraries.fabric import Transfer as Transfer
 from kvpoll.testing.fuzzing.playing.cluster import Cluster
+from kvpoll.testing.fuzzing.playing.cluster import Job as Job
+from kvpoll.testing.fuzzing.playing.engine_cluster import EngineCluster as EngineCluster
 from kvpoll.testing.fuzzing.playing.runner import Runner, prepare
 from kvpoll.testing.fuzzing.searching.search import Report as Report
 from kvpoll.testing.fuzzing.searching.search import Search
 from kvpoll.testing.fuzzing.system.namespace import isolated
+from kvpoll.testing.fuzzing.targets import configured as configured
 from kvpoll.testing.fuzzing.targets import driver_of as driver_of
 from kvpoll.testing.fuzzing.targets import is_connector
 from kvpoll.testing.fuzzing.targets import schedulers_over as schedulers_over
 from kvpoll.testing.fuzzing.targets import vllm_connector as vllm_connector
 from kvpoll.testing.fuzzing.targets import without_schedulers as without_schedulers
+from kvpoll.testing.fuzzing.vllm.declaration import Cache as Cache
+from kvpoll.testing.fuzzing.vllm.declaration import Call as Call
+from kvpoll.testing.fuzzing.vllm.declaration import Connector as Connector
+from kvpoll.testing.fuzzing.vllm.declaration import Proxy as Proxy
+from kvpoll.testing.fuzzing.vllm.declaration import Site as Site
 
 JOBS_MAX: Final = 256
 
@@ -45,7 +59,8 @@ def fuzz(
     """Search a backend for violations of the invariants, in a network namespace of its own.
 
     * backend: for vLLM, a connector's name or its ``--kv-transfer-config``, as text or a dictionary. For SGLang,
-      "mooncake", "nixl" or "kvpoll", a ``BackendClasses`` or a subclass of ``BackendConformance``. Or a driver.
+      "mooncake", "nixl" or "kvpoll", a ``BackendClasses`` or a subclass of ``BackendConformance``. Or a subclass of
+      ``Connector``, or a driver such as ``configured`` returns.
     * budget_s: no run starts after this many seconds.
     * seed: selects the generated cases.
     * until: stop at the first finding or variant for which this returns true.
@@ -115,6 +130,7 @@ def replay_all(
     """``replay`` for several cases, with one import of the backend."""
     read = [each if isinstance(each, Case) else read_case(Path(each)) for each in cases]
     driver = _driver_for(backend, cases)
+    read = [_configure(case, source, driver.given) for case, source in zip(read, cases, strict=True)]
 
     def run() -> Iterator[Finding]:
         prepare(driver, real_time)
@@ -122,6 +138,16 @@ def replay_all(
         return (finding_of(driver, case, runner.play(case)) for case in read)
 
     return isolated(run, log)
+
+
+def _configure(case: Case, source: Case | Path | str, given: Given) -> Case:
+    """The caller's flags and fields replace the saved ones. A file alone must not make an engine load code."""
+    if given != Given():
+        return msgspec.structs.replace(case, given=given)
+    if not isinstance(source, Case) and (name := case.given.unsafe()):
+        again = shlex.join(case.given.arguments())
+        raise BadInput(f"{source}: its {name} could name code or a file; if you trust it, add {again}")
+    return case
 
 
 def _driver_for(backend: Any, cases: list[Case | Path | str]) -> type[Cluster]:

@@ -6,6 +6,7 @@ Every step makes sense by itself, and every fault ends by itself. So any steps c
 from __future__ import annotations
 
 import itertools
+import shlex
 from typing import Annotated, Final, Literal, NamedTuple
 
 import msgspec
@@ -13,11 +14,12 @@ from msgspec import Meta
 
 from kvpoll.sim.inputs.faults import table
 from kvpoll.spec.source import nearest
+from kvpoll.testing.fuzzing.given import Given
 
 Side = Literal["prefill", "decode"]
 FaultKind = str
 Route = Literal["both", "prefill_lost", "decode_lost", "prefill_rejects", "decode_rejects", "local"]
-Pages = Annotated[int, Meta(ge=10, le=256)]
+Pages = Annotated[int, Meta(ge=5, le=256)]
 Size = Literal[1, 2, 4]
 Seconds = Annotated[float, Meta(ge=0, le=3600)]
 
@@ -29,7 +31,7 @@ ROOM_BASE: Final = 7000
 
 PAGE_TOKENS, WINDOW_TOKENS, CHUNK_TOKENS = 16, 32, 32
 PROMPT_MAX, ANSWER_MAX = 100, 36
-"""In tokens. The longest request fits into the smallest pool."""
+"""In tokens. The longest request fits into a pool of ten pages."""
 
 LATE_S: Final = 8.0
 """A request with a leg that is later than this need not succeed."""
@@ -82,6 +84,7 @@ class Topology(Data, frozen=True):
 
     balance: prefill's ``--load-balance-method``. router_cancels: the router aborts the other leg of a failed request.
     second: the side that has another engine of the same sizes, which no fault hits.
+    alone: there is no prefill, and decode serves whole requests. That is how a cache runs without a transfer connector.
     """
 
     prefill: Engine = Engine()
@@ -89,6 +92,7 @@ class Topology(Data, frozen=True):
     balance: Literal["follow_bootstrap_room", "round_robin"] = "follow_bootstrap_room"
     router_cancels: bool = True
     second: Side | None = None
+    alone: bool = False
 
     def engine(self, side: str) -> Engine:
         """The sizes of "prefill" or "decode". The bootstrap server belongs to prefill."""
@@ -100,7 +104,7 @@ class Topology(Data, frozen=True):
         for place in itertools.product(*map(range, sizes.values())):
             parts = [f"/{axis}{index}" for axis, index in zip(sizes, place, strict=True) if sizes[axis] > 1]
             found.append(Node(f"{side[0].upper()}{engine}{''.join(parts)}", side, *place)._replace(engine=engine))
-        return [node for node in found if dp in (None, node.dp)]
+        return [node for node in found if dp in (None, node.dp) and not (self.alone and side == "prefill")]
 
     def nodes(self) -> list[Node]:
         """All processes, in the order in which they start."""
@@ -131,7 +135,9 @@ class Request(Data, frozen=True, tag="request", tag_field="step"):
 
     dp_shift: it goes to the prefill DP rank so many after the one that the balancing chooses, and decode is not told.
     late: the side that gets it ``late_s`` after the other. tokens, answer: the lengths of its prompt and its output.
-    shared: so many of its first tokens are from a text that all requests share. second: it uses the second engine.
+    shared: so many of its first tokens are from the shared text number ``text``. answered: so many of the next ones
+    are the model's answer to those, as in the next turn of a conversation. second: it uses the second engine.
+    fields: further request fields, by the names that the driver lists.
     """
 
     room: Annotated[int, Meta(ge=1, le=999)] = 1
@@ -143,6 +149,9 @@ class Request(Data, frozen=True, tag="request", tag_field="step"):
     shared: Annotated[int, Meta(ge=0, le=PROMPT_MAX)] = 0
     route: Route = "both"
     second: bool = False
+    text: Annotated[int, Meta(ge=0, le=9)] = 0
+    answered: Annotated[int, Meta(ge=0, le=PROMPT_MAX)] = 0
+    fields: tuple[str, ...] = ()
 
 
 class Retry(Data, frozen=True, tag="retry", tag_field="step"):
@@ -157,6 +166,13 @@ class Abort(Data, frozen=True, tag="abort", tag_field="step"):
 
     side: Side
     back: Annotated[int, Meta(ge=0)] = 0
+
+
+class Reset(Data, frozen=True, tag="reset", tag_field="step"):
+    """An operator resets a side's prefix cache and its connector's cache. preempts: also its running requests."""
+
+    side: Side
+    preempts: bool = False
 
 
 class Wait(Data, frozen=True, tag="wait", tag_field="step"):
@@ -179,7 +195,7 @@ class Fault(Data, frozen=True, tag="fault", tag_field="step"):
     pause: SIGSTOP. slow: the process runs only for a moment every two seconds.
     message_delay, message_drop: after ``spared`` more, its ZeroMQ messages are held until the fault ends, or lost.
     The bootstrap server's HTTP responses can be lost too. ``kvpoll list faults`` has all kinds, with both names.
-    part: a fault of a transfer waits for one that writes to this pool.
+    part: a fault of a transfer waits for one that writes to this pool. Only "cache" hits those of a cache.
     """
 
     kind: FaultKind
@@ -187,7 +203,7 @@ class Fault(Data, frozen=True, tag="fault", tag_field="step"):
     for_s: Seconds
     rank: Annotated[int, Meta(ge=0)] = 0
     spared: Annotated[int, Meta(ge=0, le=1000)] = 0
-    part: Literal["aux", "window", "mamba"] | None = None
+    part: Literal["aux", "window", "mamba", "cache"] | None = None
 
     def __post_init__(self) -> None:
         msgspec.structs.force_setattr(self, "kind", ALIASES.get(self.kind, self.kind))
@@ -201,7 +217,7 @@ class Fault(Data, frozen=True, tag="fault", tag_field="step"):
         return max(names, key=lambda name: name.startswith("bootstrap") == (self.target == "bootstrap"))
 
 
-Step = Request | Abort | Wait | Fault | Retry
+Step = Request | Abort | Wait | Fault | Retry | Reset
 
 
 class Case(Data, frozen=True):
@@ -209,6 +225,7 @@ class Case(Data, frozen=True):
 
     timeout_s: the timeouts of a transfer, such as SGLang's bootstrap and waiting timeouts, whose default is 300.
     interleaving: seeds the order in which ranks and threads run. With 0, a thread runs until it waits.
+    given: the user's engine flags and request fields, which shrinking keeps.
     """
 
     topology: Topology = Topology()
@@ -216,6 +233,7 @@ class Case(Data, frozen=True):
     timeout_s: Annotated[int, Meta(ge=1, le=3600)] = 30
     setup: Setup = Setup()
     interleaving: Annotated[int, Meta(ge=0)] = 0
+    given: Given = Given()
 
     def __post_init__(self) -> None:
         if sum(isinstance(step, Request | Retry) for step in self.steps) > REQUESTS_MAX:
@@ -230,7 +248,7 @@ def late_starts(case: Case) -> tuple[Fault, ...]:
 def deployment(case: Case) -> Case:
     """The part of a case that decides how its cluster starts."""
     topology = msgspec.structs.replace(case.topology, router_cancels=True)
-    return Case(topology, late_starts(case), case.timeout_s, case.setup)
+    return Case(topology, late_starts(case), case.timeout_s, case.setup, given=case.given)
 
 
 def ingredients(case: Case) -> frozenset[str]:
@@ -249,10 +267,10 @@ def ingredients(case: Case) -> frozenset[str]:
     for step in case.steps:
         if isinstance(step, Fault):
             names.add(step.kind if step.kind in LIBRARY_FAULTS else f"{step.target} {step.kind}")
-        elif isinstance(step, Abort | Retry):
+        elif isinstance(step, Abort | Retry | Reset):
             names.add(f"{step.side} {type(step).__name__.lower()}")
         elif isinstance(step, Request):
-            names |= {step.route} - {"both"}
+            names |= {step.route, *step.fields} - {"both"}
             names |= {"dp override"} if step.dp_shift % topology.prefill.dp else set()
             names |= {f"{step.late} very late"} if step.late and step.late_s > LATE_S else set()
     return frozenset(names)
@@ -282,10 +300,12 @@ def circumstances(case: Case) -> frozenset[str]:
 def describe(case: Case) -> list[str]:
     """A case in words: the deployment, and then one line for each step."""
     topology, setup, parts = case.topology, case.setup, []
-    for side in SIDES:
+    for side in SIDES[topology.alone :]:
         sizes = [f"{axis}={size}" for axis, size in msgspec.structs.asdict(topology.engine(side)).items() if size > 1]
         pages = f" and {setup.pages(side)} pages" * (setup.pages(side) != Setup().pages(side))
-        parts.append(f"{side} {' '.join(sizes) or 'with one rank'}{pages}")
+        flags = f" ({shlex.join(words)})" if (words := case.given.words(side)) else ""
+        parts.append(f"{side}{' alone' * topology.alone} {' '.join(sizes) or 'with one rank'}{pages}{flags}")
+    parts += [f"request fields {case.given.fields}"] * bool(case.given.fields)
     parts += [f"a second {topology.second}"] * bool(topology.second)
     parts += [topology.balance] * (topology.prefill.dp > 1)
     parts += [f"at most {setup.slots} running"] * (setup.slots != Setup().slots) + list(setup.options)
@@ -305,6 +325,9 @@ def _describe_step(step: Step, topology: Topology) -> str:
         parts = [
             f", {step.tokens} token{'s' * (step.tokens > 1)}" * (step.tokens != Request().tokens),
             f", the first {min(step.shared, step.tokens)} shared" * bool(step.shared),
+            f" (text {step.text})" * bool(step.shared and step.text),
+            f", then {step.answered} of their answer" * bool(step.shared and step.answered),
+            f", with {' and '.join(step.fields)}" * bool(step.fields),
             f", {step.answer} to generate" * (step.answer != Request().answer),
             ", sent to another prefill DP rank" * bool(step.dp_shift % topology.prefill.dp),
             f", through the second {topology.second}" * bool(step.second and topology.second),
@@ -314,6 +337,8 @@ def _describe_step(step: Step, topology: Topology) -> str:
     if isinstance(step, Abort | Retry):
         which = f" of the request {step.back} before the latest" * bool(step.back)
         return f"{type(step).__name__.lower()} on {step.side}{which}"
+    if isinstance(step, Reset):
+        return f"{step.side} {'preempts its running requests and ' * step.preempts}resets all its caches"
     if isinstance(step, Wait):
         until = {"decode": "until decode has it", "transfer": "until a transfer is posted", "answer": "for its answer"}
         parts = [until[step.until]] if step.until else []

@@ -3,26 +3,33 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from kvpoll.spec.source import BadInput, nearest
 from kvpoll.testing.backend import BackendClasses, BackendConformance
 from kvpoll.testing.fuzzing.backend.backend_driver import BackendCluster
-from kvpoll.testing.fuzzing.playing.cluster import Cluster
+from kvpoll.testing.fuzzing.case import SIDES
+from kvpoll.testing.fuzzing.given import Flags, given_of, paths_in
+from kvpoll.testing.fuzzing.playing.cluster import Cluster, cannot_run
 from kvpoll.testing.fuzzing.sglang.driver import sglang_over
+from kvpoll.testing.fuzzing.vllm.catalogue import DECLARED
+from kvpoll.testing.fuzzing.vllm.declaration import Connector
 from kvpoll.testing.fuzzing.vllm.driver import vllm_over
 from kvpoll.testing.sglang_backends import BUILT_IN
 
-CONNECTORS: Final = ("NixlConnector", "NixlPushConnector", "MooncakeConnector", "KvpollConnector")
-"""For suggestions. Any name that vLLM knows is accepted."""
+LACKING: Final = {
+    "ascend": "a stand-in for memfabric_hybrid, and the KV pools of an NPU",
+    "fake": "KV to check: it reports Success without a transfer",
+}
+"""SGLang's backends that the fuzzer cannot run, with what it lacks."""
 
 
 def driver_of(backend: Any, schedulers: bool | None = None) -> type[Cluster]:
     """The driver for what ``fuzz`` was given. Raises BadInput.
 
     schedulers: whether an SGLang backend runs under SGLang's schedulers. By default the built-in ones and their
-    subclasses do. Others may use a transfer library that has no stand-in.
+    subclasses do, and those that declare ``libraries``. Others may use a transfer library that has no stand-in.
     """
     if isinstance(backend, type) and issubclass(backend, Cluster):
         return backend
@@ -31,7 +38,7 @@ def driver_of(backend: Any, schedulers: bool | None = None) -> type[Cluster]:
             raise BadInput("a vLLM connector always runs under vLLM's scheduler; leave out --no-schedulers")
         return vllm_connector(backend)
     suite = _suite(backend)
-    if isinstance(suite, tuple(BUILT_IN.values())) if schedulers is None else schedulers:
+    if (isinstance(suite, tuple(BUILT_IN.values())) or suite.libraries) if schedulers is None else schedulers:
         return sglang_over(suite)
     return type("Driver", (BackendCluster,), {"suite": suite})
 
@@ -46,20 +53,48 @@ def without_schedulers(backend: Any) -> type[Cluster]:
     return driver_of(backend, schedulers=False)
 
 
-def vllm_connector(config: str | Mapping[str, Any], decode: str | Mapping[str, Any] | None = None) -> type[Cluster]:
+def vllm_connector(
+    config: str | Mapping[str, Any] | type[Connector],
+    decode: str | Mapping[str, Any] | None = None,
+    declared: Sequence[type[Connector]] = (),
+) -> type[Cluster]:
     """The driver for a vLLM connector. Raises BadInput.
 
-    config: its name, or ``--kv-transfer-config`` as JSON text or a dictionary. decode: decode's, if it differs.
+    config: its name, ``--kv-transfer-config`` as JSON text or a dictionary, or a subclass of ``Connector``.
+    decode: decode's configuration, if it differs. declared: the declarations of a MultiConnector's members.
     """
-    configs = _config(config), None if decode is None else _config(decode)
-    return vllm_over(*configs)
+    own = [config, *declared] if isinstance(config, type) else declared
+    for each in own:
+        if not (isinstance(each, type) and issubclass(each, Connector) and "kv_connector" in each.config):
+            raise BadInput(
+                f"{each!r} declares no connector; derive it from Connector, and name kv_connector in its config"
+            )
+    prefill = _config(config.config if isinstance(config, type) else config)
+    return vllm_over(prefill, None if decode is None else _config(decode), own)
+
+
+def configured(
+    backend: Any,
+    flags: Flags = (),
+    *,
+    prefill_flags: Flags = (),
+    decode_flags: Flags = (),
+    fields: str | Mapping[str, Any] = "",
+) -> type[Cluster]:
+    """The driver that runs a backend with your configuration, which is saved in each finding. Raises BadInput.
+
+    * flags: for both engines, as one command line or a list of words. prefill_flags, decode_flags: for one side.
+    * fields: added to each request, as in the engine's HTTP API; JSON text or a dictionary.
+    """
+    driver, given = driver_of(backend), given_of(flags, prefill_flags, decode_flags, fields)
+    return type("Driver", (driver,), {"given": given, "paths": (*driver.paths, *paths_in(*map(given.words, SIDES)))})
 
 
 def is_connector(backend: Any) -> bool:
     """Whether this names a vLLM connector, and not an SGLang backend."""
     if isinstance(backend, str):
         return backend.lstrip().startswith("{") or (backend.isidentifier() and "Connector" in backend)
-    return isinstance(backend, Mapping)
+    return isinstance(backend, Mapping) or (isinstance(backend, type) and issubclass(backend, Connector))
 
 
 def _config(given: Any) -> dict[str, Any]:
@@ -76,8 +111,10 @@ def _config(given: Any) -> dict[str, Any]:
 
 def _suite(backend: Any) -> BackendConformance:
     if isinstance(backend, str):
+        if backend in LACKING:
+            raise cannot_run(backend, LACKING[backend])
         if backend not in BUILT_IN:
-            raise BadInput(f"unknown backend {backend!r}{nearest(backend, [*BUILT_IN, *CONNECTORS])}")
+            raise BadInput(f"unknown backend {backend!r}{nearest(backend, [*BUILT_IN, *DECLARED])}")
         backend = BUILT_IN[backend]
     if isinstance(classes := backend, BackendClasses):
         backend = type("Given", (BackendConformance,), {"classes": lambda self: classes})
@@ -85,6 +122,6 @@ def _suite(backend: Any) -> BackendConformance:
     if not isinstance(suite, BackendConformance):
         raise BadInput(
             f"{backend!r} is no backend; give BackendClasses or a subclass of BackendConformance for SGLang, or a "
-            "--kv-transfer-config with kv_connector and kv_connector_module_path for vLLM"
+            "subclass of Connector or a --kv-transfer-config with kv_connector and kv_connector_module_path for vLLM"
         )
     return suite

@@ -81,7 +81,7 @@ class Memory:
             self._cluster.emit(trace.Computed, node, job.incarnation, begin // CHUNK_TOKENS, ())
         if node[0] == "D" and (node, job.number) not in self._begun:
             self._begun.add((node, job.number))
-            self._cluster.has_loaded |= begin > request.shared
+            self._cluster.has_loaded |= begin > request.shared + request.answered
             self._cluster.emit(trace.Committed, node, job.incarnation, (), None, job.pair)
         if token_ids is not None and token_ids != (self.tags(job)[begin : begin + len(token_ids)] >> 32).tolist():
             self._misread(job, "input token", f"position {begin} has the id {token_ids[0]}")
@@ -90,7 +90,7 @@ class Memory:
         """Compare the tags that a pass reads with the right ones, which broadcast to them. what: such as "KV"."""
         if (is_wrong := found != expected).any():
             right = int(np.broadcast_to(expected, found.shape)[is_wrong][0])
-            place = f"{what} of token {right >> 16 & 0xFFFF}"
+            place = f"{what} of token {right >> 16 & tags.POSITION}"
             self._misread(job, place, tags.difference(int(found[is_wrong][0]), right, self._pairs))
 
     def check_output(self, job: Job, token_ids: Iterable[int]) -> None:
@@ -132,11 +132,14 @@ class Memory:
                 if begin < end:
                     ctypes.memset(target + begin - source, tags.FREED, end - begin)
 
-    def landed(self, write: Write, ranges: list[list[int]]) -> None:
-        """Record that these ranges of a transfer have been written, and report a page that has changed hands."""
+    def landed(self, write: Write, ranges: list[list[int]], is_ordered: bool = False) -> None:
+        """Record that these ranges of a transfer have been written, and report a page that has changed hands.
+
+        is_ordered: the worker waits for the transfer, so the next owner of a page cannot have used it.
+        """
         pages, node, job = self._pages(write.target, ranges, 1), write.target.name, write.job
         self._cluster.emit(trace.WriteLanded, node, write.number, job.incarnation if job else NOBODY, _numbers(pages))
-        for page in pages:
+        for page in () if is_ordered else pages:
             now = self._holders_of(write.target, page)
             if now is None or (now and not any(each in write.holders[page] for each in now)):
                 holder = next(iter(now)).pair if now else None

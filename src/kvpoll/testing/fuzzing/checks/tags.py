@@ -18,7 +18,10 @@ from kvpoll.testing.fuzzing.playing.cluster import Job
 VOCABULARY: Final = 1024
 TOKENS_MAX: Final = PROMPT_MAX + ANSWER_MAX + 8
 SHARED, OWN, AFTER_SHARED, ANSWER = 99, 100, 200, 400
-"""The token id of the shared text, and the first ids of the other kinds."""
+"""The token id of the first shared text, and the first ids of the other kinds."""
+
+SALTED, POSITION = 1 << 31, 0x7FFF
+"""The bit in the tags of a request with a cache salt, which shares no KV with others; the mask of a position."""
 
 FREED, FROM_FREED = -1, "it was sent from a page that had been freed"
 """What a transfer reads from a free page, and how a violation describes that."""
@@ -26,14 +29,21 @@ FREED, FROM_FREED = -1, "it was sent from a page that had been freed"
 
 def prompt(job: Job) -> list[int]:
     """The token ids of a request's prompt."""
-    shared = min(job.request.shared, job.request.tokens)
-    return [SHARED] * shared + [OWN + (job.retries or job).number] * (job.request.tokens - shared)
+    request = job.request
+    shared = min(request.shared, request.tokens)
+    known = [SHARED - request.text] * shared + [ANSWER + AFTER_SHARED + shared] * request.answered * bool(shared)
+    return (known + [OWN + (job.retries or job).number] * request.tokens)[: request.tokens]
 
 
 def answer(job: Job) -> int:
     """The token that the model generates for a request, at every step."""
     last = prompt(job)[-1]
-    return ANSWER + (AFTER_SHARED + job.request.tokens if last == SHARED else last)
+    return last if last >= ANSWER else ANSWER + (AFTER_SHARED + job.request.tokens if last <= SHARED else last)
+
+
+def salt(job: Job) -> str | None:
+    """The cache salt that was generated for a request."""
+    return "generated" if "cache_salt" in job.request.fields else None
 
 
 def of_tokens(job: Job) -> Any:
@@ -42,7 +52,7 @@ def of_tokens(job: Job) -> Any:
     A recurrent state has the tag of the last token that it includes.
     """
     ids = np.array(prompt(job) + [answer(job)] * (TOKENS_MAX - job.request.tokens), np.int64)
-    return ids << 32 | np.arange(TOKENS_MAX) << 16
+    return ids << 32 | np.arange(TOKENS_MAX) << 16 | SALTED * bool(salt(job))
 
 
 def lane(layer: int, head: Any) -> Any:
@@ -52,7 +62,7 @@ def lane(layer: int, head: Any) -> Any:
 
 def difference(found: int, expected: int, pairs: dict[int, Pair]) -> str:
     """Say what a wrong tag is. pairs: of the requests, by their number."""
-    token, position = found >> 32, found >> 16 & 0xFFFF
+    token, position = found >> 32, found >> 16 & POSITION
     if found == FREED:
         return FROM_FREED
     if not (0 < token < VOCABULARY and position < TOKENS_MAX):
@@ -60,6 +70,8 @@ def difference(found: int, expected: int, pairs: dict[int, Pair]) -> str:
     if token != expected >> 32:
         owner = pairs.get(token % ANSWER - OWN)
         return f"it holds data of {said(owner) if owner else 'another prompt'}"
-    if position != expected >> 16 & 0xFFFF:
+    if (found ^ expected) & SALTED:
+        return "it holds data of a request with another cache salt"
+    if position != expected >> 16 & POSITION:
         return f"it holds that of token {position}"
     return f"it holds that of layer {found >> 8 & 0xFF}, head {found & 0xFF}"

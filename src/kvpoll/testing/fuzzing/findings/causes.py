@@ -29,7 +29,7 @@ FAMILIES: Final = {
 DISTURBED, FAILED, SEVERAL = "a disturbance", "a failed request", "several requests"
 _INCIDENTAL: Final = ("no cancelling router", "fault past the timeout", "small pools", SEVERAL)
 _TIMING: Final = re.compile(
-    r"(async_scheduling|chunks|priorities|polling_interval|no_streaming|logprobs|second .*|tp 4)$"
+    r"(async_scheduling|chunks|priorities|polling_interval|no_streaming|.*logprobs|stream|stop_token|second .*|tp 4)$"
 )
 """What changes the timing of a case, and so helps a race to show without being its cause."""
 

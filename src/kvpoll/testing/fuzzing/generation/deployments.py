@@ -8,7 +8,10 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Any, Final, TypeVar
 
-from kvpoll.testing.fuzzing.case import Case, Engine, Setup, Topology
+from msgspec.structs import replace
+
+from kvpoll.spec.source import BadInput
+from kvpoll.testing.fuzzing.case import SIDES, Case, Engine, Setup, Topology
 from kvpoll.testing.fuzzing.playing.cluster import Cluster
 
 Card = TypeVar("Card")
@@ -28,7 +31,14 @@ VARIED: Final = (
     Topology(second="prefill"), Topology(second="decode"),
 )  # fmt: skip
 
-CANDIDATES: Final = 6
+ALONE: Final = tuple(Topology(decode=each, alone=True) for each in (ONE, ONE, ONE, TP2))
+SHARING: Final = (Topology(), Topology(TP2, TP2), Topology(TP2), Topology(second="decode", alone=True))
+"""For caches without a transfer connector: one engine, and engines that share a cache."""
+
+CANDIDATES, DRAWS_MAX = 6, 1000
+
+TIGHT_PAGES, TIGHT = (5, 6), 0.15
+"""Pools that the longest prompts do not fit into, and the share of the deployments in which one side has such."""
 
 
 def deck(cards: Sequence[Card], order: random.Random) -> Iterator[Card]:
@@ -37,12 +47,27 @@ def deck(cards: Sequence[Card], order: random.Random) -> Iterator[Card]:
         yield from order.sample(cards, len(cards))
 
 
+def plain(driver: type[Cluster]) -> Case:
+    """The simplest deployment that a driver accepts. Raises BadInput if there is none."""
+    return Deployments(driver, random.Random(0)).plain
+
+
 class Deployments:
-    """Those that a driver accepts, as cases without steps."""
+    """Those that a driver accepts, as cases without steps. Raises BadInput if there is none."""
 
     def __init__(self, driver: type[Cluster], order: random.Random) -> None:
         self._driver, self._random = driver, order
-        self._small, self._varied = (deck(list(filter(self._accepts, each)), order) for each in (SMALL, VARIED))
+        flags = {name for side in SIDES for name in driver.given.flags(side)}
+        self._implied = {driver.implied[name] for name in flags & driver.implied.keys()}
+        self._implied &= {each for group in driver.options for each in group}
+        kinds: tuple[Sequence[Topology], ...] = SMALL, VARIED
+        if driver.is_cache:
+            kinds = ALONE, (*ALONE, Topology(decode=TP4, alone=True), *SHARING * driver.is_cache_shared)
+        small, varied = ([each for each in map(self._sized, kind) if self._least(each)] for kind in kinds)
+        if not small + varied:
+            raise BadInput("it supports none of the generated topologies; change the parallel sizes, or its `accepts`")
+        self._small, self._varied = deck(small or varied, order), deck(varied or small, order)
+        self.plain = self._least((small + varied)[0])[0]
         self._tried = Counter[Any]()
 
     def without_setup(self) -> Case:
@@ -52,29 +77,44 @@ class Deployments:
     def small(self) -> Case:
         """Few ranks and options: its cases are cheap to run and to shrink, and no faulty option ends them early."""
         topology = next(self._small)
-        return Case(topology, setup=self._setup(topology, 0.35, 0.35))
+        return self._draw(topology, 0.35, 0.35)
 
     def varied(self) -> Case:
         """Of some random ones, that whose pairs of sizes and options have been tried least."""
         topology = next(self._varied)
-        cases = [Case(topology, setup=self._setup(topology, 0.55, 0.7)) for _ in range(CANDIDATES)]
+        cases = [self._draw(topology, 0.55, 0.7) for _ in range(CANDIDATES)]
         best = max(cases, key=lambda case: sum(1 / (1 + self._tried[pair]) for pair in self._pairs(case)))
         self._tried.update(self._pairs(best))
         return best
 
-    def _accepts(self, topology: Topology) -> bool:
-        driver, options = self._driver, [(), *((each,) for group in self._driver.options for each in group)]
-        return driver.accepts(topology) and any(driver.accepts_setup(topology, Setup(options=each)) for each in options)
+    def _sized(self, topology: Topology) -> Topology:
+        """With the sizes that the user's flags fix."""
+        sides, given = SIDES[topology.alone :], self._driver.given
+        return replace(topology, **{side: replace(topology.engine(side), **given.sizes(side)) for side in sides})
 
-    def _setup(self, topology: Topology, single: float, several: float) -> Setup:
+    def _case(self, topology: Topology, setup: Setup, cards: Sequence[str]) -> Case | None:
+        """A deployment with these options, if the driver accepts it."""
+        setup = replace(setup, options=tuple(sorted(self._implied.union(*(each.split("+") for each in cards)))))
+        is_accepted = self._driver.accepts(topology) and self._driver.accepts_setup(topology, setup)
+        return Case(topology, setup=setup, given=self._driver.given) if is_accepted else None
+
+    def _least(self, topology: Topology) -> list[Case]:
+        """The first accepted deployment of a topology with at most one option, if there is one."""
+        choices = [(), *((each,) for group in self._driver.options for each in group)]
+        return list(itertools.islice(filter(None, (self._case(topology, Setup(), each) for each in choices)), 1))
+
+    def _draw(self, topology: Topology, single: float, several: float) -> Case:
         """single, several: the chance that a group with so many options is used."""
         pick, chance = self._random.choice, self._random.random
-        while True:
-            groups = [each for each in self._driver.options if chance() < (several if each[2:] else single)]
-            options = tuple(sorted(pick(each) for each in groups))
-            setup = Setup(pick((10, 14, 24, 40)), pick((10, 10, 14, 24)), pick((1, 2, 4, 4, 8)), options)
-            if self._driver.accepts_setup(topology, setup):
-                return setup
+        groups = [each for each in self._driver.options if self._implied.isdisjoint(each)]
+        for _ in range(DRAWS_MAX):
+            cards = [pick(each) for each in groups if chance() < (several if each[2:] else single)]
+            setup = Setup(pick((10, 14, 24, 40)), pick((10, 10, 14, 24)), pick((1, 2, 4, 4, 8)))
+            if getattr(self._driver, "has_limits", False) and chance() < TIGHT:
+                setup = replace(setup, **{f"{pick(SIDES[topology.alone :])}_pages": pick(TIGHT_PAGES)})
+            if case := self._case(topology, setup, cards):
+                return case
+        return self._least(topology)[0]
 
     def _pairs(self, case: Case) -> Iterator[Any]:
         prefill, decode = case.topology.prefill, case.topology.decode

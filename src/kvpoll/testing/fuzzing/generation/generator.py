@@ -1,63 +1,18 @@
-"""Draws cases from a seed. The generator reads what a driver can do, and knows no particular race."""
+"""Draws cases from a seed."""
 
 from __future__ import annotations
 
 import itertools
 import random
 from collections.abc import Iterator
-from typing import Any, Final
 
-from msgspec.structs import replace
-
-from kvpoll.testing.fuzzing.case import (
-    ANSWER_MAX,
-    COMMANDS,
-    FAULTS,
-    LIBRARY_FAULTS,
-    PAGE_TOKENS,
-    PROMPT_MAX,
-    SIDES,
-    Abort,
-    Case,
-    Fault,
-    Request,
-    Retry,
-    Step,
-    Topology,
-    Wait,
-)
-from kvpoll.testing.fuzzing.generation.deployments import Deployments, deck
+from kvpoll.testing.fuzzing.case import Case
+from kvpoll.testing.fuzzing.generation import interleavings
+from kvpoll.testing.fuzzing.generation.cache_steps import CacheDraw
+from kvpoll.testing.fuzzing.generation.deployments import Deployments
+from kvpoll.testing.fuzzing.generation.steps import Draw
 from kvpoll.testing.fuzzing.playing.cluster import Cluster
 from kvpoll.testing.fuzzing.playing.engine_cluster import EngineCluster
-
-DURATIONS_S: Final = (0.5, 3.0, 8.0, 20.0, 45.0)
-"""From below a heartbeat interval to above the timeouts."""
-
-MOMENTS_S: Final = (0.0, 0.03, 0.1)
-"""A few scheduler steps."""
-
-TURNS: Final = (1, 2, 3, 4, 5, 6, 10)
-"""A healthy request takes about six scheduler steps."""
-
-LENGTHS: Final = (1, 2, *(end + by for end in range(PAGE_TOKENS, PROMPT_MAX, PAGE_TOKENS) for by in (-1, 0, 1)))
-"""Around the ends of pages, which include those of the window and of chunks."""
-
-REQUESTS_ENOUGH: Final = 3
-"""A case with more gets no further episode."""
-
-SERVER_FAULTS: Final = ("crash", "message_drop", "late_start", "pause", "slow")
-
-WEIGHTS: Final = {"abort": 4, "load": 4, "transfer_fail": 4, "crash": 4, "retract": 2, "late": 2, "route": 2}
-"""How often a kind leads a case in each round, if more than once. These can hit a request in many different states."""
-
-DELAYS: Final = ("transfer_slow", "transfer_slow", "transfer_slow", "transfer_block", "message_delay", "starve")
-"""Faults that keep one rank in a state which is otherwise brief, so that another disturbance meets it there."""
-
-QUEUED: Final = ("abort", "crash", "route")
-"""The kinds that may also hit a request while it waits for decode's memory."""
-
-Kind = tuple[str, Any]
-"""A kind of disturbance, and whom it hits."""
 
 
 def generate(seed: int, driver: type[Cluster] = Cluster) -> Iterator[Case]:
@@ -68,159 +23,17 @@ def generate(seed: int, driver: type[Cluster] = Cluster) -> Iterator[Case]:
 def batches(seed: int, driver: type[Cluster]) -> Iterator[list[Case]]:
     """The same stream, in runs of cases that have one topology and set-up."""
     order = random.Random(seed)
-    deployments, draw = Deployments(driver, order), _Draw(driver, order)
+    deployments = Deployments(driver, order)
+    kinds = [Draw] * (not driver.is_cache) + [CacheDraw] * bool(driver.cache_faults)
+    draws = [kind(driver, order) for kind in kinds]
+    turns = itertools.cycle(draws)
     while True:
         if not issubclass(driver, EngineCluster):
-            yield [draw.case(deployments.without_setup())]
+            yield [next(turns).case(deployments.without_setup())]
             continue
         base = deployments.small()
-        yield [draw.case(base) for _ in range(2 * driver.batch // (len(base.topology.nodes()) - 1))]
+        count = 2 * driver.batch // max(2, len(base.topology.nodes()) - 1)
+        yield interleavings.with_repeats([next(turns).case(base) for _ in range(count)], order)
         for base in (deployments.varied(), deployments.varied()):
-            yield [draw.traffic(base), *(draw.case(base) for _ in range(4 if base.topology.second else 1))]
-
-
-class _Draw:
-    """The kinds of disturbance lead a case in turn. A case has only a few kinds, so that a frequent violation does not
-    hide the others.
-    """
-
-    def __init__(self, driver: type[Cluster], order: random.Random) -> None:
-        self._driver, self._is_engine, self._random = driver, issubclass(driver, EngineCluster), order
-        kinds: list[Kind] = [(kind, "bootstrap") for kind in SERVER_FAULTS if "bootstrap" in driver.targets]
-        kinds += [("message_drop", "bootstrap" if "bootstrap" in driver.targets else None), ("message_drop", None)]
-        own: list[Kind] = [(kind, None) for kind in driver.faults if kind not in ("slow", "busy")]
-        own += [("abort", side) for side in SIDES] + [("late", None)] + [("route", each) for each in driver.routes]
-        own += [("room", None)] * getattr(driver, "has_rooms", True)
-        own += [("retry", None), ("load", None)] * self._is_engine
-        kinds += [each for each in own for _ in range(WEIGHTS.get(each[0], 1) if self._is_engine else 1)]
-        self._kinds = [each for each in kinds if each[0] not in FAULTS or each[0] in driver.faults]
-        self._leads: dict[Topology | None, Iterator[Kind]] = {}
-
-    def _pick(self, *choices: Any) -> Any:
-        return self._random.choice(choices)
-
-    def _chance(self, share: float) -> bool:
-        return self._random.random() < share
-
-    def traffic(self, base: Case) -> Case:
-        """No fault: a long prompt, and then others that find none, some and all of theirs in the prefix caches."""
-        self._topology, self._rooms, self._shares = base.topology, itertools.count(1), False
-        first, *later = (self._request(is_long) for is_long in (True, True, False))
-        first = replace(first, shared=first.tokens)
-        later[0] = replace(later[0], shared=self._pick(PAGE_TOKENS, 40, later[0].tokens))
-        later.append(replace(first, room=next(self._rooms)))
-        self._random.shuffle(later)
-        return replace(base, steps=(first, Wait(until="answer"), *later))
-
-    def case(self, base: Case) -> Case:
-        """Steps for a deployment: one or two episodes, each a request with a few disturbances around it."""
-        pick, topology = self._pick, replace(base.topology, router_cancels=self._chance(0.4))
-        shape = base.topology if self._is_engine else None
-        kinds = [next(self._leads.setdefault(shape, deck(self._kinds, self._random)))]
-        if topology.prefill.dp > 1 and topology.balance == Topology().balance and self._chance(0.25):
-            kinds = [("dp_shift", None)]
-        kinds += self._random.sample([each for each in self._kinds if each[0] != "late_start"], pick(0, 0, 0, 1, 1, 2))
-        kinds += [("abort", None)] * (
-            self._is_engine and self._chance(0.35 if kinds[0][0] in ("load", "retract") else 0.1)
-        )
-        self._topology, self._rooms, self._parts = topology, itertools.count(1), self._driver.parts(base.setup)
-        self._shares = (any("cache" in each for each in base.setup.options) and self._chance(0.6)) or self._chance(0.2)
-        has_history = self._chance(0.6 if self._shares or kinds[0][0] == "crash" else 0.25)
-        steps: list[Step] = [self._request(), self._wait()] if has_history else []
-        if "transfer_slow" in self._driver.faults and self._chance(0.3 if kinds[0][0] in ("route", "late") else 0.04):
-            stuck = Fault("transfer_slow", pick(*SIDES), DURATIONS_S[-1])  # an earlier request outlasts the timeouts
-            steps += [stuck, self._request(), Wait(until="transfer")]
-        is_queued = "busy" in self._driver.faults and kinds[0][0] in QUEUED and self._chance(0.2)
-        is_queued &= (base.setup.decode_pages <= 14 or base.setup.slots == 1) and base.topology.decode.pp == 1
-        steps += self._queued(*kinds[0]) if is_queued else self._episode(kinds)
-        again = [each for each in kinds if each[0] not in ("late_start", "crash", "load")]
-        if self._chance(0.25) and sum(isinstance(each, Request) for each in steps) <= REQUESTS_ENOUGH:
-            steps += [self._wait(), *self._episode(again)]
-        interleaving = pick(0, self._random.randrange(1, 1000)) * self._is_engine
-        return replace(
-            base, topology=topology, steps=tuple(each for each in steps if each != Wait()), interleaving=interleaving
-        )
-
-    def _episode(self, kinds: list[Kind]) -> list[Step]:
-        """A fault begins before its request or in the middle of it. Other requests wait for what is freed."""
-        pick, names = self._pick, {kind for kind, _ in kinds}
-        is_crowded = self._is_engine and ("load" in names or self._chance(0.25))
-        request = self._request(is_crowded)
-        others = [self._request(is_long=True) for _ in range(pick(1, 2, 2) * is_crowded)]
-        if names & {"load", "retract"}:  # they outgrow the pool, or are still running
-            answer = pick(6, 18, 18, ANSWER_MAX) if "load" in names else 6
-            fitting = {"tokens": pick(*LENGTHS[5:14])} if pick(True, False) else {}
-            request, *others = (replace(each, answer=answer, **fitting) for each in (request, *others))
-        ahead = pick(0, 0, 1, len(others))
-        before, behind, after = list[Step](others[:ahead]), others[ahead:], list[Step]()
-        for kind, whom in kinds:
-            if kind in ("abort", "retry"):
-                back = pick(len(behind), len(behind), self._random.randint(0, len(others)))
-                step = (Abort if kind == "abort" else Retry)(whom or pick(*SIDES, "decode"), back)
-                after += [self._moment(request), step]
-            elif kind == "late":
-                request = replace(request, late=pick(*SIDES), late_s=self._duration(3))
-            elif kind in ("route", "room", "dp_shift"):
-                request = replace(request, **{kind: {"route": whom, "room": pick(1, 2), "dp_shift": 1}[kind]})
-            elif kind in LIBRARY_FAULTS or (
-                kind not in (*COMMANDS, "load") and self._chance(0.2 if kind == "crash" else 0.5)
-            ):
-                before.insert(0, self._fault(kind, whom))
-            elif kind != "load":
-                after += [self._moment(request), self._fault(kind, whom)]
-        if names & {"connect_fail", "notify_fail"} and self._driver.routes and self._chance(0.4):
-            request = replace(request, route=pick(*self._driver.routes))  # its calls only clean up
-        if self._is_engine and self._chance(0.45) and (kind := pick(*DELAYS)) in self._driver.faults:
-            for_s = pick(0.03, 0.1, 0.1, 0.5, 0.5, 3.0, DURATIONS_S[-1])
-            before.insert(pick(0, int(bool(before))), replace(self._fault(kind, None), for_s=for_s))
-        if "room" in names or self._chance(0.3):
-            route = pick("both", *self._driver.routes) if self._chance(0.3) else "both"
-            after += [Wait(pick(0, 0, *TURNS)), replace(self._request(), route=route)]
-        return [*before, request, *behind, *after]
-
-    def _queued(self, kind: str, whom: Any) -> list[Step]:
-        """A request waits for the pages of a long answer on decode, and is disturbed meanwhile."""
-        running, waiting = (replace(self._request(), tokens=PROMPT_MAX, shared=0, second=False) for _ in range(2))
-        steps: list[Step] = [
-            replace(running, answer=ANSWER_MAX),
-            Wait(until="transfer"),
-            waiting,
-            Wait(4, until="decode"),
-        ]
-        steps.append(Fault("busy", "decode", DURATIONS_S[-1]))
-        if kind == "route":
-            return [*steps, replace(self._request(), route=whom)]
-        return [*steps, Abort(whom) if kind == "abort" else self._fault(kind, "prefill")]
-
-    def _fault(self, kind: Any, whom: Any) -> Fault:
-        pick, is_transfer = self._pick, "transfer" in kind
-        part = pick(None, None, *self._parts) if is_transfer else None
-        spared = pick(0, 1, 2) if "message" in kind else pick(0, 0, 0, 0, 1, 2) if is_transfer and not part else 0
-        for_s = 0.0 if kind == "flush" or (kind.endswith("_fail") and pick(True, False)) else self._duration()
-        return Fault(kind, whom or pick(*SIDES), for_s, pick(0, 1, 2, 3), spared, part)
-
-    def _request(self, is_long: bool = False) -> Request:
-        pick, request = self._pick, Request(next(self._rooms))
-        if not self._is_engine:
-            return request
-        others = (self._random.randint(50 if is_long else 3, PROMPT_MAX) for _ in range(4))
-        tokens = pick(*(LENGTHS[8:] if is_long else (1, *LENGTHS)), *others)
-        shared = pick(0, PAGE_TOKENS, 40, 4 * PAGE_TOKENS, tokens, tokens) * self._shares
-        second = bool(self._topology.second) and pick(False, True)
-        return replace(request, tokens=tokens, answer=pick(1, 2, 2, 2, 2, 3), shared=min(shared, tokens), second=second)
-
-    def _duration(self, count: int = len(DURATIONS_S)) -> float:
-        """With schedulers, a fault may also end just when a timeout does."""
-        timed = (*MOMENTS_S, *MOMENTS_S[1:], *DURATIONS_S, Case().timeout_s, DURATIONS_S[-1])
-        return float(self._pick(*(timed if self._is_engine else DURATIONS_S[:count])))
-
-    def _moment(self, request: Request | None = None) -> Wait:
-        """Some point in the life of the latest request."""
-        if request and request.answer > 3 and self._chance(0.5):
-            return Wait(self._random.randint(3, request.answer + 2), until="transfer")
-        until = self._pick(None, "decode", "transfer", "transfer") if self._is_engine else None
-        return Wait(self._pick(0, 0, 0, 1, 1, 2, 3, 4) if until else self._pick(0, *TURNS), until=until)
-
-    def _wait(self) -> Wait:
-        ends = [Wait(until="answer")] * 4 * self._is_engine
-        return self._random.choice([Wait(), self._moment(), self._moment(), Wait(for_s=self._duration()), *ends])
+            count = 4 if base.topology.second or driver.cache_faults else 1
+            yield [draws[-1].traffic(base), *(next(turns).case(base) for _ in range(count))]

@@ -19,13 +19,14 @@ from kvpoll.testing.fuzzing.case import (
     Case,
     Fault,
     Request,
+    Reset,
     Retry,
     Setup,
     Step,
     Topology,
     Wait,
 )
-from kvpoll.testing.fuzzing.generation.generator import DURATIONS_S, TURNS
+from kvpoll.testing.fuzzing.generation.steps import DURATIONS_S, TURNS
 
 SIMPLER: Final = {
     "pause": ("slow", "starve"),
@@ -34,7 +35,7 @@ SIMPLER: Final = {
 }
 """Ordinary faults, with those that they can often replace, so that their findings become one."""
 
-SHORT: Final = {name: getattr(Request(), name) for name in ("tokens", "answer", "shared", "second")}
+SHORT: Final = {name: getattr(Request(), name) for name in ("tokens", "answer", "shared", "second", "text", "answered")}
 
 Candidates = Iterator[tuple[tuple[Any, ...], Case]]
 """Simpler cases, each with a name for what was changed."""
@@ -70,14 +71,16 @@ def _simpler(case: Case, room: int | None) -> Candidates:
             new = new[:-1]
         return replace(case, steps=new)
 
-    plain = Topology(router_cancels=case.topology.router_cancels)
+    plain = Topology(router_cancels=case.topology.router_cancels, alone=case.topology.alone)
     requests = {at: step for at, step in enumerate(steps) if isinstance(step, Request)}
-    yield ("plain",), Case(plain, steps, case.timeout_s)
+    yield ("plain",), Case(plain, steps, case.timeout_s, given=case.given)
     if others := [at for at, step in requests.items() if room and ROOM_BASE + step.room != room]:
         yield ("others",), with_steps(*_without(steps, others))
     yield ("topology",), replace(case, topology=plain)
     yield ("setup",), replace(case, setup=Setup())
     yield ("lengths",), with_steps(*(replace(each, **SHORT) if isinstance(each, Request) else each for each in steps))
+    bare = [replace(each, fields=()) if isinstance(each, Request) else each for each in steps]
+    yield ("fields",), with_steps(*bare)
     yield ("deployment", "interleaving"), replace(case, interleaving=0)
     kinds = [kind for kind in dict.fromkeys(map(_kind, steps)) if kind is not Request]
     if len(steps) > 5:
@@ -121,7 +124,8 @@ def _simpler_deployments(case: Case) -> Candidates:
     for side in SIDES:
         changes += [{side: replace(topology.engine(side), **{axis.name: 1})} for axis in fields(topology.prefill)]
         changes.append({side: replace(topology.engine(side), tp=min(2, topology.engine(side).tp))})
-    changes += [{each.name: each.default} for each in fields(topology) if each.name not in SIDES]
+    changes += [{each.name: each.default} for each in fields(topology) if each.name not in (*SIDES, "alone")]
+    changes.append({"alone": True, "prefill": Topology().prefill})
     for number, change in enumerate(changes):
         yield ("deployment", number), replace(case, topology=replace(topology, **change))
     for option in setup.options:
@@ -137,7 +141,10 @@ def _simpler_values(step: Step, before: tuple[Step, ...], steps: tuple[Step, ...
             end = (step.tokens + 1) // PAGE_TOKENS * PAGE_TOKENS
             yield from ({"tokens": tokens} for tokens in (end - 4, end + 4) if tokens > 0)
         yield {"late": None, "late_s": 0.0}
-        yield from ({name: getattr(plain, name)} for name in ("dp_shift", "route", "shared", "second"))
+        yield from (
+            {name: getattr(plain, name)} for name in ("dp_shift", "route", "shared", "second", "text", "answered")
+        )
+        yield from ({"fields": tuple(each for each in step.fields if each != name)} for name in step.fields)
         yield {"answer": min(step.answer, plain.answer)}
         if any(isinstance(other, Request) and other.room == step.room for other in before):
             used = {other.room for other in steps if isinstance(other, Request)}
@@ -150,6 +157,8 @@ def _simpler_values(step: Step, before: tuple[Step, ...], steps: tuple[Step, ...
         yield from [{"for_s": 0.0}] * step.kind.endswith(("_fail", "_partial"))
         yield from ({"kind": kind} for kind, others in SIMPLER.items() if step.kind in others)
         yield from ({"rank": 0}, {"spared": 0}, {"part": None})
+    elif isinstance(step, Reset):
+        yield {"preempts": False}
     else:
         yield {"back": 0}
     if isinstance(step, Wait | Fault):

@@ -10,7 +10,7 @@ from __future__ import annotations
 import ctypes
 import sys
 import traceback
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, ClassVar, Final
 
@@ -19,7 +19,7 @@ import numpy as np
 from kvpoll.testing.fuzzing.case import Fault
 from kvpoll.testing.fuzzing.checks import sources
 from kvpoll.testing.fuzzing.checks.memory import Memory
-from kvpoll.testing.fuzzing.virtual.kernel import Kernel, Signal, current, sleep, switch_point
+from kvpoll.testing.fuzzing.virtual.kernel import Kernel, Signal, current, polled, running, sleep, switch_point, wait
 
 LATENCY_S: Final = 0.005
 
@@ -41,14 +41,39 @@ class Armed:
 
 
 class Port:
-    """One agent's end of the fabric. regions: the lengths of its registered memory, by address."""
+    """One agent's end of the fuzzer's network, on which the stand-in for a transfer library is built.
 
-    def __init__(self, name: str) -> None:
-        self.name, self.process, self.fabric, self.is_open = name, current(), Fabric.present, True
+    Create it in the process of its rank. Its transfers get the faults of the case, and are checked against the pools.
+
+    * name: by which peers ``find`` it; by default a new one.
+    * is_cache: it moves KV between an engine and a cache. It may then read pages that are free but not yet reused.
+
+    regions: the lengths of its registered memory, by address. is_open: False once it is closed or its process is dead.
+    """
+
+    def __init__(self, name: str = "", is_cache: bool = False) -> None:
+        self.process, self.fabric, self.is_open, self.is_cache = current(), Fabric.present, True, is_cache
+        self.name = name = name or f"port{len(self.fabric.ports)}"
         self.regions: dict[int, int] = {}
         self.notifications: list[tuple[str, bytes]] = []
         self.fabric.ports[name] = self
         self.process.at_exit[self.close] = None
+
+    def find(self, name: str) -> Port | None:
+        """The port with this name in any process, even if it has been closed."""
+        return self.fabric.ports.get(name)
+
+    def connect(self, peer: Port) -> bool:
+        """Set up a connection. A fault makes this block, and return False."""
+        return self.fabric.connects(self, peer)
+
+    def write(self, peer: Port, rows: Iterable[Sequence[int]]) -> Transfer:
+        """Start to write rows of (local address, remote address, bytes), which must be valid memory. This may block."""
+        return self.fabric.post(self, peer, [[int(ours), int(theirs), int(size)] for ours, theirs, size in rows], False)
+
+    def read(self, peer: Port, rows: Iterable[Sequence[int]]) -> Transfer:
+        """As ``write``, from the remote addresses to the local ones."""
+        return self.fabric.post(self, peer, [[int(theirs), int(ours), int(size)] for ours, theirs, size in rows], True)
 
     def close(self) -> None:
         """The agent has been destroyed, or its process has ended."""
@@ -59,17 +84,34 @@ class Port:
 
 
 class Transfer:
-    """A posted transfer. is_ok: what the library has reported; None until then. changed: notified when it has."""
+    """A posted transfer. is_ok: what the library has reported; None until then. changed: notified when it has.
+
+    landed: how many of its rows have been written.
+    """
 
     def __init__(self, own: Port, peer: Port, ranges: Ranges, is_read: bool, move: Move | None) -> None:
         self.source, self.target = (peer, own) if is_read else (own, peer)
         self.ranges, self.is_read, self.changed = ranges, is_read, Signal()
         self.is_ok: bool | None = None
+        self.landed, self.is_ordered = 0, False
         self.was_refused = False  # the call itself has failed
         self._fabric, self._sent, self._move = own.fabric, list[bytes](), move
         posted_by = sources.innermost(traceback.walk_stack(sys._getframe()))
         self.write = own.fabric.memory.posted(self.source.process, self.target.process, ranges, posted_by)
         own.fabric.flying.append(self)
+
+    def poll(self) -> bool | None:
+        """Whether it has succeeded; None while it is in progress. A thread that spins on this lets time pass."""
+        if self.is_ok is None:
+            polled()
+        return self.is_ok
+
+    def wait(self, timeout_s: float | None = None) -> bool | None:
+        """Block until it has ended or the time is over, and return as ``poll``. It goes on after a timeout."""
+        self.is_ordered = self.source.is_cache and running.task is not None and running.task.is_main
+        wait(lambda: self.is_ok is not None, (self.changed,), timeout_s)
+        self.is_ordered = False
+        return self.is_ok
 
     def leave_source(self) -> None:
         """Take the bytes now, as a socket's buffer does."""
@@ -84,12 +126,12 @@ class Transfer:
         for index, (source, target, size) in enumerate(() if self._move else ranges):
             ctypes.memmove(target, self._sent[index] if self._sent else source, size)
         if self.write is not None:
-            if ranges and not self._sent:
+            if ranges and not self._sent and not self.source.is_cache:
                 memory.spoil(self.write, ranges)
             if ranges:
-                memory.landed(self.write, ranges)
+                memory.landed(self.write, ranges, self.is_ordered)
             memory.settled(self.write, share == 1)
-        self._move = None
+        self._move, self.landed = None, len(ranges)
         self._fabric.flying.remove(self)
         self.report(share == 1)
 
@@ -116,8 +158,9 @@ class Fabric:
 
         pools: those that the transfer writes to.
         """
+        parts = ("cache",) if ports[0].is_cache else (None, *pools)
         for armed in self.armed:
-            is_meant = armed.fault.kind.startswith(call) and armed.fault.part in (None, *pools)
+            is_meant = armed.fault.kind.startswith(call) and armed.fault.part in parts
             if is_meant and any(each.process.name == armed.node for each in ports):
                 armed.spared -= 1
                 if armed.spared < 0:
@@ -131,6 +174,12 @@ class Fabric:
         if (fault := self.fire("connect", own, peer)) and fault.for_s:
             sleep(fault.for_s)
         return fault is None
+
+    def copy(self, own: Port, ranges: Ranges) -> Transfer:
+        """Start a copy of a device, which can be slow but does not fail. This does not block."""
+        transfer, fault = Transfer(own, own, ranges, False, None), self.fire("transfer_slow", own)
+        self.kernel.later(LATENCY_S + (fault.for_s if fault else 0.0), transfer.land)
+        return transfer
 
     def post(self, own: Port, peer: Port, ranges: Ranges, is_read: bool, move: Move | None = None) -> Transfer:
         """Start a transfer of checked ranges. This may block. A read that has failed writes nothing more."""

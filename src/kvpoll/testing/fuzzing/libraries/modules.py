@@ -1,10 +1,12 @@
-"""Makes the stand-ins importable as ``nixl`` and ``mooncake``, and fits kvpoll's transports to the virtual network."""
+"""Makes the stand-ins importable under their libraries' names, and fits kvpoll's transports to the virtual network."""
 
 from __future__ import annotations
 
 import contextlib
 import os
 import sys
+from collections.abc import Mapping
+from importlib import import_module
 from importlib.machinery import ModuleSpec
 from types import ModuleType, SimpleNamespace
 from typing import Final
@@ -33,14 +35,35 @@ def install(is_real: bool = False) -> None:
     )
     vars(generations).update(listeners=dict, open_files=set)
     vars(transport).update(open_interfaces=list, listeners=dict, diverted=lambda *_: contextlib.nullcontext(0))
-    imported = real.classes() if is_real else []
-    for name, source in () if is_real else STAND_INS.items():
-        classes = {key: value for key, value in vars(source).items() if key.startswith(("nixl", "TransferEngine"))}
-        loaded = vars(sys.modules[name]) if name in sys.modules else {}  # a test module may have imported it
-        imported += [(loaded[key], each) for key, each in classes.items() if key in loaded]
-        module = sys.modules[name] = ModuleType(name)
-        vars(module).update(classes, __spec__=ModuleSpec(name, None), __path__=[])
-        if "." in name:
-            setattr(sys.modules[name.partition(".")[0]], name.partition(".")[2], module)
+    if not is_real:
+        provide(STAND_INS)
+    elif installed := real.classes():
+        rebind(installed)
+
+
+def provide(libraries: Mapping[str, object]) -> None:
+    """Make stand-ins importable. libraries: by module name, a module or a dictionary of its members."""
+    imported = []
+    for name, source in sorted(libraries.items()):
+        given = source if isinstance(source, Mapping) else vars(source)
+        members = {key: value for key, value in given.items() if not key.startswith("__") or key == "__version__"}
+        for key, old in vars(sys.modules[name]).items() if name in sys.modules else ():  # a test may have imported it
+            if isinstance(old, type) and members.get(key, old) is not old:
+                imported.append((old, members[key]))
+        vars(_new_module(name)).update(members)
     if imported:
         rebind(imported)
+
+
+def _new_module(name: str) -> ModuleType:
+    parent, _, last = name.rpartition(".")
+    module = ModuleType(name)
+    vars(module).update(__spec__=ModuleSpec(name, None), __path__=[])
+    if parent:
+        try:
+            package = import_module(parent)
+        except ImportError:
+            package = _new_module(parent)
+        setattr(package, last, module)
+    sys.modules[name] = module
+    return module

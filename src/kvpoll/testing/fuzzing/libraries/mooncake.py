@@ -60,9 +60,8 @@ class TransferEngine:
         return 0 if (peer := self._peer(peer_server_name)) and peer.is_open else FAILED
 
     def _peer(self, session: str) -> Port | None:
-        fabric = self._port.fabric
-        peer = fabric.ports.get(session.rpartition(":")[2])
-        if peer is None or not (peer in self._connected or (peer.is_open and fabric.connects(self._port, peer))):
+        peer = self._port.find(session.rpartition(":")[2])
+        if peer is None or not (peer in self._connected or (peer.is_open and self._port.connect(peer))):
             return None
         self._connected.add(peer)
         return peer
@@ -78,7 +77,7 @@ class TransferEngine:
 
     def _post(self, peer: Port, rows: Any, is_read: bool) -> Transfer | None:
         if is_registered(self._port.regions, rows[:, ::2]) and is_registered(peer.regions, rows[:, 1:]):
-            return self._port.fabric.post(self._port, peer, ranges_of(rows, is_read), is_read)
+            return (self._port.read if is_read else self._port.write)(peer, rows.tolist())
         return None
 
     def get_batch_transfer_status(self, numbers: list[int]) -> int:

@@ -155,7 +155,7 @@ class nixl_agent:
     def add_remote_agent(self, metadata: bytes) -> bytes:
         name, regions = json.loads(metadata)
         peer = self._port.fabric.ports[name]
-        if name not in self._remotes and not self._port.fabric.connects(self._port, peer):
+        if name not in self._remotes and not self._port.connect(peer):
             raise nixlBackendError("NIXL_ERR_BACKEND")
         self._remotes.setdefault(name, _Remote(peer, {})).regions.update(regions)
         return str(name).encode()

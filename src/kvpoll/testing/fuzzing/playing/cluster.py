@@ -6,13 +6,20 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from typing import Any, ClassVar, NamedTuple
 
+from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import Event, LoopStopped, Pair, Surveyed
 from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.testing.fuzzing.case import Case, Node, Request, Setup, Topology
+from kvpoll.testing.fuzzing.case import ANSWER_MAX, PROMPT_MAX, Case, Node, Request, Setup, Topology
 from kvpoll.testing.fuzzing.checks.evidence import Evidence
 from kvpoll.testing.fuzzing.checks.sources import Raised
 from kvpoll.testing.fuzzing.checks.tables import Entries
+from kvpoll.testing.fuzzing.given import Given
 from kvpoll.testing.fuzzing.system.processes import Processes
+
+
+def cannot_run(name: str, lacks: str) -> BadInput:
+    """The error for a connector or backend that would only give false findings."""
+    return BadInput(f"the fuzzer cannot run {name}, because it lacks {lacks}; see docs/fuzz-own.md")
 
 
 class Job(NamedTuple):
@@ -61,7 +68,11 @@ class Cluster(ABC):
     of its failure or None). invariants: those that its events decide. pipelines: it supports PP.
     is_only_polling: the schedulers have no timers of their own now, so time may pass in larger steps.
     title: names the tested code and its release, after ``prepare``. targets, faults, routes: what steps may name.
-    options: what ``Setup.options`` may name, in groups of which a case has at most one each.
+    options: what ``Setup.options`` may name, in groups of which a case has at most one each; "a+b" is both.
+    libraries: stand-ins, by module name. fields: what ``Request.fields`` may name, as in an HTTP request.
+    given: the user's flags and fields. implied: the option that each flag turns on.
+    cache_faults: the faults of its cache's transfers; empty if it has no cache. is_cache: it has nothing but caches.
+    token_limit: an engine may refuse a request whose prompt and answer are longer.
     lookup_s: the longest search for prefill. SGLang's decode asks 15 times, and each can take 6 s.
     is_prefill_first: decode gets a request when prefill has answered it.
     logged: the source lines at which the tested code has logged warnings. has_loaded: decode has used transferred KV.
@@ -74,6 +85,14 @@ class Cluster(ABC):
     faults: ClassVar[tuple[str, ...]] = ("crash", "message_drop", "late_start", "pause", "slow", "message_delay")
     routes: ClassVar[tuple[str, ...]] = ()
     options: ClassVar[tuple[tuple[str, ...], ...]] = ()
+    libraries: ClassVar[Mapping[str, object]] = {}
+    fields: ClassVar[Mapping[str, Mapping[str, Any]]] = {}
+    given: ClassVar[Given] = Given()
+    implied: ClassVar[Mapping[str, str]] = {}
+    cache_faults: ClassVar[tuple[str, ...]] = ()
+    is_cache: ClassVar[bool] = False
+    is_cache_shared: ClassVar[bool] = False
+    token_limit = PROMPT_MAX + ANSWER_MAX
     lookup_s: ClassVar[float] = 90.0
     paths: ClassVar[tuple[str, ...]] = ()  # that its configuration names; each case finds them as before the search
     is_prefill_first = False
@@ -103,6 +122,11 @@ class Cluster(ABC):
     def accepts_setup(cls, topology: Topology, setup: Setup) -> bool:
         """Whether it can run these options together, in a topology that it accepts."""
         return setup == Setup() and topology.second is None
+
+    @classmethod
+    def check(cls, given: Given) -> None:
+        """Raise BadInput unless it can run with these flags and request fields."""
+        raise BadInput("this driver takes no engine flags or request fields; leave them out, or add --schedulers")
 
     @classmethod
     def parts(cls, setup: Setup) -> tuple[str, ...]:

@@ -8,15 +8,16 @@ import os
 import tempfile
 import traceback
 from abc import abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any, ClassVar, Final
 
 from kvpoll.spec import trace
 from kvpoll.testing.fuzzing.case import COMMANDS, LIBRARY_FAULTS, Case, Node, Request, Setup, Topology
-from kvpoll.testing.fuzzing.checks import sources
+from kvpoll.testing.fuzzing.checks import sources, tags
 from kvpoll.testing.fuzzing.checks.calls import Calls
 from kvpoll.testing.fuzzing.checks.memory import Memory
 from kvpoll.testing.fuzzing.checks.unread import Unread
+from kvpoll.testing.fuzzing.given import merged
 from kvpoll.testing.fuzzing.libraries.fabric import Fabric
 from kvpoll.testing.fuzzing.playing.cluster import Cluster, Job
 from kvpoll.testing.fuzzing.virtual.kernel import Kernel, Signal, Task, current, rest, running
@@ -42,6 +43,7 @@ class EngineCluster(Cluster):
 
     warm_up: cases that run before any fork, so that lazy imports and caches are shared. batch: how many generated cases
     use one start of two ranks. has_rooms: the router chooses rooms, and may reuse one.
+    has_limits: it sets ``token_limit``, so a pool may be smaller than a request.
     """
 
     invariants: ClassVar[tuple[str, ...]] = ("S1", "S5", "S10", "L1", "L4", "L8", "L10", "R1")
@@ -49,6 +51,7 @@ class EngineCluster(Cluster):
     warm_up: ClassVar[tuple[Case, ...]] = (Case(steps=(Request(),)),)
     batch: ClassVar[int] = 12
     has_rooms: ClassVar[bool] = True
+    has_limits: ClassVar[bool] = False
     has_loaded = False
 
     def __init__(self, case: Case, processes: Any) -> None:
@@ -80,6 +83,15 @@ class EngineCluster(Cluster):
     @abstractmethod
     def command(self, side: str, kind: str, begins: bool) -> None:
         """Begin or end one of ``COMMANDS`` on the first engine of a side, which is up."""
+
+    def reset(self, side: str, preempts: bool) -> None:
+        """Perform a ``Reset`` on the first engine of a side, which is up. Only a driver with a cache gets one."""
+
+    def body(self, job: Job) -> dict[str, Any]:
+        """The fields of a request besides its prompt and length: the user's, and the generated ones."""
+        found = merged(self.case.given.body(), *(self.fields[name] for name in job.request.fields))
+        found |= {"stop_token_ids": [tags.answer(job)]} if "stop_token" in job.request.fields else {}
+        return found | ({"cache_salt": tags.salt(job)} if tags.salt(job) else {})
 
     @abstractmethod
     def held(self) -> dict[str, dict[str, int]]:
@@ -163,11 +175,20 @@ def _secret_file() -> str:
     return file.name
 
 
-def kvpoll_options(setup: Setup, given: dict[str, Any]) -> dict[str, Any]:
+def kvpoll_paths(given: dict[str, Any]) -> tuple[str, ...]:
+    """The group of options for the transport of kvpoll's adapters and its direction, unless the user fixes them."""
+    is_open = isinstance(own := given.get("options", {}), dict) and not own.keys() & {"reads", "fence"}
+    if "transport" in given:
+        return ("reads",) * (is_open and given["transport"] in TRANSPORTS[:2])
+    return TRANSPORTS[1:] + ("reads", "mooncake+reads") * is_open
+
+
+def kvpoll_options(options: Collection[str], given: dict[str, Any]) -> dict[str, Any]:
     """The options of kvpoll's adapters. Each process counts as a host of its own, so default secrets would differ."""
-    transport = next((each for each in TRANSPORTS if each in setup.options), TRANSPORTS[0])
+    transport = next((each for each in TRANSPORTS if each in options), TRANSPORTS[0])
     secrets = dict.fromkeys(("secret_file", "token_file"), _secret_file())
-    return {"transport": transport, "model": "tags", **given, **secrets}
+    reads = {"options": {"reads": True}} if "reads" in options else {}
+    return merged({"transport": transport, "model": "tags"}, reads, given, secrets)
 
 
 class _Log:

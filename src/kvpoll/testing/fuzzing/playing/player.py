@@ -26,6 +26,7 @@ from kvpoll.testing.fuzzing.case import (
     Case,
     Fault,
     Request,
+    Reset,
     Retry,
     Setup,
     Step,
@@ -34,6 +35,7 @@ from kvpoll.testing.fuzzing.case import (
 )
 from kvpoll.testing.fuzzing.checks.evidence import Evidence
 from kvpoll.testing.fuzzing.checks.message_events import with_messages
+from kvpoll.testing.fuzzing.generation.interleavings import overlaps
 from kvpoll.testing.fuzzing.playing import router
 from kvpoll.testing.fuzzing.playing.cluster import Cluster
 from kvpoll.testing.fuzzing.playing.engine_cluster import BUSY_STEP_S, EngineCluster
@@ -70,6 +72,7 @@ class Run(NamedTuple):
     has_loaded: bool
     fired: frozenset[str] = frozenset()
     evidence: Evidence = Evidence()
+    overlaps: int = 0
 
 
 def bounds_of(case: Case, driver: type[Cluster] = Cluster) -> Bounds:
@@ -159,7 +162,7 @@ class Player:
             engines.calls.merge()
         events = cluster.events
         if not is_traced and not invariants.judge(events, bounds, cluster.invariants).violations:
-            return Run([], [], cluster.logged, cluster.has_loaded)
+            return Run([], [], cluster.logged, cluster.has_loaded, overlaps=overlaps(events))
         events = with_messages(engines, [each.job for each in self._router.requests]) if engines else events
         violations = invariants.judge(events, bounds, cluster.invariants).violations
         violations = sorted((_with_stage(each, events) for each in violations), key=lambda violated: violated.t)
@@ -175,6 +178,8 @@ class Player:
             self._router.abort(step)
         elif isinstance(step, Retry):
             self._router.retry(step)
+        elif isinstance(step, Reset):
+            self._reset(step)
         elif isinstance(step, Wait):
             self._await(step.until)
             for _ in range(step.turns):
@@ -183,6 +188,14 @@ class Player:
         else:
             self._injector.begin(step)
             self._processes.settle()
+
+    def _reset(self, step: Reset) -> None:
+        """A shared cache loses what the requests of every engine have found in it, so they may fail."""
+        if self._engines and self._router.is_up(step.side):
+            name = f"reset{next(self._numbers)}"
+            self._emit(trace.FaultBegan, router.NAME, name, "flush", ())
+            self._engines.reset(step.side, step.preempts)
+            self._emit(trace.FaultEnded, router.NAME, name, "flush")
 
     def _await(self, until: str | None) -> None:
         if until and self._engines and self._router.requests:
@@ -254,10 +267,15 @@ class Player:
         The probes read the shared text from the prefix caches, so wrong KV that was left there is found.
         """
         case, requests, first = self._cluster.case, self._router.requests, len(self._router.requests)
-        shared = min(PROMPT_MAX - 4, max((each.job.request.shared for each in requests), default=0))
-        tokens = shared + (4 if (shared + 5) % PAGE_TOKENS > 2 else 1)  # not at a page's end, which has its own bugs
-        for _ in range(0 if self._cluster.is_broken else max(case.topology.prefill.dp, case.topology.decode.dp)):
-            self._router.admit(Request(PROBE_ROOMS + len(requests), tokens=tokens, shared=shared))
+        longest, texts = min(PROMPT_MAX, self._cluster.token_limit - 2) - 4, dict[int, int]()
+        for request in (each.job.request for each in requests if each.job.request.shared):
+            texts[request.text] = max(texts.get(request.text, 0), min(longest, request.shared))
+        if self._engines and self._engines.cache_faults and texts and self._router.is_up("decode"):
+            self._engines.command("decode", "flush", True)  # so that they load from the connector's cache
+        count = 0 if self._cluster.is_broken else max(case.topology.prefill.dp, case.topology.decode.dp)
+        for text, shared in ([*texts.items()] or [(0, 0)]) * count:
+            tokens = shared + (4 if (shared + 5) % PAGE_TOKENS > 2 else 1)  # a page's end has bugs of its own
+            self._router.admit(Request(PROBE_ROOMS + len(requests), tokens=tokens, shared=shared, text=text))
         probes = requests[first:]
         self._run(lambda: not any(routed.legs for routed in probes), case.timeout_s + PROMPT_S)
         return self._cluster.is_broken or not any(routed.legs or routed.cause for routed in probes)

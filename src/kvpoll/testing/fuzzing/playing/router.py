@@ -46,9 +46,11 @@ class Router:
         if prefill_dp != chosen % topology.prefill.dp:
             self._emit(trace.FaultBegan, NAME, job.rid, "dp_override", ())
             self._emit(trace.FaultEnded, NAME, job.rid, "dp_override")
-        routed = self._open(job, [side for side in SIDES if side != SKIPPED.get(request.route)])
+        routed = self._open(job, [side for side in SIDES[topology.alone :] if side != SKIPPED.get(request.route)])
         if request.route not in ("both", "local") or (request.late and request.late_s > LATE_S):
             self._emit(trace.GivenUp, NAME, job.pair, request.route.replace("both", "late"))
+        elif request.tokens + request.answer > self._cluster.token_limit:
+            self._emit(trace.GivenUp, NAME, job.pair, "near a limit")
         for side in routed.legs[: 1 if self._cluster.is_prefill_first else None]:
             self._dispatch(side, routed)
 

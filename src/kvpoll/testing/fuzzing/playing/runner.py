@@ -20,7 +20,18 @@ from kvpoll.spec import invariants, trace
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput, nearest
 from kvpoll.staging.harness.worker import WorkerEnded
-from kvpoll.testing.fuzzing.case import COMMANDS, LIBRARY_FAULTS, Case, Fault, Request, Retry, deployment, describe
+from kvpoll.testing.fuzzing.case import (
+    COMMANDS,
+    LIBRARY_FAULTS,
+    Case,
+    Fault,
+    Request,
+    Reset,
+    Retry,
+    deployment,
+    describe,
+)
+from kvpoll.testing.fuzzing.given import Given
 from kvpoll.testing.fuzzing.libraries import modules
 from kvpoll.testing.fuzzing.playing import router
 from kvpoll.testing.fuzzing.playing.cluster import Cluster
@@ -45,6 +56,7 @@ def prepare(driver: type[Cluster], real_time: bool = False) -> None:
     try:
         if issubclass(driver, EngineCluster):
             modules.install(real_time)
+            modules.provide(driver.libraries)
         driver.prepare()
     except BadInput:
         raise
@@ -65,11 +77,19 @@ def _hint(error: Exception) -> str:
 
 
 def obstacle(driver: type[Cluster], case: Case) -> str | None:
-    """Why a driver cannot run a case, if it cannot."""
-    options = [option for group in driver.options for option in group]
+    """Why a driver cannot run a case, if it cannot. Raises BadInput for its flags and request fields."""
+    if case.given != Given():
+        case.given.check()
+        driver.check(case.given)
+    groups = [[{*each.split("+")} for each in group] for group in driver.options]
+    options = sorted({option for group in groups for each in group for option in each})
     for option in set(case.setup.options).difference(options):
         return f"the option {option!r}{nearest(option, options) if options else ''}"
-    is_exclusive = all(len(set(group).intersection(case.setup.options)) < 2 for group in driver.options)
+    is_exclusive = all(any(set().union(*group) & {*case.setup.options} <= each for each in group) for group in groups)
+    if case.topology.alone and (not driver.is_cache or case.topology.second == "prefill"):
+        return "an engine that runs alone"
+    if case.topology.alone and any(isinstance(each, Fault) and each.target != "decode" for each in case.steps):
+        return "a fault of prefill where decode runs alone"
     if not (is_exclusive and driver.accepts(case.topology) and driver.accepts_setup(case.topology, case.setup)):
         return describe(case)[0]
     for number, step in enumerate(case.steps, 1):
@@ -78,7 +98,9 @@ def obstacle(driver: type[Cluster], case: Case) -> str | None:
             is_known = step.kind in driver.faults and step.target in driver.targets
             is_known &= step.target != "bootstrap" or step.kind not in (*COMMANDS, *LIBRARY_FAULTS)
         elif isinstance(step, Request):
-            is_known = step.route in ("both", *driver.routes)
+            is_known = step.route in ("both", *driver.routes) and driver.fields.keys() >= {*step.fields}
+        elif isinstance(step, Reset):
+            is_known = bool(driver.cache_faults and case.topology.ranks(step.side))
         if not is_known:
             return f'the step "{describe(case)[number]}"'
     return None

@@ -14,6 +14,8 @@ from kvpoll.spec.trace import WritePosted
 from kvpoll.testing.fuzzing.case import Case, Request, late_starts
 from kvpoll.testing.fuzzing.findings.causes import Cause, causes_of, symptoms
 from kvpoll.testing.fuzzing.findings.known import Known
+from kvpoll.testing.fuzzing.generation.deployments import plain
+from kvpoll.testing.fuzzing.generation.interleavings import Batch
 from kvpoll.testing.fuzzing.generation.shrinker import shrink
 from kvpoll.testing.fuzzing.playing.cluster import Cluster
 from kvpoll.testing.fuzzing.playing.engine_cluster import EngineCluster
@@ -83,25 +85,28 @@ class Worker:
 
     def _check_plain_request(self) -> tuple[Case, Run]:
         """A backend that cannot transfer one request is not set up correctly, and its search would mean nothing."""
-        run = self._play(case := Case(steps=(Request(tokens=40),) * issubclass(self._driver, EngineCluster)))
+        steps = (Request(tokens=40),) * issubclass(self._driver, EngineCluster)
+        run = self._play(case := replace(plain(self._driver), steps=steps))
         if any(isinstance(event, WritePosted) for event in run.events):  # it transfers, so its violation is a finding
             return case, run
         for violated in run.violations:
             if violated.invariant in ("L8", "L4", "S10"):
                 raise BadInput(f"a request fails without any fault: {violated.node}: {violated.text}")
-        if not run.has_loaded:
+        if not run.has_loaded and not self._driver.is_cache:
             raise BadInput(
-                "no KV was transferred: decode computed a plain request's prompt itself; check the connector's "
-                "configuration, and read its output with --log FILE"
+                "no KV was transferred: decode computed a plain request's prompt itself; read its output with --log "
+                "FILE. A cache, or a connector with a proxy of its own, must be declared: see docs/fuzz-own.md"
             )
         return case, run
 
     def _explore(self, cases: list[Case]) -> Iterator[Answer]:
         """A deployment that the tested code refuses is left out. In a late start, that would look like a crash."""
-        for done, case in enumerate(sorted(cases, key=lambda case: bool(late_starts(case)))):
+        batch = Batch(sorted(cases, key=lambda case: bool(late_starts(case))))
+        for done, case in enumerate(batch):
             try:
                 if time.monotonic() < self._end_t:
-                    yield self._answer("ran", (case, self._play(case)))
+                    batch.overlaps[case] = (run := self._play(case)).overlaps
+                    yield self._answer("ran", (case, run))
             except BadInput as error:
                 yield self._answer("refused", (str(error), len(cases) - done))
                 return

@@ -10,9 +10,10 @@ from typing import Any, ClassVar, Final
 
 from kvpoll.spec.source import BadInput
 from kvpoll.testing.backend import BackendConformance
-from kvpoll.testing.fuzzing.case import Case, Engine, Node, Request, Setup, Topology
+from kvpoll.testing.fuzzing.case import SIDES, Case, Engine, Node, Request, Setup, Topology
+from kvpoll.testing.fuzzing.given import Given
 from kvpoll.testing.fuzzing.playing.cluster import Job
-from kvpoll.testing.fuzzing.playing.engine_cluster import TRANSPORTS, EngineCluster
+from kvpoll.testing.fuzzing.playing.engine_cluster import TRANSPORTS, EngineCluster, kvpoll_paths
 from kvpoll.testing.fuzzing.sglang import options
 from kvpoll.testing.sglang_backends import BUILT_IN, LAUNCHED, title_of
 
@@ -29,7 +30,7 @@ UNSUPPORTED: Final = re.compile(r"PD Disaggregation does NOT support [^.]*")
 def sglang_over(suite: BackendConformance) -> type[EngineCluster]:
     """The driver for SGLang's schedulers over the backend of a suite."""
     backend = next((name for name, kind in BUILT_IN.items() if isinstance(suite, kind)), "mooncake")
-    return type("Driver", (SchedulerCluster,), {"suite": suite, "backend": backend})
+    return type("Driver", (SchedulerCluster,), {"suite": suite, "backend": backend, "libraries": suite.libraries})
 
 
 def _part(name: str) -> Any:
@@ -45,7 +46,8 @@ class SchedulerCluster(EngineCluster):
 
     invariants = (*EngineCluster.invariants, "S3", "S4", "S6", "S7", "S12", "L2", "L6")
     routes = ("prefill_lost", "decode_lost", "prefill_rejects", "decode_rejects")
-    pipelines, batch = True, 16
+    pipelines, batch, has_limits = True, 16, True
+    fields, implied = options.FIELDS, options.IMPLIED
     warm_up = (
         *EngineCluster.warm_up,
         Case(Topology(Engine(tp=2, dp=2)), (Request(),), setup=Setup(options=("mamba", "async_scheduling"))),
@@ -66,7 +68,7 @@ class SchedulerCluster(EngineCluster):
         cls.options = tuple(filter(None, groups))
         if cls.backend == "kvpoll":
             _part("host").adapt_kvpoll()
-            cls.options += (TRANSPORTS,)
+            cls.options += ((TRANSPORTS[0], *kvpoll_paths({})),)
         cls.title = title_of(cls.suite)
 
     @classmethod
@@ -75,7 +77,13 @@ class SchedulerCluster(EngineCluster):
 
     @classmethod
     def accepts_setup(cls, topology: Topology, setup: Setup) -> bool:
-        return options.fit(topology, setup)
+        return options.fit(topology, setup) and cls.suite.accepts(topology, frozenset(setup.options))
+
+    @classmethod
+    def check(cls, given: Given) -> None:
+        _part("fields").check(given.body())
+        for side in SIDES:
+            _part("launch").check(given.words(side))
 
     @classmethod
     def parts(cls, setup: Setup) -> tuple[str, ...]:

@@ -19,11 +19,10 @@ from kvpoll.spec import trace
 from kvpoll.testing.fuzzing.case import Node
 from kvpoll.testing.fuzzing.checks import tags
 from kvpoll.testing.fuzzing.playing.cluster import Job
-from kvpoll.testing.fuzzing.sglang import host, launch, options
+from kvpoll.testing.fuzzing.sglang import fields, host, launch, options
 
 # isort: split
 from sglang.srt.managers import io_struct
-from sglang.srt.sampling.sampling_params import SamplingParams
 
 if TYPE_CHECKING:
     from kvpoll.testing.fuzzing.sglang.driver import SchedulerCluster
@@ -92,22 +91,17 @@ class Front:
 
     def _generate(self, job: Job, rid: str, prompt: list[int], count: int, dp: int, **more: Any) -> None:
         kind = io_struct.TokenizedGenerateReqInput
-        sampling = SamplingParams(max_new_tokens=count, temperature=0, ignore_eos=True)
-        sampling.normalize(None)
+        body = {"return_logprob": "logprobs" in self._cluster.case.setup.options and job.number % 2 == 0}
+        body |= self._cluster.body(job)
         is_array = "array" in str(host.parameters_of(kind)["input_ids"].annotation)
         request = host.call_with(
             kind,
             rid=rid,
             input_ids=array("q", prompt) if is_array else prompt,
-            sampling_params=sampling,
-            return_logprob="logprobs" in self._cluster.case.setup.options and job.number % 2 == 0 and not more,
-            logprob_start_len=-1,
-            top_logprobs_num=0,
-            stream=False,
             bootstrap_host="127.0.0.1",
             bootstrap_port=options.BOOTSTRAP_PORT + job.engine("prefill"),
             bootstrap_room=job.room,
-            **more,
+            **fields.tokenized(more or body, count),
         )
         if self._held is None:
             self._send(request, dp)
@@ -158,7 +152,8 @@ class Front:
                 return
             job, named = self._cluster.job_of(rid), body.get("disagg_prefill_dp_rank")
             dp = job.room % len(self._inputs) if dp is None else dp
-            self._generate(job, rid, body["input_ids"], 1, dp, disagg_prefill_dp_rank=named)
+            keys = {name: body[name] for name in ("cache_salt", "extra_key", "priority") if body.get(name) is not None}
+            self._generate(job, rid, body["input_ids"], 1, dp, disagg_prefill_dp_rank=named, **keys)
             file.read()
             if self._clients.get(rid) is respond:  # the client has left
                 self._abort(rid)

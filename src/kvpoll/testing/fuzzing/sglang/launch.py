@@ -15,7 +15,8 @@ from typing import Any, Final, NoReturn
 
 from kvpoll.testing.backend import BackendConformance
 from kvpoll.testing.fuzzing.case import Case, Node
-from kvpoll.testing.fuzzing.sglang import host, options
+from kvpoll.testing.fuzzing.given import parse_flags
+from kvpoll.testing.fuzzing.sglang import events, host, options
 from kvpoll.testing.fuzzing.virtual import private
 
 # isort: split
@@ -33,6 +34,7 @@ class Started(BaseException):
 def install(suite: BackendConformance) -> None:
     """Make SGLang use the suite's classes, whatever backend its flags name."""
     server_args.ServerArgs.add_cli_args(PARSER)
+    events.install()
     classes, own = suite.classes(), SimpleNamespace(is_mla=False)
     private.variable(own, "is_mla")
 
@@ -56,9 +58,16 @@ def install(suite: BackendConformance) -> None:
 
 
 def has(feature: options.Feature) -> bool:
-    """Whether this release has the flags and the variable of an option."""
+    """Whether this release has the flags, the variable and the module of an option."""
     flags = filter(None, (feature.prefill, feature.decode))
-    return all(map(_has_flag, flags)) and (not feature.variable or hasattr(envs, feature.variable))
+    has_module = not feature.module or any(host.modules(feature.module))
+    return has_module and all(map(_has_flag, flags)) and (not feature.variable or hasattr(envs, feature.variable))
+
+
+@functools.cache
+def check(words: tuple[str, ...]) -> None:
+    """Raises BadInput for flags of the user that SGLang or the fuzzer would not accept."""
+    parse_flags(PARSER, words, options.REFUSED, ["--model-path=tags"])
 
 
 def address(node: Node, channel: str) -> str:
@@ -100,13 +109,15 @@ def command(case: Case, node: Node, backend: str) -> list[str]:
     variables = [f"{name}={value}" for name, value in options.environment(case).items() if name.startswith("SGLANG")]
     flags = filter(_has_flag, options.flags(case, node, _has_flag("--attn-dp-size")))
     start = "python", "-m", "sglang.launch_server", "--model-path=MODEL"
-    return [*variables, *start, f"--disaggregation-transfer-backend={backend}", *flags]
+    return [*variables, *start, f"--disaggregation-transfer-backend={backend}", *flags, *case.given.words(node.side)]
 
 
 def _arguments(case: Case, node: Node, backend: str) -> Any:
     flags = options.flags(case, node, _has_flag("--attn-dp-size"))
     flags += [f"--model-path={_model_folder(options.model(case))}", f"--disaggregation-transfer-backend={backend}"]
-    return server_args.ServerArgs.from_cli_args(copy.copy(_parse(*filter(_has_flag, flags))))
+    return server_args.ServerArgs.from_cli_args(
+        copy.copy(_parse(*filter(_has_flag, flags), *case.given.words(node.side)))
+    )
 
 
 @functools.cache

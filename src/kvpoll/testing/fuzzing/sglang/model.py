@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import copy
+from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -10,6 +12,7 @@ import numpy as np
 from kvpoll.testing.fuzzing.case import WINDOW_TOKENS
 from kvpoll.testing.fuzzing.checks import tags
 from kvpoll.testing.fuzzing.checks.memory import Memory
+from kvpoll.testing.fuzzing.libraries.device import current_stream
 from kvpoll.testing.fuzzing.playing.cluster import Job
 from kvpoll.testing.fuzzing.sglang import host  # noqa: F401  # before SGLang
 
@@ -21,6 +24,9 @@ from sglang.srt.model_executor.forward_batch_info import PPProxyTensors
 
 SECOND_PART = 128
 """Is added to the layer in the tags of values, and of the temporal state, to tell them from the layer's other part."""
+
+CERTAIN = 1e4
+"""The logit of the answer, which wins at any temperature and penalty."""
 
 
 class Shell(torch.nn.Module):
@@ -34,7 +40,7 @@ class Shell(torch.nn.Module):
 
     def get_attention_sliding_window_size(self) -> int | None:
         """How many tokens before the present one a window has."""
-        return WINDOW_TOKENS - 1 if self.config.model_type == "gpt_oss" else None
+        return WINDOW_TOKENS - 1 if "sliding_attention" in (getattr(self.config, "layer_types", None) or ()) else None
 
     def forward(self, pp_proxy_tensors: Any = None) -> None:
         """Never called. The name of the parameter tells SGLang that the model supports pipelines."""
@@ -48,16 +54,21 @@ class Plane(NamedTuple):
 
 
 class Model:
-    """The forward pass of one rank. planes: of its pools "kv", "window" and "mamba"."""
+    """The forward pass of one rank. planes: of its pools "kv", "window" and "mamba".
+
+    lags: a pass reads and writes its pools only when the host waits for it.
+    """
+
+    lags = False
 
     def __init__(self, runner: Any, memory: Memory, tp: int, tp_size: int) -> None:
         self._runner, self._memory, self._tp, self._tp_size = runner, memory, tp, tp_size
         self.planes: dict[str, list[Plane]] = {"kv": [], "window": [], "mamba": []}
         self._config = config = runner.model.config
         for layer in range(runner.model.start_layer, runner.model.end_layer):
-            kind = "kv" if layer % 2 else {"gpt_oss": "window", "qwen3_next": "mamba"}.get(config.model_type, "kv")
-            if kind == "window" and not hasattr(runner.token_to_kv_pool, "swa_kv_pool"):
-                kind = "kv"
+            kind = "mamba" if config.model_type == "qwen3_next" and not layer % 2 else "kv"
+            if hasattr(runner.token_to_kv_pool, "swa_kv_pool") and config.layer_types[layer] == "sliding_attention":
+                kind = "window"
             for part, (buffer, heads) in enumerate(self._states(layer) if kind == "mamba" else self._caches(layer)):
                 words = buffer.view(len(buffer), len(heads), -1).view(torch.int64).numpy()
                 self.planes[kind].append(Plane(words, tags.lane(layer + part * SECOND_PART, heads)[:, None]))
@@ -88,15 +99,15 @@ class Model:
             hidden = torch.zeros(len(batch.input_ids), self._config.hidden_size)
             return PPProxyTensors({"hidden_states": hidden})
         logits = np.zeros((len(jobs), tags.VOCABULARY), np.float32)
-        logits[range(len(jobs)), [tags.answer(job) if job else 0 for job in jobs]] = 1
+        logits[range(len(jobs)), [tags.answer(job) if job else 0 for job in jobs]] = CERTAIN
         return LogitsProcessorOutput(next_token_logits=torch.from_numpy(logits))
 
     def _compute(self, batch: Any, jobs: list[Job | None]) -> None:
         requests, first = self._runner.req_to_token_pool, 0
         counts = batch.extend_seq_lens.tolist() if batch.forward_mode.is_extend() else [1] * len(jobs)
-        table, new, inputs = requests.req_to_token.numpy(), batch.out_cache_loc.numpy(), batch.input_ids.tolist()
+        table, new, inputs = requests.req_to_token.numpy(), batch.out_cache_loc.numpy().copy(), batch.input_ids.tolist()
         if self.planes["mamba"] and batch.forward_mode.is_extend():
-            self._prepare_states(batch)
+            self._launch(self._prepare_states, copy.copy(batch))
         for job, row, end, count in zip(
             jobs, batch.req_pool_indices.tolist(), batch.seq_lens.tolist(), counts, strict=True
         ):
@@ -105,15 +116,23 @@ class Model:
                 continue
             self._memory.forward(job, begin, inputs[own])
             right = self._memory.tags(job)[:end, None, None]
-            self._attend(job, "kv", new[own], table[row, :end], right)
+            self._launch(self._attend, job, "kv", new[own], table[row, :end].copy(), right)
             if self.planes["window"]:
                 oldest, slots = max(0, begin - WINDOW_TOKENS + 1), self.window_slots()
-                self._attend(job, "window", slots[new[own]], slots[table[row, oldest:end]], right[oldest:])
-            for words, lanes in self.planes["mamba"]:
-                state = words[int(requests.req_index_to_mamba_index_mapping[row])]
-                if begin:
-                    self._memory.check(job, "Mamba state", state, right[begin - 1] + lanes)
-                state[:] = right[-1] + lanes
+                self._launch(
+                    self._attend, job, "window", slots[new[own]], slots[table[row, oldest:end]], right[oldest:]
+                )
+            if self.planes["mamba"]:
+                self._launch(self._recur, job, int(requests.req_index_to_mamba_index_mapping[row]), begin, right)
+
+    def _launch(self, kernel: Callable[..., None], *arguments: Any) -> None:
+        current_stream().launch(partial(kernel, *arguments), self.lags)
+
+    def _recur(self, job: Job, slot: int, begin: int, right: Any) -> None:
+        for words, lanes in self.planes["mamba"]:
+            if begin:
+                self._memory.check(job, "Mamba state", words[slot], right[begin - 1] + lanes)
+            words[slot] = right[-1] + lanes
 
     def window_slots(self) -> Any:
         """For each slot of the full pool, that of the window pool, or 0."""

@@ -7,6 +7,7 @@ from typing import Any, Final, NamedTuple
 
 from kvpoll.testing.fuzzing.case import CHUNK_TOKENS, PAGE_TOKENS, WINDOW_TOKENS, Case, Engine, Node, Setup, Topology
 from kvpoll.testing.fuzzing.checks import tags
+from kvpoll.testing.fuzzing.given import merged
 from kvpoll.testing.fuzzing.playing.engine_cluster import kvpoll_options
 
 BOOTSTRAP_PORT, API_PORT = 18998, 30000
@@ -31,6 +32,10 @@ MODELS: Final[dict[str, dict[str, Any]]] = {
         "linear_num_key_heads": MAMBA_HEADS, "linear_num_value_heads": MAMBA_HEADS, "linear_conv_kernel_dim": 5,
         "linear_key_head_dim": MAMBA_HEAD_DIM, "linear_value_head_dim": MAMBA_HEAD_DIM,
     },
+    "mamba+window": {
+        "architectures": [WINDOWED], "model_type": "qwen3_next", "num_hidden_layers": 8,
+        "layer_types": ["linear_attention", "sliding_attention", "linear_attention", "full_attention"] * 2,
+    },
     "mla": {
         "architectures": ["DeepseekV3ForCausalLM"], "model_type": "deepseek_v3", "num_key_value_heads": 4,
         "kv_lora_rank": 8, "qk_rope_head_dim": 8, "qk_nope_head_dim": 8, "v_head_dim": 8,
@@ -40,15 +45,17 @@ MODELS: Final[dict[str, dict[str, Any]]] = {
 
 
 class Feature(NamedTuple):
-    """The flags that an option adds on each side, or the variable that it sets. A release may lack them."""
+    """An option's flags on each side, its variable, and the module that it needs. A release may lack them."""
 
     prefill: str = ""
     decode: str = ""
     variable: str = ""
+    module: str = ""
 
 
 LATE: Final = "--disaggregation-decode-allocation-policy=prefill_complete"
 FEATURES: Final = {
+    "mamba+window": Feature(module="configs.inkling"),  # the first model with three pools
     "chunks": Feature(prefill=f"--chunked-prefill-size={CHUNK_TOKENS}"),
     "decode_cache": Feature(decode="--disaggregation-decode-enable-radix-cache"),
     "page_size_1": Feature("--page-size=1", "--page-size=1"),
@@ -59,7 +66,8 @@ FEATURES: Final = {
     "query_dp_rank": Feature(variable="SGLANG_DISAGGREGATION_FORCE_QUERY_PREFILL_DP_RANK"),
 }
 GROUPS: Final = (
-    tuple(MODELS), ("prefix_cache",), ("decode_cache",), ("chunks",), ("async_scheduling",), ("page_size_1",),
+    (*MODELS, "mamba", "mla", "window+small_window_pool", "window+half_window_pool"), ("prefix_cache",),
+    ("decode_cache",), ("chunks",), ("async_scheduling", "async_scheduling+device_lag"), ("page_size_1",),
     ("one_kv_head", "logprobs"),
     ("optimistic_prefill", "late_allocation", "polling_interval", "aux_over_tcp", "query_dp_rank"),
 )  # fmt: skip
@@ -68,8 +76,27 @@ FLAGS: Final = (
     "--attention-backend=torch_native", "--sampling-backend=pytorch", "--grammar-backend=none", "--random-seed=0",
     "--cuda-graph-backend-decode=disabled", "--cuda-graph-backend-prefill=disabled", "--skip-tokenizer-init",
     "--num-reserved-decode-tokens=4", "--watchdog-timeout=1e9", "--log-level=warning", "--mem-fraction-static=0.9",
-    "--swa-full-tokens-ratio=1", f"--context-length={CONTEXT_TOKENS}", "--disable-custom-all-reduce",
+    f"--context-length={CONTEXT_TOKENS}", "--disable-custom-all-reduce",
 )  # fmt: skip
+IMPLIED: Final = {FEATURES["decode_cache"].decode: "decode_cache", "--chunked-prefill-size": "chunks"}
+REFUSED: Final = (
+    "model_path", "json_model", "load_format", "device", "dtype", "kv_cache_dtype", "quantization", "host", "port",
+    ".*attention_backend", "disaggregation_(mode|transfer_backend|bootstrap_port)", "max_total_tokens", "nnodes",
+    "(attn_)?(d|c|dc)p_size", "data_parallel", "enable_dp_attention", "load_balance", "speculative", ".*lora",
+    "enable_(hierarchical|hisparse|lmcache|unified_memory)", ".*offload",
+)  # fmt: skip
+"""Patterns of the arguments that the fuzzer sets, or that its model would not follow."""
+
+FIELDS: Final[dict[str, dict[str, Any]]] = {
+    "cache_salt": {},
+    "stop_token": {"sampling_params": {"ignore_eos": False}},
+    "stream": {"stream": True},
+    "top_logprobs": {"return_logprob": True, "top_logprobs_num": 2},
+    "token_logprobs": {"return_logprob": True, "token_ids_logprob": [1, 2]},
+}
+WINDOW_PAGES_MIN: Final = {"prefill": 9, "decode": 6}
+"""The smallest window pools. Without chunks, prefill's has to hold a whole prompt."""
+
 BALANCES: Final = {"follow_bootstrap_room": "follow_bootstrap_room", "round_robin": "total_requests"}
 """Some releases read round_robin as follow_bootstrap_room. With total_requests, any DP rank can get a request."""
 
@@ -89,7 +116,8 @@ def model(case: Case) -> str:
     """The text of the model's ``config.json``."""
     options = case.setup.options
     heads = {"num_key_value_heads": 1} if "one_kv_head" in options else {}
-    return json.dumps(LLAMA | heads | next((MODELS[each] for each in options if each in MODELS), {}))
+    kinds = [each for name, each in MODELS.items() if {*name.split("+")} <= {*options}]
+    return json.dumps(merged(LLAMA, heads, *kinds))
 
 
 def api_port(node: Node) -> int:
@@ -101,6 +129,7 @@ def flags(case: Case, node: Node, has_attention_dp: bool) -> list[str]:
     """The flags of a node's engine, for any release. has_attention_dp: it has ``--attn-dp-size``."""
     side = "decode" if node.side == "decode" else "prefill"
     engine, setup, options = case.topology.engine(side), case.setup, case.setup.options
+    share = 0.25 if "small_window_pool" in options else 0.5 if "half_window_pool" in options else 1.0
     values = {
         "disaggregation-mode": side,
         "disaggregation-bootstrap-port": BOOTSTRAP_PORT + node.engine,
@@ -109,6 +138,7 @@ def flags(case: Case, node: Node, has_attention_dp: bool) -> list[str]:
         "pp-size": engine.pp,
         "attn-dp-size" if has_attention_dp else "dp-size": engine.dp,
         "max-total-tokens": setup.pages(side) * PAGE_TOKENS,
+        "swa-full-tokens-ratio": min(1.0, max(share, round(WINDOW_PAGES_MIN[side] / setup.pages(side) + 0.005, 2))),
         "max-running-requests": setup.slots * engine.dp,
     }
     if side == "prefill":
@@ -128,5 +158,5 @@ def flags(case: Case, node: Node, has_attention_dp: bool) -> list[str]:
 def environment(case: Case) -> dict[str, str]:
     """The environment variables of all processes."""
     found = {f"SGLANG_DISAGGREGATION_{name}_TIMEOUT": str(case.timeout_s) for name in ("BOOTSTRAP", "WAITING")}
-    found["KVPOLL_OPTIONS"] = json.dumps(kvpoll_options(case.setup, {}))
+    found["KVPOLL_OPTIONS"] = json.dumps(kvpoll_options(case.setup.options, {}))
     return found | {name: "1" for each in case.setup.options if (name := FEATURES.get(each, Feature()).variable)}

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any
 
+from kvpoll.testing.fuzzing.case import PAGE_TOKENS
 from kvpoll.testing.fuzzing.checks.memory import Memory
 from kvpoll.testing.fuzzing.playing.cluster import Job
 from kvpoll.testing.fuzzing.sglang.model import Model
@@ -36,6 +37,11 @@ class Pools:
             memory.watch(pool, partial(self._holders, pool), buffers)
         aux = zip(*scheduler.disagg_metadata_buffers.get_buf_infos(), strict=True)
         memory.watch("aux", partial(self._holders, "aux"), [(at, row, size // row) for at, size, row in aux if row])
+
+    def token_limit(self) -> int:
+        """The longest prompt and answer that the scheduler has to serve. It reserves up to a page."""
+        sizes = [self._sizes[pool] for pool in ("kv", "window") if pool in self._sizes]
+        return int(min(self._scheduler.max_req_input_len, *sizes) - max(PAGE_TOKENS, self._scheduler.page_size))
 
     def used(self) -> dict[str, int]:
         """How much of each pool is neither free, nor in the prefix cache and unlocked."""

@@ -62,6 +62,10 @@ class Rank:
         self._arriving: Job | None = None
         self._model = model.Model(self._scheduler.tp_worker.model_runner, cluster.memory, node.tp, engine.tp)
         self._pools = Pools(self._scheduler, self._model, cluster.memory, self._jobs.items)
+        self._model.lags = (
+            node.side == "prefill" and self._scheduler.enable_overlap and "device_lag" in cluster.case.setup.options
+        )
+        cluster.token_limit = min(cluster.token_limit, self._pools.token_limit())
         self._passes = collectives.Group(f"dp{node.dp}", range(engine.tp * engine.pp))
         self._batch: list[Any] = []
         self._settling, self._holds_memory = SETTLING_STEPS * engine.pp, False

@@ -20,8 +20,9 @@ from vllm.model_executor.models.llama import LlamaForCausalLM
 from kvpoll.spec.source import BadInput, nearest
 from kvpoll.testing.fuzzing.case import CHUNK_TOKENS, PAGE_TOKENS, Case
 from kvpoll.testing.fuzzing.checks import tags
-from kvpoll.testing.fuzzing.vllm.connectors import MODULE, NAME, Config, kv_heads
-from kvpoll.testing.fuzzing.vllm.layers import HEAD_SIZE, HEADS
+from kvpoll.testing.fuzzing.vllm import flags
+from kvpoll.testing.fuzzing.vllm.declaration import MODULE, NAME, Config, Site
+from kvpoll.testing.fuzzing.vllm.shapes import HEAD_SIZE, HEADS, kv_heads, layer_kinds
 
 DRAFTS: Final = 2
 
@@ -44,50 +45,64 @@ def connector_class(config: Config) -> type:
 
 
 @functools.cache
-def _model() -> Any:
+def _model_folder() -> str:
     folder = tempfile.mkdtemp()
     sizes = {"hidden_size": HEADS * HEAD_SIZE, "num_attention_heads": HEADS, "vocab_size": tags.VOCABULARY}
     described = {"architectures": ["LlamaForCausalLM"], "model_type": "llama", "num_hidden_layers": 2, **sizes}
     Path(folder, "config.json").write_text(json.dumps(described))
     for name in ("LlamaForCausalLM", "EagleLlamaForCausalLM"):  # or vLLM inspects them in a subprocess
         ModelRegistry.register_model(name, LlamaForCausalLM)
-    flags = {"dtype": "bfloat16", "max_model_len": tags.TOKENS_MAX, "enforce_eager": True, "skip_tokenizer_init": True}
-    return EngineArgs(folder, **flags).create_model_config()
+    return folder
 
 
-def _model_of(case: Case) -> Any:
-    model, options = copy.deepcopy(_model()), case.setup.options
+@functools.cache
+def _model(words: tuple[str, ...]) -> Any:
+    own = {"dtype": "bfloat16", "max_model_len": tags.TOKENS_MAX, "enforce_eager": True, "skip_tokenizer_init": True}
+    return EngineArgs(_model_folder(), **flags.parse(words) | own).create_model_config()
+
+
+def _model_of(case: Case, side: str) -> Any:
+    model, options = copy.deepcopy(_model(case.given.words(side))), case.setup.options
     text, shape = model.hf_text_config, model.model_arch_config
     text.num_key_value_heads = shape.total_num_kv_heads = kv_heads(options)
-    text.num_hidden_layers = shape.total_num_hidden_layers = 2 * case.topology.prefill.pp
+    text.num_hidden_layers = shape.total_num_hidden_layers = len(layer_kinds(options)) * case.topology.prefill.pp
     shape.is_deepseek_mla = "mla" in options or "hybrid_mla" in options
     return model
 
 
-def engine_config(case: Case, side: str, transfer: Config, executor: type) -> Any:
-    """The ``VllmConfig`` of one side."""
-    options, sizes, model = case.setup.options, case.topology.engine(side), _model_of(case)
-    pages_per_block = 1 + ("kernel_blocks" in options or f"larger_{side}_blocks" in options)
-    groups = 1 + ("window" in options or "mamba" in options)
-    draft = {"method": "eagle", "model": model.model, "num_speculative_tokens": DRAFTS}
-    arguments = EngineArgs(
-        model.model,
-        tensor_parallel_size=sizes.tp,
-        pipeline_parallel_size=sizes.pp,
-        distributed_executor_backend=executor,
-        block_size=PAGE_TOKENS * pages_per_block,
-        num_gpu_blocks_override=groups * (-(-case.setup.pages(side) // pages_per_block) + pages_per_block - 1) + 1,
-        max_num_seqs=min(case.setup.slots, CHUNK_TOKENS),
-        max_num_batched_tokens=CHUNK_TOKENS if "chunks" in options else 2 * tags.TOKENS_MAX,
-        enable_chunked_prefill=True,
-        enable_prefix_caching="prefix_cache" in options,
-        async_scheduling="async_scheduling" in options,
-        scheduling_policy="priority" if "priorities" in options else "fcfs",
-        speculative_config=draft if "speculation" in options else None,
-        kv_transfer_config=KVTransferConfig(**transfer),
-    )
-    arguments.create_model_config = lambda: model
-    config = arguments.create_engine_config()
+def arguments(case: Case, site: Site) -> Config:
+    """An engine's ``EngineArgs`` besides its model and connector. The user's flags replace generated ones."""
+    options, pages, given = site.options, case.setup.pages(site.side), flags.parse(case.given.words(site.side))
+    is_doubled = "kernel_blocks" in options or f"larger_{site.side}_blocks" in options
+    block_size = given.get("block_size") or PAGE_TOKENS * (1 + is_doubled)
+    blocks = -(-pages * PAGE_TOKENS // block_size) + (block_size > PAGE_TOKENS)
+    is_chunked = "chunks" in options and given.get("enable_chunked_prefill", True)
+    batch = given.get("max_num_batched_tokens") or (CHUNK_TOKENS if is_chunked else 2 * tags.TOKENS_MAX)
+    draft = {"method": "eagle", "model": _model_folder(), "num_speculative_tokens": DRAFTS}
+    return {
+        "tensor_parallel_size": site.tp,
+        "pipeline_parallel_size": site.pp,
+        "block_size": block_size,
+        "num_gpu_blocks_override": len({*layer_kinds(options)}) * blocks + 1,
+        "max_num_seqs": min(case.setup.slots, CHUNK_TOKENS, batch),
+        "max_num_batched_tokens": max(batch, given.get("max_num_seqs", 0)),
+        "enable_chunked_prefill": True,
+        "enable_prefix_caching": "prefix_cache" in options,
+        "async_scheduling": "async_scheduling" in options,
+        "scheduling_policy": "priority" if "priorities" in options else "fcfs",
+        "speculative_config": draft if "speculation" in options else None,
+        **copy.deepcopy(given),
+        "max_model_len": min(given.get("max_model_len", tags.TOKENS_MAX), tags.TOKENS_MAX, (pages - 1) * PAGE_TOKENS),
+    }
+
+
+def engine_config(case: Case, site: Site, transfer: Config, executor: type) -> Any:
+    """The ``VllmConfig`` of one engine."""
+    options, model = site.options, _model_of(case, site.side)
+    own = {"distributed_executor_backend": executor, "kv_transfer_config": KVTransferConfig(**transfer)}
+    engine = EngineArgs(model.model, **arguments(case, site), **own)
+    model.max_model_len, engine.create_model_config = engine.max_model_len, lambda: model
+    config = engine.create_engine_config()
     if "mamba" in options:  # as vLLM does for a hybrid model
         cache = config.cache_config
         cache.mamba_page_size_padded = cache.block_size * model.get_num_kv_heads(config.parallel_config) * HEAD_SIZE * 4

@@ -1,28 +1,27 @@
-"""Completes a user's ``--kv-transfer-config``, and knows which set-ups each connector supports."""
+"""Joins a user's ``--kv-transfer-config`` with the declarations of the connectors in it."""
 
 from __future__ import annotations
 
 import copy
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any, Final
 
 from kvpoll.spec.source import BadInput
-from kvpoll.testing.fuzzing.case import Case, Node, Topology
-from kvpoll.testing.fuzzing.playing.engine_cluster import TRANSPORTS, kvpoll_options
+from kvpoll.testing.fuzzing.case import SIDES, Case, Topology
+from kvpoll.testing.fuzzing.libraries import modules
+from kvpoll.testing.fuzzing.playing.cluster import cannot_run
+from kvpoll.testing.fuzzing.vllm import catalogue, shapes
+from kvpoll.testing.fuzzing.vllm.declaration import EXTRA, HOST, MODULE, NAME, Cache, Config, Connector, Proxy, Site
+from kvpoll.testing.fuzzing.vllm.transfer_connectors import Kvpoll, side_channels
 
-Config = dict[str, Any]
-
-NAME, MODULE, EXTRA = "kv_connector", "kv_connector_module_path", "kv_connector_extra_config"
-POLICY: Final = "kv_load_failure_policy"
-HOST: Final = "127.0.0.1"
+POLICY, MULTI = "kv_load_failure_policy", "MultiConnector"
 ROLES: Final = {"prefill": "kv_producer", "decode": "kv_consumer"}
 PARTNER: Final = {NAME: "SavingPartner", MODULE: "kvpoll.testing.fuzzing.vllm.partner", "kv_role": "kv_both"}
 
-FAMILIES: Final = {
-    "KvpollConnector": "kvpoll", "NixlPushConnector": "push", "NixlPullConnector": "pull", "NixlConnector": "pull",
-    "MooncakeConnector": "mooncake", "MooncakeBaseConnector": "mooncake",
-}  # fmt: skip
-"""By the name of a connector's class or base class."""
+IMPOSSIBLE: Final = (
+    "mamba speculation async_scheduling", "mla one_head", "hybrid_mla no_mamba", "hybrid_mla window", "pp speculation",
+)  # fmt: skip
+"""The combinations that the model cannot run."""
 
 
 def members(config: Any) -> Iterator[Config]:
@@ -32,162 +31,150 @@ def members(config: Any) -> Iterator[Config]:
     if not isinstance(extra := config.setdefault(EXTRA, {}), dict):
         raise BadInput(f"{EXTRA} is {extra!r}; give a JSON object")
     yield config
-    if config[NAME] == "MultiConnector":
+    if config[NAME] == MULTI:
         if not (isinstance(inner := extra.get("connectors"), list) and inner):
             raise BadInput(f'MultiConnector has no members; list them as "connectors" in {EXTRA}')
         for each in inner:
             yield from members(each)
 
 
-def kv_heads(options: Collection[str]) -> int:
-    """Those of the whole model. With more TP ranks than this, several have the same head."""
-    return 1 if "one_head" in options else 4 if "mla" in options or "hybrid_mla" in options else 2
+def _leaves(config: Config) -> list[Config]:
+    return [each for each in members(config) if each[NAME] != MULTI]
 
 
-def port(side: str, engine: int) -> int:
-    """The first of an engine's hundred ports."""
-    return 5600 + 200 * engine + 100 * (side == "decode")
-
-
-def environment(case: Case, node: Node) -> dict[str, str]:
-    """The settings that connectors read from variables."""
-    return {
-        "VLLM_NIXL_SIDE_CHANNEL_PORT": str(port(node.side, node.engine)),
-        "VLLM_MOONCAKE_BOOTSTRAP_PORT": str(port(node.side, node.engine) + 20),
-        "VLLM_MOONCAKE_ABORT_REQUEST_TIMEOUT": str(case.timeout_s),
-    }
+def _refuse(name: str, lacks: str | None) -> None:
+    if lacks:
+        raise cannot_run(name, lacks)
 
 
 class Connectors:
-    """The connectors of both sides. Raises BadInput.
+    """The connectors of both sides. own: the user's declarations. Raises BadInput.
 
-    given: by side. classes: by name, once vLLM has been imported.
+    given: the configuration of each side. After ``load``, classes: by name; declared: those of each side's connectors.
     """
 
-    def __init__(self, prefill: Config, decode: Config | None) -> None:
+    def __init__(self, prefill: Config, decode: Config | None, own: Sequence[type[Connector]] = ()) -> None:
         self.given = {"prefill": copy.deepcopy(prefill), "decode": copy.deepcopy(decode or prefill)}
+        self.configs = [each for config in self.given.values() for each in members(config)]
         self.classes: dict[str, type] = {}
-        for side, config in self.given.items():
-            for each in members(config):
-                if each.get("kv_role") in (None, *ROLES.values()):
-                    each["kv_role"] = ROLES[side]
-                if each[NAME] == "KvpollConnector":
-                    each.setdefault(MODULE, "kvpoll.engines.vllm")
-        self.all = [each for config in self.given.values() for each in members(config)]
+        self.declared: dict[str, list[Connector]] = {}
+        self._own = {each.config[NAME]: each for each in own}
+        for name in self._own.keys() - {each[NAME] for each in self.configs if each[NAME] != MULTI}:
+            raise BadInput(f"the declaration of {name} is unused; declare the members of the configuration")
+        for each in self.configs:
+            if each[NAME] == Kvpoll.config[NAME]:
+                each.setdefault(MODULE, Kvpoll.config[MODULE])
+            if each[NAME] not in self._own and not each.get(MODULE):
+                _refuse(each[NAME], catalogue.LACKING.get(each[NAME]))
 
-    def _family(self, config: Config) -> str:
-        return next((FAMILIES[c.__name__] for c in self.classes[config[NAME]].__mro__ if c.__name__ in FAMILIES), "")
+    def load(self, find: Callable[[Config], type]) -> None:
+        """Import the connectors over their stand-ins, and choose their declarations. Raises BadInput."""
+        for kind in (*dict.fromkeys(catalogue.DECLARED.values()), *self._own.values()):
+            modules.provide(kind.libraries)  # a class shows only after its import which connector it derives from
+        self.classes = {each[NAME]: find(each | {"kv_role": each.get("kv_role") or "kv_both"}) for each in self.configs}
+        self.declared = {side: list(map(self._declare, _leaves(self.given[side]))) for side in SIDES}
+        for each in self.all:
+            _refuse(each.given[NAME], each.lacks)
+        for each in {type(each): each for each in self.all}.values():
+            each.prepare()
+
+    def _declare(self, config: Config) -> Connector:
+        if config[NAME] in self._own:
+            return self._own[config[NAME]](config)
+        kind = self.classes[config[NAME]]
+        names = [each.__name__ for each in kind.__mro__ if catalogue.is_built_in(each)]
+        for name in names:
+            _refuse(config[NAME], catalogue.LACKING.get(name))
+        found = next(filter(None, map(catalogue.DECLARED.get, names)), Connector)(config)
+        found.lags &= catalogue.is_built_in(kind)  # a subclass may copy with torch
+        return found
 
     @property
-    def family(self) -> str:
-        """That of the first connector which is in ``FAMILIES``; empty if none is."""
-        return next(filter(None, map(self._family, self.all)), "")
+    def all(self) -> list[Connector]:
+        """The declarations of both sides."""
+        return [each for side in SIDES for each in self.declared[side]]
+
+    @property
+    def caches(self) -> list[Cache]:
+        """Those of them that are caches."""
+        return [each for each in self.all if isinstance(each, Cache)]
+
+    @property
+    def proxy(self) -> type[Proxy]:
+        """That of the first transfer connector. A declared one comes before an unknown one."""
+        return min(self.all, key=lambda each: (isinstance(each, Cache), type(each) is Connector)).proxy
 
     @property
     def title(self) -> str:
         """Their names."""
-        return " with ".join(dict.fromkeys(each[NAME] for each in self.all))
+        return " with ".join(dict.fromkeys(each[NAME] for each in self.configs))
 
-    def fixes(self, key: str) -> Any:
-        """What the user has given for a key of the configuration or of its extra part, or None."""
-        return next((part[key] for each in self.all for part in (each, each[EXTRA]) if key in part), None)
+    def with_required(self, options: Collection[str]) -> frozenset[str]:
+        """The options of a case, and those that are always on."""
+        return frozenset(options).union(*(each.required for each in self.all))
 
     def may_lag(self, options: Collection[str]) -> bool:
         """Whether a pass may run after the hooks of its step, as on a GPU. Copies by torch would have to lag too."""
-        is_known = all(each[NAME] in (*FAMILIES, "MultiConnector") for each in self.all)
-        return is_known and "host_buffer" not in options and self.fixes("transfer_mode") != "layerwise"
+        return all(each.lags for each in self.all) and "host_buffer" not in options
 
     def options(self, has_groups: bool) -> tuple[tuple[str, ...], ...]:
         """``Cluster.options``. has_groups: the connectors support several groups of caches."""
-        family, is_nixl = self.family, self.family in ("pull", "push")
-        modes = ["priorities", *["saving_partner"] * bool(family and "MultiConnector" not in self.classes)]
-        modes += ["host_buffer"] * (is_nixl and self.fixes("kv_buffer_device") in (None, "cpu"))
-        modes += ["bidirectional"] * (family == "pull" and self.fixes("bidirectional_kv_xfer") is None)
-        shapes = ["one_head", *["hybrid_mla"] * has_groups, *["kernel_blocks", "blocks_first"] * bool(family)]
-        shapes += ["larger_decode_blocks", "larger_prefill_blocks", "permuted"] * (family == "pull")
-        groups = [
-            ["window", "window", "mamba", "mamba"] * has_groups + ["mla"],
-            ["prefix_cache"],
-            ["chunks"],
-            ["async_scheduling"],
-            ["recompute"] * (self.fixes(POLICY) is None),
-            ["no_streaming", "speculation"],
-            shapes,
-            modes,
-            [*TRANSPORTS[1:]] * (family == "kvpoll" and self.fixes("transport") is None),
-        ]
-        return tuple(tuple(each) for each in groups if each)
+        groups = {
+            "model": ["window", "window", "mamba", "mamba", "mamba+window"] * has_groups + ["mla"],
+            **{name: [name] for name in ("prefix_cache", "chunks", "async_scheduling")},
+            "policy": ["recompute"] * all(POLICY not in each for each in self.configs),
+            "output": ["no_streaming", "speculation"],
+            "shape": ["one_head", *["hybrid_mla"] * has_groups],
+            "mode": ["priorities"],
+        }
+        fixed = {*self.with_required(()), *["saving_partner"] * (MULTI in self.classes)}
+        for each in self.all:
+            for group, options in each.options.items():
+                groups[group] = [
+                    *groups.get(group, ()),
+                    *(name for name in options if name not in groups.get(group, ())),
+                ]
+                fixed |= {name for name, extra in options.items() if extra.keys() & each.extra}
+        shaped = [each.options.get("shape", {}) for each in self.all]
+        fixed |= {name for each in shaped for name in each if not all(name in other for other in shaped)}
+        return tuple(filter(None, (tuple(name for name in group if name not in fixed) for group in groups.values())))
 
     def accepts(self, topology: Topology, options: Collection[str]) -> bool:
-        """False for what the connector refuses, and for what the model cannot do."""
-        prefill, decode, heads = topology.prefill.tp, topology.decode.tp, kv_heads(options)
-        is_split = "mla" not in options and "mamba" not in options
-        traits = {
-            "pp": topology.prefill.pp > 1,
-            "no_mamba": "mamba" not in options,
-            "gathers": prefill > decode,
-            "gathers_copies": is_split and prefill > max(decode, heads),
-            "scatters_copies": is_split and decode > max(prefill, heads),
-        }
-        has = {self.family, *options, *filter(traits.get, traits)}
-        return not any(has.issuperset(each.split()) for each in _REFUSED)
+        """False for what a connector refuses, and for what the model cannot do."""
+        on = self.with_required(options)
+        return not shapes.has_any(IMPOSSIBLE, topology, on) and all(each.accepts(topology, on) for each in self.all)
 
-    def engine_id(self, side: str, engine: int, restarts: int) -> str:
-        """As in vLLM, a restart changes it unless the user has given one."""
-        return f"{side}{engine}-{self.given[side].get('engine_id') or restarts}"
+    def site(self, case: Case, side: str, engine: int, restarts: int, folder: str) -> Site:
+        """Where an engine runs after so many restarts."""
+        name, sizes = f"{side}{engine}-{self.given[side].get('engine_id') or restarts}", case.topology.engine(side)
+        port, options = 5600 + 200 * engine + 100 * (side == "decode"), self.with_required(case.setup.options)
+        pool = case.setup.pages(side), shapes.page_bytes(case, side)
+        return Site(side, name, HOST, port, sizes.tp, sizes.pp, options, case.timeout_s, *pool, folder)
 
-    def complete(self, case: Case, node: Node, restarts: int) -> Config:
-        """The configuration of a node's engine."""
-        config, options = copy.deepcopy(self.given[node.side]), case.setup.options
+    def environment(self, site: Site) -> dict[str, str]:
+        """The environment variables of an engine."""
+        parts = side_channels(site), *(each.environment(site) for each in self.declared[site.side])
+        return {name: value for each in parts for name, value in each.items()}
+
+    def complete(self, site: Site, is_alone: bool) -> Config:
+        """The configuration of an engine."""
+        config, options = copy.deepcopy(self.given[site.side]), site.options
+        leaves = list(zip(_leaves(config), self.declared[site.side], strict=True))
+        for each, declared in leaves:
+            if isinstance(declared, Cache):
+                each.setdefault("kv_role", "kv_both")
         for number, each in enumerate(members(config)):
             each.pop("engine_id", None)
-            each["kv_buffer_device"], own_port = "cpu", port(node.side, node.engine) + 40 + 10 * number
-            each.setdefault("kv_port", own_port)
-            each.setdefault("enable_permute_local_kv", "permuted" in options)
-            if "cpu_bytes_to_use" in each[EXTRA]:  # about as small as the pools, so that it evicts
-                each[EXTRA]["cpu_bytes_to_use"] = 1 << 18
-            each[EXTRA] = _extra(self._family(each), each[EXTRA], case, own_port)
+            each["kv_buffer_device"] = "cpu"
+            each["kv_role"] = "kv_both" if is_alone or each.get("kv_role") == "kv_both" else ROLES[site.side]
+            each.setdefault("kv_port", site.port + 40 + 10 * number)
+        for each, declared in leaves:
+            for group in declared.options.values():
+                for name in sorted(options & group.keys()):
+                    each[EXTRA] = copy.deepcopy(group[name]) | each[EXTRA]
+            declared.configure(each, site)
         policy = config.setdefault(POLICY, "recompute" if "recompute" in options else "fail")
         if "saving_partner" in options:
             inner = {"connectors": [config, dict(PARTNER)]}
-            config = {NAME: "MultiConnector", "kv_role": config["kv_role"], POLICY: policy, EXTRA: inner}
-        return config | {"engine_id": self.engine_id(node.side, node.engine, restarts)}
-
-
-_REFUSED: Final = (
-    "mamba speculation async_scheduling", "mla one_head", "hybrid_mla no_mamba",
-    "pp speculation", "pp pull", "pp push mamba",
-    "pull gathers_copies", "push gathers_copies", "push scatters_copies", "bidirectional scatters_copies",
-    "host_buffer mamba", "host_buffer larger_decode_blocks",
-    "larger_decode_blocks gathers", "larger_decode_blocks bidirectional",
-    "larger_prefill_blocks no_mamba", "larger_prefill_blocks prefix_cache",
-    "permuted bidirectional", "permuted window", "permuted mamba",
-)  # fmt: skip
-"""Combinations of families, options and the traits in ``Connectors.accepts``."""
-
-_OF_THE_SITE: Final = (
-    "advertise", "port", "metrics_port", "metrics_host", "ready_port", "trace", "bootstrap_server_address",
-)  # fmt: skip
-"""The keys that name the user's machines and files."""
-
-
-def _extra(family: str, given: Config, case: Case, own_port: int) -> Config:
-    options, timeout_s = case.setup.options, case.timeout_s
-    given = {key: value for key, value in given.items() if not (family and key in _OF_THE_SITE)}
-    if family == "kvpoll":
-        if isinstance(numbers := given.get("numbers", {}), dict):
-            numbers = _at_most(numbers, timeout_s, "bootstrap_timeout_s", "waiting_timeout_s")
-            if numbers["bootstrap_timeout_s"] == timeout_s:
-                numbers = _at_most(numbers, 0.95 * timeout_s, "admission_timeout_s")
-        own = {"numbers": numbers, "host": HOST, "name": f"decode{own_port}", "bootstrap": f"{HOST}:{own_port}"}
-        return kvpoll_options(case.setup, given | own)
-    if family in ("pull", "push"):
-        turns = {"bidirectional_kv_xfer": True, "kv_recompute_threshold": 8} if "bidirectional" in options else {}
-        return _at_most(turns | given, timeout_s, "kv_lease_duration", "decoder_kv_blocks_ttl")
-    return _at_most(given, timeout_s, *given.keys() & {"kv_lease_duration"})
-
-
-def _at_most(given: Config, limit_s: float, *keys: str) -> Config:
-    """Set timeouts, unless shorter ones are given. A longer one would look like a hang or a leak."""
-    found = {key: given.get(key, limit_s) for key in keys}
-    return given | {key: min(each, limit_s) for key, each in found.items() if isinstance(each, int | float)}
+            config = {NAME: MULTI, "kv_role": config["kv_role"], POLICY: policy, EXTRA: inner}
+        return config | {"engine_id": site.engine_id}

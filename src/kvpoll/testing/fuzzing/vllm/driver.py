@@ -5,16 +5,20 @@ from __future__ import annotations
 import os
 import tempfile
 from collections import Counter
-from collections.abc import Callable
-from importlib import import_module
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
+from msgspec.structs import replace
+
 from kvpoll.testing.fuzzing.case import SIDES, Case, Node, Request, Setup, Topology
+from kvpoll.testing.fuzzing.generation.deployments import plain
+from kvpoll.testing.fuzzing.given import Given, merged, paths_in
 from kvpoll.testing.fuzzing.playing.cluster import Job
 from kvpoll.testing.fuzzing.playing.engine_cluster import EngineCluster
 from kvpoll.testing.fuzzing.vllm import leaks
-from kvpoll.testing.fuzzing.vllm.connectors import HOST, NAME, Config, Connectors, environment
-from kvpoll.testing.fuzzing.vllm.proxy import CONCURRENT, Proxy
+from kvpoll.testing.fuzzing.vllm.connectors import Connectors
+from kvpoll.testing.fuzzing.vllm.declaration import HOST, Config, Connector, Site
+from kvpoll.testing.fuzzing.vllm.proxy import Legs
 from kvpoll.testing.fuzzing.vllm.queues import OVERDUE_S, Queues
 
 if TYPE_CHECKING:
@@ -25,10 +29,16 @@ ENVIRONMENT: Final = {
     "VLLM_HOST_IP": HOST, "VLLM_NIXL_SIDE_CHANNEL_HOST": HOST, "VLLM_SSM_CONV_STATE_LAYOUT": "DS", "no_proxy": "*",
 }  # fmt: skip
 
+FIELDS: Final[dict[str, Config]] = {"cache_salt": {}, "stop_token": {}, "prompt_logprobs": {"prompt_logprobs": 1}}
+IMPLIED: Final = {"--enable-prefix-caching": "prefix_cache", "--async-scheduling": "async_scheduling"}
 
-def vllm_over(config: Config, decode: Config | None = None) -> type[EngineCluster]:
+
+def vllm_over(
+    config: Config, decode: Config | None = None, declared: Sequence[type[Connector]] = ()
+) -> type[EngineCluster]:
     """The driver for a ``--kv-transfer-config``. decode: that side's, if it differs. Raises BadInput."""
-    return type("Driver", (VllmCluster,), {"connectors": Connectors(config, decode)})
+    paths = paths_in(config, decode, [each.paths for each in declared])
+    return type("Driver", (VllmCluster,), {"connectors": Connectors(config, decode, declared), "paths": paths})
 
 
 class VllmCluster(EngineCluster):
@@ -38,14 +48,14 @@ class VllmCluster(EngineCluster):
     invariants = (*EngineCluster.invariants, "L2", "L6")
     targets = SIDES
     faults = tuple(kind for kind in EngineCluster.faults if kind != "late_start")  # no engine starts with a peer
-    has_rooms = False
+    has_rooms, has_limits, implied = False, True, IMPLIED
     batch, lookup_s = 16, 20.0
 
     def __init__(self, case: Case, processes: Any) -> None:
         super().__init__(case, processes)
         self._engines: dict[tuple[str, int], Engine] = {}
         self._restarts = Counter[tuple[str, int]]()
-        self._proxy = Proxy(self.connectors.family, case.topology.prefill, case.timeout_s / 2)
+        self._proxy = Legs(self.connectors.proxy(), self._site)
         self._wake_t = 0.0
         self._queues = Queues(self)
 
@@ -62,24 +72,36 @@ class VllmCluster(EngineCluster):
         platform.install()
         load_general_plugins()
         connectors = cls.connectors
-        connectors.classes = {each[NAME]: configs.connector_class(each) for each in connectors.all}
+        connectors.load(configs.connector_class)
         for each in connectors.classes.values():
             platform.adopt(each)
-        if "OffloadingConnector" in connectors.classes:
-            import_module("kvpoll.testing.fuzzing.vllm.offloading").install()
         cls.title = f"vLLM {vllm.__version__}, {connectors.title}"
-        cls.is_prefill_first, cls.pipelines = connectors.family not in CONCURRENT, bool(connectors.family)
-        cls.routes = (
-            "decode_lost",
-            "decode_rejects",
-            "local",
-            *["prefill_lost", "prefill_rejects"] * (not cls.is_prefill_first),
-        )
         cls.options = connectors.options(all(issubclass(each, SupportsHMA) for each in connectors.classes.values()))
-        if connectors.family:  # another connector may refuse these
-            importing = {"mamba", "speculation", "prefix_cache"} & {each for group in cls.options for each in group}
-            setups = Setup(10, 10, 4, ("async_scheduling",)), Setup(10, 10, 4, tuple(importing))
-            cls.warm_up = tuple(Case(steps=(Request(tokens=40),), setup=each) for each in setups)
+        cls._declare(connectors)
+        first = replace(plain(cls), steps=(Request(tokens=40),), given=Given())
+        importing = {"mamba", "speculation", "prefix_cache"} & {each for group in cls.options for each in group}
+        cls.warm_up = first, replace(first, setup=Setup(10, 10, 4, tuple(importing)))
+
+    @classmethod
+    def _declare(cls, connectors: Connectors) -> None:
+        """Tell the generator what the declarations allow."""
+        caches, is_concurrent = connectors.caches, connectors.proxy.is_concurrent
+        cls.is_prefill_first, cls.pipelines = not is_concurrent, all(each.pipelines for each in connectors.all)
+        cls.routes = "decode_lost", "decode_rejects", "local", *["prefill_lost", "prefill_rejects"] * is_concurrent
+        cls.fields = merged(FIELDS, *(each.fields for each in connectors.all))
+        cls.is_cache, cls.is_cache_shared = caches == connectors.all, any(each.is_shared for each in caches)
+        failures = ("transfer_fail", "transfer_partial") * any(each.can_fail for each in caches)
+        cls.cache_faults = ("transfer_slow", *failures) * bool(caches)
+        if cls.is_cache:  # the engines do not know each other, so no failure has to reach the other
+            cls.invariants = tuple(each for each in cls.invariants if each != "L2")
+
+    @classmethod
+    def check(cls, given: Given) -> None:
+        from kvpoll.testing.fuzzing.vllm import fields, flags
+
+        fields.check(given.body())
+        for side in SIDES:
+            flags.parse(given.words(side))
 
     @classmethod
     def accepts(cls, topology: Topology) -> bool:
@@ -93,17 +115,18 @@ class VllmCluster(EngineCluster):
         from kvpoll.testing.fuzzing.vllm.engine import Engine
 
         case, key = self.case, (node.side, node.engine)
-        os.environ.update(environment(case, node))
+        os.environ.update(self.connectors.environment(site := self._site(*key)))
         if key not in self._engines:
             nodes = case.topology.ranks(node.side, engine=node.engine)
-            transfer = self.connectors.complete(case, node, self._restarts[key])
-            self._engines[key] = Engine(self, nodes, transfer, self._proxy, self.connectors.may_lag(case.setup.options))
+            transfer, lags = self.connectors.complete(site, case.topology.alone), self.connectors.may_lag(site.options)
+            self._engines[key] = Engine(self, nodes, site, transfer, self._proxy, lags)
         return self._engines[key].start(node)
 
+    def _site(self, side: str, engine: int) -> Site:
+        return self.connectors.site(self.case, side, engine, self._restarts[side, engine], self.folder)
+
     def submit(self, side: str, job: Job) -> None:
-        prefill = "prefill", job.engine("prefill")
-        params = self._proxy.params(side, job, self.connectors.engine_id(*prefill, self._restarts[prefill]))
-        self._engines[side, job.engine(side)].submit(job, params)
+        self._engines[side, job.engine(side)].submit(job, self._proxy.params(side, job))
 
     def abort(self, side: str, job: Job) -> None:
         if engine := self._engines.get((side, job.engine(side))):
@@ -116,6 +139,10 @@ class VllmCluster(EngineCluster):
             engine.call("reset_prefix_cache", kind == "retract")
         if kind == "retract":
             engine.call("pause_scheduler", "keep", False) if begins else engine.call("resume_scheduler")
+
+    def reset(self, side: str, preempts: bool) -> None:
+        """As ``/reset_prefix_cache?reset_external=true``."""
+        self._engines[side, 0].call("reset_prefix_cache", preempts, True)
 
     def forget(self, side: str) -> None:
         super().forget(side)

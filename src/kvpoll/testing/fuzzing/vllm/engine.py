@@ -10,23 +10,23 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-from vllm import SamplingParams
-from vllm.v1.engine import EngineCoreRequest, EngineCoreRequestType
+from vllm.v1.engine import EngineCoreRequestType
 from vllm.v1.engine.core import EngineCoreProc
 from vllm.v1.engine.utils import EngineZmqAddresses
 
 from kvpoll.spec import trace
 from kvpoll.testing.fuzzing.case import Node
 from kvpoll.testing.fuzzing.checks import tags
+from kvpoll.testing.fuzzing.given import merged
 from kvpoll.testing.fuzzing.playing.cluster import Job
 from kvpoll.testing.fuzzing.playing.engine_cluster import EngineCluster
 from kvpoll.testing.fuzzing.virtual.kernel import Signal, wait
-from kvpoll.testing.fuzzing.vllm import configs
-from kvpoll.testing.fuzzing.vllm.connectors import Config
+from kvpoll.testing.fuzzing.vllm import configs, fields
 from kvpoll.testing.fuzzing.vllm.contract import Contract
+from kvpoll.testing.fuzzing.vllm.declaration import Config, Site
 from kvpoll.testing.fuzzing.vllm.executor import VirtualExecutor, Workers
 from kvpoll.testing.fuzzing.vllm.platform import Platform
-from kvpoll.testing.fuzzing.vllm.proxy import Proxy, request_id
+from kvpoll.testing.fuzzing.vllm.proxy import Legs
 from kvpoll.testing.fuzzing.vllm.worker import Worker
 
 LINGER: Final = 0.25
@@ -52,9 +52,11 @@ class Engine:
     core: None until it has started. jobs: by request id. open: the parameters of the requests that a client waits for.
     """
 
-    def __init__(self, cluster: EngineCluster, nodes: list[Node], transfer: Config, proxy: Proxy, lags: bool) -> None:
+    def __init__(
+        self, cluster: EngineCluster, nodes: list[Node], site: Site, transfer: Config, proxy: Legs, lags: bool
+    ) -> None:
         self._cluster, self.nodes, self._transfer, self._proxy = cluster, nodes, transfer, proxy
-        self._side, self._options = nodes[0].side, cluster.case.setup.options
+        self._site, self._side, self._options = site, site.side, site.options
         Platform.options = self._options
         self.core: Any = None
         self.steps = self.passes = 0
@@ -72,12 +74,22 @@ class Engine:
         if node != self.nodes[0]:
             wait(lambda: self.core, (self._started,))
             return None
-        config = configs.engine_config(self._cluster.case, self._side, self._transfer, VirtualExecutor)
+        config = configs.engine_config(self._cluster.case, self._site, self._transfer, VirtualExecutor)
         self.core = _Core(config, True, "", type("Executor", (VirtualExecutor,), {"engine": self}), False)
         self.core.process_input_queue_block = False
         Contract(self._cluster.calls, self.core.scheduler, [each.connector for each in self.workers.all], self.jobs)
+        self._cluster.token_limit = min(self._cluster.token_limit, config.model_config.max_model_len)
+        if self._cluster.is_cache:
+            manager = self.core.scheduler.kv_cache_manager
+            manager.allocate_slots = partial(self._allocate, manager.allocate_slots)
         self._started.notify()
         return self._loop
+
+    def _allocate(self, allocate: Callable[..., Any], *arguments: Any, **more: Any) -> Any:
+        """Note a hit in the connector's cache. A forward pass cannot tell it from one in the prefix cache."""
+        blocks = allocate(*arguments, **more)
+        self._cluster.has_loaded |= blocks is not None and more.get("num_external_computed_tokens", 0) > 0
+        return blocks
 
     def _holders(self, number: int) -> list[Job] | None:
         manager = self.core.scheduler.kv_cache_manager
@@ -91,18 +103,19 @@ class Engine:
 
     def submit(self, job: Job, params: Any) -> None:
         """A request arrives."""
-        rid = request_id(self._side, job)
+        rid = self._proxy.request_id(self._side, job)
         self.jobs[rid], self.open[rid] = job, params and dict(params)
         self._step(job, "RequestOpened", "Absent", "Bootstrapping")
-        if job.request.route == f"{self._side}_rejects":
+        count = job.request.answer if self._side == "decode" else 1
+        is_too_long = job.request.tokens + count > self.core.vllm_config.model_config.max_model_len
+        if is_too_long or job.request.route == f"{self._side}_rejects":
             self._end(rid, "rejected")
         else:
-            count = job.request.answer if self._side == "decode" else 1
             self._inbox.append(partial(self._add, rid, tags.prompt(job), count, params))
 
     def abort(self, job: Job) -> None:
         """The client of a request hangs up."""
-        if (rid := request_id(self._side, job)) in self.open:
+        if (rid := self._proxy.request_id(self._side, job)) in self.open:
             self._inbox.append(partial(self.core.aborts_queue.put, [rid]))
             self._inbox.append(partial(self.core.input_queue.put, (EngineCoreRequestType.ABORT, [rid])))
             self._end(rid, "aborted")
@@ -135,11 +148,11 @@ class Engine:
     # -- the core's thread
 
     def _add(self, rid: str, prompt: list[int], count: int, params: Any, **more: Any) -> None:
-        sampling = SamplingParams(max_tokens=count, extra_args={"kv_transfer_params": params} if params else None)
+        body = merged({} if more else self._cluster.body(self.jobs[rid]), {"kv_transfer_params": params or {}})
         number = self.jobs[rid].number
         arrival_t = time.time() + 1e-6 * list(self.jobs).index(rid)  # no two calls arrive at the same time
         more["priority"] = -(number % 3) * ("priorities" in self._options)
-        request = EngineCoreRequest(rid, prompt, None, sampling, None, arrival_t, None, None, None, **more)
+        request = fields.core_request(rid, prompt, count, arrival_t, body, **more)
         self.core.input_queue.put((EngineCoreRequestType.ADD, self.core.preprocess_add_request(request)))
 
     def _loop(self) -> None:

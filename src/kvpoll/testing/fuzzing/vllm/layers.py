@@ -19,8 +19,8 @@ from kvpoll.testing.fuzzing.checks import tags
 from kvpoll.testing.fuzzing.checks.memory import Memory
 from kvpoll.testing.fuzzing.playing.cluster import Job
 from kvpoll.testing.fuzzing.vllm.platform import Backend
+from kvpoll.testing.fuzzing.vllm.shapes import HEAD_SIZE, HEADS, layer_kinds
 
-HEADS, HEAD_SIZE = 4, 32
 PROJECTIONS: Final = {"x": 32, "B": 16, "C": 16}
 """The channels of a Mamba2 layer's convolution, on all ranks together."""
 
@@ -116,22 +116,24 @@ class StateLayer(Layer):
 
 
 def build(config: Any, node: Node, options: Collection[str]) -> dict[str, Layer]:
-    """Add a rank's layers to its configuration. Every second one has the window or the state."""
+    """Add a rank's layers to its configuration."""
     tp, model, layers = config.parallel_config.tensor_parallel_size, config.model_config, dict[str, Layer]()
     count = model.hf_text_config.num_hidden_layers // config.parallel_config.pipeline_parallel_size
+
+    kinds = layer_kinds(options)
 
     def share(heads: int) -> Any:
         return node.tp * heads // tp + np.arange(max(1, heads // tp))
 
     for number in range(node.pp * count, (node.pp + 1) * count):
         name, heads = f"model.layers.{number}.attn", share(model.get_total_num_kv_heads())
-        if "mamba" in options and number % 2:
+        if (kind := kinds[number % len(kinds)]) == "mamba":
             parts = [np.repeat(share(HEADS) + HEADS * part, words) for part, words in enumerate(STATE_WORDS)]
             layers[name] = StateLayer(_Mixer(tp), tags.lane(number, np.concatenate(parts)))
         elif model.use_mla:
             layers[name] = Layer(_Latent(), tags.lane(number, share(1)))
         else:
-            window = WINDOW_TOKENS if "window" in options and number % 2 else None
+            window = WINDOW_TOKENS if kind == "window" else None
             more = {"cache_config": config.cache_config, "per_layer_sliding_window": window, "prefix": name}
             layers[name] = Layer(Attention(HEADS // tp, HEAD_SIZE, 1.0, len(heads), **more), tags.lane(number, heads))
         config.compilation_config.static_forward_context[name] = layers[name].module

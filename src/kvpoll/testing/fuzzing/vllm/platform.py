@@ -19,6 +19,7 @@ from vllm.v1.attention.backends.cpu_attn import CPUAttentionBackend
 from vllm.v1.engine import core
 
 from kvpoll.testing.fuzzing.case import PAGE_TOKENS
+from kvpoll.testing.fuzzing.libraries import device
 from kvpoll.testing.fuzzing.virtual import private
 
 GROUPS: Final = ("_TP", "_PP", "_WORLD", "_PCP", "_DCP", "_DP")
@@ -30,6 +31,11 @@ def _nothing(*_: Any, **more: Any) -> None:
     pass
 
 
+def _device_index() -> int:
+    """As on one machine, a worker's device has the number of its rank."""
+    return int(getattr(parallel_state._WORLD, "local_rank", 0))
+
+
 def _copy_blocks(source: Any, target: Any, source_blocks: Any, target_blocks: Any) -> None:
     target[target_blocks] = source[source_blocks]
 
@@ -37,7 +43,7 @@ def _copy_blocks(source: Any, target: Any, source_blocks: Any, target_blocks: An
 class Platform(CpuPlatform):
     """options: those of the running cluster."""
 
-    options: ClassVar[tuple[str, ...]] = ()
+    options: ClassVar[frozenset[str]] = frozenset()
     set_device = staticmethod(_nothing)
     discover_numa_topology = staticmethod(list[Any])
     insert_blocks_to_device = swap_out_blocks_to_host = staticmethod(_copy_blocks)
@@ -71,7 +77,8 @@ def install() -> None:
     """Call this before a connector is imported."""
     current_platform.__class__ = Platform
     torch.set_num_threads(1)
-    vars(torch.accelerator).update(current_device_index=int, synchronize=_nothing)
+    vars(torch.accelerator).update(current_device_index=_device_index, set_device_index=_nothing)
+    device.install()
     vars(core).update(freeze_gc_heap=_nothing, enable_envs_cache=_nothing)
     vars(vllm_config)["HAS_TRITON"] = True  # or it refuses the model runner that GPUs use
     vars(ssl)["create_default_context"] = functools.cache(ssl.create_default_context)  # slow, for each HTTP client

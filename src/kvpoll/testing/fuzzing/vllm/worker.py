@@ -22,6 +22,7 @@ from vllm.v1.worker.utils import allocate_kv_cache, copy_kv_cache_blocks_inplace
 from kvpoll.testing.fuzzing.case import PAGE_TOKENS, Node
 from kvpoll.testing.fuzzing.checks import tags
 from kvpoll.testing.fuzzing.checks.memory import Holders, Memory
+from kvpoll.testing.fuzzing.libraries.device import Event, current_stream
 from kvpoll.testing.fuzzing.playing.cluster import Job
 from kvpoll.testing.fuzzing.vllm import layers, leaks
 from kvpoll.testing.fuzzing.vllm.layers import Span
@@ -41,7 +42,7 @@ def _call(function: Any, *arguments: Any, **offered: Any) -> Any:
 class Worker:
     """The executor calls the public methods by name.
 
-    jobs: by request id. lags: a pass runs only when its output is collected, as a GPU runs behind its host.
+    jobs: by request id. lags: a pass runs only when the host waits for it, as a GPU runs behind its host.
     """
 
     def __init__(
@@ -50,7 +51,7 @@ class Worker:
         self.node, self._options, self._memory = node, options, memory
         self._holders, self._jobs, self._lags = holders, jobs, lags
         self._requests: dict[str, tuple[list[list[int]], int]] = {}  # the blocks, and the length before sampling
-        self._device: deque[tuple[Any, list[Callable[[], Any]]]] = deque()  # outputs, with the work still to do
+        self._outputs: deque[tuple[Any, Event, Any]] = deque()  # with the end of their pass, and what completes them
         self._sampled: dict[str, list[int]] = {}
 
     # -- start
@@ -123,14 +124,11 @@ class Worker:
 
     def execute_model(self, step: Any) -> Any:
         """Returns the output of a step without a pass. ``collect`` returns that of the others."""
-        hooks, work = self._hooks, list[Callable[[], Any]]()
+        hooks, stream = self._hooks, current_stream()
         if hasattr(hooks, "handle_preemptions"):
             hooks.handle_preemptions(step)
         spans = self._spans(step)
-        if self._lags and self._device:
-            self._device[-1][1].append(partial(self._prepare_blocks, step))
-        else:
-            self._prepare_blocks(step)
+        stream.launch(partial(self._prepare_blocks, step))
         if not spans:
             return hooks.no_forward(step)
         ids, count = list(self._sampled), step.total_num_scheduled_tokens
@@ -139,33 +137,35 @@ class Worker:
         with set_forward_context(attention, self._config, num_tokens=count):
             _call(hooks.pre_forward, step, input_batch=batch)
             for name, layer in self._layers.items():
-                self._run_layer(name, partial(layer.forward, spans, self._memory), work, attention[name])
+                self._run_layer(name, partial(layer.forward, spans, self._memory), attention[name])
         getattr(hooks, "finish_forward", bool)()
         places = {rid: at for at, rid in enumerate(ids)}
         output = _call(ModelRunnerOutput, ids, req_id_to_index=places, sampled_token_ids=[*self._sampled.values()])
-        if take := getattr(hooks, "transfer_results_taker", lambda: None)():
-            work.append(partial(take, output))
+        done, take = stream.record_event(), getattr(hooks, "transfer_results_taker", lambda: None)()
         defers = "speculation" in self._options and hasattr(hooks, "finalize_step")
         output.kv_connector_output = _call(hooks.post_forward, step.finished_req_ids, defer_finalize=defers)
         if defers:
             hooks.finalize_step()
-        self._device.append((output, work))
+        self._outputs.append((output, done, take))
         return None
 
-    def _run_layer(self, name: str, forward: Callable[[], None], work: list[Any], attention: Any) -> None:
+    def _run_layer(self, name: str, forward: Callable[[], None], attention: Any) -> None:
         layer = self._layers[name]
         has_hooks = not isinstance(layer, layers.StateLayer) and self.connector.has_connector_metadata()
         if has_hooks:
             self.connector.wait_for_layer_load(name)
-        work.append(forward) if self._lags else forward()
+        current_stream().launch(forward, lags=True)
+        if not self._lags:
+            current_stream().synchronize()
         if has_hooks:
             self.connector.save_kv_layer(name, layer.module.kv_cache, attention)
 
     def collect(self) -> Any:
         """The output of the oldest pass."""
-        output, work = self._device.popleft()
-        for each in work:
-            each()
+        output, done, take = self._outputs.popleft()
+        done.synchronize()
+        if take:
+            take(output)
         return output
 
     def take_draft_token_ids(self) -> Any:
@@ -194,7 +194,7 @@ class Worker:
         for rid, count in step.num_scheduled_tokens.items():
             job, (tables, length) = self._jobs[rid], self._requests[rid]
             drafts = len(step.scheduled_spec_decode_tokens.get(rid, ()))
-            accepted = drafts * ("async_scheduling" in self._options)
+            accepted = drafts * bool(self._config.scheduler_config.async_scheduling)
             spans.append(Span(job, tables, begins[rid], begins[rid] + count - drafts + accepted))
             self._sampled[rid] = [tags.answer(job)] * (1 + accepted) * (spans[-1].end >= length)
             self._memory.forward(job, begins[rid])

@@ -1,0 +1,148 @@
+"""A stand-in for ``mooncake.store``. Each client lends a segment, whose objects are lost when its process ends.
+
+An object exists once its put has ended. A lookup or a get leases it for ``LEASE_S``. A put that finds no room evicts
+the objects whose leases ended first, and fails if that is not enough.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import itertools
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final
+from weakref import WeakKeyDictionary
+
+import numpy as np
+
+from kvpoll.testing.fuzzing.libraries.fabric import Fabric, Port, Ranges, is_registered
+from kvpoll.testing.fuzzing.virtual.kernel import running, switch_point
+
+NO_AVAILABLE_HANDLE, INVALID_PARAMS, NOT_READY, NOT_FOUND, TRANSFER_FAIL = -200, -600, -703, -704, -800
+LEASE_S: Final = 5.0
+
+Buffers = Sequence[Sequence[int]]
+"""For each key, the addresses or the sizes of its parts."""
+
+
+@dataclass
+class _Object:
+    data: ctypes.Array[ctypes.c_char]
+    segment: Port
+    leased_t: float
+    is_complete: bool = False
+
+    def parts(self, addresses: Sequence[int], sizes: Sequence[int]) -> Ranges:
+        """Rows of (the caller's address, the object's address, bytes)."""
+        rows, base = (
+            zip(addresses, itertools.accumulate(sizes, initial=0), sizes, strict=False),
+            ctypes.addressof(self.data),
+        )
+        return [
+            [int(at), base + int(start), int(min(size, len(self.data) - start))]
+            for at, start, size in rows
+            if start < len(self.data)
+        ]
+
+
+@dataclass
+class _Master:
+    objects: dict[str, _Object] = field(default_factory=dict)
+    segments: dict[Port, int] = field(default_factory=dict)
+
+    def allocate(self, key: str, size: int) -> _Object | None:
+        now, objects = running.kernel.clock.now, self.objects
+        while True:
+            for segment, capacity in self.segments.items():
+                if size + sum(len(each.data) for each in objects.values() if each.segment is segment) <= capacity:
+                    return objects.setdefault(key, _Object(ctypes.create_string_buffer(size), segment, now))
+            if not (idle := [name for name, each in objects.items() if each.is_complete and each.leased_t <= now]):
+                return None
+            del objects[min(idle, key=lambda name: objects[name].leased_t)]
+
+    def lease(self, key: str) -> _Object | None:
+        if (found := self.objects.get(key)) and found.is_complete:
+            found.leased_t = running.kernel.clock.now + LEASE_S
+            return found
+        return None
+
+
+_masters: Final = WeakKeyDictionary[Fabric, _Master]()
+
+
+class ReplicateConfig:
+    """No setting changes what the stand-in does."""
+
+
+class MooncakeDistributedStore:
+    """One client. As in Mooncake, calls block, and a failure is a negative number for each key."""
+
+    def setup(self, local_hostname: str, metadata_server: str, global_segment_size: int, *_: Any, **more: Any) -> int:
+        self._port = Port(is_cache=True)
+        self._master = _masters.setdefault(self._port.fabric, _Master())
+        self._master.segments[self._port] = global_segment_size
+        self._port.process.at_exit[self.close] = None
+        return 0
+
+    def close(self) -> int:
+        master = self._master
+        master.segments.pop(self._port, None)
+        master.objects = {key: each for key, each in master.objects.items() if each.segment is not self._port}
+        return 0
+
+    def register_buffer(self, address: int, size: int) -> int:
+        self._port.regions[address] = size
+        return 0
+
+    def unregister_buffer(self, address: int) -> int:
+        return 0 if self._port.regions.pop(address, None) else INVALID_PARAMS
+
+    def batch_is_exist(self, keys: Sequence[str]) -> list[int]:
+        switch_point()
+        return [int(self._master.lease(key) is not None) for key in keys]
+
+    def remove_all(self, force: bool = False) -> int:
+        objects, now = self._master.objects, running.kernel.clock.now
+        removed = [key for key, each in objects.items() if each.is_complete and (force or each.leased_t <= now)]
+        return len([objects.pop(key) for key in removed])
+
+    def batch_put_from_multi_buffers(
+        self, keys: Sequence[str], addresses: Buffers, sizes: Buffers, *_: Any
+    ) -> list[int]:
+        """A key that exists keeps its value, and counts as stored."""
+        master, results, new = self._master, [0] * len(keys), dict[int, _Object]()
+        for index, key in enumerate(keys):
+            if key not in master.objects:
+                if made := master.allocate(key, int(sum(sizes[index]))):
+                    new[index] = made
+                else:
+                    results[index] = NO_AVAILABLE_HANDLE
+        for index, is_ok in self._move(new, addresses, sizes, is_read=False).items():
+            new[index].is_complete = is_ok
+            if not is_ok:
+                results[index] = TRANSFER_FAIL
+                master.objects.pop(keys[index], None)
+        return results
+
+    def batch_get_into_multi_buffers(self, keys: Sequence[str], addresses: Buffers, sizes: Buffers) -> list[int]:
+        """Returns the bytes of each object."""
+        results, found = [INVALID_PARAMS] * len(keys), dict[int, _Object]()
+        for index, key in enumerate(keys):
+            if (stored := self._master.lease(key)) is None:
+                results[index] = NOT_READY if key in self._master.objects else NOT_FOUND
+            elif len(stored.data) <= sum(sizes[index]):
+                found[index] = stored
+        for index, is_ok in self._move(found, addresses, sizes, is_read=True).items():
+            results[index] = len(found[index].data) if is_ok else TRANSFER_FAIL
+        return results
+
+    def _move(self, objects: dict[int, _Object], addresses: Buffers, sizes: Buffers, is_read: bool) -> dict[int, bool]:
+        """Transfer the objects of one call, and return which of them have arrived whole."""
+        parts = {index: each.parts(addresses[index], sizes[index]) for index, each in objects.items()}
+        rows, port = [row for each in parts.values() for row in each], self._port
+        if not rows or not is_registered(port.regions, np.array(rows)[:, ::2]):
+            return dict.fromkeys(parts, False)
+        transfer = port.read(port, rows) if is_read else port.write(port, rows)
+        transfer.wait()
+        ends = itertools.accumulate(map(len, parts.values()))
+        return {index: end <= transfer.landed for index, end in zip(parts, ends, strict=True)}

@@ -1,0 +1,146 @@
+"""The declarations of vLLM's cache connectors. Their caches are about as small as the pools, so that they evict."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from importlib import import_module
+from pathlib import Path
+from typing import Final
+
+from kvpoll.testing.fuzzing.case import Topology
+from kvpoll.testing.fuzzing.libraries import mooncake_store
+from kvpoll.testing.fuzzing.vllm.declaration import EXTRA, NAME, Cache, Config, Site
+from kvpoll.testing.fuzzing.vllm.transfer_connectors import BLOCKS
+
+PAGES: Final = {"small_cache": 12, "tiny_cache": 6}
+LARGE_PAGES: Final = 32
+SIZES: Final[dict[str, Config]] = {name: {} for name in PAGES}
+
+
+def capacity(site: Site) -> int:
+    """The bytes of an engine's cache."""
+    return site.page_bytes * next((PAGES[each] for each in site.options & PAGES.keys()), LARGE_PAGES)
+
+
+def _has_equal_sides(topology: Topology) -> bool:
+    return topology.alone or topology.prefill == topology.decode
+
+
+class _HostCache(Cache):
+    """A cache in host memory, which the device fills and reads on its copy streams."""
+
+    pipelines = lags = True
+
+    def prepare(self) -> None:
+        import_module("kvpoll.testing.fuzzing.vllm.offloading").install()
+
+
+class Offloading(_HostCache):
+    """OffloadingConnector, with its CPU tier and its file tier."""
+
+    config = {NAME: "OffloadingConnector"}
+    options = {
+        "shape": BLOCKS,
+        "cache size": SIZES,
+        "tiers": {"file_tier": {"spec_name": "TieringOffloadingSpec", "secondary_tiers": [{"type": "fs"}]}},
+        "cache chunks": {"two_block_chunks": {"blocks_per_chunk": 2}},
+        "cached text": {"offload_answers": {"offload_prompt_only": False}},
+        "cache policy": {
+            "arc": {"eviction_policy": "arc"},
+            "store_threshold": {"store_threshold": 2},
+            "sync_loads": {"sync_load_budget_bytes": 1 << 15},
+        },
+    }
+    fields = {name: {"kv_transfer_params": {name: 40}} for name in ("max_load_tokens", "max_offload_tokens")}
+    can_fail = True
+
+    def __init__(self, given: Config) -> None:
+        super().__init__(given)
+        listed = self.extra.get("secondary_tiers", [])
+        tiers = {str(each.get("type")) for each in listed if isinstance(each, dict)} if isinstance(listed, list) else ()
+        self.is_shared = "fs" in tiers
+        for name in {"obj", "p2p", "kvcr"}.intersection(tiers):
+            self.lacks = f"a stand-in for the service behind its tier {name!r}"
+        if "root_dir" in self.extra and "spec_module_path" not in self.extra:
+            self.lacks = "GPUDirect Storage, through which this spec reads files"
+
+    def accepts(self, topology: Topology, options: frozenset[str]) -> bool:
+        has_tiers = "file_tier" in options or "secondary_tiers" in self.extra
+        if ("store_threshold" in options and has_tiers) or (
+            "two_block_chunks" in options and "block_size" in self.extra
+        ):
+            return False
+        return "mamba" not in options or "prefix_cache" in options
+
+    def configure(self, config: Config, site: Site) -> None:
+        extra = config[EXTRA]
+        blocks = extra.get("blocks_per_chunk") or int(extra.get("block_size", 0)) // 16
+        extra["cpu_bytes_to_use"] = capacity(site) * max(1, int(blocks) // 2)
+        for number, tier in enumerate(extra.get("secondary_tiers", ())):
+            if tier.get("type") == "fs":
+                tier.update(root_dir=f"{site.folder}/tier{number}", n_read_threads=2, n_write_threads=2)
+
+
+class SimpleOffload(_HostCache):
+    """SimpleCPUOffloadConnector, which turns itself off without the prefix cache."""
+
+    config = {NAME: "SimpleCPUOffloadConnector"}
+    required = ("prefix_cache",)
+    options = {"shape": BLOCKS, "cache size": SIZES, "offload mode": {"lazy_offload": {"lazy_offload": True}}}
+
+    def __init__(self, given: Config) -> None:
+        super().__init__(given)
+        if self.extra.get("kv_offload_backend") == "disk":
+            self.lacks = "a GPU number for each rank, by which its disk backend names its files"
+
+    def configure(self, config: Config, site: Site) -> None:
+        for key in ("cpu_bytes_to_use_per_rank", "num_cpu_blocks", "cpu_hugepage_block_size"):
+            config[EXTRA].pop(key, None)
+        # A lazy cache that is smaller than the pool stores and evicts the same free blocks without end.
+        least = (site.pages + 6) * site.page_bytes * bool(config[EXTRA].get("lazy_offload"))
+        config[EXTRA]["cpu_bytes_to_use"] = max(capacity(site), least)
+
+
+class SharedStorage(Cache):
+    """ExampleConnector. Its file names have no rank, so it runs without TP."""
+
+    config = {NAME: "ExampleConnector"}
+    is_shared = True
+
+    def accepts(self, topology: Topology, options: frozenset[str]) -> bool:
+        return topology.prefill.tp == topology.decode.tp == 1
+
+    def configure(self, config: Config, site: Site) -> None:
+        config[EXTRA]["shared_storage_path"] = f"{site.folder}/storage"
+
+
+class MooncakeStore(Cache):
+    """MooncakeStoreConnector. Engines with other sizes can share a store only if ``store_tp_size`` is given."""
+
+    config = {NAME: "MooncakeStoreConnector"}
+    libraries = {"mooncake.store": mooncake_store}
+    options = {
+        "shape": BLOCKS,
+        "cache size": SIZES,
+        "lookup": {"async_lookup": {"lookup_async": True}},
+        "cached text": {"offload_answers": {"save_decode_cache": True}},
+    }
+    pipelines = lags = is_shared = can_fail = True
+
+    def __init__(self, given: Config) -> None:
+        super().__init__(given)
+        for key in filter(self.extra.get, ("custom_mem_pool", "reuse_pd_transfer_engine")):
+            self.lacks = f"a stand-in for the part of Mooncake behind {key}"
+
+    def accepts(self, topology: Topology, options: frozenset[str]) -> bool:
+        fits = _has_equal_sides(topology) or ("store_tp_size" in self.extra and topology.prefill.pp == 1)
+        return fits and ("mamba" not in options or "prefix_cache" in options)
+
+    def configure(self, config: Config, site: Site) -> None:
+        config[EXTRA]["lookup_rpc_port"] = site.port
+
+    def environment(self, site: Site) -> Mapping[str, str]:
+        path, share = Path(site.folder, f"mooncake{site.port}.json"), capacity(site) // (site.tp * site.pp)
+        path.write_text(json.dumps({"protocol": "tcp", "global_segment_size": share}), encoding="utf-8")
+        return {"MOONCAKE_CONFIG_PATH": str(path)}

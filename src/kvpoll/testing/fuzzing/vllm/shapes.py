@@ -1,0 +1,41 @@
+"""The sizes of the model that vLLM runs, and how its heads are divided between the two sides."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+
+from kvpoll.testing.fuzzing.case import PAGE_TOKENS, Case, Topology
+
+HEADS, HEAD_SIZE = 4, 32
+
+
+def kv_heads(options: Collection[str]) -> int:
+    """Those of the whole model. With more TP ranks than this, several have the same head."""
+    return 1 if "one_head" in options else 4 if "mla" in options or "hybrid_mla" in options else 2
+
+
+def layer_kinds(options: Collection[str]) -> list[str]:
+    """The layers of one pipeline stage of prefill."""
+    return ["full", *([each for each in ("window", "mamba") if each in options] or ["full"])]
+
+
+def page_bytes(case: Case, side: str) -> int:
+    """The KV of one page of tokens, in all layers and on all ranks of an engine."""
+    options = case.setup.options
+    heads = max(1 if {"mla", "hybrid_mla"} & {*options} else kv_heads(options), case.topology.engine(side).tp)
+    return len(layer_kinds(options)) * case.topology.prefill.pp * heads * PAGE_TOKENS * HEAD_SIZE * 4
+
+
+def has_any(combinations: Iterable[str], topology: Topology, options: Collection[str]) -> bool:
+    """Whether a deployment has all words of one of the combinations. A word is an option, or one of the traits here."""
+    prefill, decode, heads = topology.prefill.tp, topology.decode.tp, kv_heads(options)
+    is_split = "mla" not in options and ("mamba" not in options or "window" in options)
+    traits = {
+        "pp": topology.prefill.pp > 1,
+        "no_mamba": "mamba" not in options,
+        "gathers": prefill > decode,
+        "gathers_copies": is_split and prefill > max(decode, heads),
+        "scatters_copies": is_split and decode > max(prefill, heads),
+    }
+    has = {*options, *filter(traits.get, traits)}
+    return any(has.issuperset(each.split()) for each in combinations)
