@@ -131,6 +131,8 @@ def _skip_slow_work() -> None:
 
 
 def _as_gpt_oss(original: Callable[..., Any], architectures: list[str], *rest: Any) -> Any:
+    if rest and hasattr(rest[0], "kinds"):  # the configuration of a Mamba model has its own layer_types
+        rest = (SimpleNamespace(layer_types=rest[0].kinds, num_hidden_layers=len(rest[0].kinds)),)
     return original(["GptOssForCausalLM"] if options.WINDOWED in architectures else architectures, *rest)
 
 

@@ -15,6 +15,7 @@ from kvpoll.testing.fuzzing.checks.memory import Memory
 from kvpoll.testing.fuzzing.libraries.device import current_stream
 from kvpoll.testing.fuzzing.playing.cluster import Job
 from kvpoll.testing.fuzzing.sglang import host  # noqa: F401  # before SGLang
+from kvpoll.testing.fuzzing.sglang.options import WINDOWED
 
 # isort: split
 import torch
@@ -40,7 +41,7 @@ class Shell(torch.nn.Module):
 
     def get_attention_sliding_window_size(self) -> int | None:
         """How many tokens before the present one a window has."""
-        return WINDOW_TOKENS - 1 if "sliding_attention" in (getattr(self.config, "layer_types", None) or ()) else None
+        return WINDOW_TOKENS - 1 if WINDOWED in self.config.architectures else None
 
     def forward(self, pp_proxy_tensors: Any = None) -> None:
         """Never called. The name of the parameter tells SGLang that the model supports pipelines."""
@@ -67,7 +68,7 @@ class Model:
         self._config = config = runner.model.config
         for layer in range(runner.model.start_layer, runner.model.end_layer):
             kind = "mamba" if config.model_type == "qwen3_next" and not layer % 2 else "kv"
-            if hasattr(runner.token_to_kv_pool, "swa_kv_pool") and config.layer_types[layer] == "sliding_attention":
+            if hasattr(runner.token_to_kv_pool, "swa_kv_pool") and layer in runner.model_config.swa_attention_layer_ids:
                 kind = "window"
             for part, (buffer, heads) in enumerate(self._states(layer) if kind == "mamba" else self._caches(layer)):
                 words = buffer.view(len(buffer), len(heads), -1).view(torch.int64).numpy()

@@ -34,7 +34,7 @@ MODELS: Final[dict[str, dict[str, Any]]] = {
     },
     "mamba+window": {
         "architectures": [WINDOWED], "model_type": "qwen3_next", "num_hidden_layers": 8,
-        "layer_types": ["linear_attention", "sliding_attention", "linear_attention", "full_attention"] * 2,
+        "kinds": ["linear_attention", "sliding_attention", "linear_attention", "full_attention"] * 2,
     },
     "mla": {
         "architectures": ["DeepseekV3ForCausalLM"], "model_type": "deepseek_v3", "num_key_value_heads": 4,
